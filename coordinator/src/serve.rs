@@ -395,7 +395,8 @@ impl TableFacts for AgentBoard {
             rows: table.rows,
             counted_seconds_ago: self.counted_seconds_ago(worker),
             large: large.filter_map(|one| Some((Namespace::parse(&one.namespace).ok()?, one.rows))).collect(),
-            graphs: table.graphs.len(),
+            graphs: table.graphs.len() + table.crowded_namespaces().count(),
+            crowded: table.crowded_namespaces().filter_map(|name| Namespace::parse(name).ok()).collect(),
         })
     }
 }

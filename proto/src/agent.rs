@@ -266,6 +266,17 @@ pub struct TableStats {
     /// Whether there is a graph over the whole table that searches may walk.
     #[serde(default)]
     pub shard_graph: bool,
+    /// Graphs that are whole and may not be walked, because copies of a few vectors crowd them: by their namespaces, null for the one over
+    /// the whole table.
+    #[serde(default)]
+    pub crowded: Vec<Option<String>>,
+}
+
+impl TableStats {
+    /// Namespaces that have a graph of their own which may not be walked.
+    pub fn crowded_namespaces(&self) -> impl Iterator<Item = &String> {
+        self.crowded.iter().flatten()
+    }
 }
 
 /// Rows of one namespace.

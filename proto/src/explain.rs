@@ -179,6 +179,8 @@ pub enum WarningCode {
     StatisticsOld,
     /// A large namespace has no graph of its own.
     GraphMissing,
+    /// A namespace's graph is not walked, because copies of a few vectors crowd it.
+    GraphCrowded,
     /// A search of everything walks many graphs where one over each shard would do.
     GraphsMany,
     /// A graph gave too few, and every row of its namespace was looked at after it.

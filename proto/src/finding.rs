@@ -79,6 +79,8 @@ pub enum FindingCode {
     CopyBehind,
     /// A large namespace has had no graph for long.
     GraphMissing,
+    /// A graph is not walked, because copies of a few vectors crowd it.
+    GraphCrowded,
     /// Recall surely falls short of what a profile promises.
     RecallBelowPromise,
     /// One shard holds far more than the others.

@@ -40,6 +40,8 @@ pub struct Graphs {
     pub namespaces: BTreeSet<String>,
     /// Whether there is one over the whole table.
     pub shard: bool,
+    /// Those that are left out because copies crowd them, by their namespaces; none for the one over the whole table.
+    pub crowded: BTreeSet<Option<String>>,
 }
 
 /// What a look at the graphs found.
@@ -85,8 +87,9 @@ struct Seen {
 impl Seen {
     fn with_graphs(&self, table: &TableStats) -> TableStats {
         let seen = self.graphs.as_ref().and_then(|seen| seen.walkable.get(&(table.shard, table.collection.clone())));
-        let graphs = seen.cloned().unwrap_or_default();
-        TableStats { graphs: graphs.namespaces.into_iter().collect(), shard_graph: graphs.shard, ..table.clone() }
+        let Graphs { namespaces, shard, crowded } = seen.cloned().unwrap_or_default();
+        let (graphs, crowded) = (namespaces.into_iter().collect(), crowded.into_iter().collect());
+        TableStats { graphs, shard_graph: shard, crowded, ..table.clone() }
     }
 }
 
@@ -318,6 +321,7 @@ fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
                 // Known elsewhere, see `with_graphs`.
                 graphs: Vec::new(),
                 shard_graph: false,
+                crowded: Vec::new(),
             });
         }
     }

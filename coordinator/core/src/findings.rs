@@ -1,11 +1,13 @@
 //! What is wrong or unwise with a cluster, judged by plain values: what one coordinator knows of it at one moment.
 
 mod copies;
+mod crowds;
 mod groups;
 mod moves;
 mod running_out;
 
 pub use copies::KnownCopy;
+pub use crowds::CrowdedGraph;
 pub use moves::cannot_move;
 
 use atoll_proto::agent::{DiskSpace, MoveFacts, PGVECTOR_MIN};
@@ -43,6 +45,8 @@ pub struct Known {
     pub unsettled: Vec<(String, CollectionState)>,
     /// Large namespaces that lack the graph that they should have.
     pub graphs_missing: Vec<MissingGraph>,
+    /// Graphs that are not walked.
+    pub graphs_crowded: Vec<CrowdedGraph>,
     /// Profiles whose promise is broken.
     pub promises_broken: Vec<BrokenPromise>,
     /// Rows of each shard.
@@ -337,6 +341,7 @@ fn of_the_data(known: &Known, found: &mut Vec<Finding>) {
         });
     }
     found.extend(missing_graphs(&known.graphs_missing));
+    found.extend(crowds::of_crowded_graphs(&known.graphs_crowded));
     if let Some(finding) = skew(&known.shard_rows) {
         found.push(finding);
     }

@@ -36,6 +36,7 @@ fn record(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> Agent
         vector_index_bytes: 0,
         graphs: Vec::new(),
         shard_graph: false,
+        crowded: Vec::new(),
         large_namespaces: vec![NamespaceRows { namespace: "large".to_owned(), rows }],
     });
     let status = AgentStatus {
@@ -131,6 +132,7 @@ async fn small_namespaces_share_what_the_large_ones_leave() {
         vector_index_bytes: 0,
         graphs: Vec::new(),
         shard_graph: false,
+        crowded: Vec::new(),
         large_namespaces: vec![
             NamespaceRows { namespace: "large".to_owned(), rows: 5_000 },
             NamespaceRows { namespace: "below".to_owned(), rows: LARGE_NAMESPACE_ROWS - 1 },

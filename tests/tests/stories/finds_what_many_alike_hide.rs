@@ -1,5 +1,5 @@
-//! An agent that was told "ok" six hundred times still finds what else it was told: entries that share a vector shut a graph's walk in, and
-//! then every entry is looked at. Where there is no time for that, the answer says so.
+//! An agent that was told "ok" six hundred times still finds what else it was told: entries that share a vector shut a graph's walk in, so
+//! every entry is looked at, in place of the walk or after it. Where there is no time for that, the answer says so.
 
 #![allow(clippy::unwrap_used)]
 
@@ -11,9 +11,11 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const DIMENSIONS: usize = 32;
-const ALIKE: usize = 600;
+/// Copies of one vector: enough to hide others, and only enough to fill a walk's candidates.
+const CROWD: usize = 600;
+const FEW: usize = 60;
 const NEAR: usize = 20;
-const OTHERS: usize = 1_400;
+const OTHERS: usize = 2_000;
 const SEARCH: &str = "/v1/collections/said/search";
 /// Counting, building and waiting until searches have heard of it.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -32,40 +34,63 @@ async fn finds_what_many_alike_hide() {
     let cluster = Cluster::start(options.uncached()).await;
     let client = cluster.client();
     client.put("/v1/collections/said", &json!({"dimensions": DIMENSIONS})).await.expect(201);
-    // Searched alone, and with another whose graph gives enough.
-    let (chat, talk) = (entries("chat", 1), entries("talk", 2));
-    for entries in [&chat, &talk] {
+    let (chat, talk, notes) = (entries("chat", CROWD, 1), entries("talk", FEW, 2), entries("notes", 0, 3));
+    for entries in [&chat, &talk, &notes] {
         let done = client.import("said", wordnet::ndjson(entries)).await;
         assert_eq!(done["written"].as_u64(), Some(entries.len() as u64), "{done}");
     }
-    let far = chat.iter().find(|entry| entry.key.starts_with("other")).unwrap();
-    for namespaces in [json!(["chat"]), json!(["chat", "talk"])] {
-        poll::until("searches to walk", PATIENCE, async || {
-            let strategies = search(&client, &namespaces, far, 10).await["plan"]["strategies"].take();
-            if strategies["hnsw"] == 1 { Ok(()) } else { Err(strategies.to_string()) }
-        })
-        .await;
-        for entry in chat.iter().filter(|entry| entry.key.starts_with("near")) {
-            for k in [1, 10] {
-                let answer = search(&client, &namespaces, entry, k).await;
-                assert_eq!(answer["hits"][0]["key"], json!(entry.key), "{namespaces}, k {k}: {answer}");
-            }
-        }
-    }
-    // What is looked for most is what was said most: the graph has that at once.
-    let said = chat.iter().find(|entry| entry.key.starts_with("alike")).unwrap();
-    let answer = search(&client, &json!(["chat"]), said, 10).await;
-    assert_eq!(answer["plan"]["strategies"]["hnsw"], 1, "{answer}");
-    assert!(answer["hits"].as_array().unwrap().iter().all(|hit| hit["value"] == "ok"), "{answer}");
+    a_crowded_graph_is_not_walked(&client, &chat).await;
+    a_walk_that_ends_among_copies_is_not_trusted(&client, &talk).await;
+    the_graph_is_walked_when_its_crowd_has_gone(&client, &chat).await;
     sql::rows(&cluster.layout().workers[0].owner_dsn(), SLOWLY).await;
-    a_short_answer_says_what_it_lacks(&client, &chat).await;
+    a_short_answer_says_what_it_lacks(&client, &talk).await;
     cluster.finish(&[]).await;
 }
 
+async fn a_crowded_graph_is_not_walked(client: &Client, chat: &[Sample]) {
+    let told =
+        poll::until("the crowd to be noticed", PATIENCE, async || crowded(client).await.ok_or_else(String::new)).await;
+    assert!(told.contains(" in chat, and "), "{told}");
+    for entry in chat.iter().filter(|entry| entry.key.starts_with("near")) {
+        let answer = search(client, &json!(["chat"]), entry, 1).await;
+        assert_eq!(answer["hits"][0]["key"], json!(entry.key), "{answer}");
+        assert_eq!(answer["plan"]["strategies"]["exact"], 1, "{answer}");
+    }
+    let body = json!({"namespaces": ["chat"], "vector": chat[0].vector, "explain": true});
+    let warnings = client.post(SEARCH, &body).await.expect(200).json()["explain"]["warnings"].take();
+    let is_told = |code: &str| warnings.as_array().unwrap().iter().any(|warning| warning["code"] == code);
+    assert!(is_told("graph_crowded") && !is_told("graph_missing"), "{warnings}");
+}
+
+/// As it may in a graph whose crowd is too small a part of it, or was not noticed yet. Searched alone, and with another graph that gives enough.
+async fn a_walk_that_ends_among_copies_is_not_trusted(client: &Client, talk: &[Sample]) {
+    for namespace in ["talk", "notes"] {
+        wait_for_walks(client, namespace, one(talk, "other")).await;
+    }
+    let near = one(talk, "near");
+    for namespaces in [json!(["talk"]), json!(["talk", "notes"])] {
+        let answer = search(client, &namespaces, near, 10).await;
+        assert_eq!(answer["hits"][0]["key"], json!(near.key), "{namespaces}: {answer}");
+        assert_eq!(answer["plan"]["strategies"]["exact_fallback"], 1, "{namespaces}: {answer}");
+    }
+    // What is looked for most is what was said most: the graph has that at once.
+    let answer = search(client, &json!(["talk"]), one(talk, "alike"), 10).await;
+    assert_eq!(answer["plan"]["strategies"]["hnsw"], 1, "{answer}");
+    assert!(answer["hits"].as_array().unwrap().iter().all(|hit| hit["value"] == "ok"), "{answer}");
+}
+
+async fn the_graph_is_walked_when_its_crowd_has_gone(client: &Client, chat: &[Sample]) {
+    let copies = chat.iter().filter(|entry| entry.key.starts_with("alike")).skip(1);
+    let ids: Vec<Value> = copies.map(|entry| json!({"namespace": "chat", "key": entry.key})).collect();
+    client.post("/v1/collections/said/entries/delete", &json!({"ids": ids})).await.expect(200);
+    wait_for_walks(client, "chat", one(chat, "other")).await;
+    assert_eq!(crowded(client).await, None);
+}
+
 /// Nothing but the entry itself is so near. To look at all takes 4 s at least.
-async fn a_short_answer_says_what_it_lacks(client: &Client, chat: &[Sample]) {
-    let hidden = chat.iter().find(|entry| entry.key.starts_with("near")).unwrap();
-    let body = json!({"namespaces": ["chat"], "vector": hidden.vector, "k": 10, "min_score": 0.99});
+async fn a_short_answer_says_what_it_lacks(client: &Client, talk: &[Sample]) {
+    let hidden = one(talk, "near");
+    let body = json!({"namespaces": ["talk"], "vector": hidden.vector, "k": 10, "min_score": 0.99});
     for (timeout_ms, complete, short_reason) in [("4000", false, "deadline"), ("60000", true, "min_score")] {
         let search = client.request(Method::POST, SEARCH).header("X-Timeout-Ms", timeout_ms).json(&body);
         let answer = search.send().await.expect(200).json();
@@ -75,17 +100,36 @@ async fn a_short_answer_says_what_it_lacks(client: &Client, chat: &[Sample]) {
     }
 }
 
+async fn wait_for_walks(client: &Client, namespace: &str, far: &Sample) {
+    poll::until("searches to walk", PATIENCE, async || {
+        let strategies = search(client, &json!([namespace]), far, 10).await["plan"]["strategies"].take();
+        if strategies["exact"] == 0 { Ok(()) } else { Err(format!("{namespace}: {strategies}")) }
+    })
+    .await;
+}
+
+/// What the finding about crowded graphs says, if there is one.
+async fn crowded(client: &Client) -> Option<String> {
+    let list = client.get("/v1/admin/findings").await.expect(200).json();
+    let found = list["findings"].as_array().unwrap().iter().find(|finding| finding["code"] == "graph-crowded")?;
+    found["detail"].as_str().map(str::to_owned)
+}
+
+fn one<'a>(entries: &'a [Sample], kind: &str) -> &'a Sample {
+    entries.iter().find(|entry| entry.key.starts_with(kind)).unwrap()
+}
+
 async fn search(client: &Client, namespaces: &Value, entry: &Sample, k: usize) -> Value {
     let body = json!({"namespaces": namespaces, "vector": entry.vector, "k": k});
     client.post(SEARCH, &body).await.expect(200).json()
 }
 
-/// Many with one vector, some around it, and others anywhere, mixed.
-fn entries(namespace: &str, seed: u64) -> Vec<Sample> {
+/// So many with one vector, some around it, and others anywhere, mixed.
+fn entries(namespace: &str, alike: usize, seed: u64) -> Vec<Sample> {
     let mut chance = Seeded::new(seed);
     let ok = unit(chance.vector(DIMENSIONS));
     let mut entries = Vec::new();
-    for i in 0..ALIKE {
+    for i in 0..alike {
         entries.push(entry(namespace, format!("alike{i}"), "ok", ok.clone()));
     }
     for i in 0..NEAR {

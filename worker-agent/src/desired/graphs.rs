@@ -3,9 +3,11 @@
 //! what [`queue`] lets begin, and tells how far it is. Each piece of work has a connection of its own.
 
 use crate::desired::apply::Applier;
+use crate::desired::crowds::{Crowds, ServingGraph};
 use crate::desired::memory::{Look, Memory, not_begun};
 use crate::desired::queue::{self, Doing, Failures, UnderWay, Work};
 use crate::pg::connect::{PgError, chain};
+use crate::pg::copies;
 use crate::pg::existing::Existing;
 use crate::pg::index;
 use crate::pg::machine::Machine;
@@ -23,6 +25,8 @@ use tokio::sync::watch;
 use tokio::task::{Id, JoinError, JoinSet};
 
 const LOOK_LIMIT: Duration = Duration::from_secs(30);
+/// For how long one look goes on to further graphs to find [crowds](crate::desired::crowds) in them: builds and loads wait meanwhile.
+const CROWDS_WITHIN: Duration = Duration::from_millis(300);
 /// How often builds under way are asked how far they are.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
@@ -71,6 +75,7 @@ struct Keeper {
     /// What is looked through; what is worked on has others.
     session: Option<Session>,
     memory: Memory,
+    crowds: Crowds,
     failures: Failures,
     tasks: JoinSet<Result<(), PgError>>,
     under_way: HashMap<Id, Running>,
@@ -97,6 +102,7 @@ impl Keeper {
             current,
             session: None,
             memory: Memory::default(),
+            crowds: Crowds::default(),
             failures: Failures::default(),
             tasks: JoinSet::new(),
             under_way: HashMap::new(),
@@ -128,12 +134,37 @@ impl Keeper {
             let loads = self.worker.loads.borrow();
             self.memory.look(&desired, &existing, &tables, &loads, looked_at)
         };
-        let Look { walkable, there, loading, works, held_back } = look;
+        let Look { mut walkable, serving, there, loading, works, held_back } = look;
+        self.look_for_crowds(&serving).await?;
+        self.crowds.withhold(&mut walkable);
         (self.works, self.held_back) = (works, held_back);
         self.worker.status.looked(GraphsSeen { walkable, there, looked_at, counted_at }, self.builds());
         self.make_way_for_loads(&loading).await?;
         self.begin().await?;
         self.report();
+        Ok(())
+    }
+
+    /// Looks into graphs that are new or have changed; into those that there is no time for, at the next look.
+    async fn look_for_crowds(&mut self, serving: &[ServingGraph]) -> Result<(), PgError> {
+        let began = Instant::now();
+        for graph in self.crowds.due(serving, began).into_iter().take_while(|_| began.elapsed() < CROWDS_WITHIN) {
+            let (schema, collection) = (&graph.schema, &graph.table.1);
+            let namespace = graph.namespace.as_deref().unwrap_or("(all)");
+            let copies = match copies::in_sample(self.session().await?, graph).await {
+                Ok(copies) => copies,
+                Err(error) if error.is_lost() => return Err(error),
+                // Somebody has the table for himself, or it has just moved away.
+                Err(error) if error.is_locked() || error.is_gone() => continue,
+                Err(error) => {
+                    tracing::warn!(schema, %collection, namespace, error = chain(&error), "graph not looked into for copies");
+                    Vec::new()
+                }
+            };
+            if let Some(is_crowded) = self.crowds.note(graph, &copies, Instant::now()) {
+                tracing::info!(schema, %collection, namespace, is_crowded, "whether copies crowd a graph has changed");
+            }
+        }
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! What is to be done about the graphs of all tables, from one look at the server and what was seen before. Takes values and the
 //! time, returns values.
 
+use crate::desired::crowds::ServingGraph;
 use crate::desired::loads::Loads;
 use crate::desired::queue::{Doing, Work};
 use crate::desired::tiers::{OwnGraph, TableFacts, Tiers, tiers};
@@ -35,6 +36,8 @@ pub struct Memory {
 pub struct Look {
     /// Graphs that searches may walk.
     pub walkable: HashMap<TableKey, Graphs>,
+    /// The same one by one, to be looked into.
+    pub serving: Vec<ServingGraph>,
     /// Namespaces that have a graph, whole or not.
     pub there: HashMap<TableKey, BTreeSet<String>>,
     /// Namespaces that imports add many rows to.
@@ -88,7 +91,8 @@ impl Memory {
                 let graphs = table.vector_indexes.values().filter_map(|index| index.namespace.clone()).collect();
                 look.there.insert(key.clone(), graphs);
                 let shard = has_shard_graph(collection, table) && !tiers.retire_shard_graph;
-                let graphs = Graphs { namespaces: tiers.serving, shard };
+                let graphs = Graphs { namespaces: tiers.serving, shard, crowded: BTreeSet::new() };
+                look.serving.extend(one_by_one(&graphs, &schema, collection, stats));
                 look.walkable.insert(key.clone(), graphs);
                 look.loading.insert(key, loading);
             }
@@ -170,6 +174,22 @@ impl Memory {
         }
         works
     }
+}
+
+/// Each of a table's graphs, with its rows.
+fn one_by_one(graphs: &Graphs, schema: &str, collection: &DesiredCollection, stats: &TableStats) -> Vec<ServingGraph> {
+    let own = stats.large_namespaces.iter().filter(|large| graphs.namespaces.contains(&large.namespace));
+    let own = own.map(|large| (Some(large.namespace.clone()), large.rows));
+    let (table, vector_type) = ((stats.shard, collection.name.clone()), collection.settings.vector_type);
+    let all = own.chain(graphs.shard.then_some((None, stats.rows)));
+    all.map(|(namespace, rows)| ServingGraph {
+        table: table.clone(),
+        schema: schema.to_owned(),
+        namespace,
+        rows,
+        vector_type,
+    })
+    .collect()
 }
 
 /// A graph that nobody builds at the moment.
@@ -333,6 +353,7 @@ mod tests {
                 large_namespaces: vec![NamespaceRows { namespace: "a".to_owned(), rows }],
                 graphs: Vec::new(),
                 shard_graph: false,
+                crowded: Vec::new(),
             };
             let desired = DesiredState {
                 cluster_id: "c".to_owned(),

@@ -1,6 +1,7 @@
 //! Making a server what the catalog says it should be: `plan` decides, `apply` does.
 
 pub mod apply;
+pub mod crowds;
 pub mod graphs;
 pub mod loads;
 pub mod memory;

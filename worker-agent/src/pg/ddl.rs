@@ -235,7 +235,8 @@ fn vector_index_definition(settings: &CollectionSettings) -> Option<String> {
     ))
 }
 
-fn type_name(vector_type: VectorType) -> &'static str {
+/// pgvector's name of a type.
+pub fn type_name(vector_type: VectorType) -> &'static str {
     match vector_type {
         VectorType::Float32 => "vector",
         VectorType::Float16 => "halfvec",

@@ -7,6 +7,7 @@ mod backoff;
 pub mod bootstrap;
 pub mod conf;
 pub mod connect;
+pub mod copies;
 pub mod ddl;
 pub mod endpoints;
 pub mod existing;

@@ -32,6 +32,8 @@ pub struct TableKnown {
     pub large: Vec<(Namespace, u64)>,
     /// How many of its namespaces have a graph of their own.
     pub graphs: usize,
+    /// Those among them whose graph is not walked, because copies crowd it.
+    pub crowded: Vec<Namespace>,
 }
 
 /// What a search's warnings are drawn from.
@@ -60,8 +62,14 @@ pub struct ShardEvidence<'a> {
     pub explained: &'a ShardExplain,
     /// What is known of its table.
     pub known: Option<&'a TableKnown>,
-    /// Large namespaces asked for that have no graph, where they should have one, with their rows.
+    /// Large namespaces asked for that have no graph to walk, where they should have one, with their rows.
     pub without_graph: Vec<(Namespace, u64)>,
+}
+
+impl ShardEvidence<'_> {
+    fn is_crowded(&self, namespace: &Namespace) -> bool {
+        self.known.is_some_and(|known| known.crowded.contains(namespace))
+    }
 }
 
 /// What looks wrong, one warning for each kind.
@@ -70,6 +78,7 @@ pub fn warnings(evidence: &Evidence<'_>) -> Vec<SearchWarning> {
         statistics_missing(evidence),
         statistics_old(evidence),
         graph_missing(evidence),
+        graph_crowded(evidence),
         graphs_many(evidence),
         fell_back(evidence),
         filter_selective(evidence),
@@ -110,21 +119,41 @@ fn graph_missing(evidence: &Evidence<'_>) -> Option<SearchWarning> {
         return None;
     }
     let missing = |shard: &ShardEvidence<'_>| {
-        shard.without_graph.iter().filter(|(_, rows)| *rows >= GRAPH_FROM_ROWS).cloned().collect::<Vec<_>>()
+        let is_missing = |(name, rows): &&(Namespace, u64)| *rows >= GRAPH_FROM_ROWS && !shard.is_crowded(name);
+        shard.without_graph.iter().filter(is_missing).cloned().collect::<Vec<_>>()
     };
     let full = |shard: &ShardEvidence<'_>| shard.known.is_some_and(|known| known.graphs >= GRAPHS_MAX);
-    let mut named: Vec<(Namespace, u64)> = evidence.shards.iter().flat_map(missing).collect();
-    named.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
-    let more = named.len().saturating_sub(NAMED_MAX);
-    let names: Vec<String> =
-        named.iter().take(NAMED_MAX).map(|(namespace, rows)| format!("{namespace} ({rows} rows)")).collect();
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    let named = largest(evidence.shards.iter().flat_map(missing).collect());
     let why = match evidence.shards.iter().any(|shard| full(shard) && !missing(shard).is_empty()) {
         true => format!("a table has at most {GRAPHS_MAX} graphs, which the largest namespaces get"),
         false => "it is built when a namespace has stopped growing fast".to_owned(),
     };
-    let detail = format!("no graph of their own yet: {}{more}; {why}", names.join(", "));
+    let detail = format!("no graph of their own yet: {named}; {why}");
     about(evidence, WarningCode::GraphMissing, &detail, |shard| !missing(shard).is_empty())
+}
+
+fn graph_crowded(evidence: &Evidence<'_>) -> Option<SearchWarning> {
+    if evidence.exact {
+        return None;
+    }
+    let crowded = |shard: &ShardEvidence<'_>| {
+        shard.without_graph.iter().filter(|(name, _)| shard.is_crowded(name)).cloned().collect::<Vec<_>>()
+    };
+    let detail = format!(
+        "hundreds of entries share a vector, and would hide others from a walk, in {}; store what comes again and again once, under \
+         one key",
+        largest(evidence.shards.iter().flat_map(crowded).collect())
+    );
+    about(evidence, WarningCode::GraphCrowded, &detail, |shard| !crowded(shard).is_empty())
+}
+
+/// The largest of some namespaces with their rows, for people.
+fn largest(mut namespaces: Vec<(Namespace, u64)>) -> String {
+    namespaces.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
+    let more = namespaces.len().saturating_sub(NAMED_MAX);
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    let names = namespaces.iter().take(NAMED_MAX).map(|(namespace, rows)| format!("{namespace} ({rows} rows)"));
+    names.collect::<Vec<_>>().join(", ") + &more
 }
 
 fn graphs_many(evidence: &Evidence<'_>) -> Option<SearchWarning> {

@@ -53,7 +53,7 @@ struct Search {
 
 impl Default for Search {
     fn default() -> Self {
-        let known = TableKnown { rows: 12_000, counted_seconds_ago: Some(3), large: Vec::new(), graphs: 2 };
+        let known = TableKnown { rows: 12_000, counted_seconds_ago: Some(3), graphs: 2, ..TableKnown::default() };
         Self {
             filtered: false,
             exact: false,
@@ -147,6 +147,15 @@ fn a_large_namespace_should_have_a_graph() {
     let known = Some(TableKnown { graphs: GRAPHS_MAX, ..TableKnown::default() });
     let full = Search { known, without_graph: without(2), ..Search::default() };
     assert!(full.warnings(&[shard(0)])[0].detail.contains("at most 32 graphs"));
+}
+
+#[test]
+fn a_crowded_graph_is_not_said_to_be_on_its_way() {
+    let known = Some(TableKnown { crowded: vec![namespace("chat"), namespace("unasked")], ..TableKnown::default() });
+    let search = Search { known, without_graph: vec![(namespace("chat"), 2_000)], ..Search::default() };
+    assert_eq!(search.codes(&[shard(0)]), [WarningCode::GraphCrowded]);
+    assert!(search.warnings(&[shard(0)])[0].detail.contains(" in chat (2000 rows); "));
+    assert_eq!(Search { exact: true, ..search }.codes(&[shard(0)]), []);
 }
 
 #[test]

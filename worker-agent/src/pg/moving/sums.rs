@@ -3,8 +3,9 @@
 use super::fence::{clear_way, lock};
 use super::{copy, last_marker, mark, session, unsigned};
 use crate::pg::connect::{PgError, Target};
-use crate::pg::ddl::{qualified, quote};
+use crate::pg::ddl::{qualified, quote, type_name};
 use crate::pg::session::Session;
+use atoll_proto::CollectionSettings;
 use atoll_proto::agent::IDEMPOTENCY_TABLE;
 use atoll_proto::moves::{MoveSubject, TableSum};
 use std::time::{Duration, Instant};
@@ -85,21 +86,9 @@ impl Stopper {
 
 async fn sums(session: &Session, subject: &MoveSubject, schema: &str) -> Result<Vec<TableSum>, PgError> {
     let mut sums = Vec::new();
-    let outcomes = (IDEMPOTENCY_TABLE, false);
-    let collections = subject.copied().map(|one| (one.name.as_str(), one.settings.dimensions.is_some()));
-    for (table, has_vectors) in [outcomes].into_iter().chain(collections) {
-        // A vector as the bytes that it is: as text it would take many times as long.
-        let row = match (table == IDEMPOTENCY_TABLE, has_vectors) {
-            (true, _) => "row(t.*)::text".to_owned(),
-            (false, with) => {
-                let columns =
-                    "row(namespace, key, value, metadata, tags, version, created_at, updated_at, expires_at)::text";
-                match with {
-                    true => format!("{columns} || md5({}(embedding))", send_function(subject, table)),
-                    false => columns.to_owned(),
-                }
-            }
-        };
+    let outcomes = (IDEMPOTENCY_TABLE, "row(t.*)::text".to_owned());
+    let collections = subject.copied().map(|one| (one.name.as_str(), entry_as_text(&one.settings)));
+    for (table, row) in [outcomes].into_iter().chain(collections) {
         let statement = format!(
             "select count(*), coalesce(sum(hashtextextended({row}, 0)), 0)::text from {}.{} as t",
             quote(schema),
@@ -111,10 +100,11 @@ async fn sums(session: &Session, subject: &MoveSubject, schema: &str) -> Result<
     Ok(sums)
 }
 
-fn send_function(subject: &MoveSubject, table: &str) -> &'static str {
-    let collection = subject.collections.iter().find(|one| one.name.as_str() == table);
-    match collection.map(|one| one.settings.vector_type) {
-        Some(atoll_proto::VectorType::Float16) => "halfvec_send",
-        Some(atoll_proto::VectorType::Float32) | None => "vector_send",
+/// All of an entry. Its vector as the bytes that it is: as text it would take many times as long.
+fn entry_as_text(settings: &CollectionSettings) -> String {
+    let columns = "row(namespace, key, value, metadata, tags, version, created_at, updated_at, expires_at)::text";
+    match settings.dimensions {
+        Some(_) => format!("{columns} || md5({}_send(embedding))", type_name(settings.vector_type)),
+        None => columns.to_owned(),
     }
 }
