@@ -30,10 +30,14 @@ pub async fn shard_of(client: &Client, collection: &str, namespace: &str) -> (u6
     (shown["shard"].as_u64().expect("a namespace lies in a shard"), group)
 }
 
-/// Begins a move; gives its id.
+/// Begins a move, as soon as the coordinator has heard that both sides are there; gives its id.
 pub async fn begin(client: &Client, shard: u64, to: &str) -> u64 {
-    let answer = client.post("/v1/admin/moves", &json!({"shard": shard, "to": to})).await.expect(200).json();
-    answer["id"].as_u64().expect("a move has an id")
+    let answer = poll::until("both sides to be there", Duration::from_secs(30), async || {
+        let answer = client.post("/v1/admin/moves", &json!({"shard": shard, "to": to})).await;
+        if answer.status == 503 && answer.code() == "shard-unavailable" { Err(answer.text()) } else { Ok(answer) }
+    })
+    .await;
+    answer.expect(200).json()["id"].as_u64().expect("a move has an id")
 }
 
 /// Waits until a move is over; gives its last word.

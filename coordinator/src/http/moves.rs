@@ -31,7 +31,17 @@ pub(super) async fn start(State(app): State<App>, terms: Terms, body: Body<Start
         return Err(Problem::invalid("/to", detail).into());
     };
     let owner = view.catalog.placements.get(&shard).and_then(|placement| view.catalog.groups.get(&placement.group));
-    if let Some(group) = [Some(taker), owner].into_iter().flatten().find(|group| !acknowledges(&app.board, group)) {
+    let both = || [Some(taker), owner].into_iter().flatten();
+    if let Some(group) = both().find(|group| !app.board.was_up_lately(group.primary)) {
+        let detail = format!(
+            "the agent or the PostgreSQL of worker {} does not answer, and a move needs both in group {}; try again when atoll \
+             worker list shows it up",
+            view.catalog.primary(group).name,
+            group.name
+        );
+        return Err(Problem::new(ProblemCode::ShardUnavailable, detail).into());
+    }
+    if let Some(group) = both().find(|group| !acknowledges(&app.board, group)) {
         let detail = format!(
             "too few workers of group {} are in sync to acknowledge writes, and a move writes on both sides; wait until \
              atoll group list shows more",

@@ -1,8 +1,9 @@
 //! A worker takes a shard no faster than it was told to; whoever asks sees how far copy and indexes are; and the graphs are in memory
-//! before searches come to them.
+//! before searches come to them. Where they can't be brought there, the move goes on.
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::cluster::WorkerPlace;
 use cluster_tests::command_line::CommandLine;
 use cluster_tests::moves::{begin, shard_of, wait_for_phase, wait_nothing_left, wait_over};
 use cluster_tests::poll;
@@ -19,6 +20,10 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// Graphs that were walked again and again.
 const WALKED: &str =
     "select indexrelname from pg_stat_user_indexes where indexrelname like '\\_ns\\_%' and idx_scan > 1";
+/// Every walk fails; a build does not ask for it.
+const NO_DISTANCE: &str = "
+    create or replace function public.cosine_distance(public.vector, public.vector) returns float8
+        language plpgsql immutable strict as $$ begin raise 'no distance'; end $$";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_gently() {
@@ -102,5 +107,15 @@ async fn moves_gently() {
     wait_nothing_left(&cluster, &client).await;
     let run = CommandLine::new(client.base()).run(&["move", "show", &id.to_string()]).await;
     assert!(run.out.contains("done"), "{}", run.out);
+    a_graph_that_cannot_be_walked_holds_no_move_up(&cluster, shard, source).await;
     cluster.finish(&[]).await;
+}
+
+async fn a_graph_that_cannot_be_walked_holds_no_move_up(cluster: &Cluster, shard: u64, to: &WorkerPlace) {
+    let client = cluster.client();
+    sql::rows(&to.owner_dsn(), NO_DISTANCE).await;
+    let over = wait_over(&client, begin(&client, shard, &to.group).await).await;
+    assert_eq!(over["phase"], "done", "{over}");
+    let log = std::fs::read_to_string(cluster.folder().join(format!("logs/{}.log", to.name))).unwrap();
+    assert!(log.contains("a graph stays cold"), "it was tried");
 }

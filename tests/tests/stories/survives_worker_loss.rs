@@ -73,6 +73,7 @@ async fn survives_worker_loss() {
     cluster.kill_worker(gone).await;
     the_rest_goes_on(&client, &entries, &places, &gone.group).await;
     it_is_told_who_is_gone(&client, gone).await;
+    no_move_begins_with_it(&client, &places, gone, &layout.workers[0].group).await;
     cluster.start_member(&gone.name);
     all_is_well_again(&client, &entries).await;
 
@@ -176,6 +177,16 @@ async fn it_is_told_who_is_gone(client: &Client, gone: &WorkerPlace) {
     let told = (&worst["severity"], &worst["code"], &worst["subject"]);
     assert_eq!(told, (&json!("error"), &json!("worker-down"), &json!(format!("worker {}", gone.name))), "{findings}");
     client.get("/healthz").await.expect(200);
+}
+
+/// It would stand for minutes, and others would wait for it.
+async fn no_move_begins_with_it(client: &Client, places: &Places, gone: &WorkerPlace, other: &str) {
+    for (from, to) in [(gone.group.as_str(), other), (other, gone.group.as_str())] {
+        let asked = client.post("/v1/admin/moves", &json!({"shard": places.shards[from].first(), "to": to})).await;
+        let problem = asked.expect_problem(503, "shard-unavailable");
+        assert!(problem["detail"].as_str().unwrap().contains(&format!("of worker {} ", gone.name)), "{problem}");
+    }
+    assert_eq!(client.get("/v1/admin/moves").await.expect(200).json(), json!({"moves": []}));
 }
 
 async fn all_is_well_again(client: &Client, entries: &[Sample]) {
