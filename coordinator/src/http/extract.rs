@@ -39,8 +39,14 @@ pub(super) struct Body<T> {
 impl<T: DeserializeOwned + Send + 'static> FromRequest<App> for Body<T> {
     type Rejection = ApiError;
 
-    /// Reads the body, by the request's deadline: who sends slowly holds no place for longer.
     async fn from_request(request: Request, app: &App) -> Result<Self, ApiError> {
+        Self::read(request, app, parse).await
+    }
+}
+
+impl<T: Send + 'static> Body<T> {
+    /// Reads the body, by the request's deadline: who sends slowly holds no place for longer.
+    pub(super) async fn read(request: Request, app: &App, parse: fn(&[u8]) -> Answer<T>) -> Answer<Self> {
         if !is_json(request.headers()) {
             let detail = "the body must be application/json";
             return Err(Problem::new(ProblemCode::UnsupportedMediaType, detail).into());
@@ -99,7 +105,7 @@ fn body_problem(why: NoBody, app: &App) -> ApiError {
 }
 
 /// Parses JSON; the path to a fault is looked for only when there is one.
-fn parse<T: DeserializeOwned>(raw: &[u8]) -> Answer<T> {
+pub(super) fn parse<T: DeserializeOwned>(raw: &[u8]) -> Answer<T> {
     // serde would take an array for an object whose fields have no names.
     let is_array = raw.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'[');
     if is_array {

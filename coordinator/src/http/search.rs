@@ -2,6 +2,7 @@
 
 use super::extract::{Body, InPath, Json, Terms};
 use super::problem::Answer;
+use super::search_body::SearchBody;
 use super::session;
 use super::state::App;
 use crate::error::RequestError;
@@ -28,7 +29,7 @@ pub(super) async fn search(
     State(app): State<App>,
     InPath(collection): InPath<CollectionName>,
     terms: Terms,
-    body: Body<SearchRequest>,
+    SearchBody(body): SearchBody,
 ) -> Answer<Response> {
     let answer = measured(&app, &collection, &body.value, &terms).await?;
     let session = answer.session.clone();
