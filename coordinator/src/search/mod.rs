@@ -10,6 +10,7 @@ mod fanout;
 mod kept;
 mod like;
 mod members;
+mod part;
 mod race;
 mod recall;
 mod request;
@@ -22,12 +23,11 @@ use crate::next_primary::NextPrimary;
 use crate::targets::{Place, Target, Views};
 use crate::telemetry::Metrics;
 use crate::vectors;
-use crate::workers::knn::KnnRow;
+use crate::workers::knn_row::KnnRow;
 use crate::workers::{ShardError, Workers};
 use atoll_core::access::Grant;
 use atoll_core::freshness::SessionToken;
 use atoll_core::members::Hedges;
-use atoll_core::search::distance::Query;
 use atoll_core::search::merge::{MergeLimits, Ranked, merge, moved};
 use atoll_core::search::plan::{NEAR_TIES, ShardPlan, Wish};
 use atoll_core::search::unseen::Unseen;
@@ -103,10 +103,9 @@ struct Ran {
     expires_at: Option<SystemTime>,
 }
 
-/// A candidate with its distance: exact if it came with its vector, else the worker's until its vector is fetched.
+/// A candidate, and where it came from.
 struct Candidate {
     row: KnnRow,
-    distance: f64,
     /// Position of its shard among the targets.
     place: usize,
     /// Whether it has moved away from the query since it was found.
@@ -115,7 +114,7 @@ struct Candidate {
 
 impl Ranked for Candidate {
     fn distance(&self) -> f64 {
-        self.distance
+        self.row.distance
     }
     fn namespace(&self) -> &str {
         &self.row.namespace
@@ -300,7 +299,6 @@ impl Searcher {
         let answers = fan_out.run(members, answers_due).await;
         let fanout_ms = millis_since(started);
         let merging = Instant::now();
-        let query = Query::new(metric, vector.as_slice());
         let mut summary = Summary::default();
         let mut candidates = Vec::new();
         let mut unseen = Unseen::NOTHING;
@@ -309,19 +307,18 @@ impl Searcher {
             self.measure(fan_out.place(place), plan, ms);
             match rows {
                 Err(error) => failed.push((place, error)),
-                Ok(rows) => match re_ranked(&query, fan_out.place(place).pool.worker(), place, rows) {
-                    Ok(found) => {
-                        let moved = if search.explain { moved(&found) as u32 } else { 0 };
-                        let came = found.len() as u32;
-                        let part = ShardPart { walked, candidates: came, moved, hits: 0, started, queued, ms };
-                        summary.add(place, plan, part);
-                        let every_row = !answered_by.strategy.walks();
-                        summary.ran_out_of_time |= ran_out_of_time;
-                        unseen = unseen.and(Unseen::of_shard(every_row, answered_by.candidates as usize, &found));
-                        candidates.extend(found);
-                    }
-                    Err(error) => failed.push((place, error)),
-                },
+                Ok(rows) => {
+                    let before = candidates.len();
+                    candidates.extend(rows.into_iter().map(|row| Candidate { row, place, receded: false }));
+                    let found = &candidates[before..];
+                    let moved = if search.explain { moved(found) as u32 } else { 0 };
+                    let part =
+                        ShardPart { walked, candidates: found.len() as u32, moved, hits: 0, started, queued, ms };
+                    summary.add(place, plan, part);
+                    let every_row = !answered_by.strategy.walks();
+                    summary.ran_out_of_time |= ran_out_of_time;
+                    unseen = unseen.and(Unseen::of_shard(every_row, answered_by.candidates as usize, found));
+                }
             }
         }
         let failed = accept_missing_shards(search, &fan_out, failed)?;
@@ -333,7 +330,7 @@ impl Searcher {
         };
         let merge_ms = millis_since(merging);
 
-        let fetching = Fetching { members, fan_out: &fan_out, search, query: &query };
+        let fetching = Fetching { members, fan_out: &fan_out, search, metric, vector };
         let Winners { hits, places, failed: not_fetched, changed, outdated, cut_by_score, expires_at } =
             fetching.hits(merged, unseen, deadline).await;
         summary.times = Some(Times { merging, merge_ms, fetched: Instant::now() });
@@ -350,23 +347,6 @@ impl Searcher {
         let failures = failures.collect();
         Ok(Round { fan_out, summary, hits, failures, cut_by_score, changed, outdated, expires_at, fanout_ms, merge_ms })
     }
-}
-
-/// One shard's candidates with their distances.
-fn re_ranked(query: &Query<'_>, worker: &str, place: usize, rows: Vec<KnnRow>) -> Result<Vec<Candidate>, ShardError> {
-    let mut numbers = Vec::new();
-    rows.into_iter()
-        .map(|row| {
-            let distance = match row.distance(worker)? {
-                Some(distance) => distance,
-                None => {
-                    row.read_numbers(worker, &mut numbers)?;
-                    query.distance(&numbers)
-                }
-            };
-            Ok(Candidate { distance, row, place, receded: false })
-        })
-        .collect()
 }
 
 /// What one round of asking gave.

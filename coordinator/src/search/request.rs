@@ -11,7 +11,6 @@ use atoll_proto::entry::{EntryId, Include};
 use atoll_proto::problem::FieldError;
 use atoll_proto::search::{CachePolicy, Consistency, Partial, Profile, SearchRequest};
 use atoll_proto::{Durability, Metric, Namespace, Vector, limits};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ pub(super) struct CheckedSearch {
     pub(super) ef: Option<u32>,
     pub(super) exact: bool,
     pub(super) overfetch: f64,
-    pub(super) include: BTreeSet<Include>,
+    pub(super) include: Vec<Include>,
     pub(super) per_namespace: Option<u32>,
     /// As far as it makes a difference: where there is none to the primary, it is that.
     pub(super) consistency: Consistency,
@@ -109,14 +108,12 @@ pub(super) fn check(request: &SearchRequest, target: &Target) -> Result<CheckedS
     target.permit_scope(&scope)?;
     let others = request.like.iter().map(|entry| &entry.namespace).chain(request.exclude.iter().flatten());
     target.permit_each(others)?;
-    let mut exclude = request.exclude.clone().unwrap_or_default();
-    exclude.sort_unstable();
     Ok(CheckedSearch {
         vector: request.vector.clone(),
         like: request.like.clone(),
         k: request.k as usize,
         scope,
-        exclude: exclude.into(),
+        exclude: request.exclude.as_deref().map(distinct).unwrap_or_default().into(),
         filter,
         min_score: request.min_score,
         profile: request.profile,
@@ -124,7 +121,7 @@ pub(super) fn check(request: &SearchRequest, target: &Target) -> Result<CheckedS
         ef: request.ef,
         exact: request.exact,
         overfetch: request.overfetch,
-        include: request.include.iter().copied().collect(),
+        include: distinct(&request.include),
         per_namespace: request.group_by_namespace,
         consistency: consistency(request, target),
         max_staleness: max_staleness(request),
@@ -149,6 +146,14 @@ fn max_staleness(request: &SearchRequest) -> Option<Duration> {
     (request.consistency == Consistency::Eventual).then(|| Duration::from_millis(ms.into()))
 }
 
+/// Each once, in their order.
+fn distinct<T: Ord + Clone>(given: &[T]) -> Vec<T> {
+    let mut distinct = given.to_vec();
+    distinct.sort_unstable();
+    distinct.dedup();
+    distinct
+}
+
 fn in_range(wrong: &mut impl FnMut(&str, String), pointer: &str, given: u32, min: u32, max: u32) {
     if !(min..=max).contains(&given) {
         let name = pointer.trim_start_matches('/');
@@ -163,8 +168,7 @@ fn scope(request: &SearchRequest) -> Result<Scope, (&'static str, String)> {
                 let detail = format!("1 to {} namespaces, {} given", limits::SEARCH_NAMESPACES, namespaces.len());
                 return Err(("/namespaces", detail));
             }
-            let distinct: BTreeSet<Namespace> = namespaces.iter().cloned().collect();
-            Ok(Scope::Namespaces(distinct.into_iter().collect()))
+            Ok(Scope::Namespaces(distinct(namespaces)))
         }
         (None, Some(prefix), None) => {
             if Namespace::parse(prefix).is_err() {
@@ -178,6 +182,11 @@ fn scope(request: &SearchRequest) -> Result<Scope, (&'static str, String)> {
 }
 
 impl CheckedSearch {
+    /// How many of the first candidates of each of so many shards are likely to be hits that are shown without their vectors.
+    pub(super) fn likely_hits(&self, shards: u32) -> usize {
+        if shards == 1 && !self.include.contains(&Include::Vector) { self.k } else { 0 }
+    }
+
     /// The search for the neighbours of a stored entry, itself left out, whose vector is at hand.
     pub(super) fn for_stored(entry: EntryId, scope: Scope, k: usize) -> Self {
         Self {
@@ -193,7 +202,7 @@ impl CheckedSearch {
             ef: None,
             exact: false,
             overfetch: 2.0,
-            include: BTreeSet::new(),
+            include: Vec::new(),
             per_namespace: None,
             consistency: Consistency::Primary,
             max_staleness: None,

@@ -10,14 +10,14 @@ use super::fanout::FanOut;
 use super::members::{First, Members};
 use super::request::CheckedSearch;
 use crate::targets::Place;
-use crate::workers::knn::WideColumns;
+use crate::workers::knn_row::{KnnRow, Wide, WideColumns};
 use crate::workers::{ShardError, read};
 use atoll_core::search::distance::{Query, score};
 use atoll_core::search::merge::{Merged, merge};
 use atoll_core::search::unseen::Unseen;
 use atoll_proto::entry::{Entry, EntryId, Include};
 use atoll_proto::search::{Hit, ShortReason};
-use atoll_proto::{EntryKey, Namespace};
+use atoll_proto::{EntryKey, Metric, Namespace, Vector};
 use futures::future::join_all;
 use std::collections::{BTreeMap, HashMap};
 use std::time::SystemTime;
@@ -51,7 +51,9 @@ pub(super) struct Fetching<'a> {
     pub(super) members: &'a Members<'a>,
     pub(super) fan_out: &'a FanOut,
     pub(super) search: &'a CheckedSearch,
-    pub(super) query: &'a Query<'a>,
+    pub(super) metric: Metric,
+    /// What is looked for.
+    pub(super) vector: &'a Vector,
 }
 
 /// Candidates with all that hits show of them.
@@ -70,7 +72,7 @@ impl Fetching<'_> {
     /// Makes hits of the winners; `unseen` is what shards have not given.
     pub(super) async fn hits(&self, merged: Merged<Candidate>, unseen: Unseen, deadline: Instant) -> Winners {
         let Merged { hits: winners, reserve, mut cut_by_score } = merged;
-        let limits = self.search.merge_limits(self.query.metric());
+        let limits = self.search.merge_limits(self.metric);
         let fetched = match self.fan_out.fetches {
             true => {
                 let mut fetched = Box::pin(self.fetch(winners, reserve, deadline)).await;
@@ -83,20 +85,22 @@ impl Fetching<'_> {
         };
         let Fetched { candidates, mut failed, changed, receded, gave_up } = fetched;
         let outdated = gave_up || (receded && unseen.may_belong_to(&candidates, limits));
-        let mut read = Vec::with_capacity(candidates.len());
+        let (mut hits, mut places) = (Vec::with_capacity(candidates.len()), Vec::with_capacity(candidates.len()));
         let mut expires_at: Option<SystemTime> = None;
         for candidate in candidates {
             let place = candidate.place;
             match self.hit(candidate) {
                 Ok((hit, expires)) => {
-                    read.push((hit, place));
+                    hits.push(hit);
+                    places.push(place);
                     expires_at = expires_at.into_iter().chain(expires).min();
                 }
                 Err(error) => _ = failed.entry(place).or_insert(error),
             }
         }
-        read.retain(|(_, place)| !failed.contains_key(place));
-        let (hits, places) = read.into_iter().unzip();
+        if !failed.is_empty() {
+            (hits, places) = hits.into_iter().zip(places).filter(|(_, place)| !failed.contains_key(place)).unzip();
+        }
         Winners { hits, places, failed, changed, outdated, cut_by_score, expires_at }
     }
 
@@ -104,13 +108,13 @@ impl Fetching<'_> {
     async fn fetch(&self, winners: Vec<Candidate>, reserve: Vec<Candidate>, deadline: Instant) -> Fetched {
         let wanted = winners.len();
         let (mut next, mut reserve) = (winners, reserve.into_iter());
-        let mut fetched = Fetched::default();
+        let (mut fetched, query) = (Fetched::default(), Query::new(self.metric, self.vector.as_slice()));
         for _ in 0..ROUNDS_MAX {
             let mut stored = self.look_up(&next, &mut fetched.failed, deadline).await;
             for candidate in next {
                 let id = (candidate.row.namespace.clone(), candidate.row.key.clone());
                 let entry = stored.remove(&(candidate.place, id));
-                fetched.take(candidate, entry, self.query);
+                fetched.take(candidate, entry, &query);
             }
             let Fetched { candidates, failed, .. } = &mut fetched;
             let lost = |candidate: &Candidate| failed.contains_key(&candidate.place);
@@ -164,27 +168,12 @@ impl Fetching<'_> {
 
     /// Makes a hit of a winner; says when it expires, if it does.
     fn hit(&self, candidate: Candidate) -> Result<(Hit, Option<SystemTime>), ShardError> {
-        let Candidate { mut row, distance, place, .. } = candidate;
-        let worker = self.fan_out.place(place).pool.worker();
-        let expires_at = row.expires_at(worker)?;
-        let wide = row.wide_columns(worker)?;
-        let vector = match (self.search.include.contains(&Include::Vector), wide.vector) {
-            (true, Some(vector)) => Some(vector),
-            (true, None) => row.vector(worker)?,
-            (false, _) => None,
-        };
-        let hit = Hit {
-            namespace: row.namespace,
-            key: row.key,
-            score: score(self.query.metric(), distance),
-            distance,
-            version: row.version,
-            value: wide.value,
-            metadata: wide.metadata,
-            tags: wide.tags,
-            vector,
-        };
-        Ok((hit, expires_at))
+        let KnnRow { namespace, key, version, expires_at, distance, wide } = candidate.row;
+        let worker = self.fan_out.place(candidate.place).pool.worker();
+        let WideColumns { value, metadata, tags, vector } =
+            wide.columns(worker, self.search.include.contains(&Include::Vector))?;
+        let score = score(self.metric, distance);
+        Ok((Hit { namespace, key, score, distance, version, value, metadata, tags, vector }, expires_at))
     }
 }
 
@@ -198,11 +187,11 @@ impl Fetched {
             return;
         };
         let distance = query.distance(vector.as_slice());
-        candidate.receded = distance - candidate.distance > WORKERS_NOISE * candidate.distance.abs().max(1.0);
+        candidate.receded = distance - candidate.row.distance > WORKERS_NOISE * candidate.row.distance.abs().max(1.0);
         self.receded |= candidate.receded;
         self.changed |= candidate.receded || version != candidate.row.version;
-        (candidate.distance, candidate.row.version) = (distance, version);
-        candidate.row.fetched = Some(WideColumns { value, metadata, tags, vector: Some(vector) });
+        (candidate.row.distance, candidate.row.version) = (distance, version);
+        candidate.row.wide = Wide::Read(WideColumns { value, metadata, tags, vector: Some(vector) });
         self.candidates.push(candidate);
     }
 }

@@ -11,6 +11,9 @@ use tokio::time::Instant;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row, SimpleQueryMessage, Statement};
 
+/// Rows that a read has room for at first: the candidates of a usual search.
+const USUAL_ROWS: usize = 18;
+
 /// A statement and its values.
 pub(super) struct Bound<'a> {
     pub(super) text: &'a str,
@@ -153,23 +156,44 @@ pub(super) async fn read(
     statement: Bound<'_>,
     deadline: Instant,
 ) -> Result<Vec<Row>, ShardError> {
-    pool.run(deadline, async |session| ask(session, settings, &statement).await).await
+    pool.run(deadline, async |session| ask(session, settings, &statement, Ok).await).await?
 }
 
-/// The same on a session.
-pub(super) async fn ask(session: &Session, settings: &ReadSettings, statement: &Bound<'_>) -> Result<Vec<Row>, Error> {
+/// What was made of all rows, or why one could not be read: that is no failure of the connection.
+pub(super) type Rows<T> = Result<Vec<T>, ShardError>;
+
+/// The same on a session; each row is given to `read` as it arrives.
+pub(super) async fn ask<T>(
+    session: &Session,
+    settings: &ReadSettings,
+    statement: &Bound<'_>,
+    read: impl FnMut(Row) -> Result<T, ShardError>,
+) -> Result<Rows<T>, Error> {
     let prepared = session.prepare_for_read(statement.text, settings).await?;
-    ask_prepared(session, settings, &prepared, &statement.params).await
+    ask_prepared(session, settings, &prepared, &statement.params, read).await
 }
 
 /// The same with a statement that is prepared. All is sent when it is first polled.
-pub(super) async fn ask_prepared(
+pub(super) async fn ask_prepared<T>(
     session: &Session,
     settings: &ReadSettings,
     prepared: &Statement,
     params: &[&(dyn ToSql + Sync)],
-) -> Result<Vec<Row>, Error> {
-    let query = session.query(prepared, params);
+    mut read: impl FnMut(Row) -> Result<T, ShardError>,
+) -> Result<Rows<T>, Error> {
+    let query = async {
+        let mut arriving = pin!(session.query_raw(prepared, params.iter().copied()).await?);
+        let mut rows = Ok(Vec::with_capacity(USUAL_ROWS));
+        // To their end, also after one that can't be read: the connection is fit for use only then.
+        while let Some(row) = arriving.try_next().await? {
+            if let Ok(so_far) = &mut rows
+                && let Err(error) = read(row).map(|row| so_far.push(row))
+            {
+                rows = Err(error);
+            }
+        }
+        Ok(rows)
+    };
     let Some(change) = session.change_to(settings) else { return query.await };
     // Polled in this order for the first time, so sent in this order, in one flight.
     let (changed, rows) = join(session.batch_execute(&change), query).await;

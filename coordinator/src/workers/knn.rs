@@ -5,21 +5,20 @@
 
 use super::filter_sql::push_on_path;
 use super::flight::Bound;
+use super::knn_row::{KnnRow, Reader};
 use super::logged::{self, Logged, Watch};
 use super::read::ALIVE;
-use super::row;
 use super::session::ReadSettings;
 use super::statement::{Embedding, Statement};
 use super::{ShardError, ShardTable, WorkerPool, own_graphs};
 use atoll_core::filter::Expr;
 use atoll_core::search::alike::surely_nearest;
-use atoll_core::search::distance;
 use atoll_core::search::filtered::RowPath;
 use atoll_core::search::plan::{ShardPlan, Strategy};
 use atoll_proto::entry::{EntryId, Include};
-use atoll_proto::{Namespace, StoredMetadata, Vector, VectorType};
+use atoll_proto::{Namespace, Vector};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::time::Instant;
 use tokio_postgres::Row;
 
@@ -49,6 +48,8 @@ pub struct KnnQuery {
     pub without: Option<EntryId>,
     /// What candidates bring along.
     pub bring: Bring,
+    /// So many of the first candidates are likely to be hits, and to be shown without their vectors: they are read whole as they arrive.
+    pub likely_hits: usize,
     /// Strategy, number of candidates, ef.
     pub plan: ShardPlan,
     /// Namespaces among those asked for whose own graph is to be walked.
@@ -113,86 +114,6 @@ impl Scope {
     }
 }
 
-/// A candidate. Most don't win: what only winners need is left as the worker sent it.
-#[derive(Debug)]
-pub struct KnnRow {
-    /// Its namespace.
-    pub namespace: String,
-    /// Its key.
-    pub key: String,
-    /// Its version.
-    pub version: i64,
-    /// Its wide columns, if they were fetched after it.
-    pub fetched: Option<WideColumns>,
-    row: Row,
-    vector_type: VectorType,
-    /// What it brought along.
-    brought: Bring,
-}
-
-/// Wide columns of a winner, and its vector if the candidate came without; what was not asked for is none.
-#[derive(Debug, Default)]
-pub struct WideColumns {
-    /// Text.
-    pub value: Option<String>,
-    /// Metadata.
-    pub metadata: Option<StoredMetadata>,
-    /// Tags.
-    pub tags: Option<Vec<String>>,
-    /// Its vector.
-    pub vector: Option<Vector>,
-}
-
-/// Position of the time to live among the columns.
-const EXPIRES_AT: usize = 3;
-/// Position of the embedding, or of the distance in its place.
-const EMBEDDING: usize = 4;
-
-impl KnnRow {
-    /// Its vector's numbers, at the full precision of what is stored, in place of what `into` held.
-    pub fn read_numbers(&self, worker: &str, into: &mut Vec<f32>) -> Result<(), ShardError> {
-        row::read_numbers(worker, self.vector_type, &self.row, EMBEDDING, into)
-    }
-
-    /// Its distance, if the worker computed it.
-    pub fn distance(&self, worker: &str) -> Result<Option<f64>, ShardError> {
-        match self.brought {
-            Bring::Distance => self.row.try_get(EMBEDDING).map(Some).map_err(|error| ShardError::of(worker, error)),
-            Bring::Columns(_) => Ok(None),
-        }
-    }
-
-    /// Its vector, which it brought along.
-    pub fn vector(&self, worker: &str) -> Result<Option<Vector>, ShardError> {
-        row::embedding(worker, self.vector_type, &self.row, EMBEDDING)
-    }
-
-    /// When it expires, if it does.
-    pub fn expires_at(&self, worker: &str) -> Result<Option<SystemTime>, ShardError> {
-        self.row.try_get(EXPIRES_AT).map_err(|error| ShardError::of(worker, error))
-    }
-
-    /// Its wide columns, fetched or brought along.
-    pub fn wide_columns(&mut self, worker: &str) -> Result<WideColumns, ShardError> {
-        if let Some(columns) = self.fetched.take() {
-            return Ok(columns);
-        }
-        let failed = |error| ShardError::of(worker, error);
-        let mut columns = WideColumns::default();
-        // After the embedding, as the statement names them.
-        let wide = self.brought.wide().iter().filter(|include| **include != Include::Vector);
-        for (column, include) in (EMBEDDING + 1..).zip(wide) {
-            match include {
-                Include::Value => columns.value = self.row.try_get(column).map_err(failed)?,
-                Include::Metadata => columns.metadata = row::metadata(worker, &self.row, column)?,
-                Include::Tags => columns.tags = self.row.try_get(column).map_err(failed)?,
-                Include::Vector => {}
-            }
-        }
-        Ok(columns)
-    }
-}
-
 /// What a shard gave.
 #[derive(Debug)]
 pub struct Nearest {
@@ -218,10 +139,18 @@ pub async fn nearest(
     let statement = statement(table, query);
     let statement = Bound { text: &statement.text, params: statement.params() };
     let (asked, mut queued) = (Instant::now(), Duration::ZERO);
+    let (worker, tells_given) = (pool.worker(), own_graphs::tells_given(query));
+    let (mut reader, mut told) = (Reader::new(worker, table, query), None);
+    let read = |row: Row| {
+        if tells_given && told.is_none() {
+            told = Some(row.try_get::<_, Vec<i64>>(own_graphs::GIVEN).map_err(|error| ShardError::of(worker, error))?);
+        }
+        reader.read(row)
+    };
     let Logged { value: rows, log } = pool
         .run(deadline, async |session| {
             queued = asked.elapsed();
-            let rows = logged::ask(session, &settings, &statement, watch).await;
+            let rows = logged::ask(session, &settings, &statement, watch, read).await;
             // Each text takes megabytes of the server's memory, as long as it is kept.
             if query.is_rare {
                 session.is_rare(statement.text);
@@ -232,40 +161,13 @@ pub async fn nearest(
     if !in_background {
         pool.note_search(asked.elapsed().saturating_sub(queued));
     }
-    let told = match rows.first() {
-        Some(row) if own_graphs::tells_given(query) => {
-            let given: Vec<i64> =
-                row.try_get(own_graphs::GIVEN).map_err(|error| ShardError::of(pool.worker(), error))?;
-            Some(given.into_iter().map(|rows| usize::try_from(rows).unwrap_or_default()).collect())
-        }
-        Some(_) | None => None,
-    };
-    let rows = rows.into_iter().map(|row| knn_row(pool.worker(), table, query, row));
-    let rows = rows.collect::<Result<Vec<_>, _>>()?;
+    let rows = rows?;
     let given = match told {
-        Some(given) => given,
-        None if query.plan.strategy.walks() => vec![given_by_one_graph(pool.worker(), table, query, &rows)?],
+        Some(told) => told.into_iter().map(|rows| usize::try_from(rows).unwrap_or_default()).collect(),
+        None if query.plan.strategy.walks() => vec![surely_nearest(table.settings.metric, &rows, |row| row.distance)],
         None => Vec::new(),
     };
     Ok(Logged { value: Nearest { rows, given, queued }, log })
-}
-
-/// How many of one graph's rows are surely the nearest.
-fn given_by_one_graph(
-    worker: &str,
-    table: &ShardTable,
-    query: &KnnQuery,
-    rows: &[KnnRow],
-) -> Result<usize, ShardError> {
-    let metric = table.settings.metric;
-    let (wanted, mut numbers) = (distance::Query::new(metric, query.vector.as_slice()), Vec::new());
-    surely_nearest(metric, rows.len(), |i| match rows[i].distance(worker)? {
-        Some(distance) => Ok(distance),
-        None => {
-            rows[i].read_numbers(worker, &mut numbers)?;
-            Ok(wanted.distance(&numbers))
-        }
-    })
 }
 
 /// What the statement wants set.
@@ -335,10 +237,11 @@ pub(super) fn statement(table: &ShardTable, query: &KnnQuery) -> Statement {
 
 /// What to select, but for the distance.
 fn columns(query: &KnnQuery) -> String {
-    let mut columns = match query.bring {
-        Bring::Distance => "namespace, key, version, expires_at".to_owned(),
-        Bring::Columns(_) => "namespace, key, version, expires_at, embedding".to_owned(),
-    };
+    let mut columns = String::with_capacity(80);
+    columns.push_str(match query.bring {
+        Bring::Distance => "namespace, key, version, expires_at",
+        Bring::Columns(_) => "namespace, key, version, expires_at, embedding",
+    });
     for include in query.bring.wide() {
         columns.push_str(match include {
             Include::Value => ", value",
@@ -416,19 +319,6 @@ pub(super) fn push_scope(sql: &mut Statement, scope: &Scope) {
             sql.push("true");
         }
     }
-}
-
-fn knn_row(worker: &str, table: &ShardTable, query: &KnnQuery, row: Row) -> Result<KnnRow, ShardError> {
-    let failed = |error| ShardError::of(worker, error);
-    Ok(KnnRow {
-        namespace: row.try_get(0).map_err(failed)?,
-        key: row.try_get(1).map_err(failed)?,
-        version: row.try_get(2).map_err(failed)?,
-        fetched: None,
-        row,
-        vector_type: table.settings.vector_type,
-        brought: query.bring.clone(),
-    })
 }
 
 #[cfg(test)]

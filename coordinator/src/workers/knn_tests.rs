@@ -52,6 +52,7 @@ fn query(scope: Scope, share: Option<f64>) -> KnnQuery {
         }),
     };
     KnnQuery {
+        likely_hits: 0,
         vector: Vector::new(vec![1.0; 384]).unwrap(),
         scope,
         exclude: Arc::default(),

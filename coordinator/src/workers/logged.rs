@@ -3,7 +3,7 @@
 //! All goes in one flight, each statement with a snapshot of its own: the position before the read, the read, the position after it,
 //! and the generation last. A log never goes back while a connection lasts, so a generation that is no newer then was none before.
 
-use super::flight::{self, Bound};
+use super::flight::{self, Bound, Rows};
 use super::session::{ReadSettings, Session};
 use super::{ShardError, WorkerPool};
 use atoll_core::freshness::LogSpan;
@@ -53,29 +53,31 @@ pub(super) async fn read(
     watch: Watch,
     deadline: Instant,
 ) -> Result<Logged<Vec<Row>>, ShardError> {
-    pool.run(deadline, async |session| ask(session, settings, &statement, watch).await).await
+    pool.run(deadline, async |session| ask(session, settings, &statement, watch, Ok).await).await?.and_then(|rows| rows)
 }
 
-/// The same on a session.
-pub(super) async fn ask(
+/// The same on a session; each row is given to `read` as it arrives.
+pub(super) async fn ask<T>(
     session: &Session,
     settings: &ReadSettings,
     statement: &Bound<'_>,
     watch: Watch,
-) -> Result<Logged<Vec<Row>>, Error> {
+    read: impl FnMut(Row) -> Result<T, ShardError>,
+) -> Result<Logged<Rows<T>>, Error> {
     match watch {
-        Watch::Nothing => Ok(Logged { value: flight::ask(session, settings, statement).await?, log: None }),
+        Watch::Nothing => Ok(Logged { value: flight::ask(session, settings, statement, read).await?, log: None }),
         // On the heap, so that the usual way does not carry its room along.
-        Watch::After | Watch::Around => Box::pin(ask_watched(session, settings, statement, watch)).await,
+        Watch::After | Watch::Around => Box::pin(ask_watched(session, settings, statement, watch, read)).await,
     }
 }
 
-async fn ask_watched(
+async fn ask_watched<T>(
     session: &Session,
     settings: &ReadSettings,
     statement: &Bound<'_>,
     watch: Watch,
-) -> Result<Logged<Vec<Row>>, Error> {
+    read: impl FnMut(Row) -> Result<T, ShardError>,
+) -> Result<Logged<Rows<T>>, Error> {
     let is_around = watch == Watch::Around;
     let prepared = session.prepare_for_read(statement.text, settings).await?;
     let position = session.prepare_for_read(POSITION, settings).await?;
@@ -84,7 +86,7 @@ async fn ask_watched(
         false => None,
     };
     let before: OptionFuture<_> = is_around.then(|| session.query_one(&position, &[])).into();
-    let read = flight::ask_prepared(session, settings, &prepared, &statement.params);
+    let read = flight::ask_prepared(session, settings, &prepared, &statement.params, read);
     let after = session.query_one(&position, &[]);
     let generation: OptionFuture<_> = generation.as_ref().map(|text| session.query_one(text, &[])).into();
     // Polled in this order for the first time, so sent in this order. All are waited for, also after a failure.

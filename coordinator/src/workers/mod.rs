@@ -13,6 +13,7 @@ mod filter_sql;
 mod flight;
 pub mod idempotency;
 pub mod knn;
+pub mod knn_row;
 mod logged;
 mod member_load;
 mod own_graphs;

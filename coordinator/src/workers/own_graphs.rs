@@ -26,15 +26,18 @@ pub(super) fn tells_given(query: &KnnQuery) -> bool {
 
 /// Appends the statement to `sql`, whose first value is the vector. Rows that bring their distance have it after their `columns`.
 pub(super) fn push(sql: &mut Statement, table: &ShardTable, query: &KnnQuery, columns: &str) {
-    let (distance, from) = (format!("embedding {} $1", table.operator()), format!("from {}", table.quoted()));
+    let (distance, from) = (["embedding ", table.operator(), " $1"].concat(), table.quoted());
     let conditions = conditions(sql, query);
     if let ([only], false) = (query.graphs.as_slice(), has_rest(query)) {
-        let distance_too = if brings_distance(query) { format!(", {distance} as distance") } else { String::new() };
-        sql.push(&format!("select {columns}{distance_too} {from}"));
+        sql.push("select ").push(columns);
+        if brings_distance(query) {
+            sql.push(", ").push(&distance).push(" as distance");
+        }
+        sql.push(" from ").push(&from);
         push_walk(sql, query, only, &distance, &conditions);
         return;
     }
-    let select = format!("select {columns}, {distance} as distance {from}");
+    let select = format!("select {columns}, {distance} as distance from {from}");
     for (i, namespace) in query.graphs.iter().enumerate() {
         sql.push(&format!("{} graph_{i} as materialized ({select}", if i == 0 { "with" } else { "," }));
         push_walk(sql, query, namespace, &distance, &conditions);
@@ -76,7 +79,8 @@ fn brings_distance(query: &KnnQuery) -> bool {
 }
 
 fn push_walk(sql: &mut Statement, query: &KnnQuery, namespace: &Namespace, distance: &str, conditions: &str) {
-    sql.push(&format!(" where namespace = '{namespace}' and {conditions} order by {distance}"));
+    sql.push(" where namespace = '").push(namespace.as_str()).push("' and ").push(conditions);
+    sql.push(" order by ").push(distance);
     push_limit(sql, query);
 }
 
@@ -166,6 +170,7 @@ mod tests {
             filter: Some(Arc::new(atoll_core::filter::check(&filter, "").unwrap())),
             without: None,
             bring: Bring::Distance,
+            likely_hits: 0,
             plan: ShardPlan { strategy: Strategy::OwnGraphs, candidates: 18, per_namespace: None, ef: 40, why: "" },
             graphs: names(&["a", "b"]),
             is_rare: false,

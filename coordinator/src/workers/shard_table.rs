@@ -4,6 +4,7 @@
 use atoll_core::routing::ShardRoute;
 use atoll_proto::agent::{IDEMPOTENCY_TABLE, REFERENCE_SCHEMA};
 use atoll_proto::{CollectionName, CollectionSettings, Distribution, Metric, VectorType};
+use std::borrow::Cow;
 use std::sync::Arc;
 
 /// A collection's table in one place.
@@ -37,12 +38,12 @@ impl ShardTable {
 
     /// `"schema"."table"`.
     pub fn quoted(&self) -> String {
-        format!("{}.{}", quote(&self.schema), quote(self.table.as_str()))
+        qualified(&self.schema, self.table.as_str())
     }
 
     /// The table of outcomes beside it.
     pub fn idempotency(&self) -> String {
-        format!("{}.{}", quote(&self.schema), quote(IDEMPOTENCY_TABLE))
+        qualified(&self.schema, IDEMPOTENCY_TABLE)
     }
 
     /// Whether rows have an embedding.
@@ -70,10 +71,12 @@ impl ShardTable {
 
 /// The table of outcomes in a shard.
 pub fn idempotency_table(route: &ShardRoute) -> String {
-    format!("{}.{}", quote(&route.schema), quote(IDEMPOTENCY_TABLE))
+    qualified(&route.schema, IDEMPOTENCY_TABLE)
 }
 
-/// A quoted identifier. Names never hold a quote; doubled all the same, so that this is right without knowing that.
-fn quote(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
+/// `"schema"."table"`. Names never hold a quote; doubled all the same, so that this is right without knowing that.
+fn qualified<'a>(schema: &'a str, table: &'a str) -> String {
+    let escaped =
+        |name: &'a str| if name.contains('"') { Cow::Owned(name.replace('"', "\"\"")) } else { Cow::Borrowed(name) };
+    ["\"", &escaped(schema), "\".\"", &escaped(table), "\""].concat()
 }

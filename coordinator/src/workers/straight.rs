@@ -99,8 +99,8 @@ impl Straight {
     pub async fn run(&self, statement: &ReadyStatement) -> Result<usize, ShardError> {
         match &statement.flight {
             Flight::Read(settings, statement) => {
-                let read = async |session: &Session| flight::ask(session, settings, &bound(statement)).await;
-                Ok(self.with_session(read).await?.len())
+                let read = async |session: &Session| flight::ask(session, settings, &bound(statement), Ok).await;
+                Ok(self.with_session(read).await??.len())
             }
             Flight::Write(transaction, parts) => {
                 let write = async |session: &Session| flight::fly(session, transaction, &parts.statements()).await;

@@ -13,23 +13,17 @@ pub const SAME: f64 = 0.001;
 /// Nothing lies nearer than this, but for inner products: who looks for what was said so often has found it.
 pub const NOUGHT: f64 = 1e-6;
 
-/// How many of a walk's candidates surely belong to the nearest rows. `distance` gives that of each, in the order of the walk: rising.
-pub fn surely_nearest<E>(
-    metric: Metric,
-    candidates: usize,
-    mut distance: impl FnMut(usize) -> Result<f64, E>,
-) -> Result<usize, E> {
-    let Some(mut nearer) = candidates.checked_sub(1) else { return Ok(0) };
-    let last = distance(nearer)?;
+/// How many of a walk's candidates surely belong to the nearest rows. They are in the order of the walk: `distance` rises.
+pub fn surely_nearest<T>(metric: Metric, candidates: &[T], distance: impl Fn(&T) -> f64) -> usize {
+    let Some(last) = candidates.last().map(&distance) else { return 0 };
     if metric != Metric::Dot && last <= NOUGHT {
-        return Ok(candidates);
+        return candidates.len();
     }
-    let below = last - last.abs() * SAME / candidates as f64;
-    while nearer > 0 && distance(nearer - 1)? >= below {
-        nearer -= 1;
+    let below = last - last.abs() * SAME / candidates.len() as f64;
+    match candidates.iter().rev().take_while(|candidate| distance(candidate) >= below).count() {
+        1 => candidates.len(),
+        as_far => candidates.len() - as_far,
     }
-    let is_alone = candidates - nearer == 1;
-    Ok(if is_alone { candidates } else { nearer })
 }
 
 #[cfg(test)]
@@ -37,8 +31,7 @@ mod tests {
     use super::*;
 
     fn sure(metric: Metric, distances: &[f64]) -> usize {
-        let distance = |i: usize| Ok::<_, std::convert::Infallible>(distances[i]);
-        surely_nearest(metric, distances.len(), distance).unwrap_or_else(|never| match never {})
+        surely_nearest(metric, distances, |distance| *distance)
     }
 
     #[test]

@@ -147,6 +147,7 @@ impl Floor {
             filter: filter.cloned(),
             without: None,
             bring: bring.clone(),
+            likely_hits: 0,
             plan,
             graphs: explained.graphs.clone(),
             is_rare: false,

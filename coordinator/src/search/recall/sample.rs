@@ -1,7 +1,7 @@
 //! Stored entries of several shards, taken at random.
 
 use super::super::Searcher;
-use super::super::fanout::scopes;
+use super::super::part::scopes;
 use crate::error::RequestError;
 use crate::targets::{Place, Target, read_at};
 use crate::workers::knn::Scope;
