@@ -154,8 +154,9 @@ impl Keeper {
             let copies = match copies::in_sample(self.session().await?, graph).await {
                 Ok(copies) => copies,
                 Err(error) if error.is_lost() => return Err(error),
-                // Somebody has the table for himself, or it has just moved away.
+                // Somebody has the table for himself, or it has just moved away; or it is needed, which is no time that ran out.
                 Err(error) if error.is_locked() || error.is_gone() => continue,
+                Err(error) if error.is_cancelled() && began.elapsed() < LOOK_LIMIT => continue,
                 Err(error) => {
                     tracing::warn!(schema, %collection, namespace, error = chain(&error), "graph not looked into for copies");
                     Vec::new()
