@@ -15,6 +15,9 @@ pub enum RequestError {
     /// There is no such collection.
     #[error("there is no collection {0}")]
     CollectionNotFound(CollectionName),
+    /// A collection was dropped that a backup was still to read, or held.
+    #[error("collection {0} was dropped during the backup")]
+    DroppedDuringBackup(CollectionName),
     /// The collection's tables are not all there yet.
     #[error("collection {0} is being made")]
     CollectionNotReady(CollectionName),
@@ -131,6 +134,10 @@ impl RequestError {
             RequestError::CollectionNotFound(name) => Problem::new(
                 ProblemCode::CollectionNotFound,
                 format!("there is no collection {name}; GET /v1/collections lists them"),
+            ),
+            RequestError::DroppedDuringBackup(name) => Problem::new(
+                ProblemCode::CollectionNotFound,
+                format!("collection {name} was dropped during the backup, which ends it; take the backup again"),
             ),
             RequestError::CollectionNotReady(name) => Problem::new(
                 ProblemCode::ShardUnavailable,

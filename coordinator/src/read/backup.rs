@@ -10,10 +10,11 @@ use crate::targets::{HAND_OVER_WAIT, Place, Target};
 use crate::workers::ShardError;
 use crate::workers::snapshot::Snapshot;
 use atoll_core::access::{Grant, Touched};
-use atoll_proto::WorkerId;
+use atoll_core::catalog::Catalog;
 use atoll_proto::backup::{BackupEnd, BackupHead, BackupMark, FORMAT, SavedCollection};
 use atoll_proto::collection::CollectionState;
 use atoll_proto::entry::Entry;
+use atoll_proto::{CollectionId, CollectionName, WorkerId};
 use futures::future::try_join_all;
 use jiff::Timestamp;
 use std::collections::BTreeMap;
@@ -41,6 +42,7 @@ struct Moments {
 
 /// A collection, and where its tables are: the server, and the table's number there.
 struct Part {
+    id: CollectionId,
     collection: SavedCollection,
     tables: Vec<(WorkerId, usize, Place)>,
 }
@@ -65,8 +67,13 @@ impl Reader {
             within_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
         };
         let (out, items) = mpsc::channel(AHEAD);
+        let held: Vec<_> = moments.collections.iter().map(|part| (part.id, part.collection.name.clone())).collect();
+        let views = self.views.clone();
         let producer = tokio::spawn(async move {
             if let Err(error) = moments.read(head, &out).await {
+                // A drop ends the sessions that hold its tables, whichever collection they read just then.
+                let dropped = first_dropped(&views.borrow().catalog, &held);
+                let error = dropped.map_or(error, RequestError::DroppedDuringBackup);
                 // Nobody listens any more, or is told why the stream ends.
                 let _ = out.send(Err(error)).await;
             }
@@ -78,9 +85,9 @@ impl Reader {
     async fn moments(&self, grant: &Grant) -> Result<Result<Moments, (Place, ShardError)>, RequestError> {
         let view = self.views.borrow().clone();
         let active = |state| matches!(state, CollectionState::Active);
-        let names = view.catalog.collections.values().filter(|collection| active(collection.state));
+        let names = view.catalog.collections.iter().filter(|(_, collection)| active(collection.state));
         let (mut collections, mut servers) = (Vec::new(), BTreeMap::new());
-        for name in names.map(|collection| &collection.name) {
+        for (id, name) in names.map(|(id, collection)| (*id, &collection.name)) {
             let target = match Target::find(&self.views, name, grant) {
                 Ok(target) => target,
                 // It is being dropped since.
@@ -95,7 +102,7 @@ impl Reader {
                 there.push(place.table);
             }
             let collection = SavedCollection { name: name.clone(), settings: target.collection.settings.clone() };
-            collections.push(Part { collection, tables });
+            collections.push(Part { id, collection, tables });
         }
         let taking = servers.into_iter().map(|(worker, (place, tables))| async move {
             match Snapshot::take(place.pool.clone(), tables).await {
@@ -108,6 +115,12 @@ impl Reader {
     }
 }
 
+/// The first of these collections that is gone or going, also if another one has its name by now.
+fn first_dropped(catalog: &Catalog, held: &[(CollectionId, CollectionName)]) -> Option<CollectionName> {
+    let stays = |id| catalog.collections.get(id).is_some_and(|now| now.state != CollectionState::Dropping);
+    held.iter().find(|(id, _)| !stays(id)).map(|(_, name)| name.clone())
+}
+
 impl Moments {
     async fn read(
         mut self,
@@ -117,7 +130,7 @@ impl Moments {
         let tell = async |mark| out.send(Ok(Saved::Mark(mark))).await.map_err(|_| RequestError::Deadline);
         tell(BackupMark::Backup(head)).await?;
         let mut entries = 0;
-        for Part { collection, tables } in self.collections {
+        for Part { collection, tables, .. } in self.collections {
             tell(BackupMark::Collection(collection)).await?;
             for (worker, number, place) in tables {
                 let snapshot = self.snapshots.get_mut(&worker).expect("each server of a table has its moment");

@@ -119,6 +119,22 @@ async fn a_backup_reads_a_shard_that_moves_away_to_its_end() {
     cluster.finish(&[]).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_that_a_drop_ends_says_so() {
+    let options = ClusterOptions { shards: 1, ..ClusterOptions::new("backs_up_what_is_dropped") };
+    let cluster = Cluster::start(options.workers(1)).await;
+    let client = cluster.client();
+    for name in ["notes", "later"] {
+        client.put(&format!("/v1/collections/{name}"), &json!({})).await.expect(201);
+    }
+    assert_eq!(client.import("notes", lines(&"long ".repeat(2_000))).await["written"], LONG_ENTRIES);
+    let backup = SlowExport::of_all(&client).await;
+    client.delete("/v1/collections/later").await.expect(200);
+    let problem = backup.end().await.map(|lines| lines.len()).unwrap_err();
+    assert!(problem.contains("collection later was dropped during the backup"), "{problem}");
+    cluster.finish(&["export ended early"]).await;
+}
+
 /// What another cluster, with another number of shards, has after it took a backup.
 async fn restored_elsewhere(backup: &[u8]) -> (Vec<Value>, Vec<Value>) {
     let options = ClusterOptions { shards: 7, ..ClusterOptions::new("backs_up_elsewhere") };
