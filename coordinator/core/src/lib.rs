@@ -19,6 +19,7 @@ pub mod catalog;
 pub mod failover;
 pub mod filter;
 pub mod findings;
+mod first_few;
 pub mod freshness;
 pub mod loads;
 pub mod members;

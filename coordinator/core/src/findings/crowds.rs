@@ -1,10 +1,8 @@
 //! Graphs that are not walked, because copies of a few vectors crowd them.
 
+use crate::first_few::first_few;
 use atoll_proto::finding::{Finding, FindingCode, Severity};
 use std::collections::BTreeMap;
-
-/// Graphs that one finding names.
-const NAMED_MAX: usize = 5;
 
 /// A graph that its agent withholds from searches.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,18 +26,15 @@ pub(super) fn of_crowded_graphs(graphs: &[CrowdedGraph]) -> impl Iterator<Item =
         };
         by_collection.entry(collection).or_default().push(name);
     }
-    by_collection.into_iter().map(|(collection, mut names)| {
-        let more = names.len().saturating_sub(NAMED_MAX);
-        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        names.truncate(NAMED_MAX);
+    by_collection.into_iter().map(|(collection, names)| {
         Finding {
             severity: Severity::Warning,
             code: FindingCode::GraphCrowded,
             subject: format!("collection {collection}"),
             detail: format!(
-                "hundreds of entries share a vector in {}{more}, and would hide others from a walk: searches look at every row \
+                "hundreds of entries share a vector in {}, and would hide others from a walk: searches look at every row \
                  there, which is slower",
-                names.join(", ")
+                first_few(names.into_iter())
             ),
             action: "store what comes again and again once, under one key, and delete its copies; the graph is then walked again"
                 .to_owned(),

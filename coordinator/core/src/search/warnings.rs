@@ -2,6 +2,7 @@
 //! should be there, work that is paid for and changes nothing, time lost. Takes values, returns values.
 
 use super::filtered::RowPath;
+use crate::first_few::first_few;
 use atoll_proto::agent::{GRAPH_FROM_ROWS, GRAPHS_MAX};
 use atoll_proto::explain::{SearchWarning, ShardExplain, ShardRun, WarningCode};
 use atoll_proto::{Namespace, ShardId};
@@ -18,8 +19,6 @@ const SLOW_FACTOR: f64 = 3.0;
 const SLOW_FROM_MS: f64 = 5.0;
 /// Share of the deadline that is close to all of it.
 const CLOSE_SHARE: f64 = 0.8;
-/// Namespaces that one warning names.
-const NAMED_MAX: usize = 5;
 
 /// What agents have told of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -150,10 +149,7 @@ fn graph_crowded(evidence: &Evidence<'_>) -> Option<SearchWarning> {
 /// The largest of some namespaces with their rows, for people.
 fn largest(mut namespaces: Vec<(Namespace, u64)>) -> String {
     namespaces.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
-    let more = namespaces.len().saturating_sub(NAMED_MAX);
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    let names = namespaces.iter().take(NAMED_MAX).map(|(namespace, rows)| format!("{namespace} ({rows} rows)"));
-    names.collect::<Vec<_>>().join(", ") + &more
+    first_few(namespaces.iter().map(|(namespace, rows)| format!("{namespace} ({rows} rows)")))
 }
 
 fn graphs_many(evidence: &Evidence<'_>) -> Option<SearchWarning> {
