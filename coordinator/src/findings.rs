@@ -7,9 +7,7 @@ use crate::search::Recall;
 use crate::targets::Target;
 use atoll_core::access::{Grant, Touched};
 use atoll_core::catalog::{Catalog, Group};
-use atoll_core::findings::{
-    CrowdedGraph, Known, KnownCopy, KnownGroup, KnownMember, KnownMove, KnownWorker, MissingGraph, findings,
-};
+use atoll_core::findings::{Known, KnownCopy, KnownGroup, KnownMember, KnownMove, KnownWorker, MissingGraph, findings};
 use atoll_core::routing::{RoutingTable, ShardRoute};
 use atoll_proto::agent::{GRAPH_FROM_ROWS, GRAPHS_MAX, NamespaceRows, TableStats};
 use atoll_proto::build::{BuildState, GraphBuild};
@@ -151,7 +149,7 @@ impl Findings {
                 .map(|(_, collection)| (collection.name.to_string(), collection.state))
                 .collect(),
             graphs_missing: graphs_missing.collect(),
-            graphs_crowded: crowded_graphs(&view, &self.board),
+            graphs_crowded: self.board.crowded_graphs(&view),
             promises_broken: self.recall.broken_promises(&view),
             copies_behind: copies_behind.collect(),
             moves: moves.collect(),
@@ -218,42 +216,25 @@ fn still_missing(before: &Missing, absent: Vec<((CollectionName, String), u64, O
 /// largest of them, with their rows, and what becomes of it.
 fn absent_graphs(view: &Arc<RoutingTable>, board: &AgentBoard) -> Vec<((CollectionName, String), u64, Outlook)> {
     let mut absent = Vec::new();
-    for (scope, worker, table) in tables_with_vectors(view, board) {
-        if scope == IndexScope::Shard {
+    for name in view.catalog.collections.values().map(|collection| &collection.name) {
+        let Some(collection) = view.collection(name) else { continue };
+        let settings = &collection.settings;
+        if settings.dimensions.is_none() || settings.index.scope == IndexScope::Shard {
             continue;
         }
-        let status = board.status(worker);
-        let builds = status.as_deref().map_or(&[][..], |status| status.builds.as_slice());
-        for large in without_graph(&table) {
-            let outlook = outlook(&table, &large, builds);
-            absent.push(((table.collection.clone(), large.namespace), large.rows, outlook));
-        }
-    }
-    absent
-}
-
-fn crowded_graphs(view: &Arc<RoutingTable>, board: &AgentBoard) -> Vec<CrowdedGraph> {
-    let of_table = |(_, _, TableStats { shard, collection, crowded, .. })| {
-        let shard = shard.map(|shard| shard.0);
-        crowded.into_iter().map(move |namespace| CrowdedGraph { collection: collection.to_string(), shard, namespace })
-    };
-    tables_with_vectors(view, board).into_iter().flat_map(of_table).collect()
-}
-
-/// Tables that searches read and that were counted, each with where its collection wants graphs, and its primary.
-fn tables_with_vectors(view: &Arc<RoutingTable>, board: &AgentBoard) -> Vec<(IndexScope, WorkerId, TableStats)> {
-    let mut tables = Vec::new();
-    for name in view.catalog.collections.values().map(|collection| &collection.name) {
-        let Some(collection) = view.collection(name).filter(|one| one.settings.dimensions.is_some()) else { continue };
-        let scope = collection.settings.index.scope;
         let (collection, grant) = (collection.clone(), Grant::everything());
         let target = Target { view: view.clone(), name: name.clone(), collection, grant };
         for route in target.routes(Touched::All).unwrap_or_default() {
-            let table = board.table(target.table_of(route), name);
-            tables.extend(table.map(|table| (scope, route.primary.worker, table)));
+            let Some(table) = board.table(target.table_of(route), name) else { continue };
+            let status = board.status(route.primary.worker);
+            let builds = status.as_deref().map_or(&[][..], |status| status.builds.as_slice());
+            for large in without_graph(&table) {
+                let outlook = outlook(&table, &large, builds);
+                absent.push(((name.clone(), large.namespace), large.rows, outlook));
+            }
         }
     }
-    tables
+    absent
 }
 
 /// Of one table: a namespace beyond the most graphs that a table has is no cause for alarm, for nothing is about to change it.

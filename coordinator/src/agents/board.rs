@@ -6,6 +6,7 @@ use crate::freshness::Freshness;
 use crate::internal_client::CallError;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::failover::{Lately, serves};
+use atoll_core::findings::CrowdedGraph;
 use atoll_core::freshness::Position;
 use atoll_core::members::is_too_old;
 use atoll_core::rebalance::ShardSize;
@@ -222,6 +223,19 @@ impl AgentBoard {
     /// the whole table.
     pub fn graphs(&self, shard: Option<ShardId>, collection: &CollectionName) -> (Vec<(Namespace, u64)>, bool) {
         self.round().graphs.get(&(shard, collection.clone())).cloned().unwrap_or_default()
+    }
+
+    /// Graphs that agents withhold from searches, of the collections that there are.
+    pub fn crowded_graphs(&self, view: &RoutingTable) -> Vec<CrowdedGraph> {
+        let mut graphs = Vec::new();
+        for table in self.round().tables.values().filter(|table| view.collection(&table.collection).is_some()) {
+            graphs.extend(table.crowded.iter().map(|namespace| CrowdedGraph {
+                collection: table.collection.to_string(),
+                shard: table.shard.map(|shard| shard.0),
+                namespace: namespace.clone(),
+            }));
+        }
+        graphs
     }
 
     fn round(&self) -> Arc<Round> {
