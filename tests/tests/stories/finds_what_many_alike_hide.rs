@@ -52,9 +52,13 @@ async fn a_crowded_graph_is_not_walked(client: &Client, chat: &[Sample]) {
         poll::until("the crowd to be noticed", PATIENCE, async || crowded(client).await.ok_or_else(String::new)).await;
     assert!(told.contains(" in chat, and "), "{told}");
     for entry in chat.iter().filter(|entry| entry.key.starts_with("near")) {
-        let answer = search(client, &json!(["chat"]), entry, 1).await;
-        assert_eq!(answer["hits"][0]["key"], json!(entry.key), "{answer}");
-        assert_eq!(answer["plan"]["strategies"]["exact"], 1, "{answer}");
+        for k in [1, 10] {
+            let alone = search(client, &json!(["chat"]), entry, k).await;
+            assert_eq!(alone["plan"]["strategies"]["exact"], 1, "{alone}");
+            for answer in [alone, search(client, &json!(["chat", "talk"]), entry, k).await] {
+                assert_eq!(answer["hits"][0]["key"], json!(entry.key), "k {k}: {answer}");
+            }
+        }
     }
     let body = json!({"namespaces": ["chat"], "vector": chat[0].vector, "explain": true});
     let warnings = client.post(SEARCH, &body).await.expect(200).json()["explain"]["warnings"].take();
