@@ -397,6 +397,7 @@ impl TableFacts for AgentBoard {
             large: large.filter_map(|one| Some((Namespace::parse(&one.namespace).ok()?, one.rows))).collect(),
             graphs: table.graphs.len() + table.crowded_namespaces().count(),
             crowded: table.crowded_namespaces().filter_map(|name| Namespace::parse(name).ok()).collect(),
+            is_shard_graph_crowded: table.crowded.contains(&None),
         })
     }
 }

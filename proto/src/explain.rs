@@ -179,7 +179,7 @@ pub enum WarningCode {
     StatisticsOld,
     /// A large namespace has no graph of its own.
     GraphMissing,
-    /// A namespace's graph is not walked, because copies of a few vectors crowd it.
+    /// A graph, of a namespace or over a shard, is not walked, because copies of a few vectors crowd it.
     GraphCrowded,
     /// A search of everything walks many graphs where one over each shard would do.
     GraphsMany,

@@ -14,7 +14,7 @@ use atoll_core::access::{Grant, Touched};
 use atoll_core::freshness::SessionToken;
 use atoll_core::search::alternatives::weighed;
 use atoll_core::search::pg_plan as plans;
-use atoll_core::search::plan::{ShardPlan, Strategy};
+use atoll_core::search::plan::{ShardPlan, ShardSize, Strategy, plan_shard};
 use atoll_core::search::warnings::{Evidence, ShardEvidence, TableKnown, warnings};
 use atoll_proto::explain::{
     ExplainAnswer, ExplainRequest, Explanation, FetchExplain, MergeExplain, SearchWarning, ShardExplain, ShardRun,
@@ -202,6 +202,7 @@ impl Explained<'_> {
             explained,
             known: known.as_ref(),
             without_graph: known.as_ref().map(|known| self.without_graph(ask, known)).unwrap_or_default(),
+            prefers_shard_graph: self.prefers_shard_graph(ask),
         });
         let scope = self.target.collection.settings.index.scope;
         warnings(&Evidence {
@@ -226,6 +227,11 @@ impl Explained<'_> {
         let (graphs, _) = self.facts.graphs(self.target.table_of(&ask.place.route), &self.target.name);
         let has_graph = |namespace: &Namespace| graphs.iter().any(|(with_graph, _)| with_graph == namespace);
         large.filter(|(name, _)| asked(name) && !has_graph(name)).cloned().collect()
+    }
+
+    fn prefers_shard_graph(&self, ask: &Ask) -> bool {
+        let FanOut { wish, reach, .. } = self.fan_out;
+        plan_shard(wish, reach, ShardSize { shard_graph: true, ..ask.size }).strategy == Strategy::Hnsw
     }
 
     /// What the server is meant to do.

@@ -42,6 +42,7 @@ async fn finds_what_many_alike_hide() {
     a_crowded_graph_is_not_walked(&client, &chat).await;
     a_walk_that_ends_among_copies_is_not_trusted(&client, &talk).await;
     the_graph_is_walked_when_its_crowd_has_gone(&client, &chat).await;
+    the_same_goes_for_a_graph_over_a_shard(&client, &chat).await;
     sql::rows(&cluster.layout().workers[0].owner_dsn(), SLOWLY).await;
     a_short_answer_says_what_it_lacks(&client, &talk).await;
     cluster.finish(&[]).await;
@@ -61,9 +62,8 @@ async fn a_crowded_graph_is_not_walked(client: &Client, chat: &[Sample]) {
         }
     }
     let body = json!({"namespaces": ["chat"], "vector": chat[0].vector, "explain": true});
-    let warnings = client.post(SEARCH, &body).await.expect(200).json()["explain"]["warnings"].take();
-    let is_told = |code: &str| warnings.as_array().unwrap().iter().any(|warning| warning["code"] == code);
-    assert!(is_told("graph_crowded") && !is_told("graph_missing"), "{warnings}");
+    let answer = client.post(SEARCH, &body).await.expect(200).json();
+    assert!(warns(&answer, "graph_crowded") && !warns(&answer, "graph_missing"), "{answer}");
 }
 
 /// As it may in a graph whose crowd is too small a part of it, or was not noticed yet. Searched alone, and with another graph that gives enough.
@@ -84,11 +84,36 @@ async fn a_walk_that_ends_among_copies_is_not_trusted(client: &Client, talk: &[S
 }
 
 async fn the_graph_is_walked_when_its_crowd_has_gone(client: &Client, chat: &[Sample]) {
-    let copies = chat.iter().filter(|entry| entry.key.starts_with("alike")).skip(1);
-    let ids: Vec<Value> = copies.map(|entry| json!({"namespace": "chat", "key": entry.key})).collect();
-    client.post("/v1/collections/said/entries/delete", &json!({"ids": ids})).await.expect(200);
+    delete_copies(client, "said", chat).await;
     wait_for_walks(client, "chat", one(chat, "other")).await;
     assert_eq!(crowded(client).await, None);
+}
+
+async fn the_same_goes_for_a_graph_over_a_shard(client: &Client, chat: &[Sample]) {
+    let settings = json!({"dimensions": DIMENSIONS, "index": {"scope": "shard"}});
+    client.put("/v1/collections/heard", &settings).await.expect(201);
+    let done = client.import("heard", wordnet::ndjson(chat)).await;
+    assert_eq!(done["written"].as_u64(), Some(chat.len() as u64), "{done}");
+    let search = async |entry: &Sample| {
+        let body = json!({"all": true, "vector": entry.vector, "explain": true});
+        client.post("/v1/collections/heard/search", &body).await.expect(200).json()
+    };
+    let told =
+        poll::until("the crowd to be noticed", PATIENCE, async || crowded(client).await.ok_or_else(String::new)).await;
+    assert!(told.contains(" in shard 0 as a whole, and "), "{told}");
+    for entry in chat.iter().filter(|entry| entry.key.starts_with("near")) {
+        let answer = search(entry).await;
+        assert_eq!(answer["hits"][0]["key"], json!(entry.key), "{answer}");
+        assert!(answer["plan"]["strategies"]["exact"] == 1 && warns(&answer, "graph_crowded"), "{answer}");
+    }
+
+    delete_copies(client, "heard", chat).await;
+    let answer = poll::until("searches to walk", PATIENCE, async || {
+        let answer = search(one(chat, "other")).await;
+        if answer["plan"]["strategies"]["exact"] == 0 { Ok(answer) } else { Err(answer["plan"].to_string()) }
+    })
+    .await;
+    assert!(!warns(&answer, "graph_crowded"), "{answer}");
 }
 
 /// Nothing but the entry itself is so near. To look at all takes 4 s at least.
@@ -102,6 +127,17 @@ async fn a_short_answer_says_what_it_lacks(client: &Client, talk: &[Sample]) {
         assert_eq!(told, (&json!(complete), &json!(short_reason)), "in {timeout_ms} ms: {answer}");
         assert!(!complete || answer["hits"][0]["key"] == json!(hidden.key), "{answer}");
     }
+}
+
+/// All but one.
+async fn delete_copies(client: &Client, collection: &str, entries: &[Sample]) {
+    let copies = entries.iter().filter(|entry| entry.key.starts_with("alike")).skip(1);
+    let ids: Vec<Value> = copies.map(|entry| json!({"namespace": entry.namespace, "key": entry.key})).collect();
+    client.post(&format!("/v1/collections/{collection}/entries/delete"), &json!({"ids": ids})).await.expect(200);
+}
+
+fn warns(answer: &Value, code: &str) -> bool {
+    answer["explain"]["warnings"].as_array().unwrap().iter().any(|warning| warning["code"] == code)
 }
 
 async fn wait_for_walks(client: &Client, namespace: &str, far: &Sample) {

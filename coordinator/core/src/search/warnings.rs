@@ -33,6 +33,8 @@ pub struct TableKnown {
     pub graphs: usize,
     /// Those among them whose graph is not walked, because copies crowd it.
     pub crowded: Vec<Namespace>,
+    /// Whether it has a graph over all rows that is not walked for the same reason.
+    pub is_shard_graph_crowded: bool,
 }
 
 /// What a search's warnings are drawn from.
@@ -63,11 +65,21 @@ pub struct ShardEvidence<'a> {
     pub known: Option<&'a TableKnown>,
     /// Large namespaces asked for that have no graph to walk, where they should have one, with their rows.
     pub without_graph: Vec<(Namespace, u64)>,
+    /// Whether the planner would choose a graph over all its rows, if one could be walked.
+    pub prefers_shard_graph: bool,
 }
 
 impl ShardEvidence<'_> {
     fn is_crowded(&self, namespace: &Namespace) -> bool {
         self.known.is_some_and(|known| known.crowded.contains(namespace))
+    }
+
+    fn crowded_namespaces(&self) -> impl Iterator<Item = &(Namespace, u64)> {
+        self.without_graph.iter().filter(|(name, _)| self.is_crowded(name))
+    }
+
+    fn misses_crowded_shard_graph(&self) -> bool {
+        self.prefers_shard_graph && self.known.is_some_and(|known| known.is_shard_graph_crowded)
     }
 }
 
@@ -135,15 +147,19 @@ fn graph_crowded(evidence: &Evidence<'_>) -> Option<SearchWarning> {
     if evidence.exact {
         return None;
     }
-    let crowded = |shard: &ShardEvidence<'_>| {
-        shard.without_graph.iter().filter(|(name, _)| shard.is_crowded(name)).cloned().collect::<Vec<_>>()
-    };
+    let shards = evidence.shards.iter();
+    let namespaces: Vec<_> = shards.clone().flat_map(ShardEvidence::crowded_namespaces).cloned().collect();
+    let wholes: Vec<_> = shards.filter(|shard| shard.misses_crowded_shard_graph()).collect();
+    let wholes = first_few(wholes.iter().map(|shard| format!("shard {} as a whole", shard.explained.shard)));
+    let places: Vec<String> = [largest(namespaces), wholes].into_iter().filter(|named| !named.is_empty()).collect();
     let detail = format!(
         "hundreds of entries share a vector, and would hide others from a walk, in {}; store what comes again and again once, under \
          one key",
-        largest(evidence.shards.iter().flat_map(crowded).collect())
+        places.join(", and in ")
     );
-    about(evidence, WarningCode::GraphCrowded, &detail, |shard| !crowded(shard).is_empty())
+    about(evidence, WarningCode::GraphCrowded, &detail, |shard| {
+        shard.crowded_namespaces().next().is_some() || shard.misses_crowded_shard_graph()
+    })
 }
 
 /// The largest of some namespaces with their rows, for people.
