@@ -1,8 +1,10 @@
 //! What the cluster consists of, for operators.
 
-use super::extract::{Body, InPath, InQuery, Json, Terms};
+use super::json::{Body, Json};
 use super::problem::Answer;
 use super::state::App;
+use super::terms::Terms;
+use super::uri::{InPath, InQuery};
 use crate::raft::Hop;
 use atoll_proto::admin::{AddCoordinator, ClusterInfo, ShardInfo, ShardList, WorkerInfo, WorkerList};
 use atoll_proto::finding::FindingList;

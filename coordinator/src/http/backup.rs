@@ -1,10 +1,11 @@
 //! A backup out, and back in: NDJSON of any size.
 
-use super::extract::{InPath, caller, usual_timeout};
 use super::ndjson::lines;
 use super::problem::Answer;
 use super::state::App;
 use super::streams::{Exported, exported, idle, send_all, take_in, take_place};
+use super::terms::{caller, usual_timeout};
+use super::uri::InPath;
 use crate::read::Saved;
 use crate::write::LinesOf;
 use atoll_proto::backup::{BackupMark, SavedEntry, Written};

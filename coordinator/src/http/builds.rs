@@ -1,6 +1,6 @@
 //! Graphs on their way, as agents last told.
 
-use super::extract::Json;
+use super::json::Json;
 use super::problem::Answer;
 use super::state::App;
 use atoll_core::routing::RoutingTable;

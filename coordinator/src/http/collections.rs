@@ -1,8 +1,10 @@
 //! Collections: listed, made, changed, dropped.
 
-use super::extract::{Body, InPath, Json, Terms};
+use super::json::{Body, Json};
 use super::problem::{Answer, ApiError};
 use super::state::App;
+use super::terms::Terms;
+use super::uri::InPath;
 use crate::settle::{SettleWait, wait_settled};
 use atoll_core::catalog::{Collection, Command, Outcome};
 use atoll_proto::collection::{CollectionDropped, CollectionInfo, CollectionList, CollectionSettings};

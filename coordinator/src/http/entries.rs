@@ -1,9 +1,11 @@
 //! Entries: written, read, deleted, listed and counted.
 
-use super::extract::{Body, EntryTerms, InPath, Json, OneEntry, Terms, is_known};
+use super::json::{Body, Json};
 use super::problem::Answer;
 use super::session;
 use super::state::App;
+use super::terms::{EntryTerms, Terms, is_known};
+use super::uri::{InPath, OneEntry};
 use crate::error::RequestError;
 use crate::write::WriteTerms;
 use atoll_proto::entry::{

@@ -1,11 +1,13 @@
 //! Failover by hand: a planned switchover, and going on without what nobody can bring back. What is decided is
 //! [`atoll_core::failover`]'s to say, by what this coordinator last heard; the catalog takes it if the group has not changed since.
 
-use super::extract::{Body, InPath, Json, Terms};
 use super::groups::{info, unknown};
+use super::json::{Body, Json};
 use super::problem::{Answer, ApiError};
 use super::record::proposed;
 use super::state::App;
+use super::terms::Terms;
+use super::uri::InPath;
 use atoll_core::catalog::{Catalog, Command, Group, Outcome};
 use atoll_core::failover::{BEHIND_BYTES_MAX, Change, NotByHand, acceptance, switchover};
 use atoll_proto::admin::{AcceptLoss, GroupInfo, SwitchOver};

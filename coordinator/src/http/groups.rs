@@ -1,10 +1,12 @@
 //! Groups: listed, drained, made active again, removed. What drains a group is a plan of moves: here it is only marked.
 
 use super::admin::role;
-use super::extract::{InPath, InQuery, Json, Terms};
+use super::json::Json;
 use super::problem::{Answer, ApiError};
 use super::record::record;
 use super::state::App;
+use super::terms::Terms;
+use super::uri::{InPath, InQuery};
 use atoll_core::catalog::{Command, Group, Refusal};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::admin::{GroupInfo, GroupList, GroupState, MemberInfo, PositionInfo};

@@ -1,9 +1,11 @@
 //! API keys: made, listed, taken away; and made by the cluster secret.
 
-use super::extract::{Body, InPath, InQuery, Json, Terms};
+use super::json::{Body, Json};
 use super::problem::{Answer, ApiError};
 use super::record::record;
 use super::state::App;
+use super::terms::Terms;
+use super::uri::{InPath, InQuery};
 use crate::access::{Caller, NewKey};
 use crate::raft::CatalogNode;
 use atoll_core::catalog::{ApiKey, Command, Outcome, Refusal};

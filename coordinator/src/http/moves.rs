@@ -1,9 +1,11 @@
 //! Moves of shards: begun, shown, cancelled. The leader drives them, whoever was asked.
 
-use super::extract::{Body, InPath, Json, Terms};
+use super::json::{Body, Json};
 use super::problem::{Answer, ApiError};
 use super::record::{proposed, record};
 use super::state::App;
+use super::terms::Terms;
+use super::uri::InPath;
 use crate::rebalance::acknowledges;
 use atoll_core::catalog::{Catalog, Command, Group, Outcome, Refusal};
 use atoll_core::findings::cannot_move;

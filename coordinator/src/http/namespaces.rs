@@ -2,9 +2,11 @@
 
 use super::builds::tier;
 use super::entries::within;
-use super::extract::{InPath, InQuery, Json, Terms};
+use super::json::Json;
 use super::problem::Answer;
 use super::state::App;
+use super::terms::Terms;
+use super::uri::{InPath, InQuery};
 use crate::read::Located;
 use crate::write::WriteTerms;
 use atoll_proto::agent::REFERENCE_SCHEMA;

@@ -1,8 +1,9 @@
 //! Plans of moves: made, and shown again.
 
-use super::extract::{Body, InPath, Json};
+use super::json::{Body, Json};
 use super::problem::Answer;
 use super::state::App;
+use super::uri::InPath;
 use atoll_core::rebalance::Policy;
 use atoll_proto::limits;
 use atoll_proto::problem::{Problem, ProblemCode};

@@ -1,9 +1,10 @@
 //! When plans are made and carried out by themselves: shown and set. The leader follows it.
 
-use super::extract::{Body, Json, Terms};
+use super::json::{Body, Json};
 use super::problem::Answer;
 use super::record::record;
 use super::state::App;
+use super::terms::Terms;
 use atoll_core::catalog::Command;
 use atoll_core::rebalance::{Policy, Schedule};
 use atoll_proto::limits;

@@ -1,10 +1,11 @@
 //! Plans that are carried out: begun, shown, paused, resumed, cancelled. The leader does it, whoever was asked.
 
-use super::extract::{Body, Json, Terms};
+use super::json::{Body, Json};
 use super::moves::info;
 use super::problem::Answer;
 use super::record::record;
 use super::state::App;
+use super::terms::Terms;
 use crate::rebalance::acknowledges;
 use atoll_core::catalog::{Catalog, Command};
 use atoll_core::rebalance::{FAILURES_MAX, Fate, RebalanceRun, RunMove, ShardMove, Wish};

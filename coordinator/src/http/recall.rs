@@ -1,8 +1,10 @@
 //! How good answers are: measured on request, and as measured beside the traffic.
 
-use super::extract::{Body, InPath, Json, Terms};
+use super::json::{Body, Json};
 use super::problem::Answer;
 use super::state::App;
+use super::terms::Terms;
+use super::uri::InPath;
 use atoll_proto::CollectionName;
 use atoll_proto::recall::{RecallAnswer, RecallRequest, RecallTable};
 use axum::extract::State;

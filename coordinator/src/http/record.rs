@@ -1,8 +1,8 @@
 //! What operators want changed, recorded in the catalog. The leader carries it out, whoever was asked.
 
-use super::extract::Terms;
 use super::problem::Answer;
 use super::state::App;
+use super::terms::Terms;
 use atoll_core::catalog::{Command, Outcome};
 use std::time::Duration;
 

@@ -1,10 +1,12 @@
 //! Search, one at a time or a batch.
 
-use super::extract::{Body, InPath, Json, Terms};
+use super::json::{Body, Json};
 use super::problem::Answer;
 use super::search_body::SearchBody;
 use super::session;
 use super::state::App;
+use super::terms::Terms;
+use super::uri::InPath;
 use crate::error::RequestError;
 use crate::telemetry::chain;
 use atoll_core::freshness::SessionToken;

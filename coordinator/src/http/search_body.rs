@@ -5,7 +5,7 @@
 //! serde whole: what a body means, and how a fault is told, is decided there alone.
 
 use super::decimal::short_decimal;
-use super::extract::{Body, parse};
+use super::json::{Body, parse};
 use super::problem::{Answer, ApiError};
 use super::state::App;
 use atoll_proto::Vector;

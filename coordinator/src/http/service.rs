@@ -1,6 +1,6 @@
 //! For machines that look after this one: health, readiness, metrics, version, and the API's own description.
 
-use super::extract::Json;
+use super::json::Json;
 use super::state::App;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::findings::{KnownGroup, findings};

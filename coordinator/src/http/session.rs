@@ -1,9 +1,9 @@
 //! Session tokens in headers. Whoever sends one gets it back, merged with what the request has written, or was shown in its session. And
 //! nobody is told that a collection is not there which a session may have seen elsewhere.
 
-use super::extract::{timeout, usual_timeout};
 use super::problem::{Answer, ApiError};
 use super::state::App;
+use super::terms::{timeout, usual_timeout};
 use crate::error::RequestError;
 use crate::targets::{Target, has_seen};
 use atoll_core::access::Grant;

@@ -1,7 +1,7 @@
 //! What a coordinator says before it has a catalog. It may wait long for others that let it join, and whoever asks it meanwhile should not
 //! have to guess why nothing comes.
 
-use super::extract::Json;
+use super::json::Json;
 use super::{problem, service};
 use atoll_proto::admin::Readiness;
 use atoll_proto::problem::{Problem, ProblemCode};

@@ -1,10 +1,11 @@
 //! Import and export: NDJSON of any size, in and out, in bounded memory. They have no deadline, but a client that is silent, or
 //! reads nothing, for `limits.idle_ms` is not waited for any longer.
 
-use super::extract::{InPath, InQuery, caller, refuse_preconditions, session};
 use super::ndjson::{Lines, NotTaken, lines};
 use super::problem::{Answer, ApiError};
 use super::state::App;
+use super::terms::{caller, refuse_preconditions, session};
+use super::uri::{InPath, InQuery};
 use crate::access::Caller;
 use crate::error::RequestError;
 use crate::read::Streamed;

@@ -1,0 +1,60 @@
+//! What a request's path and query name, each with its problem when it is not as it should be.
+
+use super::problem::ApiError;
+use super::state::App;
+use super::terms::caller;
+use crate::error::RequestError;
+use atoll_core::access::Touched;
+use atoll_proto::entry::EntryId;
+use atoll_proto::problem::Problem;
+use atoll_proto::{CollectionName, EntryKey, Namespace};
+use axum::extract::{FromRequestParts, Path, Query};
+use axum::http::request::Parts;
+use serde::de::DeserializeOwned;
+
+/// Names in the path, checked.
+pub(super) struct InPath<T>(pub(super) T);
+
+impl<T: DeserializeOwned + Send> FromRequestParts<App> for InPath<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
+        match Path::<T>::from_request_parts(parts, app).await {
+            Ok(Path(value)) => Ok(Self(value)),
+            Err(rejection) => Err(Problem::invalid("", format!("the path: {}", rejection.body_text())).into()),
+        }
+    }
+}
+
+/// The entry that the path names. Refused before the body is read, if the key is not for its namespace.
+pub(super) struct OneEntry {
+    pub(super) collection: CollectionName,
+    pub(super) id: EntryId,
+}
+
+impl FromRequestParts<App> for OneEntry {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
+        let named = InPath::<(CollectionName, Namespace, EntryKey)>::from_request_parts(parts, app).await?;
+        let InPath((collection, namespace, key)) = named;
+        if !caller(&parts.extensions)?.grant.covers(Touched::Namespace(&namespace)) {
+            return Err(RequestError::Foreign.into());
+        }
+        Ok(Self { collection, id: EntryId { namespace, key } })
+    }
+}
+
+/// The query string.
+pub(super) struct InQuery<T>(pub(super) T);
+
+impl<T: DeserializeOwned> FromRequestParts<App> for InQuery<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
+        match Query::<T>::from_request_parts(parts, app).await {
+            Ok(Query(value)) => Ok(Self(value)),
+            Err(rejection) => Err(Problem::invalid("", format!("the query: {}", rejection.body_text())).into()),
+        }
+    }
+}
