@@ -68,11 +68,14 @@ impl Pace {
 
     /// How long a search held its connection: other statements, which may wait for locks or load rows, say little of how long the next
     /// takes. Updates that meet may lose one of them.
+    ///
+    /// The average begins at nothing, and not at the first answer: that comes from a backend which has read nothing yet, and may take a hundred
+    /// times as long as the next.
     pub(super) fn held(&self, time: Duration) {
         let (old, new) = (self.held_us.load(Ordering::Relaxed), time.as_micros() as u64);
         // What was known before one was let through to tell is of another time.
         let is_outdated = self.tried_ms.load(Ordering::Relaxed) > self.held_ms.load(Ordering::Relaxed);
-        let next = if old == 0 || is_outdated { new } else { old - (old >> WEIGHT) + (new >> WEIGHT) };
+        let next = if is_outdated { new } else { old - (old >> WEIGHT) + (new >> WEIGHT) };
         self.held_us.store(next, Ordering::Relaxed);
         self.held_ms.store(self.now_ms(), Ordering::Relaxed);
     }
@@ -179,6 +182,17 @@ mod tests {
     fn where_nobody_waits_nobody_is_refused() {
         assert!(pace(30_000).has_room(12, 0, 5, LEFT, 2));
         assert!(Pace::new().has_room(4, 1_000, 5, LEFT, 2), "nothing is known yet");
+    }
+
+    #[test]
+    fn a_slow_first_search_does_not_have_the_next_refused() {
+        let pace = Pace::new();
+        let search_of_six_shards = || (0..6).for_each(|_| pace.held(Duration::from_millis(500)));
+        search_of_six_shards();
+        pace.answered();
+        assert!(pace.has_room(6, 1, 5, LEFT, 2));
+        (0..3).for_each(|_| search_of_six_shards());
+        assert!(!pace.has_room(6, 1, 5, LEFT, 2), "it stays so slow");
     }
 
     #[test]
