@@ -15,6 +15,8 @@ use world::{Broken, Happened, STUCK, World};
 const SEEDS: u64 = 1_500;
 /// Until a broken rule is noticed.
 const BROKEN_SEEDS: u64 = 10_000;
+/// Tried first, to save a minute: histories that showed rules which are seldom needed. Where they no longer do, the search goes on as ever.
+const TELLING_SEEDS: [u64; 5] = [1_259, 1_348, 1_696, 1_775, 3_108];
 
 #[test]
 fn whatever_breaks_nothing_acknowledged_is_lost_and_it_heals() {
@@ -62,7 +64,8 @@ fn every_broken_rule_is_noticed() {
 /// Not to heal is no proof: it has to be a write that is lost, or a second primary.
 fn is_noticed(broken: Broken) -> bool {
     let unsafe_in = |seed| World::new(seed, Some(broken)).run().err().filter(|error| !error.starts_with(STUCK));
-    let found = (0..BROKEN_SEEDS.max(seeds())).find_map(|seed| unsafe_in(seed).map(|error| (seed, error)));
+    let mut tried = TELLING_SEEDS.into_iter().chain(0..BROKEN_SEEDS.max(seeds()));
+    let found = tried.find_map(|seed| unsafe_in(seed).map(|error| (seed, error)));
     if let Some((seed, error)) = &found {
         println!("{broken:?}: seed {seed}: {error}");
     }
