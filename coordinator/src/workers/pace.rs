@@ -69,8 +69,8 @@ impl Pace {
     /// How long a search held its connection: other statements, which may wait for locks or load rows, say little of how long the next
     /// takes. Updates that meet may lose one of them.
     ///
-    /// The average begins at nothing, and not at the first answer: that comes from a backend which has read nothing yet, and may take a hundred
-    /// times as long as the next.
+    /// The average begins at nothing, and not at the first answer: that comes from a backend which has read nothing yet, and says
+    /// little of the next.
     pub(super) fn held(&self, time: Duration) {
         let (old, new) = (self.held_us.load(Ordering::Relaxed), time.as_micros() as u64);
         // What was known before one was let through to tell is of another time.
