@@ -128,13 +128,13 @@ impl CatalogNode {
         let metrics = self.metrics();
         let view = self.view();
         let cluster = view.catalog.cluster.as_ref();
-        let membership = metrics.membership_config.membership();
-        let voters: Vec<u64> = membership.voter_ids().collect();
+        // While voters change, most of the earlier ones are still needed: who counted a newcomer already might stop one too many.
+        let voters = metrics.membership_config.membership().get_joint_config().first();
         let coordinators = view.catalog.coordinators.iter().map(|(id, coordinator)| CoordinatorInfo {
             id: *id,
             http: coordinator.http.clone(),
             internal: coordinator.internal.clone(),
-            role: if voters.contains(&id.0) { "voter" } else { "learner" }.to_owned(),
+            role: if voters.is_some_and(|voters| voters.contains(&id.0)) { "voter" } else { "learner" }.to_owned(),
             up: *id == self.id() || self.shared.contacts.is_up(*id),
         });
         ClusterInfo {

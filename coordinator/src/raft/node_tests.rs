@@ -4,7 +4,7 @@
 
 use super::identity::Identity;
 use super::log_store::LogStore;
-use super::types::{Entry, LogId, RaftMember, Vote};
+use super::types::{Entry, LogId, RaftMember, RaftMetrics, Vote};
 use super::{
     APPEND_PATH, Alive, CatalogNode, FirstStart, ForwardedCommand, HEALTH_PATH, Hop, MembershipError, PROPOSE_PATH,
     ProposeError, REMOVE_PATH, RaftSettings, VOTE_PATH,
@@ -187,6 +187,29 @@ async fn one_that_learns_votes_when_there_is_room() {
     let votes =
         metrics.wait_for(|metrics| metrics.membership_config.membership().voter_ids().any(|voter| voter == id.0));
     assert!(timeout(PATIENCE, votes).await.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_newcomer_is_called_a_voter_only_when_the_change_is_through() {
+    let dir = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (node, id) = start_with_newcomer(dir.path(), &listener).await;
+    let internal = format!("http://{}", listener.local_addr().unwrap());
+    let member = RaftMember { http: "http://h".to_owned(), internal, leaving: false };
+    node.raft().add_learner(id.0, member, false).await.unwrap();
+    let role = || node.cluster_info().coordinators.into_iter().find(|known| known.id == id).unwrap().role;
+
+    // Nobody answers there yet, so it stays half done.
+    let raft = node.raft().clone();
+    tokio::spawn(async move { raft.change_membership([1, id.0], true).await });
+    let mut metrics = node.raft().metrics();
+    let steps = |metrics: &RaftMetrics| metrics.membership_config.membership().get_joint_config().len();
+    assert!(timeout(PATIENCE, metrics.wait_for(|metrics| steps(metrics) == 2)).await.is_ok());
+    assert_eq!(role(), "learner");
+
+    tokio::spawn(async move { axum::serve(listener, takes_entries()).await.unwrap() });
+    assert!(timeout(PATIENCE, metrics.wait_for(|metrics| steps(metrics) == 1)).await.is_ok());
+    assert_eq!(role(), "voter");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
