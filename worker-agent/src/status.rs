@@ -6,6 +6,7 @@ use crate::desired::loads::Loads;
 use crate::desired::upkeep::schemas_of;
 use crate::pg::connect::{PgError, chain};
 use crate::pg::facts::ServerFacts;
+use crate::pg::spare::Spare;
 use crate::pg::stats::{Counter, TableSize};
 use crate::pg::vitals::disk_space;
 use crate::secret::random_hex;
@@ -247,7 +248,7 @@ pub async fn count_always(
     mut current: watch::Receiver<Option<Arc<DesiredState>>>,
     mut stop: Stop,
 ) {
-    let mut counter = Counter::default();
+    let (mut counter, mut spare) = (Counter::default(), Spare::default());
     let mut loads = worker.loads.subscribe();
     let mut counted_at = None;
     loop {
@@ -259,7 +260,7 @@ pub async fn count_always(
         if let Some(desired) = desired
             && worker.server.ready().is_ok()
         {
-            match count_once(&worker, &desired, &mut counter, begun, &ended).await {
+            match count_once(&worker, &desired, &mut counter, &mut spare, begun, &ended).await {
                 Ok(()) => counted_at = Some(begun),
                 Err(error) if error.is_gone() => {}
                 Err(error) => {
@@ -287,10 +288,11 @@ async fn count_once(
     worker: &Worker,
     desired: &DesiredState,
     counter: &mut Counter,
+    spare: &mut Spare,
     begun: Instant,
     ended: &[TableKey],
 ) -> Result<(), PgError> {
-    let session = worker.target().connect(COUNT_STATEMENT_LIMIT).await?;
+    let session = spare.take(worker, COUNT_STATEMENT_LIMIT).await?;
     let bytes = Counter::database_bytes(&session).await?;
     // What a transaction changed reaches PostgreSQL's statistics a while after it: after an import nobody waits for that.
     let anew = ended.iter().filter_map(|(shard, collection)| {
@@ -298,6 +300,7 @@ async fn count_once(
         Some((shard_schema(placed.shard, placed.generation), collection.to_string()))
     });
     let sizes = counter.count(&session, &schemas_of(desired), &anew.collect()).await?;
+    spare.keep(session);
     worker.status.counted(begun, bytes, by_shard(desired, sizes));
     Ok(())
 }

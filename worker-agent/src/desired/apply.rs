@@ -11,6 +11,7 @@ use crate::pg::existing::Existing;
 use crate::pg::moving;
 use crate::pg::session::Session;
 use crate::pg::shape;
+use crate::pg::spare::Spare;
 use crate::worker::Worker;
 use atoll_proto::CatalogVersion;
 use atoll_proto::agent::{Applied, DesiredState, WorkerMode, shard_schema};
@@ -40,6 +41,7 @@ pub struct Applier {
 /// How far this process got.
 #[derive(Debug, Default)]
 pub struct Progress {
+    spare: Spare,
     finished: Option<Finished>,
     failed: Option<Failed>,
     failed_rewrite: Option<FailedRewrite>,
@@ -204,7 +206,7 @@ impl Applier {
         if desired.catalog_version < asked {
             return Err(ApplyError::Stale { given: desired.catalog_version, begun: asked });
         }
-        let session = self.worker.target().connect(STATEMENT_LIMIT).await?;
+        let session = progress.spare.take(&self.worker, STATEMENT_LIMIT).await?;
         if let Some(row) = applied::read(&session).await? {
             if row.cluster_id != desired.cluster_id {
                 return Err(ApplyError::NotOurs {
@@ -227,6 +229,7 @@ impl Applier {
         let schemas = shaped?;
         applied::finish(&session, desired.catalog_version).await?;
         moving::forget(&session, &desired.moves, desired.catalog_version).await?;
+        progress.spare.keep(session);
         self.worker.status.moves_open(&desired.moves);
         progress.finished = Some(this);
         tracing::info!(catalog_version = desired.catalog_version.0, schemas_changed = schemas, "desired state applied");

@@ -13,6 +13,7 @@ use crate::pg::index;
 use crate::pg::machine::Machine;
 use crate::pg::progress::Progress;
 use crate::pg::session::Session;
+use crate::pg::spare::Spare;
 use crate::status::{GraphsSeen, TableKey};
 use crate::stop::Stop;
 use crate::worker::Worker;
@@ -73,7 +74,7 @@ struct Keeper {
     worker: Arc<Worker>,
     current: watch::Receiver<Option<Arc<DesiredState>>>,
     /// What is looked through; what is worked on has others.
-    session: Option<Session>,
+    spare: Spare,
     memory: Memory,
     crowds: Crowds,
     failures: Failures,
@@ -100,7 +101,7 @@ impl Keeper {
         Self {
             worker,
             current,
-            session: None,
+            spare: Spare::default(),
             memory: Memory::default(),
             crowds: Crowds::default(),
             failures: Failures::default(),
@@ -341,16 +342,10 @@ impl Keeper {
         ours.chain(others).collect()
     }
 
-    /// The connection to look through, anew if it broke.
+    /// The connection to look through, anew if it broke or leads to the server before.
     async fn session(&mut self) -> Result<&Session, PgError> {
-        if self.session.as_ref().is_none_or(Session::is_closed) {
-            self.session = None;
-        }
-        let session = match self.session.take() {
-            Some(session) => session,
-            None => self.worker.target().connect(LOOK_LIMIT).await?,
-        };
-        Ok(self.session.insert(session))
+        let session = self.spare.take(&self.worker, LOOK_LIMIT).await?;
+        Ok(self.spare.keep(session))
     }
 
     fn tell(&mut self, outcome: Result<(), PgError>, what: &'static str) {
@@ -358,7 +353,7 @@ impl Keeper {
             let error_text = chain(&error);
             if error.is_lost() {
                 // Of a server that is down others tell.
-                self.session = None;
+                self.spare = Spare::default();
                 tracing::debug!(error = error_text, "{what}");
             } else {
                 tracing::warn!(error = error_text, "{what}");

@@ -7,6 +7,7 @@ use crate::desired::queue::{Attempt, Failures};
 use crate::pg::connect::{PgError, chain};
 use crate::pg::ddl::next_vector_index;
 use crate::pg::existing::Existing;
+use crate::pg::spare::Spare;
 use crate::pg::{index, sweep};
 use crate::stop::Stop;
 use crate::worker::Worker;
@@ -28,7 +29,7 @@ pub fn schemas_of(desired: &DesiredState) -> Vec<String> {
 /// Rebuilds vector indexes, each minute and after each state that was applied, or tried, until `stop`.
 pub async fn rebuild_indexes(worker: Arc<Worker>, applier: Arc<Applier>, mut stop: Stop) {
     let mut current = applier.current();
-    let mut failures = Failures::default();
+    let (mut failures, mut spare) = (Failures::default(), Spare::default());
     loop {
         let desired = current.borrow_and_update().clone();
         let mut pause = ROUND_EVERY;
@@ -36,7 +37,7 @@ pub async fn rebuild_indexes(worker: Arc<Worker>, applier: Arc<Applier>, mut sto
             && worker.server.ready().is_ok()
         {
             let round = tokio::select! {
-                round = rebuild_round(&worker, &desired, &mut failures) => round,
+                round = rebuild_round(&worker, &desired, &mut failures, &mut spare) => round,
                 () = stop.told() => return,
             };
             match round {
@@ -79,10 +80,21 @@ pub async fn sweep_expired(worker: Arc<Worker>, applier: Arc<Applier>, mut stop:
 }
 
 /// Rebuilds what is to be rebuilt, one after the other; one that fails does not keep the others back. Tells when to look again.
-async fn rebuild_round(worker: &Worker, desired: &DesiredState, failures: &mut Failures) -> Result<Duration, PgError> {
-    let session = worker.target().connect(Duration::ZERO).await?;
+async fn rebuild_round(
+    worker: &Worker,
+    desired: &DesiredState,
+    failures: &mut Failures,
+    spare: &mut Spare,
+) -> Result<Duration, PgError> {
+    let session = spare.take(worker, Duration::ZERO).await?;
+    let rebuilds = rebuilds(desired, &Existing::read(&session).await?);
+    // One that built is not kept: it waits for locks without a limit.
+    if rebuilds.is_empty() {
+        spare.keep(session);
+        return Ok(ROUND_EVERY);
+    }
     let mut next_look = ROUND_EVERY;
-    for rebuild in rebuilds(desired, &Existing::read(&session).await?) {
+    for rebuild in rebuilds {
         let begun = Instant::now();
         let rebuild = due(rebuild, failures, begun);
         let (schema, collection) = (&rebuild.schema, &rebuild.collection.name);

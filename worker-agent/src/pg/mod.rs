@@ -30,6 +30,7 @@ pub mod replica;
 pub mod server_tls;
 pub mod session;
 pub mod shape;
+pub mod spare;
 pub mod stats;
 pub mod steer;
 pub mod supervise;

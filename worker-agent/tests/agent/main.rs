@@ -4,6 +4,7 @@ mod builds_graphs;
 mod command_line;
 mod follows_and_takes_over;
 mod grants_no_more;
+mod keeps_connections;
 mod keeps_it_running;
 mod makes_do_with_few_rights;
 mod makes_way;

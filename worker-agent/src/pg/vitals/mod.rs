@@ -6,6 +6,7 @@ mod growth;
 mod statements;
 
 use crate::pg::connect::{PgError, chain};
+use crate::pg::spare::Spare;
 use crate::stop::Stop;
 use crate::telemetry::{PgMetric, PgSample, postgres};
 use crate::worker::Worker;
@@ -67,6 +68,7 @@ fn pause(interval: Duration, reading: Duration) -> Duration {
 /// Reads, remembering what was counted of each object, and what was told of failures.
 #[derive(Debug, Default)]
 struct Reader {
+    spare: Spare,
     growth: Growth,
     /// Statements that failed last time: each failure is told once.
     failing: HashSet<&'static str>,
@@ -86,7 +88,7 @@ impl Reader {
 
     /// An error means that the connection is of no more use.
     async fn ask(&mut self, worker: &Worker, version: u32, samples: &mut Vec<PgSample>) -> Result<(), PgError> {
-        let session = worker.target().connect(STATEMENT_LIMIT).await?;
+        let session = self.spare.take(worker, STATEMENT_LIMIT).await?;
         for statement in for_version(version) {
             match session.query(statement.what, statement.text, &[]).await {
                 Ok(rows) => {
@@ -104,6 +106,7 @@ impl Reader {
                 }
             }
         }
+        self.spare.keep(session);
         Ok(())
     }
 

@@ -6,8 +6,11 @@
 pub(crate) mod coordinator;
 pub(crate) mod request;
 
+use atoll_agent::config::{Config, Overrides};
+use atoll_agent::credentials::Credentials;
 use atoll_agent::pg::connect::Target;
 use atoll_agent::secret::Secret;
+use atoll_agent::worker::Worker;
 use atoll_proto::agent::{
     AgentStatus, COORDINATOR_ROLE, DESIRED_PATH, DesiredCollection, DesiredShard, DesiredState, PostgresAddress,
     STATUS_PATH,
@@ -131,6 +134,13 @@ impl Place {
             first_database: None,
             tls: atoll_trust::PostgresTls::off(),
         }
+    }
+
+    /// What the agent that [`Self::start`] started works with, once more: nobody looks after this one.
+    pub(crate) fn worker(&self) -> Worker {
+        let config = Config::load(&self.folder.join("managed.toml"), &Overrides::default()).unwrap();
+        let credentials = Credentials::read(&config).unwrap();
+        Worker::new(config, credentials, self.owner(), None, self.folder.join("identity.json")).unwrap()
     }
 
     /// Connects as coordinators do.

@@ -1,0 +1,66 @@
+//! What an agent asks again and again it asks over connections that it keeps, for as long as they lead to its server and that answers.
+#![allow(clippy::unwrap_used)]
+
+use crate::support::{Place, collection, desired, signal};
+use atoll_agent::pg::session::Session;
+use atoll_agent::pg::spare::Spare;
+use atoll_agent::worker::ServerState;
+use rustix::process::Signal;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(30);
+const STATES: u64 = 20;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn desired_states_that_change_nothing_take_no_new_connections() {
+    let place = Place::new("connections").await;
+    let state = |version| desired(version, vec![collection(5, "memories")], Vec::new());
+    place.coordinator.set_desired(state(2));
+    let agent = place.start();
+    place.until_applied(&agent, 2).await;
+    let owner = place.owner().connect(LIMIT).await.unwrap();
+    let sessions = async || {
+        let statement = "select sessions from pg_stat_database where datname = current_database()";
+        owner.query_one("count its sessions", statement, &[]).await.unwrap().get::<_, i64>(0).unsigned_abs()
+    };
+
+    let before = sessions().await;
+    for version in 3..3 + STATES {
+        assert_eq!(agent.put(&state(version)).await.0, 200);
+    }
+    // Those of its start may be counted only now.
+    let made = sessions().await - before;
+    assert!(made < STATES * 3 / 4, "{made} connections for {STATES} desired states");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kept_connection_is_used_again_only_while_it_can_be_trusted() {
+    let place = Place::new("spare").await;
+    let agent = place.start();
+    place.until_applied(&agent, 1).await;
+    let (worker, mut spare) = (place.worker(), Spare::default());
+    let mut next = async || {
+        let session = spare.take(&worker, LIMIT).await.unwrap();
+        process(spare.keep(session)).await
+    };
+
+    let first = next().await;
+    assert_eq!(next().await, first);
+
+    let owner = place.owner().connect(LIMIT).await.unwrap();
+    owner.run("wait for its end", &format!("select pg_terminate_backend({first}, 20000)")).await.unwrap();
+    let second = next().await;
+    assert_ne!(second, first, "it was ended");
+
+    signal(second, Signal::STOP);
+    let third = next().await;
+    signal(second, Signal::CONT);
+    assert_ne!(third, second, "it hangs");
+
+    worker.server.set(ServerState::Down { reason: "another server takes writes now".to_owned() });
+    assert_ne!(next().await, third, "it answers, but may be another server's");
+}
+
+async fn process(session: &Session) -> u32 {
+    session.query_one("name its process", "select pg_backend_pid()", &[]).await.unwrap().get::<_, i32>(0).unsigned_abs()
+}
