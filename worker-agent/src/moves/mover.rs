@@ -7,7 +7,7 @@ use crate::pauses;
 use crate::pg::connect::{PgError, chain};
 use crate::pg::moving::{self, STATEMENT_LIMIT, fence::Fence};
 use crate::pg::server_tls::ServerTls;
-use crate::pg::session::Session;
+use crate::pg::spare::Spare;
 use crate::secret::{Secret, SecretError};
 use crate::worker::Worker;
 use atoll_proto::moves::{MoveOrder, MoveReport, MoveWork, TableSum};
@@ -31,7 +31,7 @@ pub struct Mover {
 #[derive(Default)]
 pub(super) struct Hands {
     /// To connect takes longer than what is done in a cut-over.
-    session: Option<Session>,
+    spare: Spare,
     pub(super) fence: Option<HeldFence>,
     pub(super) sums: Option<Summing>,
     pub(super) troubles: Troubles,
@@ -112,10 +112,12 @@ impl Mover {
         }
         let hands = self.hands_of(order.subject.id);
         let mut hands = hands.lock().await;
-        let session = match hands.session.take().filter(|session| !session.is_closed() && !ends) {
-            Some(session) => session,
-            None if ends => moving::cleaning_session(&self.worker.target(), &order.subject).await?,
-            None => moving::session(&self.worker.target(), &order.subject, STATEMENT_LIMIT).await?,
+        let session = if ends {
+            hands.spare = Spare::default();
+            moving::cleaning_session(&self.worker.target(), &order.subject).await?
+        } else {
+            let connect = async { moving::session(&self.worker.target(), &order.subject, STATEMENT_LIMIT).await };
+            hands.spare.take_or(&self.worker, connect).await?
         };
         if !moving::note_order(&session, order.subject.id, order.ordered_at).await? {
             return Err(MoveError::Stale { id: order.subject.id });
@@ -147,7 +149,9 @@ impl Mover {
             }
         };
         pauses::after(order.work).await;
-        hands.session = Some(session).filter(|_| done.is_ok() && !ends && order.work != MoveWork::DropRetired);
+        if done.is_ok() && !ends && order.work != MoveWork::DropRetired {
+            hands.spare.keep(session);
+        }
         done
     }
 

@@ -25,6 +25,15 @@ impl Spare {
     /// The connection that was kept if it still answers, else a new one to the worker's server whose statements may take
     /// `statement_limit`, as [`Target::connect`](super::connect::Target::connect) makes it.
     pub async fn take(&mut self, worker: &Worker, statement_limit: Duration) -> Result<Session, PgError> {
+        self.take_or(worker, async { worker.target().connect(statement_limit).await }).await
+    }
+
+    /// The same for a connection of another kind. `connect` has to ask where the server is only when it is awaited.
+    pub async fn take_or(
+        &mut self,
+        worker: &Worker,
+        connect: impl Future<Output = Result<Session, PgError>>,
+    ) -> Result<Session, PgError> {
         let is_same = self.server.as_ref().is_some_and(|server| matches!(server.has_changed(), Ok(false)));
         if let Some(session) = self.session.take().filter(|_| is_same)
             && let Ok(Ok(())) = tokio::time::timeout(ANSWER_WITHIN, session.run("answer", "")).await
@@ -32,10 +41,10 @@ impl Spare {
             return Ok(session);
         }
         self.server = Some(worker.server.watch());
-        worker.target().connect(statement_limit).await
+        connect.await
     }
 
-    /// Keeps what [`Self::take`] gave, with its settings. It must hold no lock.
+    /// Keeps what was taken, with its settings. It must hold no lock.
     pub fn keep(&mut self, session: Session) -> &Session {
         self.session.insert(session)
     }

@@ -1,10 +1,12 @@
 //! What an agent asks again and again it asks over connections that it keeps, for as long as they lead to its server and that answers.
 #![allow(clippy::unwrap_used)]
 
-use crate::support::{Place, collection, desired, signal};
+use crate::support::{Place, collection, desired, moving, signal};
 use atoll_agent::pg::session::Session;
 use atoll_agent::pg::spare::Spare;
 use atoll_agent::worker::ServerState;
+use atoll_proto::moves::MoveWork;
+use cluster_tests::poll;
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -59,6 +61,37 @@ async fn a_kept_connection_is_used_again_only_while_it_can_be_trusted() {
 
     worker.server.set(ServerState::Down { reason: "another server takes writes now".to_owned() });
     assert_ne!(next().await, third, "it answers, but may be another server's");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn orders_of_a_move_are_not_carried_out_over_a_connection_from_before_the_server_was_lost() {
+    let place = Place::new("move-connection").await;
+    place.coordinator.set_desired(desired(2, vec![collection(5, "memories")], Vec::new()));
+    let agent = place.start();
+    place.until_applied(&agent, 2).await;
+    let (subject, owner) = (moving(&place, "atoll"), place.owner().connect(LIMIT).await.unwrap());
+    // The process that carried it out.
+    let order = async |work| {
+        poll::until(&format!("{work:?} to be done"), LIMIT, async || {
+            let (code, answer) = agent.order(&subject, 20, work).await;
+            if code == 200 && answer["done"] == true { Ok(()) } else { Err(format!("{code}: {answer}")) }
+        })
+        .await;
+        let newest = "select pid from pg_stat_activity where application_name = 'atoll-move-3'
+                       order by backend_start desc limit 1";
+        owner.query_one("name a move's process", newest, &[]).await.unwrap().get::<_, i32>(0)
+    };
+    let before = order(MoveWork::Feed).await;
+    assert_eq!(order(MoveWork::Mark).await, before);
+
+    // What the agent finds then might be another server, while the move's connection stays as it is.
+    let serves = || place.log().matches("PostgreSQL serves").count();
+    let served = serves();
+    let cut_off = "select pg_terminate_backend(pid) from pg_stat_activity
+                    where application_name = 'atoll-agent' and pid <> pg_backend_pid()";
+    owner.run("cut the agent off", cut_off).await.unwrap();
+    poll::until("it to serve again", LIMIT, async || if serves() > served { Ok(()) } else { Err(place.log()) }).await;
+    assert_ne!(order(MoveWork::Mark).await, before);
 }
 
 async fn process(session: &Session) -> u32 {
