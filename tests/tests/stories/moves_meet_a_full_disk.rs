@@ -32,13 +32,15 @@ async fn moves_meet_a_full_disk() {
     let (shard, from) = shard_of(&client, "memory_entries", "moving").await;
     let target = cluster.layout().workers.into_iter().find(|worker| worker.group != from).unwrap();
     cluster.kill_worker(&target).await;
+    let seen = async |is_missed: bool| {
+        let workers = client.get("/v1/admin/workers").await.text();
+        if workers.contains(r#""up":false"#) == is_missed { Ok(()) } else { Err(workers) }
+    };
+    // Else what was heard of it before would be taken for its return.
+    poll::until("the target to be missed", Duration::from_secs(60), async || seen(true).await).await;
     disk.take(&target.data_dir);
     cluster.start_member(&target.name);
-    poll::until("the target to be back", Duration::from_secs(60), async || {
-        let workers = client.get("/v1/admin/workers").await.text();
-        if workers.contains(r#""up":false"#) { Err(workers) } else { Ok(()) }
-    })
-    .await;
+    poll::until("the target to be back", Duration::from_secs(60), async || seen(false).await).await;
 
     let vector = entries[3].vector.clone();
     let writer = Traffic::begin(client.clone(), move |client, number| {
