@@ -72,11 +72,7 @@ async fn orders_of_a_move_are_not_carried_out_over_a_connection_from_before_the_
     let (subject, owner) = (moving(&place, "atoll"), place.owner().connect(LIMIT).await.unwrap());
     // The process that carried it out.
     let order = async |work| {
-        poll::until(&format!("{work:?} to be done"), LIMIT, async || {
-            let (code, answer) = agent.order(&subject, 20, work).await;
-            if code == 200 && answer["done"] == true { Ok(()) } else { Err(format!("{code}: {answer}")) }
-        })
-        .await;
+        agent.order_until_done(&subject, 20, work, LIMIT).await;
         let newest = "select pid from pg_stat_activity where application_name = 'atoll-move-3'
                        order by backend_start desc limit 1";
         owner.query_one("name a move's process", newest, &[]).await.unwrap().get::<_, i32>(0)

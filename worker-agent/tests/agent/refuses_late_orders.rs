@@ -4,7 +4,6 @@
 use crate::support::{Place, collection, desired, moving};
 use atoll_proto::ShardId;
 use atoll_proto::moves::MoveWork;
-use cluster_tests::poll;
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -20,11 +19,7 @@ async fn an_order_that_comes_late_undoes_nothing() {
 
     let subject = moving(&place, "atoll");
     for work in [MoveWork::Feed, MoveWork::Fence { pause_ms: PAUSE_MS }, MoveWork::Retire] {
-        poll::until(&format!("{work:?} to be done"), PATIENCE, async || {
-            let (code, answer) = agent.order(&subject, 20, work).await;
-            if code == 200 && answer["done"] == true { Ok(()) } else { Err(format!("{code}: {answer}")) }
-        })
-        .await;
+        agent.order_until_done(&subject, 20, work, PATIENCE).await;
     }
     let made = [subject.channel(), subject.retired_schema()];
     assert_eq!(there(&place).await, made);

@@ -19,6 +19,7 @@ use atoll_proto::moves::{MOVE_PATH, MoveOrder, MoveSubject, MoveWork};
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, MoveId, ShardId, WorkerId,
 };
+use cluster_tests::poll;
 use cluster_tests::ports::PortRange;
 use coordinator::FakeCoordinator;
 use rustix::process::{Pid, Signal};
@@ -220,6 +221,15 @@ impl RunningAgent {
     pub(crate) async fn order(&self, subject: &MoveSubject, at: u64, work: MoveWork) -> (u16, serde_json::Value) {
         let (cluster_id, ordered_at, subject) = (CLUSTER.to_owned(), CatalogVersion(at), subject.clone());
         self.tell(MOVE_PATH, &MoveOrder { cluster_id, ordered_at, subject, work }).await
+    }
+
+    /// Gives an order again and again, as a leader does, until it is done.
+    pub(crate) async fn order_until_done(&self, subject: &MoveSubject, at: u64, work: MoveWork, patience: Duration) {
+        poll::until(&format!("{work:?} to be done"), patience, async || {
+            let (code, answer) = self.order(subject, at, work).await;
+            if code == 200 && answer["done"] == true { Ok(()) } else { Err(format!("{code}: {answer}")) }
+        })
+        .await;
     }
 
     async fn tell(&self, path: &str, what: &impl Serialize) -> (u16, serde_json::Value) {
