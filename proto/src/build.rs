@@ -3,6 +3,9 @@
 use crate::{CollectionName, ShardId};
 use serde::{Deserialize, Serialize};
 
+/// Stands in the place of a namespace where the graph over a whole table is meant: no namespace is empty.
+pub const WHOLE_TABLE: &str = "";
+
 /// A graph that is not there yet.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -11,7 +14,7 @@ pub struct GraphBuild {
     pub shard: Option<ShardId>,
     /// The collection.
     pub collection: CollectionName,
-    /// The namespace.
+    /// The namespace; empty for the graph over all rows of the shard.
     pub namespace: String,
     /// Its rows, as counted last.
     pub rows: u64,

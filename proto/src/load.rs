@@ -3,7 +3,8 @@
 //! A row that goes into a namespace with a graph is inserted into the graph, which takes a millisecond; building the graph anew
 //! over all rows takes a third of that for each. So an import that adds many rows to a namespace (a **load**) tells the agent of
 //! that namespace's shard, the agent drops the graph, and builds it again when the load is over. Searches scan meanwhile: they
-//! are slower and as right as ever.
+//! are slower and as right as ever. A graph over a whole table is that of a namespace with all its rows, named
+//! [`WHOLE_TABLE`](crate::build::WHOLE_TABLE).
 //!
 //! - A coordinator says again every [`RENEW_EVERY`] all that one import loads on the agent's server, each time whole, under the
 //!   import's random id ([`LoadReport`]). What is not said again lasts [`LOAD_LASTS`] at most.
@@ -48,7 +49,7 @@ pub struct LoadedTable {
     pub shard: ShardId,
     /// The collection.
     pub collection: CollectionName,
-    /// Namespaces that it adds many rows to.
+    /// Namespaces that it adds many rows to; an empty name where these are many of the whole table.
     pub namespaces: Vec<String>,
 }
 

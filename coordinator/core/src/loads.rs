@@ -4,6 +4,7 @@
 //! row by row until it has paid about half of what building the namespace's graph anew costs, and then has the graph dropped.
 //! That is never much worse than the best choice would have been, and small imports leave graphs alone.
 
+use atoll_proto::build::WHOLE_TABLE;
 use atoll_proto::load::{LoadedTable, TOLD_FROM_ROWS};
 use atoll_proto::{CollectionName, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +34,8 @@ struct Shard {
 
 impl Loads {
     /// A batch was committed: so many of its rows changed what was stored, and `namespaces` says to which namespace each row of the
-    /// batch belongs. `rows` tells how many rows a namespace has; as long as that is not known it is no load. True if a namespace has
-    /// become one.
+    /// batch belongs. `rows` tells how many rows a namespace has, or the [`WHOLE_TABLE`]; as long as that is not known it is no load. True if
+    /// one of them has become one.
     pub fn committed<'a>(
         &mut self,
         shard: ShardId,
@@ -49,15 +50,16 @@ impl Loads {
         let batch_rows: u64 = of_batch.values().sum();
         let of_shard = self.shards.entry(shard).or_default();
         of_shard.changed += changed;
-        let mut is_news = false;
+        let is_load = |namespace: &str, changed: u64| {
+            changed >= LOAD_FROM_ROWS && rows(namespace).is_some_and(|rows| changed >= rows / LOAD_DIVISOR)
+        };
+        let mut is_news = is_load(WHOLE_TABLE, of_shard.changed) && of_shard.loaded.insert(WHOLE_TABLE.to_owned());
         for (namespace, count) in of_batch {
             // Which rows changed is not known: they are taken to lie evenly.
             let share = (changed * count).div_ceil(batch_rows.max(1));
             let total = self.changed.entry((shard, namespace.to_owned())).or_default();
             *total += share;
-            let adds_much = |rows: u64| *total >= rows / LOAD_DIVISOR;
-            let is_load = *total >= LOAD_FROM_ROWS && rows(namespace).is_some_and(adds_much);
-            if is_load && of_shard.loaded.len() < LOADED_MAX {
+            if is_load(namespace, *total) && of_shard.loaded.len() < LOADED_MAX {
                 is_news |= of_shard.loaded.insert(namespace.to_owned());
             }
         }
@@ -115,7 +117,7 @@ mod tests {
     const SHARD: ShardId = ShardId(3);
 
     fn add(loads: &mut Loads, namespaces: &[&str], changed: u64, rows: u64) -> bool {
-        loads.committed(SHARD, namespaces.iter().copied(), changed, |_| Some(rows))
+        loads.committed(SHARD, namespaces.iter().copied(), changed, |name| (name != WHOLE_TABLE).then_some(rows))
     }
 
     fn loaded(loads: &Loads) -> Vec<String> {
@@ -143,6 +145,16 @@ mod tests {
         let mut add = |rows| loads.committed(SHARD, ["a"; 2_000].into_iter(), 2_000, |_| rows);
         assert!(!add(None));
         assert!(add(Some(16_000)), "what came before counts");
+    }
+
+    #[test]
+    fn many_small_namespaces_are_a_load_of_their_table() {
+        let mut loads = Loads::default();
+        let names: Vec<String> = (0..1_000).map(|n| format!("n{n}")).collect();
+        let rows = |name: &str| Some(if name == WHOLE_TABLE { 12_000 } else { 10 });
+        let told = (1..=4).map(|_| loads.committed(SHARD, names.iter().map(String::as_str), 1_000, rows));
+        assert_eq!(told.collect::<Vec<_>>(), [false, false, true, false], "a quarter of 12,000, and told once");
+        assert_eq!(loaded(&loads), [WHOLE_TABLE]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::output::count;
 use super::poll::{ASK_EVERY, ask};
 use atoll_proto::CollectionName;
 use atoll_proto::admin::BuildList;
-use atoll_proto::build::{BuildState, GraphBuild};
+use atoll_proto::build::{BuildState, GraphBuild, WHOLE_TABLE};
 use atoll_proto::problem::ProblemCode;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::{Duration, Instant};
@@ -46,9 +46,13 @@ pub(super) fn waits(builds: &[GraphBuild]) -> Vec<String> {
     let line = |build: &GraphBuild| {
         let waits = build.waits_for.as_ref()?;
         let age = waits.seconds.map_or_else(|| "of unknown age".to_owned(), |seconds| format!("{seconds} s old"));
+        let of = match (build.namespace.as_str(), build.shard) {
+            (WHOLE_TABLE, Some(shard)) => format!("shard {shard}"),
+            (WHOLE_TABLE, None) => "all".to_owned(),
+            (namespace, _) => namespace.to_owned(),
+        };
         Some(format!(
-            "{} of {}: {} (pid {}, {age}, {})",
-            build.namespace,
+            "{of} of {}: {} (pid {}, {age}, {})",
             build.collection,
             build.phase.as_deref().unwrap_or("waiting for a transaction"),
             waits.pid,

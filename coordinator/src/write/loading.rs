@@ -8,6 +8,7 @@ use crate::agents::{AgentBoard, AgentClient};
 use crate::targets::{Target, Views};
 use crate::workers::write::WriteRow;
 use atoll_core::loads::Loads;
+use atoll_proto::build::WHOLE_TABLE;
 use atoll_proto::load::{DROP_PATIENCE, LoadHeard, LoadReport, LoadedTable, RENEW_EVERY};
 use atoll_proto::{CollectionName, Distribution, Namespace, ShardId};
 use futures::future::join_all;
@@ -42,6 +43,8 @@ const HOLD: Duration = Duration::from_secs(30);
 pub(super) struct Loading {
     shared: Arc<Shared>,
     board: AgentBoard,
+    /// Whether the collection has a graph over each shard.
+    has_shard_graph: bool,
     /// Counts what there is to tell; its end is the import's.
     news: watch::Sender<u64>,
     telling: JoinHandle<()>,
@@ -94,7 +97,8 @@ impl Loading {
         let shared = Arc::new(Shared { collection, loads, held: watch::Sender::default() });
         let (news, told) = watch::channel(0);
         let telling = tokio::spawn(keep_telling(agents.client.clone(), views.clone(), shared.clone(), told));
-        Some(Self { shared, board: agents.board.clone(), news, telling })
+        let has_shard_graph = settings.index.scope.has_shard_graph();
+        Some(Self { shared, board: agents.board.clone(), has_shard_graph, news, telling })
     }
 
     /// Ends, and waits until the agents have heard of it: who asks for the graphs afterwards is told of those that are to be built.
@@ -114,9 +118,10 @@ impl Loading {
 
     /// A batch was committed, and so many of its rows changed what was stored.
     pub(super) fn committed(&self, shard: ShardId, rows: &[WriteRow], changed: u64) {
-        let of_namespace = |name: &str| {
-            let namespace = Namespace::parse(name).ok();
-            namespace.and_then(|namespace| self.board.rows_of(Some(shard), &self.shared.collection, &[namespace]))
+        let collection = &self.shared.collection;
+        let of_namespace = |name: &str| match name {
+            WHOLE_TABLE => self.board.rows(Some(shard), collection).filter(|_| self.has_shard_graph),
+            name => self.board.rows_of(Some(shard), collection, &[Namespace::parse(name).ok()?]),
         };
         let namespaces = rows.iter().map(|row| row.namespace.as_str());
         let mut loads = self.shared.loads.lock().unwrap_or_else(PoisonError::into_inner);

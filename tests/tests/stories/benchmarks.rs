@@ -75,7 +75,7 @@ async fn both_sides_are_measured(cluster: &Cluster, atoll: &CommandLine) {
 async fn walks_are_measured(cluster: &Cluster, client: &Client, atoll: &CommandLine) {
     let settings = json!({"dimensions": 384, "index": {"scope": "shard"}});
     client.put("/v1/collections/walked", &settings).await.expect(201);
-    atoll.run(&["bench", "prepare", "--limit", "2500", "--collection", "walked"]).await.expect(0);
+    atoll.run(&["bench", "prepare", "--collection", "walked"]).await.expect(0);
     let search = json!({"like": {"namespace": "noun.artifact", "key": "n-03683341"}, "all": true, "ef": 40});
     // The fourth shard has too few rows for that.
     poll::until("three shards to be walked", PATIENCE, async || {

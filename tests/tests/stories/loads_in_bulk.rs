@@ -1,5 +1,5 @@
 //! A namespace with a graph gets many times its rows in one import. Its graph goes meanwhile and comes back, every row is found as
-//! soon as it is written, and a coordinator that dies in the middle leaves nobody without a graph.
+//! soon as it is written, and a coordinator that dies in the middle leaves nobody without a graph. So it is with a graph over a shard.
 
 #![allow(clippy::unwrap_used)]
 
@@ -32,13 +32,13 @@ async fn loads_in_bulk() {
     std::fs::write(&file, wordnet::ndjson(&entries[..BEFORE])).unwrap();
     command_line.run(&["import", argument(&file), "--wait-for-graphs"]).await.expect(0);
     assert_eq!(namespace(&client).await["tier"], "graph");
-    wait_for_graph(&cluster, true).await;
+    wait_for_graph(&cluster, "_ns_", true).await;
 
     let import = SlowImport::begin(&client, "memory_entries");
     for part in entries[BEFORE..BEFORE + LOADED].chunks(500) {
         import.send(wordnet::ndjson(part)).await;
     }
-    wait_for_graph(&cluster, false).await;
+    wait_for_graph(&cluster, "_ns_", false).await;
     let seen = poll::until("the load to be told of", PATIENCE, async || {
         let seen = namespace(&client).await;
         if seen["build"]["state"] == "loading" && seen["tier"] == "exact" { Ok(seen) } else { Err(seen.to_string()) }
@@ -56,7 +56,7 @@ async fn loads_in_bulk() {
     cluster.start_member("coordinator-1");
     cluster.wait_ready(1).await;
     answers_are_true(&client, &loaded).await;
-    wait_for_graph(&cluster, true).await;
+    wait_for_graph(&cluster, "_ns_", true).await;
 
     // Sent again, as a whole: what is there already is no load, the rest is.
     std::fs::write(&file, wordnet::ndjson(&entries)).unwrap();
@@ -66,8 +66,42 @@ async fn loads_in_bulk() {
     let recall = recall(&client, &whole, false).await;
     assert!(recall >= 0.95, "recall {recall}");
     answers_are_true(&client, &whole).await;
+    a_graph_over_the_shard_makes_way_too(&cluster, &command_line, &entries).await;
     ends_with_its_collection(&client).await;
     cluster.finish(&["the agent does not answer", "not registered"]).await;
+}
+
+async fn a_graph_over_the_shard_makes_way_too(cluster: &Cluster, command_line: &CommandLine, entries: &[Sample]) {
+    let client = cluster.client();
+    client.put("/v1/collections/whole", &json!({"dimensions": 384, "index": {"scope": "shard"}})).await.expect(201);
+    client.wait_until_active("whole").await;
+    let graphs = async || sql::rows(&cluster.layout().workers[0].dsn, &graphs_named("_whole_hnsw")).await;
+    assert!(graphs().await.is_empty(), "the first rows go into none");
+    let file = cluster.scratch().join("whole.jsonl");
+    std::fs::write(&file, wordnet::ndjson(&entries[..BEFORE])).unwrap();
+    command_line.run(&["import", argument(&file), "--collection", "whole", "--wait-for-graphs"]).await.expect(0);
+    assert_eq!(graphs().await, ["t"], "it was waited for, and the empty shard has none");
+
+    let import = SlowImport::begin(&client, "whole");
+    for part in entries[BEFORE..BEFORE + LOADED].chunks(500) {
+        import.send(wordnet::ndjson(part)).await;
+    }
+    wait_for_graph(cluster, "_whole_hnsw", false).await;
+    let like = &entries[BEFORE + LOADED - 1];
+    let search = async || {
+        let body = json!({"vector": like.vector, "all": true, "include": []});
+        let answer = client.post("/v1/collections/whole/search", &body).await.expect(200).json();
+        assert_eq!((&answer["hits"][0]["key"], &answer["complete"]), (&json!(like.key), &json!(true)), "{answer}");
+        answer["plan"]["strategies"].clone()
+    };
+    search().await;
+    assert_eq!(import.end().await.unwrap()["written"], LOADED);
+    wait_for_graph(cluster, "_whole_hnsw", true).await;
+    poll::until("searches to walk it", PATIENCE, async || match search().await {
+        strategies if strategies["hnsw"] == 1 => Ok(()),
+        strategies => Err(strategies.to_string()),
+    })
+    .await;
 }
 
 /// What is made anew under the name of a dropped collection gets none of its entries.
@@ -114,9 +148,16 @@ async fn recall(client: &Client, truths: &[(&Sample, Vec<Neighbour>)], exact: bo
     found as f64 / (truths.len() * K) as f64
 }
 
-/// Until the namespace has a whole graph on its worker, or none at all.
-async fn wait_for_graph(cluster: &Cluster, wanted: bool) {
-    let statement = "select indisvalid from pg_index where indexrelid::regclass::text like '%\\_ns\\_%'";
+/// The statement that says of each index whose name begins so whether it is whole.
+fn graphs_named(beginning: &str) -> String {
+    format!(
+        "select indisvalid from pg_index join pg_class on oid = indexrelid where starts_with(relname, '{beginning}')"
+    )
+}
+
+/// Until the worker has one whole graph whose name begins so, or none at all.
+async fn wait_for_graph(cluster: &Cluster, beginning: &str, wanted: bool) {
+    let statement = &graphs_named(beginning);
     poll::until(if wanted { "the graph" } else { "the graph to go" }, PATIENCE, async || {
         let graphs = sql::rows(&cluster.layout().workers[0].dsn, statement).await;
         let expected: &[&str] = if wanted { &["t"] } else { &[] };

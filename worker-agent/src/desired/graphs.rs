@@ -1,5 +1,5 @@
-//! Keeps namespaces' own graphs as [`tiers`](crate::desired::tiers) says, beside everything else, and drops the one over the whole
-//! table that they take the place of: looks after each count, when a coordinator tells of a load, and when something is done; begins
+//! Keeps namespaces' own graphs, and those over whole tables, as [`tiers`](crate::desired::tiers) says, beside everything else:
+//! looks after each count, when a coordinator tells of a load, and when something is done; begins
 //! what [`queue`] lets begin, and tells how far it is. Each piece of work has a connection of its own.
 
 use crate::desired::apply::Applier;
@@ -18,7 +18,7 @@ use crate::status::{GraphsSeen, TableKey};
 use crate::stop::Stop;
 use crate::worker::Worker;
 use atoll_proto::agent::DesiredState;
-use atoll_proto::build::{BuildState, GraphBuild};
+use atoll_proto::build::{BuildState, GraphBuild, WHOLE_TABLE};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -80,7 +80,7 @@ struct Keeper {
     failures: Failures,
     tasks: JoinSet<Result<(), PgError>>,
     under_way: HashMap<Id, Running>,
-    /// Schemas and tables on whose indexes somebody else was at work at the last look: a rebuild, or what a killed agent left running.
+    /// Schemas and tables on whose indexes somebody else was at work at the last look: what a killed agent left running.
     elsewhere: Vec<(String, TableKey)>,
     /// What is to be done, by the last look.
     works: Vec<Work>,
@@ -253,7 +253,7 @@ impl Keeper {
             Doing::Drop => "drop",
         };
         let (schema, collection) = (&work.schema, &work.table.1);
-        let namespace = if work.namespace.is_empty() { "(all)" } else { work.namespace.as_str() };
+        let namespace = if work.namespace == WHOLE_TABLE { "(all)" } else { work.namespace.as_str() };
         let (is_error, error) = match ended {
             Ok((_, Ok(()))) => {
                 let took = begun.elapsed();

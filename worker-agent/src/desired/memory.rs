@@ -5,13 +5,13 @@ use crate::desired::crowds::ServingGraph;
 use crate::desired::loads::Loads;
 use crate::desired::queue::{Doing, Work};
 use crate::desired::tiers::{OwnGraph, TableFacts, Tiers, tiers};
-use crate::pg::ddl::{build_namespace_graph, drop_index, graph, namespace_graph, next_vector_index, vector_index};
+use crate::pg::ddl::{build_graph, drop_index, graph, graph_name, graph_of};
 use crate::pg::existing::{Existing, ExistingTable, ExistingVectorIndex};
 use crate::pg::index::{aside, before_aside, set_aside};
 use crate::status::{Graphs, TableKey};
+use atoll_proto::ShardId;
 use atoll_proto::agent::{DesiredCollection, DesiredState, NamespaceRows, REFERENCE_SCHEMA, TableStats, shard_schema};
-use atoll_proto::build::{BuildState, GraphBuild};
-use atoll_proto::{Namespace, ShardId};
+use atoll_proto::build::{BuildState, GraphBuild, WHOLE_TABLE};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
@@ -56,7 +56,8 @@ impl Memory {
         }
         self.counted_before = self.counted_at.replace(counted_at);
         let rows = |table: &TableStats| {
-            let rows = table.large_namespaces.iter().map(|large| (large.namespace.clone(), large.rows)).collect();
+            let large = table.large_namespaces.iter().map(|large| (large.namespace.clone(), large.rows));
+            let rows = large.chain([(WHOLE_TABLE.to_owned(), table.rows)]).collect();
             ((table.shard, table.collection.clone()), rows)
         };
         self.before = std::mem::replace(&mut self.last, tables.iter().map(rows).collect());
@@ -82,16 +83,16 @@ impl Memory {
                     continue;
                 };
                 let loading = loads.of(&key, now);
-                let tiers = self.tiers(&key, collection, table, &stats.large_namespaces, loads, &loading);
+                let tiers = self.tiers(&key, collection, table, stats, loads, &loading);
                 look.works.extend(self.works(&schema, &key, collection, table, &tiers, &loading, now));
                 let held = |state| move |rows: &NamespaceRows| (state, rows.clone());
                 let growing = tiers.growing.iter().map(held(BuildState::Growing));
                 let held_back = tiers.loading.iter().map(held(BuildState::Loading)).chain(growing);
                 look.held_back.extend(held_back.map(|(state, rows)| not_begun(&key, rows.namespace, rows.rows, state)));
-                let graphs = table.vector_indexes.values().filter_map(|index| index.namespace.clone()).collect();
-                look.there.insert(key.clone(), graphs);
-                let shard = has_shard_graph(collection, table) && !tiers.retire_shard_graph;
-                let graphs = Graphs { namespaces: tiers.serving, shard, crowded: BTreeSet::new() };
+                let there = table.graphs(collection).map(|(_, namespace, _)| namespace.to_owned());
+                look.there.insert(key.clone(), there.collect());
+                let mut namespaces = tiers.serving;
+                let graphs = Graphs { shard: namespaces.remove(WHOLE_TABLE), namespaces, crowded: BTreeSet::new() };
                 look.serving.extend(one_by_one(&graphs, &schema, collection, stats));
                 look.walkable.insert(key.clone(), graphs);
                 look.loading.insert(key, loading);
@@ -105,7 +106,7 @@ impl Memory {
         key: &TableKey,
         collection: &DesiredCollection,
         table: &ExistingTable,
-        rows: &[NamespaceRows],
+        stats: &TableStats,
         loads: &Loads,
         loading: &BTreeSet<String>,
     ) -> Tiers {
@@ -114,10 +115,10 @@ impl Memory {
         let ended = loads.ended(key).filter(|ended| Some(*ended) <= self.counted_at);
         tiers(TableFacts {
             scope: collection.settings.index.scope,
-            rows,
+            rows: &stats.large_namespaces,
+            table_rows: stats.rows,
             rows_before: self.before.get(key).unwrap_or(&nothing),
             graphs: &graphs,
-            shard_graph: has_shard_graph(collection, table),
             loading,
             load_ended: ended.is_some_and(|ended| self.counted_before.is_none_or(|before| before < ended)),
         })
@@ -144,9 +145,10 @@ impl Memory {
             statements,
         };
         let mut works = Vec::new();
-        for (name, index) in &table.vector_indexes {
-            let unnamed = (schema.to_owned(), name.clone());
-            let going = going(name, index, collection, table, tiers, loading);
+        for (name, namespace, index) in table.graphs(collection) {
+            let unnamed = (schema.to_owned(), name.to_owned());
+            let is_spare = is_spare(name, graph(collection.settings.index.profile), &table.vector_indexes);
+            let going = going(namespace, index, is_spare, tiers, loading);
             if going == Going::No {
                 self.unnamed.remove(&unnamed);
                 continue;
@@ -154,14 +156,13 @@ impl Memory {
             let since = *self.unnamed.entry(unnamed.clone()).or_insert(now);
             if going == Going::AtOnce || now >= since + UNNAMED_FOR {
                 self.unnamed.remove(&unnamed);
-                let namespace = index.namespace.as_deref().unwrap_or_default();
                 works.push(work(name, namespace, Doing::Drop, vec![drop_index(schema, name)]));
             }
         }
         for NamespaceRows { namespace, rows } in &tiers.build {
-            let Ok(namespace) = Namespace::parse(namespace) else { continue };
-            let name = namespace_graph(collection.id, &namespace);
-            let Some(build) = build_namespace_graph(schema, collection, &namespace) else { continue };
+            let Some(of) = graph_of(namespace) else { continue };
+            let name = graph_name(collection, of.as_ref());
+            let Some(build) = build_graph(schema, collection, of.as_ref()) else { continue };
             let statements = match table.vector_indexes.get(&name) {
                 None => vec![build],
                 Some(outdated) if outdated.valid && !table.vector_indexes.contains_key(&aside(&name)) => {
@@ -170,7 +171,7 @@ impl Memory {
                 // It is being built, or something has to go first.
                 Some(_) => continue,
             };
-            works.push(work(&name, namespace.as_str(), Doing::Build { rows: *rows }, statements));
+            works.push(work(&name, namespace, Doing::Build { rows: *rows }, statements));
         }
         works
     }
@@ -220,29 +221,19 @@ enum Going {
 }
 
 fn going(
-    name: &str,
+    namespace: &str,
     index: &ExistingVectorIndex,
-    collection: &DesiredCollection,
-    table: &ExistingTable,
+    is_spare: bool,
     tiers: &Tiers,
     loading: &BTreeSet<String>,
 ) -> Going {
-    let (is_retired, is_loading) = match &index.namespace {
-        Some(namespace) => (tiers.retire.contains(namespace), loading.contains(namespace)),
-        // Where one over the whole table is wanted, its rebuilds see to what they leave.
-        None if collection.settings.index.scope.has_shard_graph() || !is_shard_graph(collection, name) => {
-            return Going::No;
-        }
-        None => (tiers.retire_shard_graph, false),
-    };
     if index.building {
         return Going::No;
     }
-    let wanted = graph(collection.settings.index.profile);
-    if !index.valid || is_loading || is_spare(name, wanted, &table.vector_indexes) {
+    if !index.valid || loading.contains(namespace) || is_spare {
         return Going::AtOnce;
     }
-    if is_retired { Going::Unnamed } else { Going::No }
+    if tiers.retire.contains(namespace) { Going::Unnamed } else { Going::No }
 }
 
 /// Whether a namespace has two whole graphs, and this is the one that goes: the older one, unless it alone is as wanted, because a change of
@@ -261,26 +252,16 @@ fn is_spare(name: &str, wanted: (u32, u32), indexes: &BTreeMap<String, ExistingV
 fn own_graphs(collection: &DesiredCollection, table: &ExistingTable) -> BTreeMap<String, OwnGraph> {
     let wanted = graph(collection.settings.index.profile);
     let mut graphs = BTreeMap::new();
-    for index in table.vector_indexes.values() {
-        let Some(namespace) = &index.namespace else { continue };
+    for (_, namespace, index) in table.graphs(collection) {
         let graph = match (index.valid, index.graph == wanted) {
             (false, _) => OwnGraph::Unfinished,
             (true, false) => OwnGraph::Outdated,
             (true, true) => OwnGraph::Right,
         };
-        let best = graphs.entry(namespace.clone()).or_insert(graph);
+        let best = graphs.entry(namespace.to_owned()).or_insert(graph);
         *best = graph.max(*best);
     }
     graphs
-}
-
-fn has_shard_graph(collection: &DesiredCollection, table: &ExistingTable) -> bool {
-    table.vector_indexes.iter().any(|(name, index)| index.valid && is_shard_graph(collection, name))
-}
-
-/// Whether it is the graph over the whole table, or the one that is built to take its place.
-fn is_shard_graph(collection: &DesiredCollection, name: &str) -> bool {
-    name == vector_index(&collection.name) || name == next_vector_index(&collection.name)
 }
 
 fn schemas(desired: &DesiredState) -> Vec<(Option<ShardId>, String)> {
@@ -294,7 +275,7 @@ mod tests {
     use super::*;
     use atoll_proto::agent::DesiredShard;
     use atoll_proto::load::{LoadReport, LoadedTable};
-    use atoll_proto::{CatalogVersion, CollectionId, CollectionSettings, Generation, GroupId};
+    use atoll_proto::{CatalogVersion, CollectionId, CollectionSettings, Generation, GroupId, IndexScope, Namespace};
 
     const SCHEMA: &str = "s0003_g1";
 
@@ -303,12 +284,14 @@ mod tests {
         memory: Memory,
         loads: Loads,
         begun: Instant,
+        scope: IndexScope,
         indexes: BTreeMap<String, ExistingVectorIndex>,
     }
 
     impl Server {
         fn new() -> Self {
-            Self { memory: Memory::default(), loads: Loads::default(), begun: Instant::now(), indexes: BTreeMap::new() }
+            let (begun, scope) = (Instant::now(), IndexScope::Namespace);
+            Self { memory: Memory::default(), loads: Loads::default(), begun, scope, indexes: BTreeMap::new() }
         }
 
         /// The namespace's graph, as it is wanted.
@@ -338,8 +321,8 @@ mod tests {
         /// Counts, `counted` seconds after the beginning, and looks as late as `now`. Tells what is to be done, what is held back, and
         /// how many graphs searches may walk.
         fn look(&mut self, rows: u64, counted: u64, now: u64) -> (Vec<Doing>, Vec<BuildState>, usize) {
-            let settings = CollectionSettings::memory_entries();
-            let collection = DesiredCollection { id: CollectionId(7), name: "c".parse().unwrap(), settings };
+            let mut collection = collection();
+            collection.settings.index.scope = self.scope;
             let vector_indexes = self.indexes.clone();
             let table = ExistingTable { collection: Some(collection.id), logged: true, vector_indexes };
             let tables = BTreeMap::from([("c".to_owned(), table)]);
@@ -374,9 +357,14 @@ mod tests {
         }
     }
 
+    fn collection() -> DesiredCollection {
+        let settings = CollectionSettings::memory_entries();
+        DesiredCollection { id: CollectionId(7), name: "c".parse().unwrap(), settings }
+    }
+
     /// Name of the namespace's graph.
     fn own() -> String {
-        namespace_graph(CollectionId(7), &Namespace::parse("a").unwrap())
+        graph_name(&collection(), Some(&Namespace::parse("a").unwrap()))
     }
 
     #[test]
@@ -440,6 +428,17 @@ mod tests {
         assert_eq!(server.look(5_000, 50, 50), (vec![Doing::Drop], vec![], 1), "there are two");
         server.indexes.remove(&aside(&own()));
         assert_eq!(server.look(5_000, 60, 60), (vec![], vec![], 1));
+    }
+
+    #[test]
+    fn an_outdated_graph_over_the_table_is_replaced_as_any_other() {
+        let mut server = Server { scope: IndexScope::Shard, ..Server::new() };
+        server.outdated("_c_hnsw", None);
+        server.look(5_000, 0, 0);
+        assert_eq!(server.look(5_000, 10, 10), (vec![Doing::Build { rows: 5_000 }], vec![], 1));
+        server.outdated("_c_hnsw_old", None);
+        server.indexes.get_mut("_c_hnsw").unwrap().graph = (16, 64);
+        assert_eq!(server.look(5_000, 20, 20), (vec![Doing::Drop], vec![], 1), "there are two");
     }
 
     #[test]

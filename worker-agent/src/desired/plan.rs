@@ -1,7 +1,7 @@
 //! Decides what a server lacks to be what it should. Takes values, returns values: what exists was read before, and what
 //! is decided is done elsewhere.
 
-use crate::pg::ddl::{comment, graph, is_logged, next_vector_index, vector_index};
+use crate::pg::ddl::{comment, is_logged};
 use crate::pg::existing::{Existing, ExistingTable};
 use atoll_proto::agent::{DesiredCollection, DesiredState, IDEMPOTENCY_TABLE, REFERENCE_SCHEMA, shard_schema};
 use atoll_proto::{CollectionId, CollectionName, Distribution};
@@ -116,28 +116,6 @@ pub enum Conflict {
     },
 }
 
-/// A vector index to build anew.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Rebuild {
-    /// The schema.
-    pub schema: String,
-    /// The collection.
-    pub collection: DesiredCollection,
-    /// What is left to do.
-    pub work: RebuildWork,
-}
-
-/// How far a rebuild got before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RebuildWork {
-    /// Build, then swap. An earlier unfinished or outdated build goes first.
-    BuildAndSwap,
-    /// Built already: swap.
-    Swap,
-    /// The index in use is right; what is left of another build goes.
-    DropLeftover,
-}
-
 /// What each schema lacks. Schemas that lack nothing do not appear; schemas of shards that the group does not own are
 /// never touched.
 pub fn plan(desired: &DesiredState, existing: &Existing) -> Plan {
@@ -205,45 +183,6 @@ fn steps(
     new
 }
 
-/// Indexes over whole tables that are wanted and not there as they should be, and what other builds of them left behind.
-pub fn rebuilds(desired: &DesiredState, existing: &Existing) -> Vec<Rebuild> {
-    let mut rebuilds = Vec::new();
-    for (schema, distribution) in schemas(desired) {
-        let Some(tables) = existing.schemas.get(&schema) else {
-            continue;
-        };
-        for collection in of_distribution(&desired.collections, distribution) {
-            let Some(table) = tables.get(collection.name.as_str()) else {
-                continue;
-            };
-            if table.collection != Some(collection.id) || collection.settings.dimensions.is_none() {
-                continue;
-            }
-            if let Some(work) = rebuild_work(collection, table) {
-                rebuilds.push(Rebuild { schema: schema.clone(), collection: collection.clone(), work });
-            }
-        }
-    }
-    rebuilds
-}
-
-fn rebuild_work(collection: &DesiredCollection, table: &ExistingTable) -> Option<RebuildWork> {
-    // One that is wanted no more serves until namespaces have graphs of their own: who builds these drops it.
-    if !collection.settings.index.scope.has_shard_graph() {
-        return None;
-    }
-    let wanted = graph(collection.settings.index.profile);
-    let is_right =
-        |name: &str| table.vector_indexes.get(name).is_some_and(|index| index.valid && index.graph == wanted);
-    let (used, next) = (vector_index(&collection.name), next_vector_index(&collection.name));
-    match (is_right(&used), is_right(&next)) {
-        (true, _) if table.vector_indexes.contains_key(&next) => Some(RebuildWork::DropLeftover),
-        (true, _) => None,
-        (false, true) => Some(RebuildWork::Swap),
-        (false, false) => Some(RebuildWork::BuildAndSwap),
-    }
-}
-
 /// The schemas that should be, each with the distribution of the collections in it.
 fn schemas(desired: &DesiredState) -> Vec<(String, Distribution)> {
     let mut schemas: Vec<_> =
@@ -266,12 +205,8 @@ fn of_distribution(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::pg::existing::ExistingVectorIndex;
     use atoll_proto::agent::DesiredShard;
-    use atoll_proto::{
-        CatalogVersion, CollectionId, CollectionSettings, Durability, Generation, GroupId, IndexProfile, IndexScope,
-        ShardId,
-    };
+    use atoll_proto::{CatalogVersion, CollectionId, CollectionSettings, Durability, Generation, GroupId, ShardId};
 
     fn collection(id: u64, name: &str) -> DesiredCollection {
         DesiredCollection {
@@ -293,9 +228,8 @@ mod tests {
         }
     }
 
-    fn table(id: u64, name: &str, graph: (u32, u32)) -> (String, ExistingTable) {
-        let index = ExistingVectorIndex { valid: true, building: false, graph, namespace: None };
-        let vector_indexes = BTreeMap::from([(format!("_{name}_hnsw"), index)]);
+    fn table(id: u64, name: &str) -> (String, ExistingTable) {
+        let vector_indexes = BTreeMap::new();
         (name.to_owned(), ExistingTable { collection: Some(CollectionId(id)), logged: true, vector_indexes })
     }
 
@@ -323,12 +257,12 @@ mod tests {
         let steps = vec![Step::CreateSchema, Step::CreateTable(collection(7, "a"))];
         let schemas = vec![SchemaPlan { schema: "s0003_g2".to_owned(), steps }];
         assert_eq!(plan(&wanted, &Existing::default()), Plan { schemas, conflicts: Vec::new() });
-        assert_eq!(plan(&wanted, &existing(vec![table(7, "a", (16, 64))])), Plan::default());
+        assert_eq!(plan(&wanted, &existing(vec![table(7, "a")])), Plan::default());
     }
 
     #[test]
     fn only_what_is_named_is_dropped_and_after_what_is_new() {
-        let there = existing(vec![table(7, "a", (16, 64)), table(8, "b", (16, 64))]);
+        let there = existing(vec![table(7, "a"), table(8, "b")]);
         let wanted = desired(vec![collection(9, "c")], vec![collection(7, "a")]);
         assert_eq!(only_steps(&wanted, &there), [Step::CreateTable(collection(9, "c")), Step::DropTable(name("a"))]);
     }
@@ -336,21 +270,21 @@ mod tests {
     #[test]
     fn a_name_used_again_is_told_apart_by_its_id() {
         let again = desired(vec![collection(9, "a")], vec![collection(7, "a")]);
-        let old = existing(vec![table(7, "a", (16, 64))]);
+        let old = existing(vec![table(7, "a")]);
         assert_eq!(only_steps(&again, &old), [Step::ReplaceTable(collection(9, "a"))]);
-        assert_eq!(plan(&again, &existing(vec![table(9, "a", (16, 64))])), Plan::default());
+        assert_eq!(plan(&again, &existing(vec![table(9, "a")])), Plan::default());
         let late = desired(Vec::new(), vec![collection(7, "a")]);
-        assert_eq!(plan(&late, &existing(vec![table(9, "a", (16, 64))])), Plan::default());
+        assert_eq!(plan(&late, &existing(vec![table(9, "a")])), Plan::default());
     }
 
     #[test]
     fn what_belongs_to_others_is_left_alone_and_holds_nothing_up() {
         let missing_drop = desired(vec![collection(9, "a"), collection(10, "b")], Vec::new());
-        let Plan { schemas, conflicts } = plan(&missing_drop, &existing(vec![table(7, "a", (16, 64))]));
+        let Plan { schemas, conflicts } = plan(&missing_drop, &existing(vec![table(7, "a")]));
         assert_eq!(schemas[0].steps, [Step::CreateTable(collection(10, "b"))]);
         assert!(matches!(&conflicts[..], [Conflict::OtherCollection { .. }]));
 
-        let (by_hand, mut table) = table(7, "a", (16, 64));
+        let (by_hand, mut table) = table(7, "a");
         table.collection = None;
         let there = existing(vec![(by_hand, table)]);
         for wanted in [desired(vec![collection(7, "a")], Vec::new()), desired(Vec::new(), vec![collection(7, "a")])] {
@@ -364,7 +298,7 @@ mod tests {
     fn changed_durability_changes_the_table() {
         let mut ephemeral = collection(7, "a");
         ephemeral.settings.durability = Durability::Ephemeral;
-        let steps = only_steps(&desired(vec![ephemeral], Vec::new()), &existing(vec![table(7, "a", (16, 64))]));
+        let steps = only_steps(&desired(vec![ephemeral], Vec::new()), &existing(vec![table(7, "a")]));
         assert_eq!(steps, [Step::SetDurability { collection: name("a"), logged: false }]);
     }
 
@@ -372,7 +306,7 @@ mod tests {
     fn a_change_of_durability_that_is_put_off_holds_nothing_up() {
         let mut ephemeral = collection(7, "a");
         ephemeral.settings.durability = Durability::Ephemeral;
-        let there = existing(vec![table(7, "a", (16, 64))]);
+        let there = existing(vec![table(7, "a")]);
         let mut both = plan(&desired(vec![ephemeral.clone(), collection(8, "b")], Vec::new()), &there);
         assert!(both.rewrites());
         both.put_off_rewrites("no space left");
@@ -391,36 +325,5 @@ mod tests {
         let schemas = plan(&desired(vec![reference.clone()], Vec::new()), &existing(Vec::new())).schemas;
         let steps = vec![Step::CreateSchema, Step::CreateTable(reference)];
         assert_eq!(schemas, [SchemaPlan { schema: REFERENCE_SCHEMA.to_owned(), steps }]);
-    }
-
-    #[test]
-    fn a_changed_profile_rebuilds_from_where_it_got_to() {
-        let mut dense = collection(7, "a");
-        dense.settings.index.profile = IndexProfile::Accuracy;
-        dense.settings.index.scope = IndexScope::Both;
-        let wanted = desired(vec![dense], Vec::new());
-        let work = |table| rebuilds(&wanted, &existing(vec![table])).first().map(|rebuild| rebuild.work);
-        assert_eq!(work(table(7, "a", (32, 128))), None);
-        assert_eq!(work(table(7, "a", (16, 64))), Some(RebuildWork::BuildAndSwap));
-        let with_next = |used, valid| {
-            let (name, mut table) = table(7, "a", used);
-            let next = ExistingVectorIndex { valid, building: false, graph: (32, 128), namespace: None };
-            table.vector_indexes.insert("_a_hnsw_new".to_owned(), next);
-            (name, table)
-        };
-        assert_eq!(work(with_next((16, 64), true)), Some(RebuildWork::Swap));
-        assert_eq!(work(with_next((16, 64), false)), Some(RebuildWork::BuildAndSwap));
-        assert_eq!(work(with_next((32, 128), true)), Some(RebuildWork::DropLeftover));
-        // A table of another collection is not ours to index.
-        assert_eq!(work(table(8, "a", (16, 64))), None);
-    }
-
-    #[test]
-    fn a_collection_without_shard_graphs_has_none_built() {
-        let wanted = desired(vec![collection(7, "a")], Vec::new());
-        let (name, mut bare) = table(7, "a", (16, 64));
-        assert!(rebuilds(&wanted, &existing(vec![(name.clone(), bare.clone())])).is_empty());
-        bare.vector_indexes.clear();
-        assert!(rebuilds(&wanted, &existing(vec![(name, bare)])).is_empty());
     }
 }

@@ -1,4 +1,5 @@
-//! Decides which namespaces of a table have a graph (an HNSW index) of their own. Takes values, returns values.
+//! Decides which namespaces of a table have a graph (an HNSW index) of their own, and whether the table has one over all its rows: that is as
+//! the graph of one more namespace, the [`WHOLE_TABLE`]. Takes values, returns values.
 //!
 //! A small namespace is scanned exactly and pays for no graph. A large one gets a partial index over just its rows, built and
 //! dropped concurrently, so nobody waits and no row moves: whether a graph is there or not, the same statement gives the right
@@ -11,6 +12,7 @@
 
 use atoll_proto::IndexScope;
 use atoll_proto::agent::{GRAPH_FROM_ROWS, GRAPHS_MAX, NamespaceRows};
+use atoll_proto::build::WHOLE_TABLE;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Below this many rows a namespace loses its graph. Far from the number where it gets one, so that none comes and goes.
@@ -36,12 +38,12 @@ pub struct TableFacts<'a> {
     pub scope: IndexScope,
     /// Its large namespaces now.
     pub rows: &'a [NamespaceRows],
-    /// The same when it was counted before.
+    /// All its rows now.
+    pub table_rows: u64,
+    /// Both when it was counted before.
     pub rows_before: &'a BTreeMap<String, u64>,
     /// Namespaces that have an index.
     pub graphs: &'a BTreeMap<String, OwnGraph>,
-    /// Whether there is a whole graph over the whole table.
-    pub shard_graph: bool,
     /// Namespaces that imports add many rows to.
     pub loading: &'a BTreeSet<String>,
     /// Whether an import ended before this count and after the one before: what grew has grown.
@@ -61,8 +63,6 @@ pub struct Tiers {
     pub loading: Vec<NamespaceRows>,
     /// These are to go.
     pub retire: BTreeSet<String>,
-    /// The one over the whole table is to go.
-    pub retire_shard_graph: bool,
 }
 
 /// Decides.
@@ -71,50 +71,61 @@ pub fn tiers(table: TableFacts<'_>) -> Tiers {
     let mut tiers = Tiers::default();
     for namespace in table.graphs.keys() {
         let is_wanted = wanted.iter().any(|wanted| wanted.namespace == *namespace);
-        match is_whole(table, namespace) && is_wanted && !table.loading.contains(namespace) {
+        match can_serve(table, namespace) && is_wanted {
             true => tiers.serving.insert(namespace.clone()),
             false => tiers.retire.insert(namespace.clone()),
         };
     }
-    if table.scope == IndexScope::Shard {
-        return tiers;
-    }
-    let all_served = wanted.iter().all(|namespace| tiers.serving.contains(&namespace.namespace));
-    tiers.retire_shard_graph = table.shard_graph && !table.scope.has_shard_graph() && all_served;
-    tiers.loading = table.loading.iter().map(|namespace| rows_of(table, namespace)).collect();
-    for namespace in wanted {
+    let loading = table.loading.iter().filter(|namespace| is_in_scope(table, namespace));
+    tiers.loading = loading.map(|namespace| rows_of(table, namespace)).collect();
+    for namespace in wanted.into_iter().filter(|wanted| is_in_scope(table, &wanted.namespace)) {
         let is_there = table.graphs.get(&namespace.namespace).is_some_and(|graph| *graph != OwnGraph::Outdated);
         if is_there || table.loading.contains(&namespace.namespace) {
             continue;
         }
-        match is_settled(table, namespace) {
-            true => tiers.build.push(namespace.clone()),
-            false => tiers.growing.push(namespace.clone()),
+        match is_settled(table, &namespace) {
+            true => tiers.build.push(namespace),
+            false => tiers.growing.push(namespace),
         }
     }
     tiers
 }
 
-/// Namespaces that should have a graph, the largest first. Where one over the whole table is wanted instead, those that have one keep it
-/// until that is there.
-fn wanted(table: TableFacts<'_>) -> Vec<&NamespaceRows> {
-    let shard_alone = table.scope == IndexScope::Shard;
-    if shard_alone && table.shard_graph {
-        return Vec::new();
-    }
+/// Namespaces that should have a graph, the largest first. Graphs of a kind that the collection wants no more stay until those of the other
+/// kind serve.
+fn wanted(table: TableFacts<'_>) -> Vec<NamespaceRows> {
     let has_graph = |namespace: &NamespaceRows| is_whole(table, &namespace.namespace);
     let weight = |namespace: &NamespaceRows| match has_graph(namespace) {
         true => namespace.rows * DISPLACE_FACTOR,
         false => namespace.rows,
     };
-    let enough = |namespace: &&NamespaceRows| match has_graph(namespace) {
+    let enough = |namespace: &NamespaceRows| match has_graph(namespace) {
         true => namespace.rows >= GRAPH_UNTIL_ROWS,
-        false => namespace.rows >= GRAPH_FROM_ROWS && !shard_alone,
+        false => namespace.rows >= GRAPH_FROM_ROWS && is_in_scope(table, &namespace.namespace),
     };
-    let mut wanted: Vec<&NamespaceRows> = table.rows.iter().filter(enough).collect();
-    wanted.sort_by_key(|namespace| (std::cmp::Reverse(weight(namespace)), namespace.namespace.as_str()));
-    wanted.truncate(GRAPHS_MAX);
-    wanted
+    let mut own: Vec<NamespaceRows> = table.rows.iter().filter(|namespace| enough(namespace)).cloned().collect();
+    own.sort_by(|a, b| weight(b).cmp(&weight(a)).then_with(|| a.namespace.cmp(&b.namespace)));
+    own.truncate(GRAPHS_MAX);
+    let mut whole = Some(rows_of(table, WHOLE_TABLE)).filter(enough);
+    let serves = |namespace: &NamespaceRows| can_serve(table, &namespace.namespace);
+    match table.scope {
+        IndexScope::Namespace if own.iter().all(serves) => whole = None,
+        IndexScope::Shard if whole.iter().all(serves) => own.clear(),
+        IndexScope::Namespace | IndexScope::Shard | IndexScope::Both => {}
+    }
+    whole.into_iter().chain(own).collect()
+}
+
+/// Whether the collection wants graphs of this one's kind.
+fn is_in_scope(table: TableFacts<'_>, namespace: &str) -> bool {
+    match namespace {
+        WHOLE_TABLE => table.scope.has_shard_graph(),
+        _ => table.scope != IndexScope::Shard,
+    }
+}
+
+fn can_serve(table: TableFacts<'_>, namespace: &str) -> bool {
+    is_whole(table, namespace) && !table.loading.contains(namespace)
 }
 
 /// Whether a namespace has a graph that can be walked.
@@ -123,7 +134,10 @@ fn is_whole(table: TableFacts<'_>, namespace: &str) -> bool {
 }
 
 fn rows_of(table: TableFacts<'_>, namespace: &str) -> NamespaceRows {
-    let rows = table.rows.iter().find(|rows| rows.namespace == namespace).map_or(0, |rows| rows.rows);
+    let rows = match namespace {
+        WHOLE_TABLE => table.table_rows,
+        _ => table.rows.iter().find(|rows| rows.namespace == namespace).map_or(0, |rows| rows.rows),
+    };
     NamespaceRows { namespace: namespace.to_owned(), rows }
 }
 
@@ -143,7 +157,7 @@ mod tests {
         rows: Vec<NamespaceRows>,
         before: BTreeMap<String, u64>,
         graphs: BTreeMap<String, OwnGraph>,
-        shard_graph: bool,
+        table_rows: u64,
         loading: BTreeSet<String>,
         load_ended: bool,
     }
@@ -151,12 +165,14 @@ mod tests {
     impl Table {
         /// A table whose namespaces have had these rows for a while.
         fn new(rows: &[(&str, u64)]) -> Self {
+            let table_rows = rows.iter().map(|(_, rows)| rows).sum();
+            let whole = [(WHOLE_TABLE, table_rows)];
             Self {
                 scope: IndexScope::Namespace,
                 rows: self::rows(rows),
-                before: rows.iter().map(|(namespace, rows)| ((*namespace).to_owned(), *rows)).collect(),
+                before: rows.iter().chain(&whole).map(|(namespace, rows)| ((*namespace).to_owned(), *rows)).collect(),
                 graphs: BTreeMap::new(),
-                shard_graph: false,
+                table_rows,
                 loading: BTreeSet::new(),
                 load_ended: false,
             }
@@ -168,9 +184,9 @@ mod tests {
         }
 
         fn tiers(&self) -> Tiers {
-            let Self { scope, rows, before, graphs, shard_graph, loading, load_ended } = self;
-            let (scope, shard_graph, load_ended) = (*scope, *shard_graph, *load_ended);
-            tiers(TableFacts { scope, rows, rows_before: before, graphs, shard_graph, loading, load_ended })
+            let Self { scope, rows, before, graphs, table_rows, loading, load_ended } = self;
+            let (scope, table_rows, load_ended) = (*scope, *table_rows, *load_ended);
+            tiers(TableFacts { scope, rows, table_rows, rows_before: before, graphs, loading, load_ended })
         }
     }
 
@@ -250,9 +266,25 @@ mod tests {
     fn a_collection_that_wants_a_graph_over_each_shard_alone_has_no_other() {
         let mut table = Table::new(&[("a", 5_000), ("b", 5_000)]).with_graphs(&[("a", OwnGraph::Right)]);
         table.scope = IndexScope::Shard;
-        assert_eq!(table.tiers(), Tiers { serving: set(&["a"]), ..Tiers::default() }, "until the other is there");
-        table.shard_graph = true;
-        assert_eq!(table.tiers(), Tiers { retire: set(&["a"]), ..Tiers::default() });
+        let before = Tiers { serving: set(&["a"]), build: rows(&[(WHOLE_TABLE, 10_000)]), ..Tiers::default() };
+        assert_eq!(table.tiers(), before, "until the other is there");
+        table.graphs.insert(WHOLE_TABLE.to_owned(), OwnGraph::Right);
+        assert_eq!(table.tiers(), Tiers { serving: set(&[WHOLE_TABLE]), retire: set(&["a"]), ..Tiers::default() });
+    }
+
+    #[test]
+    fn a_graph_over_the_table_comes_with_its_rows_and_makes_way_for_a_load() {
+        let table = |rows: &[(&str, u64)]| Table { scope: IndexScope::Both, ..Table::new(rows) };
+        assert_eq!(table(&[("a", 500), ("b", 499)]).tiers(), Tiers::default(), "a scan does as well");
+        let mut table = table(&[("a", 500), ("b", 500)]);
+        let whole = rows(&[(WHOLE_TABLE, 1_000)]);
+        assert_eq!(table.tiers(), Tiers { build: whole.clone(), ..Tiers::default() });
+        table.before.clear();
+        assert_eq!(table.tiers(), Tiers { growing: whole.clone(), ..Tiers::default() });
+        table = table.with_graphs(&[(WHOLE_TABLE, OwnGraph::Right)]);
+        assert_eq!(table.tiers(), Tiers { serving: set(&[WHOLE_TABLE]), ..Tiers::default() });
+        table.loading = set(&[WHOLE_TABLE]);
+        assert_eq!(table.tiers(), Tiers { retire: set(&[WHOLE_TABLE]), loading: whole, ..Tiers::default() });
     }
 
     #[test]
@@ -268,12 +300,13 @@ mod tests {
     #[test]
     fn a_graph_over_the_table_goes_when_every_large_namespace_has_its_own() {
         let mut table = Table::new(&[("a", 5_000), ("b", 4_000), ("small", 900)]);
-        table.shard_graph = true;
         for (b, goes) in [(OwnGraph::Unfinished, false), (OwnGraph::Outdated, true), (OwnGraph::Right, true)] {
-            table = table.with_graphs(&[("a", OwnGraph::Right), ("b", b)]);
-            assert_eq!(table.tiers().retire_shard_graph, goes, "{b:?}");
+            table = table.with_graphs(&[(WHOLE_TABLE, OwnGraph::Outdated), ("a", OwnGraph::Right), ("b", b)]);
+            let Tiers { retire, build, .. } = table.tiers();
+            assert_eq!(retire.contains(WHOLE_TABLE), goes, "{b:?}");
+            assert!(build.iter().all(|build| build.namespace != WHOLE_TABLE), "it is not built anew meanwhile");
         }
         table.scope = IndexScope::Both;
-        assert!(!table.tiers().retire_shard_graph);
+        assert!(table.tiers().serving.contains(WHOLE_TABLE));
     }
 }

@@ -1,6 +1,7 @@
 //! The statements that shape a server, composed from typed names. Nothing here talks to a server.
 
 use atoll_proto::agent::{COORDINATOR_ROLE, DesiredCollection, IDEMPOTENCY_TABLE};
+use atoll_proto::build::WHOLE_TABLE;
 use atoll_proto::{
     CollectionId, CollectionName, CollectionSettings, Durability, IndexProfile, Metric, Namespace, VectorType,
 };
@@ -21,18 +22,21 @@ pub fn qualified(schema: &str, name: &str) -> String {
     format!("{}.{}", quote(schema), quote(name))
 }
 
-/// Name of a collection's vector index.
-pub fn vector_index(collection: &CollectionName) -> String {
-    index_name(collection, "hnsw")
+/// Whose graph is meant by a name that may be [`WHOLE_TABLE`], as the functions here take it; none if it is no namespace either.
+pub fn graph_of(name: &str) -> Option<Option<Namespace>> {
+    if name == WHOLE_TABLE { Some(None) } else { Namespace::parse(name).ok().map(Some) }
 }
 
-/// Name of a collection's next vector index, while it is built beside the one in use.
-pub fn next_vector_index(collection: &CollectionName) -> String {
-    index_name(collection, "hnsw_new")
+/// Name of a namespace's own graph, or without a namespace of that over the whole table.
+pub fn graph_name(collection: &DesiredCollection, namespace: Option<&Namespace>) -> String {
+    match namespace {
+        Some(namespace) => namespace_graph(collection.id, namespace),
+        None => index_name(&collection.name, "hnsw"),
+    }
 }
 
-/// Name of a namespace's own graph: a namespace may be longer than an identifier.
-pub fn namespace_graph(collection: CollectionId, namespace: &Namespace) -> String {
+/// A namespace may be longer than an identifier.
+fn namespace_graph(collection: CollectionId, namespace: &Namespace) -> String {
     let digest = Sha256::digest(namespace.as_str());
     let digest: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
     format!("_ns_{collection}_{digest}")
@@ -82,7 +86,7 @@ pub fn create_schema(schema: &str) -> String {
     )
 }
 
-/// A collection's table with its indexes.
+/// A collection's table with its indexes. Graphs come with its rows.
 pub fn create_table(schema: &str, collection: &DesiredCollection) -> String {
     let indexes: String = indexes(schema, collection, &[]).into_iter().map(|(_, statement)| statement).collect();
     table(schema, collection) + &indexes + &grant(schema, collection)
@@ -93,10 +97,10 @@ pub fn create_bare_table(schema: &str, collection: &DesiredCollection) -> String
     table(schema, collection) + &grant(schema, collection)
 }
 
-/// The indexes of a collection's table besides its primary key, by name; `namespaces` have graphs of their own. Each build
-/// keeps writers out, and is done whole or not at all.
-pub fn indexes(schema: &str, collection: &DesiredCollection, namespaces: &[Namespace]) -> Vec<(String, String)> {
-    let DesiredCollection { id, name, settings } = collection;
+/// The indexes of a collection's table besides its primary key, by name, with the `graphs` of these namespaces; none stands for
+/// the whole table. Each build keeps writers out, and is done whole or not at all.
+pub fn indexes(schema: &str, collection: &DesiredCollection, graphs: &[Option<Namespace>]) -> Vec<(String, String)> {
+    let name = &collection.name;
     let table = qualified(schema, name.as_str());
     let create = |index: String, definition: &str| {
         let statement = format!("create index {} on {table} {definition};\n", quote(&index));
@@ -112,13 +116,8 @@ pub fn indexes(schema: &str, collection: &DesiredCollection, namespaces: &[Names
     .into_iter()
     .map(|(purpose, definition)| create(index_name(name, purpose), definition))
     .collect();
-    let Some(definition) = vector_index_definition(settings) else { return all };
-    if settings.index.scope.has_shard_graph() {
-        all.push(create(vector_index(name), &definition));
-    }
-    // A namespace has no quotes in it, so it can be no syntax: its type sees to that.
-    all.extend(namespaces.iter().map(|namespace| {
-        create(namespace_graph(*id, namespace), &format!("{definition} where namespace = '{namespace}'"))
+    all.extend(graphs.iter().map(Option::as_ref).filter_map(|namespace| {
+        Some(create(graph_name(collection, namespace), &graph_definition(&collection.settings, namespace)?))
     }));
     all
 }
@@ -173,44 +172,16 @@ pub fn drop_table(schema: &str, collection: &CollectionName) -> String {
     format!("drop table if exists {};\n", qualified(schema, collection.as_str()))
 }
 
-/// Builds a collection's next vector index while reads and writes go on; none for a collection without vectors.
-pub fn build_next_vector_index(schema: &str, collection: &DesiredCollection) -> Option<String> {
-    let definition = vector_index_definition(&collection.settings)?;
-    let name = quote(&next_vector_index(&collection.name));
-    Some(format!("create index concurrently {name} on {} {definition}", qualified(schema, collection.name.as_str())))
-}
-
-/// Builds a namespace's own graph while reads and writes go on; none for a collection without vectors.
-pub fn build_namespace_graph(schema: &str, collection: &DesiredCollection, namespace: &Namespace) -> Option<String> {
-    let definition = vector_index_definition(&collection.settings)?;
-    let name = quote(&namespace_graph(collection.id, namespace));
-    let table = qualified(schema, collection.name.as_str());
-    // A namespace has no quotes in it, so it can be no syntax: its type sees to that.
-    Some(format!("create index concurrently {name} on {table} {definition} where namespace = '{namespace}'"))
+/// Builds a namespace's own graph, or that over the whole table, while reads and writes go on; none for a collection without vectors.
+pub fn build_graph(schema: &str, collection: &DesiredCollection, namespace: Option<&Namespace>) -> Option<String> {
+    let definition = graph_definition(&collection.settings, namespace)?;
+    let (name, table) = (quote(&graph_name(collection, namespace)), qualified(schema, collection.name.as_str()));
+    Some(format!("create index concurrently {name} on {table} {definition}"))
 }
 
 /// Drops an index while reads and writes go on.
 pub fn drop_index(schema: &str, name: &str) -> String {
     format!("drop index concurrently if exists {}", qualified(schema, name))
-}
-
-/// Drops what a build that did not finish left behind.
-pub fn drop_next_vector_index(schema: &str, collection: &CollectionName) -> String {
-    drop_index(schema, &next_vector_index(collection))
-}
-
-/// Exchanges the names of the next vector index and the one in use, if there is one, which then goes as any leftover does. A plain drop
-/// would need the table for itself; names change while others read and write.
-pub fn swap_vector_index(schema: &str, collection: &CollectionName) -> String {
-    let (used, next) = (vector_index(collection), next_vector_index(collection));
-    let between = index_name(collection, "hnsw_old");
-    let rename = |from: &str, to: &str| format!("{} rename to {};\n", qualified(schema, from), quote(to));
-    format!(
-        "alter index if exists {}alter index {}alter index if exists {}",
-        rename(&used, &between),
-        rename(&next, &used),
-        rename(&between, &next)
-    )
 }
 
 /// Whether tables of this durability survive a crash.
@@ -221,7 +192,7 @@ pub fn is_logged(durability: Durability) -> bool {
     }
 }
 
-fn vector_index_definition(settings: &CollectionSettings) -> Option<String> {
+fn graph_definition(settings: &CollectionSettings, namespace: Option<&Namespace>) -> Option<String> {
     settings.dimensions?;
     let (m, ef_construction) = graph(settings.index.profile);
     let distance = match settings.metric {
@@ -230,8 +201,10 @@ fn vector_index_definition(settings: &CollectionSettings) -> Option<String> {
         Metric::Dot => "ip",
     };
     let type_name = type_name(settings.vector_type);
+    // A namespace has no quotes in it, so it can be no syntax: its type sees to that.
+    let only = namespace.map(|namespace| format!(" where namespace = '{namespace}'")).unwrap_or_default();
     Some(format!(
-        "using hnsw (embedding {type_name}_{distance}_ops) with (m = {m}, ef_construction = {ef_construction})"
+        "using hnsw (embedding {type_name}_{distance}_ops) with (m = {m}, ef_construction = {ef_construction}){only}"
     ))
 }
 
@@ -291,7 +264,6 @@ create index "_memories_updated" on "s0003_g2"."memories" (namespace, updated_at
 create index "_memories_tags" on "s0003_g2"."memories" using gin (tags);
 create index "_memories_meta" on "s0003_g2"."memories" using gin (metadata jsonb_path_ops);
 create index "_memories_expires" on "s0003_g2"."memories" (expires_at) where expires_at is not null;
-create index "_memories_hnsw" on "s0003_g2"."memories" using hnsw (embedding vector_cosine_ops) with (m = 16, ef_construction = 64);
 grant select, insert, update, delete on "s0003_g2"."memories" to "atoll_rw";
 "#;
         assert_eq!(create_table("s0003_g2", &memories()), expected);
@@ -309,10 +281,11 @@ grant select, insert, update, delete on "s0003_g2"."memories" to "atoll_rw";
         assert!(text.starts_with("create unlogged table"));
         assert!(text.contains("embedding halfvec(3001) not null"));
         assert!(text.contains("set storage external"));
-        assert!(text.contains("(embedding halfvec_ip_ops) with (m = 32, ef_construction = 128)"));
+        let graph = build_graph("s0000_g1", &collection, None).unwrap();
+        assert!(graph.ends_with("(embedding halfvec_ip_ops) with (m = 32, ef_construction = 128)"));
         collection.settings.dimensions = None;
         let text = create_table("s0000_g1", &collection);
-        assert!(!text.contains("embedding") && !text.contains("hnsw"));
+        assert!(!text.contains("embedding") && build_graph("s0000_g1", &collection, None).is_none());
     }
 
     #[test]
@@ -325,26 +298,19 @@ grant select, insert, update, delete on "s0003_g2"."memories" to "atoll_rw";
 
     #[test]
     fn names_fit_and_quotes_hold() {
-        let longest = CollectionName::parse(&"c".repeat(48)).unwrap();
-        assert!(next_vector_index(&longest).len() <= 63);
+        let longest = DesiredCollection { name: CollectionName::parse(&"c".repeat(48)).unwrap(), ..memories() };
+        assert!(crate::pg::index::aside(&graph_name(&longest, None)).len() <= 63);
         assert_eq!(quote("a\"b"), "\"a\"\"b\"");
         assert_eq!(collection_of_comment(&comment(CollectionId(9))), Some(CollectionId(9)));
         assert_eq!(collection_of_comment("my own table"), None);
     }
 
     #[test]
-    fn a_new_index_is_built_beside_the_old_one_and_swapped_in() {
-        let collection = memories();
+    fn a_graph_over_the_table_is_built_while_it_is_written() {
         assert_eq!(
-            build_next_vector_index("s0003_g2", &collection).unwrap(),
-            "create index concurrently \"_memories_hnsw_new\" on \"s0003_g2\".\"memories\" using hnsw \
+            build_graph("s0003_g2", &memories(), None).unwrap(),
+            "create index concurrently \"_memories_hnsw\" on \"s0003_g2\".\"memories\" using hnsw \
              (embedding vector_cosine_ops) with (m = 16, ef_construction = 64)"
-        );
-        assert_eq!(
-            swap_vector_index("s0003_g2", &collection.name),
-            "alter index if exists \"s0003_g2\".\"_memories_hnsw\" rename to \"_memories_hnsw_old\";\n\
-             alter index \"s0003_g2\".\"_memories_hnsw_new\" rename to \"_memories_hnsw\";\n\
-             alter index if exists \"s0003_g2\".\"_memories_hnsw_old\" rename to \"_memories_hnsw_new\";\n"
         );
     }
 
@@ -363,7 +329,7 @@ grant select, insert, update, delete on "s0003_g2"."memories" to "atoll_rw";
         let name = namespace_graph(CollectionId(7), &namespace);
         assert_eq!(name, "_ns_7_282678be81495406");
         assert_eq!(
-            build_namespace_graph("s0003_g2", &memories(), &namespace).unwrap(),
+            build_graph("s0003_g2", &memories(), Some(&namespace)).unwrap(),
             format!(
                 "create index concurrently \"{name}\" on \"s0003_g2\".\"memories\" using hnsw \
                  (embedding vector_cosine_ops) with (m = 16, ef_construction = 64) where namespace = 'noun.animal'"
@@ -371,8 +337,5 @@ grant select, insert, update, delete on "s0003_g2"."memories" to "atoll_rw";
         );
         let longest = namespace_graph(CollectionId(u64::MAX), &Namespace::parse(&"n".repeat(128)).unwrap());
         assert!(longest.len() <= 63);
-        let mut whole = memories();
-        whole.settings.index.scope = IndexScope::Namespace;
-        assert!(!create_table("s0003_g2", &whole).contains("hnsw"));
     }
 }

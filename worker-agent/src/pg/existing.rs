@@ -1,9 +1,11 @@
 //! What is on the server now: the schemas of shards and of reference collections, their tables and vector indexes.
 
 use crate::pg::connect::PgError;
-use crate::pg::ddl::collection_of_comment;
+use crate::pg::ddl::{collection_of_comment, graph_name};
 use crate::pg::session::Session;
 use atoll_proto::CollectionId;
+use atoll_proto::agent::DesiredCollection;
+use atoll_proto::build::WHOLE_TABLE;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -36,6 +38,17 @@ pub struct ExistingVectorIndex {
     pub graph: (u32, u32),
     /// The one namespace whose rows it holds; none for all.
     pub namespace: Option<String>,
+}
+
+impl ExistingTable {
+    /// The graphs that an agent made: the name of each, and its namespace or [`WHOLE_TABLE`]. One that somebody made by hand is not among them.
+    pub fn graphs(&self, collection: &DesiredCollection) -> impl Iterator<Item = (&str, &str, &ExistingVectorIndex)> {
+        let of_table = graph_name(collection, None);
+        self.vector_indexes.iter().filter_map(move |(name, index)| {
+            let namespace = index.namespace.as_deref().or(name.starts_with(&of_table).then_some(WHOLE_TABLE))?;
+            Some((name.as_str(), namespace, index))
+        })
+    }
 }
 
 #[derive(Debug, Deserialize)]

@@ -1,7 +1,6 @@
-//! Builds vector indexes anew while reads and writes go on.
+//! Builds and drops graphs while reads and writes go on.
 
-use crate::desired::plan::{Rebuild, RebuildWork};
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::ddl;
 use crate::pg::session::Session;
 use atoll_proto::CollectionName;
@@ -33,40 +32,7 @@ pub async fn end_turn(session: &Session) -> Result<(), PgError> {
     session.run("end its turn at a table's indexes", "select pg_advisory_unlock_all()").await
 }
 
-/// Carries out a rebuild. `session` must have the table's turn, and no statement limit: a build takes as long as it takes.
-pub async fn rebuild(session: &Session, rebuild: &Rebuild) -> Result<(), PgError> {
-    let (schema, collection) = (&rebuild.schema, &rebuild.collection);
-    let what = format!("rebuild the vector index of `{schema}`.`{}`", collection.name);
-    let drop_next = ddl::drop_next_vector_index(schema, &collection.name);
-    // All of it waits for old transactions while others go on.
-    session.run(&what, "set lock_timeout = 0").await?;
-    match rebuild.work {
-        RebuildWork::DropLeftover => return session.run(&what, &drop_next).await,
-        RebuildWork::BuildAndSwap => {
-            let Some(build) = ddl::build_next_vector_index(schema, collection) else {
-                return Ok(());
-            };
-            // Each by itself: neither may run inside a transaction.
-            session.run(&what, &drop_next).await?;
-            if let Err(error) = session.run(&what, &build).await {
-                // What it left keeps the disk full. Where the build was sent away somebody needs the table: it goes with the next try.
-                if !error.is_lost()
-                    && !error.is_cancelled()
-                    && let Err(error) = session.run(&what, &drop_next).await
-                {
-                    tracing::debug!(schema, error = chain(&error), "what a failed build left stays for now");
-                }
-                return Err(error);
-            }
-        }
-        RebuildWork::Swap => {}
-    }
-    session.run(&what, &ddl::swap_vector_index(schema, &collection.name)).await?;
-    // That is the one which served until now.
-    session.run(&what, &drop_next).await
-}
-
-/// The name that a namespace's graph has once it was set aside.
+/// The name that a graph has once it was set aside.
 pub fn aside(index: &str) -> String {
     format!("{index}{ASIDE}")
 }
@@ -76,7 +42,7 @@ pub fn before_aside(index: &str) -> Option<&str> {
     index.strip_suffix(ASIDE)
 }
 
-/// Gives a namespace's graph another name, so that its successor can be built.
+/// Gives a graph another name, so that its successor can be built.
 pub fn set_aside(schema: &str, index: &str) -> String {
     let renamed = ddl::quote(&aside(index));
     format!("set local lock_timeout = '5s';\nalter index {} rename to {renamed}", ddl::qualified(schema, index))

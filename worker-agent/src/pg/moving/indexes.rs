@@ -10,7 +10,7 @@ use crate::pg::index;
 use crate::pg::session::Session;
 use atoll_proto::agent::DesiredCollection;
 use atoll_proto::moves::{IndexProgress, MoveSubject};
-use atoll_proto::{CollectionName, IndexScope, Namespace};
+use atoll_proto::{CollectionName, Namespace};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An index that the copy is to have.
@@ -54,14 +54,7 @@ impl Indexes {
         for collection in subject.copied() {
             let tables = source.schemas.get(&subject.source_schema());
             let table = tables.and_then(|tables| tables.get(collection.name.as_str()));
-            let collection = &as_served(collection, table);
-            let graphs = table.into_iter().flat_map(|table| table.vector_indexes.values());
-            // A namespace has two while one is replaced.
-            let graphs: BTreeSet<Namespace> = graphs
-                .filter(|graph| graph.valid)
-                .filter_map(|graph| Namespace::parse(graph.namespace.as_deref()?).ok())
-                .collect();
-            let graphs: Vec<Namespace> = graphs.into_iter().collect();
+            let graphs = table.map(|table| whole_graphs(collection, table)).unwrap_or_default();
             let mut graphs_by_name = count(session, &schema, collection, &graphs).await?;
             wanted.extend(ddl::indexes(&schema, collection, &graphs).into_iter().map(|(name, statement)| {
                 let graph = graphs_by_name.remove(&name);
@@ -146,15 +139,13 @@ impl Indexes {
     }
 }
 
-/// The collection, with a graph over the whole table where `table` has one. If it is wanted no more, it serves until the namespaces have
-/// graphs of their own, and so it has to in the copy.
-fn as_served(collection: &DesiredCollection, table: Option<&ExistingTable>) -> DesiredCollection {
-    let mut collection = collection.clone();
-    let graph = table.and_then(|table| table.vector_indexes.get(&ddl::vector_index(&collection.name)));
-    if graph.is_some_and(|graph| graph.valid) && !collection.settings.index.scope.has_shard_graph() {
-        collection.settings.index.scope = IndexScope::Both;
-    }
-    collection
+/// Namespaces that have a graph which can be walked; none for the table's. One that is wanted no more serves until others take its place,
+/// and so it has to in the copy.
+fn whole_graphs(collection: &DesiredCollection, table: &ExistingTable) -> Vec<Option<Namespace>> {
+    let whole = table.graphs(collection).filter(|(_, _, index)| index.valid);
+    // A namespace has two while one is replaced.
+    let namespaces: BTreeSet<&str> = whole.map(|(_, namespace, _)| namespace).collect();
+    namespaces.into_iter().filter_map(ddl::graph_of).collect()
 }
 
 /// What each graph of a table holds, by the name of its index.
@@ -162,10 +153,9 @@ async fn count(
     session: &Session,
     schema: &str,
     collection: &DesiredCollection,
-    graphs: &[Namespace],
+    graphs: &[Option<Namespace>],
 ) -> Result<BTreeMap<String, Graph>, PgError> {
-    let has_shard_graph = collection.settings.index.scope.has_shard_graph();
-    if collection.settings.dimensions.is_none() || graphs.is_empty() && !has_shard_graph {
+    if graphs.is_empty() {
         return Ok(BTreeMap::new());
     }
     let table = ddl::qualified(schema, collection.name.as_str());
@@ -173,19 +163,21 @@ async fn count(
     let statement = format!(
         "select coalesce(case when namespace = any ($1) then namespace end, ''), count(*) from {table} group by 1"
     );
-    let names: Vec<&str> = graphs.iter().map(Namespace::as_str).collect();
+    let names: Vec<&str> = graphs.iter().flatten().map(Namespace::as_str).collect();
     let counted: BTreeMap<String, u64> = session
         .query("count a copy's rows", &statement, &[&names])
         .await?
         .iter()
         .map(|row| (row.get(0), unsigned(row.get(1))))
         .collect();
-    let own = graphs.iter().map(|namespace| {
-        let rows = counted.get(namespace.as_str()).copied().unwrap_or(0);
-        (ddl::namespace_graph(collection.id, namespace), Graph { namespace: Some(namespace.clone()), rows })
+    let graphs = graphs.iter().map(|namespace| {
+        let rows = match namespace {
+            Some(namespace) => counted.get(namespace.as_str()).copied().unwrap_or(0),
+            None => counted.values().sum(),
+        };
+        (ddl::graph_name(collection, namespace.as_ref()), Graph { namespace: namespace.clone(), rows })
     });
-    let whole = (ddl::vector_index(&collection.name), Graph { namespace: None, rows: counted.values().sum() });
-    Ok(own.chain([whole]).collect())
+    Ok(graphs.collect())
 }
 
 #[cfg(test)]
@@ -199,14 +191,13 @@ mod tests {
     fn a_graph_over_the_table_that_still_serves_is_built_in_the_copy() {
         let (id, settings) = (CollectionId(7), CollectionSettings::memory_entries());
         let collection = DesiredCollection { id, name: "c".parse().unwrap(), settings };
-        let scope = |valid| {
+        let graphs = |name: &str, valid| {
             let index = ExistingVectorIndex { valid, building: false, graph: (16, 64), namespace: None };
-            let vector_indexes = BTreeMap::from([(ddl::vector_index(&collection.name), index)]);
-            let table = ExistingTable { collection: Some(id), logged: true, vector_indexes };
-            as_served(&collection, Some(&table)).settings.index.scope
+            let vector_indexes = BTreeMap::from([(name.to_owned(), index)]);
+            whole_graphs(&collection, &ExistingTable { collection: Some(id), logged: true, vector_indexes })
         };
-        assert_eq!((scope(true), scope(false)), (IndexScope::Both, IndexScope::Namespace));
-        assert_eq!(as_served(&collection, None), collection);
+        assert_eq!((graphs("_c_hnsw", true), graphs("_c_hnsw_old", true)), (vec![None], vec![None]));
+        assert_eq!((graphs("_c_hnsw", false), graphs("made_by_hand", true)), (vec![], vec![]));
     }
 
     #[test]
