@@ -202,7 +202,7 @@ impl Explained<'_> {
             explained,
             known: known.as_ref(),
             without_graph: known.as_ref().map(|known| self.without_graph(ask, known)).unwrap_or_default(),
-            prefers_shard_graph: self.prefers_shard_graph(ask),
+            without_shard_graph: self.without_shard_graph(ask),
         });
         let scope = self.target.collection.settings.index.scope;
         warnings(&Evidence {
@@ -229,9 +229,11 @@ impl Explained<'_> {
         large.filter(|(name, _)| asked(name) && !has_graph(name)).cloned().collect()
     }
 
-    fn prefers_shard_graph(&self, ask: &Ask) -> bool {
+    fn without_shard_graph(&self, ask: &Ask) -> bool {
         let FanOut { wish, reach, .. } = self.fan_out;
-        plan_shard(wish, reach, ShardSize { shard_graph: true, ..ask.size }).strategy == Strategy::Hnsw
+        self.target.collection.settings.index.scope.has_shard_graph()
+            && !ask.size.shard_graph
+            && plan_shard(wish, reach, ShardSize { shard_graph: true, ..ask.size }).strategy == Strategy::Hnsw
     }
 
     /// What the server is meant to do.

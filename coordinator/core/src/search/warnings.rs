@@ -65,8 +65,8 @@ pub struct ShardEvidence<'a> {
     pub known: Option<&'a TableKnown>,
     /// Large namespaces asked for that have no graph to walk, where they should have one, with their rows.
     pub without_graph: Vec<(Namespace, u64)>,
-    /// Whether the planner would choose a graph over all its rows, if one could be walked.
-    pub prefers_shard_graph: bool,
+    /// Whether there is no graph over all its rows to walk, though its collection wants one and the planner would choose it.
+    pub without_shard_graph: bool,
 }
 
 impl ShardEvidence<'_> {
@@ -79,7 +79,12 @@ impl ShardEvidence<'_> {
     }
 
     fn misses_crowded_shard_graph(&self) -> bool {
-        self.prefers_shard_graph && self.known.is_some_and(|known| known.is_shard_graph_crowded)
+        self.without_shard_graph && self.known.is_some_and(|known| known.is_shard_graph_crowded)
+    }
+
+    fn waits_for_shard_graph(&self) -> bool {
+        let is_to_come = |known: &TableKnown| known.rows >= GRAPH_FROM_ROWS && !known.is_shard_graph_crowded;
+        self.without_shard_graph && self.known.is_some_and(is_to_come)
     }
 }
 
@@ -134,13 +139,16 @@ fn graph_missing(evidence: &Evidence<'_>) -> Option<SearchWarning> {
         shard.without_graph.iter().filter(is_missing).cloned().collect::<Vec<_>>()
     };
     let full = |shard: &ShardEvidence<'_>| shard.known.is_some_and(|known| known.graphs >= GRAPHS_MAX);
-    let named = largest(evidence.shards.iter().flat_map(missing).collect());
+    let wholes = evidence.shards.iter().filter(|shard| shard.waits_for_shard_graph());
+    let named = places(evidence.shards.iter().flat_map(missing).collect(), wholes).join(", and ");
     let why = match evidence.shards.iter().any(|shard| full(shard) && !missing(shard).is_empty()) {
         true => format!("a table has at most {GRAPHS_MAX} graphs, which the largest namespaces get"),
-        false => "it is built when a namespace has stopped growing fast".to_owned(),
+        false => "it is built when its rows have stopped growing fast".to_owned(),
     };
     let detail = format!("no graph of their own yet: {named}; {why}");
-    about(evidence, WarningCode::GraphMissing, &detail, |shard| !missing(shard).is_empty())
+    about(evidence, WarningCode::GraphMissing, &detail, |shard| {
+        !missing(shard).is_empty() || shard.waits_for_shard_graph()
+    })
 }
 
 fn graph_crowded(evidence: &Evidence<'_>) -> Option<SearchWarning> {
@@ -149,9 +157,7 @@ fn graph_crowded(evidence: &Evidence<'_>) -> Option<SearchWarning> {
     }
     let shards = evidence.shards.iter();
     let namespaces: Vec<_> = shards.clone().flat_map(ShardEvidence::crowded_namespaces).cloned().collect();
-    let wholes: Vec<_> = shards.filter(|shard| shard.misses_crowded_shard_graph()).collect();
-    let wholes = first_few(wholes.iter().map(|shard| format!("shard {} as a whole", shard.explained.shard)));
-    let places: Vec<String> = [largest(namespaces), wholes].into_iter().filter(|named| !named.is_empty()).collect();
+    let places = places(namespaces, shards.filter(|shard| shard.misses_crowded_shard_graph()));
     let detail = format!(
         "hundreds of entries share a vector, and would hide others from a walk, in {}; store what comes again and again once, under \
          one key",
@@ -160,6 +166,12 @@ fn graph_crowded(evidence: &Evidence<'_>) -> Option<SearchWarning> {
     about(evidence, WarningCode::GraphCrowded, &detail, |shard| {
         shard.crowded_namespaces().next().is_some() || shard.misses_crowded_shard_graph()
     })
+}
+
+/// Some namespaces and some shards, for people: a text for each of the two of which there are any.
+fn places<'a>(namespaces: Vec<(Namespace, u64)>, wholes: impl Iterator<Item = &'a ShardEvidence<'a>>) -> Vec<String> {
+    let wholes: Vec<_> = wholes.map(|shard| format!("shard {} as a whole", shard.explained.shard)).collect();
+    [largest(namespaces), first_few(wholes.into_iter())].into_iter().filter(|named| !named.is_empty()).collect()
 }
 
 /// The largest of some namespaces with their rows, for people.

@@ -49,7 +49,7 @@ struct Search {
     total_ms: Option<f64>,
     known: Option<TableKnown>,
     without_graph: Vec<(Namespace, u64)>,
-    prefers_shard_graph: bool,
+    without_shard_graph: bool,
 }
 
 impl Default for Search {
@@ -63,7 +63,7 @@ impl Default for Search {
             total_ms: Some(5.0),
             known: Some(known),
             without_graph: Vec::new(),
-            prefers_shard_graph: false,
+            without_shard_graph: false,
         }
     }
 }
@@ -76,7 +76,7 @@ impl Search {
                 explained,
                 known: self.known.as_ref(),
                 without_graph: self.without_graph.clone(),
-                prefers_shard_graph: self.prefers_shard_graph,
+                without_shard_graph: self.without_shard_graph,
             })
             .collect();
         warnings(&Evidence {
@@ -164,14 +164,22 @@ fn a_crowded_graph_is_not_said_to_be_on_its_way() {
 #[test]
 fn a_crowded_graph_over_a_shard_is_told_to_who_would_have_walked_it() {
     let known = TableKnown { crowded: vec![namespace("chat")], is_shard_graph_crowded: true, ..TableKnown::default() };
-    let search = || Search { known: Some(known.clone()), prefers_shard_graph: true, ..Search::default() };
+    let search = || Search { known: Some(known.clone()), without_shard_graph: true, ..Search::default() };
     let detail = |search: Search| search.warnings(&[shard(3)]).remove(0).detail;
     assert_eq!(search().codes(&[shard(3)]), [WarningCode::GraphCrowded]);
     assert!(detail(search()).contains(" in shard 3 as a whole; "));
     let both = Search { without_graph: vec![(namespace("chat"), 2_000)], ..search() };
     assert!(detail(both).contains(" in chat (2000 rows), and in shard 3 as a whole; "));
-    assert_eq!(Search { prefers_shard_graph: false, ..search() }.codes(&[shard(3)]), []);
-    assert_eq!(Search { prefers_shard_graph: true, ..Search::default() }.codes(&[shard(3)]), []);
+    assert_eq!(Search { without_shard_graph: false, ..search() }.codes(&[shard(3)]), []);
+}
+
+#[test]
+fn so_is_one_that_is_yet_to_come() {
+    let search = Search { without_shard_graph: true, ..Search::default() };
+    assert_eq!(search.codes(&[shard(3)]), [WarningCode::GraphMissing]);
+    assert!(search.warnings(&[shard(3)])[0].detail.contains(": shard 3 as a whole; "));
+    let small = TableKnown { rows: GRAPH_FROM_ROWS - 1, ..TableKnown::default() };
+    assert_eq!(Search { known: Some(small), ..search }.codes(&[shard(3)]), [], "none will come");
 }
 
 #[test]
