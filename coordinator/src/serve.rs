@@ -376,8 +376,7 @@ impl TableFacts for AgentBoard {
     }
 
     fn row_bytes(&self, shard: Option<ShardId>, collection: &CollectionName) -> Option<u64> {
-        let (rows, bytes) = self.size(shard, collection)?;
-        Some(bytes / rows.max(1))
+        AgentBoard::row_bytes(self, shard, collection)
     }
 
     fn graphs(&self, shard: Option<ShardId>, collection: &CollectionName) -> (Vec<(Namespace, u64)>, bool) {

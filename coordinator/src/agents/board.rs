@@ -187,6 +187,13 @@ impl AgentBoard {
         self.round().tables.get(&(shard, collection.clone())).map(|table| (table.rows, table.bytes))
     }
 
+    /// Bytes of one row of that table on average, without its copies in graphs.
+    pub fn row_bytes(&self, shard: Option<ShardId>, collection: &CollectionName) -> Option<u64> {
+        let round = self.round();
+        let table = round.tables.get(&(shard, collection.clone()))?;
+        Some(table.bytes.saturating_sub(table.vector_index_bytes) / table.rows.max(1))
+    }
+
     /// Rows and bytes of all tables of a shard; none before each was counted.
     pub fn shard_size(&self, catalog: &Catalog, shard: ShardId) -> Option<ShardSize> {
         ShardSize::of(catalog, |collection| self.size(Some(shard), collection))

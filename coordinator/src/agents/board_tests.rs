@@ -256,3 +256,14 @@ async fn what_a_primary_said_of_its_standbys_holds_for_a_while() {
     assert!(!is_too_old(silent(4), 6), "it may be dead, and nothing be written");
     assert!(!is_too_old(silent(6), 4) && !is_too_old(primary(6_000), 4), "nobody knows any more");
 }
+
+#[tokio::test]
+async fn a_row_is_no_larger_for_its_copies_in_graphs() {
+    let before = record(10, None, true);
+    let table = |table: &TableStats| TableStats { bytes: 60_000, vector_index_bytes: 40_000, ..table.clone() };
+    let tables = |status: &AgentStatus| status.tables.iter().map(table).collect();
+    let status = before.status.map(|status| AgentStatus { tables: tables(&status), ..(*status).clone() }.into());
+    let record = AgentRecord { status, ..before };
+    let board = board(WORKERS.into_iter().map(|worker| (worker, record.clone())).collect());
+    assert_eq!(board.row_bytes(Some(ShardId(0)), &notes()), Some(2_000));
+}

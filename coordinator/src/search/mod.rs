@@ -65,7 +65,7 @@ pub trait TableFacts: Send + Sync {
         namespaces: Option<&[Namespace]>,
     ) -> Option<u64>;
 
-    /// Bytes of one of its rows on average, with its share of the indexes. None if not known yet.
+    /// Bytes of one of its rows on average, about. None if not known yet.
     fn row_bytes(&self, shard: Option<ShardId>, collection: &CollectionName) -> Option<u64>;
 
     /// Namespaces with a graph of their own in the table, with their rows, and whether there is a graph over all of it.
