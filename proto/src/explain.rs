@@ -73,7 +73,8 @@ pub struct ShardExplain {
     pub why: String,
     /// `hnsw.ef_search`; null without a graph.
     pub ef: Option<u32>,
-    /// How a scan gets at its rows: by the `namespaces` asked for, by the `filter`, or as `postgres` thinks best; null where graphs are walked.
+    /// How a scan gets at its rows: by the `namespaces` asked for, by the `filter`, by `both`, or as `postgres` thinks best; null
+    /// where graphs are walked.
     pub rows_by: Option<String>,
     /// Candidates that the worker sends, at most.
     pub candidates_wanted: u32,
@@ -177,7 +178,7 @@ pub enum WarningCode {
     StatisticsMissing,
     /// Rows were counted long ago.
     StatisticsOld,
-    /// A large namespace has no graph of its own.
+    /// A large namespace has no graph of its own, or a shard none over all its rows where its collection wants that.
     GraphMissing,
     /// A graph, of a namespace or over a shard, is not walked, because copies of a few vectors crowd it.
     GraphCrowded,

@@ -71,7 +71,8 @@ impl Part {
                 walked
             });
             let indexed_rows = tried.indexed().map(|share| (share * table_rows as f64).ceil());
-            Matching { share: tried.matching(asked), share_of_graphs, indexed_rows }
+            let of_one_namespace = matches!(&scope, Scope::Namespaces(namespaces) if namespaces.len() == 1);
+            Matching { share: tried.matching(asked), share_of_graphs, indexed_rows, of_one_namespace }
         });
         let size = ShardSize {
             rows,

@@ -28,7 +28,7 @@ pub(super) fn push_on_path(sql: &mut Statement, expr: &Expr, path: RowPath) {
             let answered = match path {
                 RowPath::Any => true,
                 RowPath::Namespaces => !test.is_indexed(),
-                RowPath::Filter => test.is_indexed(),
+                RowPath::Filter | RowPath::Both => test.is_indexed(),
             };
             sql.push(if answered { ")" } else { ") is true" });
         }

@@ -176,7 +176,7 @@ pub(super) fn settings(query: &KnnQuery, deadline: Instant) -> ReadSettings {
     let ef = query.plan.ef;
     match (query.plan.strategy, &query.scope) {
         // By the indexes on what the filter asks for.
-        (Strategy::Exact(RowPath::Filter), _) => settings.fixed_way().sorting(),
+        (Strategy::Exact(RowPath::Filter | RowPath::Both), _) => settings.fixed_way().sorting(),
         // By the primary key.
         (Strategy::Exact(RowPath::Namespaces), Scope::Namespaces(_)) => settings.fixed_way(),
         (Strategy::Exact(RowPath::Namespaces), Scope::Prefix(_)) if query.filter.is_some() => settings.fixed_way(),
@@ -281,6 +281,11 @@ fn push_where(sql: &mut Statement, query: &KnnQuery) {
             sql.push(" and (");
             push_scope(sql, &query.scope);
             sql.push(") is true");
+        }
+        Scope::Namespaces(only) if only.len() == 1 && query.plan.strategy == Strategy::Exact(RowPath::Both) => {
+            // Of a range a plan for any values expects a small share, whatever the statistics of namespaces say. So does it of the
+            // filter, and joins the two indexes (adr/0010).
+            sql.push(" and namespace between ").bind(only[0].to_string()).push(" and ").bind(only[0].to_string());
         }
         Scope::Namespaces(_) | Scope::Prefix(_) => {
             sql.push(" and ");

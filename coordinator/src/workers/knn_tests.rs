@@ -48,7 +48,7 @@ fn query(scope: Scope, share: Option<f64>) -> KnnQuery {
         shard_graph: false,
         matching: share.map(|share| {
             let indexed_rows = Some(share * 12_000.0);
-            Matching { share, share_of_graphs: share, indexed_rows }
+            Matching { share, share_of_graphs: share, indexed_rows, of_one_namespace: true }
         }),
     };
     KnnQuery {
@@ -110,6 +110,16 @@ fn few_matches_are_reached_through_the_index_on_metadata_alone() {
         )
     );
     assert_set(&query, &FIXED);
+}
+
+#[test]
+fn a_namespace_that_is_held_against_the_filter_is_a_range() {
+    let query = exact(query(one(), Some(0.05)), RowPath::Both);
+    let conditions =
+        "namespace between $2 and $3 and ((metadata @> $4::jsonb) and ((key > $5::text) is true)) order by";
+    assert!(text(&query).starts_with(&format!("{ALIVE_TEXT} and {conditions}")), "{}", text(&query));
+    assert_set(&query, &FIXED);
+    assert_set(&query, &[("enable_sort", "on")]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use atoll_proto::Metric;
 use cluster_tests::oracle::{self, Neighbour, ids};
 use cluster_tests::seeded::Seeded;
 use cluster_tests::wordnet::{self, Sample};
-use cluster_tests::{Client, Cluster, ClusterOptions, poll};
+use cluster_tests::{Client, Cluster, ClusterOptions, poll, sql};
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,7 +97,25 @@ async fn never_short() {
     for way in ["exact", "hnsw", "exact_fallback"] {
         assert!(ways.get(way).is_some_and(|shards| *shards > 0), "{way} was never taken: {ways:?}");
     }
+    matches_of_other_namespaces_are_not_read(&cluster, &entries).await;
     cluster.finish(&[]).await;
+}
+
+/// PostgreSQL takes the way that the coordinator has chosen, and it leads to the same rows.
+async fn matches_of_other_namespaces_are_not_read(cluster: &Cluster, entries: &[Sample]) {
+    // As autovacuum will: until then what was imported lies unsorted in the index on tags.
+    for worker in cluster.layout().workers {
+        sql::rows(&worker.owner_dsn(), "vacuum analyze").await;
+    }
+    let (vector, filter) = (&entries[0].vector, json!({"must": [{"field": "tags", "all": ["t3"]}]}));
+    let body =
+        json!({"vector": vector, "namespaces": ["middle-a"], "filter": filter, "analyze": true, "pg_plan": true});
+    let explained = cluster.client().post(&format!("{SEARCH}/explain"), &body).await.expect(200).json();
+    let shard = &explained["shards"][0];
+    assert!(shard["rows_by"] == "both" && shard["pg_plan"].to_string().contains("BitmapAnd"), "{shard}");
+    let wanted = |entry: &Sample| entry.namespace == "middle-a" && number(entry) % 10 == 3;
+    let truth = oracle::nearest(Metric::Cosine, vector, entries, 10, wanted).into_iter();
+    assert_eq!(ids(&explained["answer"]), truth.map(|one| (one.namespace, one.key)).collect::<Vec<_>>());
 }
 
 /// Entries in clusters, as embeddings lie.

@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn the_others_are_named_with_their_cost() {
-        let Weighed { cost_us, rejected } = weigh(WISH, LARGE);
+        let Weighed { cost_us, rejected } = weigh(WISH, ShardSize { whole_table: false, ..LARGE });
         let words: Vec<&str> = rejected.iter().map(|way| way.strategy.as_str()).collect();
         assert_eq!(words, ["hnsw", "exact"], "{rejected:?}");
         assert!(cost_us.unwrap() < rejected[0].cost_us);
@@ -80,7 +80,10 @@ mod tests {
     fn ways_under_a_filter_are_weighed_as_well() {
         let matching = |share| {
             let indexed_rows = Some(share * 40_000.0);
-            ShardSize { matching: Some(Matching { share, share_of_graphs: share, indexed_rows }), ..LARGE }
+            ShardSize {
+                matching: Some(Matching { share, share_of_graphs: share, indexed_rows, of_one_namespace: false }),
+                ..LARGE
+            }
         };
         let wish = Wish { filtered: true, ..WISH };
         let Weighed { cost_us, rejected } = weigh(wish, matching(0.02));

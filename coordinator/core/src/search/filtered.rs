@@ -2,7 +2,8 @@
 //!
 //! A filter that few rows pass is answered by the indexes on metadata and tags, one that most rows pass by a walk that skips what
 //! does not match, and what lies between by whichever costs less; each is compared with looking at every row asked for. Without
-//! an estimate PostgreSQL chooses among exact ways.
+//! an estimate PostgreSQL chooses among exact ways. Those indexes lead to rows of all namespaces of a table: where a single one is asked
+//! for, and others have many, what they find is first held against the keys of that namespace, and only what is in both is read.
 //!
 //! A walk goes once, with ef so large that k rows match of what it found. Those are then the nearest, as surely as without a filter;
 //! and if fewer match it shows, and an exact scan follows. A walk that goes on until enough match would have to be stopped somewhere,
@@ -14,6 +15,8 @@ use super::plan::{SCAN_COST, ShardSize, Wish, walk_cost, walk_ef};
 const INDEXED_ROW_COST: f64 = 1.8;
 /// What such an index costs by itself.
 const INDEX_COST: f64 = 60.0;
+/// What a row costs that an index names, as long as it is not read.
+const NAMED_ROW_COST: f64 = 0.05;
 /// What trying the filter costs on a row that a walk found.
 pub(super) const TRIED_ROW_COST: f64 = 1.2;
 /// Deviations by which as many rows as are thought to match may fall short of it, now and then, and a few more.
@@ -29,6 +32,8 @@ pub struct Matching {
     pub share_of_graphs: f64,
     /// Rows of the whole table that the indexes on metadata and tags lead to; none if they don't answer any part of the filter.
     pub indexed_rows: Option<f64>,
+    /// Whether the rows asked for are those of a single namespace.
+    pub of_one_namespace: bool,
 }
 
 /// How an exact scan gets at its rows.
@@ -41,11 +46,13 @@ pub enum RowPath {
     Namespaces,
     /// By the filter, through the indexes on metadata and tags.
     Filter,
+    /// By the filter and a single namespace: rows that both lead to.
+    Both,
 }
 
 impl RowPath {
     /// Every path.
-    pub const ALL: [Self; 3] = [Self::Any, Self::Namespaces, Self::Filter];
+    pub const ALL: [Self; 4] = [Self::Any, Self::Namespaces, Self::Filter, Self::Both];
 
     /// Its word in explanations.
     pub fn word(self) -> &'static str {
@@ -53,21 +60,26 @@ impl RowPath {
             Self::Any => "postgres",
             Self::Namespaces => "namespaces",
             Self::Filter => "filter",
+            Self::Both => "both",
         }
     }
 }
 
 /// The cheapest exact way to the rows that match: its cost in microseconds, which it is, and why.
 pub(super) fn exact(wish: &Wish, size: ShardSize) -> (f64, RowPath, &'static str) {
-    let scan = size.rows.unwrap_or_default() as f64 * SCAN_COST;
-    match size.matching {
-        Some(Matching { indexed_rows: Some(rows), .. }) if INDEX_COST + rows * INDEXED_ROW_COST < scan => {
-            let why = "few rows match, and an index leads to them";
-            (INDEX_COST + rows * INDEXED_ROW_COST, RowPath::Filter, why)
-        }
-        None if wish.filtered => (scan, RowPath::Any, "what matches is not known yet"),
-        Some(_) | None => (scan, RowPath::Namespaces, "scanning these rows costs least"),
-    }
+    let rows = size.rows.unwrap_or_default() as f64;
+    let scan = (rows * SCAN_COST, RowPath::Namespaces, "scanning these rows costs least");
+    let Some(Matching { share, indexed_rows, of_one_namespace, .. }) = size.matching else {
+        return if wish.filtered { (scan.0, RowPath::Any, "what matches is not known yet") } else { scan };
+    };
+    let Some(indexed) = indexed_rows else { return scan };
+    let why = "few rows match, and an index leads to them";
+    let by_filter = (INDEX_COST + indexed * INDEXED_ROW_COST, RowPath::Filter, why);
+    // As large a share as in the table, unless more are known to match.
+    let in_both = rows * (indexed / size.table_rows.max(1) as f64).max(share);
+    let named = 2.0 * INDEX_COST + (indexed + rows) * NAMED_ROW_COST;
+    let by_both = of_one_namespace.then_some((named + in_both * INDEXED_ROW_COST, RowPath::Both, why));
+    by_both.into_iter().chain([by_filter]).fold(scan, |best, way| if way.0 < best.0 { way } else { best })
 }
 
 /// What a walk has to find besides, where only this share of what it finds matches: so that `wanted` match, and k even with bad

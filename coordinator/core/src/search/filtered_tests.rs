@@ -15,14 +15,14 @@ fn namespace(rows: u64, share: f64) -> ShardSize {
         graphs: 1,
         graph_rows: rows,
         shard_graph: false,
-        matching: Some(Matching { share, share_of_graphs: share, indexed_rows }),
+        matching: Some(Matching { share, share_of_graphs: share, indexed_rows, of_one_namespace: false }),
     }
 }
 
 /// The same under a filter that no index answers.
 fn without_index(rows: u64, share: f64) -> ShardSize {
     ShardSize {
-        matching: Some(Matching { share, share_of_graphs: share, indexed_rows: None }),
+        matching: Some(Matching { share, share_of_graphs: share, indexed_rows: None, of_one_namespace: false }),
         ..namespace(rows, share)
     }
 }
@@ -44,6 +44,20 @@ fn few_matches_are_looked_up_and_many_are_walked_to() {
         assert_eq!(way(WISH, namespace(10_000, share)), Strategy::OwnGraphs, "{share}");
     }
     assert_eq!(way(WISH, namespace(400, 0.5)), Strategy::Exact(RowPath::Namespaces), "a short scan");
+}
+
+#[test]
+fn matches_of_other_namespaces_are_not_read_where_they_are_many() {
+    let of_one = |rows, table_rows: u64, share: f64| {
+        let indexed_rows = Some(share * table_rows as f64);
+        let matching = Matching { share, share_of_graphs: share, indexed_rows, of_one_namespace: true };
+        way(WISH, ShardSize { table_rows, matching: Some(matching), ..namespace(rows, share) })
+    };
+    assert_eq!(of_one(5_000, 20_000, 0.05), Strategy::Exact(RowPath::Both));
+    assert_eq!(of_one(900, 20_000, 0.05), Strategy::Exact(RowPath::Both), "less than a scan, too");
+    assert_eq!(of_one(19_000, 20_000, 0.05), Strategy::Exact(RowPath::Filter), "they are few");
+    assert_eq!(of_one(5_000, 20_000, 0.001), Strategy::Exact(RowPath::Filter), "its keys are many more");
+    assert_eq!(of_one(900, 2_000_000, 0.05), Strategy::Exact(RowPath::Namespaces), "too many to be named");
 }
 
 #[test]
@@ -79,7 +93,7 @@ fn ef_holds_what_matches_and_what_is_passed_over() {
 fn the_graph_of_which_least_matches_decides() {
     let size = |share_of_graphs| ShardSize {
         graphs: 2,
-        matching: Some(Matching { share: 0.5, share_of_graphs, indexed_rows: None }),
+        matching: Some(Matching { share: 0.5, share_of_graphs, indexed_rows: None, of_one_namespace: false }),
         ..without_index(100_000, 0.5)
     };
     assert!(plan(WISH, size(0.1)).ef > 200 && plan(WISH, size(0.5)).ef < 100);

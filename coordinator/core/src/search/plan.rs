@@ -255,7 +255,10 @@ pub(super) fn ways(wish: &Wish, reach: &Reach, size: ShardSize, rows: u64) -> Ve
     let cost = if wish.ef.is_some() { f64::INFINITY } else { scan };
     let mut ways = vec![Way { cost, strategy: Strategy::Exact(path), ef: 0, why }];
     let filtered = size.matching.is_some();
+    // Own graphs gain nothing then, and ef is measured for searches that walk graphs of one kind.
+    let is_for_shard_graph = size.shard_graph && size.whole_table && !filtered;
     if size.graphs > 0
+        && !is_for_shard_graph
         && let Some(ef) = own_graphs_ef(wish, reach, size.matching.map_or(1.0, |matching| matching.share_of_graphs))
     {
         let each = walk_cost(ef, size.graph_rows / u64::from(size.graphs), filtered);
@@ -272,7 +275,7 @@ pub(super) fn ways(wish: &Wish, reach: &Reach, size: ShardSize, rows: u64) -> Ve
         && bearable
         && let Some(ef) = shard_graph_ef(wish, reach, share_of_table(size, rows))
     {
-        let why = match size.whole_table && !filtered {
+        let why = match is_for_shard_graph {
             true => "one graph over all rows of the shard",
             false => "many rows, not all of which match",
         };

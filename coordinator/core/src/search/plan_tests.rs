@@ -78,12 +78,12 @@ fn who_names_ef_gets_a_walk_where_there_is_something_to_walk() {
 }
 
 #[test]
-fn everything_goes_the_cheaper_way() {
+fn everything_goes_by_the_graph_over_the_shard() {
     let wish = Wish { profile: Profile::Accuracy, ..WISH };
     let reach = Reach { shards: 2, graphs: 25, ..ONE };
     let strategy_of = |size| plan_shard(&wish, &reach, size).strategy;
     let both = |graph_rows, rows| ShardSize { whole_table: true, shard_graph: true, ..graphs(2, graph_rows, rows) };
-    assert_eq!(strategy_of(both(8_000, 8_050)), Strategy::OwnGraphs);
+    assert_eq!(strategy_of(both(8_000, 8_050)), Strategy::Hnsw, "as in all other shards, for which ef was measured");
     assert_eq!(strategy_of(both(8_000, 20_000)), Strategy::Hnsw, "a long scan of the rest");
     let part = ShardSize { whole_table: false, ..both(8_000, 8_900) };
     assert_eq!(strategy_of(part), Strategy::OwnGraphs, "not all of it is asked for");
@@ -204,7 +204,9 @@ proptest! {
         shard_graph in any::<bool>(), shards in 1_u32..20, share in prop::option::of(1e-6_f64..0.999),
         measured in prop::option::of(1_u32..=400), only_raises in any::<bool>(),
     ) {
-        let matching = share.map(|share| Matching { share, share_of_graphs: share, indexed_rows: Some(share * 10_000.0) });
+        let matching = share.map(|share| {
+            Matching { share, share_of_graphs: share, indexed_rows: Some(share * 10_000.0), of_one_namespace: !whole_table }
+        });
         let measured = measured.map(|ef| MeasuredEf { ef, only_raises });
         let calibrated = Calibrated { own_graphs: measured, shard_graphs: measured };
         let (wish, reach) = (Wish { k, overfetch, ef, filtered, ..WISH }, Reach { shards, graphs: own, calibrated });
