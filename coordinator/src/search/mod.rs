@@ -28,8 +28,8 @@ use crate::workers::{ShardError, Workers};
 use atoll_core::access::Grant;
 use atoll_core::freshness::SessionToken;
 use atoll_core::members::Hedges;
-use atoll_core::search::merge::{MergeLimits, Ranked, merge, moved};
-use atoll_core::search::plan::{NEAR_TIES, ShardPlan, Wish};
+use atoll_core::search::merge::{Ranked, merge, merge_roughly, moved};
+use atoll_core::search::plan::{ShardPlan, Wish};
 use atoll_core::search::unseen::Unseen;
 use atoll_core::search::warnings::TableKnown;
 use atoll_proto::problem::ShardFailure;
@@ -324,8 +324,7 @@ impl Searcher {
         let failed = accept_missing_shards(search, &fan_out, failed)?;
         let limits = search.merge_limits(metric);
         let merged = match fan_out.vectors_later {
-            // The order is not known for certain yet: the near ties of the last hit come along.
-            true => merge(candidates, MergeLimits { k: limits.k + NEAR_TIES as usize, min_score: None, ..limits }),
+            true => merge_roughly(candidates, limits),
             false => merge(candidates, limits),
         };
         let merge_ms = millis_since(merging);

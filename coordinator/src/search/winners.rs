@@ -13,7 +13,7 @@ use crate::targets::Place;
 use crate::workers::knn_row::{KnnRow, Wide, WideColumns};
 use crate::workers::{ShardError, read};
 use atoll_core::search::distance::{Query, score};
-use atoll_core::search::merge::{Merged, merge};
+use atoll_core::search::merge::{Merged, merge, workers_noise};
 use atoll_core::search::unseen::Unseen;
 use atoll_proto::entry::{Entry, EntryId, Include};
 use atoll_proto::search::{Hit, ShortReason};
@@ -25,8 +25,6 @@ use tokio::time::Instant;
 
 /// Rounds of looking up replacements for winners that went or moved away.
 const ROUNDS_MAX: usize = 4;
-/// By how much workers' distances, of 32 bits, may differ from ours, relatively.
-const WORKERS_NOISE: f64 = 1e-4;
 
 /// What became of the winners.
 pub(super) struct Winners {
@@ -187,7 +185,7 @@ impl Fetched {
             return;
         };
         let distance = query.distance(vector.as_slice());
-        candidate.receded = distance - candidate.row.distance > WORKERS_NOISE * candidate.row.distance.abs().max(1.0);
+        candidate.receded = distance - candidate.row.distance > workers_noise(candidate.row.distance);
         self.receded |= candidate.receded;
         self.changed |= candidate.receded || version != candidate.row.version;
         (candidate.row.distance, candidate.row.version) = (distance, version);

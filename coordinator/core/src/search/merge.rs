@@ -2,9 +2,13 @@
 //! shard a candidate came from or when, so the answer is that of one table with all rows.
 
 use super::distance::score;
+use super::plan::NEAR_TIES;
 use atoll_proto::Metric;
 use std::cmp::Ordering;
 use std::collections::HashMap;
+
+/// By how much workers' distances, of 32 bits, may differ from exact ones, relatively.
+const WORKERS_NOISE: f64 = 1e-4;
 
 /// What merging needs to know of a candidate.
 pub trait Ranked {
@@ -83,6 +87,23 @@ pub fn merge<T: Ranked>(mut candidates: Vec<T>, limits: MergeLimits) -> Merged<T
     Merged { hits, reserve, cut_by_score }
 }
 
+/// Merges by the workers' distances, which leave the order open at the end: near ties of the last hit are hits too, and no score cuts any off.
+/// Who has their exact distances merges these once more.
+pub fn merge_roughly<T: Ranked>(candidates: Vec<T>, limits: MergeLimits) -> Merged<T> {
+    let mut merged = merge(candidates, MergeLimits { min_score: None, ..limits });
+    let Some(last) = merged.hits.last().map(Ranked::distance) else { return merged };
+    // An inner product may be small where its terms, and so its errors, are large.
+    let may_be_nearer = |next: &&T| limits.metric == Metric::Dot || next.distance() - last <= 2.0 * workers_noise(last);
+    let ties = merged.reserve.iter().take(NEAR_TIES as usize).take_while(may_be_nearer).count();
+    merged.hits.extend(merged.reserve.drain(..ties));
+    merged
+}
+
+/// By how much a worker's distance may differ from the exact one.
+pub fn workers_noise(distance: f64) -> f64 {
+    WORKERS_NOISE * distance.abs().max(1.0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -109,6 +130,23 @@ mod tests {
         prop::collection::btree_set(row, 0..80).prop_map(|set| {
             set.into_iter().map(|(d, ns, key)| Row(f64::from(d) / 4.0, format!("n{ns}"), format!("k{key}"))).collect()
         })
+    }
+
+    #[test]
+    fn only_what_may_turn_out_nearer_is_a_hit_beyond_k() {
+        let hits = |metric, distances: &[f64]| {
+            let rows = distances.iter().enumerate().map(|(i, distance)| Row(*distance, "n".to_owned(), i.to_string()));
+            let limits = MergeLimits { k: 2, metric, min_score: Some(1.0), per_namespace: None };
+            let Merged { hits, reserve, .. } = merge_roughly(rows.collect(), limits);
+            assert_eq!(hits.len() + reserve.len(), distances.len(), "scores are not known yet");
+            hits.len()
+        };
+        assert_eq!(hits(Metric::Cosine, &[0.1, 0.2, 0.21, 0.3]), 2);
+        assert_eq!(hits(Metric::Cosine, &[0.1, 0.2, 0.200_01, 0.3]), 3);
+        assert_eq!(hits(Metric::L2, &[1e5, 2e5, 2e5 + 1.0, 3e5]), 3);
+        assert_eq!(hits(Metric::L2, &[0.5; 20]), 2 + NEAR_TIES as usize);
+        assert_eq!(hits(Metric::Dot, &[0.1, 0.2, 0.21, 0.3]), 4);
+        assert_eq!(hits(Metric::L2, &[]), 0);
     }
 
     proptest! {
