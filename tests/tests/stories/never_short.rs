@@ -107,15 +107,21 @@ async fn matches_of_other_namespaces_are_not_read(cluster: &Cluster, entries: &[
     for worker in cluster.layout().workers {
         sql::rows(&worker.owner_dsn(), "vacuum analyze").await;
     }
-    let (vector, filter) = (&entries[0].vector, json!({"must": [{"field": "tags", "all": ["t3"]}]}));
-    let body =
-        json!({"vector": vector, "namespaces": ["middle-a"], "filter": filter, "analyze": true, "pg_plan": true});
-    let explained = cluster.client().post(&format!("{SEARCH}/explain"), &body).await.expect(200).json();
-    let shard = &explained["shards"][0];
-    assert!(shard["rows_by"] == "both" && shard["pg_plan"].to_string().contains("BitmapAnd"), "{shard}");
-    let wanted = |entry: &Sample| entry.namespace == "middle-a" && number(entry) % 10 == 3;
-    let truth = oracle::nearest(Metric::Cosine, vector, entries, 10, wanted).into_iter();
-    assert_eq!(ids(&explained["answer"]), truth.map(|one| (one.namespace, one.key)).collect::<Vec<_>>());
+    let (vector, mut joined) = (&entries[0].vector, 0);
+    // By the luck of the sample some filters seem to let through more, and are scanned for.
+    for digit in 0..10 {
+        let filter = json!({"must": [{"field": "tags", "all": [format!("t{digit}")]}]});
+        let body =
+            json!({"vector": vector, "namespaces": ["middle-a"], "filter": filter, "analyze": true, "pg_plan": true});
+        let explained = cluster.client().post(&format!("{SEARCH}/explain"), &body).await.expect(200).json();
+        let shard = &explained["shards"][0];
+        assert_eq!(shard["rows_by"] == "both", shard["pg_plan"].to_string().contains("BitmapAnd"), "{shard}");
+        joined += usize::from(shard["rows_by"] == "both");
+        let wanted = |entry: &Sample| entry.namespace == "middle-a" && number(entry) % 10 == digit;
+        let truth = oracle::nearest(Metric::Cosine, vector, entries, 10, wanted).into_iter();
+        assert_eq!(ids(&explained["answer"]), truth.map(|one| (one.namespace, one.key)).collect::<Vec<_>>());
+    }
+    assert!(joined > 0, "the indexes were never joined");
 }
 
 /// Entries in clusters, as embeddings lie.
