@@ -4,7 +4,8 @@
 //! search by the latter two. Now and then a stored vector is searched for in a tier with every ef of [`LADDER`], and exactly;
 //! what each found of the true hits is counted here. Once a tier has enough searches, a search in it takes the least ef of which
 //! recall is *at least* as wanted, as far as one can be sure; before that, the constants of the planner. Stored vectors are found more
-//! easily than queries that lie between them, so of what may be missed only half may be missed of them. Where live searches by a profile
+//! easily than queries that lie between them, so of what may be missed only half may be missed of them, and a small ef is never taken on their word.
+//! Where live searches by a profile
 //! find less than it promises all the same, what was measured may from then on only raise its ef above those constants, never lower it
 //! ([`MeasuredEf`](super::plan::MeasuredEf)).
 //!
@@ -22,8 +23,8 @@ use std::collections::BTreeMap;
 pub const LADDER: [u32; 6] = [24, 40, 64, 100, 160, 400];
 /// Hits of a search that measures: what it says holds for as many, and with care for more.
 pub const MEASURED_K: u32 = 10;
-/// So many times as much is missed by queries that are not stored themselves: 1 to 3 was seen, of one corpus at ef from 10 to 40. Where it
-/// is more, live searches tell.
+/// So many times as much is missed by queries that are not stored themselves: about that was seen of one corpus in walks of many graphs, and
+/// of a single one from ef 64 on. Where it is more, live searches tell.
 const QUERIES_MISS: f64 = 2.0;
 /// Searches from which on a tier is believed: a flawless tier then vouches for 0.99.
 const BELIEVED_FROM: f64 = 100.0;
@@ -47,6 +48,17 @@ pub fn promise(profile: Profile) -> f64 {
         Profile::Accuracy => 0.99,
         Profile::Balanced | Profile::Auto => 0.98,
         Profile::Speed => 0.95,
+    }
+}
+
+/// The least ef that is taken for a recall, whatever was measured. A stored vector is linked to its nearest, so that any walk that comes to it
+/// finds them: with ef 24 such searches missed 0.4 % in graphs where other queries missed 2.6 %, with 40 0.2 % for 1.6 %.
+fn least_ef(recall: f64) -> u32 {
+    match recall {
+        ..=0.96 => 0,
+        ..=0.98 => 40,
+        ..=0.99 => 64,
+        _ => 100,
     }
 }
 
@@ -111,7 +123,7 @@ impl Calibration {
         let measured = self.tiers.get(&tier).filter(|measured| measured.is_believed())?;
         let rungs = if measured.before.is_empty() { &measured.rungs } else { &measured.before };
         let enough = 1.0 - (1.0 - recall) / QUERIES_MISS;
-        let reaching = rungs.iter().find(|(_, tally)| tally.least() >= enough);
+        let reaching = rungs.range(least_ef(recall)..).find(|(_, tally)| tally.least() >= enough);
         reaching.or(rungs.last_key_value()).map(|(ef, _)| *ef)
     }
 

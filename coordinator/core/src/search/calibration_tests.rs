@@ -15,6 +15,13 @@ fn measured(found: &[(u32, u32)], searches: u32) -> Calibration {
     calibration
 }
 
+#[test]
+fn stored_vectors_that_are_all_found_vouch_for_no_small_ef() {
+    let flawless = measured(&LADDER.map(|ef| (ef, 10)), 200);
+    let ef = |profile| flawless.ef(tier(), promise(profile));
+    assert_eq!([Profile::Speed, Profile::Balanced, Profile::Accuracy].map(ef), [24, 40, 64].map(Some));
+}
+
 proptest! {
     #[test]
     fn an_ef_that_falls_short_is_taken_only_if_none_is_known_to_do(
@@ -25,7 +32,7 @@ proptest! {
         let ef = calibration.ef(tier(), target).expect("enough was measured");
         let rungs = &calibration.tiers[&tier()].rungs;
         // Half of what may be missed is left to queries that are not stored.
-        let reaches = |ef: u32| rungs[&ef].least() >= 1.0 - (1.0 - target) / 2.0;
+        let reaches = |ef: u32| ef >= least_ef(target) && rungs[&ef].least() >= 1.0 - (1.0 - target) / 2.0;
         prop_assert!(rungs.contains_key(&ef));
         match rungs.keys().find(|ef| reaches(**ef)) {
             Some(least) => prop_assert_eq!(ef, *least),
@@ -60,7 +67,7 @@ proptest! {
 #[test]
 fn promises_are_kept_once_a_flawless_tier_is_believed() {
     let calibration = measured(&[(24, 9), (40, 10), (64, 10)], 100);
-    for (profile, ef) in [(Profile::Accuracy, 40), (Profile::Balanced, 40), (Profile::Speed, 40)] {
+    for (profile, ef) in [(Profile::Accuracy, 64), (Profile::Balanced, 40), (Profile::Speed, 40)] {
         assert_eq!(calibration.ef(tier(), promise(profile)), Some(ef), "{profile:?}");
     }
     assert_eq!(calibration.ef(tier(), 0.75), Some(24));

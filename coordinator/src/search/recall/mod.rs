@@ -302,7 +302,8 @@ mod tests {
         };
         let (recall, catalog) = (Recall::new(SearchSettings::default()), testing::two_groups(&["w1", "w2"]));
         let (target, tier) = (target(&catalog), Tier::of(50_000, 1));
-        (0..200).for_each(|_| recall.measured(&target, tier, &[(24, 10, 1.0), (400, 10, 1.0)], 10, 50_000));
+        (0..200)
+            .for_each(|_| recall.measured(&target, tier, &[(24, 10, 1.0), (40, 10, 1.0), (400, 10, 1.0)], 10, 50_000));
         let efs = || {
             [Profile::Speed, Profile::Balanced].map(|profile| {
                 let wish = Wish { profile, ..Wish::USUAL };
@@ -317,10 +318,10 @@ mod tests {
             }
             efs()
         };
-        assert_eq!(efs(), [24, 24]);
-        assert_eq!(efs_after(Profile::Balanced, true, 5), [24, 24], "what a filter does is not measured");
-        assert_eq!(efs_after(Profile::Speed, false, 5), [40, 24]);
-        assert_eq!(efs_after(Profile::Speed, false, 10), [40, 24], "the promise is kept because of it");
-        assert_eq!(efs_after(Profile::Speed, false, 5), [40, 24], "no further when it breaks again");
+        assert_eq!(efs(), [24, 40]);
+        assert_eq!(efs_after(Profile::Balanced, true, 5), [24, 40], "what a filter does is not measured");
+        assert_eq!(efs_after(Profile::Speed, false, 5), [40, 40]);
+        assert_eq!(efs_after(Profile::Speed, false, 10), [40, 40], "the promise is kept because of it");
+        assert_eq!(efs_after(Profile::Speed, false, 5), [40, 40], "no further when it breaks again");
     }
 }
