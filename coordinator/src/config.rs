@@ -320,6 +320,15 @@ impl Config {
         if cache.ttl_seconds > CACHE_TTL_SECONDS_MAX {
             return wrong("cache.ttl_seconds", "must be at most 86400, a day");
         }
+        if let Some(shared) = &cache.shared {
+            shared.check().or_else(|(key, detail)| wrong(key, detail))?;
+            if cache.max_bytes == 0 {
+                return wrong(
+                    "cache.max_bytes",
+                    "0 turns all caching off: give it some bytes, or leave out [cache.shared]",
+                );
+            }
+        }
         if !(0.0..=1.0).contains(&search.recheck_share) {
             return wrong("search.recheck_share", "must be 0 to 1");
         }

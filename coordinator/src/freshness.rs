@@ -1,7 +1,7 @@
 //! What this coordinator knows of writes: those it sent itself, and how far each group's are known to be visible. The rule is
 //! [`atoll_core::freshness`]'s; here it meets the clock and the other tasks.
 
-use atoll_core::freshness::{Basis, KnownPositions, MarkSet, Position, SessionToken, WriteEnd, WriteMarks};
+use atoll_core::freshness::{Basis, KnownPositions, MarkSet, Position, SessionToken, Sight, WriteEnd, WriteMarks};
 use atoll_proto::{CatalogVersion, GroupId};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -49,6 +49,15 @@ impl Freshness {
     ) -> Option<Basis> {
         let sight = self.known().sight(catalog, groups);
         let seen = self.marks().quiet(wanted, self.now_ms())?;
+        Some(Basis { seen, sight })
+    }
+
+    /// The same for another coordinator's answer, whose fan-out began no earlier than `begun_at`; none if it may lack what this one has
+    /// acknowledged. Of the time before this one started nothing is known.
+    pub fn basis_since(&self, wanted: &MarkSet, sight: Sight, begun_at: Instant) -> Option<Basis> {
+        let begun_ms = begun_at.checked_duration_since(self.0.started)?.as_millis() as u64;
+        // A write that ended within the same millisecond may have ended later.
+        let seen = self.marks().quiet(wanted, begun_ms.checked_sub(1)?)?;
         Some(Basis { seen, sight })
     }
 
@@ -109,5 +118,22 @@ mod tests {
         assert!(freshness.holds(&between, &SessionToken::default()));
         drop(write());
         assert!(basis().is_none() && !freshness.holds(&between, &SessionToken::default()));
+    }
+
+    #[test]
+    fn anothers_answer_is_taken_if_it_began_after_the_start_and_the_last_write() {
+        let before_start = Instant::now();
+        let freshness = Freshness::new(Duration::from_secs(1));
+        let collection = CollectionName::parse("c").unwrap();
+        let takes = |begun_at| {
+            let sight = Sight { catalog: CatalogVersion(1), groups: Box::default() };
+            freshness.basis_since(&MarkSet::of_collection(&collection), sight, begun_at).is_some()
+        };
+        assert!(!takes(before_start), "a predecessor may have written since");
+        while freshness.now_ms() == 0 {}
+        let begun_at = Instant::now();
+        assert!(takes(begun_at));
+        freshness.writing(MarkSet::of_write(&collection, ["n"])).known();
+        assert!(!takes(begun_at) && takes(Instant::now() + Duration::from_millis(1)));
     }
 }

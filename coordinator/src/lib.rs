@@ -22,6 +22,7 @@ pub mod rebalance;
 pub mod search;
 pub mod serve;
 pub mod settle;
+pub mod shared_cache;
 pub mod targets;
 pub mod telemetry;
 mod vectors;

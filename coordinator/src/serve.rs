@@ -13,6 +13,7 @@ use crate::read::{CursorKey, Reader};
 use crate::rebalance::{PlanRunner, Rebalancer, Scheduler};
 use crate::search::{AnswerCache, Calibrator, Recall, Searcher, TableFacts};
 use crate::settle::Settler;
+use crate::shared_cache::{self, Seal, SharedCache};
 use crate::telemetry::Metrics;
 use crate::workers::Workers;
 use crate::write::{self, LoadAgents, Writer};
@@ -128,6 +129,8 @@ pub async fn serve(config: Config, options: Options, stop: impl Future<Output = 
     let (credentials, metrics) = (Credentials::read(&config)?, Metrics::new());
     measure_ends(&credentials, &metrics);
     let workers = Arc::new(Workers::new(credentials.workers_settings()?));
+    let cache_server =
+        config.cache.shared.as_ref().map(shared_cache::Server::of).transpose().map_err(ConfigError::from)?;
     let hang_up = signal(SignalKind::hangup()).map_err(ServeError::Signals)?;
     let renewing = tokio::spawn(renew_at(hang_up, credentials.clone(), workers.clone(), metrics.clone()));
     let _renewing = AbortOnDrop(renewing);
@@ -168,7 +171,9 @@ pub async fn serve(config: Config, options: Options, stop: impl Future<Output = 
     let departures = tokio::spawn(let_go(node.clone(), workers.clone()));
     let catching_up = tokio::spawn(catch_up(node.clone(), config.strangers_reach_it()));
     let finishing = tokio::spawn(node.clone().finish_changes());
-    let app = app(&config, workers, &credentials, node.clone(), board.clone(), freshness, metrics);
+    let (shared, _sharing) = cache_server.map(|server| share_cache(server, &credentials, &node, &metrics)).unzip();
+    let cache = AnswerCache::new(&config.cache, shared, freshness.clone(), metrics.clone());
+    let app = app(&config, workers, &credentials, node.clone(), board.clone(), (freshness, cache), metrics);
     let scheduler = Scheduler::start(node.clone(), app.rebalancer.clone());
     let gaps = Gaps::start(node.clone(), board, app.metrics.clone());
     let calibrator = Calibrator::start(app.searcher.clone());
@@ -282,6 +287,18 @@ impl Drop for AbortOnDrop {
     }
 }
 
+/// The cache that coordinators share, and the task that keeps it connected.
+fn share_cache(
+    server: shared_cache::Server,
+    credentials: &Credentials,
+    node: &CatalogNode,
+    metrics: &Metrics,
+) -> (SharedCache, AbortOnDrop) {
+    let seal = Seal::new(&credentials.cluster.presented(), node.cluster_id());
+    let cache = SharedCache::new(&server, seal, metrics.clone());
+    (cache.clone(), AbortOnDrop(tokio::spawn(cache.keep_connected(server))))
+}
+
 /// Gives the connections to workers back that were removed, and lets nobody wait for a primary that was replaced, until there are no more
 /// views.
 async fn let_go(node: CatalogNode, workers: Arc<Workers>) {
@@ -306,7 +323,7 @@ fn app(
     credentials: &Credentials,
     node: CatalogNode,
     board: AgentBoard,
-    freshness: Freshness,
+    (freshness, cache): (Freshness, AnswerCache),
     metrics: Metrics,
 ) -> App {
     let cursors = CursorKey::new(&credentials.cluster.presented());
@@ -317,7 +334,6 @@ fn app(
     // Requests to a group without a primary must not take all places from others.
     let (reads_held, writes_held) = held_at_most(config.limits.concurrency);
     let reads = NextPrimary::new(views.clone(), workers.clone(), Arc::new(Semaphore::new(reads_held)));
-    let cache = AnswerCache::new(&config.cache, freshness.clone(), metrics.clone());
     App::new(Parts {
         findings: Findings::start(node.clone(), board.clone(), recall.clone(), credentials.clone()),
         rebalancer: Rebalancer::new(node.clone(), board.clone()),

@@ -29,6 +29,12 @@ pub mod names {
     pub const CACHE_MISSES: &str = "cache_misses_total";
     /// Bytes that cached answers take.
     pub const CACHE_BYTES: &str = "cache_bytes";
+    /// Hits that came from the shared cache.
+    pub const CACHE_SHARED_HITS: &str = "cache_shared_hits_total";
+    /// Failures of the shared cache.
+    pub const CACHE_SHARED_FAILURES: &str = "cache_shared_failures_total";
+    /// Whether the shared cache is used.
+    pub const CACHE_SHARED_CONNECTED: &str = "cache_shared_connected";
     /// Requests by route and status.
     pub const HTTP_REQUESTS: &str = "atoll_http_requests_total";
     /// Time to answer a request, by route.
@@ -115,6 +121,12 @@ pub struct Metrics {
     pub cache_misses: IntCounter,
     /// [`names::CACHE_BYTES`].
     pub cache_bytes: IntGauge,
+    /// [`names::CACHE_SHARED_HITS`].
+    pub cache_shared_hits: IntCounter,
+    /// [`names::CACHE_SHARED_FAILURES`].
+    pub cache_shared_failures: IntCounter,
+    /// [`names::CACHE_SHARED_CONNECTED`].
+    pub cache_shared_connected: IntGauge,
     /// [`names::HTTP_REQUESTS`] by `method`, `route` and `status`.
     pub http_requests: IntCounterVec,
     /// [`names::HTTP_SECONDS`] by `method` and `route`.
@@ -233,6 +245,9 @@ impl Metrics {
             cache_hits: plain_counter(names::CACHE_HITS, "Searches answered from the cache."),
             cache_misses: plain_counter(names::CACHE_MISSES, "Searches that the cache had no good answer to."),
             cache_bytes: plain_gauge(names::CACHE_BYTES, "Bytes that cached answers take."),
+            cache_shared_hits: plain_counter(names::CACHE_SHARED_HITS, "Hits that came from the shared cache."),
+            cache_shared_failures: plain_counter(names::CACHE_SHARED_FAILURES, "Failures of the shared cache."),
+            cache_shared_connected: plain_gauge(names::CACHE_SHARED_CONNECTED, "Whether the shared cache is used."),
             http_requests: counter(names::HTTP_REQUESTS, "Requests answered.", &["method", "route", "status"]),
             http_seconds: histogram(names::HTTP_SECONDS, "Time to answer a request.", &["method", "route"]),
             entries_written: counter(names::ENTRIES_WRITTEN, "Entries written, by outcome.", &["outcome"]),

@@ -126,6 +126,13 @@ impl Client {
         answer.lines().pop().expect("an import's answer has a last line")
     }
 
+    /// A metric without labels that is a whole number.
+    pub async fn metric(&self, name: &str) -> u64 {
+        let text = self.get("/metrics").await.expect(200).text();
+        let number = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+        number.unwrap_or_else(|| panic!("no metric {name}"))
+    }
+
     /// Waits until the coordinator knows a collection and its tables are there.
     pub async fn wait_until_active(&self, collection: &str) {
         let path = format!("/v1/collections/{collection}");

@@ -24,6 +24,7 @@ pub mod poll;
 pub mod ports;
 pub mod postgres_front;
 pub mod processes;
+pub mod redis_server;
 pub mod seeded;
 pub mod slow_export;
 pub mod slow_import;

@@ -143,6 +143,7 @@ fn names_stay_in_their_folders() {
         uses_outside("coordinator/src", words, &allowed)
     };
     assert_eq!(in_coordinator(&["axum::", "axum_"], &["http/"]), Vec::<String>::new());
+    assert_eq!(in_coordinator(&["redis::"], &["shared_cache/connection.rs"]), Vec::<String>::new());
     assert_eq!(in_coordinator(&["openraft::"], &["raft/"]), Vec::<String>::new());
     assert_eq!(
         in_coordinator(
@@ -161,7 +162,7 @@ fn names_stay_in_their_folders() {
 }
 
 /// Who may use whom inside the coordinator, beyond itself. `serve` knows all parts; `cli` and `dev` belong to the program.
-const MAY_USE: [(&str, &[&str]); 25] = [
+const MAY_USE: [(&str, &[&str]); 26] = [
     ("access", &[]),
     ("agents", &["freshness", "internal_client"]),
     // Workers for the floor of benchmarks alone: `commands_go_through_the_coordinator` keeps it there.
@@ -202,8 +203,9 @@ const MAY_USE: [(&str, &[&str]); 25] = [
     ("raft", &["internal_client", "telemetry"]),
     ("read", &["error", "next_primary", "targets", "telemetry", "vectors", "workers"]),
     ("rebalance", &["agents", "raft"]),
-    ("search", &["error", "freshness", "next_primary", "targets", "telemetry", "vectors", "workers"]),
+    ("search", &["error", "freshness", "next_primary", "shared_cache", "targets", "telemetry", "vectors", "workers"]),
     ("settle", &["agents", "internal_client", "raft"]),
+    ("shared_cache", &["telemetry"]),
     ("targets", &["error", "workers"]),
     ("telemetry", &[]),
     ("vectors", &[]),

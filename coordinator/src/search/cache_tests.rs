@@ -11,6 +11,7 @@ use atoll_core::routing::RoutingTable;
 use atoll_proto::collection::CollectionState;
 use atoll_proto::search::SearchRequest;
 use atoll_proto::{CatalogVersion, CollectionSettings, Generation, GroupId, Lsn, Namespace};
+use futures::FutureExt;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +66,7 @@ impl World {
     fn new(max_bytes: u64) -> Self {
         let (freshness, metrics) = (Freshness::new(Duration::from_secs(1)), Metrics::new());
         let settings = CacheSettings { max_bytes, ..CacheSettings::default() };
-        let cache = AnswerCache::new(&settings, freshness.clone(), metrics.clone());
+        let cache = AnswerCache::new(&settings, None, freshness.clone(), metrics.clone());
         Self { cache, freshness, metrics, target: target(5) }
     }
 
@@ -80,7 +81,12 @@ impl World {
     }
 
     fn finds(&self, changes: &Value, session: &SessionToken) -> bool {
-        self.cache.find(&self.asked(changes).unwrap(), session, Instant::now()).is_some()
+        self.find(self.asked(changes).unwrap(), session).is_some()
+    }
+
+    fn find(&self, mut asked: Asked, session: &SessionToken) -> Option<SearchAnswer> {
+        let finding = self.cache.find(&mut asked, session, Instant::now(), Instant::now());
+        finding.now_or_never().expect("without a shared cache nothing is waited for")
     }
 }
 
@@ -90,7 +96,7 @@ fn a_hit_is_the_answer_with_times_of_its_own() {
     let none = SessionToken::default();
     assert!(!world.finds(&json!({}), &none));
     world.keep(&json!({}), None);
-    let hit = world.cache.find(&world.asked(&json!({})).unwrap(), &none, Instant::now()).unwrap();
+    let hit = world.find(world.asked(&json!({})).unwrap(), &none).unwrap();
     let SearchAnswer { cache, timings, .. } = &hit;
     assert_eq!((cache.as_str(), timings.fanout_ms, timings.slowest_shard_ms), ("hit", 0.0, 0.0));
     assert!(timings.total_ms < 9.0);
@@ -265,7 +271,7 @@ fn what_others_than_primaries_answer_is_not_kept() {
     let eventual = asked(Consistency::Eventual).unwrap();
     assert!(may_keep(&eventual, Consistency::Eventual).is_none());
     world.keep(&json!({}), None);
-    let found = world.cache.find(&eventual, &SessionToken::default(), Instant::now());
+    let found = world.find(eventual, &SessionToken::default());
     assert!(found.is_some(), "the primary's will do");
 }
 

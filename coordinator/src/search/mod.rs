@@ -154,8 +154,11 @@ impl Searcher {
         let search = request::check(request, &target)?;
         let members = Members::new(self, &search, target.view.version, session.clone());
         let vector = self.vector(&target, &search, &members, deadline).await?;
-        let asked = self.cache.asked(&target, &search, &vector);
-        let found = asked.as_ref().and_then(|asked| self.cache.find(asked, session, started));
+        let mut asked = self.cache.asked(&target, &search, &vector);
+        let found = match &mut asked {
+            Some(asked) => self.cache.find(asked, session, started, deadline).await,
+            None => None,
+        };
         let answer = match found {
             Some(answer) => answer,
             None => {

@@ -59,23 +59,17 @@ async fn cached(client: &Client, collection: &str, body: &Value) -> Value {
     second
 }
 
-async fn metric(client: &Client, name: &str) -> u64 {
-    let text = client.get("/metrics").await.expect(200).text();
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
-}
-
 async fn hits_are_served_and_counted(client: &Client) {
     write(client, "c", "counted", "k", [1.0, 0.0]).await;
-    let (hits, misses) = (metric(client, "cache_hits_total").await, metric(client, "cache_misses_total").await);
+    let (hits, misses) = (client.metric("cache_hits_total").await, client.metric("cache_misses_total").await);
     let body = near("counted");
     assert_eq!(search(client, "c", &body).await["cache"], "miss");
     let hit = search(client, "c", &body).await;
     assert_eq!((&hit["cache"], &hit["complete"], keys(&hit)), (&json!("hit"), &json!(true), vec!["k".to_owned()]));
     assert_eq!((&hit["timings"]["fanout_ms"], &hit["session"]), (&json!(0.0), &Value::Null));
-    assert_eq!(metric(client, "cache_hits_total").await, hits + 1);
-    assert_eq!(metric(client, "cache_misses_total").await, misses + 1);
-    assert!(metric(client, "cache_bytes").await > 0);
+    assert_eq!(client.metric("cache_hits_total").await, hits + 1);
+    assert_eq!(client.metric("cache_misses_total").await, misses + 1);
+    assert!(client.metric("cache_bytes").await > 0);
     // Who wants none reads none, and leaves none behind.
     let mut bypass = body.clone();
     bypass["cache"] = json!("bypass");
@@ -84,7 +78,7 @@ async fn hits_are_served_and_counted(client: &Client) {
     search(client, "c", &bypass).await;
     bypass["cache"] = json!("use");
     assert_eq!(search(client, "c", &bypass).await["cache"], "miss");
-    assert_eq!(metric(client, "cache_hits_total").await, hits + 1);
+    assert_eq!(client.metric("cache_hits_total").await, hits + 1);
 }
 
 /// Whatever is written to a namespace shows in the next search of it, and of all.

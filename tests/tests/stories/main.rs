@@ -49,6 +49,7 @@ mod refuses_bad_input;
 mod refuses_strangers;
 mod restarts_in_turn;
 mod returns_from_far_behind;
+mod shares_answers;
 mod shares_ef_out;
 mod stops_for_clients_that_leave;
 mod stops_on_a_full_disk;

@@ -46,8 +46,8 @@ struct Mark {
     changes: u64,
     /// Writes that have begun and not ended.
     under_way: u32,
-    /// When the last write whose end nobody knows has been carried out, or never will be.
-    doubtful_until_ms: u64,
+    /// When the last write that has ended was carried out, or never will be: ahead, while the mark is doubtful.
+    quiet_from_ms: u64,
 }
 
 /// Which marks a write touches, or an answer depends on; sorted, each once.
@@ -115,20 +115,23 @@ impl WriteMarks {
 
     /// A write that began has ended; nobody has been told of it yet.
     pub fn end(&mut self, touched: &MarkSet, end: WriteEnd, now_ms: u64) {
+        let over_ms = match end {
+            WriteEnd::Known => now_ms,
+            WriteEnd::Unknown => now_ms.saturating_add(self.late_ms),
+        };
         for mark in &touched.0 {
             let mark = &mut self.marks[*mark as usize];
             mark.under_way -= 1;
-            if end == WriteEnd::Unknown {
-                mark.doubtful_until_ms = mark.doubtful_until_ms.max(now_ms.saturating_add(self.late_ms));
-            }
+            mark.quiet_from_ms = mark.quiet_from_ms.max(over_ms);
         }
     }
 
-    /// The marks, for an answer whose fan-out is about to begin; none if one of them is not quiet, so that it is not to be kept.
-    pub fn quiet(&self, wanted: &MarkSet, now_ms: u64) -> Option<Seen> {
+    /// The marks, for an answer whose fan-out is about to begin, or began no earlier than `since_ms`; none if one of them has not been
+    /// quiet all that time, so that it is not to be kept.
+    pub fn quiet(&self, wanted: &MarkSet, since_ms: u64) -> Option<Seen> {
         let look = |number: &u32| {
-            let Mark { changes, under_way, doubtful_until_ms } = self.marks[*number as usize];
-            (under_way == 0 && doubtful_until_ms <= now_ms).then_some((*number, changes))
+            let Mark { changes, under_way, quiet_from_ms } = self.marks[*number as usize];
+            (under_way == 0 && quiet_from_ms <= since_ms).then_some((*number, changes))
         };
         wanted.0.iter().map(look).collect::<Option<_>>().map(Seen)
     }
@@ -210,13 +213,23 @@ mod tests {
     }
 
     #[test]
+    fn an_answer_from_before_the_end_of_a_write_is_not_taken() {
+        let mut marks = WriteMarks::new(LATE_MS);
+        let touched = write(&["a"]);
+        marks.begin(&touched);
+        marks.end(&touched, WriteEnd::Known, 1_000);
+        assert_eq!([999, 1_000].map(|since| marks.quiet(&of("a"), since).is_some()), [false, true]);
+        assert!(marks.quiet(&of("b"), 0).is_some());
+    }
+
+    #[test]
     fn a_write_whose_end_nobody_knows_is_waited_for() {
         let mut marks = WriteMarks::new(LATE_MS);
         let touched = write(&["a"]);
         marks.begin(&touched);
         marks.end(&touched, WriteEnd::Unknown, 1_000);
         marks.begin(&touched);
-        marks.end(&touched, WriteEnd::Known, 1_000 + LATE_MS);
+        marks.end(&touched, WriteEnd::Known, 2_000);
         assert_eq!(marks.quiet(&of("a"), 999 + LATE_MS), None);
         assert!(marks.quiet(&of("a"), 1_000 + LATE_MS).is_some());
     }

@@ -14,13 +14,18 @@
 //! write named by the token. What others wrote through other coordinators may be missing for as long as an answer is kept.
 //!
 //! Everything here is in the memory of one coordinator, the answers too: a crash takes all of it, and leaves nothing to be wrong.
+//!
+//! **Answers of other coordinators**, out of a cache that they share, bring their [`Sight`] along, and the [`Moment`] before their fan-out. One
+//! is taken only if this coordinator ran then already, and its marks have been quiet ever since: as if it had made the answer itself.
 
 mod marks;
+mod moment;
 mod session;
 mod shown;
 mod sight;
 
 pub use marks::{MarkSet, Seen, WriteEnd, WriteMarks};
+pub use moment::Moment;
 pub use session::{BadToken, Position, SessionToken};
 pub use shown::{LogSpan, Shown, Wanted};
 pub use sight::{KnownPositions, Sight};

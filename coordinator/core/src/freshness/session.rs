@@ -8,6 +8,7 @@
 use atoll_proto::{CatalogVersion, Generation, GroupId, Lsn};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +18,7 @@ const FORMAT: u8 = 1;
 const GROUPS_MAX: u64 = 4_096;
 
 /// A position in the log of a group's primary. Positions of a later primary come after all of an earlier one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position {
     /// Of the group: which primary.
     pub generation: Generation,

@@ -17,6 +17,7 @@
 
 use super::session::{Position, SessionToken};
 use atoll_proto::{CatalogVersion, GroupId, Lsn};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Below which position each group is known to show every write.
@@ -24,7 +25,7 @@ use std::collections::BTreeMap;
 pub struct KnownPositions(BTreeMap<GroupId, Position>);
 
 /// What an answer shows: for each group that was asked, every write below this position, as far as that was known.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sight {
     /// The view of the catalog that it was made by.
     pub catalog: CatalogVersion,
