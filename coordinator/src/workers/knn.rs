@@ -226,13 +226,38 @@ pub(super) fn statement(table: &ShardTable, query: &KnnQuery) -> Statement {
     let mut distance = Statement::default();
     push_distance(&mut distance, table, operator, query);
     sql.values = distance.values;
-    push_where(&mut sql, query);
-    match query.plan.strategy {
-        Strategy::Exact(_) => sql.push(" order by (").push(&distance.text).push(") + 0, namespace, key"),
-        Strategy::OwnGraphs | Strategy::Hnsw => sql.push(" order by ").push(&distance.text),
-    };
-    sql.push(" limit ").bind(i64::from(query.plan.candidates));
+    if query.plan.strategy.walks() {
+        push_where(&mut sql, query);
+        sql.push(" order by ").push(&distance.text).push(" limit ").bind(i64::from(query.plan.candidates));
+    } else {
+        push_scan(&mut sql, table, query, |sql| push_where(sql, query));
+    }
     sql
+}
+
+/// What follows `from` and the table's name where each row that `push_where` lets through is looked at: the nearest, in their order.
+///
+/// A sort copies every row that it is given, also one that it drops at once. So where vectors are wanted it is given the rows' places, and the
+/// few that stay are read again, by the same snapshot (adr/0004).
+pub(super) fn push_scan(
+    sql: &mut Statement,
+    table: &ShardTable,
+    query: &KnnQuery,
+    push_where: impl FnOnce(&mut Statement),
+) {
+    let order = [" order by (embedding ", table.operator(), " $1) + 0, namespace, key"].concat();
+    let push_nearest = |sql: &mut Statement| {
+        push_where(sql);
+        sql.push(&order).push(" limit ").bind(i64::from(query.plan.candidates));
+    };
+    match query.bring {
+        Bring::Distance => push_nearest(sql),
+        Bring::Columns(_) => {
+            sql.push(" where ctid = any(array(select ctid from ").push(&table.quoted());
+            push_nearest(sql);
+            sql.push("))").push(&order);
+        }
+    }
 }
 
 /// What to select, but for the distance.

@@ -79,12 +79,17 @@ fn exact(query: KnnQuery, path: RowPath) -> KnnQuery {
     KnnQuery { plan, ..query }
 }
 
-/// What follows the table's name.
+/// What says which rows are the nearest. A scan sorts their places, and reads their vectors afterwards.
 fn text(query: &KnnQuery) -> String {
     let text = statement(&table(), query).text;
-    text.strip_prefix("select namespace, key, version, expires_at, embedding from \"s0003_g1\".\"c\" where ")
-        .unwrap()
-        .to_owned()
+    let text = text
+        .strip_prefix("select namespace, key, version, expires_at, embedding from \"s0003_g1\".\"c\" where ")
+        .unwrap();
+    if query.plan.strategy.walks() {
+        return text.to_owned();
+    }
+    let places = text.strip_prefix("ctid = any(array(select ctid from \"s0003_g1\".\"c\" where ").unwrap();
+    places.strip_suffix(")) order by (embedding <=> $1) + 0, namespace, key").unwrap().to_owned()
 }
 
 /// Whether the settings have each of these, such as `("enable_seqscan", "off")`.
@@ -161,8 +166,8 @@ fn several_graphs_say_how_many_rows_each_gave() {
             "with graph_0 {}, graph_1 {} select namespace, key, version, expires_at, embedding, \
              array[{}, {}] as given_by_each from (select * from graph_0 \
              union all select * from graph_1 union all (select namespace, key, version, expires_at, embedding, embedding <=> $1 as distance \
-             from \"s0003_g1\".\"c\" where namespace = any($4) and {ALIVE_TEXT} order by (embedding <=> $1) + 0, namespace, key \
-             limit $5)) as candidates order by distance, namespace, key limit $6",
+             from \"s0003_g1\".\"c\" where ctid = any(array(select ctid from \"s0003_g1\".\"c\" where namespace = any($4) and {ALIVE_TEXT} \
+             order by (embedding <=> $1) + 0, namespace, key limit $5)) order by (embedding <=> $1) + 0, namespace, key)) as candidates order by distance, namespace, key limit $6",
             graph("m", 2),
             graph("n", 3),
             given("graph_0"),

@@ -8,7 +8,7 @@
 //! A graph that gave too few would not be missed among the rows of others. So the statement also says how many each graph gave, of such
 //! as are surely the nearest (`search/alike.rs` in the core says which).
 
-use super::knn::{Bring, KnnQuery, Scope, push_liveness, push_scope};
+use super::knn::{Bring, KnnQuery, Scope, push_liveness, push_scan, push_scope};
 use super::statement::Statement;
 use super::{ShardTable, filter_sql};
 use atoll_core::search::alike::{NOUGHT, SAME};
@@ -49,10 +49,11 @@ pub(super) fn push(sql: &mut Statement, table: &ShardTable, query: &KnnQuery, co
     let distance_too = if brings_distance(query) { ", distance" } else { "" };
     sql.push(&format!(" select {columns}{distance_too}, array[{given}] as {GIVEN} from ({graphs}"));
     if has_rest(query) {
-        sql.push(&format!(" union all ({select} where "));
-        push_rest(sql, query);
-        sql.push(&format!(" and {conditions} order by ({distance}) + 0, namespace, key"));
-        push_limit(sql, query);
+        sql.push(" union all (").push(&select);
+        push_scan(sql, table, query, |sql| {
+            push_rest(sql.push(" where "), query);
+            sql.push(" and ").push(&conditions);
+        });
         sql.push(")");
     }
     sql.push(") as candidates order by distance, namespace, key");
