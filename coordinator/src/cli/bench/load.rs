@@ -1,7 +1,8 @@
 //! The closed loop: clients that each ask the next thing when they have the answer to the last.
 //!
 //! Two sides that are compared must see the same machine, which is never the same for long. One client takes turns request by
-//! request, the first by turns, so that neither always finds caches warmed by the other. Many clients take turns in slices.
+//! request, and asks the two the same things, but not at the same time: who came second would find all that it reads in the processor's
+//! caches, as no search of a user does. Many clients take turns in slices.
 
 use super::connection::Connection;
 use super::effort;
@@ -17,6 +18,9 @@ use tokio::time::{Instant, sleep_until};
 
 /// How long many clients ask one side before they turn to the other.
 const SLICE: Duration = Duration::from_secs(1);
+
+/// So many turns lie between the two sides' requests for the same thing; a power of two. Meanwhile some hundred megabytes are read.
+const TURNS_APART: u64 = 64;
 
 /// When a measurement ends.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -185,7 +189,7 @@ async fn rest(pause: Option<Duration>, until: Option<Instant>) {
     }
 }
 
-/// One client asks both sides the same thing, then the next. A side's time is what it was waited for.
+/// One client asks one side, then the other. A side's time is what it was waited for.
 async fn by_turns(work: &Work, connection: &mut Connection, length: Length, stop: &Stop) -> Measured {
     let (budget, started, worked) = (Budget::new(length), Instant::now(), effort::worked());
     let until = match length {
@@ -196,7 +200,7 @@ async fn by_turns(work: &Work, connection: &mut Connection, length: Length, stop
     while !stop.came()
         && let Some(number) = budget.take(until)
     {
-        let (asked, straight) = (work.operation(number, Side::Http), work.operation(number, Side::Floor));
+        let (asked, straight) = (work.operation(number, Side::Http), work.operation(number ^ TURNS_APART, Side::Floor));
         let pauses = if number % 2 == 0 {
             [asked.ask_coordinator(connection, &mut http).await, straight.ask_workers(&mut floor).await]
         } else {
