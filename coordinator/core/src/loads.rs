@@ -9,18 +9,31 @@ use atoll_proto::load::{LoadedTable, TOLD_FROM_ROWS};
 use atoll_proto::{CollectionName, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// So few new rows are inserted row by row in any case.
+/// An import of fewer rows inserts them row by row in any case. And a namespace without a graph is loaded only by so many of its own.
 const LOAD_FROM_ROWS: u64 = 2_000;
 /// A load adds at least the namespace's rows divided by this.
 const LOAD_DIVISOR: u64 = 4;
+/// Fewer rows are no load of anything: a quarter of the least that gets a graph.
+const LOADED_ROWS_MIN: u64 = 250;
 /// Most namespaces that are counted; beyond, those with few rows are forgotten.
 const COUNTED_MAX: usize = 10_000;
 /// Most namespaces that are told as loaded, of one shard: far more than may have graphs.
 const LOADED_MAX: usize = 100;
 
+/// What is known of a namespace, or of the [`WHOLE_TABLE`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Stored {
+    /// Its rows.
+    pub rows: u64,
+    /// Whether it has a graph.
+    pub has_graph: bool,
+}
+
 /// What one import has changed so far.
 #[derive(Debug, Clone, Default)]
 pub struct Loads {
+    /// Rows changed in all.
+    total: u64,
     /// Rows changed in each namespace.
     changed: BTreeMap<(ShardId, String), u64>,
     shards: BTreeMap<ShardId, Shard>,
@@ -34,14 +47,14 @@ struct Shard {
 
 impl Loads {
     /// A batch was committed: so many of its rows changed what was stored, and `namespaces` says to which namespace each row of the
-    /// batch belongs. `rows` tells how many rows a namespace has, or the [`WHOLE_TABLE`]; as long as that is not known it is no load. True if
+    /// batch belongs. `stored` tells of a namespace, or the [`WHOLE_TABLE`]; as long as nothing is known of it, it is no load. True if
     /// one of them has become one.
     pub fn committed<'a>(
         &mut self,
         shard: ShardId,
         namespaces: impl Iterator<Item = &'a str>,
         changed: u64,
-        rows: impl Fn(&str) -> Option<u64>,
+        stored: impl Fn(&str) -> Option<Stored>,
     ) -> bool {
         let mut of_batch: BTreeMap<&str, u64> = BTreeMap::new();
         for namespace in namespaces {
@@ -50,8 +63,12 @@ impl Loads {
         let batch_rows: u64 = of_batch.values().sum();
         let of_shard = self.shards.entry(shard).or_default();
         of_shard.changed += changed;
+        self.total += changed;
+        let is_large = self.total >= LOAD_FROM_ROWS;
         let is_load = |namespace: &str, changed: u64| {
-            changed >= LOAD_FROM_ROWS && rows(namespace).is_some_and(|rows| changed >= rows / LOAD_DIVISOR)
+            let is_much =
+                |Stored { rows, has_graph }| changed >= rows / LOAD_DIVISOR && (has_graph || changed >= LOAD_FROM_ROWS);
+            is_large && changed >= LOADED_ROWS_MIN && stored(namespace).is_some_and(is_much)
         };
         let mut is_news = is_load(WHOLE_TABLE, of_shard.changed) && of_shard.loaded.insert(WHOLE_TABLE.to_owned());
         for (namespace, count) in of_batch {
@@ -117,7 +134,13 @@ mod tests {
     const SHARD: ShardId = ShardId(3);
 
     fn add(loads: &mut Loads, namespaces: &[&str], changed: u64, rows: u64) -> bool {
-        loads.committed(SHARD, namespaces.iter().copied(), changed, |name| (name != WHOLE_TABLE).then_some(rows))
+        loads.committed(SHARD, namespaces.iter().copied(), changed, |name| {
+            (name != WHOLE_TABLE).then(|| without_graph(rows))
+        })
+    }
+
+    fn without_graph(rows: u64) -> Stored {
+        Stored { rows, has_graph: false }
     }
 
     fn loaded(loads: &Loads) -> Vec<String> {
@@ -144,17 +167,32 @@ mod tests {
         let mut loads = Loads::default();
         let mut add = |rows| loads.committed(SHARD, ["a"; 2_000].into_iter(), 2_000, |_| rows);
         assert!(!add(None));
-        assert!(add(Some(16_000)), "what came before counts");
+        assert!(add(Some(without_graph(16_000))), "what came before counts");
     }
 
     #[test]
     fn many_small_namespaces_are_a_load_of_their_table() {
         let mut loads = Loads::default();
         let names: Vec<String> = (0..1_000).map(|n| format!("n{n}")).collect();
-        let rows = |name: &str| Some(if name == WHOLE_TABLE { 12_000 } else { 10 });
+        let rows = |name: &str| Some(without_graph(if name == WHOLE_TABLE { 12_000 } else { 10 }));
         let told = (1..=4).map(|_| loads.committed(SHARD, names.iter().map(String::as_str), 1_000, rows));
         assert_eq!(told.collect::<Vec<_>>(), [false, false, true, false], "a quarter of 12,000, and told once");
         assert_eq!(loaded(&loads), [WHOLE_TABLE]);
+    }
+
+    #[test]
+    fn a_large_import_does_not_go_through_many_small_graphs_row_by_row() {
+        let mut loads = Loads::default();
+        let batch: Vec<&str> = ["a", "b", "no graph", "vast"].into_iter().cycle().take(1_200).collect();
+        let stored = |name: &str| match name {
+            "a" | "b" => Some(Stored { rows: 1_200, has_graph: true }),
+            "vast" => Some(Stored { rows: 100_000, has_graph: true }),
+            "no graph" => Some(without_graph(600)),
+            _ => None,
+        };
+        let told = (1..=2).map(|_| loads.committed(SHARD, batch.iter().copied(), 1_200, stored));
+        assert_eq!(told.collect::<Vec<_>>(), [false, true], "the first batch might have been all");
+        assert_eq!(loaded(&loads), ["a", "b"]);
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use crate::agents::{AgentBoard, AgentClient};
 use crate::targets::{Target, Views};
 use crate::workers::write::WriteRow;
-use atoll_core::loads::Loads;
+use atoll_core::loads::{Loads, Stored};
 use atoll_proto::build::WHOLE_TABLE;
 use atoll_proto::load::{DROP_PATIENCE, LoadHeard, LoadReport, LoadedTable, RENEW_EVERY};
 use atoll_proto::{CollectionName, Distribution, Namespace, ShardId};
@@ -119,9 +119,14 @@ impl Loading {
     /// A batch was committed, and so many of its rows changed what was stored.
     pub(super) fn committed(&self, shard: ShardId, rows: &[WriteRow], changed: u64) {
         let collection = &self.shared.collection;
-        let of_namespace = |name: &str| match name {
-            WHOLE_TABLE => self.board.rows(Some(shard), collection).filter(|_| self.has_shard_graph),
-            name => self.board.rows_of(Some(shard), collection, &[Namespace::parse(name).ok()?]),
+        let (graphs, has_graph) = self.board.graphs(Some(shard), collection);
+        let of_namespace = |name: &str| {
+            if name == WHOLE_TABLE {
+                let rows = self.board.rows(Some(shard), collection).filter(|_| self.has_shard_graph)?;
+                return Some(Stored { rows, has_graph });
+            }
+            let rows = self.board.rows_of(Some(shard), collection, &[Namespace::parse(name).ok()?])?;
+            Some(Stored { rows, has_graph: graphs.iter().any(|(namespace, _)| namespace.as_str() == name) })
         };
         let namespaces = rows.iter().map(|row| row.namespace.as_str());
         let mut loads = self.shared.loads.lock().unwrap_or_else(PoisonError::into_inner);
