@@ -30,8 +30,10 @@ const QUERIES_MISS: f64 = 2.0;
 const BELIEVED_FROM: f64 = 100.0;
 /// Searches after which a tier is known well enough.
 const ENOUGH: f64 = 200.0;
-/// What is left of a tier's searches when it is measured anew: it stays believed meanwhile.
-const LEFT_AFTER_REFRESH: f64 = 0.5;
+/// The same while a smaller ef seems to do for the usual profile, but is not sure to: each of its searches would pay for that doubt.
+const ENOUGH_IN_DOUBT: f64 = 600.0;
+/// What a tier's searches are worth when it is measured anew: it stays believed meanwhile, and its new ones count as much at least.
+const LEFT_AFTER_REFRESH: f64 = BELIEVED_FROM;
 /// After so many seconds a tier is measured anew.
 const REFRESH_AFTER_SECONDS: u64 = 3_600;
 /// So does growth of the rows behind graphs by this factor.
@@ -60,6 +62,11 @@ fn least_ef(recall: f64) -> u32 {
         ..=0.99 => 64,
         _ => 100,
     }
+}
+
+/// What searches for stored vectors have to find, so that others find this much.
+fn of_stored(recall: f64) -> f64 {
+    1.0 - (1.0 - recall) / QUERIES_MISS
 }
 
 /// A kind of search: rows of a graph, and graphs that are walked, each from one bound to the next.
@@ -122,8 +129,7 @@ impl Calibration {
     pub fn ef(&self, tier: Tier, recall: f64) -> Option<u32> {
         let measured = self.tiers.get(&tier).filter(|measured| measured.is_believed())?;
         let rungs = if measured.before.is_empty() { &measured.rungs } else { &measured.before };
-        let enough = 1.0 - (1.0 - recall) / QUERIES_MISS;
-        let reaching = rungs.range(least_ef(recall)..).find(|(_, tally)| tally.least() >= enough);
+        let reaching = rungs.range(least_ef(recall)..).find(|(_, tally)| tally.least() >= of_stored(recall));
         reaching.or(rungs.last_key_value()).map(|(ef, _)| *ef)
     }
 
@@ -136,12 +142,13 @@ impl Calibration {
         let Some(measured) = self.tiers.get_mut(&tier) else { return true };
         let old = now_s.saturating_sub(measured.begun_s) >= REFRESH_AFTER_SECONDS;
         let grown = rows as f64 > measured.begun_rows as f64 * REFRESH_AFTER_GROWTH;
-        if measured.searches() >= ENOUGH && (old || grown) {
+        if measured.is_known() && (old || grown) {
             measured.before = measured.rungs.clone();
-            measured.rungs.values_mut().for_each(|tally| tally.fade(LEFT_AFTER_REFRESH));
+            let left = LEFT_AFTER_REFRESH / measured.searches();
+            measured.rungs.values_mut().for_each(|tally| tally.fade(left));
             (measured.begun_s, measured.begun_rows) = (now_s, rows);
         }
-        measured.searches() < ENOUGH
+        !measured.is_known()
     }
 
     /// Begins a search that is to measure a tier, which is put off until something of it is taken in. So what never comes that far,
@@ -167,7 +174,7 @@ impl Calibration {
         for (ef, found, ms) in found {
             measured.rungs.entry(*ef).or_default().add(*found, wanted, *ms);
         }
-        if measured.searches() >= ENOUGH {
+        if measured.is_known() {
             measured.before.clear();
         }
     }
@@ -181,7 +188,16 @@ impl Calibration {
 impl Measured {
     /// Whether searches go by it.
     pub fn is_believed(&self) -> bool {
-        self.searches() >= BELIEVED_FROM
+        self.searches() >= BELIEVED_FROM || !self.before.is_empty()
+    }
+
+    /// Whether this round of measuring is done.
+    fn is_known(&self) -> bool {
+        let recall = promise(Profile::Balanced);
+        let mut tallies = self.rungs.range(least_ef(recall)..).map(|(_, tally)| tally);
+        let seems_to_do = tallies.find(|tally| tally.recall() >= Some(of_stored(recall)));
+        let is_in_doubt = seems_to_do.is_some_and(|tally| tally.least() < of_stored(recall));
+        self.searches() >= if is_in_doubt { ENOUGH_IN_DOUBT } else { ENOUGH }
     }
 
     /// Searches that every ef had.

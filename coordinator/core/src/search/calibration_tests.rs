@@ -91,6 +91,27 @@ fn a_tier_is_measured_until_it_is_known_and_again_when_it_has_changed() {
 }
 
 #[test]
+fn a_tier_is_measured_for_longer_while_a_smaller_ef_may_do() {
+    // With ef 40 one search in so many misses a hit. Gives the searches that a round took, and the usual profile's ef after it.
+    let round = |calibration: &mut Calibration, one_in: u32, now_s: u64| {
+        let mut searches = 0;
+        while calibration.wants(tier(), now_s, ROWS) {
+            searches += 1;
+            let found = if searches % one_in == 0 { 9 } else { 10 };
+            calibration.add(tier(), &[(40, found, 1.0), (64, 10, 1.0)], 10, now_s, ROWS);
+        }
+        (searches, calibration.ef(tier(), promise(Profile::Balanced)).expect("enough was measured"))
+    };
+    let first = |one_in| round(&mut Calibration::default(), one_in, 0);
+    assert_eq!(first(50), (200, 40), "it surely does");
+    assert_eq!(first(5), (200, 64), "it does not");
+    assert!(matches!(first(14), (201..600, 40)), "it turns out to do: {:?}", first(14));
+    let mut calibration = Calibration::default();
+    assert_eq!(round(&mut calibration, 11, 0), (600, 64), "the doubt stays");
+    assert!(matches!(round(&mut calibration, 5, 3_600), (100..=101, 64)), "a long round weighs no more on the next");
+}
+
+#[test]
 fn a_new_round_changes_nothing_until_it_is_done() {
     // So many searches vouch for 24, and half of them would not.
     let mut calibration = measured(&[(24, 9), (40, 10)], 200);

@@ -16,7 +16,8 @@ use crate::workers::knn::Scope;
 use atoll_core::access::{Grant, Touched};
 use atoll_core::search::calibration::{LADDER, MEASURED_K, Tier};
 use atoll_proto::Namespace;
-use rand::seq::{IndexedRandom, SliceRandom};
+use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -108,7 +109,10 @@ impl Searcher {
             let step = || Step { target: target.clone(), namespace: None, scope: Scope::All, tier, rows };
             return self.recall.wants(target, tier, rows).then(step);
         }
-        let asked: Vec<&(Namespace, u64)> = own.sample(&mut rand::rng(), walks).collect();
+        let asked: Vec<&(Namespace, u64)> = match walks {
+            1 => vec![one_of_any_size(own)],
+            _ => own.sample(&mut rand::rng(), walks).collect(),
+        };
         let (first, _) = asked.first()?;
         let walked: Vec<u64> = asked.iter().map(|(_, rows)| *rows).collect();
         let tier = Tier::of(mean(&walked), walked.len() as u32);
@@ -164,5 +168,29 @@ impl Searcher {
             self.recall.measured(target, tier, &found, truth.count() as u32, *rows);
         }
         Ok(())
+    }
+}
+
+/// One of these graphs, of each kind as likely as of another: the few large ones are searched no less for being few.
+fn one_of_any_size(graphs: &[(Namespace, u64)]) -> &(Namespace, u64) {
+    let mut by_tier: BTreeMap<Tier, Vec<_>> = BTreeMap::new();
+    for graph in graphs {
+        by_tier.entry(Tier::of(graph.1, 1)).or_default().push(graph);
+    }
+    let of_tier = by_tier.values().choose(&mut rand::rng());
+    of_tier.and_then(|graphs| graphs.choose(&mut rand::rng())).expect("one is walked only where there is one")
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_large_graph_among_many_small_ones_is_measured_as_often_as_they_together() {
+        let mut graphs = vec![(Namespace::parse("small").unwrap(), 1_000); 99];
+        graphs.push((Namespace::parse("large").unwrap(), 50_000));
+        let large = (0..1_000).filter(|_| one_of_any_size(&graphs).1 == 50_000).count();
+        assert!((350..650).contains(&large), "{large} of 1,000");
     }
 }
