@@ -35,6 +35,7 @@ mod moves_a_shard;
 mod moves_ephemeral;
 mod moves_gently;
 mod moves_house;
+mod moves_its_graphs;
 mod moves_meet_a_full_disk;
 mod moves_survive_faults;
 mod moves_with_standbys;
