@@ -1,6 +1,7 @@
 //! What a coordinator shows and whom it trusts: certificates, keys and secrets, read at its start and anew at each SIGHUP.
 
 use crate::config::{Config, ConfigError};
+use crate::shared_cache;
 use crate::workers::{Workers, WorkersSettings};
 use atoll_trust::{ClusterSecret, Kept, Pair, PeerTls, PostgresTls, ServerConfig, server, tell};
 use std::sync::Arc;
@@ -27,6 +28,8 @@ pub(crate) struct Credentials {
     pub(crate) peers: Option<Kept<PeerTls>>,
     /// How PostgreSQL is connected to.
     postgres: PostgresTls,
+    /// How the cache that coordinators share is, if there is one. Its authorities are read once.
+    pub(crate) shared_cache: Option<shared_cache::Server>,
 }
 
 impl Credentials {
@@ -46,6 +49,7 @@ impl Credentials {
             public: public.transpose()?,
             peers: peers.transpose()?,
             postgres,
+            shared_cache: config.cache.shared.as_ref().map(shared_cache::Server::of).transpose()?,
         })
     }
 
@@ -76,7 +80,7 @@ impl Credentials {
 
     /// Reads everything anew. What is broken stays as it was, and the log says what is wrong with it.
     pub(crate) fn renew(&self, workers: &Workers) {
-        let Self { config, cluster, public, peers, postgres } = self;
+        let Self { config, cluster, public, peers, postgres, shared_cache: _ } = self;
         if let Some(public) = public {
             tell("server.tls", public.renew());
         }

@@ -13,7 +13,7 @@ use crate::read::{CursorKey, Reader};
 use crate::rebalance::{PlanRunner, Rebalancer, Scheduler};
 use crate::search::{AnswerCache, Calibrator, Recall, Searcher, TableFacts};
 use crate::settle::Settler;
-use crate::shared_cache::{self, Seal, SharedCache};
+use crate::shared_cache::{Seal, SharedCache};
 use crate::telemetry::Metrics;
 use crate::workers::Workers;
 use crate::write::{self, LoadAgents, Writer};
@@ -129,8 +129,6 @@ pub async fn serve(config: Config, options: Options, stop: impl Future<Output = 
     let (credentials, metrics) = (Credentials::read(&config)?, Metrics::new());
     measure_ends(&credentials, &metrics);
     let workers = Arc::new(Workers::new(credentials.workers_settings()?));
-    let cache_server =
-        config.cache.shared.as_ref().map(shared_cache::Server::of).transpose().map_err(ConfigError::from)?;
     let hang_up = signal(SignalKind::hangup()).map_err(ServeError::Signals)?;
     let renewing = tokio::spawn(renew_at(hang_up, credentials.clone(), workers.clone(), metrics.clone()));
     let _renewing = AbortOnDrop(renewing);
@@ -171,9 +169,7 @@ pub async fn serve(config: Config, options: Options, stop: impl Future<Output = 
     let departures = tokio::spawn(let_go(node.clone(), workers.clone()));
     let catching_up = tokio::spawn(catch_up(node.clone(), config.strangers_reach_it()));
     let finishing = tokio::spawn(node.clone().finish_changes());
-    let (shared, _sharing) = cache_server.map(|server| share_cache(server, &credentials, &node, &metrics)).unzip();
-    let cache = AnswerCache::new(&config.cache, shared, freshness.clone(), metrics.clone());
-    let app = app(&config, workers, &credentials, node.clone(), board.clone(), (freshness, cache), metrics);
+    let app = app(&config, workers, &credentials, node.clone(), board.clone(), freshness, metrics);
     let scheduler = Scheduler::start(node.clone(), app.rebalancer.clone());
     let gaps = Gaps::start(node.clone(), board, app.metrics.clone());
     let calibrator = Calibrator::start(app.searcher.clone());
@@ -287,18 +283,6 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// The cache that coordinators share, and the task that keeps it connected.
-fn share_cache(
-    server: shared_cache::Server,
-    credentials: &Credentials,
-    node: &CatalogNode,
-    metrics: &Metrics,
-) -> (SharedCache, AbortOnDrop) {
-    let seal = Seal::new(&credentials.cluster.presented(), node.cluster_id());
-    let cache = SharedCache::new(&server, seal, metrics.clone());
-    (cache.clone(), AbortOnDrop(tokio::spawn(cache.keep_connected(server))))
-}
-
 /// Gives the connections to workers back that were removed, and lets nobody wait for a primary that was replaced, until there are no more
 /// views.
 async fn let_go(node: CatalogNode, workers: Arc<Workers>) {
@@ -323,7 +307,7 @@ fn app(
     credentials: &Credentials,
     node: CatalogNode,
     board: AgentBoard,
-    (freshness, cache): (Freshness, AnswerCache),
+    freshness: Freshness,
     metrics: Metrics,
 ) -> App {
     let cursors = CursorKey::new(&credentials.cluster.presented());
@@ -334,6 +318,9 @@ fn app(
     // Requests to a group without a primary must not take all places from others.
     let (reads_held, writes_held) = held_at_most(config.limits.concurrency);
     let reads = NextPrimary::new(views.clone(), workers.clone(), Arc::new(Semaphore::new(reads_held)));
+    let seal = Seal::new(&credentials.cluster.presented(), node.cluster_id());
+    let shared = credentials.shared_cache.clone().map(|server| SharedCache::start(server, seal, metrics.clone()));
+    let cache = AnswerCache::new(&config.cache, shared, freshness.clone(), metrics.clone());
     App::new(Parts {
         findings: Findings::start(node.clone(), board.clone(), recall.clone(), credentials.clone()),
         rebalancer: Rebalancer::new(node.clone(), board.clone()),

@@ -168,7 +168,7 @@ const MAY_USE: [(&str, &[&str]); 26] = [
     // Workers for the floor of benchmarks alone: `commands_go_through_the_coordinator` keeps it there.
     ("cli", &["config", "dev", "serve", "workers"]),
     ("config", &["search", "write"]),
-    ("credentials", &["config", "workers"]),
+    ("credentials", &["config", "shared_cache", "workers"]),
     // Of Raft no more than how a coordinator is asked who it is.
     ("dev", &["cli", "raft"]),
     ("error", &["workers"]),

@@ -13,22 +13,22 @@
 #[cfg_attr(not(feature = "redis"), path = "no_connection.rs")]
 mod connection;
 mod seal;
+mod server;
 mod settings;
 
 use crate::telemetry::{Metrics, chain};
 use atoll_core::freshness::Moment;
-use atoll_trust::{ClientConfig, MaybeTls, Roots, TlsError};
 use connection::Connection;
 pub use seal::Seal;
-use settings::Address;
+pub use server::Server;
+use server::within;
 pub use settings::SharedCacheSettings;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 /// What a value is kept under.
 pub type Key = [u8; 32];
@@ -37,20 +37,8 @@ pub type Key = [u8; 32];
 pub const VALUE_BYTES_MAX: usize = 256 * 1024;
 /// Values on their way there at once; more are not left there.
 const PUTS_MAX: usize = 64;
-/// For a connection to be made and tried.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// A request waits for it only if it has so many times as long left.
 const TIME_LEFT_TIMES: u32 = 4;
-
-/// Where the server is, and how it is spoken to.
-#[derive(Debug, Clone)]
-pub struct Server {
-    address: Address,
-    tls: Option<Arc<ClientConfig>>,
-    password_file: Option<PathBuf>,
-    timeout: Duration,
-}
 
 /// The cache. A clone is the same.
 #[derive(Clone)]
@@ -61,8 +49,15 @@ struct Shared {
     timeout: Duration,
     /// None while there is none that works.
     connection: watch::Sender<Option<Connection>>,
+    connecting: JoinHandle<()>,
     puts: Arc<Semaphore>,
     metrics: Metrics,
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.connecting.abort();
+    }
 }
 
 /// What came of looking for something.
@@ -76,86 +71,19 @@ pub struct Looked {
     pub asked_at: Instant,
 }
 
-impl Server {
-    /// The one that settings name, which were [checked](SharedCacheSettings::check).
-    ///
-    /// # Errors
-    /// The authorities that are to be trusted can't be read.
-    pub fn of(settings: &SharedCacheSettings) -> Result<Self, TlsError> {
-        let address = Address::parse(&settings.url).expect("the settings were checked");
-        let roots = settings.ca_file.clone().map_or(Roots::System, Roots::File);
-        let roots = address.is_encrypted.then(|| roots.read("cache.shared.ca_file")).transpose()?;
-        Ok(Self {
-            address,
-            tls: roots.map(|roots| Arc::new(atoll_trust::client(roots, None))),
-            password_file: settings.password_file.clone(),
-            timeout: Duration::from_millis(settings.timeout_ms),
-        })
-    }
-
-    /// A connection that has written and read: a server that is full, a replica, or a user without rights is found out here.
-    async fn connect(&self) -> io::Result<Connection> {
-        let password = self.password().await?;
-        let stream = TcpStream::connect(&self.address.host_and_port).await?;
-        stream.set_nodelay(true)?;
-        let stream = match &self.tls {
-            Some(tls) => MaybeTls::shaken(stream, tls.clone(), &self.address.host).await?,
-            None => MaybeTls::Plain(stream),
-        };
-        let mut connection = Connection::open(stream, &self.address, password.as_deref()).await?;
-        connection.put(seal::TRIAL, b"", CONNECT_AGAIN_AFTER).await?;
-        connection.get(seal::TRIAL).await?;
-        Ok(connection)
-    }
-
-    /// Read each time, so that it can be changed while all runs.
-    async fn password(&self) -> io::Result<Option<String>> {
-        let Some(path) = &self.password_file else { return Ok(None) };
-        let unread = |error| io::Error::other(format!("{} can't be read: {error}", path.display()));
-        Ok(Some(tokio::fs::read_to_string(path).await.map_err(unread)?.trim().to_owned()))
-    }
-}
-
 impl SharedCache {
-    /// Not connected: that is for [`Self::keep_connected`].
-    pub fn new(server: &Server, seal: Seal, metrics: Metrics) -> Self {
-        let (connection, puts) = (watch::Sender::new(None), Arc::new(Semaphore::new(PUTS_MAX)));
-        Self(Arc::new(Shared { seal, timeout: server.timeout, connection, puts, metrics }))
-    }
-
-    /// Connects, and again whenever the connection has failed. Never ends.
-    pub async fn keep_connected(self, server: Server) {
-        let (at, mut was_told) = (server.address.host_and_port.as_str(), None);
-        loop {
-            match within(CONNECT_WITHIN, server.connect()).await {
-                Ok(connection) => {
-                    if was_told.take().is_some() {
-                        tracing::info!(at, "the shared cache is used again");
-                    }
-                    self.use_until_it_fails(connection).await;
-                }
-                Err(error) => {
-                    self.0.metrics.cache_shared_failures.inc();
-                    let error = chain(&error);
-                    if was_told.as_ref() != Some(&error) {
-                        tracing::warn!(
-                            at,
-                            error,
-                            "searches go on without the shared cache; see to it, or to [cache.shared]"
-                        );
-                    }
-                    was_told = Some(error);
-                }
-            }
-            sleep(CONNECT_AGAIN_AFTER).await;
-        }
-    }
-
-    async fn use_until_it_fails(&self, connection: Connection) {
-        self.0.connection.send_replace(Some(connection));
-        self.0.metrics.cache_shared_connected.set(1);
-        drop(self.0.connection.subscribe().wait_for(Option::is_none).await);
-        self.0.metrics.cache_shared_connected.set(0);
+    /// Begins to connect, and keeps a connection until the last clone is dropped.
+    pub fn start(server: Server, seal: Seal, metrics: Metrics) -> Self {
+        let (connection, timeout) = (watch::Sender::new(None), server.timeout);
+        let connecting = tokio::spawn(server.keep_connected(connection.clone(), metrics.clone()));
+        Self(Arc::new(Shared {
+            seal,
+            timeout,
+            connection,
+            connecting,
+            puts: Arc::new(Semaphore::new(PUTS_MAX)),
+            metrics,
+        }))
     }
 
     /// Looks for a value; none if the server is not there, does not answer in time, or might leave too little of it.
@@ -191,9 +119,4 @@ impl SharedCache {
         };
         within(self.0.timeout, asking).await.inspect_err(failed).ok()
     }
-}
-
-async fn within<T>(time: Duration, asking: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} ms", time.as_millis()));
-    timeout(time, asking).await.map_err(late)?
 }

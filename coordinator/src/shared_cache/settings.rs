@@ -18,7 +18,7 @@ pub struct SharedCacheSettings {
     /// File with its password; read anew for each connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_file: Option<PathBuf>,
-    /// File of the authorities of its certificate; without it those of the machine are trusted.
+    /// File of the authorities of its certificate, read at the start; without it those of the machine are trusted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
     /// Longest that a search waits for it, in milliseconds, 1 to 250. After that it is left alone until it answers again.
