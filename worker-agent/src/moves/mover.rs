@@ -5,7 +5,7 @@ use super::{source, target};
 use crate::desired::apply::Applier;
 use crate::pauses;
 use crate::pg::connect::{PgError, chain};
-use crate::pg::moving::{self, STATEMENT_LIMIT, fence::Fence};
+use crate::pg::moving::{self, fence::Fence, pair::Pair};
 use crate::pg::server_tls::ServerTls;
 use crate::pg::spare::Spare;
 use crate::secret::{Secret, SecretError};
@@ -32,6 +32,7 @@ pub struct Mover {
 pub(super) struct Hands {
     /// To connect takes longer than what is done in a cut-over.
     spare: Spare,
+    pub(super) pair: Pair,
     pub(super) fence: Option<HeldFence>,
     pub(super) sums: Option<Summing>,
     pub(super) troubles: Troubles,
@@ -113,10 +114,10 @@ impl Mover {
         let hands = self.hands_of(order.subject.id);
         let mut hands = hands.lock().await;
         let session = if ends {
-            hands.spare = Spare::default();
+            (hands.spare, hands.pair) = Default::default();
             moving::cleaning_session(&self.worker.target(), &order.subject).await?
         } else {
-            let connect = async { moving::session(&self.worker.target(), &order.subject, STATEMENT_LIMIT).await };
+            let connect = async { moving::session(&self.worker.target(), &order.subject).await };
             hands.spare.take_or(&self.worker, connect).await?
         };
         if !moving::note_order(&session, order.subject.id, order.ordered_at).await? {

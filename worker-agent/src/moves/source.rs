@@ -19,7 +19,7 @@ pub(super) async fn carry_out(
     match order.work {
         // A slot waits for every transaction that writes on this server, and the copy of another shard to here is one.
         MoveWork::Feed => {
-            let made = feed::make(session, subject).await;
+            let (made, ()) = tokio::join!(feed::make(session, subject), hands.pair.make_ready(&mover.worker, subject));
             unless_locked(mover, subject, made, "transactions on the source that began earlier have to end")
         }
         MoveWork::Mark => {
@@ -29,7 +29,7 @@ pub(super) async fn carry_out(
             Ok(MoveReport { marker: Some(marker), ..MoveReport::done() })
         }
         MoveWork::Sum => {
-            let (marker, sums) = sums::of_source(session, &mover.worker.target(), subject).await?;
+            let (marker, sums) = sums::of_source(session, &mut hands.pair, &mover.worker, subject).await?;
             Ok(MoveReport { marker: Some(marker), sums: Some(sums), ..MoveReport::done() })
         }
         MoveWork::Fence { pause_ms } => fence(mover, hands, session, order, pause_ms).await,
@@ -94,7 +94,7 @@ async fn fence(
     hands.fence = None;
     let still = mover.still().await?;
     let pause = Duration::from_millis(u64::from(pause_ms));
-    let fence = Fence::take(&mover.worker.target(), &order.subject, order.ordered_at, pause / 4).await?;
+    let fence = Fence::take(&mut hands.pair, &mover.worker, &order.subject, order.ordered_at, pause / 4).await?;
     let held = HeldFence::new(fence, still, order.ordered_at, pause);
     let report = MoveReport {
         marker: Some(held.marker),

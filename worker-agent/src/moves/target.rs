@@ -7,8 +7,9 @@ use crate::pg::existing::Existing;
 use crate::pg::index;
 use crate::pg::moving::copy::Standing;
 use crate::pg::moving::indexes::Indexes;
+use crate::pg::moving::pair::Pair;
 use crate::pg::moving::sums::Stopper;
-use crate::pg::moving::{self, STATEMENT_LIMIT, copy, names, warm};
+use crate::pg::moving::{self, ANY_TIME, STATEMENT_LIMIT, copy, names, warm};
 use crate::pg::session::Session;
 use atoll_proto::agent::MOVE_ROLE;
 use atoll_proto::moves::{MoveOrder, MoveReport, MoveSeen, MoveSubject, MoveWork};
@@ -30,7 +31,6 @@ pub(super) async fn carry_out(
     order: &MoveOrder,
 ) -> Result<MoveReport, MoveError> {
     let subject = &order.subject;
-    let target = &mover.worker.target();
     match order.work {
         MoveWork::Receive => {
             let (password, authorities) = (mover.password()?, mover.authorities());
@@ -39,11 +39,9 @@ pub(super) async fn carry_out(
             Ok(MoveReport { subscription, ..MoveReport::done() })
         }
         MoveWork::Copied => {
-            let began = Instant::now();
-            while copy::is_partial(session, subject).await? && began.elapsed() < AWAIT_FOR {
-                // A small shard is copied in less time than it takes to look at a large one.
-                tokio::time::sleep((began.elapsed() / 4).max(LOOK_AT_COPY_EVERY)).await;
-            }
+            let (waited, ()) =
+                tokio::join!(wait_for_copy(session, subject), hands.pair.make_ready(&mover.worker, subject));
+            waited?;
             let standing = standing(session, subject).await?;
             let progress = copy::progress(session, subject).await?;
             if standing.tables_left == 0 {
@@ -55,7 +53,7 @@ pub(super) async fn carry_out(
             Ok(MoveReport::not_yet(waits))
         }
         MoveWork::Index => {
-            build_indexes(mover, session, subject).await?;
+            build_indexes(mover, &mut hands.pair, session, subject).await?;
             Ok(MoveReport::done())
         }
         MoveWork::Await { marker } => {
@@ -77,7 +75,7 @@ pub(super) async fn carry_out(
             if let Some(before) = hands.sums.take() {
                 before.abort();
             }
-            let stopper = Stopper::ready(target, subject).await?;
+            let stopper = Stopper::ready(&mut hands.pair, &mover.worker, subject).await?;
             hands.sums = Some(tokio::spawn(stopper.sums()));
             Ok(MoveReport::done())
         }
@@ -118,8 +116,23 @@ pub(super) async fn carry_out(
     }
 }
 
+/// Until the copy is whole, or the order's time is up.
+async fn wait_for_copy(session: &Session, subject: &MoveSubject) -> Result<(), PgError> {
+    let began = Instant::now();
+    while copy::is_partial(session, subject).await? && began.elapsed() < AWAIT_FOR {
+        // A small shard is copied in less time than it takes to look at a large one.
+        tokio::time::sleep((began.elapsed() / 16).max(LOOK_AT_COPY_EVERY)).await;
+    }
+    Ok(())
+}
+
 /// Builds the copy's indexes, tells how far that is, and brings the graphs into memory.
-async fn build_indexes(mover: &Mover, session: &Session, subject: &MoveSubject) -> Result<(), MoveError> {
+async fn build_indexes(
+    mover: &Mover,
+    pair: &mut Pair,
+    session: &Session,
+    subject: &MoveSubject,
+) -> Result<(), MoveError> {
     let source = Target {
         host: subject.source.host.clone(),
         address: None,
@@ -132,14 +145,14 @@ async fn build_indexes(mover: &Mover, session: &Session, subject: &MoveSubject) 
     };
     let there = async { Existing::read(&source.connect(STATEMENT_LIMIT).await?).await };
     let building = async {
-        let building = moving::session(&mover.worker.target(), subject, Duration::ZERO).await?;
+        let [building, walking] = pair.take(&mover.worker, subject, [ANY_TIME; 2]).await?;
         // As many helpers as the server allows (`ServerSettings::for_machine`): the sooner it is over, the better for all, for until then
         // writes are done twice and kept in the source's log.
         index::prepare(&building, u32::MAX).await?;
         copy::is_complete(&building, subject).await?;
-        Ok(building)
+        Ok([building, walking])
     };
-    let (there, building) = tokio::try_join!(there, building)?;
+    let (there, [building, walking]) = tokio::try_join!(there, building)?;
     let Some(indexes) = Indexes::as_on(&there, &building, subject).await? else { return Ok(()) };
     let look = async || {
         let progress = copy::progress(session, subject).await?;
@@ -157,14 +170,16 @@ async fn build_indexes(mover: &Mover, session: &Session, subject: &MoveSubject) 
         }
     };
     tokio::select! {
-        built = indexes.build(&building, subject) => built?,
+        built = indexes.build(&building) => built?,
         () = tell_on => {}
     }
     let warm = async {
         pauses::let_through("warm").await;
-        warm::warm(&building, subject, &indexes).await;
+        warm::warm(&walking, subject, &indexes).await;
     };
-    tokio::join!(tell(), warm);
+    let (analyzed, (), ()) = tokio::join!(indexes.analyze(&building, subject), warm, tell());
+    analyzed?;
+    pair.keep([building, walking]);
     Ok(())
 }
 

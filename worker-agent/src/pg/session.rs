@@ -37,6 +37,20 @@ impl Session {
         Self { client, limit, connection }
     }
 
+    /// The same connection without what was set in it. Its statements may take `limit` from now on (zero: any time).
+    pub async fn anew(mut self, limit: Duration) -> Result<Self, PgError> {
+        // Who has no limit afterwards waits for this as for the statements before.
+        self.limit = Some(limit).filter(|limit| !limit.is_zero()).or(self.limit);
+        self.run("begin a session anew", &format!("reset all; set statement_timeout = {}", limit.as_millis())).await?;
+        self.limit = self.limit.filter(|_| !limit.is_zero());
+        Ok(self)
+    }
+
+    /// How long a statement may take; zero for any time.
+    pub fn limit(&self) -> Duration {
+        self.limit.unwrap_or_default()
+    }
+
     /// Whether the server closed it.
     pub fn is_closed(&self) -> bool {
         self.client.is_closed()

@@ -79,6 +79,17 @@ async fn orders_of_a_move_are_not_carried_out_over_a_connection_from_before_the_
     };
     let before = order(MoveWork::Feed).await;
     assert_eq!(order(MoveWork::Mark).await, before);
+    let processes = async || {
+        let all = "select array(select pid from pg_stat_activity where application_name = 'atoll-move-3' order by pid)";
+        owner.query_one("name a move's processes", all, &[]).await.unwrap().get::<_, Vec<i32>>(0)
+    };
+    let made_ahead = processes().await;
+    assert_eq!(made_ahead.len(), 3, "that of orders, and the pair");
+    order(MoveWork::Sum).await;
+    assert_eq!(processes().await, made_ahead);
+    let in_transaction =
+        "select from pg_stat_activity where application_name = 'atoll-move-3' and xact_start is not null";
+    assert!(owner.query("look for snapshots", in_transaction, &[]).await.unwrap().is_empty(), "they hold nothing back");
 
     // What the agent finds then might be another server, while the move's connection stays as it is.
     let serves = || place.log().matches("PostgreSQL serves").count();
@@ -88,6 +99,22 @@ async fn orders_of_a_move_are_not_carried_out_over_a_connection_from_before_the_
     owner.run("cut the agent off", cut_off).await.unwrap();
     poll::until("it to serve again", LIMIT, async || if serves() > served { Ok(()) } else { Err(place.log()) }).await;
     assert_ne!(order(MoveWork::Mark).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_that_is_begun_anew_keeps_only_its_new_limit() {
+    let place = Place::new("anew").await;
+    place.coordinator.set_desired(desired(2, Vec::new(), Vec::new()));
+    let agent = place.start();
+    place.until_applied(&agent, 2).await;
+    let mut session = place.owner().connect(LIMIT).await.unwrap();
+    for (limit, shown) in [(Duration::from_secs(7), "7s on"), (Duration::ZERO, "0 on")] {
+        session.run("set something", "set enable_sort = off").await.unwrap();
+        session = session.anew(limit).await.unwrap();
+        let settings = "select current_setting('statement_timeout') || ' ' || current_setting('enable_sort')";
+        assert_eq!(session.query_one("show settings", settings, &[]).await.unwrap().get::<_, &str>(0), shown);
+        assert_eq!(session.limit(), limit);
+    }
 }
 
 async fn process(session: &Session) -> u32 {

@@ -1,8 +1,10 @@
 //! The lock that keeps writers out of a shard while its last changes go over.
 
-use super::{mark, names, session, tables};
-use crate::pg::connect::{PgError, Target};
+use super::pair::Pair;
+use super::{mark, names, tables};
+use crate::pg::connect::PgError;
 use crate::pg::session::Session;
+use crate::worker::Worker;
 use atoll_proto::CatalogVersion;
 use atoll_proto::moves::MoveSubject;
 use std::time::{Duration, Instant};
@@ -26,14 +28,15 @@ pub struct Fence {
 impl Fence {
     /// Locks every table of the shard against writes and commits a marker; gives up a lock that is not there within `lock_wait`.
     pub async fn take(
-        target: &Target,
+        pair: &mut Pair,
+        worker: &Worker,
         subject: &MoveSubject,
         ordered_at: CatalogVersion,
         lock_wait: Duration,
     ) -> Result<Self, PgError> {
         let limit = (lock_wait * 4).max(STATEMENT_TIME);
         // Both connections first: from the lock on, writers wait.
-        let (holder, marking) = tokio::try_join!(session(target, subject, limit), session(target, subject, limit))?;
+        let [holder, marking] = pair.take(worker, subject, [limit; 2]).await?;
         clear_way(&marking, &subject.source_schema()).await?;
         let since = Instant::now();
         lock(&holder, subject, "exclusive", lock_wait).await?;
@@ -67,10 +70,11 @@ pub(super) async fn lock(
          set local idle_in_transaction_session_timeout = {};
          set local statement_timeout = {};
          lock table {tables} in {mode} mode;
-         set local statement_timeout to default",
+         set local statement_timeout = {}",
         // Nobody else lets go what an agent holds that was stopped.
         (lock_wait * 8).max(HELD_BY_THE_STOPPED).as_millis(),
-        lock_wait.as_millis().max(1)
+        lock_wait.as_millis().max(1),
+        session.limit().as_millis()
     );
     session.run("lock a shard", &statements).await
 }

@@ -68,7 +68,7 @@ impl Indexes {
 
     /// Builds every one that is missing. The subscription waits meanwhile. `session` must have no limits of statements and locks. A build
     /// whose session ends leaves no index.
-    pub async fn build(&self, session: &Session, subject: &MoveSubject) -> Result<(), PgError> {
+    pub async fn build(&self, session: &Session) -> Result<(), PgError> {
         let there = self.there(session).await?;
         for missing in self.wanted.iter().filter(|wanted| !there.contains(&wanted.name)) {
             let mut statement = missing.statement.clone();
@@ -88,6 +88,11 @@ impl Indexes {
             }
             pauses::let_through("index").await;
         }
+        Ok(())
+    }
+
+    /// Has the server take the statistics that it plans by. `session` must have no limits of statements and locks.
+    pub async fn analyze(&self, session: &Session, subject: &MoveSubject) -> Result<(), PgError> {
         for collection in subject.copied() {
             let table = ddl::qualified(&self.schema, collection.name.as_str());
             session.run("take statistics of a copy", &format!("analyze {table}")).await?;

@@ -1,12 +1,13 @@
 //! What moves of shards need of a server: replication from the source ([`feed`]) to the copy ([`copy`]) at a bounded `rate`, the
 //! copy's [`indexes`], the comparison of both ([`sums`]), what is read into memory ([`warm`]), the fence ([`fence`]) and the names
-//! ([`names`]).
+//! ([`names`]). A [`pair`] of connections serves one after the other of these.
 
 pub mod copy;
 pub mod feed;
 pub mod fence;
 pub mod indexes;
 pub mod names;
+pub mod pair;
 mod rate;
 pub mod sums;
 pub mod warm;
@@ -21,23 +22,25 @@ use std::time::Duration;
 
 /// Statements that make, rename or ask; copies and builds take as long as they take.
 pub const STATEMENT_LIMIT: Duration = Duration::from_secs(60);
+/// The limit of those.
+pub const ANY_TIME: Duration = Duration::ZERO;
 
 /// Sums are of rows as text, so both sides have to write them alike. One that nobody waits for any more ends soon, however large the table.
 const OPTIONS: &str = "-c timezone=UTC -c datestyle=ISO,YMD -c extra_float_digits=1 -c bytea_output=hex \
                        -c client_connection_check_interval=1s";
 
 /// A session that works for a move and calls itself so.
-pub async fn session(target: &Target, subject: &MoveSubject, limit: Duration) -> Result<Session, PgError> {
-    named(target, &session_name(subject.id), limit).await
+pub async fn session(target: &Target, subject: &MoveSubject) -> Result<Session, PgError> {
+    named(target, &session_name(subject.id)).await
 }
 
 /// A session that cleans up after a move. [`end_sessions`] lets it be: asked for again, a cleanup that takes long would end itself.
 pub async fn cleaning_session(target: &Target, subject: &MoveSubject) -> Result<Session, PgError> {
-    named(target, &format!("{}-cleanup", session_name(subject.id)), STATEMENT_LIMIT).await
+    named(target, &format!("{}-cleanup", session_name(subject.id))).await
 }
 
-async fn named(target: &Target, name: &str, limit: Duration) -> Result<Session, PgError> {
-    target.connect_for_moves(name, limit, OPTIONS).await
+async fn named(target: &Target, name: &str) -> Result<Session, PgError> {
+    target.connect_for_moves(name, STATEMENT_LIMIT, OPTIONS).await
 }
 
 /// Ends every session that works for the move, except those that clean up after it.

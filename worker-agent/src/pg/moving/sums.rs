@@ -1,10 +1,12 @@
 //! Counts and order-independent sums of a shard's rows, on both sides as of one marker.
 
 use super::fence::{clear_way, lock};
-use super::{copy, last_marker, mark, session, unsigned};
-use crate::pg::connect::{PgError, Target};
+use super::pair::Pair;
+use super::{ANY_TIME, STATEMENT_LIMIT, copy, last_marker, mark, unsigned};
+use crate::pg::connect::PgError;
 use crate::pg::ddl::{qualified, quote, type_name};
 use crate::pg::session::Session;
+use crate::worker::Worker;
 use atoll_proto::CollectionSettings;
 use atoll_proto::agent::IDEMPOTENCY_TABLE;
 use atoll_proto::moves::{MoveSubject, TableSum};
@@ -14,29 +16,28 @@ const LOCK_WAIT: Duration = Duration::from_millis(200);
 /// How long a target waits for the marker at which it is to stop.
 const MARKER_WAIT: Duration = Duration::from_secs(20);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
-const SHORT: Duration = Duration::from_secs(60);
-const ANY_TIME: Duration = Duration::ZERO;
+/// Of who holds the lock, and of who sums up.
+const LIMITS: [Duration; 2] = [STATEMENT_LIMIT, ANY_TIME];
 const SNAPSHOT: &str = "begin isolation level repeatable read read only";
 
 /// The source's sums, and the marker they are as of. Writes wait for some milliseconds.
 pub async fn of_source(
     marking: &Session,
-    target: &Target,
+    pair: &mut Pair,
+    worker: &Worker,
     subject: &MoveSubject,
 ) -> Result<(u64, Vec<TableSum>), PgError> {
-    let (holder, summing) = holder_and_summing(target, subject).await?;
+    let [holder, summing] = pair.take(worker, subject, LIMITS).await?;
     clear_way(marking, &subject.source_schema()).await?;
     lock(&holder, subject, "share", LOCK_WAIT).await?;
     let marker = mark(marking, subject).await?;
     summing.run("take a snapshot", SNAPSHOT).await?;
     last_marker(&summing, subject).await?;
     holder.run("let go of a shard", "rollback").await?;
-    drop(holder);
-    Ok((marker, sums(&summing, subject, &subject.source_schema()).await?))
-}
-
-async fn holder_and_summing(target: &Target, subject: &MoveSubject) -> Result<(Session, Session), PgError> {
-    tokio::try_join!(session(target, subject, SHORT), session(target, subject, ANY_TIME))
+    let sums = sums(&summing, subject, &subject.source_schema()).await?;
+    summing.run("let go of a snapshot", "rollback").await?;
+    pair.keep([holder, summing]);
+    Ok((marker, sums))
 }
 
 /// A target that is ready to stop at the next marker.
@@ -48,8 +49,8 @@ pub struct Stopper {
 
 impl Stopper {
     /// Makes ready: the next marker will have to wait.
-    pub async fn ready(target: &Target, subject: &MoveSubject) -> Result<Self, PgError> {
-        let (holder, summing) = holder_and_summing(target, subject).await?;
+    pub async fn ready(pair: &mut Pair, worker: &Worker, subject: &MoveSubject) -> Result<Self, PgError> {
+        let [holder, summing] = pair.take(worker, subject, LIMITS).await?;
         let statements = format!(
             "begin;
              set local idle_in_transaction_session_timeout = '60s';
