@@ -32,8 +32,8 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 /// For a handshake, at most: there may be so many at once, and whoever says nothing keeps others out.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
@@ -131,8 +131,8 @@ pub async fn serve(config: Config, options: Options, stop: impl Future<Output = 
     let workers = Arc::new(Workers::new(credentials.workers_settings()?));
     let hang_up = signal(SignalKind::hangup()).map_err(ServeError::Signals)?;
     let renewing = tokio::spawn(renew_at(hang_up, credentials.clone(), workers.clone(), metrics.clone()));
-    let _renewing = AbortOnDrop(renewing);
-    let _giving_back = AbortOnDrop(tokio::spawn(workers.clone().keep_giving_back()));
+    let _renewing = AbortOnDropHandle::new(renewing);
+    let _giving_back = AbortOnDropHandle::new(tokio::spawn(workers.clone().keep_giving_back()));
     let headers = Duration::from_millis(config.limits.idle_ms);
     let handshake = headers.min(HANDSHAKE_WITHIN);
     let shown = credentials.public.clone().map(|kept| move || Arc::clone(&kept.now().server));
@@ -271,15 +271,6 @@ fn measure_ends(credentials: &Credentials, metrics: &Metrics) {
             // There may be one of the certificate before; without any it fails.
             None => drop(metrics.certificate_ends_at.remove_label_values(&[setting])),
         }
-    }
-}
-
-/// A task that ends with its holder.
-struct AbortOnDrop(JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }
 

@@ -7,22 +7,14 @@ use redis::{AsyncConnectionConfig, RedisConnectionInfo};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::AbortHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 /// One connection for all who ask. A clone is the same; it is closed with the last.
 #[derive(Clone)]
 pub(super) struct Connection {
     commands: MultiplexedConnection,
-    _driver: Arc<Driver>,
-}
-
-/// The task that writes and reads. Left to itself it would wait for ever for what a server that hangs owes it.
-struct Driver(AbortHandle);
-
-impl Drop for Driver {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    /// The task that writes and reads. Left to itself it would wait for ever for what a server that hangs owes it.
+    _driver: Arc<AbortOnDropHandle<()>>,
 }
 
 impl Connection {
@@ -39,7 +31,7 @@ impl Connection {
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         let opened = MultiplexedConnection::new_with_config(&login, stream, config).await;
         let (commands, driver) = opened.map_err(io::Error::other)?;
-        Ok(Self { commands, _driver: Arc::new(Driver(tokio::spawn(driver).abort_handle())) })
+        Ok(Self { commands, _driver: Arc::new(AbortOnDropHandle::new(tokio::spawn(driver))) })
     }
 
     /// The value of a name, and the server's time after it was read, in microseconds since 1970.

@@ -27,8 +27,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 /// What a value is kept under.
 pub type Key = [u8; 32];
@@ -49,15 +49,9 @@ struct Shared {
     timeout: Duration,
     /// None while there is none that works.
     connection: watch::Sender<Option<Connection>>,
-    connecting: JoinHandle<()>,
+    _connecting: AbortOnDropHandle<()>,
     puts: Arc<Semaphore>,
     metrics: Metrics,
-}
-
-impl Drop for Shared {
-    fn drop(&mut self) {
-        self.connecting.abort();
-    }
 }
 
 /// What came of looking for something.
@@ -80,7 +74,7 @@ impl SharedCache {
             seal,
             timeout,
             connection,
-            connecting,
+            _connecting: AbortOnDropHandle::new(connecting),
             puts: Arc::new(Semaphore::new(PUTS_MAX)),
             metrics,
         }))
