@@ -386,6 +386,12 @@ impl Config {
         secret("postgres.password_file", &self.postgres.password_file)
     }
 
+    /// The password of the cache that coordinators share, if there is one.
+    pub fn shared_cache_password(&self) -> Result<Option<String>, ConfigError> {
+        let file = self.cache.shared.as_ref().and_then(|shared| shared.password_file.as_deref());
+        file.map(|file| secret("cache.shared.password_file", file)).transpose()
+    }
+
     /// Settings of imports.
     pub fn import_settings(&self) -> ImportSettings {
         let Import { batch_rows, batch_bytes, parallel } = self.import;

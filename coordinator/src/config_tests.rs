@@ -112,3 +112,18 @@ fn with_certificates_everything_is_https_and_any_address_may_be_listened_on() {
     let encrypted = load(&join("https://a:7750")).unwrap_err().to_string();
     assert!(encrypted.contains("set up [tls]"), "{encrypted}");
 }
+
+#[test]
+fn a_password_of_the_shared_cache_that_is_not_there_is_told_at_the_start() {
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(secret.path(), "word").unwrap();
+    let mut config = load(GOOD).unwrap();
+    config.cluster.secret_file = secret.path().to_owned();
+    let mut read = |file: &Path| {
+        config.cache.shared =
+            Some(toml::from_str(&format!("url = 'redis://cache'\npassword_file = {file:?}")).unwrap());
+        crate::credentials::Credentials::read(&config).map(drop)
+    };
+    assert!(read(secret.path()).is_ok());
+    assert!(matches!(read(Path::new("nowhere")), Err(ConfigError::Secret { key: "cache.shared.password_file", .. })));
+}

@@ -43,6 +43,8 @@ impl Credentials {
         });
         let peers = config.tls.clone().map(|files| PeerTls::keep(files, config.internal_host()));
         let postgres = PostgresTls::of(config.postgres.tls, config.postgres.ca_file.as_deref())?;
+        // Each connection reads it anew; what is wrong with the file is told now.
+        config.shared_cache_password()?;
         Ok(Self {
             config: config.clone(),
             cluster: ClusterSecret::new(config.cluster_secret()?),
