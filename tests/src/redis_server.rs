@@ -55,6 +55,11 @@ impl RedisServer {
         ]
     }
 
+    /// Where it is reached without TLS and without a password.
+    pub fn plain_url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.ports.first())
+    }
+
     /// Starts it, empty, and waits until it answers. Gives its process.
     pub async fn start(&mut self) -> u32 {
         let log = File::create(self.folder.join("log")).expect("the folder is ours");

@@ -62,6 +62,31 @@ async fn shares_answers() {
     cluster.finish(&["searches go on without the shared cache", "\"target\":\"openraft::"]).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaves_answers_in_the_database_that_a_plain_url_names() {
+    let Some(mut redis) = RedisServer::find() else {
+        return not_tried("there is no redis-server or valkey-server on the path");
+    };
+    redis.start().await;
+    let options = ClusterOptions::new("shares_plainly").workers(1);
+    let options = options.environment("ATOLL__CACHE__SHARED__URL", &format!("{}/3", redis.plain_url()));
+    let cluster = Cluster::start(options.environment("ATOLL__CACHE__SHARED__TIMEOUT_MS", "250")).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    client.wait_until_active("c").await;
+    write(&client, "one").await;
+    let answers_in = async |database: u32| {
+        redis.ask(&format!("EVAL \"redis.call('select', {database}) {ANSWERS} return #names\" 0")).await
+    };
+    poll::until("an answer to be left", PATIENCE, async || {
+        search(&client, &new_search(), None).await;
+        if answers_in(3).await == "0" { Err(format!("{} in the first", answers_in(0).await)) } else { Ok(()) }
+    })
+    .await;
+    assert_eq!(answers_in(0).await, "0");
+    cluster.finish(&["searches go on without the shared cache"]).await;
+}
+
 impl World {
     /// A search that the second coordinator has never seen, and the answer that the first has left for it.
     async fn left_there(&self) -> (Value, Value) {
