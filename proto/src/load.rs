@@ -4,7 +4,7 @@
 //! over all rows takes a third of that for each. So an import that adds many rows to a namespace (a **load**) tells the agent of
 //! that namespace's shard, the agent drops the graph, and builds it again when the load is over. Searches scan meanwhile: they
 //! are slower and as right as ever. A graph over a whole table is that of a namespace with all its rows, named
-//! [`WHOLE_TABLE`](crate::build::WHOLE_TABLE).
+//! [`WHOLE_TABLE`](crate::build::WHOLE_TABLE). Of a reference collection the agent of every copy is told.
 //!
 //! - A coordinator says again every [`RENEW_EVERY`] all that one import loads on the agent's server, each time whole, under the
 //!   import's random id ([`LoadReport`]). What is not said again lasts [`LOAD_LASTS`] at most.
@@ -45,8 +45,8 @@ pub struct LoadReport {
 /// A table that an import writes to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadedTable {
-    /// The shard.
-    pub shard: ShardId,
+    /// The shard; none for a reference collection.
+    pub shard: Option<ShardId>,
     /// The collection.
     pub collection: CollectionName,
     /// Namespaces that it adds many rows to; an empty name where these are many of the whole table.

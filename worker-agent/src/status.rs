@@ -221,7 +221,7 @@ impl Status {
         self.read(|seen| {
             let graphs = seen.graphs.as_ref().filter(|graphs| since.is_none_or(|since| graphs.looked_at > since))?;
             let left = report.tables.iter().flat_map(|table| {
-                let there = graphs.there.get(&(Some(table.shard), table.collection.clone()));
+                let there = graphs.there.get(&(table.shard, table.collection.clone()));
                 table.namespaces.iter().filter(move |namespace| there.is_some_and(|there| there.contains(*namespace)))
             });
             u32::try_from(left.count()).ok()

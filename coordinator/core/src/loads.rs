@@ -20,6 +20,9 @@ const COUNTED_MAX: usize = 10_000;
 /// Most namespaces that are told as loaded, of one shard: far more than may have graphs.
 const LOADED_MAX: usize = 100;
 
+/// A table of the collection: that of a shard, or none for that of a reference collection, which is the same in all its copies.
+pub type Table = Option<ShardId>;
+
 /// What is known of a namespace, or of the [`WHOLE_TABLE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stored {
@@ -32,15 +35,13 @@ pub struct Stored {
 /// What one import has changed so far.
 #[derive(Debug, Clone, Default)]
 pub struct Loads {
-    /// Rows changed in all.
-    total: u64,
     /// Rows changed in each namespace.
-    changed: BTreeMap<(ShardId, String), u64>,
-    shards: BTreeMap<ShardId, Shard>,
+    changed: BTreeMap<(Table, String), u64>,
+    tables: BTreeMap<Table, OfTable>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Shard {
+struct OfTable {
     changed: u64,
     loaded: BTreeSet<String>,
 }
@@ -51,7 +52,7 @@ impl Loads {
     /// one of them has become one.
     pub fn committed<'a>(
         &mut self,
-        shard: ShardId,
+        table: Table,
         namespaces: impl Iterator<Item = &'a str>,
         changed: u64,
         stored: impl Fn(&str) -> Option<Stored>,
@@ -61,55 +62,54 @@ impl Loads {
             *of_batch.entry(namespace).or_default() += 1;
         }
         let batch_rows: u64 = of_batch.values().sum();
-        let of_shard = self.shards.entry(shard).or_default();
-        of_shard.changed += changed;
-        self.total += changed;
-        let is_large = self.total >= LOAD_FROM_ROWS;
+        let is_large = self.tables.values().map(|table| table.changed).sum::<u64>() + changed >= LOAD_FROM_ROWS;
+        let of_table = self.tables.entry(table).or_default();
+        of_table.changed += changed;
         let is_load = |namespace: &str, changed: u64| {
             let is_much =
                 |Stored { rows, has_graph }| changed >= rows / LOAD_DIVISOR && (has_graph || changed >= LOAD_FROM_ROWS);
             is_large && changed >= LOADED_ROWS_MIN && stored(namespace).is_some_and(is_much)
         };
-        let mut is_news = is_load(WHOLE_TABLE, of_shard.changed) && of_shard.loaded.insert(WHOLE_TABLE.to_owned());
+        let mut is_news = is_load(WHOLE_TABLE, of_table.changed) && of_table.loaded.insert(WHOLE_TABLE.to_owned());
         for (namespace, count) in of_batch {
             // Which rows changed is not known: they are taken to lie evenly.
             let share = (changed * count).div_ceil(batch_rows.max(1));
-            let total = self.changed.entry((shard, namespace.to_owned())).or_default();
+            let total = self.changed.entry((table, namespace.to_owned())).or_default();
             *total += share;
-            if is_load(namespace, *total) && of_shard.loaded.len() < LOADED_MAX {
-                is_news |= of_shard.loaded.insert(namespace.to_owned());
+            if is_load(namespace, *total) && of_table.loaded.len() < LOADED_MAX {
+                is_news |= of_table.loaded.insert(namespace.to_owned());
             }
         }
         self.forget_small();
         is_news
     }
 
-    /// The tables of `shards` that the import writes to, each with the namespaces that it loads.
-    pub fn loading(&self, collection: &CollectionName, shards: &BTreeSet<ShardId>) -> Vec<LoadedTable> {
-        self.tables(collection, shards, |shard| !shard.loaded.is_empty())
+    /// Those of `tables` that the import loads, each with its namespaces.
+    pub fn loading(&self, collection: &CollectionName, tables: &BTreeSet<Table>) -> Vec<LoadedTable> {
+        self.told(collection, tables, |table| !table.loaded.is_empty())
     }
 
-    /// The tables of `shards` that have to be counted when the import is over.
-    pub fn ended(&self, collection: &CollectionName, shards: &BTreeSet<ShardId>) -> Vec<LoadedTable> {
-        self.tables(collection, shards, |shard| shard.changed >= TOLD_FROM_ROWS)
+    /// Those of `tables` that have to be counted when the import is over.
+    pub fn ended(&self, collection: &CollectionName, tables: &BTreeSet<Table>) -> Vec<LoadedTable> {
+        self.told(collection, tables, |table| table.changed >= TOLD_FROM_ROWS)
     }
 
-    /// Shards that it has changed anything in.
-    pub fn shards(&self) -> impl Iterator<Item = ShardId> {
-        self.shards.keys().copied()
+    /// Tables that it has written to.
+    pub fn tables(&self) -> impl Iterator<Item = Table> {
+        self.tables.keys().copied()
     }
 
-    fn tables(
+    fn told(
         &self,
         collection: &CollectionName,
-        shards: &BTreeSet<ShardId>,
-        is_wanted: impl Fn(&Shard) -> bool,
+        tables: &BTreeSet<Table>,
+        is_wanted: impl Fn(&OfTable) -> bool,
     ) -> Vec<LoadedTable> {
-        let wanted = self.shards.iter().filter(|(id, shard)| shards.contains(id) && is_wanted(shard));
-        let table = |(id, shard): (&ShardId, &Shard)| LoadedTable {
-            shard: *id,
+        let wanted = self.tables.iter().filter(|(shard, table)| tables.contains(shard) && is_wanted(table));
+        let table = |(shard, table): (&Table, &OfTable)| LoadedTable {
+            shard: *shard,
             collection: collection.clone(),
-            namespaces: shard.loaded.iter().cloned().collect(),
+            namespaces: table.loaded.iter().cloned().collect(),
         };
         wanted.map(table).collect()
     }
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const SHARD: ShardId = ShardId(3);
+    const SHARD: Table = Some(ShardId(3));
 
     fn add(loads: &mut Loads, namespaces: &[&str], changed: u64, rows: u64) -> bool {
         loads.committed(SHARD, namespaces.iter().copied(), changed, |name| {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     fn loaded(loads: &Loads) -> Vec<String> {
-        let shards = loads.shards().collect();
+        let shards = loads.tables().collect();
         loads.loading(&"c".parse().unwrap(), &shards).into_iter().flat_map(|table| table.namespaces).collect()
     }
 
@@ -212,7 +212,7 @@ mod tests {
             add(&mut loads, &batch, 1_000, 0);
         }
         assert_eq!(loaded(&loads), ["many"]);
-        let elsewhere = loads.loading(&"c".parse().unwrap(), &BTreeSet::from([ShardId(9)]));
+        let elsewhere = loads.loading(&"c".parse().unwrap(), &BTreeSet::from([Some(ShardId(9)), None]));
         assert!(elsewhere.is_empty());
         assert_eq!(loads.ended(&"c".parse().unwrap(), &BTreeSet::from([SHARD])).len(), 1);
     }

@@ -237,7 +237,7 @@ impl Writer {
         rows: Vec<WriteRow>,
     ) -> Result<Committed, RequestError> {
         if let Some(loading) = loading {
-            loading.may_go_on(place.route.shard).await;
+            loading.may_go_on(target.table_of(&place.route)).await;
         }
         // The import may have outlasted the view that it began with, and the collection's settings of then.
         let before = target;
@@ -280,7 +280,7 @@ impl Writer {
             }
         };
         if let Some(loading) = loading {
-            loading.committed(place.route.shard, &rows, changed);
+            loading.committed(target.table_of(&place.route), &rows, changed);
         }
         let spread = match copies {
             Some(copies) => {

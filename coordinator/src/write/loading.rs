@@ -1,16 +1,17 @@
 //! One import's word to the agents: [`atoll_proto::load`] is the protocol, [`atoll_core::loads`] decides which namespaces it is about.
 //!
-//! The import itself never depends on it: an agent that does not answer makes it slow, and nothing else. Only a shard's next
+//! The import itself never depends on it: an agent that does not answer makes it slow, and nothing else. Only a table's next
 //! batches wait after a load began there: the drop of the graph waits for batches under way, and row by row these take seconds.
 //! Others that began meanwhile would make it wait for them in turn.
 
 use crate::agents::{AgentBoard, AgentClient};
 use crate::targets::{Target, Views};
 use crate::workers::write::WriteRow;
-use atoll_core::loads::{Loads, Stored};
+use atoll_core::loads::{Loads, Stored, Table};
+use atoll_core::routing::RoutingTable;
 use atoll_proto::build::WHOLE_TABLE;
 use atoll_proto::load::{DROP_PATIENCE, LoadHeard, LoadReport, LoadedTable, RENEW_EVERY};
-use atoll_proto::{CollectionName, Distribution, Namespace, ShardId};
+use atoll_proto::{CollectionName, Namespace, WorkerId};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,7 +37,7 @@ impl LoadAgents {
     }
 }
 
-/// Longest that a shard's batches wait for its graphs to go. Something else keeps them then, such as an export.
+/// Longest that a table's batches wait for its graphs to go. Something else keeps them then, such as an export.
 const HOLD: Duration = Duration::from_secs(30);
 
 /// An import, as far as agents hear of it. When it is dropped they hear that it has ended.
@@ -56,41 +57,41 @@ struct Shared {
     held: watch::Sender<Held>,
 }
 
-/// Shards whose batches wait for graphs to go.
+/// Tables whose batches wait for graphs to go.
 #[derive(Debug, Default)]
 struct Held {
     /// Those where a load began, and when, whose graphs may be there still.
-    since: BTreeMap<ShardId, Instant>,
+    since: BTreeMap<Table, Instant>,
     /// Those where waiting was in vain. What kept the graphs then keeps them longer: these wait no more.
-    in_vain: BTreeSet<ShardId>,
+    in_vain: BTreeSet<Table>,
 }
 
 impl Held {
-    /// A load began in the shard.
-    fn begin(&mut self, shard: ShardId, now: Instant) {
-        if !self.in_vain.contains(&shard) {
-            self.since.insert(shard, now);
+    /// A load began in the table.
+    fn begin(&mut self, table: Table, now: Instant) {
+        if !self.in_vain.contains(&table) {
+            self.since.insert(table, now);
         }
     }
 
-    /// Agents that were told of what had begun by `told_at` have graphs to drop yet in the shards of `waiting`.
-    fn heard(&mut self, told_at: Instant, waiting: &BTreeSet<ShardId>, now: Instant) {
+    /// Agents that were told of what had begun by `told_at` have graphs to drop yet in the tables of `waiting`.
+    fn heard(&mut self, told_at: Instant, waiting: &BTreeSet<Table>, now: Instant) {
         let in_vain = &mut self.in_vain;
-        self.since.retain(|shard, begun| {
-            let is_late = waiting.contains(shard) && now >= *begun + HOLD;
+        self.since.retain(|table, begun| {
+            let is_late = waiting.contains(table) && now >= *begun + HOLD;
             if is_late {
-                in_vain.insert(*shard);
+                in_vain.insert(*table);
             }
-            *begun > told_at || (waiting.contains(shard) && !is_late)
+            *begun > told_at || (waiting.contains(table) && !is_late)
         });
     }
 }
 
 impl Loading {
-    /// Begins; none for a collection whose namespaces have no graphs, or have copies.
+    /// Begins; none for a collection whose namespaces have no graphs.
     pub(super) fn begin(agents: &LoadAgents, views: &Views, target: &Target) -> Option<Self> {
         let settings = &target.collection.settings;
-        if settings.dimensions.is_none() || settings.distribution != Distribution::Hash {
+        if settings.dimensions.is_none() {
             return None;
         }
         let (collection, loads) = (target.name.clone(), Mutex::default());
@@ -109,29 +110,29 @@ impl Loading {
         let _ = timeout(ANSWER_WITHIN, telling).await;
     }
 
-    /// Waits, if a load began in the shard and its graphs are on their way out.
-    pub(super) async fn may_go_on(&self, shard: ShardId) {
+    /// Waits, if a load began in the table and its graphs are on their way out.
+    pub(super) async fn may_go_on(&self, table: Table) {
         let mut held = self.shared.held.subscribe();
         // In vain is as good: then the rows are inserted one by one.
-        let _ = timeout(HOLD + ANSWER_WITHIN, held.wait_for(|held| !held.since.contains_key(&shard))).await;
+        let _ = timeout(HOLD + ANSWER_WITHIN, held.wait_for(|held| !held.since.contains_key(&table))).await;
     }
 
     /// A batch was committed, and so many of its rows changed what was stored.
-    pub(super) fn committed(&self, shard: ShardId, rows: &[WriteRow], changed: u64) {
+    pub(super) fn committed(&self, table: Table, rows: &[WriteRow], changed: u64) {
         let collection = &self.shared.collection;
-        let (graphs, has_graph) = self.board.graphs(Some(shard), collection);
+        let (graphs, has_graph) = self.board.graphs(table, collection);
         let of_namespace = |name: &str| {
             if name == WHOLE_TABLE {
-                let rows = self.board.rows(Some(shard), collection).filter(|_| self.has_shard_graph)?;
+                let rows = self.board.rows(table, collection).filter(|_| self.has_shard_graph)?;
                 return Some(Stored { rows, has_graph });
             }
-            let rows = self.board.rows_of(Some(shard), collection, &[Namespace::parse(name).ok()?])?;
+            let rows = self.board.rows_of(table, collection, &[Namespace::parse(name).ok()?])?;
             Some(Stored { rows, has_graph: graphs.iter().any(|(namespace, _)| namespace.as_str() == name) })
         };
         let namespaces = rows.iter().map(|row| row.namespace.as_str());
         let mut loads = self.shared.loads.lock().unwrap_or_else(PoisonError::into_inner);
-        if loads.committed(shard, namespaces, changed, of_namespace) {
-            self.shared.held.send_modify(|held| held.begin(shard, Instant::now()));
+        if loads.committed(table, namespaces, changed, of_namespace) {
+            self.shared.held.send_modify(|held| held.begin(table, Instant::now()));
             self.news.send_modify(|news| *news += 1);
         }
     }
@@ -146,13 +147,13 @@ async fn keep_telling(client: AgentClient, views: Views, shared: Arc<Shared>, mu
         let ended = timeout(pause, news.changed()).await.is_ok_and(|changed| changed.is_err());
         let told_at = Instant::now();
         let told = shared.by_agent(&views, ended).into_iter().map(async |(agent_url, tables)| {
-            let shards: Vec<ShardId> = tables.iter().map(|table| table.shard).collect();
+            let told: Vec<Table> = tables.iter().map(|table| table.shard).collect();
             let report = LoadReport { import: import.clone(), ended, tables };
-            (shards, tell(&client, agent_url, report).await)
+            (told, tell(&client, agent_url, report).await)
         });
         let answers = join_all(told).await;
-        let waiting = answers.into_iter().filter(|(_, graphs_left)| *graphs_left > 0).flat_map(|(shards, _)| shards);
-        let waiting: BTreeSet<ShardId> = waiting.collect();
+        let waiting = answers.into_iter().filter(|(_, graphs_left)| *graphs_left > 0).flat_map(|(told, _)| told);
+        let waiting: BTreeSet<Table> = waiting.collect();
         shared.held.send_modify(|held| held.heard(told_at, &waiting, Instant::now()));
         if ended {
             return;
@@ -177,14 +178,16 @@ impl Shared {
     fn by_agent(&self, views: &Views, ended: bool) -> Vec<(String, Vec<LoadedTable>)> {
         let view = views.borrow().clone();
         let loads = self.loads.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut shards: BTreeMap<_, BTreeSet<ShardId>> = BTreeMap::new();
-        for route in loads.shards().filter_map(|shard| view.shard(shard)) {
-            shards.entry(route.primary.worker).or_default().insert(route.shard);
+        let mut by_worker: BTreeMap<_, BTreeSet<Table>> = BTreeMap::new();
+        for table in loads.tables() {
+            for primary in primaries(&view, table) {
+                by_worker.entry(primary).or_default().insert(table);
+            }
         }
-        let told = shards.into_iter().filter_map(|(worker, shards)| {
+        let told = by_worker.into_iter().filter_map(|(worker, tables)| {
             let tables = match ended {
-                true => loads.ended(&self.collection, &shards),
-                false => loads.loading(&self.collection, &shards),
+                true => loads.ended(&self.collection, &tables),
+                false => loads.loading(&self.collection, &tables),
             };
             let worker = view.catalog.workers.get(&worker)?;
             (!tables.is_empty()).then(|| (worker.agent_url.clone(), tables))
@@ -193,28 +196,37 @@ impl Shared {
     }
 }
 
+/// Who writes to a table: the primary of its shard, or that of every group.
+fn primaries(view: &RoutingTable, table: Table) -> Vec<WorkerId> {
+    match table {
+        Some(shard) => view.shard(shard).map(|route| route.primary.worker).into_iter().collect(),
+        None => view.catalog.groups.values().map(|group| group.primary).collect(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use atoll_proto::ShardId;
 
     #[test]
-    fn a_shard_is_held_until_its_graphs_are_gone_or_once_in_vain() {
-        let (begun, shard, mut held) = (Instant::now(), ShardId(3), Held::default());
-        let (second, waiting, none) = (Duration::from_secs(1), BTreeSet::from([shard]), BTreeSet::new());
-        held.begin(shard, begun);
+    fn a_table_is_held_until_its_graphs_are_gone_or_once_in_vain() {
+        let (begun, table, mut held) = (Instant::now(), Some(ShardId(3)), Held::default());
+        let (second, waiting, none) = (Duration::from_secs(1), BTreeSet::from([table]), BTreeSet::new());
+        held.begin(table, begun);
         held.heard(begun - second, &none, begun);
-        assert!(held.since.contains_key(&shard), "nobody was told yet");
+        assert!(held.since.contains_key(&table), "nobody was told yet");
         held.heard(begun + second, &waiting, begun + second);
-        assert!(held.since.contains_key(&shard));
+        assert!(held.since.contains_key(&table));
         held.heard(begun + second, &none, begun + second);
         assert!(held.since.is_empty(), "they are gone");
 
-        held.begin(shard, begun);
+        held.begin(table, begun);
         held.heard(begun, &waiting, begun + HOLD);
         assert!(held.since.is_empty());
-        held.begin(shard, begun + HOLD);
+        held.begin(table, begun + HOLD);
         assert!(held.since.is_empty(), "another load of the same import does not wait again");
-        held.begin(ShardId(4), begun + HOLD);
-        assert!(held.since.contains_key(&ShardId(4)));
+        held.begin(Some(ShardId(4)), begun + HOLD);
+        assert!(held.since.contains_key(&Some(ShardId(4))));
     }
 }

@@ -1,5 +1,6 @@
 //! A namespace with a graph gets many times its rows in one import. Its graph goes meanwhile and comes back, every row is found as
-//! soon as it is written, and a coordinator that dies in the middle leaves nobody without a graph. So it is with a graph over a shard.
+//! soon as it is written, and a coordinator that dies in the middle leaves nobody without a graph. So it is with a graph over a shard, and
+//! with every copy of a reference collection.
 
 #![allow(clippy::unwrap_used)]
 
@@ -69,6 +70,35 @@ async fn loads_in_bulk() {
     a_graph_over_the_shard_makes_way_too(&cluster, &command_line, &entries).await;
     ends_with_its_collection(&client).await;
     cluster.finish(&["the agent does not answer", "not registered"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_copy_of_a_reference_collection_loads_in_bulk() {
+    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("loads_copies_in_bulk").workers(2).uncached() };
+    let cluster = Cluster::start(options.environment("ATOLL_AGENT__STATS__INTERVAL_SECONDS", "1")).await;
+    let client = cluster.client();
+    client.put("/v1/collections/copied", &json!({"dimensions": 384, "distribution": "reference"})).await.expect(201);
+    client.wait_until_active("copied").await;
+    let entries: Vec<Sample> =
+        wordnet::sample().into_iter().map(|entry| Sample { namespace: NAMESPACE.to_owned(), ..entry }).collect();
+    let import = SlowImport::begin(&client, "copied");
+    import.send(wordnet::ndjson(&entries[..BEFORE])).await;
+    import.end().await.unwrap();
+    wait_for_graph(&cluster, "_ns_", true).await;
+
+    let import = SlowImport::begin(&client, "copied");
+    for part in entries[BEFORE..BEFORE + LOADED].chunks(500) {
+        import.send(wordnet::ndjson(part)).await;
+    }
+    wait_for_graph(&cluster, "_ns_", false).await;
+    import.send(wordnet::ndjson(&entries[BEFORE + LOADED..][..100])).await;
+    assert_eq!(import.end().await.unwrap()["written"], LOADED + 100);
+    wait_for_graph(&cluster, "_ns_", true).await;
+    for worker in cluster.layout().workers {
+        let rows = sql::rows(&worker.dsn, "select count(*) from atoll_reference.copied").await;
+        assert_eq!(rows, [(BEFORE + LOADED + 100).to_string()]);
+    }
+    cluster.finish(&[]).await;
 }
 
 async fn a_graph_over_the_shard_makes_way_too(cluster: &Cluster, command_line: &CommandLine, entries: &[Sample]) {
@@ -155,13 +185,18 @@ fn graphs_named(beginning: &str) -> String {
     )
 }
 
-/// Until the worker has one whole graph whose name begins so, or none at all.
+/// Until every worker has one whole graph whose name begins so, or none at all.
 async fn wait_for_graph(cluster: &Cluster, beginning: &str, wanted: bool) {
     let statement = &graphs_named(beginning);
     poll::until(if wanted { "the graph" } else { "the graph to go" }, PATIENCE, async || {
-        let graphs = sql::rows(&cluster.layout().workers[0].dsn, statement).await;
         let expected: &[&str] = if wanted { &["t"] } else { &[] };
-        if graphs == expected { Ok(()) } else { Err(format!("{graphs:?}")) }
+        for worker in cluster.layout().workers {
+            let graphs = sql::rows(&worker.dsn, statement).await;
+            if graphs != expected {
+                return Err(format!("{graphs:?} on {}", worker.name));
+            }
+        }
+        Ok(())
     })
     .await;
 }

@@ -24,7 +24,7 @@ impl Loads {
         self.imports.retain(|_, load| load.until > now);
         let tables = report.tables.into_iter().map(|table| {
             let namespaces: BTreeSet<String> = table.namespaces.into_iter().collect();
-            ((Some(table.shard), table.collection), namespaces)
+            ((table.shard, table.collection), namespaces)
         });
         if report.ended {
             self.imports.remove(&report.import);
@@ -66,7 +66,7 @@ mod tests {
 
     fn report(import: &str, ended: bool, namespaces: &[&str]) -> LoadReport {
         let namespaces = namespaces.iter().map(|name| (*name).to_owned()).collect();
-        let table = LoadedTable { shard: ShardId(1), collection: "c".parse().unwrap(), namespaces };
+        let table = LoadedTable { shard: Some(ShardId(1)), collection: "c".parse().unwrap(), namespaces };
         LoadReport { import: import.to_owned(), ended, tables: vec![table] }
     }
 

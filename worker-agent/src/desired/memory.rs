@@ -313,7 +313,7 @@ mod tests {
 
         fn tell(&mut self, ended: bool, seconds: u64) {
             let collection = "c".parse().unwrap();
-            let table = LoadedTable { shard: ShardId(3), collection, namespaces: vec!["a".to_owned()] };
+            let table = LoadedTable { shard: Some(ShardId(3)), collection, namespaces: vec!["a".to_owned()] };
             let report = LoadReport { import: "one".to_owned(), ended, tables: vec![table] };
             self.loads.tell(report, self.after(seconds));
         }

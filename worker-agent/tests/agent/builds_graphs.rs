@@ -194,7 +194,7 @@ fn graphs(status: &AgentStatus) -> Vec<String> {
 /// Tells of a load of namespace `a`.
 async fn tell(agent: &RunningAgent, ended: bool) {
     let namespaces = vec!["a".to_owned()];
-    let table = LoadedTable { shard: ShardId(0), collection: "memories".parse().unwrap(), namespaces };
+    let table = LoadedTable { shard: Some(ShardId(0)), collection: "memories".parse().unwrap(), namespaces };
     let report = LoadReport { import: "one".to_owned(), ended, tables: vec![table] };
     let (url, body) = (format!("{}{LOAD_PATH}", agent.url), serde_json::to_vec(&report).unwrap());
     let (code, answer) = request::send("PUT", &url, Some(SECRET), Some(body)).await.unwrap();

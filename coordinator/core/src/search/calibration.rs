@@ -5,9 +5,8 @@
 //! what each found of the true hits is counted here. Once a tier has enough searches, a search in it takes the least ef of which
 //! recall is *at least* as wanted, as far as one can be sure; before that, the constants of the planner. Stored vectors are found more
 //! easily than queries that lie between them, so of what may be missed only half may be missed of them, and a small ef is never taken on their word.
-//! Where live searches by a profile
-//! find less than it promises all the same, what was measured may from then on only raise its ef above those constants, never lower it
-//! ([`MeasuredEf`](super::plan::MeasuredEf)).
+//! Where live searches by a profile find less than it promises all the same, what was measured may from then on only raise its ef above
+//! those constants, never lower it ([`MeasuredEf`](super::plan::MeasuredEf)).
 //!
 //! A larger ef finds no less, so a bound that holds for one ef holds for all above it: the answer falls with no target.
 //!
