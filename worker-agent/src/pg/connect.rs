@@ -156,8 +156,8 @@ impl Target {
         self.connect_to(&self.database, statement_limit).await
     }
 
-    /// The same for moves, whose steps the catalog counts on: what it was told of must not be taken back. Commits wait as the
-    /// server's settings say.
+    /// The same for moves, whose steps the catalog counts on: what it was told of must not be taken back. `options` say how their
+    /// commits wait.
     pub async fn connect_for_moves(
         &self,
         name: &str,

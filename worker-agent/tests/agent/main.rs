@@ -2,6 +2,7 @@
 
 mod builds_graphs;
 mod command_line;
+mod flushes_its_steps;
 mod follows_and_takes_over;
 mod grants_no_more;
 mod keeps_connections;

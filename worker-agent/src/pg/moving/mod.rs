@@ -25,9 +25,12 @@ pub const STATEMENT_LIMIT: Duration = Duration::from_secs(60);
 /// The limit of those.
 pub const ANY_TIME: Duration = Duration::ZERO;
 
+/// Commits wait for the disk, whatever the server's default: what an order reports as done is not ordered again. A source that forgot in a crash
+/// that it had retired its schema would take writes again; one that forgot that it had given the name back would have no shard.
+///
 /// Sums are of rows as text, so both sides have to write them alike. One that nobody waits for any more ends soon, however large the table.
-const OPTIONS: &str = "-c timezone=UTC -c datestyle=ISO,YMD -c extra_float_digits=1 -c bytea_output=hex \
-                       -c client_connection_check_interval=1s";
+const OPTIONS: &str = "-c synchronous_commit=on -c timezone=UTC -c datestyle=ISO,YMD -c extra_float_digits=1 \
+                       -c bytea_output=hex -c client_connection_check_interval=1s";
 
 /// A session that works for a move and calls itself so.
 pub async fn session(target: &Target, subject: &MoveSubject) -> Result<Session, PgError> {

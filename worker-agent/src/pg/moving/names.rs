@@ -30,12 +30,9 @@ pub async fn retired(session: &Session, subject: &MoveSubject) -> Result<Option<
 }
 
 /// The statements that retire the schema, in the transaction that holds its locks. They fail if a newer order came meanwhile.
-///
-/// Their commit waits for the disk, whatever the server's default: a source that forgot it in a crash would take writes again.
 pub fn retire(subject: &MoveSubject, ordered_at: CatalogVersion, marker: u64) -> String {
     format!(
-        "set local synchronous_commit = on;
-         do $$ begin
+        "do $$ begin
              update atoll.moves set retired = '{schema}', marker = {marker}, changed_at = now()
               where move_id = {id} and ordered_at = {ordered_at};
              if not found then raise exception 'a newer order came'; end if;
@@ -68,8 +65,7 @@ pub async fn take_over(
     };
     // The commit writes a record of its own, so it waits for the disk to have everything before it.
     let statements = format!(
-        "set local synchronous_commit = on;
-         do $$ begin
+        "do $$ begin
              update atoll.moves set marker = {marker}, changed_at = now()
               where move_id = {} and ordered_at = {ordered_at};
              if not found then raise exception 'a newer order came'; end if;
