@@ -179,7 +179,10 @@ async fn build_indexes(
     };
     let (analyzed, (), ()) = tokio::join!(indexes.analyze(&building, subject), warm, tell());
     analyzed?;
-    pair.keep([building, walking]);
+    // The last walk may have had a millisecond: then this may fail too, and the next step connects anew.
+    if let Ok(walking) = walking.anew(STATEMENT_LIMIT).await {
+        pair.keep([building, walking]);
+    }
     Ok(())
 }
 

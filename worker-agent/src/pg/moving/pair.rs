@@ -36,7 +36,7 @@ impl Pair {
         both.map(Into::into)
     }
 
-    /// Keeps what was taken. Neither must be in a transaction.
+    /// Keeps what was taken. Neither must be in a transaction, or have a limit of statements so short that it could not be set anew.
     pub fn keep(&mut self, sessions: [Session; 2]) {
         for (spare, session) in self.0.iter_mut().zip(sessions) {
             spare.keep(session);
