@@ -85,6 +85,15 @@ fn a_group_that_can_only_take_is_filled_and_gives_nothing_on() {
 }
 
 #[test]
+fn a_group_that_stays_too_empty_names_who_can_not_give() {
+    let lacking = situation(&[(100, Taking, &[1; 23]), (100, Taking, &[1; 23]), (100, Active, &[1; 14])]);
+    let plan = plan(&lacking, by_bytes());
+    assert_eq!(moves(&plan), []);
+    let obstacle = of(&plan, "g3").obstacle.as_ref().unwrap();
+    assert!(obstacle.contains("g1 is fuller, but its server lacks what giving shards needs"), "{obstacle}");
+}
+
+#[test]
 fn what_is_in_balance_stays() {
     let even = situation(&[(100, Active, &[10, 11]), (100, Active, &[9, 8])]);
     let plan = plan(&even, by_bytes());

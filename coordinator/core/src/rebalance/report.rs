@@ -176,11 +176,18 @@ impl Figures<'_> {
             GroupPart::Active if self.end.is_too_empty(group, self.policy) => {
                 let known = |other: &GroupId| self.end.fullness(*other).is_some();
                 let raised = self.active().filter(known).find(|other| self.end.is_too_full(*other, self.policy));
-                Some(match raised {
-                    Some(other) => {
+                let is_fuller = |other: &GroupId| self.of_mean(&self.end, *other) > self.of_mean(&self.end, group);
+                let unable = self.active().filter(is_fuller).find(|other| !self.gives(*other));
+                Some(match (raised, unable) {
+                    (Some(other), _) => {
                         format!("it stays {full}: {} raises the mean and can give nothing", self.name(other))
                     }
-                    None => format!("it stays {full}: each shard that could come would make it fuller than its giver"),
+                    (None, Some(other)) => {
+                        format!("it stays {full}: {} is fuller, but {GIVES_NOTHING}", self.name(other))
+                    }
+                    (None, None) => {
+                        format!("it stays {full}: each shard that could come would make it fuller than its giver")
+                    }
                 })
             }
             GroupPart::Active => None,
