@@ -4,7 +4,7 @@
 //! over all rows takes a third of that for each. So an import that adds many rows to a namespace (a **load**) tells the agent of
 //! that namespace's shard, the agent drops the graph, and builds it again when the load is over. Searches scan meanwhile: they
 //! are slower and as right as ever. A graph over a whole table is that of a namespace with all its rows, named
-//! [`WHOLE_TABLE`](crate::build::WHOLE_TABLE). Of a reference collection the agent of every copy is told.
+//! [`WHOLE_TABLE`](crate::build::WHOLE_TABLE). Of a reference collection the agent of every copy that is up is told.
 //!
 //! - A coordinator says again every [`RENEW_EVERY`] all that one import loads on the agent's server, each time whole, under the
 //!   import's random id ([`LoadReport`]). What is not said again lasts [`LOAD_LASTS`] at most.

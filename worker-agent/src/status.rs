@@ -296,7 +296,8 @@ async fn count_once(
     let bytes = Counter::database_bytes(&session).await?;
     // What a transaction changed reaches PostgreSQL's statistics a while after it: after an import nobody waits for that.
     let anew = ended.iter().filter_map(|(shard, collection)| {
-        let placed = desired.shards.iter().find(|placed| Some(placed.shard) == *shard)?;
+        let Some(shard) = shard else { return Some((REFERENCE_SCHEMA.to_owned(), collection.to_string())) };
+        let placed = desired.shards.iter().find(|placed| placed.shard == *shard)?;
         Some((shard_schema(placed.shard, placed.generation), collection.to_string()))
     });
     let sizes = counter.count(&session, &schemas_of(desired), &anew.collect()).await?;

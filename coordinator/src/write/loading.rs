@@ -97,7 +97,7 @@ impl Loading {
         let (collection, loads) = (target.name.clone(), Mutex::default());
         let shared = Arc::new(Shared { collection, loads, held: watch::Sender::default() });
         let (news, told) = watch::channel(0);
-        let telling = tokio::spawn(keep_telling(agents.client.clone(), views.clone(), shared.clone(), told));
+        let telling = tokio::spawn(keep_telling(agents.clone(), views.clone(), shared.clone(), told));
         let has_shard_graph = settings.index.scope.has_shard_graph();
         Some(Self { shared, board: agents.board.clone(), has_shard_graph, news, telling })
     }
@@ -139,17 +139,17 @@ impl Loading {
 }
 
 /// Tells every agent concerned, again and again, until the import ends.
-async fn keep_telling(client: AgentClient, views: Views, shared: Arc<Shared>, mut news: watch::Receiver<u64>) {
+async fn keep_telling(agents: LoadAgents, views: Views, shared: Arc<Shared>, mut news: watch::Receiver<u64>) {
     let import = format!("{:032x}", rand::random::<u128>());
     loop {
         // An agent takes its time to answer as long as graphs are there: then it is asked again at once.
         let pause = if shared.held.borrow().since.is_empty() { RENEW_EVERY } else { Duration::ZERO };
         let ended = timeout(pause, news.changed()).await.is_ok_and(|changed| changed.is_err());
         let told_at = Instant::now();
-        let told = shared.by_agent(&views, ended).into_iter().map(async |(agent_url, tables)| {
+        let told = shared.by_agent(&views, &agents.board, ended).into_iter().map(async |(agent_url, tables)| {
             let told: Vec<Table> = tables.iter().map(|table| table.shard).collect();
             let report = LoadReport { import: import.clone(), ended, tables };
-            (told, tell(&client, agent_url, report).await)
+            (told, tell(&agents.client, agent_url, report).await)
         });
         let answers = join_all(told).await;
         let waiting = answers.into_iter().filter(|(_, graphs_left)| *graphs_left > 0).flat_map(|(told, _)| told);
@@ -175,12 +175,12 @@ async fn tell(client: &AgentClient, agent_url: String, report: LoadReport) -> u3
 
 impl Shared {
     /// What each agent is to hear, by its base URL.
-    fn by_agent(&self, views: &Views, ended: bool) -> Vec<(String, Vec<LoadedTable>)> {
+    fn by_agent(&self, views: &Views, board: &AgentBoard, ended: bool) -> Vec<(String, Vec<LoadedTable>)> {
         let view = views.borrow().clone();
         let loads = self.loads.lock().unwrap_or_else(PoisonError::into_inner);
         let mut by_worker: BTreeMap<_, BTreeSet<Table>> = BTreeMap::new();
         for table in loads.tables() {
-            for primary in primaries(&view, table) {
+            for primary in primaries(&view, table, |worker| board.is_up(worker)) {
                 by_worker.entry(primary).or_default().insert(table);
             }
         }
@@ -196,18 +196,29 @@ impl Shared {
     }
 }
 
-/// Who writes to a table: the primary of its shard, or that of every group.
-fn primaries(view: &RoutingTable, table: Table) -> Vec<WorkerId> {
+/// Who writes to a table: the primary of its shard, or that of every group which is up. Rows go past a copy that is away, and so its agent is not
+/// waited for, nor has it anything to count.
+fn primaries(view: &RoutingTable, table: Table, is_up: impl Fn(WorkerId) -> bool) -> Vec<WorkerId> {
     match table {
         Some(shard) => view.shard(shard).map(|route| route.primary.worker).into_iter().collect(),
-        None => view.catalog.groups.values().map(|group| group.primary).collect(),
+        None => view.catalog.groups.values().map(|group| group.primary).filter(|primary| is_up(*primary)).collect(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use atoll_core::catalog::testing;
     use atoll_proto::ShardId;
+
+    #[test]
+    fn of_a_reference_collection_every_copy_that_is_up_is_told() {
+        let view = RoutingTable::new(Arc::new(testing::two_groups(&["w1", "w2"])), None);
+        let all: Vec<WorkerId> = view.catalog.workers.keys().copied().collect();
+        assert_eq!(primaries(&view, None, |_| true), all);
+        assert_eq!(primaries(&view, None, |worker| worker != all[1]), all[..1]);
+        assert_eq!(primaries(&view, Some(ShardId(0)), |_| false).len(), 1, "nobody else could take a shard's rows");
+    }
 
     #[test]
     fn a_table_is_held_until_its_graphs_are_gone_or_once_in_vain() {

@@ -75,16 +75,18 @@ async fn loads_in_bulk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_copy_of_a_reference_collection_loads_in_bulk() {
     let options = ClusterOptions { shards: 2, ..ClusterOptions::new("loads_copies_in_bulk").workers(2).uncached() };
-    let cluster = Cluster::start(options.environment("ATOLL_AGENT__STATS__INTERVAL_SECONDS", "1")).await;
-    let client = cluster.client();
+    let cluster = Cluster::start(options).await;
+    let (client, command_line) = (cluster.client(), CommandLine::new(cluster.client().base()));
     client.put("/v1/collections/copied", &json!({"dimensions": 384, "distribution": "reference"})).await.expect(201);
     client.wait_until_active("copied").await;
     let entries: Vec<Sample> =
         wordnet::sample().into_iter().map(|entry| Sample { namespace: NAMESPACE.to_owned(), ..entry }).collect();
-    let import = SlowImport::begin(&client, "copied");
-    import.send(wordnet::ndjson(&entries[..BEFORE])).await;
-    import.end().await.unwrap();
-    wait_for_graph(&cluster, "_ns_", true).await;
+    let file = cluster.scratch().join("before.jsonl");
+    std::fs::write(&file, wordnet::ndjson(&entries[..BEFORE])).unwrap();
+    command_line.run(&["import", argument(&file), "--collection", "copied", "--wait-for-graphs"]).await.expect(0);
+    for worker in cluster.layout().workers {
+        assert_eq!(sql::rows(&worker.dsn, &graphs_named("_ns_")).await, ["t"], "it was waited for on {}", worker.name);
+    }
 
     let import = SlowImport::begin(&client, "copied");
     for part in entries[BEFORE..BEFORE + LOADED].chunks(500) {

@@ -12,10 +12,10 @@ use super::client::Client;
 use super::error::CommandError;
 use super::output::{Output, count, say};
 use super::{InCollection, builds, path};
+use atoll_proto::CollectionName;
 use atoll_proto::agent::GRAPH_FROM_ROWS;
 use atoll_proto::collection::CollectionInfo;
 use atoll_proto::problem::Problem;
-use atoll_proto::{CollectionName, Distribution};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -69,10 +69,6 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &Output) -> R
     let mut rows = Rows::open(&args.file).map_err(unreadable(&args.file))?;
     // Asked first, so that a missing collection or a wrong model is told before anything is sent.
     let info: CollectionInfo = client.get(&path::collection(collection, "")).await?.parse()?;
-    if args.wait_for_graphs && info.settings.distribution == Distribution::Reference {
-        let detail = "graphs of a reference collection can't be waited for: leave out --wait-for-graphs";
-        return Err(CommandError::Usage(detail.to_owned()));
-    }
     if args.wait_for_graphs && info.settings.dimensions.is_some() {
         builds::can_be_waited_for(client).await?;
     }
