@@ -21,6 +21,7 @@ mod pace;
 pub mod patch;
 pub mod pg_plan;
 mod pool;
+mod prepared;
 pub mod read;
 pub mod reference;
 mod row;

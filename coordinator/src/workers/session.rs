@@ -10,24 +10,17 @@
 //! thrown away, so what is remembered is true.
 
 use super::doubt::{self, Doubt, Heard};
+use super::prepared::Prepared;
 use atoll_trust::PostgresTls;
 use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
-use lru::LruCache;
 use std::borrow::Cow;
-use std::num::NonZeroUsize;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_postgres::{Config, Error, Statement};
-
-/// Statements that a connection keeps prepared: the server holds a plan for each. What was not used for the longest goes first, so
-/// texts that come once each never push out what is in use.
-const PREPARED_MAX: NonZeroUsize = NonZeroUsize::new(512).expect("it is not 0");
-/// How many of them may be such as are hardly ever wanted again.
-const RARE_MAX: NonZeroUsize = NonZeroUsize::new(16).expect("it is not 0");
 
 /// A connection to a worker.
 #[derive(Debug)]
@@ -39,20 +32,12 @@ pub struct Session {
     is_standby: bool,
     /// Settings of reads that are in force, if there are any.
     in_force: Mutex<Option<ReadSettings>>,
-    prepared: Mutex<Prepared>,
+    prepared: Mutex<Prepared<Statement>>,
+    /// What `outdated` was when the first of them was prepared.
+    prepared_since: AtomicU64,
     /// Grows when what is prepared may be outdated.
     outdated: Arc<AtomicU64>,
     tls: PostgresTls,
-}
-
-/// Statements by their text.
-#[derive(Debug)]
-struct Prepared {
-    statements: LruCache<Box<str>, Statement>,
-    /// Texts of those that are hardly ever wanted again.
-    rare: LruCache<Box<str>, ()>,
-    /// What [`Session::outdated`] was when the first of them was prepared.
-    since: u64,
 }
 
 /// What a read wants set.
@@ -124,11 +109,9 @@ impl Session {
     /// Connects. Nothing is set yet; what it prepares is forgotten when `outdated` grows.
     pub(super) async fn connect(config: &Config, outdated: Arc<AtomicU64>, tls: PostgresTls) -> Result<Self, Error> {
         let Heard { client, doubt, is_standby } = doubt::connect(config, tls.clone()).await?;
-        let since = outdated.load(Ordering::Relaxed);
-        let prepared =
-            Mutex::new(Prepared { statements: LruCache::new(PREPARED_MAX), rare: LruCache::new(RARE_MAX), since });
+        let (prepared, prepared_since) = (Mutex::new(Prepared::new()), outdated.load(Ordering::Relaxed).into());
         let (strayed, in_force) = (AtomicBool::new(false), Mutex::default());
-        Ok(Self { client, doubt, strayed, is_standby, in_force, prepared, outdated, tls })
+        Ok(Self { client, doubt, strayed, is_standby, in_force, prepared, prepared_since, outdated, tls })
     }
 
     /// Whether something may have been written, whatever the answer says: a commit that its standbys may not have (see [`Doubt`]), or a
@@ -180,32 +163,25 @@ impl Session {
     }
 
     fn kept(&self, text: &str) -> Option<Statement> {
-        self.prepared().statements.get(text).cloned()
+        self.prepared().get(text).cloned()
     }
 
     async fn prepare_new(&self, text: &str) -> Result<Statement, Error> {
         let statement = self.client.prepare(text).await?;
-        // What goes is closed on the server when its last user has dropped it.
-        self.prepared().statements.put(text.into(), statement.clone());
+        self.prepared().put(text, statement.clone());
         Ok(statement)
     }
 
     /// Notes that a prepared statement is hardly ever wanted again: it goes when some others of the kind have come.
     pub(super) fn is_rare(&self, text: &str) {
-        let mut prepared = self.prepared();
-        if let Some((oldest, ())) = prepared.rare.push(text.into(), ())
-            && *oldest != *text
-        {
-            prepared.statements.pop(&oldest);
-        }
+        self.prepared().is_rare(text);
     }
 
-    fn prepared(&self) -> MutexGuard<'_, Prepared> {
+    fn prepared(&self) -> MutexGuard<'_, Prepared<Statement>> {
         let mut prepared = self.prepared.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.outdated.load(Ordering::Relaxed);
-        if prepared.since != now {
-            prepared.statements.clear();
-            prepared.since = now;
+        if self.prepared_since.swap(now, Ordering::Relaxed) != now {
+            *prepared = Prepared::new();
         }
         prepared
     }
