@@ -1,6 +1,6 @@
 //! Why a shard gave no answer.
 
-use tokio_postgres::error::SqlState;
+use tokio_postgres::error::{DbError, Severity, SqlState};
 
 /// Why a shard gave no answer, by what the caller can do about it.
 #[derive(Debug, thiserror::Error)]
@@ -102,6 +102,10 @@ impl ShardError {
                 false => Self::Broken { worker, source: error },
             };
         };
+        if error.as_db_error().and_then(DbError::parsed_severity) == Some(Severity::Panic) {
+            // Such as of a log that can't be flushed: the commit may stand in it, and come back with the server.
+            return Self::Broken { worker, source: error };
+        }
         // A server that says so has rolled back: it does not end a commit that has begun.
         if [SqlState::QUERY_CANCELED, SqlState::LOCK_NOT_AVAILABLE].contains(state) {
             return Self::TimedOut { worker };
@@ -168,5 +172,28 @@ impl ShardError {
             | Self::Refused { .. }
             | Self::Malformed { .. } => false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tokio::io::{AsyncWriteExt, duplex};
+    use tokio_postgres::{Config, NoTls};
+
+    /// What the driver makes of a server that says its disk is full.
+    async fn full_disk(severity: &str) -> ShardError {
+        let fields = format!("S{severity}\0V{severity}\0C53100\0Mno space left\0\0");
+        let length = u32::try_from(4 + fields.len()).unwrap().to_be_bytes();
+        let (ours, mut server) = duplex(1_024);
+        server.write_all(&[b"E".as_slice(), &length, fields.as_bytes()].concat()).await.unwrap();
+        ShardError::of("w", Config::new().user("u").connect_raw(ours, NoTls).await.err().unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_server_that_panics_may_have_committed() {
+        assert!(full_disk("PANIC").await.outcome_unknown());
+        assert!(matches!(full_disk("ERROR").await, ShardError::Unreachable { .. }), "it has rolled back");
     }
 }
