@@ -207,7 +207,8 @@ async fn with_retries<T, F: Future<Output = Result<Written<T>, ShardError>>>(
             Err(ShardError::Conflict { .. }) if tries < TRIES => {}
             Err(error) if can_be_sent_again(&error, once) && writer.next_primary.may_help(&place, &error) => {
                 match writer.next_primary.wait(&place, held_until, turn).await {
-                    Some(found) => place = found,
+                    // Waiting has a bound of its own, and leaves the tries for what comes at the next primary.
+                    Some(found) => (place, tries) = (found, tries - 1),
                     None => break Err(error),
                 }
                 doubt = doubt.or_else(|| error.outcome_unknown().then_some(error));
