@@ -8,7 +8,7 @@ use crate::cli::moves::progress;
 use crate::cli::output::{Output, count, or_dash, table};
 use crate::cli::poll::{ASK_EVERY, ask};
 use crate::cli::time_left::TimeLeft;
-use atoll_proto::admin::GroupList;
+use atoll_proto::admin::{GroupList, GroupState};
 use atoll_proto::moves::MoveList;
 use atoll_proto::problem::ProblemCode;
 use atoll_proto::rebalance::{
@@ -94,7 +94,12 @@ pub(in crate::cli) async fn empty(
         // Another plan has to end first; its moves to the group are skipped.
         let status: RebalanceStatus = client.get(STATUS).await?.parse()?;
         if matches!(status.state, RunState::Running | RunState::Cancelling) {
-            watch_to_the_end(client, stopped).await?;
+            let answer = watch_to_the_end(client, stopped).await?;
+            // It may be this very drain, asked for before: who cancels it does not want it begun again.
+            let ended: RebalanceStatus = answer.parse()?;
+            if ended.state == RunState::Cancelled && ended.moves.iter().any(|one| one.from == group.as_str()) {
+                return judge(&answer);
+            }
             continue;
         }
         if status.state == RunState::Paused {
@@ -106,7 +111,13 @@ pub(in crate::cli) async fn empty(
         // Before shards are counted: one that arrives in between is then in one of both.
         let awaits = awaits_shards(group, client).await?;
         let groups: GroupList = client.get("/v1/admin/groups").await?.parse()?;
-        if groups.groups.iter().any(|known| known.group == group.as_str() && known.shards == 0) {
+        let Some(known) = groups.groups.iter().find(|known| known.group == group.as_str()) else { return Ok(()) };
+        if known.state != GroupState::Draining {
+            return Err(CommandError::Failed(format!(
+                "group {group} was activated meanwhile, and keeps what it holds"
+            )));
+        }
+        if known.shards == 0 {
             if !awaits {
                 return Ok(());
             }
@@ -277,7 +288,8 @@ impl Bars {
         let RunCounts { total, waiting, under_way, .. } = status.counts;
         self.all.set_length(u64::from(total.max(1)));
         self.all.set_position(u64::from(total - waiting - under_way));
-        self.all.set_message(summary(status));
+        let note = status.note.as_ref().map(|note| format!("; {note}")).unwrap_or_default();
+        self.all.set_message(summary(status) + &note);
         let mut moving = status.moves.iter().filter_map(|one| one.progress.as_ref());
         for bar in &self.each {
             let Some(one) = moving.next() else {
@@ -391,6 +403,26 @@ mod tests {
         assert!(error.to_string().contains("1 move failed"), "{error}");
         let text = shown(&serde_json::from_value(told).unwrap());
         assert!(text.contains("disk full") && text.contains("done: 1 of 2 moves done, 1 failed"), "{text}");
+    }
+
+    async fn drain_g1(answers: &[Value]) -> String {
+        let answers: Vec<String> = answers.iter().map(Value::to_string).collect();
+        let fake = FakeCoordinator::in_turn(answers.iter().map(|answer| (200, answer.as_str())).collect()).await;
+        empty(&"g1".parse().unwrap(), 1, &fake.client(), &Output::detect(true), "").await.unwrap_err().to_string()
+    }
+
+    #[tokio::test]
+    async fn a_drain_that_was_asked_for_again_does_not_undo_a_cancel() {
+        let error = drain_g1(&[status("running", json!(null)), status("cancelled", json!(null))]).await;
+        assert!(error.contains("it was cancelled"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_drain_plans_nothing_for_a_group_that_is_active_again() {
+        let group = json!({"group": "g1", "state": "active", "generation": 1, "primary": "w1", "in_sync": [], "members": [],
+            "shards": 1, "bytes": 0});
+        let error = drain_g1(&[status("done", json!(null)), json!({"moves": []}), json!({"groups": [group]})]).await;
+        assert!(error.contains("activated meanwhile"), "{error}");
     }
 
     #[tokio::test]
