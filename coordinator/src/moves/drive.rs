@@ -123,6 +123,7 @@ impl Driver {
         };
         self.seen.phase_ms = millis(began.elapsed());
         self.seen.may_begin = catalog.planned_waits(self.id).is_none();
+        self.seen.beside_references = catalog.unsettled().next().is_some();
     }
 
     async fn order(&mut self, view: &RoutingTable, job: &MoveJob, side: Side, work: MoveWork) {

@@ -37,6 +37,7 @@ mod moves_gently;
 mod moves_house;
 mod moves_its_graphs;
 mod moves_meet_a_full_disk;
+mod moves_past_a_lost_group;
 mod moves_survive_faults;
 mod moves_with_standbys;
 mod never_short;

@@ -264,6 +264,7 @@ impl Command {
     /// The least [`super::FORMAT`] that knows it.
     pub fn format(&self) -> u32 {
         match self {
+            Self::AdvanceMove { brings, .. } if brings.beside_references || brings.next_generation => 13,
             Self::SetRebalancePolicy { policy, .. } if policy.empties_ephemeral => 12,
             Self::PassVersions { .. } | Self::CopiesBehind { .. } | Self::CopyWhole { .. } => 12,
             Self::SkipPlannedMove { .. } | Self::RewindSchedule { .. } => 11,

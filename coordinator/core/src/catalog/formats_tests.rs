@@ -193,7 +193,15 @@ fn change_groups(history: &mut History, id: GroupId) {
 fn move_shards(history: &mut History, a: GroupId, b: GroupId) {
     let start = Command::StartMove { token: "by hand".to_owned(), shard: ShardId(0), to: b, max_write_pause_ms: 700 };
     let id = MoveId(history.then(start));
-    let brings = Advance { write_pause_ms: Some(5), rows: Some(6), subscription: Some(7), error: Some("e".to_owned()) };
+    let error = Some("e".to_owned());
+    let brings = Advance {
+        write_pause_ms: Some(5),
+        rows: Some(6),
+        subscription: Some(7),
+        error,
+        beside_references: true,
+        next_generation: true,
+    };
     let decided_at = CatalogVersion(id.0);
     history.then(Command::AdvanceMove { id, decided_at, to: MovePhase::Preparing, brings });
     let decided_at = CatalogVersion(history.then(Command::CancelMove { id }));

@@ -41,8 +41,9 @@ use std::collections::BTreeMap;
 /// API keys, 6 keys for some namespaces, 8 groups with standbys; 7 knew these, and let moves go on over a change of primary. 9 knows
 /// workers that follow a primary which others choose, 10 stamps of groups, 11 planned moves that lack room and schedules that are rewound, 12
 /// moves that leave behind what ephemeral collections hold, versions that are passed over, stamps that keep the version, and copies of
-/// reference collections that are behind.
-pub const FORMAT: u32 = 12;
+/// reference collections that are behind, 13 moves that begin while a reference collection is not settled, and cut-overs that are
+/// tried again under another name.
+pub const FORMAT: u32 = 13;
 
 /// Everything that the cluster agrees on.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -79,7 +79,9 @@ impl Catalog {
         brings: Advance,
     ) -> Outcome {
         let Some(job) = self.moves.get(&id) else { return Outcome::Unchanged };
-        let may_begin = to != MovePhase::Preparing || self.unsettled().next().is_none();
+        let are_settled =
+            self.unsettled().next().is_none() || (brings.beside_references && self.unsettled_in_shards().is_none());
+        let may_begin = to != MovePhase::Preparing || are_settled;
         if job.changed_at != decided_at || !may_begin {
             return Outcome::Unchanged;
         }

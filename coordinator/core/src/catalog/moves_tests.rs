@@ -1,4 +1,4 @@
-//! What ephemeral collections do to moves of shards.
+//! What ephemeral and reference collections do to moves of shards.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
@@ -56,6 +56,27 @@ fn a_move_that_was_not_allowed_to_leaves_nothing_behind() {
     assert!(matches!(catalog.apply(7, put_ephemeral("memory_entries")), Outcome::CollectionPut { .. }));
     let subject = catalog.move_subject(MoveId(5)).unwrap();
     assert_eq!(subject.copied().count(), 1, "PostgreSQL refuses to publish its table, and with that the move fails");
+}
+
+#[test]
+fn a_reference_collection_that_is_not_settled_holds_no_move_up() {
+    let mut catalog = testing::two_groups(&["w1", "w2"]);
+    let put = |name: &str, distribution| {
+        let settings = CollectionSettings { distribution, ..CollectionSettings::memory_entries() };
+        Command::PutCollection { name: name.parse().unwrap(), settings }
+    };
+    catalog.apply(5, put("copied", Distribution::Reference));
+    start(&mut catalog, 6);
+    assert_eq!(catalog.planned_waits(MoveId(6)), None);
+    let prepare = |beside_references| {
+        let brings = Advance { beside_references, ..Advance::default() };
+        Command::AdvanceMove { id: MoveId(6), decided_at: CatalogVersion(6), to: MovePhase::Preparing, brings }
+    };
+    assert_eq!([false, true].map(|beside| prepare(beside).format()), [4, 13]);
+    assert_eq!(catalog.apply(7, prepare(false)), Outcome::Unchanged, "old logs lead where they led");
+    assert_eq!(catalog.clone().apply(8, prepare(true)), Outcome::Done);
+    catalog.apply(8, put("sharded", Distribution::Hash));
+    assert_eq!(catalog.apply(9, prepare(true)), Outcome::Unchanged);
 }
 
 #[test]

@@ -142,8 +142,21 @@ impl Catalog {
         if before >= PARALLEL_MOVES_MAX as usize {
             return Some(format!("{before} moves before it have to end, {PARALLEL_MOVES_MAX} go on at a time"));
         }
-        let (_, collection) = self.unsettled().next()?;
-        Some(format!("collection {} is being made, changed or dropped on all servers", collection.name))
+        Some(format!(
+            "collection {} is being made, changed or dropped on all servers",
+            self.unsettled_in_shards()?.name
+        ))
+    }
+
+    /// The same of a move that would be asked for now.
+    pub fn next_move_waits(&self) -> Option<String> {
+        self.planned_waits(MoveId(u64::MAX))
+    }
+
+    /// A collection that moves have to wait for. They carry no reference collection, and one of these may wait for a lost group that can't be removed
+    /// before another is drained.
+    pub(super) fn unsettled_in_shards(&self) -> Option<&Collection> {
+        self.unsettled().map(|(_, collection)| collection).find(|one| one.settings.distribution == Distribution::Hash)
     }
 
     /// Collections whose last change some server may not match yet.

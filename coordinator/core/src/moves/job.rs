@@ -75,12 +75,19 @@ pub struct Advance {
     /// Why the move is given up.
     #[serde(default)]
     pub error: Option<String>,
+    /// Whether it begins though reference collections are not settled. Said only where some are not: entries from before format 13 waited for these too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub beside_references: bool,
+    /// Whether the copy is to get another name than in the cut-over before. That name tells coordinators that a standby has all of the shard, and
+    /// one that lags may still have it from a cut-over that was taken back. Entries from before format 13 kept the name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub next_generation: bool,
 }
 
 impl MoveJob {
     /// The job in its next phase, begun by the entry `at`; none where this phase may not follow.
     pub fn advanced(&self, to: MovePhase, at: CatalogVersion, brings: Advance) -> Option<Self> {
-        let Advance { write_pause_ms, rows, subscription, error } = brings;
+        let Advance { write_pause_ms, rows, subscription, error, beside_references: _, next_generation } = brings;
         let mut next = self.clone();
         next.phase = to;
         next.changed_at = at;
@@ -99,6 +106,7 @@ impl MoveJob {
             | (MovePhase::Switching, MovePhase::Cleaning) => {}
             (MovePhase::CatchingUp, MovePhase::Fencing) if self.verified && !self.may_be_retired() => {
                 next.cleanups.insert(Cleanup::Retired);
+                next.target_generation.0 += u64::from(next_generation);
             }
             (MovePhase::Verifying, MovePhase::Fencing) if !self.may_be_retired() => {
                 next.verified = true;

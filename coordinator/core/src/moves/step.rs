@@ -64,8 +64,10 @@ pub struct Observed {
     pub late: bool,
     /// What failed last.
     pub last_failure: Option<String>,
-    /// Whether it is its turn, and all collections are settled.
+    /// Whether it is its turn, and all collections in shards are settled.
     pub may_begin: bool,
+    /// Whether others are not.
+    pub beside_references: bool,
 }
 
 /// What to do next.
@@ -140,7 +142,10 @@ pub fn next_step(job: &MoveJob, seen: &Observed) -> Step {
         return give_up(seen.last_failure.clone().unwrap_or_else(|| "an agent does not do its part".to_owned()));
     }
     match job.phase {
-        MovePhase::Planned if seen.may_begin => begin(MovePhase::Preparing),
+        MovePhase::Planned if seen.may_begin => Step::Record(
+            MovePhase::Preparing,
+            Advance { beside_references: seen.beside_references, ..Advance::default() },
+        ),
         MovePhase::Planned => Step::Wait { ms: 200 },
         MovePhase::Preparing => {
             let work = [(Side::Source, MoveWork::Feed), (Side::Target, MoveWork::Receive)];
@@ -210,7 +215,9 @@ fn catching_up(job: &MoveJob, seen: &Observed) -> Step {
         (None, _) => Step::Order(Side::Source, MoveWork::Mark),
         (Some(marker), None) => Step::Order(Side::Target, MoveWork::Await { marker }),
         (Some(_), Some(ms)) if ms > CLOSE_BEHIND_MS => Step::Order(Side::Source, MoveWork::Mark),
-        (Some(_), Some(_)) if job.verified => begin(MovePhase::Fencing),
+        (Some(_), Some(_)) if job.verified => {
+            Step::Record(MovePhase::Fencing, Advance { next_generation: true, ..Advance::default() })
+        }
         (Some(_), Some(_)) => begin(MovePhase::Verifying),
     }
 }

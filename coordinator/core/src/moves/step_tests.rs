@@ -124,6 +124,8 @@ fn a_fence_that_fails_is_taken_back_and_tried_again() {
     let job = &catalog.moves[&MoveId(10)];
     assert_eq!((job.attempts, phases.iter().filter(|phase| **phase == MovePhase::Verifying).count()), (3, 1));
     assert_eq!(orders.iter().filter(|(_, work)| *work == MoveWork::Restore).count(), 3);
+    let named = catalog.placements[&ShardId(1)].generation;
+    assert_eq!(named.0, job.source_generation.0 + 4, "a standby that lags may have any of the three names before");
 }
 
 #[test]

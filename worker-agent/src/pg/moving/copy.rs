@@ -7,7 +7,8 @@ use crate::pg::connect::PgError;
 use crate::pg::ddl::{self, quote};
 use crate::pg::session::Session;
 use crate::secret::Secret;
-use atoll_proto::agent::MOVE_ROLE;
+use atoll_proto::Generation;
+use atoll_proto::agent::{MOVE_ROLE, shard_schema};
 use atoll_proto::moves::{MoveSeen, MoveSubject};
 use std::path::Path;
 
@@ -124,8 +125,10 @@ fn comment(subject: &MoveSubject) -> String {
 pub async fn owned(session: &Session, subject: &MoveSubject) -> Result<Option<String>, PgError> {
     let statement = "select nspname::text from pg_namespace
                       where nspname = any ($1) and obj_description(oid, 'pg_namespace') = $2";
-    let names = [subject.source_schema(), subject.target_schema()];
-    let row = session.query_opt("look for a copy", statement, &[&&names[..], &comment(subject)]).await?;
+    // A standby that took over may have it under the name of an earlier cut-over.
+    let generations = subject.source_generation.0..=subject.target_generation.0;
+    let names: Vec<String> = generations.map(|number| shard_schema(subject.shard, Generation(number))).collect();
+    let row = session.query_opt("look for a copy", statement, &[&names, &comment(subject)]).await?;
     Ok(row.map(|row| row.get(0)))
 }
 
