@@ -85,13 +85,13 @@ fn status_of(app: &App) -> RebalanceStatus {
             moves: Vec::new(),
         };
     };
-    let RebalanceRun { plan_id, began_at: _, parallel, wish: _, failures, moves, scheduled: _ } = run;
+    let RebalanceRun { plan_id, began_at: _, parallel: _, wish: _, failures, moves, scheduled: _ } = run;
     let state = run.state();
     let paused_itself = state == RunState::Paused && *failures >= FAILURES_MAX;
     RebalanceStatus {
         plan_id: Some(plan_id.clone()),
         state,
-        max_parallel_moves: *parallel,
+        max_parallel_moves: view.catalog.parallel_moves(run),
         counts: counts(moves),
         note: if run.is_held() {
             let goes_on = match view.catalog.schedule.as_ref().is_some_and(|kept| kept.policy.enabled) {
@@ -102,16 +102,19 @@ fn status_of(app: &App) -> RebalanceStatus {
         } else if paused_itself {
             Some(format!("{failures} moves failed; see why, then resume or cancel"))
         } else {
-            run.next().and_then(|place| waits_for(app, &view.catalog, moves[place].planned))
+            let has_room = run.under_way().count() < view.catalog.parallel_moves(run) as usize;
+            run.next().filter(|_| has_room).and_then(|place| waits_for(app, &view.catalog, moves[place].planned))
         },
         moves: moves.iter().map(|one| move_info(app, &view, one)).collect(),
     }
 }
 
-/// Which of its groups the next move waits for, and why.
+/// What the next move waits for.
 fn waits_for(app: &App, catalog: &Catalog, next: ShardMove) -> Option<String> {
     let mut groups = [next.from, next.to].into_iter().filter_map(|id| catalog.groups.get(&id));
-    let group = groups.find(|group| !group.keeps_primary() || !acknowledges(&app.board, group))?;
+    let Some(group) = groups.find(|group| !group.keeps_primary() || !acknowledges(&app.board, group)) else {
+        return catalog.next_move_waits().map(|why| format!("the next move waits: {why}"));
+    };
     Some(match group.keeps_primary() {
         true => format!("the next move waits until enough workers of group {} are in sync", group.name),
         false => format!("the next move waits until group {} has its next primary", group.name),

@@ -15,7 +15,10 @@ impl Catalog {
     pub fn next_of_plan(&self, acknowledges: impl Fn(&Group) -> bool) -> Option<Command> {
         let run = self.rebalance.as_ref()?;
         let (run_began_at, place) = (run.began_at, run.next()?);
-        let ShardMove { from, to, .. } = run.moves[place].planned;
+        if run.under_way().count() >= self.parallel_moves(run) as usize {
+            return None;
+        }
+        let ShardMove { shard, from, to } = run.moves[place].planned;
         let (giver, taker) = (self.groups.get(&from), self.groups.get(&to));
         // A group is emptied whatever that does to the others.
         let drains = giver.is_some_and(|group| group.state == GroupState::Draining);
@@ -25,9 +28,22 @@ impl Catalog {
         if run.awaits_earlier(place) && !drains {
             return None;
         }
+        let begin = Command::BeginPlannedMove { run_began_at, place };
+        // What will be skipped waits for nothing: the group may never be back.
+        let is_there = self.placements.get(&shard).is_some_and(|placement| placement.group == from);
+        if !is_there || taker.is_none_or(|group| group.state == GroupState::Draining) {
+            return Some(begin);
+        }
         // A move that is under way when a group gets another primary is given up, and one from or to a group that acknowledges nothing hangs.
         let may_begin = [giver, taker].into_iter().flatten().all(|group| group.keeps_primary() && acknowledges(group));
-        may_begin.then_some(Command::BeginPlannedMove { run_began_at, place })
+        // One that waited as a move of its own would begin to copy whenever it may, also after a pause or the end of a window.
+        (may_begin && self.next_move_waits().is_none()).then_some(begin)
+    }
+
+    /// How many moves of a run may be under way at a time: one that the schedule has in hand follows a policy that was lowered since.
+    pub fn parallel_moves(&self, run: &RebalanceRun) -> u32 {
+        let policy = self.schedule.as_ref().filter(|_| run.scheduled.is_some());
+        policy.map_or(run.parallel, |kept| run.parallel.min(kept.policy.max_parallel_moves.max(1)))
     }
 
     pub(super) fn apply_plan(

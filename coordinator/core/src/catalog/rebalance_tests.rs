@@ -93,6 +93,8 @@ fn a_move_is_begun_once_and_its_end_makes_way_for_the_next() {
     advance(&mut catalog, 11, id, MovePhase::Failed);
     assert_eq!(fates(&catalog)[1], Fate::Failed(id, "no".to_owned()));
     assert_eq!(state(&catalog), RunState::Done);
+    let Outcome::Refused(refusal) = catalog.apply(12, Command::CancelMove { id }) else { panic!("it is over") };
+    assert!(refusal.to_string().ends_with("the shard is where it was"), "{refusal}");
     assert_eq!(catalog.apply(12, steer(Wish::Pause)), Outcome::Refused(Refusal::NoRebalance));
 }
 
@@ -161,6 +163,30 @@ fn a_move_waits_until_both_groups_have_a_primary_and_acknowledge() {
     assert_eq!(next(&steady(1), &fencing), None);
     assert_eq!(next(&steady(1), &steady(2)), None, "too few are in sync");
     assert_eq!(next(&steady(2), &steady(1)), None);
+}
+
+#[test]
+fn a_move_that_will_be_skipped_waits_for_no_group() {
+    let mut catalog = catalog();
+    let moves = of_first_group(&catalog);
+    catalog.apply(5, applied("p", 4, moves));
+    assert_eq!(catalog.next_of_plan(|_| false), None);
+    catalog.apply(6, Command::SetGroupState { id: GroupId(3), state: GroupState::Draining });
+    assert_eq!(catalog.next_of_plan(|_| false), Some(begin(0)));
+    catalog.apply(7, begin(0));
+    assert_eq!(fates(&catalog)[0], Fate::Skipped(SkipReason::NoTaker));
+}
+
+#[test]
+fn a_move_is_not_begun_while_it_could_only_wait() {
+    let mut catalog = catalog();
+    let moves = of_first_group(&catalog);
+    catalog.apply(5, applied("p", 4, moves));
+    let settings = atoll_proto::CollectionSettings::memory_entries();
+    catalog.apply(6, Command::PutCollection { name: "late".parse().unwrap(), settings });
+    assert_eq!(catalog.next_of_plan(|_| true), None, "a pause would not hold it");
+    catalog.apply(7, Command::SettleCollection { id: atoll_proto::CollectionId(6), changed_at: CatalogVersion(6) });
+    assert_eq!(catalog.next_of_plan(|_| true), Some(begin(0)));
 }
 
 #[test]

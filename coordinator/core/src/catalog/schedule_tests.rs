@@ -162,6 +162,20 @@ fn a_run_goes_on_to_its_end_when_the_schedule_is_turned_off() {
 }
 
 #[test]
+fn a_run_begins_no_more_moves_at_a_time_than_a_lowered_policy_allows() {
+    let mut catalog = catalog(None);
+    let first = follow(160, Some(("a", 5)), &catalog);
+    catalog.apply(6, first);
+    catalog.apply(7, Command::BeginPlannedMove { run_began_at: CatalogVersion(6), place: 0 });
+    assert!(catalog.next_of_plan(|_| true).is_some());
+    let policy = RebalancePolicy { max_parallel_moves: 1, ..catalog.schedule.clone().unwrap().policy };
+    catalog.apply(8, Command::SetRebalancePolicy { policy, now_s: 170 });
+    assert_eq!(catalog.next_of_plan(|_| true), None);
+    catalog.apply(9, Command::SteerRebalance { wish: Wish::Run });
+    assert!(catalog.next_of_plan(|_| true).is_some(), "it is the schedule's no more");
+}
+
+#[test]
 fn moves_to_a_group_that_drains_meanwhile_are_skipped() {
     let mut catalog = catalog(None);
     let first = follow(160, Some(("a", 5)), &catalog);
