@@ -80,7 +80,7 @@ impl Catalog {
     ) -> Outcome {
         let Some(job) = self.moves.get(&id) else { return Outcome::Unchanged };
         let are_settled =
-            self.unsettled().next().is_none() || (brings.beside_references && self.unsettled_in_shards().is_none());
+            self.unsettled().next().is_none() || (brings.beside_references && self.holds_moves_up().is_none());
         let may_begin = to != MovePhase::Preparing || are_settled;
         if job.changed_at != decided_at || !may_begin {
             return Outcome::Unchanged;

@@ -59,7 +59,7 @@ fn a_move_that_was_not_allowed_to_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_reference_collection_that_is_not_settled_holds_no_move_up() {
+fn a_reference_collection_that_is_not_settled_holds_moves_up_unless_the_first_group_is_leaving() {
     let mut catalog = testing::two_groups(&["w1", "w2"]);
     let put = |name: &str, distribution| {
         let settings = CollectionSettings { distribution, ..CollectionSettings::memory_entries() };
@@ -67,6 +67,10 @@ fn a_reference_collection_that_is_not_settled_holds_no_move_up() {
     };
     catalog.apply(5, put("copied", Distribution::Reference));
     start(&mut catalog, 6);
+    let first = catalog.groups.first_entry().unwrap().into_mut();
+    first.state = GroupState::Draining;
+    assert!(catalog.planned_waits(MoveId(6)).is_some(), "it has shards yet");
+    catalog.placements.values_mut().for_each(|placement| placement.group = GroupId(3));
     assert_eq!(catalog.planned_waits(MoveId(6)), None);
     let prepare = |beside_references| {
         let brings = Advance { beside_references, ..Advance::default() };

@@ -31,7 +31,9 @@ impl Catalog {
         let begin = Command::BeginPlannedMove { run_began_at, place };
         // What will be skipped waits for nothing: the group may never be back.
         let is_there = self.placements.get(&shard).is_some_and(|placement| placement.group == from);
-        if !is_there || taker.is_none_or(|group| group.state == GroupState::Draining) {
+        let is_kept =
+            self.keeps_shards().is_some() || self.moves.values().any(|job| job.shard == shard && job.is_open());
+        if !is_there || is_kept || taker.is_none_or(|group| group.state == GroupState::Draining) {
             return Some(begin);
         }
         // A move that is under way when a group gets another primary is given up, and one from or to a group that acknowledges nothing hangs.

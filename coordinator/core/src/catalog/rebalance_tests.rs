@@ -171,6 +171,9 @@ fn a_move_that_will_be_skipped_waits_for_no_group() {
     let moves = of_first_group(&catalog);
     catalog.apply(5, applied("p", 4, moves));
     assert_eq!(catalog.next_of_plan(|_| false), None);
+    let (mut by_hand, shard) = (catalog.clone(), of_first_group(&catalog)[0].shard);
+    by_hand.apply(6, Command::StartMove { token: "t".to_owned(), shard, to: GroupId(3), max_write_pause_ms: 500 });
+    assert_eq!(by_hand.next_of_plan(|_| false), Some(begin(0)));
     catalog.apply(6, Command::SetGroupState { id: GroupId(3), state: GroupState::Draining });
     assert_eq!(catalog.next_of_plan(|_| false), Some(begin(0)));
     catalog.apply(7, begin(0));

@@ -142,10 +142,7 @@ impl Catalog {
         if before >= PARALLEL_MOVES_MAX as usize {
             return Some(format!("{before} moves before it have to end, {PARALLEL_MOVES_MAX} go on at a time"));
         }
-        Some(format!(
-            "collection {} is being made, changed or dropped on all servers",
-            self.unsettled_in_shards()?.name
-        ))
+        Some(format!("collection {} is being made, changed or dropped on all servers", self.holds_moves_up()?.name))
     }
 
     /// The same of a move that would be asked for now.
@@ -153,10 +150,18 @@ impl Catalog {
         self.planned_waits(MoveId(u64::MAX))
     }
 
-    /// A collection that moves have to wait for. They carry no reference collection, and one of these may wait for a lost group that can't be removed
-    /// before another is drained.
-    pub(super) fn unsettled_in_shards(&self) -> Option<&Collection> {
-        self.unsettled().map(|(_, collection)| collection).find(|one| one.settings.distribution == Distribution::Hash)
+    /// A collection that moves have to wait for: an agent that shapes its tables renames no schema meanwhile.
+    ///
+    /// Reference collections do not count while the first group is emptied and not yet removed. It may be lost, so that they never settle, and it
+    /// can't go before a group whose copy lacks something is drained ([`Refusal::WholeCopyLater`](super::Refusal::WholeCopyLater)).
+    pub(super) fn holds_moves_up(&self) -> Option<&Collection> {
+        let is_leaving = |(id, group): (&GroupId, &Group)| {
+            group.state == GroupState::Draining && self.placements.values().all(|placement| placement.group != *id)
+        };
+        let counts = |one: &&Collection| {
+            one.settings.distribution == Distribution::Hash || !self.groups.first_key_value().is_some_and(is_leaving)
+        };
+        self.unsettled().map(|(_, collection)| collection).find(counts)
     }
 
     /// Collections whose last change some server may not match yet.

@@ -64,9 +64,9 @@ pub struct Observed {
     pub late: bool,
     /// What failed last.
     pub last_failure: Option<String>,
-    /// Whether it is its turn, and all collections in shards are settled.
+    /// Whether it is its turn, and no collection holds it up.
     pub may_begin: bool,
-    /// Whether others are not.
+    /// Whether some are not settled all the same.
     pub beside_references: bool,
 }
 
