@@ -250,9 +250,9 @@ pub enum Refusal {
         id: MoveId,
     },
     /// The target owns the shard, or the move is over.
-    #[error("move {id} is {phase} and can't be cancelled any more; {}", match phase {
-        MovePhase::Failed => "the shard is where it was",
-        _ => "move the shard back instead",
+    #[error("move {id} is {phase} and can't be cancelled any more; {}", match *phase == MovePhase::Failed {
+        true => "the shard is where it was",
+        false => "move the shard back instead",
     })]
     TooLateToCancel {
         /// The move.
