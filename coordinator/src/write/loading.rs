@@ -91,9 +91,7 @@ impl Loading {
     /// Begins; none for a collection whose namespaces have no graphs.
     pub(super) fn begin(agents: &LoadAgents, views: &Views, target: &Target) -> Option<Self> {
         let settings = &target.collection.settings;
-        if settings.dimensions.is_none() {
-            return None;
-        }
+        settings.dimensions?;
         let (collection, loads) = (target.name.clone(), Mutex::default());
         let shared = Arc::new(Shared { collection, loads, held: watch::Sender::default() });
         let (news, told) = watch::channel(0);

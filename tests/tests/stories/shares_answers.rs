@@ -69,7 +69,7 @@ async fn leaves_answers_in_the_database_that_a_plain_url_names() {
     };
     redis.start().await;
     let options = ClusterOptions::new("shares_plainly").workers(1);
-    let options = options.environment("ATOLL__CACHE__SHARED__URL", &format!("{}/3", redis.plain_url()));
+    let options = options.environment("ATOLL__CACHE__SHARED__URL", format!("{}/3", redis.plain_url()));
     let cluster = Cluster::start(options.environment("ATOLL__CACHE__SHARED__TIMEOUT_MS", "250")).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);

@@ -45,6 +45,7 @@ impl Pair {
 }
 
 async fn take(spare: &mut Spare, worker: &Worker, subject: &MoveSubject, limit: Duration) -> Result<Session, PgError> {
-    let connect = async { session(&worker.target(), subject).await };
+    // On the heap: else every step that may have to connect would carry the room of two handshakes along.
+    let connect = Box::pin(async { session(&worker.target(), subject).await });
     spare.take_or(worker, connect).await?.anew(limit).await
 }
