@@ -171,6 +171,10 @@ async fn a_standby_takes_over_and_the_old_primary_follows_it() {
         reports.get(&candidate.worker).filter(|report| active(report)).map(|_| ())
     };
     catalog.until("the candidate recorded the generation", is_active).await;
+    // A standby that was interrupted as it began to follow has the new history, and nothing of its log.
+    let other = if candidate.worker == second { third } else { second };
+    let history = |worker: WorkerId| places[&worker].data_dir().join("pg_wal/00000002.history");
+    std::fs::write(history(other), std::fs::read(history(candidate.worker)).unwrap()).unwrap();
     let at = catalog.change(|record| {
         record.primary = candidate;
         record.phase = Phase::Steady;

@@ -26,6 +26,14 @@ struct Mine {
     newest: Option<(i64, i32)>,
 }
 
+/// The newest timeline that a server has heard of.
+#[derive(Debug)]
+struct History {
+    timeline: i32,
+    /// Where it left older timelines.
+    left: BTreeMap<i32, Lsn>,
+}
+
 /// What the primary's log went through.
 #[derive(Debug, Default)]
 struct Theirs {
@@ -45,8 +53,9 @@ impl Replica {
         let Some(position) = found.position else { return Err(ReplicaError::NotYet("its log is not known")) };
         let generation = i64::try_from(position.generation.0).unwrap_or(i64::MAX);
         let newest = found.timeline.map(|timeline| (generation, timeline));
-        let timeline = self.newest_timeline()?.max(newest.map_or(1, |(_, timeline)| timeline));
+        let history = self.history()?;
         let theirs = self.ask(address, position.lsn).await?;
+        let timeline = history.timeline_at(position.lsn, &theirs).max(newest.map_or(1, |(_, timeline)| timeline));
         Ok(match diverged(Mine { timeline, lsn: position.lsn, newest }, &theirs) {
             true => Fit::Diverged,
             false if theirs.lacks_next => Fit::Behind,
@@ -55,11 +64,15 @@ impl Replica {
     }
 
     /// The newest timeline that is known here: each but the first has a file that says where it comes from.
-    fn newest_timeline(&self) -> Result<i32, ReplicaError> {
+    fn history(&self) -> Result<History, ReplicaError> {
         let folder = self.layout.data_dir().join("pg_wal");
         let names = std::fs::read_dir(&folder).map_err(init::at(&folder))?.flatten().map(|entry| entry.file_name());
         let number = |name: std::ffi::OsString| i32::from_str_radix(name.to_str()?.strip_suffix(".history")?, 16).ok();
-        Ok(names.filter_map(number).max().unwrap_or(1))
+        let Some(timeline) = names.filter_map(number).max() else {
+            return Ok(History { timeline: 1, left: BTreeMap::new() });
+        };
+        let file = folder.join(format!("{timeline:08X}.history"));
+        Ok(History { timeline, left: left(&std::fs::read_to_string(&file).map_err(init::at(&file))?) })
     }
 
     /// Connects to another server of the group, as standbys do.
@@ -98,6 +111,17 @@ impl Replica {
                            from pg_ls_dir('pg_wal', true, false) as name where name ~ '^[0-9A-F]{24}$'";
         theirs.lacks_next = session.query_one("tell what it keeps", statement, &[&PgLsn::from(from.0)]).await?.get(0);
         Ok(theirs)
+    }
+}
+
+impl History {
+    /// The timeline of a log that ends here. A standby fetches its primary's history before any of the log, so it may know of a timeline that
+    /// it has not reached. Where the primary's past is another, it is taken to be on that timeline: it could not go on by two histories.
+    fn timeline_at(&self, lsn: Lsn, theirs: &Theirs) -> i32 {
+        let is_passed = self.timeline == theirs.timeline || theirs.left.contains_key(&self.timeline);
+        let is_theirs = is_passed && theirs.left.range(..self.timeline).eq(&self.left);
+        let not_left = self.left.iter().find(|(_, end)| is_theirs && lsn <= **end);
+        not_left.map_or(self.timeline, |(timeline, _)| *timeline)
     }
 }
 
@@ -145,6 +169,17 @@ mod tests {
         assert!(mine(3, 300, Some((3, 3))), "the same number, given apart");
         assert!(mine(2, 150, None), "promoted, and recorded nothing");
         assert!(mine(4, 150, Some((2, 2))));
+    }
+
+    #[test]
+    fn who_has_fetched_a_history_may_still_be_on_an_older_timeline() {
+        let theirs = Theirs { timeline: 4, left: [(1, Lsn(100)), (2, Lsn(200))].into(), ..Theirs::default() };
+        let at = |timeline, text, lsn| History { timeline, left: left(text) }.timeline_at(Lsn(lsn), &theirs);
+        assert_eq!([100, 101].map(|lsn| at(2, "1 0/64", lsn)), [1, 2]);
+        assert_eq!([100, 101, 200, 201].map(|lsn| at(4, "1 0/64\n2 0/C8", lsn)), [1, 2, 2, 4]);
+        assert_eq!(at(2, "1 0/65", 50), 2, "the same number, given apart");
+        assert_eq!(at(3, "1 0/64\n2 0/C8", 50), 3, "of a candidate that was given up");
+        assert_eq!(at(1, "", 50), 1);
     }
 
     #[test]
