@@ -14,6 +14,12 @@ pub fn program(name: &str) -> PathBuf {
     found.unwrap_or_else(|| panic!("no {name} near {}: run `cargo build --workspace` first", this.display()))
 }
 
+/// Copies a folder with owners and modes, as a snapshot would.
+pub fn copy_tree(from: &Path, to: &Path) {
+    let copied = std::process::Command::new("cp").arg("-a").args([from, to]).status();
+    assert!(copied.is_ok_and(|copied| copied.success()), "{} is copied", from.display());
+}
+
 /// Sends a signal. A process that is gone does not mind.
 pub fn signal(pid: u32, signal: Signal) {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).expect("a process id");

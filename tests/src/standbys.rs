@@ -1,9 +1,11 @@
 //! Groups of three workers: asked for, waited for until they are whole, and for what they hold.
 
 use crate::client::Client;
+use crate::cluster::WorkerPlace;
 use crate::poll;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// A member may have to be copied anew.
@@ -49,9 +51,14 @@ pub fn is_whole(group: &Value, workers: u16) -> bool {
 
 /// Waits until all groups have three workers that are up and in sync.
 pub async fn whole(client: &Client) {
+    whole_of(client, 3).await;
+}
+
+/// The same of groups of so many workers.
+pub async fn whole_of(client: &Client, workers: u16) {
     poll::until("all groups to be whole", WHOLE_PATIENCE, async || {
         let groups = groups(client).await;
-        if groups.iter().all(|group| is_whole(group, 3)) { Ok(()) } else { Err(format!("{groups:?}")) }
+        if groups.iter().all(|group| is_whole(group, workers)) { Ok(()) } else { Err(format!("{groups:?}")) }
     })
     .await;
 }
@@ -94,4 +101,16 @@ pub async fn holds(client: &Client, collection: &str, acknowledged: &BTreeSet<St
     }
     let lost: Vec<&String> = acknowledged.difference(&found).collect();
     assert!(lost.is_empty(), "{} of {} acknowledged writes are lost: {lost:?}", lost.len(), acknowledged.len());
+}
+
+/// What an agent keeps of its group, beside the data.
+pub fn group_file(worker: &WorkerPlace) -> PathBuf {
+    PathBuf::from(format!("{}.group", worker.data_dir.display()))
+}
+
+/// How many stamps a worker's disk has drawn before its present one.
+pub fn stamps_drawn(worker: &WorkerPlace) -> u64 {
+    let text = std::fs::read(group_file(worker)).expect("a member keeps what it knows");
+    let kept: Value = serde_json::from_slice(&text).expect("it is written whole or not at all");
+    kept["stamps"]["now"]["count"].as_u64().expect("a member has stamps")
 }

@@ -7,13 +7,15 @@ use cluster_tests::cluster::WorkerPlace;
 use cluster_tests::command_line::CommandLine;
 use cluster_tests::group_faults;
 use cluster_tests::logs::WORKER_LOSS;
-use cluster_tests::standbys::{self, PRIMARY_LOSS, group, holds, in_sync, takes_over, whole, write};
+use cluster_tests::processes::copy_tree;
+use cluster_tests::standbys::{
+    self, PRIMARY_LOSS, group, group_file, holds, in_sync, stamps_drawn, takes_over, whole, write,
+};
 use cluster_tests::{Client, Cluster, ClusterOptions, poll};
 use http::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -106,7 +108,7 @@ async fn put_back(
     let folder = what(&standbys[0]);
     let snapshot = cluster.scratch().join("snapshot");
     kill(cluster, &standby).await;
-    copy(&folder, &snapshot);
+    copy_tree(&folder, &snapshot);
     let drawn = stamps_drawn(&standbys[0]);
     cluster.start_member(&standby);
     whole(client).await;
@@ -138,21 +140,6 @@ fn place(cluster: &Cluster, name: &str) -> WorkerPlace {
 async fn kill(cluster: &mut Cluster, name: &str) {
     let place = place(cluster, name);
     group_faults::kill(cluster, &[&place]).await;
-}
-
-fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").args([from, to]).status();
-    assert!(copied.is_ok_and(|copied| copied.success()), "{} is copied", from.display());
-}
-
-fn group_file(worker: &WorkerPlace) -> PathBuf {
-    PathBuf::from(format!("{}.group", worker.data_dir.display()))
-}
-
-/// How many stamps its agent has drawn.
-fn stamps_drawn(worker: &WorkerPlace) -> u64 {
-    let kept: Value = serde_json::from_slice(&std::fs::read(group_file(worker)).unwrap()).unwrap();
-    kept["stamps"]["now"]["count"].as_u64().unwrap()
 }
 
 async fn until_restored(client: &Client, worker: &str) {

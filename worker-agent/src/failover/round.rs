@@ -288,7 +288,7 @@ impl Rounds<'_> {
             generation: known.generation,
             server: sight.server,
             position: sight.position,
-            diverged: sight.fit != Fit::GoesOn,
+            diverged: sight.fit != Fit::GoesOn || sight.damaged,
             listed_at: barrier.map(|_| known.changed_at),
             streaming: those(&|_| true),
             caught_up: those(&|lsn| barrier.is_some_and(|barrier| lsn >= barrier)),
@@ -378,12 +378,14 @@ impl Rounds<'_> {
             Act::Rewind { from } => {
                 // As long as it can't, the data stays what it is.
                 self.while_primary(known, replica.can_rewind(from.worker, &kept.servers)).await?;
-                self.member.is_unusable(Mendable::ByRewind)?;
+                // What is broken off, by whatever, can't be gone on with: pg_rewind would take what it had brought of another primary, and what
+                // was not replayed of it yet, for the past that both share.
+                self.member.is_unusable(Mendable::ByCopy)?;
                 self.say_unusable(known, me, true);
                 let mended = self.while_primary(known, replica.rewind(me, from.worker, &kept.servers)).await;
                 // Where the primary was not reached, nothing was touched, and it may still do.
-                if let Err(RoundError::Replica(ReplicaError::Program { .. } | ReplicaError::NotYet(_))) = mended {
-                    self.member.is_unusable(Mendable::ByCopy)?;
+                if let Err(RoundError::Replica(ReplicaError::Unreached { .. })) = mended {
+                    self.member.is_unusable(Mendable::ByRewind)?;
                 }
                 mended?;
                 self.member.is_whole()?;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const REACHABLE_MS: u64 = 2_000;
 /// A primary that stops for another has so long, in milliseconds.
 const HAND_OVER_MS: u64 = 2_000;
-/// Others than the old primary are waited for so long while they are fenced, where one of them shall take over, in milliseconds.
+/// Those among whom the one is that shall take over are waited for so long while they are fenced, in milliseconds.
 const WISH_MS: u64 = 3_000;
 /// A candidate that says nothing for so long is given up, in milliseconds.
 const CANDIDATE_SILENT_MS: u64 = 1_500;
@@ -63,13 +63,13 @@ pub fn next_step(record: &GroupRecord, seen: &Observed) -> Step {
         Phase::Steady => steady(record, seen).map_or(Step::Wait, Step::Record),
         Phase::HandingOver { to } => match (has_all(record, seen, to), seen.phase_ms >= HAND_OVER_MS) {
             (true, _) => Step::Record(Change::Fence { wish: Some(to) }),
-            // Without a wish: what only the old primary has is not given up for a switchover.
-            (false, true) => Step::Record(Change::Fence { wish: None }),
+            // What only the old primary has is not given up for a switchover: it is waited for, and takes over again if it has more.
+            (false, true) => Step::Record(Change::Fence { wish: Some(record.primary) }),
             (false, false) => Step::Wait,
         },
         Phase::Fencing { wish } => match most_advanced(record, seen, wish) {
             // Others may be as far and quicker to say so, the old primary among them.
-            Some(candidate) if wish.is_some_and(|wish| wish != candidate) && others_are_awaited(record, seen) => {
+            Some(candidate) if wish.is_some_and(|wish| wish != candidate && is_awaited(record, seen, wish)) => {
                 Step::Wait
             }
             Some(candidate) => Step::Record(Change::Promote { candidate }),
@@ -168,7 +168,9 @@ fn mend(record: &GroupRecord, seen: &Observed, primary: &Report) -> Option<Chang
     }
     let asks = |disk: &Disk| {
         let heard = seen.heard.get(&disk.worker).filter(|heard| heard.report.disk == *disk);
-        let diverged = heard.is_some_and(|Heard { report, .. }| report.diverged && report.server == Server::Detached);
+        // One whose data is damaged does not start.
+        let waits = |report: &Report| matches!(report.server, Server::Detached | Server::Stopped { .. });
+        let diverged = heard.is_some_and(|Heard { report, .. }| report.diverged && waits(report));
         diverged && answering(record, seen, Some(*disk)) >= record.answers_needed()
     };
     record.voting_standbys().find(asks).map(|disk| Change::Mend { disk: Some(disk) })
@@ -222,12 +224,17 @@ fn most_advanced(record: &GroupRecord, seen: &Observed, wish: Option<Disk>) -> O
     wished.or_else(|| equals.next()).filter(|_| fenced.len() >= record.answers_needed())
 }
 
-/// Whether another than the old primary may yet say how far it is: nobody waits long for that.
-fn others_are_awaited(record: &GroupRecord, seen: &Observed) -> bool {
+/// Whether the old primary, if it is wished for, or else another may yet say how far it is: nobody waits long for that.
+fn is_awaited(record: &GroupRecord, seen: &Observed, wish: Disk) -> bool {
     let has_said =
         |heard: &Heard| heard.report.generation == record.generation && heard.report.server == Server::Detached;
-    let is_awaited = |disk: Disk| would_answer(seen, disk) && !seen.heard.get(&disk.worker).is_some_and(has_said);
-    seen.phase_ms < WISH_MS && record.voting_standbys().any(is_awaited)
+    let heard = |disk: Disk| seen.heard.get(&disk.worker);
+    let may_say = match wish == record.primary {
+        // While its server stops, an agent answers and has nothing new to tell.
+        true => heard(wish).is_some_and(|heard| heard.age_ms < REACHABLE_MS && !has_said(heard)),
+        false => record.voting_standbys().any(|disk| would_answer(seen, disk) && !heard(disk).is_some_and(has_said)),
+    };
+    seen.phase_ms < WISH_MS && may_say
 }
 
 /// The generation belongs to the candidate. If it does not become the primary, the next generation goes to whom it may.

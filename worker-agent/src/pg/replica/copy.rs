@@ -27,8 +27,7 @@ const REWOUND_LIMIT: Duration = Duration::from_secs(60);
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// What pg_rewind says, and succeeds, where both servers' timelines have one number. That does not make them the same: two servers that were
-/// promoted without knowing of each other take the same one, and a server that was interrupted while it replayed what pg_rewind brought has
-/// the source's. So such data is copied.
+/// promoted without knowing of each other take the same one. So such data is copied.
 const NOTHING_DONE: &str = "no rewind required";
 
 impl Replica {
