@@ -221,6 +221,8 @@ impl Applier {
         progress.finished = None;
         applied::begin(&session, &desired.cluster_id, desired.catalog_version).await?;
         self.adopt(&session).await?;
+        let serving = desired.shards.iter().map(|shard| shard_schema(shard.shard, shard.generation));
+        moving::copy::disown(&session, &serving.collect::<Vec<String>>()).await?;
         let shaped = self.shape(&session, desired, &mut progress.failed_rewrite).await;
         // A step that fails again and again must not hold up what goes on beside this. The same state again is no news there.
         if shaped.is_ok() || self.current.borrow().as_deref() != Some(desired) {

@@ -12,6 +12,9 @@ use atoll_proto::agent::{MOVE_ROLE, shard_schema};
 use atoll_proto::moves::{MoveSeen, MoveSubject};
 use std::path::Path;
 
+/// What the comment on a copy's schema begins with; the move's id follows.
+const COMMENT: &str = "atoll move";
+
 /// Makes an empty copy that subscribes to the source, and is filled by so many bytes a second (0 for as fast as it goes); gives the
 /// subscription's number. With `authorities`, a file of this server's machine, it speaks TLS and judges the source by them.
 pub async fn make(
@@ -118,7 +121,19 @@ fn connection(subject: &MoveSubject, password: &Secret, authorities: Option<&Pat
 }
 
 fn comment(subject: &MoveSubject) -> String {
-    format!("atoll move {}", subject.id)
+    format!("{COMMENT} {}", subject.id)
+}
+
+/// These schemas serve, so none of them is a copy any more. A catalog that was put back to the middle of the move that brought one would
+/// give that move up, and remove its copy.
+pub async fn disown(session: &Session, schemas: &[String]) -> Result<(), PgError> {
+    let what = "take a copy for the shard itself";
+    let statement = "select nspname::text from pg_namespace
+                      where nspname = any ($1) and starts_with(obj_description(oid, 'pg_namespace'), $2)";
+    for row in session.query(what, statement, &[&schemas, &COMMENT]).await? {
+        session.run(what, &format!("comment on schema {} is null", quote(row.get(0)))).await?;
+    }
+    Ok(())
 }
 
 /// The schema that holds this move's copy, under whichever of its names.
