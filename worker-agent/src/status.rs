@@ -250,7 +250,7 @@ pub async fn count_always(
 ) {
     let (mut counter, mut spare) = (Counter::default(), Spare::default());
     let mut loads = worker.loads.subscribe();
-    let mut counted_at = None;
+    let (mut counted_at, mut server_start) = (None, None);
     loop {
         let desired = current.borrow_and_update().clone();
         let (ended, begun) = {
@@ -258,8 +258,12 @@ pub async fn count_always(
             (loads.ended_since(counted_at), Instant::now())
         };
         if let Some(desired) = desired
-            && worker.server.ready().is_ok()
+            && let Ok(started_at_us) = worker.server.ready()
         {
+            // It may have been a standby meanwhile, and what it replayed is in none of its statistics.
+            if server_start.replace(started_at_us) != Some(started_at_us) {
+                counter = Counter::default();
+            }
             match count_once(&worker, &desired, &mut counter, &mut spare, begun, &ended).await {
                 Ok(()) => counted_at = Some(begun),
                 Err(error) if error.is_gone() => {}

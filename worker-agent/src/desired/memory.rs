@@ -73,6 +73,10 @@ impl Memory {
         now: Instant,
     ) -> Look {
         let mut look = Look::default();
+        self.unnamed.retain(|(schema, index), _| {
+            let mut tables = existing.schemas.get(schema).into_iter().flat_map(BTreeMap::values);
+            tables.any(|table| table.vector_indexes.contains_key(index))
+        });
         for (shard, schema) in schemas(desired) {
             for collection in desired.collections.iter().filter(|collection| collection.settings.dimensions.is_some()) {
                 let there = existing.schemas.get(&schema).and_then(|tables| tables.get(collection.name.as_str()));
@@ -153,9 +157,9 @@ impl Memory {
                 self.unnamed.remove(&unnamed);
                 continue;
             }
-            let since = *self.unnamed.entry(unnamed.clone()).or_insert(now);
+            // Kept until it is gone: of what is to be done only some is begun before the next look.
+            let since = *self.unnamed.entry(unnamed).or_insert(now);
             if going == Going::AtOnce || now >= since + UNNAMED_FOR {
-                self.unnamed.remove(&unnamed);
                 works.push(work(name, namespace, Doing::Drop, vec![drop_index(schema, name)]));
             }
         }
@@ -375,6 +379,11 @@ mod tests {
         assert_eq!(server.look(10, 10, 10), (vec![], vec![], 0));
         assert_eq!(server.look(10, 15, 19), (vec![], vec![], 0));
         assert_eq!(server.look(10, 15, 20), (vec![Doing::Drop], vec![], 0));
+        assert_eq!(server.look(10, 15, 21), (vec![Doing::Drop], vec![], 0), "another one went first");
+        server.indexes.clear();
+        server.look(10, 15, 22);
+        server.graph(true, false);
+        assert_eq!(server.look(10, 15, 23), (vec![], vec![], 0), "a new one of that name has its own while");
     }
 
     #[test]

@@ -3,9 +3,10 @@ select n.nspname::text as schema,
        c.relpersistence <> 'u' as logged,
        obj_description(c.oid, 'pg_class') as comment,
        -- The only predicate that an agent gives an index is (namespace = '…'::text), and a namespace has no quotes in it.
+       -- It is spelled out with another table's names of columns: its own would have to be locked for them.
        (select json_agg(json_build_object('name', i.relname, 'valid', x.indisvalid, 'building', p.pid is not null,
                                           'options', i.reloptions, 'namespace',
-                                          substring(pg_get_expr(x.indpred, x.indrelid) from '''([^'']*)''')))::text
+                                          substring(pg_get_expr(x.indpred, 'pg_class'::regclass) from '''([^'']*)''')))::text
           from pg_index x
           join pg_class i on i.oid = x.indexrelid
           join pg_am a on a.oid = i.relam

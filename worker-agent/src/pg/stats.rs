@@ -9,7 +9,7 @@ use crate::pg::ddl::qualified;
 use crate::pg::parameter::Parameter;
 use crate::pg::session::Session;
 use atoll_proto::agent::{LARGE_NAMESPACE_ROWS, NamespaceRows};
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Instant;
 
 /// Above this many rows a table is estimated.
@@ -57,6 +57,8 @@ struct Counted {
     changes: i64,
     /// Those of the changes that deleted a row.
     deletes: i64,
+    /// Of an estimate: which of PostgreSQL's samples it goes by.
+    sample: Option<i64>,
     rows: u64,
     large_namespaces: Vec<NamespaceRows>,
     bytes: u64,
@@ -75,6 +77,8 @@ struct TableRow {
     estimate: f64,
     changes: i64,
     deletes: i64,
+    /// How many samples PostgreSQL has taken of it.
+    samples: i64,
 }
 
 impl Counter {
@@ -104,6 +108,7 @@ impl Counter {
                 estimate: row.get("estimate"),
                 changes: row.get("changes"),
                 deletes: row.get("deletes"),
+                samples: row.get("samples"),
             };
             let anew = anew.contains(&(table.schema.clone(), table.name.clone()));
             match count_one(session, &table, self.counted.get(&table.oid), anew).await {
@@ -136,14 +141,13 @@ impl Counter {
 
 impl Counted {
     fn size_of(self, table: TableRow) -> TableSize {
-        let Self { changes: _, deletes: _, rows, large_namespaces, bytes, vector_index_bytes, estimated_until: _ } =
-            self;
+        let Self { rows, large_namespaces, bytes, vector_index_bytes, .. } = self;
         TableSize { schema: table.schema, name: table.name, rows, bytes, vector_index_bytes, large_namespaces }
     }
 
-    fn is_outdated(&self, changes: i64, deletes: i64) -> bool {
-        // An estimate may be worse than the count before it, and better next time.
-        if self.estimated_until.is_some() {
+    fn is_outdated(&self, changes: i64, deletes: i64, samples: i64) -> bool {
+        // An estimate may be worse than the count before it, and better next time. And what was written shows in statistics only later.
+        if self.estimated_until.is_some() || self.sample.is_some_and(|sample| sample != samples) {
             return true;
         }
         // Fewer changes than before: the statistics were reset.
@@ -166,7 +170,8 @@ async fn count_one(
     let measured = session.query_one("measure a table", include_str!("table_bytes.sql"), &[&table.oid]).await?;
     let bytes = unsigned(measured.get("bytes"));
     let vector_index_bytes = unsigned(measured.get("vector_index_bytes"));
-    if let Some(known) = known.filter(|known| !anew && !known.is_outdated(table.changes, table.deletes)) {
+    if let Some(known) = known.filter(|known| !anew && !known.is_outdated(table.changes, table.deletes, table.samples))
+    {
         return Ok(Counted { bytes, vector_index_bytes, ..known.clone() });
     }
     let now = Instant::now();
@@ -182,12 +187,13 @@ async fn count_one(
             counted => Some(counted?),
         },
     };
+    let sample = counted.is_none().then_some(table.samples);
     let (rows, large_namespaces) = match counted {
         Some(counted) => counted,
         None => estimate(session, table, known).await?,
     };
     let TableRow { changes, deletes, .. } = *table;
-    Ok(Counted { changes, deletes, rows, large_namespaces, bytes, vector_index_bytes, estimated_until })
+    Ok(Counted { changes, deletes, sample, rows, large_namespaces, bytes, vector_index_bytes, estimated_until })
 }
 
 async fn exact(session: &Session, table: &TableRow) -> Result<Rows, PgError> {
@@ -215,13 +221,14 @@ async fn estimate(session: &Session, table: &TableRow, known: Option<&Counted>) 
         rows.iter().map(named).partition(|large| is_sure(large.rows, table.estimate));
 
     let graphs = session.query("list its graphs", include_str!("graphs.sql"), &[&table.oid]).await?;
-    let was_large = known.iter().flat_map(|known| &known.large_namespaces).map(|large| large.namespace.clone());
-    let seems_large = few.into_iter().map(|few| few.namespace);
-    let mut doubtful: BTreeSet<String> =
-        graphs.iter().map(|row| row.get(0)).chain(was_large).chain(seems_large).collect();
+    let with_graph = graphs.iter().map(|row| (row.get(0), LARGE_NAMESPACE_ROWS));
+    let was_large = known.iter().flat_map(|known| &known.large_namespaces);
+    let mut before: BTreeMap<String, u64> =
+        with_graph.chain(was_large.map(|large| (large.namespace.clone(), large.rows))).collect();
     for NamespaceRows { namespace, .. } in &large {
-        doubtful.remove(namespace);
+        before.remove(namespace);
     }
+    let doubtful: BTreeSet<String> = before.keys().cloned().chain(few.into_iter().map(|few| few.namespace)).collect();
     let statement = count_namespaces_statement(&table.schema, &table.name);
     let least = signed(LARGE_NAMESPACE_ROWS);
     // Statistics also name what was deleted since.
@@ -234,14 +241,16 @@ async fn estimate(session: &Session, table: &TableRow, known: Option<&Counted>) 
 
     let doubtful: Vec<String> = doubtful.into_iter().collect();
     let parameters: [&dyn Parameter; 3] = [&doubtful, &NAMESPACE_ROWS_MAX, &least];
-    let counted = in_time(session.query("count some namespaces", &statement, &parameters).await)?;
-    large.extend(counted.iter().flatten().map(named));
+    match in_time(session.query("count some namespaces", &statement, &parameters).await)? {
+        Some(counted) => large.extend(counted.iter().map(named)),
+        None => large.extend(before.into_iter().map(|(namespace, rows)| NamespaceRows { namespace, rows })),
+    }
     large.sort_by(|a, b| b.rows.cmp(&a.rows).then_with(|| a.namespace.cmp(&b.namespace)));
     large.truncate(NAMED_MAX);
     Ok((table.estimate as u64, large))
 }
 
-/// None where it took too long: then statistics have to do.
+/// None where it took too long: then statistics, and what was known before, have to do.
 fn in_time<T>(found: Result<T, PgError>) -> Result<Option<T>, PgError> {
     match found {
         Err(error) if error.is_cancelled() => Ok(None),
@@ -289,13 +298,22 @@ mod tests {
 
     fn counted(rows: u64) -> Counted {
         let large_namespaces = Vec::new();
-        let (bytes, vector_index_bytes, estimated_until) = (0, 0, None);
-        Counted { changes: 1_000, deletes: 0, rows, large_namespaces, bytes, vector_index_bytes, estimated_until }
+        let (bytes, vector_index_bytes, estimated_until, sample) = (0, 0, None, None);
+        Counted {
+            changes: 1_000,
+            deletes: 0,
+            sample,
+            rows,
+            large_namespaces,
+            bytes,
+            vector_index_bytes,
+            estimated_until,
+        }
     }
 
     #[test]
     fn small_tables_are_followed_closely_and_large_ones_loosely() {
-        let is_outdated = |rows, changes| counted(rows).is_outdated(changes, 0);
+        let is_outdated = |rows, changes| counted(rows).is_outdated(changes, 0, 7);
         assert!(!is_outdated(10, 1_000));
         assert!(is_outdated(10, 1_001));
         assert!(!is_outdated(100_000, 2_000));
@@ -306,14 +324,14 @@ mod tests {
     #[test]
     fn what_took_too_long_to_count_is_estimated_each_time() {
         let slow = Counted { estimated_until: Some(Instant::now()), ..counted(10) };
-        assert!(slow.is_outdated(1_000, 0));
+        assert!(slow.is_outdated(1_000, 0, 0));
     }
 
     #[test]
     fn a_namespace_does_not_go_unnoticed() {
         let table = counted(1_000_000);
-        assert!(!table.is_outdated(6_000, 999), "most of it was written");
-        assert!(table.is_outdated(6_000, 5_000));
+        assert!(!table.is_outdated(6_000, 999, 0), "most of it was written");
+        assert!(table.is_outdated(6_000, 5_000, 0));
     }
 
     #[test]

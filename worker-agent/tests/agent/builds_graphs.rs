@@ -151,6 +151,29 @@ async fn a_huge_table_is_estimated() {
         Some(table.large_namespaces.iter().map(|large| large.namespace.clone()).collect::<Vec<_>>())
     };
     assert_eq!(place.until(&agent, "an estimate", estimated).await, ["large"]);
+
+    // Too few for a new estimate by themselves: it is the next sample that tells of them.
+    insert(&writer, "s0000_g1", "late", 2_000).await;
+    owner.run("take another sample", huge).await.unwrap();
+    let knows_it = |status: &AgentStatus| estimated(status).filter(|large| large.len() > 1);
+    assert_eq!(place.until(&agent, "a new estimate", knows_it).await, ["large", "late"]);
+    agent.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_locked_table_with_a_graph_keeps_no_other_from_getting_one() {
+    let place = Place::new("beside").await;
+    place.coordinator.set_desired(desired(5, vec![collection(5, "memories")], Vec::new()));
+    let agent = place.start();
+    place.until_applied(&agent, 5).await;
+    let writer = place.connect().await;
+    insert(&writer, "s0000_g1", "a", 3_000).await;
+    place.until(&agent, "a graph", |status| (graphs(status) == ["a"]).then_some(())).await;
+    let somebody = place.owner().connect(PATIENCE).await.unwrap();
+    somebody.run("wait", "set idle_in_transaction_session_timeout = 0").await.unwrap();
+    somebody.run("lock", "begin; lock table s0000_g1.memories in access exclusive mode").await.unwrap();
+    insert(&writer, "s0001_g1", "b", 3_000).await;
+    place.until(&agent, "another graph", |status| (graphs(status) == ["a", "b"]).then_some(())).await;
     agent.stop();
 }
 
