@@ -123,6 +123,9 @@ pub struct ShardRun {
     pub moved: u32,
     /// Candidates that the graph had missed; null if nothing had to be looked at again.
     pub added_by_fallback: Option<u32>,
+    /// Whether there was no time to look again: then the candidates are those of the graph, and nearer ones may be missing.
+    #[serde(default)]
+    pub fallback_timed_out: bool,
 }
 
 /// Merge and re-rank.

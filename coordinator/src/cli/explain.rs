@@ -114,7 +114,9 @@ fn shard_told(shard: &ShardExplain, ran: bool) -> Vec<String> {
     }
     match &shard.run {
         Some(run) => {
-            if let Some(added) = run.added_by_fallback {
+            if run.fallback_timed_out {
+                told.push("the exact scan after the walk ran out of time: nearer ones may be missing".to_owned());
+            } else if let Some(added) = run.added_by_fallback {
                 told.push(format!("the exact scan after the walk added {added}"));
             }
             if run.moved > 0 {

@@ -99,4 +99,7 @@ fn a_shard_that_gave_no_answer_is_told_and_a_fallback_too() {
     let shown = tree(&partly, None);
     assert!(shown.contains("`- gave no answer\n"), "{shown}");
     assert!(shown.contains("`- the exact scan after the walk added 4\n"), "{shown}");
+    partly.shards[1].run.as_mut().unwrap().fallback_timed_out = true;
+    let shown = tree(&partly, None);
+    assert!(shown.contains("ran out of time: nearer ones may be missing") && !shown.contains("added"), "{shown}");
 }

@@ -277,6 +277,7 @@ pub(crate) fn summary(answer: &SearchAnswer) -> String {
         Some(ShortReason::FewerMatches) => parts.push("no more match".to_owned()),
         Some(ShortReason::MinScore) => parts.push("the rest is below the least score".to_owned()),
         Some(ShortReason::Deadline) => parts.push("there may be more: the deadline passed".to_owned()),
+        None if !answer.complete => parts.push("nearer ones may be missing".to_owned()),
         None => {}
     }
     parts.push(format!("{} of {} answered", shards.ok, count(shards.total, "shard")));
@@ -394,6 +395,8 @@ mod tests {
             summary(&answer),
             "2 hits, no more match, 12 of 12 shards answered, exact on 11, hnsw on 1, 11.8 ms"
         );
+        let unsure = SearchAnswer { complete: false, short_reason: None, ..found() };
+        assert!(summary(&unsure).starts_with("2 hits, nearer ones may be missing, "));
         let cached = SearchAnswer { cache: "hit".to_owned(), ..answer };
         assert!(summary(&cached).ends_with(", from the cache, 11.8 ms"));
     }

@@ -104,7 +104,7 @@ impl Searcher {
 
     async fn pg_plan(&self, ask: &Ask, analyze: bool, deadline: Instant) -> Result<Value, ShardError> {
         let plan_of =
-            |place: Place| async move { pg_plan(&place.pool, &place.table, &ask.query, analyze, deadline).await };
+            |place: Place| async move { pg_plan(&place.pool, &place.table, ask.last(), analyze, deadline).await };
         read_at(&self.views, &self.workers, &ask.place, deadline, plan_of).await.1
     }
 }
@@ -158,10 +158,8 @@ impl Explained<'_> {
     fn shard(&self, ask: &Ask, run: Option<ShardRun>) -> ShardExplain {
         let Ask { place, query, again, size, .. } = ask;
         let plan = query.plan;
-        let (strategy, answered) = match again {
-            Some(again) => ("exact_fallback", again),
-            None => (plan.strategy.word(), query),
-        };
+        let strategy = if again.is_some() { "exact_fallback" } else { plan.strategy.word() };
+        let answered = ask.last();
         let weighed = weighed(&self.fan_out.wish, &self.fan_out.reach, *size, &plan);
         ShardExplain {
             shard: place.route.shard,
@@ -191,7 +189,8 @@ impl Explained<'_> {
             candidates: part.candidates,
             hits: part.hits,
             moved: part.moved,
-            added_by_fallback: part.walked.map(|walked| part.candidates.saturating_sub(walked)),
+            added_by_fallback: part.added,
+            fallback_timed_out: part.ran_out_of_time,
         }
     }
 
@@ -238,9 +237,9 @@ impl Explained<'_> {
 
     /// What the server is meant to do.
     fn meant(&self, ask: &Ask) -> plans::Meant {
-        let walks = match ask.query.plan.strategy {
+        let walks = match ask.last().plan.strategy {
             Strategy::Exact(_) => 0,
-            Strategy::OwnGraphs => ask.query.graphs.len(),
+            Strategy::OwnGraphs => ask.last().graphs.len(),
             Strategy::Hnsw => 1,
         };
         let table_rows = self.known(ask).map(|known| known.rows);

@@ -21,6 +21,7 @@ use atoll_proto::{Namespace, Vector};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeMap;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -65,8 +66,8 @@ pub(super) struct ShardAnswer {
     pub(super) place: usize,
     pub(super) plan: ShardPlan,
     pub(super) rows: Result<Vec<KnnRow>, ShardError>,
-    /// How many rows came first, if a graph gave too few and every row of its namespace was to be looked at after it.
-    pub(super) walked: Option<u32>,
+    /// How many of the rows no walk had given, if a graph gave too few and every row of its namespace was to be looked at after it.
+    pub(super) added: Option<u32>,
     /// Whether there was no time for that.
     pub(super) ran_out_of_time: bool,
     /// What gave the rows: the plan, or the one that followed it.
@@ -233,6 +234,11 @@ impl FanOut {
 }
 
 impl Ask {
+    /// What was asked last.
+    pub(super) fn last(&self) -> &KnnQuery {
+        self.again.as_ref().unwrap_or(&self.query)
+    }
+
     /// Asks, and where graphs gave too few asks again until none did, so that nothing is missing that others' rows would hide. Says who
     /// answered, and what was asked last if that was not the query.
     async fn run(
@@ -253,13 +259,14 @@ impl Ask {
             && let Some(next) = self.after(again.as_ref().unwrap_or(&self.query), &few.given, wish, reach)
         {
             let queued_before = few.queued;
-            walked = walked.or(Some(few.rows.len() as u32));
             let until = scan_until(Instant::now(), deadline);
             let (asked_at, scanned) = Box::pin(nearest(&next, &place, First::Same, members, until)).await;
             // Without the time or the room for it, what the walk gave is the best there is.
             ran_out_of_time = scanned.as_ref().is_err_and(is_out_of_time);
             if !ran_out_of_time {
-                (place, found, answered_by) = (asked_at, scanned, next.plan);
+                (place, answered_by) = (asked_at, next.plan);
+                let before = std::mem::replace(&mut found, scanned);
+                walked = walked.or(before.ok().map(|before| before.rows));
                 queued += queued_before;
             }
             again = Some(next);
@@ -269,7 +276,11 @@ impl Ask {
             found.rows
         });
         let ms = millis_since(started);
-        let answer = ShardAnswer { place: i, plan, rows, walked, ran_out_of_time, answered_by, started, queued, ms };
+        let added = again.as_ref().map(|_| match (&walked, &rows) {
+            (Some(walked), Ok(rows)) => not_among(rows, walked),
+            (None, _) | (_, Err(_)) => 0,
+        });
+        let answer = ShardAnswer { place: i, plan, rows, added, ran_out_of_time, answered_by, started, queued, ms };
         (place, again, answer)
     }
 
@@ -283,6 +294,12 @@ impl Ask {
         let plan = plan_after_walk(wish, reach, size, query.plan);
         Some(KnnQuery { is_rare: !graphs.is_empty(), graphs, plan, ..query.clone() })
     }
+}
+
+/// How many of these rows are none of the others.
+fn not_among(rows: &[KnnRow], others: &[KnnRow]) -> u32 {
+    let others: HashSet<(&String, &String)> = others.iter().map(|row| (&row.namespace, &row.key)).collect();
+    rows.iter().filter(|row| !others.contains(&(&row.namespace, &row.key))).count() as u32
 }
 
 /// Whether there was no time or no room for what failed so.

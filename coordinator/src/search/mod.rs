@@ -306,7 +306,7 @@ impl Searcher {
         let mut candidates = Vec::new();
         let mut unseen = Unseen::NOTHING;
         let mut failed = Vec::new();
-        for ShardAnswer { place, plan, rows, walked, ran_out_of_time, answered_by, started, queued, ms } in answers {
+        for ShardAnswer { place, plan, rows, added, ran_out_of_time, answered_by, started, queued, ms } in answers {
             self.measure(fan_out.place(place), plan, ms);
             match rows {
                 Err(error) => failed.push((place, error)),
@@ -315,11 +315,11 @@ impl Searcher {
                     candidates.extend(rows.into_iter().map(|row| Candidate { row, place, receded: false }));
                     let found = &candidates[before..];
                     let moved = if search.explain { moved(found) as u32 } else { 0 };
+                    let came = found.len() as u32;
                     let part =
-                        ShardPart { walked, candidates: found.len() as u32, moved, hits: 0, started, queued, ms };
+                        ShardPart { added, ran_out_of_time, candidates: came, moved, hits: 0, started, queued, ms };
                     summary.add(place, plan, part);
                     let every_row = !answered_by.strategy.walks();
-                    summary.ran_out_of_time |= ran_out_of_time;
                     unseen = unseen.and(Unseen::of_shard(every_row, answered_by.candidates as usize, found));
                 }
             }
@@ -389,8 +389,10 @@ struct Summary {
 
 /// What one shard did.
 struct ShardPart {
-    /// How many rows came first, if a graph gave too few and every row of its namespace was to be looked at after it.
-    walked: Option<u32>,
+    /// How many candidates no walk had given, if a graph gave too few and every row of its namespace was to be looked at after it.
+    added: Option<u32>,
+    /// Whether there was no time for that.
+    ran_out_of_time: bool,
     candidates: u32,
     /// Candidates that stood elsewhere than exact distances put them; 0 unless it is to be explained.
     moved: u32,
@@ -412,7 +414,8 @@ impl Summary {
     fn add(&mut self, place: usize, plan: ShardPlan, part: ShardPart) {
         self.candidates += part.candidates;
         self.slowest_ms = self.slowest_ms.max(part.ms);
-        self.count(plan, part.walked.is_some());
+        self.ran_out_of_time |= part.ran_out_of_time;
+        self.count(plan, part.added.is_some());
         self.parts.push((place, part));
     }
 

@@ -77,6 +77,11 @@ async fn a_walk_that_ends_among_copies_is_not_trusted(client: &Client, talk: &[S
         assert_eq!(answer["hits"][0]["key"], json!(near.key), "{namespaces}: {answer}");
         assert_eq!(answer["plan"]["strategies"]["exact_fallback"], 1, "{namespaces}: {answer}");
     }
+    let body = json!({"namespaces": ["talk"], "vector": near.vector, "analyze": true, "pg_plan": true});
+    let told = client.post(&format!("{SEARCH}/explain"), &body).await.expect(200).json();
+    let shard = &told["shards"][0];
+    assert_eq!((&shard["strategy"], &shard["run"]["fallback_timed_out"]), (&json!("exact_fallback"), &json!(false)));
+    assert!(!shard["pg_plan"].to_string().contains("_ns_"), "the plan is that of what answered: {told}");
     // What is looked for most is what was said most: the graph has that at once.
     let answer = search(client, &json!(["talk"]), one(talk, "alike"), 10).await;
     assert_eq!(answer["plan"]["strategies"]["hnsw"], 1, "{answer}");
@@ -119,12 +124,13 @@ async fn the_same_goes_for_a_graph_over_a_shard(client: &Client, chat: &[Sample]
 /// Nothing but the entry itself is so near. To look at all takes 4 s at least.
 async fn a_short_answer_says_what_it_lacks(client: &Client, talk: &[Sample]) {
     let hidden = one(talk, "near");
-    let body = json!({"namespaces": ["talk"], "vector": hidden.vector, "k": 10, "min_score": 0.99});
+    let body = json!({"namespaces": ["talk"], "vector": hidden.vector, "k": 10, "min_score": 0.99, "explain": true});
     for (timeout_ms, complete, short_reason) in [("4000", false, "deadline"), ("60000", true, "min_score")] {
         let search = client.request(Method::POST, SEARCH).header("X-Timeout-Ms", timeout_ms).json(&body);
         let answer = search.send().await.expect(200).json();
         let told = (&answer["complete"], &answer["short_reason"]);
         assert_eq!(told, (&json!(complete), &json!(short_reason)), "in {timeout_ms} ms: {answer}");
+        assert_eq!(answer["explain"]["shards"][0]["run"]["fallback_timed_out"], !complete, "{answer}");
         assert!(!complete || answer["hits"][0]["key"] == json!(hidden.key), "{answer}");
     }
 }

@@ -25,8 +25,16 @@ fn shard(number: u32) -> ShardExplain {
     }
 }
 
-const RUN: ShardRun =
-    ShardRun { started_ms: 0.1, queued_ms: 0.0, ms: 2.0, candidates: 20, hits: 5, moved: 0, added_by_fallback: None };
+const RUN: ShardRun = ShardRun {
+    started_ms: 0.1,
+    queued_ms: 0.0,
+    ms: 2.0,
+    candidates: 20,
+    hits: 5,
+    moved: 0,
+    added_by_fallback: None,
+    fallback_timed_out: false,
+};
 
 fn ran(run: ShardRun) -> ShardExplain {
     ShardExplain { run: Some(run), ..shard(0) }
