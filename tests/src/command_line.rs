@@ -48,9 +48,19 @@ impl CommandLine {
 
     /// Runs a command that reads standard input.
     pub async fn run_with_input(&self, arguments: &[&str], input: impl AsRef<[u8]>) -> Run {
+        self.run_into(Stdio::piped(), arguments, input).await
+    }
+
+    /// Runs a command whose standard output nobody reads, as after `| head`.
+    pub async fn run_unread(&self, arguments: &[&str]) -> Run {
+        let (_, unread) = std::io::pipe().expect("a pipe can be made");
+        self.run_into(unread.into(), arguments, "").await
+    }
+
+    async fn run_into(&self, out: Stdio, arguments: &[&str], input: impl AsRef<[u8]>) -> Run {
         let mut command = Command::new(program("atoll"));
         command.env("ATOLL_URL", &self.url).env_remove("RUST_LOG").args(arguments).kill_on_drop(true);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.stdin(Stdio::piped()).stdout(out).stderr(Stdio::piped());
         let asked = format!("atoll {}", arguments.join(" "));
         let mut child = command.spawn().expect("atoll can be started");
         let mut stdin = child.stdin.take().expect("standard input is a pipe");

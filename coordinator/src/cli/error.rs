@@ -186,12 +186,22 @@ impl CommandError {
         matches!(self, Self::Problem(problem) if !problem.retryable)
     }
 
+    /// Whether nobody reads standard output any more.
+    fn is_unread(&self) -> bool {
+        matches!(self, Self::Output(source) if source.kind() == io::ErrorKind::BrokenPipe)
+    }
+
+    /// For what is printed before it is said whether all went well: a failure is one also where nobody reads on (`… | head`).
+    pub(crate) fn unless_unread(self) -> Result<(), Self> {
+        if self.is_unread() { Ok(()) } else { Err(self) }
+    }
+
     /// 2 for bad usage, 3 for a coordinator that was removed, 1 for the rest.
     pub(crate) fn exit_code(&self) -> ExitCode {
         match self {
             Self::Usage(_) => ExitCode::from(2),
             // Whoever reads our output (`head`, a pager) has enough: that is no failure.
-            Self::Output(source) if source.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+            Self::Output(_) if self.is_unread() => ExitCode::SUCCESS,
             Self::Serve(error) if error.is_removal() => ExitCode::from(EXIT_REMOVED),
             Self::Unreachable { .. }
             | Self::NoAnswer { .. }
@@ -208,9 +218,7 @@ impl CommandError {
 
     /// Tells the user on standard error.
     pub(crate) fn report(&self, output: &Output) {
-        if let Self::Output(source) = self
-            && source.kind() == io::ErrorKind::BrokenPipe
-        {
+        if self.is_unread() {
             return;
         }
         if let Self::Problem(problem) = self

@@ -213,6 +213,9 @@ async fn the_sample_goes_in_is_found_and_comes_out_again(atoll: &CommandLine, fo
     .unwrap();
     let run = atoll.run(&["import", argument(&partly), "--collection", "notes"]).await.expect(1);
     run.prints(&["1 row written"]).complains(&["line 2:", "1 row failed"]);
+    let unread = atoll.run_unread(&["import", argument(&partly), "--collection", "notes"]).await;
+    unread.expect(1).complains(&["1 row failed"]);
+    atoll.run_unread(&["collection", "list"]).await.expect(0);
     let run = atoll.run(&["import", argument(&folder.join("none.jsonl"))]).await.expect(1);
     run.complains(&["cannot read", "none.jsonl"]);
 }

@@ -103,14 +103,14 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &Output) -> R
     }
     let imported = Instant::now();
     let last = &uploaded.last;
-    if output.json {
-        let text = serde_json::to_string(last).expect("wire shapes have text keys only, so they serialise");
-        output.line(text)?;
+    let told = if output.json {
+        serde_json::to_string(last).expect("wire shapes have text keys only, so they serialise")
     } else {
         let seconds = started.elapsed().as_secs_f64();
         let rate = last.written as f64 / seconds.max(0.001);
-        output.line(format_args!("{} written in {seconds:.1} s ({rate:.0}/s)", count(last.written, "row")))?;
-    }
+        format!("{} written in {seconds:.1} s ({rate:.0}/s)", count(last.written, "row"))
+    };
+    output.line(told).or_else(CommandError::unless_unread)?;
     if uploaded.vectors_left > 0 && args.limit.is_none() {
         let (left, file) = (count(uploaded.vectors_left, "vector"), args.file.display());
         say(format_args!("warning: {left} without an entry: does {file} belong to these vectors?"));

@@ -57,7 +57,9 @@ impl ApplyArgs {
                 let answer = plan.ask(client).await?;
                 let plan: RebalancePlan = answer.parse()?;
                 if plan.report.moves.is_empty() {
-                    output.show(&answer, |plan: RebalancePlan| shown_plan(&plan))?;
+                    output
+                        .show(&answer, |plan: RebalancePlan| shown_plan(&plan))
+                        .or_else(CommandError::unless_unread)?;
                     return may_move(&plan);
                 }
                 if !output.json {
@@ -191,7 +193,7 @@ fn agreed(moves: u64) -> Result<bool, CommandError> {
 
 async fn watch(client: &Client, output: &Output) -> Result<(), CommandError> {
     let answer = watch_to_the_end(client, GOES_ON).await?;
-    show(&answer, output)?;
+    show(&answer, output).or_else(CommandError::unless_unread)?;
     judge(&answer)
 }
 
