@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 /// How long many clients ask one side before they turn to the other.
 const SLICE: Duration = Duration::from_secs(1);
 
-/// So many turns lie between the two sides' requests for the same thing; a power of two. Meanwhile some hundred megabytes are read.
+/// So many turns lie between the two sides' requests for the same thing. Meanwhile some hundred megabytes are read.
 const TURNS_APART: u64 = 64;
 
 /// When a measurement ends.
@@ -189,6 +189,16 @@ async fn rest(pause: Option<Duration>, until: Option<Instant>) {
     }
 }
 
+/// What the workers are asked in the turn in which the coordinator is asked for `number`: the same things in all, and each some turns apart.
+fn partner(number: u64, length: Length) -> u64 {
+    let first = number - number % (2 * TURNS_APART);
+    let turns = match length {
+        Length::Time(_) => 2 * TURNS_APART,
+        Length::Requests(all) => (all - first).min(2 * TURNS_APART),
+    };
+    first + (number - first + turns / 2) % turns
+}
+
 /// One client asks one side, then the other. A side's time is what it was waited for.
 async fn by_turns(work: &Work, connection: &mut Connection, length: Length, stop: &Stop) -> Measured {
     let (budget, started, worked) = (Budget::new(length), Instant::now(), effort::worked());
@@ -200,7 +210,8 @@ async fn by_turns(work: &Work, connection: &mut Connection, length: Length, stop
     while !stop.came()
         && let Some(number) = budget.take(until)
     {
-        let (asked, straight) = (work.operation(number, Side::Http), work.operation(number ^ TURNS_APART, Side::Floor));
+        let (asked, straight) =
+            (work.operation(number, Side::Http), work.operation(partner(number, length), Side::Floor));
         let pauses = if number % 2 == 0 {
             [asked.ask_coordinator(connection, &mut http).await, straight.ask_workers(&mut floor).await]
         } else {
@@ -239,6 +250,17 @@ mod tests {
         let numbers: Vec<Option<u64>> = (0..5).map(|_| budget.take(None)).collect();
         assert_eq!(numbers, [Some(0), Some(1), Some(2), None, None]);
         assert!(budget.is_empty());
+    }
+
+    #[test]
+    fn both_sides_are_asked_the_same_and_not_at_once() {
+        for all in [2, 50, 100, 128, 300] {
+            let mut straight: Vec<u64> = (0..all).map(|number| partner(number, Length::Requests(all))).collect();
+            assert!((0..).zip(&straight).all(|(number, partner)| number != *partner), "{straight:?}");
+            straight.sort_unstable();
+            assert_eq!(straight, Vec::from_iter(0..all));
+        }
+        assert_eq!([3, 130, 200].map(|number| partner(number, Length::Time(Duration::ZERO))), [67, 194, 136]);
     }
 
     #[test]

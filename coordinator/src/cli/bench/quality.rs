@@ -15,7 +15,7 @@ const SWEPT_PROFILES: [Profile; 3] = [Profile::Speed, Profile::Balanced, Profile
 #[derive(Debug, clap::Args)]
 #[group(multiple = false)]
 pub(super) struct QualityArgs {
-    /// Recall against speed. [default: auto]
+    /// Recall against speed. With `auto` a load that lasts is answered as `speed`, while recall is that of the first answers. [default: balanced]
     #[arg(long, value_parser = one_of::<Profile>(PROFILES))]
     profile: Option<Profile>,
     /// `hnsw.ef_search` of each shard.
@@ -59,7 +59,7 @@ impl QualityArgs {
             (_, _, _, true) => Quality::Exact,
             (_, Some(ef), _, _) => Quality::Ef(ef),
             (_, _, Some(recall), _) => Quality::TargetRecall(recall),
-            (profile, None, None, false) => Quality::Profile(profile.unwrap_or_default()),
+            (profile, None, None, false) => Quality::Profile(profile.unwrap_or(Profile::Balanced)),
         }]
     }
 }
@@ -118,6 +118,12 @@ mod tests {
         assert_eq!(asked(Quality::Ef(10)), json!({"k": 10, "ef": 10, "overfetch": 1.0}), "else it would be 20");
         assert_eq!(asked(Quality::TargetRecall(0.98)), json!({"k": 10, "target_recall": 0.98}));
         assert_eq!(asked(Quality::Exact), json!({"k": 10, "exact": true}));
+    }
+
+    #[test]
+    fn unless_told_the_quality_is_one_that_load_does_not_change() {
+        let args = QualityArgs { profile: None, ef: None, target_recall: None, exact: false, sweep: false };
+        assert_eq!(args.all(), [Quality::Profile(Profile::Balanced)]);
     }
 
     #[test]

@@ -150,8 +150,8 @@ impl Builder<'_> {
                 if self.stop.came() {
                     return Err(stopped());
                 }
-                // In a search of everything ef depends on the vector, and under a filter whether a walk gives enough.
-                let differs = |known: &Vec<ShardSearch>| filter.is_some() && known.iter().any(ShardSearch::walked);
+                // In a search of everything ef depends on the vector, and in any whether a walk gives enough.
+                let differs = |known: &Vec<ShardSearch>| known.iter().any(ShardSearch::walked);
                 if at == Where::All || learned.get(&at).is_none_or(differs) {
                     let searches = floor.learn(self.client, &body, &at, filter.as_ref()).await?;
                     learned.insert(at.clone(), searches);
