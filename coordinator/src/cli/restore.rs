@@ -8,6 +8,7 @@ use super::path;
 use atoll_proto::backup::{BackupMark, FORMAT, SavedCollection};
 use atoll_proto::collection::CollectionInfo;
 use atoll_proto::entry::ImportProgress;
+use atoll_proto::entry::NamespacePage;
 use atoll_proto::key_namespaces::NamespacePattern;
 use atoll_proto::problem::ProblemCode;
 use atoll_proto::{CollectionName, CollectionSettings};
@@ -118,11 +119,10 @@ fn show(collections: &[(SavedCollection, u64)], output: &Output) -> Result<(), C
 /// Makes a collection, unless there is one that fits.
 async fn make(client: &Client, saved: &SavedCollection) -> Result<(), CommandError> {
     let to = path::collection(&saved.name, "");
+    let put = async || client.send(Method::PUT, &to, &[], &saved.settings, Patience::Usual).await.map(drop);
     let there = match client.get(&to).await {
         Ok(answer) => answer.parse::<CollectionInfo>()?.settings,
-        Err(error) if error.is(ProblemCode::CollectionNotFound) => {
-            return client.send(Method::PUT, &to, &[], &saved.settings, Patience::Usual).await.map(drop);
-        }
+        Err(error) if error.is(ProblemCode::CollectionNotFound) => return put().await,
         Err(error) => return Err(error),
     };
     let kind = |settings: &CollectionSettings| {
@@ -134,7 +134,30 @@ async fn make(client: &Client, saved: &SavedCollection) -> Result<(), CommandErr
             saved.name
         )));
     }
+    if there == saved.settings {
+        return Ok(());
+    }
+    if is_as_founded(client, &saved.name, &there).await? {
+        return put().await;
+    }
+    let (name, settings) = (&saved.name, serde_json::json!(saved.settings));
+    say(format_args!(
+        "warning: collection {name} keeps its settings; `atoll collection create {name} …` changes them, and the backup has {settings}"
+    ));
     Ok(())
+}
+
+/// Whether it is the collection that every new cluster has, and nobody has made use of it.
+async fn is_as_founded(
+    client: &Client,
+    name: &CollectionName,
+    there: &CollectionSettings,
+) -> Result<bool, CommandError> {
+    if name.as_str() != "memory_entries" || *there != CollectionSettings::memory_entries() {
+        return Ok(false);
+    }
+    let first: NamespacePage = client.get(&path::collection(name, "/namespaces?limit=1")).await?.parse()?;
+    Ok(first.namespaces.is_empty())
 }
 
 /// A backup's file, read line by line.

@@ -36,6 +36,7 @@ async fn what_was_backed_up_comes_back_as_it_was() {
         write(&client, name, ENTRIES, "new").await;
         write(&client, name, ENTRIES / 2, "changed").await;
     }
+    client.put("/v1/collections/memory_entries", &json!({"dimensions": 384, "ttl_seconds": 600})).await.expect(200);
     let (mut wanted, fleeting) = (stored(&client).await, expiring(&client).await);
     assert_eq!((wanted.len(), fleeting.len()), (3 * ENTRIES, ENTRIES));
     let backed_up = wanted.clone();
@@ -70,6 +71,9 @@ async fn what_was_backed_up_comes_back_as_it_was() {
         assert_eq!(stored(&client).await, wanted, "restored {time}");
     }
     assert_eq!(expiring(&client).await, fleeting, "they vanish when they would have");
+    client.put("/v1/collections/words", &json!({"ttl_seconds": 7_200})).await.expect(200);
+    atoll.run(&["restore", backup]).await.expect(0).complains(&["words keeps its settings", "\"ttl_seconds\":3600"]);
+    assert_eq!(client.get("/v1/collections/words").await.expect(200).json()["ttl_seconds"], 7_200);
     // Who read it before it was lost can go on.
     let next = json!({"value": "next", "vector": [1, 1]});
     let answer = client.request(Method::PUT, &lost).header("if-match", &etag).json(&next).send().await.expect(200);
@@ -144,6 +148,8 @@ async fn restored_elsewhere(backup: &[u8]) -> (Vec<Value>, Vec<Value>) {
     let file = cluster.scratch().join("backup.jsonl.gz");
     std::fs::write(&file, backup).unwrap();
     CommandLine::new(client.base()).run(&["restore", argument(&file)]).await.expect(0);
+    let own = client.get("/v1/collections/memory_entries").await.expect(200).json();
+    assert_eq!(own["ttl_seconds"], 600, "the collection that it has by itself: {own}");
     let held = (stored(&client).await, expiring(&client).await);
     cluster.finish(&[]).await;
     held
