@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval};
+use tokio_util::task::AbortOnDropHandle;
 
 /// How often is looked which graphs are missing, and which copies are behind.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub struct Findings {
     recall: Arc<Recall>,
     credentials: Credentials,
     lacking: Arc<Mutex<Lacking>>,
-    _watching: Arc<Watching>,
+    _watching: Arc<AbortOnDropHandle<()>>,
 }
 
 /// What data lacks.
@@ -68,20 +68,12 @@ enum Outlook {
     Stuck,
 }
 
-struct Watching(JoinHandle<()>);
-
-impl Drop for Watching {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 impl Findings {
     /// Starts looking.
     pub(crate) fn start(node: CatalogNode, board: AgentBoard, recall: Arc<Recall>, credentials: Credentials) -> Self {
         let lacking = Arc::default();
         let watching = watch_data(node.watch(), board.clone(), Arc::clone(&lacking));
-        let _watching = Arc::new(Watching(tokio::spawn(watching)));
+        let _watching = Arc::new(AbortOnDropHandle::new(tokio::spawn(watching)));
         Self { node, board, recall, credentials, lacking, _watching }
     }
 

@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::task::AbortOnDropHandle;
 
 const ROUND_EVERY: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_millis(900);
@@ -63,7 +63,7 @@ pub struct AgentBoard {
     last: Arc<RwLock<Arc<Round>>>,
     /// When it began to ask.
     began: Instant,
-    _asking: Arc<Asking>,
+    _asking: Arc<AbortOnDropHandle<()>>,
 }
 
 /// Everything known after a round.
@@ -79,14 +79,6 @@ struct Round {
 /// Namespaces with a graph of their own, with their rows, and whether there is a graph over the whole table.
 type Graphs = (Vec<(Namespace, u64)>, bool);
 
-struct Asking(JoinHandle<()>);
-
-impl Drop for Asking {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 const UNPOISONED: &str = "no holder of this lock panics: it is held for a swap or a clone only";
 
 impl AgentBoard {
@@ -94,7 +86,7 @@ impl AgentBoard {
     pub fn start(client: AgentClient, view: watch::Receiver<Arc<RoutingTable>>, freshness: Freshness) -> Self {
         let last = Arc::new(RwLock::new(Arc::new(Round::default())));
         let asking = tokio::spawn(keep_asking(client, view, last.clone(), freshness));
-        Self { last, began: Instant::now(), _asking: Arc::new(Asking(asking)) }
+        Self { last, began: Instant::now(), _asking: Arc::new(AbortOnDropHandle::new(asking)) }
     }
 
     /// What a worker's agent said last; none before it was asked for the first time.

@@ -65,7 +65,7 @@ fn record(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> Agent
 
 fn board(agents: BTreeMap<WorkerId, AgentRecord>) -> AgentBoard {
     let last = Arc::new(RwLock::new(Arc::new(Round::new(agents, &view(), &Round::default()))));
-    AgentBoard { last, began: Instant::now(), _asking: Arc::new(Asking(tokio::spawn(async {}))) }
+    AgentBoard { last, began: Instant::now(), _asking: Arc::new(AbortOnDropHandle::new(tokio::spawn(async {}))) }
 }
 
 #[tokio::test]
@@ -143,7 +143,11 @@ async fn small_namespaces_share_what_the_large_ones_leave() {
     let rows = |table: &TableStats, shard: Option<ShardId>, namespaces: &[Namespace]| {
         let tables = BTreeMap::from([((table.shard, notes()), table.clone())]);
         let last = Arc::new(RwLock::new(Arc::new(Round { tables, ..Round::default() })));
-        let board = AgentBoard { last, began: Instant::now(), _asking: Arc::new(Asking(tokio::spawn(async {}))) };
+        let board = AgentBoard {
+            last,
+            began: Instant::now(),
+            _asking: Arc::new(AbortOnDropHandle::new(tokio::spawn(async {}))),
+        };
         board.rows_of(shard, &notes(), namespaces)
     };
     let shard = table.shard;

@@ -9,25 +9,21 @@ use atoll_proto::group::Phase;
 use atoll_proto::{Generation, GroupId};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Between two looks at whom agents say to serve; agents are asked once a second.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Goes on in a task; dropping it ends it.
-pub struct Gaps(JoinHandle<()>);
+pub struct Gaps {
+    _task: AbortOnDropHandle<()>,
+}
 
 impl Gaps {
     /// Starts it.
     pub fn start(node: CatalogNode, board: AgentBoard, metrics: Metrics) -> Self {
-        Self(tokio::spawn(watch(node, board, metrics)))
-    }
-}
-
-impl Drop for Gaps {
-    fn drop(&mut self) {
-        self.0.abort();
+        Self { _task: AbortOnDropHandle::new(tokio::spawn(watch(node, board, metrics))) }
     }
 }
 

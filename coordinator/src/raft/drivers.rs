@@ -5,14 +5,17 @@ use atoll_core::catalog::Catalog;
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::time::Duration;
-use tokio::task::{self, JoinHandle, JoinSet};
+use tokio::task::{self, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
+use tokio_util::task::AbortOnDropHandle;
 
 /// What is still open though its driver has ended, by a bug or because it could do no more, is taken up again this often.
 const TAKE_UP_EVERY: Duration = Duration::from_secs(2);
 
 /// The running tasks; dropping it ends them. Cancelled anywhere, nothing is lost: the next leader looks at the same catalog and goes on.
-pub struct Drivers(JoinHandle<()>);
+pub struct Drivers {
+    _task: AbortOnDropHandle<()>,
+}
 
 impl Drivers {
     /// Drives each of what is `open` in the catalog by a `drive` of its own. Sleeps unless this coordinator leads.
@@ -25,13 +28,11 @@ impl Drivers {
         I: Copy + Eq + Hash + Send + Sync + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        Self(tokio::spawn(async move { node.while_leading(|| drive_all(&node, &open, &drive)).await }))
-    }
-}
-
-impl Drop for Drivers {
-    fn drop(&mut self) {
-        self.0.abort();
+        Self {
+            _task: AbortOnDropHandle::new(tokio::spawn(async move {
+                node.while_leading(|| drive_all(&node, &open, &drive)).await
+            })),
+        }
     }
 }
 

@@ -4,8 +4,8 @@ use super::acknowledges;
 use crate::agents::AgentBoard;
 use crate::raft::CatalogNode;
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 /// For the catalog to take note.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
@@ -15,18 +15,18 @@ const AGAIN_AFTER: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// The running task; dropping it ends it. Cancelled anywhere, nothing is lost: the next leader goes on from the catalog's record.
-pub struct PlanRunner(JoinHandle<()>);
+pub struct PlanRunner {
+    _task: AbortOnDropHandle<()>,
+}
 
 impl PlanRunner {
     /// Starts it. It sleeps unless this coordinator leads.
     pub fn start(node: CatalogNode, board: AgentBoard) -> Self {
-        Self(tokio::spawn(async move { node.while_leading(|| begin_moves(&node, &board)).await }))
-    }
-}
-
-impl Drop for PlanRunner {
-    fn drop(&mut self) {
-        self.0.abort();
+        Self {
+            _task: AbortOnDropHandle::new(tokio::spawn(async move {
+                node.while_leading(|| begin_moves(&node, &board)).await
+            })),
+        }
     }
 }
 

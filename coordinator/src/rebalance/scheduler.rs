@@ -8,8 +8,8 @@ use atoll_core::rebalance::{Due, Policy, due};
 use atoll_proto::rebalance::{GroupPart, RebalanceReport};
 use jiff::Timestamp;
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Schedules count minutes.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -19,18 +19,18 @@ const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
 const UNHEARD_SECONDS_MAX: i64 = 30;
 
 /// The running task; dropping it ends it. Cancelled anywhere, nothing is lost: the next leader looks at the same catalog.
-pub struct Scheduler(JoinHandle<()>);
+pub struct Scheduler {
+    _task: AbortOnDropHandle<()>,
+}
 
 impl Scheduler {
     /// Starts it. It sleeps unless this coordinator leads.
     pub fn start(node: CatalogNode, rebalancer: Rebalancer) -> Self {
-        Self(tokio::spawn(async move { node.while_leading(|| follow_schedule(&node, &rebalancer)).await }))
-    }
-}
-
-impl Drop for Scheduler {
-    fn drop(&mut self) {
-        self.0.abort();
+        Self {
+            _task: AbortOnDropHandle::new(tokio::spawn(async move {
+                node.while_leading(|| follow_schedule(&node, &rebalancer)).await
+            })),
+        }
     }
 }
 

@@ -10,8 +10,9 @@ use atoll_proto::problem::ProblemCode;
 use atoll_proto::{CatalogVersion, GroupId, ShardId, WorkerId};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
-use tokio::task::{self, JoinError, JoinHandle, JoinSet};
+use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 /// While something is unsettled, look again this often: agents come back without the catalog noticing.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
@@ -24,18 +25,18 @@ const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
 
 /// The running task; dropping it ends it. Cancelled anywhere, nothing is lost: the next leader looks at the same catalog
 /// and tells the agents again.
-pub struct Settler(JoinHandle<()>);
+pub struct Settler {
+    _task: AbortOnDropHandle<()>,
+}
 
 impl Settler {
     /// Starts it. It sleeps unless this coordinator leads.
     pub fn start(node: CatalogNode, board: AgentBoard) -> Self {
-        Self(tokio::spawn(async move { node.while_leading(|| settle_all(&node, &board)).await }))
-    }
-}
-
-impl Drop for Settler {
-    fn drop(&mut self) {
-        self.0.abort();
+        Self {
+            _task: AbortOnDropHandle::new(tokio::spawn(async move {
+                node.while_leading(|| settle_all(&node, &board)).await
+            })),
+        }
     }
 }
 

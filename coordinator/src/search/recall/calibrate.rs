@@ -19,8 +19,8 @@ use atoll_proto::Namespace;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Graphs that a step walks, besides all there are.
 const WALKS: [usize; 4] = [1, 3, 8, 20];
@@ -30,12 +30,8 @@ const LOOKS: usize = 8;
 const STEP_WITHIN: Duration = Duration::from_secs(60);
 
 /// The running task; dropping it ends it.
-pub struct Calibrator(JoinHandle<()>);
-
-impl Drop for Calibrator {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+pub struct Calibrator {
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Calibrator {
@@ -43,7 +39,7 @@ impl Calibrator {
     pub fn start(searcher: Searcher) -> Option<Self> {
         let settings = &searcher.recall.settings.calibration;
         let pause = Duration::from_secs(60) / settings.queries_per_minute.max(1);
-        settings.enabled.then(|| Self(tokio::spawn(run(searcher, pause))))
+        settings.enabled.then(|| Self { _task: AbortOnDropHandle::new(tokio::spawn(run(searcher, pause))) })
     }
 }
 
