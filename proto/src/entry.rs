@@ -19,7 +19,7 @@ crate::object::only_objects!(
     CountEntries,
 );
 
-/// Metadata of an entry: any JSON object.
+/// Metadata of an entry: any JSON object. To be read through [`Plain`](crate::json::Plain).
 pub type Metadata = Map<String, Value>;
 
 /// Names one entry.
@@ -49,7 +49,7 @@ pub struct NewEntry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vector: Option<Vector>,
     /// Any JSON object.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::json::object")]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub metadata: Metadata,
     /// Words to filter by.
@@ -69,7 +69,7 @@ pub struct EntryBody {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vector: Option<Vector>,
     /// Any JSON object.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::json::object")]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub metadata: Metadata,
     /// Words to filter by.
@@ -91,7 +91,7 @@ pub struct EntryPatch {
     #[cfg_attr(feature = "openapi", schema(value_type = Vector))]
     pub vector: Option<Vector>,
     /// Merged into the metadata by RFC 7396: null removes a member.
-    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "crate::json::given", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub metadata: Option<Metadata>,
     /// Replaces the tags.

@@ -15,6 +15,7 @@ pub mod finding;
 pub mod group;
 pub mod id;
 pub mod join;
+pub mod json;
 pub mod key;
 pub mod key_namespaces;
 pub mod limits;

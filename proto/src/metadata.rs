@@ -1,5 +1,7 @@
 //! Metadata as it is stored.
 
+use crate::entry::Metadata;
+use crate::json::Plain;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -21,8 +23,8 @@ impl StoredMetadata {
 
     /// Whether it is an object with a member of this name.
     pub fn has_member(&self, name: &str) -> bool {
-        let members = serde_json::from_str::<super::entry::Metadata>(self.as_str());
-        members.is_ok_and(|members| members.contains_key(name))
+        let members = serde_json::from_str::<Plain<Metadata>>(self.as_str());
+        members.is_ok_and(|Plain(members)| members.contains_key(name))
     }
 }
 

@@ -7,6 +7,7 @@ use super::read::ALIVE;
 use super::write::{self, RowOutcome, WriteRow, WriteRule};
 use super::{ShardError, ShardTable, WorkerPool};
 use atoll_proto::entry::{EntryId, Metadata};
+use atoll_proto::json::Plain;
 use tokio::time::Instant;
 use tokio_postgres::types::Json;
 
@@ -46,7 +47,7 @@ pub async fn patch<R: Send>(
             None => RowOutcome::Missing,
             Some(row) => {
                 let version: i64 = row.try_get(0)?;
-                let Json(metadata) = row.try_get(2)?;
+                let Json(Plain(metadata)) = row.try_get(2)?;
                 let stored = Stored { value: row.try_get(1)?, metadata, tags: row.try_get(3)? };
                 if at_version.is_some_and(|wanted| wanted != version) {
                     RowOutcome::Exists(version)

@@ -10,8 +10,8 @@ use super::session::ReadSettings;
 use super::statement::{Embedding, Statement};
 use super::{Connection, ShardError, ShardTable, WorkerPool, row};
 use atoll_proto::entry::EntryId;
+use atoll_proto::metadata::StoredMetadata;
 use atoll_proto::{EntryKey, Namespace};
-use serde_json::Value;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_postgres::Row;
@@ -134,7 +134,7 @@ pub struct StoredRow {
     namespace: String,
     key: String,
     value: Option<String>,
-    metadata: Value,
+    metadata: Json<StoredMetadata>,
     tags: Vec<String>,
     embedding: Option<Embedding>,
     version: i64,
@@ -200,7 +200,7 @@ pub async fn take_over(
         };
     }
     let (namespaces, keys, values) = (column!(namespace), column!(key), column!(value));
-    let metadata: Vec<Json<&Value>> = rows.iter().map(|row| Json(&row.metadata)).collect();
+    let metadata: Vec<&Json<StoredMetadata>> = rows.iter().map(|row| &row.metadata).collect();
     let tags: Vec<Json<&Vec<String>>> = rows.iter().map(|row| Json(&row.tags)).collect();
     let (versions, created, updated, expires) =
         (column!(version), column!(created_at), column!(updated_at), column!(expires_at));

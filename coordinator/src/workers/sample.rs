@@ -6,7 +6,7 @@ use super::session::ReadSettings;
 use super::statement::Statement;
 use super::{ShardError, ShardTable, WorkerPool};
 use atoll_core::search::sample::{Sample, SampledRow};
-use serde_json::{Map, Value};
+use atoll_proto::json::Plain;
 use std::time::SystemTime;
 use tokio::time::Instant;
 use tokio_postgres::Row;
@@ -54,7 +54,7 @@ fn statement(table: &ShardTable, table_rows: u64) -> Statement {
 
 /// None of one whose metadata and tags were left out.
 fn sampled(row: &Row) -> Result<Option<SampledRow>, tokio_postgres::Error> {
-    let Some(Json(metadata)): Option<Json<Map<String, Value>>> = row.try_get(2)? else { return Ok(None) };
+    let Some(Json(Plain(metadata))) = row.try_get(2)? else { return Ok(None) };
     Ok(Some(SampledRow {
         namespace: row.try_get(0)?,
         key: row.try_get(1)?,

@@ -2,6 +2,7 @@
 
 use super::f16bin::F16Rows;
 use crate::cli::error::CommandError;
+use atoll_proto::json::Plain;
 use atoll_proto::limits;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -176,8 +177,8 @@ impl Rows {
         // Blank lines before it go along, so that the coordinator counts as the file does.
         chunk.extend((self.passed + 1..self.number).map(|_| b'\n'));
         self.passed = self.number;
-        match serde_json::from_slice::<Map<String, Value>>(&line) {
-            Ok(mut entry) => {
+        match serde_json::from_slice::<Plain<Map<String, Value>>>(&line) {
+            Ok(Plain(mut entry)) => {
                 bring_into_shape(&mut entry);
                 if let Some(vector) = vector {
                     entry.insert("vector".to_owned(), json!({ "b64": vector }));
