@@ -14,7 +14,7 @@ use atoll_core::routing::{RoutingTable, ShardRoute, WorkerRoute};
 use atoll_proto::collection::CollectionState;
 use atoll_proto::moves::WRITE_PAUSE_MS_RANGE;
 use atoll_proto::problem::ShardFailure;
-use atoll_proto::{CatalogVersion, CollectionName, Distribution, GroupId, Namespace, ShardId};
+use atoll_proto::{CatalogVersion, CollectionId, CollectionName, Distribution, GroupId, Namespace, ShardId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,6 +147,11 @@ impl Target {
         Ok(routes.iter().map(|route| route.group).collect())
     }
 
+    /// Which collection has its name in its view.
+    pub fn id(&self) -> Option<CollectionId> {
+        self.view.catalog.collection(&self.name).map(|(id, _)| id)
+    }
+
     /// The table behind a route, as agents name it: that of a shard, or of a reference collection, which belongs to none.
     pub fn table_of(&self, route: &ShardRoute) -> Option<ShardId> {
         match self.collection.settings.distribution {
@@ -189,12 +194,11 @@ impl Place {
     pub fn latest(&self, views: &Views, workers: &Workers) -> Option<Self> {
         // It was reached by a route that was asked for, and the latest one leads to the same rows.
         let latest = Target::find(views, self.table.collection(), &Grant::everything()).ok()?;
-        let distribution = latest.collection.settings.distribution;
-        // Dropped and made anew with another one, its rows lie where this route does not lead.
-        if distribution != self.table.settings.distribution {
+        // Dropped and made anew as another kind, it takes other vectors, or its rows lie where this route does not lead.
+        if latest.collection.settings.fixed_field_that_differs(&self.table.settings).is_some() {
             return None;
         }
-        match distribution {
+        match latest.collection.settings.distribution {
             Distribution::Hash => Some(latest.place(workers, latest.view.shard(self.route.shard)?)),
             Distribution::Reference => {
                 let copies = latest.view.copies();
@@ -365,16 +369,16 @@ mod tests {
     use atoll_trust::PostgresTls;
 
     /// A view of one collection.
-    fn view(distribution: Distribution) -> Arc<RoutingTable> {
+    fn view((distribution, dimensions): (Distribution, Option<u32>)) -> Arc<RoutingTable> {
         let mut catalog = testing::two_groups(&["w1", "w2"]);
         for collection in catalog.collections.values_mut() {
-            collection.settings.distribution = distribution;
+            (collection.settings.distribution, collection.settings.dimensions) = (distribution, dimensions);
         }
         Arc::new(RoutingTable::new(Arc::new(catalog), None))
     }
 
     #[tokio::test]
-    async fn a_collection_that_is_spread_otherwise_now_is_not_followed() {
+    async fn a_collection_that_is_of_another_kind_now_is_not_followed() {
         let workers = Workers::new(WorkersSettings {
             password: String::new(),
             tls: PostgresTls::off(),
@@ -382,9 +386,8 @@ mod tests {
             queue: 1,
             statement_timeout: Duration::from_secs(1),
         });
-        for (before, now) in
-            [(Distribution::Hash, Distribution::Reference), (Distribution::Reference, Distribution::Hash)]
-        {
+        let (hash, reference) = ((Distribution::Hash, Some(3)), (Distribution::Reference, Some(3)));
+        for (before, now) in [(hash, reference), (reference, hash), (hash, (Distribution::Hash, None))] {
             let (tell, views) = watch::channel(view(before));
             let name = views.borrow().catalog.collections.values().next().unwrap().name.clone();
             let target = Target::find(&views, &name, &Grant::everything()).unwrap();

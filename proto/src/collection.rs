@@ -147,6 +147,24 @@ impl SettingsError {
 }
 
 impl CollectionSettings {
+    /// The first setting that can't change and differs: tables would have to be written anew.
+    pub fn fixed_field_that_differs(&self, asked: &Self) -> Option<&'static str> {
+        let Self { dimensions, metric, vector_type, distribution, durability: _, index: _, ttl_seconds: _ } = self;
+        if *dimensions != asked.dimensions {
+            return Some("dimensions");
+        }
+        if *metric != asked.metric {
+            return Some("metric");
+        }
+        if *vector_type != asked.vector_type {
+            return Some("vector_type");
+        }
+        if *distribution != asked.distribution {
+            return Some("distribution");
+        }
+        None
+    }
+
     /// What a fresh cluster's `memory_entries` has: 384 dimensions, cosine.
     pub fn memory_entries() -> Self {
         Self {

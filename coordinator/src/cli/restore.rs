@@ -125,10 +125,7 @@ async fn make(client: &Client, saved: &SavedCollection) -> Result<(), CommandErr
         Err(error) if error.is(ProblemCode::CollectionNotFound) => return put().await,
         Err(error) => return Err(error),
     };
-    let kind = |settings: &CollectionSettings| {
-        (settings.dimensions, settings.metric, settings.vector_type, settings.distribution)
-    };
-    if kind(&there) != kind(&saved.settings) {
+    if there.fixed_field_that_differs(&saved.settings).is_some() {
         return Err(CommandError::Failed(format!(
             "there is a collection {} of other dimensions, metric, vector_type or distribution; drop it first, or leave it out by --collection",
             saved.name

@@ -1,7 +1,8 @@
 //! Writing entries of one shard: one statement for a whole batch, the rows as arrays, in one transaction and one flight.
 //!
 //! The statement writes what it may and says what became of each row; a row that its rule forbids is left alone and does not
-//! disturb the others. Rows are written in the order of their ids, so that two batches wait for each other, not for both.
+//! disturb the others. Rows are written in the order of their ids, so that two batches wait for each other, not for both. But a batch of which only some
+//! rows have vectors locks those that exist before it makes any: where it and another make the same new entry, PostgreSQL may have to end one, which is tried again.
 
 use super::flight::{Bound, Written};
 use super::idempotency::{Replay, Ticket, in_transaction};

@@ -222,9 +222,8 @@ impl Writer {
 
     /// The collection as it is now, unless it was dropped since: another one may have its name.
     fn still(&self, before: &Target) -> Result<Target, RequestError> {
-        let id = |target: &Target| target.view.catalog.collection(&target.name).map(|(id, _)| id);
         let now = Target::find(&self.views, &before.name, &before.grant)?;
-        if id(&now) == id(before) { Ok(now) } else { Err(RequestError::CollectionNotFound(before.name.clone())) }
+        if now.id() == before.id() { Ok(now) } else { Err(RequestError::CollectionNotFound(before.name.clone())) }
     }
 
     /// Writes a batch, again while its worker can't be reached. It has a name, under which it is written once however often it is sent.

@@ -98,7 +98,12 @@ impl Writer {
         }
         let waiting = timeout_at(deadline, self.reference_writers.clone().lock_owned());
         let Ok(place) = waiting.await else { return Err(RequestError::Deadline) };
+        let before = target.id();
         target.view = self.views.borrow().clone();
+        if target.id().is_some_and(|now| Some(now) != before) {
+            // Dropped and made anew meanwhile: what is to be written was checked for the one that is gone.
+            return Err(RequestError::CollectionNotFound(target.name.clone()));
+        }
         let known = target.view.catalog.collection(&target.name);
         let (Some((collection, _)), Some(first)) = (known, target.view.reference()) else { return Ok(None) };
         let first = target.place(&self.workers, first);

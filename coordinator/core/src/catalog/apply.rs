@@ -240,7 +240,7 @@ impl Catalog {
         if known.state == CollectionState::Dropping {
             return Outcome::Refused(Refusal::BeingDropped { name });
         }
-        if let Some(field) = fixed_field_that_differs(&known.settings, &settings) {
+        if let Some(field) = known.settings.fixed_field_that_differs(&settings) {
             return Outcome::Refused(Refusal::SettingsConflict { name, field: field.to_owned() });
         }
         if known.settings != settings {
@@ -292,25 +292,6 @@ fn worker_of(worker: RegisterWorker, group: GroupId) -> Worker {
         worker;
     let (capacity, replaced) = (capacity.max(1), BTreeSet::new());
     Worker { uid, name, group, mode, agent_url, postgres, facts, capacity, replaced }
-}
-
-/// The first setting that can't change and differs: tables would have to be written anew.
-fn fixed_field_that_differs(known: &CollectionSettings, asked: &CollectionSettings) -> Option<&'static str> {
-    let CollectionSettings { dimensions, metric, vector_type, distribution, durability: _, index: _, ttl_seconds: _ } =
-        known;
-    if *dimensions != asked.dimensions {
-        return Some("dimensions");
-    }
-    if *metric != asked.metric {
-        return Some("metric");
-    }
-    if *vector_type != asked.vector_type {
-        return Some("vector_type");
-    }
-    if *distribution != asked.distribution {
-        return Some("distribution");
-    }
-    None
 }
 
 #[cfg(test)]
