@@ -317,6 +317,10 @@ impl Config {
                 return refuse(key, ONLY_LOOPBACK);
             }
         }
+        let is_told_open = self.postgres.advertise_host.as_deref().is_some_and(|host| !is_this_machine(host));
+        if is_told_open && !encrypted && !self.insecure {
+            return refuse("postgres.advertise_host", ONLY_LOOPBACK);
+        }
         if self.postgres.data_dir.is_some() || self.postgres.bin.is_some() {
             return refuse(
                 "postgres.data_dir",

@@ -106,9 +106,9 @@ pub fn authorize(
 
 impl Caller {
     /// Whether the key that let the request in is still worth something, by a later catalog: what takes long is asked that meanwhile.
-    pub fn is_still_let_in(&self, catalog: &Catalog, now_s: i64) -> bool {
+    pub fn is_still_let_in(&self, catalog: &Catalog, strangers_reach_it: bool, now_s: i64) -> bool {
         let key = self.key.and_then(|id| catalog.keys.get(&id));
-        catalog.keys.is_empty() || key.is_some_and(|key| !key.is_expired(now_s))
+        (catalog.keys.is_empty() && !strangers_reach_it) || key.is_some_and(|key| !key.is_expired(now_s))
     }
 }
 
@@ -233,11 +233,14 @@ mod tests {
         let (key, other) = (NewKey::random(), NewKey::random());
         let keys = [(&key, KeyAccess::Write, Some(100)), (&other, KeyAccess::Admin, None)];
         let caller = authorize(&catalog(&keys), Some(header(&key).as_bytes()), Some(KeyAccess::Read), || 0).unwrap();
-        assert!(caller.is_still_let_in(&catalog(&keys), 99) && !caller.is_still_let_in(&catalog(&keys), 100));
-        assert!(!caller.is_still_let_in(&catalog(&keys[1..]), 0), "it was removed");
-        assert!(caller.is_still_let_in(&Catalog::default(), 0), "nobody is asked any more");
+        assert!(
+            caller.is_still_let_in(&catalog(&keys), false, 99) && !caller.is_still_let_in(&catalog(&keys), false, 100)
+        );
+        assert!(!caller.is_still_let_in(&catalog(&keys[1..]), false, 0), "it was removed");
+        assert!(caller.is_still_let_in(&Catalog::default(), false, 0), "nobody is asked any more");
+        assert!(!caller.is_still_let_in(&Catalog::default(), true, 0), "where strangers come nobody is let in then");
         let nobody = Caller { key: None, grant: Grant::everything() };
-        assert!(nobody.is_still_let_in(&Catalog::default(), 0));
-        assert!(!nobody.is_still_let_in(&catalog(&keys), 0), "from the first key on everybody needs one");
+        assert!(nobody.is_still_let_in(&Catalog::default(), false, 0));
+        assert!(!nobody.is_still_let_in(&catalog(&keys), false, 0), "from the first key on everybody needs one");
     }
 }

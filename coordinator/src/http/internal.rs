@@ -109,13 +109,17 @@ async fn remove(State(node): State<CatalogNode>, headers: HeaderMap, body: Bytes
 
 /// Noted whatever becomes of it: who keeps an eye on keys has to hear of one that no key allowed.
 async fn recover_key(State(node): State<CatalogNode>, body: Bytes) -> Answer {
-    let done = match parsed(&body) {
-        Ok(asked) => keys::recover(&node, asked, Instant::now() + RECOVER_WITHIN).await,
-        Err(error) => Err(error),
-    };
-    let status = done.as_ref().map_or_else(|error| error.status(), Response::status);
-    audit::note(&Method::POST, RECOVER_PATH, "the cluster secret", status);
-    done
+    // A task of its own: the catalog takes the key also if who asked goes away.
+    let recovering = tokio::spawn(async move {
+        let done = match parsed(&body) {
+            Ok(asked) => keys::recover(&node, asked, Instant::now() + RECOVER_WITHIN).await,
+            Err(error) => Err(error),
+        };
+        let status = done.as_ref().map_or_else(|error| error.status(), Response::status);
+        audit::note(&Method::POST, RECOVER_PATH, "the cluster secret", status);
+        done
+    });
+    recovering.await.expect("it neither panics nor is cancelled")
 }
 
 async fn health(State(node): State<CatalogNode>) -> Response {

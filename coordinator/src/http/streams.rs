@@ -133,7 +133,7 @@ impl Import {
 
 /// Streams last: a key that goes meanwhile takes them with it.
 fn is_still_let_in(app: &App, caller: &Caller) -> bool {
-    caller.is_still_let_in(&app.node.view().catalog, Timestamp::now().as_second())
+    caller.is_still_let_in(&app.node.view().catalog, app.strangers_reach_it, Timestamp::now().as_second())
 }
 
 pub(super) fn take_place(app: &App) -> Answer<OwnedSemaphorePermit> {

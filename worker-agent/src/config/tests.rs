@@ -63,6 +63,7 @@ fn open_addresses_need_insecure() {
         GOOD.replace("http://127.0.0.1:7750", "http://10.0.0.1:7750"),
         format!("{GOOD}host = \"10.0.0.1\"\n"),
         format!("{external}host = \"db.example.com\"\n"),
+        format!("{external}advertise_host = \"10.0.0.5\"\n"),
     ] {
         assert!(load(&open).unwrap_err().to_string().contains("insecure = true"), "{open}");
         load(&format!("insecure = true\n{open}")).unwrap();
