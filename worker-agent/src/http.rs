@@ -211,7 +211,7 @@ fn problem(error: &ApplyError) -> Problem {
     let code = match error {
         ApplyError::Stale { .. } => ProblemCode::StalePlan,
         ApplyError::NotOurs { .. } => ProblemCode::Forbidden,
-        ApplyError::NotReady { .. } => ProblemCode::ShardUnavailable,
+        ApplyError::NotReady { .. } | ApplyError::OtherDatabase { .. } => ProblemCode::ShardUnavailable,
         ApplyError::Conflict { .. } => ProblemCode::AlreadyExists,
         ApplyError::Postgres { source } => match source {
             PgError::Unreachable { .. } | PgError::Slow { .. } => ProblemCode::ShardUnavailable,
@@ -222,6 +222,7 @@ fn problem(error: &ApplyError) -> Problem {
         ApplyError::Conflict { source } => source.to_string(),
         ApplyError::Stale { .. }
         | ApplyError::NotOurs { .. }
+        | ApplyError::OtherDatabase { .. }
         | ApplyError::NotReady { .. }
         | ApplyError::Postgres { .. } => error.to_string(),
     };

@@ -22,6 +22,9 @@ pub struct Identity {
     /// them, or the worker's uid where that may not be read: then the claim in the database counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<String>,
+    /// Whether its database was ever made as a desired state says. From then on one that was not is another.
+    #[serde(default)]
+    pub shaped: bool,
 }
 
 /// A worker's place in its cluster.
@@ -63,7 +66,8 @@ impl Identity {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|source| IdentityError::Damaged { path: path.to_owned(), source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let identity = Self { uid: random_hex::<16>(), membership: None, facts: None, server: None };
+                let identity =
+                    Self { uid: random_hex::<16>(), membership: None, facts: None, server: None, shaped: false };
                 identity.keep(path)?;
                 Ok(identity)
             }
@@ -132,7 +136,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("w1.identity");
         std::fs::write(&path, r#"{"uid":"7f"}"#).unwrap();
-        let identity = Identity { uid: "7f".to_owned(), membership: None, facts: None, server: None };
+        let identity = Identity { uid: "7f".to_owned(), membership: None, facts: None, server: None, shaped: false };
         assert_eq!(Identity::load_or_make(&path).unwrap(), identity);
     }
 

@@ -183,6 +183,11 @@ impl Worker {
         })
     }
 
+    /// Keeps that its database was shaped, on disk first.
+    pub fn keep_shaped(&self) -> Result<(), IdentityError> {
+        self.change(|identity| identity.shaped = true)
+    }
+
     /// Keeps what coordinators are told of the server, on disk first.
     pub fn keep_facts(&self, facts: PostgresFacts) -> Result<(), IdentityError> {
         self.change(|identity| identity.facts = Some(facts))

@@ -45,6 +45,8 @@ pub struct Progress {
     finished: Option<Finished>,
     failed: Option<Failed>,
     failed_rewrite: Option<FailedRewrite>,
+    /// Whether tables may have been made durable that standbys have not confirmed; none before the first look.
+    unconfirmed: Option<bool>,
     /// The failure that was logged last: the same again, every few seconds, is not worth a line.
     told: String,
 }
@@ -98,6 +100,15 @@ pub enum ApplyError {
         ours: String,
         /// Whom the state is for.
         theirs: String,
+    },
+    /// The worker's shards are not in it, and would be made empty.
+    #[error(
+        "database `{database}` is not the one that this worker has had: it holds nothing of Atoll's. See to `postgres.database` and the \
+         server's address, or restore the database; to go on with empty shards, set `shaped` to false in the identity file and start the agent anew"
+    )]
+    OtherDatabase {
+        /// Its name.
+        database: String,
     },
     /// The server does not answer, or may not be a worker.
     #[error("the server is not ready: {reason}")]
@@ -179,7 +190,10 @@ impl Applier {
                 tracing::debug!(catalog_version, error = text, "desired state not applied yet");
                 self.worker.status.apply_failed(text);
             }
-            ApplyError::NotOurs { .. } | ApplyError::Conflict { .. } | ApplyError::Postgres { .. } => {
+            ApplyError::NotOurs { .. }
+            | ApplyError::OtherDatabase { .. }
+            | ApplyError::Conflict { .. }
+            | ApplyError::Postgres { .. } => {
                 if progress.told != text {
                     tracing::error!(catalog_version, error = text, "desired state not applied");
                     progress.told.clone_from(&text);
@@ -217,13 +231,20 @@ impl Applier {
             if desired.catalog_version < row.begun {
                 return Err(ApplyError::Stale { given: desired.catalog_version, begun: row.begun });
             }
+            // An agent before this one may have left off anywhere.
+            progress.unconfirmed.get_or_insert(row.applied != Some(row.begun));
+        } else if self.worker.identity().shaped {
+            return Err(ApplyError::OtherDatabase { database: self.worker.config.postgres.database.clone() });
         }
         progress.finished = None;
         applied::begin(&session, &desired.cluster_id, desired.catalog_version).await?;
+        if let Err(error) = self.worker.keep_shaped() {
+            tracing::error!(error = chain(&error), "it cannot be kept that the database was shaped");
+        }
         self.adopt(&session).await?;
         let serving = desired.shards.iter().map(|shard| shard_schema(shard.shard, shard.generation));
         moving::copy::disown(&session, &serving.collect::<Vec<String>>()).await?;
-        let shaped = self.shape(&session, desired, &mut progress.failed_rewrite).await;
+        let shaped = self.shape(&session, desired, progress).await;
         // A step that fails again and again must not hold up what goes on beside this. The same state again is no news there.
         if shaped.is_ok() || self.current.borrow().as_deref() != Some(desired) {
             self.current.send_replace(Some(Arc::new(desired.clone())));
@@ -243,8 +264,9 @@ impl Applier {
         &self,
         session: &Session,
         desired: &DesiredState,
-        failed_rewrite: &mut Option<FailedRewrite>,
+        Progress { failed_rewrite, unconfirmed, .. }: &mut Progress,
     ) -> Result<usize, ApplyError> {
+        shape::end_orphans(session).await?;
         let mut wanted = desired.clone();
         // What this server has retired belongs, or will belong, to another group: made anew it would take writes that nobody finds. What
         // exists is read first, so that a schema which is retired in between is in one of the two.
@@ -257,6 +279,8 @@ impl Applier {
             plan.put_off_rewrites(&failed.error);
         }
         let rewrites = plan.rewrites();
+        let unconfirmed = unconfirmed.get_or_insert(false);
+        *unconfirmed |= plan.makes_durable();
         let Plan { schemas: plans, conflicts } = plan;
         let schemas = plans.len();
         let shaped = shape_all(&self.worker.target(), plans, desired.catalog_version, &self.asked).await;
@@ -271,11 +295,15 @@ impl Applier {
         if let Some(source) = conflicts.into_iter().next() {
             return Err(ApplyError::Conflict { source });
         }
-        // Once this is told nobody remembers what was dropped: a standby that took over without the drop would show it again.
-        if !desired.dropping.is_empty() && !applied::is_on_standbys(&self.worker.target(), session).await? {
-            let reason = "too few standbys have confirmed what was dropped".to_owned();
+        // Once this is told nobody remembers what was dropped: a standby that took over without the drop would show it again. And one without the
+        // rows of a table that was made durable would show it empty.
+        if (*unconfirmed || !desired.dropping.is_empty())
+            && !applied::is_on_standbys(&self.worker.target(), session).await?
+        {
+            let reason = "too few standbys have confirmed what was dropped, or made durable".to_owned();
             return Err(ApplyError::NotReady { reason });
         }
+        *unconfirmed = false;
         Ok(schemas)
     }
 

@@ -23,6 +23,12 @@ impl Plan {
         steps.any(|step| matches!(step, Step::SetDurability { .. }))
     }
 
+    /// Whether rows that are on this server alone are to be on its standbys too.
+    pub fn makes_durable(&self) -> bool {
+        let mut steps = self.schemas.iter().flat_map(|schema| &schema.steps);
+        steps.any(|step| matches!(step, Step::SetDurability { logged: true, .. }))
+    }
+
     /// Leaves such tables alone, because of what failed before.
     pub fn put_off_rewrites(&mut self, failure: &str) {
         for SchemaPlan { schema, steps } in &mut self.schemas {

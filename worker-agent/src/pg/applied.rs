@@ -56,7 +56,7 @@ pub async fn is_on_standbys(target: &Target, session: &Session) -> Result<bool, 
         "set local application_name = '{CONFIRMING}'; set local synchronous_commit = on;
          select pg_logical_emit_message(true, 'atoll', '')"
     );
-    let confirming = session.run("have standbys confirm what was dropped", &statements);
+    let confirming = session.run("have standbys confirm what was done", &statements);
     if let Ok(done) = tokio::time::timeout(CONFIRM_LIMIT, confirming).await {
         return done.map(|()| true);
     }

@@ -8,6 +8,20 @@ use crate::pg::session::Session;
 
 /// New tables in one transaction: few commits, and few locks held at once. A table comes with all its indexes or not at all.
 const CREATED_PER_TRANSACTION: usize = 16;
+/// First half of the number of the advisory lock that each step shares; the second is 0. Builds and coordinators have others for theirs.
+const STEP_CLASS: i32 = 0x6174_6f73;
+
+/// Ends the steps that nobody waits for any more, and returns when they are over. PostgreSQL carries out and commits a statement whose client has
+/// died: a table would lose its log after the next agent has found it with one.
+pub async fn end_orphans(session: &Session) -> Result<(), PgError> {
+    let statements = format!(
+        "select pg_terminate_backend(pid) from pg_locks
+          where locktype = 'advisory' and classid = {STEP_CLASS} and objid = 0 and pid <> pg_backend_pid()
+            and database = (select oid from pg_database where datname = current_database());
+         select pg_advisory_xact_lock({STEP_CLASS}, 0)"
+    );
+    session.run("end what an agent began before", &statements).await
+}
 
 /// Does the plan's steps in order. A step that changes what is there is a transaction of its own, and one that fails does not
 /// keep back those after it; the first error is told.
@@ -16,7 +30,8 @@ pub async fn carry_out(session: &Session, plan: &SchemaPlan) -> Result<(), PgErr
     let runs = plan.steps.chunk_by(|one, next| send_away(one).is_none() && send_away(next).is_none());
     let mut first_error = None;
     for steps in runs.flat_map(|run| run.chunks(CREATED_PER_TRANSACTION)) {
-        let statements: String = steps.iter().map(|step| statement(&plan.schema, step)).collect();
+        let mut statements = format!("select pg_advisory_xact_lock_shared({STEP_CLASS}, 0);\n");
+        statements.extend(steps.iter().map(|step| statement(&plan.schema, step)));
         let table = ddl::qualified(&plan.schema, steps[0].table());
         let who = send_away(&steps[0]).unwrap_or(SendAway::Nobody);
         match patience::run(session, &what, &statements, &table, who).await {

@@ -7,6 +7,7 @@ mod follows_and_takes_over;
 mod grants_no_more;
 mod keeps_connections;
 mod keeps_it_running;
+mod keeps_to_its_data;
 mod makes_do_with_few_rights;
 mod makes_way;
 mod refuses_late_orders;

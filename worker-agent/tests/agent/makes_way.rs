@@ -5,7 +5,6 @@ use crate::support::{Place, collection, desired};
 use atoll_agent::pg::applied::is_on_standbys;
 use atoll_proto::agent::{AgentStatus, TableStats};
 use atoll_proto::{CatalogVersion, ShardId};
-use cluster_tests::poll;
 
 const LIMIT: std::time::Duration = std::time::Duration::from_secs(30);
 
@@ -111,14 +110,7 @@ async fn a_drop_is_not_done_before_standbys_have_it() {
     let owner = place.owner().connect(LIMIT).await.unwrap();
     assert!(is_on_standbys(&place.owner(), &owner).await.unwrap(), "there are none to wait for");
 
-    owner.run("count", "alter system set synchronous_standby_names = 'ANY 1 (nobody)'").await.unwrap();
-    owner.run("reload", "select pg_reload_conf()").await.unwrap();
-    poll::until("the server to count standbys", LIMIT, async || {
-        let probe = place.owner().connect(LIMIT).await.unwrap();
-        let confirmed = is_on_standbys(&place.owner(), &probe).await.unwrap();
-        if confirmed { Err("a commit does not wait".to_owned()) } else { Ok(()) }
-    })
-    .await;
+    place.count_standbys("ANY 1 (nobody)").await;
 
     // What only makes tables does not wait.
     let made = desired(3, vec![memories.clone(), notes.clone()], Vec::new());
@@ -137,8 +129,7 @@ async fn a_drop_is_not_done_before_standbys_have_it() {
     assert!(row.get::<_, bool>(0), "it is dropped here all the same");
     assert!(row.get::<_, i64>(1) <= 1, "waits do not pile up");
 
-    owner.run("count", "alter system reset synchronous_standby_names").await.unwrap();
-    owner.run("reload", "select pg_reload_conf()").await.unwrap();
+    place.count_standbys("").await;
     place.until_applied(&agent, 4).await;
     agent.stop();
 }

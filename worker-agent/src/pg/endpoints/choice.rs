@@ -113,7 +113,13 @@ mod tests {
     const UID: &str = "uid";
 
     fn identity(server: Option<&str>) -> Identity {
-        Identity { uid: UID.to_owned(), membership: None, facts: None, server: server.map(str::to_owned) }
+        Identity {
+            uid: UID.to_owned(),
+            membership: None,
+            facts: None,
+            server: server.map(str::to_owned),
+            shaped: false,
+        }
     }
 
     fn server(timeline: Option<u32>, system: Option<&str>, worker: Option<&str>) -> Seen {

@@ -180,6 +180,20 @@ impl Place {
         self.until(agent, &what, |status| (status.applied == Some(CatalogVersion(version))).then(|| status.clone()))
             .await
     }
+
+    /// Sets `synchronous_standby_names` to standbys that are not there, or to none, and waits until commits go by it.
+    pub(crate) async fn count_standbys(&self, names: &str) {
+        let limit = Duration::from_secs(30);
+        let owner = self.owner().connect(limit).await.unwrap();
+        owner.run("count", &format!("alter system set synchronous_standby_names = '{names}'")).await.unwrap();
+        owner.run("reload", "select pg_reload_conf()").await.unwrap();
+        cluster_tests::poll::until("the server to count standbys, or none", limit, async || {
+            let probe = self.owner().connect(limit).await.unwrap();
+            let confirmed = atoll_agent::pg::applied::is_on_standbys(&self.owner(), &probe).await.unwrap();
+            if confirmed == names.is_empty() { Ok(()) } else { Err(format!("confirmed: {confirmed}")) }
+        })
+        .await;
+    }
 }
 
 impl Drop for Place {
