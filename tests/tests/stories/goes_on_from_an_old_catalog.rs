@@ -95,7 +95,9 @@ async fn a_group_goes_on_with_the_longest_log() {
     whole(&client).await;
     write(&client, "c", &mut acknowledged).await;
     holds(&client, "c", &acknowledged).await;
-    cluster.finish(&[&["this data was put back to an earlier state", STARTING][..], &PRIMARY_LOSS, &WORKER_LOSS].concat()).await;
+    cluster
+        .finish(&[&["this data was put back to an earlier state", STARTING][..], &PRIMARY_LOSS, &WORKER_LOSS].concat())
+        .await;
 }
 
 /// Copies the coordinator's folder while it does not run.
