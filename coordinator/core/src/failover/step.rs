@@ -14,7 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 const REACHABLE_MS: u64 = 2_000;
 /// A primary that stops for another has so long, in milliseconds.
 const HAND_OVER_MS: u64 = 2_000;
-/// Those among whom the one is that shall take over are waited for so long while they are fenced, in milliseconds.
+/// One that is still at it, so long: it may be sending what no standby has, and would be too late for the fence.
+const STOPPING_MS: u64 = 5_000;
+/// Others than the old primary are waited for so long while they are fenced, where one of them shall take over, in milliseconds.
 const WISH_MS: u64 = 3_000;
 /// A candidate that says nothing for so long is given up, in milliseconds.
 const CANDIDATE_SILENT_MS: u64 = 1_500;
@@ -61,15 +63,15 @@ pub enum Step {
 pub fn next_step(record: &GroupRecord, seen: &Observed) -> Step {
     match record.phase {
         Phase::Steady => steady(record, seen).map_or(Step::Wait, Step::Record),
-        Phase::HandingOver { to } => match (has_all(record, seen, to), seen.phase_ms >= HAND_OVER_MS) {
+        Phase::HandingOver { to } => match (has_all(record, seen, to), seen.phase_ms >= hand_over_ms(record, seen)) {
             (true, _) => Step::Record(Change::Fence { wish: Some(to) }),
-            // What only the old primary has is not given up for a switchover: it is waited for, and takes over again if it has more.
-            (false, true) => Step::Record(Change::Fence { wish: Some(record.primary) }),
+            // Without a wish: what only the old primary has is not given up for a switchover.
+            (false, true) => Step::Record(Change::Fence { wish: None }),
             (false, false) => Step::Wait,
         },
         Phase::Fencing { wish } => match most_advanced(record, seen, wish) {
             // Others may be as far and quicker to say so, the old primary among them.
-            Some(candidate) if wish.is_some_and(|wish| wish != candidate && is_awaited(record, seen, wish)) => {
+            Some(candidate) if wish.is_some_and(|wish| wish != candidate) && others_are_awaited(record, seen) => {
                 Step::Wait
             }
             Some(candidate) => Step::Record(Change::Promote { candidate }),
@@ -188,6 +190,12 @@ fn stamp(record: &GroupRecord, seen: &Observed) -> Option<Change> {
     (seen.stamp_is_due && !stamps.is_empty()).then_some(Change::Stamp { stamps, keeps_version: true })
 }
 
+/// How long a primary has to hand over. While its server stops, an agent answers and has nothing new to tell.
+fn hand_over_ms(record: &GroupRecord, seen: &Observed) -> u64 {
+    let is_at_it = |heard: &Heard| heard.age_ms < REACHABLE_MS && heard.report.server != Server::Detached;
+    if seen.heard.get(&record.primary.worker).is_some_and(is_at_it) { STOPPING_MS } else { HAND_OVER_MS }
+}
+
 /// Whether the primary has stopped and this standby has all of its log.
 fn has_all(record: &GroupRecord, seen: &Observed, to: Disk) -> bool {
     let position = |disk: Disk| {
@@ -224,17 +232,12 @@ fn most_advanced(record: &GroupRecord, seen: &Observed, wish: Option<Disk>) -> O
     wished.or_else(|| equals.next()).filter(|_| fenced.len() >= record.answers_needed())
 }
 
-/// Whether the old primary, if it is wished for, or else another may yet say how far it is: nobody waits long for that.
-fn is_awaited(record: &GroupRecord, seen: &Observed, wish: Disk) -> bool {
+/// Whether another than the old primary may yet say how far it is: nobody waits long for that.
+fn others_are_awaited(record: &GroupRecord, seen: &Observed) -> bool {
     let has_said =
         |heard: &Heard| heard.report.generation == record.generation && heard.report.server == Server::Detached;
-    let heard = |disk: Disk| seen.heard.get(&disk.worker);
-    let may_say = match wish == record.primary {
-        // While its server stops, an agent answers and has nothing new to tell.
-        true => heard(wish).is_some_and(|heard| heard.age_ms < REACHABLE_MS && !has_said(heard)),
-        false => record.voting_standbys().any(|disk| would_answer(seen, disk) && !heard(disk).is_some_and(has_said)),
-    };
-    seen.phase_ms < WISH_MS && may_say
+    let is_awaited = |disk: Disk| would_answer(seen, disk) && !seen.heard.get(&disk.worker).is_some_and(has_said);
+    seen.phase_ms < WISH_MS && record.voting_standbys().any(is_awaited)
 }
 
 /// The generation belongs to the candidate. If it does not become the primary, the next generation goes to whom it may.

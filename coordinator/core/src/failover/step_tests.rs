@@ -173,23 +173,15 @@ fn a_switchover_waits_for_the_whole_log_and_not_for_ever() {
     assert_eq!(next_step(&handing, &seen(&[primary(&[2]), has(99)])), Step::Wait);
     assert_eq!(next_step(&handing, &seen(&[stopped.clone(), has(98)])), Step::Wait);
     assert_eq!(next_step(&handing, &seen(&[stopped.clone(), has(99)])), fence);
-    let for_the_old_one = Step::Record(Change::Fence { wish: Some(disk(1)) });
+    let without_wish = Step::Record(Change::Fence { wish: None });
     let late = Observed { phase_ms: HAND_OVER_MS, ..seen(&[stopped, has(98)]) };
-    assert_eq!(next_step(&handing, &late), for_the_old_one, "what only the primary has may be a local write");
-}
-
-#[test]
-fn a_primary_that_could_not_hand_over_in_time_has_a_moment_to_stop() {
-    let fencing = record(Phase::Fencing { wish: Some(disk(1)) });
-    let detached = |worker, lsn| report(worker, Server::Detached, (3, lsn));
-    let promote = |worker| Step::Record(Change::Promote { candidate: disk(worker) });
-    let stops = Report { generation: Generation(3), age_ms: 2_500, ..report(1, Server::Primary, (3, 99)) };
-    let mut stopping = seen(&[stops, detached(2, 80), detached(3, 70)]);
-    assert_eq!(next_step(&fencing, &stopping), Step::Wait);
-    assert_eq!(next_step(&fencing, &seen(&[detached(1, 99), detached(2, 80), detached(3, 70)])), promote(1));
-    assert_eq!(next_step(&fencing, &Observed { phase_ms: WISH_MS, ..stopping.clone() }), promote(2));
-    stopping.heard.entry(WorkerId(1)).and_modify(|heard| heard.age_ms = REACHABLE_MS);
-    assert_eq!(next_step(&fencing, &stopping), promote(2), "its agent is gone");
+    assert_eq!(next_step(&handing, &late), without_wish, "what only the primary has may be a local write");
+    let mut sending =
+        Observed { phase_ms: HAND_OVER_MS, ..seen(&[Report { age_ms: 2_000, ..primary(&[2]) }, has(98)]) };
+    assert_eq!(next_step(&handing, &sending), Step::Wait, "the standbys alone would be enough for the fence");
+    assert_eq!(next_step(&handing, &Observed { phase_ms: STOPPING_MS, ..sending.clone() }), without_wish);
+    sending.heard.entry(WorkerId(1)).and_modify(|heard| heard.age_ms = REACHABLE_MS);
+    assert_eq!(next_step(&handing, &sending), without_wish, "its agent is gone");
 }
 
 #[test]
