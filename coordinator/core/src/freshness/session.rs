@@ -67,12 +67,19 @@ impl SessionToken {
     ///
     /// A position that could not be read gives way to one that was read later on the same primary: what had become visible by then lies
     /// below that, whatever its own position was. Else it would stay for ever, and nothing would be known to show it.
+    ///
+    /// What a late coordinator wrote to a server that is the primary once more has a position of an earlier generation. It lies behind all that
+    /// is named, and nobody knows where.
     #[must_use]
     pub fn followed_by(&self, later: &Self) -> Self {
         let mut token = self.clone();
         for (group, position) in &later.positions {
-            if token.of(*group) == Some(Position { lsn: Lsn::UNKNOWN, ..*position }) {
-                token.positions.remove(group);
+            match token.of(*group) {
+                Some(named) if named.generation > position.generation => {
+                    token.positions.insert(*group, Position { lsn: Lsn::UNKNOWN, ..named });
+                }
+                Some(named) if named.lsn == Lsn::UNKNOWN => _ = token.positions.remove(group),
+                Some(_) | None => {}
             }
             token.add(*group, *position, later.catalog);
         }
@@ -210,6 +217,11 @@ mod tests {
         assert_eq!(sent.followed_by(&later), expected, "group 6: of two of one request nobody knows the order");
         assert_eq!(sent.followed_by(&SessionToken::default()), sent);
         assert_eq!(SessionToken::default().followed_by(&later), later);
+    }
+
+    #[test]
+    fn what_a_late_coordinator_wrote_is_not_taken_for_older() {
+        assert_eq!(token(&[(1, 3, 100)]).followed_by(&token(&[(1, 1, 200)])), token(&[(1, 3, Lsn::UNKNOWN.0)]));
     }
 
     #[test]
