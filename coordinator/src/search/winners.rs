@@ -112,7 +112,7 @@ impl Fetching<'_> {
             for candidate in next {
                 let id = (candidate.row.namespace.clone(), candidate.row.key.clone());
                 let entry = stored.remove(&(candidate.place, id));
-                fetched.take(candidate, entry, &query);
+                fetched.take(candidate, entry, &query, self.fan_out.vectors_later);
             }
             let Fetched { candidates, failed, .. } = &mut fetched;
             let lost = |candidate: &Candidate| failed.contains_key(&candidate.place);
@@ -176,8 +176,8 @@ impl Fetching<'_> {
 }
 
 impl Fetched {
-    /// Takes what is stored of a candidate now, if it is.
-    fn take(&mut self, mut candidate: Candidate, entry: Option<Entry>, query: &Query<'_>) {
+    /// Takes what is stored of a candidate now, if it is. `is_rough`: its distance so far is the worker's.
+    fn take(&mut self, mut candidate: Candidate, entry: Option<Entry>, query: &Query<'_>, is_rough: bool) {
         let Some(Entry { value, metadata, tags, version, vector: Some(vector), .. }) = entry else {
             // Of a shard that failed nothing is known.
             let went = !self.failed.contains_key(&candidate.place);
@@ -185,7 +185,13 @@ impl Fetched {
             return;
         };
         let distance = query.distance(vector.as_slice());
-        candidate.receded = distance - candidate.row.distance > workers_noise(candidate.row.distance);
+        let noise = match (is_rough, version == candidate.row.version) {
+            (false, _) => 0.0,
+            (true, true) => workers_noise(query.magnitude(vector.as_slice(), distance)),
+            // It was written: in doubt it has moved.
+            (true, false) => workers_noise(distance),
+        };
+        candidate.receded = distance - candidate.row.distance > noise;
         self.receded |= candidate.receded;
         self.changed |= candidate.receded || version != candidate.row.version;
         (candidate.row.distance, candidate.row.version) = (distance, version);
@@ -210,7 +216,32 @@ pub(super) fn short_reason(hits: usize, k: usize, something_missing: bool, cut_b
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+    use serde_json::json;
+
+    /// Whether an entry that was found at version 1 and this distance counts as having moved away.
+    fn receded(query: &Query<'_>, found_at: f64, is_rough: bool, vector: [f32; 2], version: i64) -> bool {
+        let wide = Wide::Read(WideColumns { value: None, metadata: None, tags: None, vector: None });
+        let (namespace, key) = ("n".to_owned(), "k".to_owned());
+        let row = KnnRow { namespace, key, version: 1, expires_at: None, distance: found_at, wide };
+        let at = "2026-01-01T00:00:00Z";
+        let entry = json!({"namespace": "n", "key": "k", "vector": vector, "version": version, "created_at": at, "updated_at": at});
+        let mut fetched = Fetched::default();
+        let entry = serde_json::from_str(&entry.to_string()).unwrap();
+        fetched.take(Candidate { row, place: 0, receded: false }, Some(entry), query, is_rough);
+        fetched.receded
+    }
+
+    #[test]
+    fn a_workers_rounding_is_no_movement_and_between_exact_distances_there_is_none() {
+        let dot = Query::new(Metric::Dot, &[0.1, 1.0]);
+        // In 32 bits the terms cancel each other.
+        assert!(!receded(&dot, 0.0, true, [-1e6, 1e5], 1));
+        assert!(receded(&dot, 0.0, true, [-1e6, 99_999.0], 2));
+        let l2 = Query::new(Metric::L2, &[0.0, 0.0]);
+        assert!(receded(&l2, 1e-5, false, [1e-4, 0.0], 2) && !receded(&l2, 1e-5, true, [1e-4, 0.0], 2));
+    }
 
     #[test]
     fn a_short_answer_says_first_that_something_is_missing() {

@@ -45,6 +45,15 @@ impl<'a> Query<'a> {
             Metric::Dot => 0.0 - dot(self.vector, stored),
         }
     }
+
+    /// How large the terms are that `distance` to this vector is the sum of, which is what its rounding goes by: those of an inner product may
+    /// cancel each other.
+    pub fn magnitude(&self, stored: &[f32], distance: f64) -> f64 {
+        match self.metric {
+            Metric::Dot => (self.square * square(stored)).sqrt(),
+            Metric::Cosine | Metric::L2 => distance,
+        }
+    }
 }
 
 /// What clients see: higher is better. Cosine 1 - d, dot the inner product, l2 1/(1 + d).
