@@ -43,6 +43,15 @@ pub const FILTER_DEPTH: usize = 5;
 pub const FILTER_CONDITIONS: usize = 64;
 /// Most values of `in`, `not_in`, `any` and `all`.
 pub const FILTER_VALUES: usize = 1_000;
+/// Most values of `in`, `not_in` and `any` of metadata in a filter. Each is sent to workers with its whole path, so it counts once for each name
+/// of that, and for each [`FILTER_PATH_BYTES`].
+pub const FILTER_VALUES_IN_ALL: usize = 100_000;
+/// Bytes of a path that count as one name.
+pub const FILTER_PATH_BYTES: usize = 256;
+/// Most zeros that the numbers of an entry's metadata may gain: PostgreSQL writes `1e-300` out.
+pub const METADATA_ZEROS: usize = 256 * 1024;
+/// Longest schedule, in bytes.
+pub const SCHEDULE_BYTES: usize = 1_000;
 /// Most entries on a page of a list.
 pub const LIST_PAGE: u32 = 1_000;
 /// Bytes of values after which a page of a list ends early.

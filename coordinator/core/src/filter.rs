@@ -115,11 +115,12 @@ const YEAR_ZERO: i64 = -62_167_219_200_000_000;
 
 /// Checks a filter. `pointer` is where it stands in the request's body.
 pub fn check(filter: &Filter, pointer: &str) -> Result<Expr, Vec<FieldError>> {
-    let mut checker = Checker { conditions: 0, nested: 0, errors: Vec::new() };
+    let mut checker = Checker { conditions: 0, nested: 0, values: 0, errors: Vec::new() };
     let expr = checker.filter(filter, pointer, 1);
     for (count, most, what) in [
         (checker.conditions, limits::FILTER_CONDITIONS, "conditions"),
         (checker.nested, NESTED_FILTERS, "nested filters"),
+        (checker.values, limits::FILTER_VALUES_IN_ALL, "values, each counted by the length of its path,"),
     ] {
         if count > most {
             let detail = format!("at most {most} {what} are allowed");
@@ -133,6 +134,8 @@ struct Checker {
     conditions: usize,
     /// Filters inside the filter.
     nested: usize,
+    /// As [`limits::FILTER_VALUES_IN_ALL`] counts them.
+    values: usize,
     errors: Vec<FieldError>,
 }
 
@@ -205,6 +208,10 @@ impl Checker {
             );
             return self.refused(&format!("{pointer}/field"), &detail);
         };
+        if let (Field::Metadata(path), Some(values)) = (&field, [one_of, not_in, any].into_iter().flatten().next()) {
+            let bytes: usize = path.iter().map(String::len).sum();
+            self.values += values.len() * (path.len() + bytes / limits::FILTER_PATH_BYTES);
+        }
         let at = |operator: &str| format!("{pointer}/{operator}");
         if let Some(value) = eq {
             return self.equal(&field, std::slice::from_ref(value), &at("eq"));

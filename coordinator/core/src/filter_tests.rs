@@ -69,6 +69,12 @@ fn limits_hold_at_n_and_n_plus_one() {
     let deep = |names: usize| json!({"must": [{"field": format!("metadata{}", ".a".repeat(names)), "eq": 1}]});
     assert!(checked(deep(128)).is_ok());
     assert!(checked(deep(129)).is_err());
+    for operator in ["in", "not_in", "any"] {
+        let wide = |path: String| json!({"must": [{"field": format!("metadata{path}"), operator: vec![1; 1_000]}]});
+        assert!(checked(wide(".a".repeat(100))).is_ok() && checked(wide(".a".repeat(101))).is_err());
+        let long = |bytes: usize| wide(format!(".{}", "a".repeat(bytes)));
+        assert!(checked(long(100 * 256 - 1)).is_ok() && checked(long(100 * 256)).is_err());
+    }
 }
 
 #[test]

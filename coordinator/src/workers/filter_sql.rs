@@ -148,7 +148,7 @@ fn push_member(sql: &mut Statement, path: &[String]) {
 
 /// `{"a": {"b": value}}` for the path a.b.
 fn nested(path: &[String], value: Value) -> Value {
-    path.iter().rev().fold(value, |inner, name| json!({ name: inner }))
+    path.iter().rev().fold(value, |inner, name| Value::Object([(name.clone(), inner)].into_iter().collect()))
 }
 
 fn operator(comparison: Comparison) -> &'static str {

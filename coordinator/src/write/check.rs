@@ -34,16 +34,19 @@ pub(super) fn entry(parts: &Parts<'_>, settings: &CollectionSettings, pointer: &
         let bytes = serde_json::to_string(metadata).map_or(usize::MAX, |text| text.len());
         if bytes > limits::METADATA_BYTES {
             wrong("metadata", format!("{bytes} bytes given, {} are allowed", limits::METADATA_BYTES));
+        } else if metadata.values().map(zeros).sum::<usize>() > limits::METADATA_ZEROS {
+            wrong(
+                "metadata",
+                "its numbers are too long when they are written without exponents: send them as text".to_owned(),
+            );
         }
     }
     if let Some(tags) = parts.tags {
         if tags.len() > limits::TAGS {
             wrong("tags", format!("{} tags given, {} are allowed", tags.len(), limits::TAGS));
         }
-        for tag in tags {
-            if tag.is_empty() || tag.len() > limits::TAG_BYTES || tag.contains('\0') {
-                wrong("tags", format!("a tag has 1 to {} bytes without NUL", limits::TAG_BYTES));
-            }
+        if tags.iter().any(|tag| tag.is_empty() || tag.len() > limits::TAG_BYTES || tag.contains('\0')) {
+            wrong("tags", format!("a tag has 1 to {} bytes without NUL", limits::TAG_BYTES));
         }
     }
     match (parts.vector, settings.dimensions) {
@@ -74,6 +77,16 @@ pub(super) fn names(namespace: &Namespace, key: &EntryKey, pointer: &str, errors
             let detail = format!("a {field} must not be `.` or `..`: HTTP clients take them out of paths");
             errors.push(FieldError { pointer: format!("{pointer}/{field}"), detail });
         }
+    }
+}
+
+/// About how many digits its numbers have before or behind those that mean something.
+fn zeros(value: &Value) -> usize {
+    match value {
+        Value::Number(number) => number.as_f64().filter(|x| *x != 0.0).map_or(0, |x| x.abs().log10().abs() as usize),
+        Value::Array(values) => values.iter().map(zeros).sum(),
+        Value::Object(members) => members.values().map(zeros).sum(),
+        Value::Null | Value::Bool(_) | Value::String(_) => 0,
     }
 }
 
@@ -111,6 +124,13 @@ mod tests {
         assert_eq!(errors("", json!({}), vec!["t".to_owned(); limits::TAGS + 1]), 1);
         assert_eq!(errors("", json!({}), vec!["t".repeat(limits::TAG_BYTES)]), 0);
         assert_eq!(errors("", json!({}), vec!["t".repeat(limits::TAG_BYTES + 1)]), 1);
+    }
+
+    #[test]
+    fn what_is_small_to_send_and_huge_to_answer_is_not() {
+        assert_eq!(errors("", json!({}), vec![String::new(); 1_000]), 2, "too many, and empty");
+        assert_eq!(errors("", json!({"a": [{"b": vec![5e-324; 900]}]}), vec![]), 1);
+        assert_eq!(errors("", json!({"a": vec![5e-324; 800], "b": vec![0.0; 9_000]}), vec![]), 0);
     }
 
     #[test]

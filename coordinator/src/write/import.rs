@@ -31,6 +31,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
+use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
 /// Most failures that the last line of the answer names.
@@ -170,7 +171,10 @@ impl Writer {
                 Some(Err(_)) => return Err(RequestError::invalid("", "the body broke off, or can't be decompressed")),
                 None => ended = true,
             }
+            // A few kilobytes may unpack to millions of lines, or to one without end, of which nothing is waited for: others have their turn.
+            consume_budget().await;
             while let Some(line) = lines.next(ended) {
+                consume_budget().await;
                 line_number += 1;
                 let Line::Whole(line) = line else {
                     let detail = format!("the line is longer than {line_bytes} bytes");

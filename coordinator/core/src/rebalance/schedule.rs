@@ -7,6 +7,7 @@
 use super::RebalanceRun;
 use crate::catalog::KeptSchedule;
 use atoll_proto::CatalogVersion;
+use atoll_proto::limits;
 use cronexpr::{Crontab, FallbackTimezoneOption, MakeTimestamp, ParseOptions};
 
 /// A leader may be elected, or wait for what agents say, this long after a time of the schedule.
@@ -19,6 +20,9 @@ pub struct Schedule(Crontab);
 /// Why a text is no schedule.
 #[derive(Debug, thiserror::Error)]
 pub enum ScheduleError {
+    /// Far too long.
+    #[error("a schedule has {} bytes at most", limits::SCHEDULE_BYTES)]
+    Long,
     /// Not five fields.
     #[error("a schedule has five fields, {given} given: minute, hour, day of the month, month, day of the week (UTC)")]
     Fields {
@@ -36,6 +40,9 @@ pub enum ScheduleError {
 impl Schedule {
     /// Reads a schedule of five fields.
     pub fn parse(text: &str) -> Result<Self, ScheduleError> {
+        if text.len() > limits::SCHEDULE_BYTES {
+            return Err(ScheduleError::Long);
+        }
         let fields: Vec<&str> = text.split_whitespace().collect();
         // A sixth one would be a time zone.
         if fields.len() != 5 {

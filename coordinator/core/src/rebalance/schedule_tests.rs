@@ -51,6 +51,7 @@ fn what_is_no_schedule_is_refused_in_a_line() {
         ("0 2 * * 0 Europe/Berlin", "five fields, 6 given"),
         ("60 2 * * 0", "60"),
         ("0 2 * * x", "no schedule"),
+        (&format!("{}x 2 * * 0", "0,".repeat(33_000)), "1000 bytes at most"),
     ] {
         let told = Schedule::parse(text).unwrap_err().to_string();
         assert!(told.contains(part) && !told.contains('\n'), "{text:?}: {told:?}");
