@@ -9,6 +9,7 @@ use super::{InCollection, one_of, path};
 use atoll_proto::entry::{
     Entry, EntryBody, EntryId, EntryList, GetEntries, Include, Metadata, WriteAnswer, WriteStatus,
 };
+use atoll_proto::json::Plain;
 use atoll_proto::{EntryKey, Namespace, limits};
 use http::{HeaderName, Method, header};
 use std::io::Read;
@@ -80,7 +81,7 @@ pub(crate) struct GetArgs {
 }
 
 fn parse_metadata(text: &str) -> Result<Metadata, String> {
-    serde_json::from_str(text).map_err(|error| error.to_string())
+    serde_json::from_str(text).map(|Plain(metadata)| metadata).map_err(|error| error.to_string())
 }
 
 /// Writes one entry.

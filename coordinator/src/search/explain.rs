@@ -85,7 +85,10 @@ impl Searcher {
     /// Asks every server for its plan. One that gives none is a warning: what is known without it is worth telling.
     async fn add_pg_plans(&self, explained: &Explained<'_>, explanation: &mut Explanation, analyze: bool) {
         let asks = &explained.fan_out.asks;
-        let plans = join_all(asks.iter().map(|ask| self.pg_plan(ask, analyze, explained.deadline))).await;
+        // What there was no time for is not run once more.
+        let runs = |shard: &ShardExplain| analyze && !shard.run.is_some_and(|run| run.fallback_timed_out);
+        let asked = asks.iter().zip(&explanation.shards);
+        let plans = join_all(asked.map(|(ask, shard)| self.pg_plan(ask, runs(shard), explained.deadline))).await;
         for ((shard, ask), plan) in explanation.shards.iter_mut().zip(asks).zip(plans) {
             match plan {
                 Ok(plan) => {

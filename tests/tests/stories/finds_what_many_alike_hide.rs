@@ -81,7 +81,8 @@ async fn a_walk_that_ends_among_copies_is_not_trusted(client: &Client, talk: &[S
     let told = client.post(&format!("{SEARCH}/explain"), &body).await.expect(200).json();
     let shard = &told["shards"][0];
     assert_eq!((&shard["strategy"], &shard["run"]["fallback_timed_out"]), (&json!("exact_fallback"), &json!(false)));
-    assert!(!shard["pg_plan"].to_string().contains("_ns_"), "the plan is that of what answered: {told}");
+    let plan = &shard["pg_plan"];
+    assert!(plan.is_object() && !plan.to_string().contains("_ns_"), "the plan is that of what answered: {told}");
     // What is looked for most is what was said most: the graph has that at once.
     let answer = search(client, &json!(["talk"]), one(talk, "alike"), 10).await;
     assert_eq!(answer["plan"]["strategies"]["hnsw"], 1, "{answer}");
