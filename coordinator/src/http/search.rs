@@ -106,7 +106,7 @@ pub(super) async fn batch(
 /// What a session has been shown by all of a batch.
 fn shown(session: &SessionToken, answers: &[SearchBatchItem]) -> SessionToken {
     let tokens = answers.iter().filter_map(|item| item.answer.as_ref()?.session.as_ref()?.parse().ok());
-    tokens.fold(session.clone(), |all, one: SessionToken| all.followed_by(&one))
+    session.followed_by_all(tokens)
 }
 
 async fn measured(

@@ -86,6 +86,17 @@ impl SessionToken {
         token
     }
 
+    /// With what several requests have brought that were each sent with this token: what they only repeat of it is no news.
+    #[must_use]
+    pub fn followed_by_all(&self, answers: impl IntoIterator<Item = Self>) -> Self {
+        let mut news = Self::default();
+        for Self { catalog, positions } in answers {
+            let new = positions.into_iter().filter(|(group, position)| self.of(*group) != Some(*position));
+            new.for_each(|(group, position)| news.add(group, position, catalog));
+        }
+        self.followed_by(&news)
+    }
+
     /// The least version of the catalog that knows where everything that it names was written.
     pub fn catalog(&self) -> CatalogVersion {
         self.catalog
@@ -222,6 +233,13 @@ mod tests {
     #[test]
     fn what_a_late_coordinator_wrote_is_not_taken_for_older() {
         assert_eq!(token(&[(1, 3, 100)]).followed_by(&token(&[(1, 1, 200)])), token(&[(1, 3, Lsn::UNKNOWN.0)]));
+    }
+
+    #[test]
+    fn what_answers_only_repeat_is_no_news() {
+        let sent = token(&[(1, 1, 100), (2, 1, Lsn::UNKNOWN.0), (3, 1, 5)]);
+        let answers = [(1, 2, 500), (2, 1, 60)].map(|shown| sent.followed_by(&token(&[shown])));
+        assert_eq!(sent.followed_by_all(answers), token(&[(1, 2, 500), (2, 1, 60), (3, 1, 5)]));
     }
 
     #[test]
