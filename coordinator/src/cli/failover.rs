@@ -21,8 +21,8 @@ Examples:
   atoll group failover g1              the standby of g1 that has the least to replay becomes the primary
   atoll group failover g1 --to w2      w2 does
 
-For before the primary's machine is worked on. Both have to be well; nothing acknowledged is lost, and the old primary follows the new
-one. A primary that is lost is replaced by itself within seconds: then there is nothing to do by hand.";
+For before the primary's machine is worked on. Both have to be well; no acknowledged `quorum` write is lost, and the old primary follows
+the new one. A primary that is lost is replaced by itself within seconds: then there is nothing to do by hand.";
 
 pub(super) const ACCEPT_LOSS_HELP: &str = "\
 For when so many servers of a group are gone for good that nobody can tell any more which of the others has every acknowledged write. What
@@ -63,12 +63,12 @@ impl FailoverArgs {
         show(&now, output).or_else(CommandError::unless_unread)?;
         match to {
             Some(to) if now.primary != to.as_str() => Err(CommandError::Failed(format!(
-                "{} is the primary now: {to} had not got all of the log in time. Nothing is lost; to try again: atoll group failover \
+                "{} is the primary now: {to} had not got all of the log in time. No `quorum` write is lost; to try again: atoll group failover \
                  {group} --to {to}",
                 now.primary
             ))),
             None if now.primary == before.primary => Err(CommandError::Failed(format!(
-                "{} is the primary again: no other had got all of the log in time. Nothing is lost; try again: atoll group failover {group}",
+                "{} is the primary again: no other had got all of the log in time. No `quorum` write is lost; try again: atoll group failover {group}",
                 now.primary
             ))),
             Some(_) | None => Ok(()),

@@ -74,6 +74,7 @@ pub fn next_step(record: &GroupRecord, seen: &Observed) -> Step {
             Some(candidate) if wish.is_some_and(|wish| wish != candidate) && others_are_awaited(record, seen) => {
                 Step::Wait
             }
+            Some(candidate) if wish.is_none() && has_stopped_with_more(record, seen, candidate) => Step::Wait,
             Some(candidate) => Step::Record(Change::Promote { candidate }),
             None => Step::Wait,
         },
@@ -238,6 +239,14 @@ fn others_are_awaited(record: &GroupRecord, seen: &Observed) -> bool {
         |heard: &Heard| heard.report.generation == record.generation && heard.report.server == Server::Detached;
     let is_awaited = |disk: Disk| would_answer(seen, disk) && !seen.heard.get(&disk.worker).is_some_and(has_said);
     seen.phase_ms < WISH_MS && record.voting_standbys().any(is_awaited)
+}
+
+/// Whether the old primary is a standby of nobody already, has more than this one, and is about to say so at this generation.
+fn has_stopped_with_more(record: &GroupRecord, seen: &Observed, than: Disk) -> bool {
+    let position = seen.heard.get(&than.worker).and_then(|heard| heard.report.position);
+    let has_more = |Heard { report, .. }: &Heard| report.server == Server::Detached && report.position > position;
+    let may_count = record.voters.contains(&record.primary) && would_answer(seen, record.primary);
+    seen.phase_ms < WISH_MS && may_count && seen.heard.get(&record.primary.worker).is_some_and(has_more)
 }
 
 /// The generation belongs to the candidate. If it does not become the primary, the next generation goes to whom it may.

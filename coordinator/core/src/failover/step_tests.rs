@@ -185,6 +185,18 @@ fn a_switchover_waits_for_the_whole_log_and_not_for_ever() {
 }
 
 #[test]
+fn a_primary_that_has_stopped_with_more_has_a_moment_to_answer() {
+    let fencing = record(Phase::Fencing { wish: None });
+    let detached = |worker, lsn| report(worker, Server::Detached, (3, lsn));
+    let with_old =
+        |lsn| seen(&[Report { generation: Generation(3), ..detached(1, lsn) }, detached(2, 80), detached(3, 70)]);
+    let promote = Step::Record(Change::Promote { candidate: disk(2) });
+    assert_eq!(next_step(&fencing, &with_old(99)), Step::Wait);
+    assert_eq!(next_step(&fencing, &with_old(80)), promote);
+    assert_eq!(next_step(&fencing, &Observed { phase_ms: WISH_MS, ..with_old(99) }), promote);
+}
+
+#[test]
 fn a_damaged_standby_that_cannot_leave_the_set_may_be_copied() {
     let two = GroupRecord { voters: set(&[1, 2]), listed: set(&[1, 2]), ..record(Phase::Steady) };
     let stopped = Report { position: None, ..report(2, Server::Stopped { standby: true }, (4, 0)) };
