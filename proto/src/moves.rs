@@ -217,6 +217,11 @@ pub struct MoveSubject {
     pub empties_ephemeral: bool,
 }
 
+/// What a move calls a schema that it has retired.
+pub fn retired_schema(id: MoveId, schema: &str) -> String {
+    format!("retired_{id}_{schema}")
+}
+
 impl MoveSubject {
     /// Whether the collection's entries go along.
     pub fn copies(&self, collection: &DesiredCollection) -> bool {
@@ -240,7 +245,7 @@ impl MoveSubject {
 
     /// The source's schema from the fence on.
     pub fn retired_schema(&self) -> String {
-        format!("retired_{}_{}", self.id, self.source_schema())
+        retired_schema(self.id, &self.source_schema())
     }
 
     /// Publication, slot and subscription; sessions that work for the move call themselves so too.

@@ -1,5 +1,5 @@
 //! A shard moves from one group of three to another under writers. Another move is under way when its source's primary dies, and one more
-//! when its target's does: they are given up, nothing acknowledged is lost, nothing is left behind, and begun again they succeed.
+//! when its target's does, and one when its source hands over: they are given up, nothing acknowledged is lost, nothing is left behind, and begun again they succeed.
 
 #![allow(clippy::unwrap_used)]
 
@@ -8,7 +8,7 @@ use cluster_tests::moves::{GRAPH_PUT_OFF, begin, shard_of, wait_for_phase, wait_
 use cluster_tests::poll;
 use cluster_tests::standbys::{PRIMARY_LOSS, holds, primary, whole};
 use cluster_tests::traffic::{Asked, Traffic};
-use cluster_tests::{Client, Cluster, ClusterOptions};
+use cluster_tests::{Client, Cluster, ClusterOptions, CommandLine};
 use http::Method;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -37,29 +37,17 @@ async fn moves_with_standbys() {
     enough(&writers).await;
 
     for (round, dies) in [("source", &to), ("target", &from)] {
-        let held = cluster.pauses().join(HELD);
-        std::fs::write(&held, "").unwrap();
-        let id = begin(&client, shard, &from).await;
-        poll::until("the move to be held", PATIENCE, async || {
-            let reached = cluster.pauses().join(format!("{HELD}.reached"));
-            if reached.exists() { Ok(()) } else { Err("it goes on".to_owned()) }
-        })
-        .await;
+        let id = begin_held(&cluster, shard, &from).await;
         let primary = primary(&client, dies).await;
         let lost = cluster.layout().workers.into_iter().find(|worker| worker.name == primary).unwrap();
         cluster.kill_worker(&lost).await;
-        wait_for_phase(&client, id, &["cancelling"]).await;
-        std::fs::remove_file(&held).unwrap();
-        let over = wait_over(&client, id).await;
-        assert_eq!(over["phase"], "failed", "{round}: {over}");
-        let error = over["error"].as_str().unwrap();
-        assert!(error.contains("got another primary meanwhile"), "{round}: {over}");
-        std::fs::remove_file(cluster.pauses().join(format!("{HELD}.reached"))).unwrap();
+        is_given_up(&cluster, id, round).await;
         enough(&writers).await;
         cluster.start_member(&lost.name);
         whole(&client).await;
         wait_nothing_left(&cluster, &client).await;
     }
+    a_copy_that_takes_nothing_holds_no_switchover_up(&cluster, shard, [&to, &from], &writers).await;
     let moved = wait_over(&client, begin(&client, shard, &from).await).await;
     assert_eq!(moved["phase"], "done", "{moved}");
     enough(&writers).await;
@@ -76,6 +64,53 @@ async fn moves_with_standbys() {
     wait_nothing_left(&cluster, &client).await;
     let of_moves = [GRAPH_PUT_OFF, "a step of a move could not be recorded; will retry"];
     cluster.finish(&[&of_moves[..], &PRIMARY_LOSS, &WORKER_LOSS].concat()).await;
+}
+
+/// As while its indexes are built.
+async fn a_copy_that_takes_nothing_holds_no_switchover_up(
+    cluster: &Cluster,
+    shard: u64,
+    [source, target]: [&str; 2],
+    writers: &[Traffic],
+) {
+    let (client, workers) = (cluster.client(), cluster.layout().workers);
+    let id = begin_held(cluster, shard, target).await;
+    let (old, takes) = (primary(&client, source).await, primary(&client, target).await);
+    let takes = workers.iter().find(|worker| worker.name == takes).unwrap();
+    let (locking, connection) = tokio_postgres::connect(&takes.dsn, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    let lock = format!("set idle_in_transaction_session_timeout = 0; begin; lock table s{shard:04}_g2.c in share mode");
+    locking.batch_execute(&lock).await.unwrap();
+    enough(writers).await;
+    // Of equals a fence without a wish takes the one with the lowest id.
+    let standbys = workers.iter().filter(|worker| worker.group == source && worker.name != old);
+    let wished = standbys.max_by_key(|worker| worker.id).unwrap();
+    CommandLine::new(client.base()).run(&["group", "failover", source, "--to", &wished.name]).await.expect(0);
+    drop(locking);
+    is_given_up(cluster, id, "switchover").await;
+    whole(&client).await;
+    wait_nothing_left(cluster, &client).await;
+}
+
+async fn begin_held(cluster: &Cluster, shard: u64, to: &str) -> u64 {
+    std::fs::write(cluster.pauses().join(HELD), "").unwrap();
+    let id = begin(&cluster.client(), shard, to).await;
+    poll::until("the move to be held", PATIENCE, async || {
+        let reached = cluster.pauses().join(format!("{HELD}.reached"));
+        if reached.exists() { Ok(()) } else { Err("it goes on".to_owned()) }
+    })
+    .await;
+    id
+}
+
+async fn is_given_up(cluster: &Cluster, id: u64, round: &str) {
+    let client = cluster.client();
+    wait_for_phase(&client, id, &["cancelling"]).await;
+    std::fs::remove_file(cluster.pauses().join(HELD)).unwrap();
+    let over = wait_over(&client, id).await;
+    assert_eq!(over["phase"], "failed", "{round}: {over}");
+    assert!(over["error"].as_str().unwrap().contains("got another primary meanwhile"), "{round}: {over}");
+    std::fs::remove_file(cluster.pauses().join(format!("{HELD}.reached"))).unwrap();
 }
 
 fn key(writer: u64, number: u64) -> String {

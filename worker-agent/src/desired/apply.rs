@@ -243,7 +243,9 @@ impl Applier {
         }
         self.adopt(&session).await?;
         let serving = desired.shards.iter().map(|shard| shard_schema(shard.shard, shard.generation));
-        moving::copy::disown(&session, &serving.collect::<Vec<String>>()).await?;
+        let serving: Vec<String> = serving.collect();
+        moving::copy::disown(&session, &serving).await?;
+        moving::names::reclaim(&session, &serving, desired).await?;
         let shaped = self.shape(&session, desired, progress).await;
         // A step that fails again and again must not hold up what goes on beside this. The same state again is no news there.
         if shaped.is_ok() || self.current.borrow().as_deref() != Some(desired) {

@@ -10,7 +10,7 @@ use crate::pg::server_tls::ServerTls;
 use crate::pg::spare::Spare;
 use crate::secret::{Secret, SecretError};
 use crate::worker::Worker;
-use atoll_proto::moves::{MoveOrder, MoveReport, MoveWork, TableSum};
+use atoll_proto::moves::{MoveOrder, MoveReport, MoveSubject, MoveWork, TableSum};
 use atoll_proto::{CatalogVersion, MoveId};
 use atoll_trust::Kept;
 use std::collections::HashMap;
@@ -191,6 +191,13 @@ impl Mover {
         let is_other = |other: &MoveId| *other != id;
         let hands = self.hands.lock().unwrap_or_else(PoisonError::into_inner);
         !hands.keys().any(is_other) && !desired.iter().flat_map(|desired| &desired.moves).any(is_other)
+    }
+
+    /// Whether the desired state has the shard here, under the name that this move gives it.
+    pub(super) fn is_placed_here(&self, subject: &MoveSubject) -> bool {
+        let desired = self.applier.current().borrow().clone();
+        let mut placed = desired.iter().flat_map(|desired| &desired.shards);
+        placed.any(|placed| (placed.shard, placed.generation) == (subject.shard, subject.target_generation))
     }
 
     /// Waits a little for desired states not to be applied; they are not while the answer is held.

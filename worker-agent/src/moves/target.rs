@@ -98,6 +98,17 @@ pub(super) async fn carry_out(
         MoveWork::RemoveSubscription => {
             *hands = Hands::default();
             copy::remove_subscription(session, subject).await?;
+            // On this answer the source drops what it has kept. A server that was put back, or a standby that lagged, has an empty shard.
+            if mover.is_placed_here(subject) && !names::has_taken_over(session, subject).await? {
+                let reason = format!(
+                    "this server has no record of having taken shard {} over and may lack its rows, so the source keeps its schema {}. When \
+                     these are saved, `update atoll.moves set marker = 0 where move_id = {}` on this server lets it go",
+                    subject.shard,
+                    subject.retired_schema(),
+                    subject.id
+                );
+                return Err(MoveError::NotReady { reason });
+            }
             Ok(MoveReport::done())
         }
         MoveWork::DropCopy => {

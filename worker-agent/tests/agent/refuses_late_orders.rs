@@ -3,6 +3,7 @@
 
 use crate::support::{Place, collection, desired, moving};
 use atoll_proto::ShardId;
+use atoll_proto::agent::DesiredState;
 use atoll_proto::moves::MoveWork;
 use std::time::Duration;
 
@@ -38,6 +39,50 @@ async fn an_order_that_comes_late_undoes_nothing() {
     let (code, answer) = agent.order(&subject, 20, MoveWork::Restore).await;
     assert_eq!(code, 409, "{answer}");
     assert_eq!(there(&place).await, made);
+    agent.stop();
+}
+
+/// As on a standby that took over with the log of a cut-over, and not of how it was taken back.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_that_stays_gets_its_name_back_though_nobody_orders_it() {
+    let place = Place::new("reclaims").await;
+    place.coordinator.set_desired(desired(2, vec![collection(5, "memories")], Vec::new()));
+    let agent = place.start();
+    place.until_applied(&agent, 2).await;
+    let subject = moving(&place, "atoll");
+    for work in [MoveWork::Feed, MoveWork::Fence { pause_ms: PAUSE_MS }, MoveWork::Retire] {
+        agent.order_until_done(&subject, 20, work, PATIENCE).await;
+    }
+    let (retired, own) = (subject.retired_schema(), subject.source_schema());
+    // Of before the fence; of while the move is open; of when it is over; and one more.
+    for (version, moves, schema) in
+        [(19, vec![], &retired), (25, vec![subject.id], &retired), (30, vec![], &own), (31, vec![], &own)]
+    {
+        place
+            .coordinator
+            .set_desired(DesiredState { moves, ..desired(version, vec![collection(5, "memories")], Vec::new()) });
+        place.until_applied(&agent, version).await;
+        assert_eq!(there(&place).await, [subject.channel(), schema.clone()], "at {version}");
+    }
+    agent.stop();
+}
+
+/// As on a target that was put back to before the cut-over.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_target_without_the_shard_does_not_let_the_source_drop_it() {
+    let place = Place::new("lacks").await;
+    let subject = moving(&place, "atoll");
+    let mut switched =
+        DesiredState { moves: vec![subject.id], ..desired(30, vec![collection(5, "memories")], Vec::new()) };
+    switched.shards[1].generation = subject.target_generation;
+    place.coordinator.set_desired(switched);
+    let agent = place.start();
+    place.until_applied(&agent, 30).await;
+    let (code, problem) = agent.order(&subject, 30, MoveWork::RemoveSubscription).await;
+    assert_eq!(code, 503, "{problem}");
+    let way_out = problem["detail"].as_str().unwrap().split('`').nth(1).unwrap();
+    place.owner().connect(PATIENCE).await.unwrap().run("let it go", way_out).await.unwrap();
+    agent.order_until_done(&subject, 30, MoveWork::RemoveSubscription, PATIENCE).await;
     agent.stop();
 }
 

@@ -4,8 +4,9 @@ use super::{copy, last_marker, number, schema_exists};
 use crate::pg::connect::PgError;
 use crate::pg::ddl::quote;
 use crate::pg::session::Session;
-use atoll_proto::CatalogVersion;
-use atoll_proto::moves::MoveSubject;
+use atoll_proto::agent::DesiredState;
+use atoll_proto::moves::{MoveSubject, retired_schema};
+use atoll_proto::{CatalogVersion, MoveId};
 use std::time::{Duration, Instant};
 
 /// For a standby to have a shard that was taken over, at most: writers wait meanwhile.
@@ -103,6 +104,35 @@ async fn reach_standby(session: &Session, within: Duration) -> Result<(), PgErro
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Gives schemas that are to serve their names back, where a move that is over as of a desired state has left them retired: a standby that took
+/// over may have the log of a cut-over and not of its end. Forgotten with that move, the shard would be made anew, and empty.
+pub async fn reclaim(session: &Session, serving: &[String], desired: &DesiredState) -> Result<(), PgError> {
+    let what = "put the name of a shard back";
+    let open: Vec<i64> = desired.moves.iter().map(|id| number(id.0)).collect();
+    let left =
+        "select move_id, retired from atoll.moves where retired = any ($1) and move_id <> all ($2) and ordered_at < $3";
+    for row in session.query(what, left, &[&serving, &open, &number(desired.catalog_version.0)]).await? {
+        let (id, schema): (_, &str) = (MoveId(super::unsigned(row.get(0))), row.get(1));
+        let retired = retired_schema(id, schema);
+        if schema_exists(session, &retired).await? {
+            let statements = format!(
+                "update atoll.moves set retired = null, marker = null where move_id = {id};
+                 alter schema {} rename to {}",
+                quote(&retired),
+                quote(schema)
+            );
+            session.run(what, &statements).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether this server has taken the shard over in this move.
+pub async fn has_taken_over(session: &Session, subject: &MoveSubject) -> Result<bool, PgError> {
+    let statement = "select exists (select from atoll.moves where move_id = $1 and marker is not null)";
+    Ok(session.query_one("look whether it has taken a shard over", statement, &[&number(subject.id.0)]).await?.get(0))
 }
 
 /// Gives both schemas the source's name back, whichever is here.

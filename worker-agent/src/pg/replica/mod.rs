@@ -169,7 +169,8 @@ impl Replica {
         while session.query_one("look who writes", statement, &[]).await?.get(0) && Instant::now() < until {
             tokio::time::sleep(DRAIN_LOOK_EVERY).await;
         }
-        Ok(())
+        // A server that stops waits until subscribers have all, which one that builds indexes has not for long. Moves are given up anyway.
+        Ok(feed::drop_all_slots(&session).await?)
     }
 
     /// Writes what is in memory to its files, so that it stops sooner when it is told to. No harm if it is not done.
