@@ -327,7 +327,8 @@ impl Checker {
                 Expr::Test(Test::Time(field, comparison, micros))
             }
             Some(_) | None => {
-                let detail = "a time is RFC 3339 text such as 2026-01-31T12:00:00Z, from 0000-01-01 to 9999-12-30";
+                let detail =
+                    "a time is RFC 3339 text such as 2026-01-31T12:00:00Z, from 0000-01-01 to 9999-12-30T22:00:00Z";
                 self.refused(pointer, detail)
             }
         }
