@@ -136,6 +136,12 @@ async fn what_is_cancelled_by_others_is_in_doubt(client: &Client, owner: &str) {
     let entry = json!({"entries": [{"namespace": "n", "key": "cancelled", "value": "x"}]});
     let path = "/v1/collections/careful/entries";
     for stop in ["pg_cancel_backend", "pg_terminate_backend"] {
+        // The request before was answered at its deadline, and its commit is cancelled a moment later: it must not be taken for this one's.
+        poll::until("nobody to wait", Duration::from_secs(20), async || {
+            let waits = sql::rows(owner, &waiting("pid")).await;
+            if waits.is_empty() { Ok(()) } else { Err(format!("{waits:?}")) }
+        })
+        .await;
         let request = client.request(Method::POST, path).json(&entry).header("X-Timeout-Ms", "30000");
         let began = Instant::now();
         let call = format!("{stop}(pid)");
