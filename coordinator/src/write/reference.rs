@@ -100,12 +100,12 @@ impl Writer {
         let Ok(place) = waiting.await else { return Err(RequestError::Deadline) };
         let before = target.id();
         target.view = self.views.borrow().clone();
-        if target.id().is_some_and(|now| Some(now) != before) {
+        let known = target.view.catalog.collection(&target.name);
+        let (Some((collection, _)), Some(first)) = (known, target.view.reference()) else { return Ok(None) };
+        if Some(collection) != before {
             // Dropped and made anew meanwhile: what is to be written was checked for the one that is gone.
             return Err(RequestError::CollectionNotFound(target.name.clone()));
         }
-        let known = target.view.catalog.collection(&target.name);
-        let (Some((collection, _)), Some(first)) = (known, target.view.reference()) else { return Ok(None) };
         let first = target.place(&self.workers, first);
         // As what only a primary may answer: a standby gives the lock too. Boxed, for most writes need none.
         let lock = |place: Place| async move { Turn::wait(&place.pool, collection.0, deadline).await };
