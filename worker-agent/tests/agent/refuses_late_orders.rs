@@ -1,10 +1,10 @@
 //! Orders of a move's earlier phase come after those of a later one, and after the move is over: nothing that they say is done.
 #![allow(clippy::unwrap_used)]
 
-use crate::support::{Place, collection, desired, moving};
+use crate::support::{Place, RunningAgent, collection, desired, moving};
 use atoll_proto::ShardId;
 use atoll_proto::agent::DesiredState;
-use atoll_proto::moves::MoveWork;
+use atoll_proto::moves::{MoveSubject, MoveWork};
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -14,14 +14,7 @@ const PAUSE_MS: u32 = 60_000;
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_that_comes_late_undoes_nothing() {
     let place = Place::new("late-orders").await;
-    place.coordinator.set_desired(desired(2, vec![collection(5, "memories")], Vec::new()));
-    let agent = place.start();
-    place.until_applied(&agent, 2).await;
-
-    let subject = moving(&place, "atoll");
-    for work in [MoveWork::Feed, MoveWork::Fence { pause_ms: PAUSE_MS }, MoveWork::Retire] {
-        agent.order_until_done(&subject, 20, work, PATIENCE).await;
-    }
+    let (agent, subject) = retire(&place).await;
     let made = [subject.channel(), subject.retired_schema()];
     assert_eq!(there(&place).await, made);
 
@@ -46,13 +39,7 @@ async fn an_order_that_comes_late_undoes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_that_stays_gets_its_name_back_though_nobody_orders_it() {
     let place = Place::new("reclaims").await;
-    place.coordinator.set_desired(desired(2, vec![collection(5, "memories")], Vec::new()));
-    let agent = place.start();
-    place.until_applied(&agent, 2).await;
-    let subject = moving(&place, "atoll");
-    for work in [MoveWork::Feed, MoveWork::Fence { pause_ms: PAUSE_MS }, MoveWork::Retire] {
-        agent.order_until_done(&subject, 20, work, PATIENCE).await;
-    }
+    let (agent, subject) = retire(&place).await;
     let (retired, own) = (subject.retired_schema(), subject.source_schema());
     // Of before the fence; of while the move is open; of when it is over; and one more.
     for (version, moves, schema) in
@@ -84,6 +71,19 @@ async fn a_target_without_the_shard_does_not_let_the_source_drop_it() {
     place.owner().connect(PATIENCE).await.unwrap().run("let it go", way_out).await.unwrap();
     agent.order_until_done(&subject, 30, MoveWork::RemoveSubscription, PATIENCE).await;
     agent.stop();
+}
+
+/// Starts the agent, and takes a move to where its schema is retired, by orders of version 20.
+async fn retire(place: &Place) -> (RunningAgent, MoveSubject) {
+    place.coordinator.set_desired(desired(2, vec![collection(5, "memories")], Vec::new()));
+    let agent = place.start();
+    place.until_applied(&agent, 2).await;
+
+    let subject = moving(place, "atoll");
+    for work in [MoveWork::Feed, MoveWork::Fence { pause_ms: PAUSE_MS }, MoveWork::Retire] {
+        agent.order_until_done(&subject, 20, work, PATIENCE).await;
+    }
+    (agent, subject)
 }
 
 /// The publication and the schema, by whatever name it has.
