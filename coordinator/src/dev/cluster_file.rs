@@ -102,10 +102,15 @@ impl ClusterFile {
         changed
     }
 
-    /// Whether every process has been seen.
-    pub(super) fn is_complete(&self) -> bool {
+    /// Whether every coordinator and agent has been seen.
+    pub(super) fn has_programs(&self) -> bool {
         self.coordinators.iter().all(|coordinator| coordinator.pid != 0)
-            && self.workers.iter().all(|worker| worker.agent_pid != 0 && worker.postgres_pid != 0)
+            && self.workers.iter().all(|worker| worker.agent_pid != 0)
+    }
+
+    /// Names of the workers whose PostgreSQL has not been seen.
+    pub(super) fn without_server(&self) -> Vec<&str> {
+        self.workers.iter().filter(|worker| worker.postgres_pid == 0).map(|worker| worker.name.as_str()).collect()
     }
 
     /// Writes it, readable for its owner alone: the DSNs hold a password.
@@ -159,9 +164,10 @@ mod tests {
     fn the_file_has_the_shape_that_tests_rely_on() {
         let parent = tempfile::tempdir().unwrap();
         let (folder, mut file) = file_in(parent.path());
+        assert_eq!(file.without_server(), ["w1"]);
         let changed = file.refresh(&Supervisor::new(true));
         assert_eq!(changed, [("PostgreSQL of w1".to_owned(), 4711)]);
-        assert!(!file.is_complete());
+        assert!(file.without_server().is_empty() && !file.has_programs());
         file.write(&folder).unwrap();
         let path = folder.cluster_file();
         assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);

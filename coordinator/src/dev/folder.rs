@@ -41,6 +41,7 @@ impl Folder {
         }
         make(&path, 0o755)?;
         let root = path.canonicalize().map_err(failed("use", &path))?;
+        check_ours(&root, rustix::process::geteuid().as_raw())?;
         let lock_path = root.join("dev.lock");
         let mut lock = OpenOptions::new()
             .read(true)
@@ -231,6 +232,22 @@ fn make(path: &Path, mode: u32) -> Result<(), CommandError> {
         .map_err(failed("make the folder", path))
 }
 
+/// The folder says which programs are run, so it must be this user's alone: in `/tmp` anybody may have made it before us.
+fn check_ours(folder: &Path, user: u32) -> Result<(), CommandError> {
+    let found = std::fs::metadata(folder).map_err(failed("use", folder))?;
+    let fault = if found.uid() != user {
+        format!("belongs to another user (uid {})", found.uid())
+    } else if found.mode() & 0o002 != 0 {
+        "can be written to by everybody".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(CommandError::Failed(format!(
+        "{} {fault}, and what is in it says which programs are run: give --data-dir a folder of your own, or one that is not there yet",
+        folder.display()
+    )))
+}
+
 /// As root PostgreSQL runs as another user, who must be able to pass every folder on the way.
 fn check_passable(path: &Path) -> Result<(), CommandError> {
     for folder in path.ancestors() {
@@ -321,6 +338,18 @@ mod tests {
         std::fs::set_permissions(parent.path(), PermissionsExt::from_mode(0o700)).unwrap();
         let error = check_passable(&parent.path().join("x/y")).unwrap_err().to_string();
         assert!(error.contains(&format!("chmod o+x {}", parent.path().display())), "{error}");
+    }
+
+    #[test]
+    fn a_folder_that_others_can_fill_is_refused_untouched() {
+        let folder = tempfile::tempdir().unwrap();
+        let another = rustix::process::geteuid().as_raw() + 1;
+        let error = check_ours(folder.path(), another).unwrap_err().to_string();
+        assert!(error.contains("belongs to another user"), "{error}");
+        std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o777)).unwrap();
+        let error = Folder::open(folder.path()).unwrap_err().to_string();
+        assert!(error.contains("by everybody"), "{error}");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 
     #[test]

@@ -18,6 +18,9 @@ use tokio::time::Instant;
 
 /// How long the whole may take; making the data directories of many workers on a busy machine takes minutes.
 const PATIENCE: Duration = Duration::from_secs(300);
+/// How long a cluster that was there before, and is ready again, waits for its last servers. The primary of a group that was removed stays
+/// stopped for good.
+const SERVER_PATIENCE: Duration = Duration::from_secs(30);
 /// How long one question may take.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -27,6 +30,7 @@ const DEATHS_MAX: u32 = 5;
 /// Starts everything and waits. Gives what is then known of it.
 pub(super) async fn bring_up(cluster: &Cluster, supervisor: &mut Supervisor) -> Result<ClusterFile, CommandError> {
     let deadline = Instant::now() + PATIENCE;
+    let is_new = cluster.folder.data_major(&cluster.topology)?.is_none();
     let clients: Vec<Client> = cluster
         .topology
         .coordinators()
@@ -75,9 +79,15 @@ pub(super) async fn bring_up(cluster: &Cluster, supervisor: &mut Supervisor) -> 
     let workers = wait.until(async |_| worker_ids(cluster).await).await?;
     let password = cluster.folder.secret(&cluster.folder.postgres_password())?;
     let mut file = ClusterFile::new(&cluster.folder, &cluster.topology, &password, &coordinators, &workers);
+    let enough_at = deadline.min(Instant::now() + SERVER_PATIENCE);
     loop {
         file.refresh(wait.supervisor);
-        if file.is_complete() {
+        let stopped = file.without_server().join(", ");
+        if file.has_programs() && stopped.is_empty() {
+            break;
+        }
+        if file.has_programs() && !is_new && Instant::now() >= enough_at {
+            say(format_args!("PostgreSQL of {stopped} does not run: unless its group was removed, see its agent's log"));
             break;
         }
         wait.pause("the process ids of all servers").await?;
