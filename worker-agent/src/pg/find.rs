@@ -2,7 +2,7 @@
 //! bundle, else the bundle fetched now.
 
 use crate::pg::account::Account;
-use crate::pg::fetch::{Bundle, FetchError, cache_folder};
+use crate::pg::fetch::{BUNDLE_MAJOR, Bundle, FetchError, cache_folder};
 use crate::pg::version::PgvectorVersion;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -57,6 +57,19 @@ pub enum FindError {
         /// Why.
         reason: String,
     },
+    /// There is data, and nothing of its major version.
+    #[error(
+        "the data was made by PostgreSQL {major}, and no other major version can serve it. None with pgvector {} or newer was found.\n\
+         tried:\n{tried}install it (Debian, Ubuntu: postgresql-{major}-pgvector of apt.postgresql.org; Fedora, RHEL: \
+         pgvector_{major} of yum.postgresql.org), or name its folder in ATOLL_PG_BIN",
+        PgvectorVersion::OLDEST_SAFE
+    )]
+    NotOfTheData {
+        /// The data's major version.
+        major: u32,
+        /// One line for each thing tried.
+        tried: String,
+    },
     /// Nothing will do.
     #[error(
         "no PostgreSQL {POSTGRES_MAJOR_MIN} or newer with pgvector {} or newer was found.\ntried:\n{tried}\
@@ -97,6 +110,10 @@ impl Wanted {
         }
         if let Some(newest) = found.into_iter().max_by_key(|install| (install.major, install.pgvector)) {
             return Ok(newest);
+        }
+        if let Some(major) = self.major.filter(|major| *major != BUNDLE_MAJOR) {
+            tried.push_str(&format!("  the bundle: it is PostgreSQL {BUNDLE_MAJOR}\n"));
+            return Err(FindError::NotOfTheData { major, tried });
         }
         match self.bundle() {
             Ok(Some(bin)) => match self.examine(&bin) {

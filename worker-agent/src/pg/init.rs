@@ -7,10 +7,10 @@ use crate::pg::conf::ServerSettings;
 use crate::pg::find::Install;
 use crate::pg::layout::Layout;
 use crate::secret::{Secret, SecretError, random_hex};
-use rustix::fs::FlockOperation;
+use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use std::fs::{File, Permissions};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -173,11 +173,10 @@ fn make(layout: &Layout, identity_file: &Path, install: &Install, account: Optio
     outcome?;
 
     let main = unfinished.join("postgresql.conf");
-    let text = std::fs::read_to_string(&main).map_err(at(&main))?;
-    for (path, text) in [(main, format!("{text}\n{INCLUDE}\n")), (unfinished.join("atoll.conf"), String::new())] {
-        write_whole(&path, text.as_bytes()).map_err(at(&path))?;
-        give(account, &path)?;
-    }
+    include_ours(&main).map_err(at(&main))?;
+    let ours = unfinished.join("atoll.conf");
+    write_whole(&ours, b"").map_err(at(&ours))?;
+    give(account, &ours)?;
     // Only now, when nothing else can fail any more.
     set_aside(layout, identity_file)?;
     write_whole(&layout.secret(), password.expose().as_bytes()).map_err(at(&layout.secret()))?;
@@ -186,6 +185,14 @@ fn make(layout: &Layout, identity_file: &Path, install: &Install, account: Optio
         File::open(above).and_then(|folder| folder.sync_all()).map_err(at(above))?;
     }
     remove_tree(&parent)
+}
+
+/// Has the server's main file of settings include ours. The folder is the server's user's and we may be root, so no link is followed.
+fn include_ours(main: &Path) -> io::Result<()> {
+    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut file = File::from(rustix::fs::open(main, flags, Mode::empty())?);
+    writeln!(file, "\n{INCLUDE}")?;
+    file.sync_all()
 }
 
 /// New data is a new worker: password and identity of the data that was here before must not live on. They get other names and are not
@@ -353,6 +360,17 @@ mod tests {
         for name in ["w1.secret.before", "w1.group.before", "w1.identity.before"] {
             assert_eq!(std::fs::read_to_string(folder.path().join(name)).unwrap(), "old", "{name}");
         }
+    }
+
+    #[test]
+    fn a_link_in_the_place_of_the_main_settings_is_not_followed() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, link) = (folder.path().join("file"), folder.path().join("link"));
+        std::fs::write(&file, "# settings").unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        assert!(include_ours(&link).is_err());
+        include_ours(&file).unwrap();
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "# settings\ninclude 'atoll.conf'\n");
     }
 
     #[test]

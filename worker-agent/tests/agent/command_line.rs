@@ -61,6 +61,9 @@ fn data_of_one_major_version_is_not_given_to_another() {
     let output = agent(&["--log", "warn", "pg", "--major", "99", "--pg-bin", bin.trim()], &[]);
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(!output.status.success() && said.contains("cannot serve data made by 99"), "{said}");
+    let output = agent(&["--log", "warn", "pg", "--major", "99"], &[("ATOLL_PG_BIN", "")]);
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && said.contains("postgresql-99-pgvector"), "{said}");
 }
 
 #[test]
