@@ -197,10 +197,12 @@ async fn find_postgres(agent: &Path, given: Option<&Path>, major: Option<&str>) 
     let output = command.output().await.map_err(folder::failed("run", agent))?;
     let bin = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     if !output.status.success() || bin.is_empty() {
-        let advice = "with a usable pgvector: install one, or name its folder with --pg-bin";
+        let advice = "install one, or name its folder with --pg-bin";
         return Err(CommandError::Failed(match major {
-            Some(major) => format!("this cluster needs PostgreSQL {major} {advice}. Another --data-dir begins anew"),
-            None => format!("there is no PostgreSQL {advice}"),
+            Some(major) => {
+                format!("this cluster needs PostgreSQL {major} with pgvector: {advice}. Another --data-dir begins anew")
+            }
+            None => format!("there is no PostgreSQL with a usable pgvector: {advice}"),
         }));
     }
     Ok(PathBuf::from(bin))
