@@ -10,10 +10,10 @@ pub(crate) async fn run(client: &Client, output: &Output) -> Result<(), CommandE
     let answer = client.get("/v1/admin/findings").await?;
     let FindingList { findings } = answer.parse()?;
     if output.json {
-        output.line(answer.text.trim_end()).or_else(CommandError::unless_unread)?;
+        output.line(answer.text.trim_end())?;
     } else {
         for finding in &findings {
-            output.line(shown(finding)).or_else(CommandError::unless_unread)?;
+            output.line(shown(finding))?;
         }
     }
     let wrong = findings.iter().filter(|finding| finding.severity != Severity::Info).count();

@@ -187,13 +187,8 @@ impl CommandError {
     }
 
     /// Whether nobody reads standard output any more.
-    fn is_unread(&self) -> bool {
+    pub(super) fn is_unread(&self) -> bool {
         matches!(self, Self::Output(source) if source.kind() == io::ErrorKind::BrokenPipe)
-    }
-
-    /// For what is printed before it is said whether all went well: a failure is one also where nobody reads on (`… | head`).
-    pub(crate) fn unless_unread(self) -> Result<(), Self> {
-        if self.is_unread() { Ok(()) } else { Err(self) }
     }
 
     /// 2 for bad usage, 3 for a coordinator that was removed, 1 for the rest.

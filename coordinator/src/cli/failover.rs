@@ -60,7 +60,7 @@ impl FailoverArgs {
         let body = SwitchOver { to: to.as_ref().map(ToString::to_string) };
         client.post(&format!("/v1/admin/groups/{group}/failover"), &body).await?;
         let now = steady(&group, before.generation.0, client).await?;
-        show(&now, output).or_else(CommandError::unless_unread)?;
+        show(&now, output)?;
         match to {
             Some(to) if now.primary != to.as_str() => Err(CommandError::Failed(format!(
                 "{} is the primary now: {to} had not got all of the log in time. No `quorum` write is lost; to try again: atoll group failover \

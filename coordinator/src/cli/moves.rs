@@ -96,7 +96,7 @@ async fn watch(id: u64, client: &Client, output: &Output) -> Result<(), CommandE
         bar.set_message(progress(&now) + &left.of(&now, Instant::now()));
         if now.phase.is_over() {
             bar.finish_and_clear();
-            output.show(&answer, |one: MoveInfo| shown(&one)).or_else(CommandError::unless_unread)?;
+            output.show(&answer, |one: MoveInfo| shown(&one))?;
             if now.phase == MovePhase::Done {
                 return Ok(());
             }

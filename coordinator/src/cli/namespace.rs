@@ -81,7 +81,7 @@ async fn list(args: ListArgs, client: &Client, output: &Output) -> Result<(), Co
         }
         let page: NamespacePage = answer.parse()?;
         for namespace in &page.namespaces {
-            output.line(namespace)?;
+            output.line_to_be_read(namespace)?;
         }
         let got = page.namespaces.len() as u32;
         shown += u64::from(got);

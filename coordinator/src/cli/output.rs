@@ -29,8 +29,13 @@ impl Output {
         Self { json, width, colours: io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none() }
     }
 
-    /// Prints text and a line end to standard output.
+    /// Prints text and a line end to standard output. Where nobody reads on (`… | head`) the command goes on, and ends as it would have.
     pub(crate) fn line(&self, text: impl Display) -> Result<(), CommandError> {
+        self.line_to_be_read(text).or_else(|error| if error.is_unread() { Ok(()) } else { Err(error) })
+    }
+
+    /// The same for a command that has no reason to go on without a reader.
+    pub(crate) fn line_to_be_read(&self, text: impl Display) -> Result<(), CommandError> {
         let mut stdout = io::stdout().lock();
         writeln!(stdout, "{text}").and_then(|()| stdout.flush()).map_err(CommandError::Output)
     }

@@ -285,7 +285,7 @@ fn show(report: &Report, args: &MeasureArgs, output: &Output) -> Result<(), Comm
         std::fs::write(file, html::page(report)).map_err(failed)?;
         say(format_args!("report: {}", file.display()));
     }
-    printed.or_else(CommandError::unless_unread)?;
+    printed?;
     match report.is_in_vain() {
         true => Err(CommandError::Failed("no request was answered as it should be".to_owned())),
         false => Ok(()),

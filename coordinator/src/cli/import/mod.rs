@@ -110,7 +110,7 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &Output) -> R
         let rate = last.written as f64 / seconds.max(0.001);
         format!("{} written in {seconds:.1} s ({rate:.0}/s)", count(last.written, "row"))
     };
-    output.line(told).or_else(CommandError::unless_unread)?;
+    output.line(told)?;
     if uploaded.vectors_left > 0 && args.limit.is_none() {
         let (left, file) = (count(uploaded.vectors_left, "vector"), args.file.display());
         say(format_args!("warning: {left} without an entry: does {file} belong to these vectors?"));

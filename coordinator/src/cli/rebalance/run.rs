@@ -57,14 +57,12 @@ impl ApplyArgs {
                 let answer = plan.ask(client).await?;
                 let plan: RebalancePlan = answer.parse()?;
                 if plan.report.moves.is_empty() {
-                    output
-                        .show(&answer, |plan: RebalancePlan| shown_plan(&plan))
-                        .or_else(CommandError::unless_unread)?;
+                    output.show(&answer, |plan: RebalancePlan| shown_plan(&plan))?;
                     return may_move(&plan);
                 }
                 if !output.json {
                     // Who agreed beforehand means it, also where nobody reads on (`… --yes | head`).
-                    let printed = output.line(shown_plan(&plan));
+                    let printed = output.line_to_be_read(shown_plan(&plan));
                     if !yes {
                         printed?;
                     }
@@ -193,7 +191,7 @@ fn agreed(moves: u64) -> Result<bool, CommandError> {
 
 async fn watch(client: &Client, output: &Output) -> Result<(), CommandError> {
     let answer = watch_to_the_end(client, GOES_ON).await?;
-    show(&answer, output).or_else(CommandError::unless_unread)?;
+    show(&answer, output)?;
     judge(&answer)
 }
 
