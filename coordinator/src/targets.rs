@@ -92,6 +92,12 @@ impl Target {
         }
     }
 
+    /// The collection as it is now, unless it was dropped since: another one may have its name.
+    pub fn still(&self, views: &Views) -> Result<Self, RequestError> {
+        let now = Self::find(views, &self.name, &self.grant)?;
+        if now.id() == self.id() { Ok(now) } else { Err(RequestError::CollectionNotFound(self.name.clone())) }
+    }
+
     /// Refuses what the request may not touch: the same for what exists and what does not.
     pub fn permit(&self, touched: Touched<'_>) -> Result<(), RequestError> {
         if self.grant.covers(touched) { Ok(()) } else { Err(RequestError::Foreign) }

@@ -17,7 +17,7 @@ use atoll_proto::problem::{Problem, ProblemCode};
 use atoll_proto::{CollectionName, Namespace, StoredMetadata, Vector};
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{Extensions, HeaderMap, header};
+use axum::http::{Extensions, HeaderMap, Version, header};
 use axum::response::Response;
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
@@ -173,8 +173,14 @@ pub(super) async fn export(
     State(app): State<App>,
     InPath(collection): InPath<CollectionName>,
     InQuery(what): InQuery<What>,
+    version: Version,
     extensions: Extensions,
 ) -> Answer<Response> {
+    if version <= Version::HTTP_10 {
+        let detail = "over HTTP/1.0 an export that breaks off looks whole: use HTTP/1.1, also from a proxy in front (nginx: \
+                      `proxy_http_version 1.1`)";
+        return Err(Problem::new(ProblemCode::NotAcceptable, detail).into());
+    }
     let caller = caller(&extensions)?.clone();
     let place = take_place(&app)?;
     let export = app.reader.export(&collection, what.namespace.as_ref(), session(&extensions), &caller.grant)?;

@@ -55,7 +55,11 @@ impl Reader {
                 let until = Instant::now() + HAND_OVER_WAIT;
                 let (place, exported) = read_where_it_went(&views, &workers, place, until, export, exported).await;
                 let error = match exported {
-                    Ok(Some(_)) => continue,
+                    // Tables are found by their names, which a collection that was made anew has too.
+                    Ok(Some(_)) => match target.still(&views) {
+                        Ok(_) => continue,
+                        Err(error) => error,
+                    },
                     Ok(None) => RequestError::Deadline,
                     Err(error) => place.read_error(error),
                 };

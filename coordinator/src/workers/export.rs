@@ -1,6 +1,7 @@
 //! All rows of a table as a stream.
 
 use super::read::ALIVE;
+use super::superseded::unless_superseded;
 use super::{ShardError, ShardTable, WorkerPool, row};
 use atoll_proto::entry::{Entry, Include};
 use futures::TryStreamExt;
@@ -20,6 +21,15 @@ const EXPORT_TIME: Duration = Duration::from_secs(4 * 3600);
 /// holds a connection, and a snapshot that keeps the server from cleaning up. A server that is no primary is refused as stale, before
 /// anything is sent. Tells how many entries there were; none if the receiver did not take them all.
 pub async fn export<E>(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    namespace: Option<&str>,
+    out: &mpsc::Sender<Result<Entry, E>>,
+) -> Result<Option<u64>, ShardError> {
+    unless_superseded(pool, read_all(pool, table, namespace, out)).await
+}
+
+async fn read_all<E>(
     pool: &WorkerPool,
     table: &ShardTable,
     namespace: Option<&str>,

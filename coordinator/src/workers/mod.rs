@@ -33,6 +33,7 @@ pub mod snapshot;
 mod spare;
 mod statement;
 pub mod straight;
+mod superseded;
 pub mod write;
 
 pub use error::ShardError;

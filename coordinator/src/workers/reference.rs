@@ -8,6 +8,7 @@
 use super::flight::{self, Bound};
 use super::session::ReadSettings;
 use super::statement::{Embedding, Statement};
+use super::superseded::unless_superseded;
 use super::{Connection, ShardError, ShardTable, WorkerPool, row};
 use atoll_proto::entry::EntryId;
 use atoll_proto::metadata::StoredMetadata;
@@ -25,6 +26,8 @@ const LOCK_CLASS: i32 = 0x6174_6f6c;
 const DIGEST: &str = "hashtextextended(row(namespace, key, version, extract(epoch from created_at), \
     extract(epoch from updated_at), extract(epoch from expires_at))::text, 0)";
 
+/// How much longer than its time a writer may keep the turn.
+const TURN_GRACE: Duration = Duration::from_secs(10);
 /// Longest that giving a turn back may take.
 const UNLOCK_TIME: Duration = Duration::from_secs(2);
 
@@ -32,25 +35,20 @@ const UNLOCK_TIME: Duration = Duration::from_secs(2);
 pub struct Turn(Connection);
 
 impl Turn {
-    /// Waits for the turn to write to a collection's copies, until another server takes this one's place.
+    /// Waits for the turn to write to a collection's copies, until another server takes this one's place. The server takes the turn back from
+    /// one who keeps it for much longer than until the deadline: of a coordinator that is frozen, the system keeps the connection alive.
     pub async fn wait(pool: &WorkerPool, collection: u64, deadline: Instant) -> Result<Self, ShardError> {
-        // Told also when this is not polled yet.
-        let superseded = pool.superseded.notified();
-        tokio::select! {
-            biased;
-            turn = Self::lock(pool, collection, deadline) => turn,
-            // The connection's guard cancels what is under way.
-            () = superseded => Err(ShardError::Superseded { worker: pool.worker().to_owned() }),
-        }
+        unless_superseded(pool, Self::lock(pool, collection, deadline)).await
     }
 
     async fn lock(pool: &WorkerPool, collection: u64, deadline: Instant) -> Result<Self, ShardError> {
         let mut connection = pool.connection(deadline).await?;
         let number = collection as i32;
+        let longest = (deadline.saturating_duration_since(Instant::now()) + TURN_GRACE).as_millis().to_string();
         let locked = timeout_at(deadline, async {
             // The session's lock, not the transaction's: it stays when the transaction that took it has ended.
-            let text = "select pg_advisory_lock($1, $2)";
-            let lock = Bound { text, params: vec![&LOCK_CLASS, &number] };
+            let text = "select pg_advisory_lock($1, $2), set_config('idle_session_timeout', $3, false)";
+            let lock = Bound { text, params: vec![&LOCK_CLASS, &number, &longest] };
             flight::fly(connection.start(), &flight::passing(deadline), &[lock]).await
         });
         match locked.await {
@@ -71,7 +69,7 @@ impl Turn {
     /// Lets the next writer in.
     pub async fn end(self) {
         let Self(mut connection) = self;
-        let unlocked = connection.start().batch_execute("select pg_advisory_unlock_all()");
+        let unlocked = connection.start().batch_execute("select pg_advisory_unlock_all(); reset idle_session_timeout");
         match timeout(UNLOCK_TIME, unlocked).await {
             Ok(Ok(())) => connection.finish(),
             // Thrown away, the connection takes the lock with it.

@@ -6,6 +6,7 @@
 use super::export::{OPEN_TIME, begin, send, unless_gone};
 use super::pool::Connection;
 use super::read::ALIVE;
+use super::superseded::unless_superseded;
 use super::{Session, ShardError, ShardTable, WorkerPool, row};
 use atoll_proto::entry::{Entry, Include};
 use std::sync::Arc;
@@ -46,6 +47,16 @@ impl Snapshot {
     /// Sends every entry of a table, by its position, as `item` makes it of the entry and the time when it expires, and waits for the receiver.
     /// Tells how many there were; none if the receiver is gone.
     pub async fn read<T, E>(
+        &mut self,
+        position: usize,
+        out: &mpsc::Sender<Result<T, E>>,
+        item: impl Fn(Entry, Option<String>) -> T,
+    ) -> Result<Option<u64>, ShardError> {
+        let pool = self.pool.clone();
+        unless_superseded(&pool, self.read_all(position, out, item)).await
+    }
+
+    async fn read_all<T, E>(
         &mut self,
         position: usize,
         out: &mpsc::Sender<Result<T, E>>,

@@ -224,12 +224,6 @@ impl Writer {
         Ok(())
     }
 
-    /// The collection as it is now, unless it was dropped since: another one may have its name.
-    fn still(&self, before: &Target) -> Result<Target, RequestError> {
-        let now = Target::find(&self.views, &before.name, &before.grant)?;
-        if now.id() == before.id() { Ok(now) } else { Err(RequestError::CollectionNotFound(before.name.clone())) }
-    }
-
     /// Writes a batch, again while its worker can't be reached. It has a name, under which it is written once however often it is sent.
     async fn commit(
         &self,
@@ -244,10 +238,10 @@ impl Writer {
         }
         // The import may have outlasted the view that it began with, and the collection's settings of then.
         let before = target;
-        let target = &mut self.still(before)?;
+        let target = &mut before.still(&self.views)?;
         let copies = self.take_turn(target, Instant::now() + BATCH_TIME).await?;
         // Others may have had the turn for long.
-        self.still(before)?;
+        before.still(&self.views)?;
         place = match &copies {
             Some(copies) => copies.first().clone(),
             None => self.latest(place),
@@ -275,7 +269,7 @@ impl Writer {
                 ) if Instant::now() < *gives_up_at.get_or_insert_with(|| Instant::now() + PATIENCE) => {
                     doubt = doubt.or_else(|| error.outcome_unknown().then_some(error));
                     tokio::time::sleep(Duration::from_millis(250)).await;
-                    self.still(before)?;
+                    before.still(&self.views)?;
                     place = self.latest(place);
                 }
                 // What was sent before may have happened, whatever has become of it since.

@@ -6,13 +6,19 @@
 use cluster_tests::cluster::WorkerPlace;
 use cluster_tests::entries::entry_path;
 use cluster_tests::logs::WORKER_LOSS;
+use cluster_tests::processes::signal;
 use cluster_tests::{Client, Cluster, ClusterOptions, CommandLine, fourth_worker, poll, sql};
+use http::Method;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 const ENTRIES: &str = "/v1/collections/countries/entries";
 /// Everything that a row holds, as text.
 const ROWS: &str = "select e::text from atoll_reference.countries as e order by namespace, key";
+/// Who has the turn to write: the lock's class is `atol`.
+const TURNS: &str =
+    "select pid::text from pg_locks where locktype = 'advisory' and classid = x'61746f6c'::int and objsubid = 2";
 /// The pauses between two looks at a copy grow while its group is away.
 const PATIENCE: Duration = Duration::from_secs(180);
 
@@ -23,6 +29,7 @@ async fn copies_reference_collections() {
     let settings = json!({"dimensions": 2, "distribution": "reference"});
     client.put("/v1/collections/countries", &settings).await.expect(201);
     every_write_reaches_every_copy(&cluster, &client).await;
+    a_frozen_writer_loses_its_turn(&cluster, &client).await;
     a_copy_that_was_away_catches_up(&mut cluster, &client).await;
     a_group_that_comes_later_gets_all(&mut cluster).await;
     let atoll = CommandLine::new(client.base());
@@ -31,7 +38,9 @@ async fn copies_reference_collections() {
         run => Err(run.err),
     })
     .await;
-    cluster.finish(&WORKER_LOSS).await;
+    let of_the_frozen =
+        ["the coordinator cannot be reached", r#""code":"write-outcome-unknown""#, r#""code":"deadline-exceeded""#];
+    cluster.finish(&[&of_the_frozen[..], &WORKER_LOSS].concat()).await;
 }
 
 /// Copies that are alike, each of so many rows; one that was slow for a moment is brought up.
@@ -96,6 +105,46 @@ async fn wait_alike(worker: &WorkerPlace, other: &WorkerPlace) {
         if copy == wanted { Ok(()) } else { Err(format!("{} of {} rows", copy.len(), wanted.len())) }
     })
     .await;
+}
+
+/// Else no other coordinator could write for as long as it stays so.
+async fn a_frozen_writer_loses_its_turn(cluster: &Cluster, client: &Client) {
+    let layout = cluster.layout();
+    let mut holders = Vec::new();
+    for worker in &layout.workers {
+        let (holder, connection) = tokio_postgres::connect(&worker.dsn, tokio_postgres::NoTls).await.unwrap();
+        tokio::spawn(connection);
+        let lock =
+            "set idle_in_transaction_session_timeout = 0; begin; lock table atoll_reference.countries in share mode";
+        holder.batch_execute(lock).await.unwrap();
+        holders.push(holder);
+    }
+    let until_turns_are = async |wanted: usize| {
+        poll::until("a turn to come or go", Duration::from_secs(60), async || {
+            let mut turns = 0;
+            for worker in &layout.workers {
+                turns += sql::rows(&worker.dsn, TURNS).await.len();
+            }
+            if turns == wanted { Ok(()) } else { Err(format!("{turns} are held")) }
+        })
+        .await;
+    };
+    let path = entry_path("countries", "put", "frozen");
+    let put = || client.request(Method::PUT, &path).header("x-timeout-ms", "4000").json(&json!({"vector": [1, 2]}));
+    let freeze = async {
+        until_turns_are(1).await;
+        signal(layout.coordinators[0].pid, Signal::STOP);
+        drop(holders);
+        until_turns_are(0).await;
+        signal(layout.coordinators[0].pid, Signal::CONT);
+    };
+    let _ = tokio::join!(put().try_send(), freeze);
+    poll::until("the write to be taken", PATIENCE, async || match put().try_send().await? {
+        answer if answer.status == 200 || answer.status == 201 => Ok(()),
+        answer => Err(answer.text()),
+    })
+    .await;
+    assert_copies(cluster, client.export("countries", None).await.len(), "a writer was frozen").await;
 }
 
 async fn a_copy_that_was_away_catches_up(cluster: &mut Cluster, client: &Client) {

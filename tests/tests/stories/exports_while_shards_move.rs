@@ -5,7 +5,7 @@
 use cluster_tests::moves::{begin, wait_for_phase, wait_nothing_left, wait_over};
 use cluster_tests::seeded::Seeded;
 use cluster_tests::slow_export::SlowExport;
-use cluster_tests::{Cluster, ClusterOptions, poll};
+use cluster_tests::{Client, Cluster, ClusterOptions, poll};
 use serde_json::json;
 use std::time::Duration;
 
@@ -28,15 +28,7 @@ async fn exports_while_shards_move() {
     assert_eq!(client.import("memory_entries", rows.collect::<String>()).await["written"], ROWS);
 
     let (export, source) = SlowExport::begin(&cluster, &client, "memory_entries").await;
-    let workers = cluster.layout().workers;
-    let target = workers.iter().find(|worker| worker.group != source.group).unwrap();
-    let shards = client.get("/v1/admin/shards").await.expect(200).json();
-    let mut moves = Vec::new();
-    for shard in shards["shards"].as_array().unwrap().iter().filter(|shard| shard["group"] == source.group.as_str()) {
-        let id = begin(&client, shard["shard"].as_u64().unwrap(), &target.group).await;
-        wait_for_phase(&client, id, &["cleaning", "done"]).await;
-        moves.push(id);
-    }
+    let moves = move_away(&cluster, &client, &source.group).await;
     poll::until("a move to say that it waits for the export", PATIENCE, async || {
         let mut told = Vec::new();
         for id in &moves {
@@ -56,5 +48,35 @@ async fn exports_while_shards_move() {
         assert_eq!(wait_over(&client, id).await["phase"], "done");
     }
     wait_nothing_left(&cluster, &client).await;
-    cluster.finish(&[]).await;
+    ends_with_its_collection(&cluster, &client).await;
+    cluster.finish(&["export ended early"]).await;
+}
+
+/// Its shard has moved away, so nothing ends its session when the collection is dropped. It must not go on in another one of that name.
+async fn ends_with_its_collection(cluster: &Cluster, client: &Client) {
+    let (export, source) = SlowExport::begin(cluster, client, "memory_entries").await;
+    move_away(cluster, client, &source.group).await;
+    let path = "/v1/collections/memory_entries";
+    client.delete(path).await;
+    poll::until("the collection to be made anew", PATIENCE, async || {
+        let answer = client.put(path, &json!({"dimensions": DIMENSIONS})).await;
+        if answer.status == 201 { Ok(()) } else { Err(answer.text()) }
+    })
+    .await;
+    let told = export.end().await.map(|entries| entries.len()).unwrap_err();
+    assert!(told.contains("collection-not-found"), "{told}");
+}
+
+/// Moves a group's shards to the other one; gives the moves, which have switched.
+async fn move_away(cluster: &Cluster, client: &Client, group: &str) -> Vec<u64> {
+    let workers = cluster.layout().workers;
+    let target = workers.iter().find(|worker| worker.group != group).unwrap();
+    let shards = client.get("/v1/admin/shards").await.expect(200).json();
+    let mut moves = Vec::new();
+    for shard in shards["shards"].as_array().unwrap().iter().filter(|shard| shard["group"] == group) {
+        let id = begin(client, shard["shard"].as_u64().unwrap(), &target.group).await;
+        wait_for_phase(client, id, &["cleaning", "done"]).await;
+        moves.push(id);
+    }
+    moves
 }
