@@ -69,7 +69,9 @@ pub(super) async fn remove(
 ) -> Answer<Json<GroupList>> {
     let id = id_of(&app, &name)?;
     let lost = query.lost;
-    if !lost {
+    let behind = if lost {
+        app.node.view().catalog.unnoted_after(id)
+    } else {
         let deadline = terms.deadline_or(COMPARE_TIME);
         // An older view may refuse what has become possible, or let go what has not.
         app.node.catch_up(deadline).await?;
@@ -78,10 +80,11 @@ pub(super) async fn remove(
             return Err(refusal.into());
         }
         // The next copies to be read may lack what nobody noted: a writer that died between two of them.
-        for (collection, group) in app.writer.differing_after(id, deadline).await? {
-            let groups = BTreeSet::from([group]);
-            record(&app, Command::CopiesBehind { collection, groups }, &terms).await?;
-        }
+        app.writer.differing_after(id, deadline).await?
+    };
+    for (collection, group) in behind {
+        let groups = BTreeSet::from([group]);
+        record(&app, Command::CopiesBehind { collection, groups }, &terms).await?;
     }
     record(&app, Command::RemoveGroup { id, lost }, &terms).await?;
     tracing::info!(group = name, %id, "group removed");

@@ -68,6 +68,17 @@ impl Catalog {
         self.further_copies().into_iter().filter(|(_, group)| Some(group) == next).collect()
     }
 
+    /// Copies that would be read once a group is gone, and that lack something of which there never will be a note: the leader looks after active
+    /// collections alone, and these may wait for that very group. Whoever removes it as lost has to note them first.
+    pub fn unnoted_after(&self, gone: GroupId) -> Vec<(CollectionId, GroupId)> {
+        let mut by_age = self.groups.keys();
+        let is_read = by_age.next() == Some(&gone);
+        let Some(&next) = by_age.next().filter(|_| is_read) else { return Vec::new() };
+        let reference = self.unsettled().filter(|(_, one)| one.settings.distribution == Distribution::Reference);
+        let unnoted = reference.filter(|(id, one)| !one.copies.contains_key(&next) && self.copy_is_behind(*id, next));
+        unnoted.map(|(id, _)| (id, next)).collect()
+    }
+
     /// Why the first group has to stay: the next one's copy of a reference collection, which would be read then, lacks something that can still
     /// be had.
     pub(super) fn needs_first(&self, is_lost: bool) -> Option<Refusal> {

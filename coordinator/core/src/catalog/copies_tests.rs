@@ -131,6 +131,21 @@ fn the_last_whole_copy_does_not_go_before_a_first_group_that_is_lost() {
 }
 
 #[test]
+fn a_collection_that_waits_for_a_lost_group_does_not_keep_it() {
+    let mut catalog = catalog();
+    catalog.placements.values_mut().for_each(|placement| placement.group = LATE);
+    catalog.groups.remove(&SECOND);
+    catalog.apply(7, Command::SetGroupState { id: FIRST, state: GroupState::Draining });
+    assert_eq!(catalog.unnoted_after(FIRST), [], "the leader notes it");
+    catalog.apply(8, Command::DropCollection { id: NOTES });
+    assert!(matches!(catalog.what_keeps(FIRST, true), Some(Refusal::OnlyWholeCopy { .. })));
+    assert_eq!((catalog.unnoted_after(FIRST), catalog.unnoted_after(LATE)), (vec![(NOTES, LATE)], vec![]));
+    catalog.apply(9, behind(&[LATE]));
+    assert_eq!(catalog.unnoted_after(FIRST), []);
+    assert_eq!(catalog.apply(10, Command::RemoveGroup { id: FIRST, lost: true }), Outcome::Done);
+}
+
+#[test]
 fn copies_are_read_next_when_the_first_group_goes() {
     let catalog = catalog();
     assert_eq!(catalog.read_after(FIRST), [(NOTES, SECOND)]);
