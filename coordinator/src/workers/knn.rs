@@ -190,32 +190,28 @@ pub(super) fn settings(query: &KnnQuery, deadline: Instant) -> ReadSettings {
 
 /// The statement that asks.
 pub(super) fn statement(table: &ShardTable, query: &KnnQuery) -> Statement {
-    let operator = table.operator();
     let columns = columns(query);
+    let mut sql = Statement::new("");
+    sql.values.push(Box::new(Embedding::new(query.vector.as_slice(), table.settings.vector_type)));
     if query.plan.strategy == Strategy::OwnGraphs {
-        let mut sql = Statement::new("");
-        sql.values.push(Box::new(Embedding::new(query.vector.as_slice(), table.settings.vector_type)));
         own_graphs::push(&mut sql, table, query, &columns);
         return sql;
     }
-    let mut sql = Statement::new(format!("select {columns}"));
+    let distance = table.distance();
+    sql.push("select ").push(&columns);
     // The very expression that rows are ordered by, so that it is computed once a row.
     match (&query.bring, query.plan.strategy) {
         (Bring::Columns(_), _) => sql.push(" from "),
         // Computed within.
         (Bring::Distance, _) if query.plan.per_namespace.is_some() => sql.push(", distance from "),
-        (Bring::Distance, Strategy::Exact(_)) => {
-            sql.push(&format!(", (embedding {operator} $1) + 0 as distance from "))
-        }
-        (Bring::Distance, _) => sql.push(&format!(", embedding {operator} $1 as distance from ")),
+        (Bring::Distance, Strategy::Exact(_)) => sql.push(&format!(", ({distance}) + 0 as distance from ")),
+        (Bring::Distance, _) => sql.push(&format!(", {distance} as distance from ")),
     };
     if let Some(most) = query.plan.per_namespace {
-        sql.push("(select ").push(&columns).push(", (");
-        push_distance(&mut sql, table, operator, query);
+        sql.push("(select ").push(&columns).push(", (").push(&distance);
         // Of one namespace alone the partition is no part of the order, and an index in the order of the bare operator would do.
         sql.push(") + 0 as distance, row_number() over (partition by namespace order by (");
-        // The same parameter again: one vector is bound once.
-        sql.push("embedding ").push(operator).push(" $1) + 0, key) as place from ");
+        sql.push(&distance).push(") + 0, key) as place from ");
         sql.push(&table.quoted());
         push_where(&mut sql, query);
         sql.push(") as ranked where place <= ").bind(i64::from(most));
@@ -223,12 +219,9 @@ pub(super) fn statement(table: &ShardTable, query: &KnnQuery) -> Statement {
         return sql;
     }
     sql.push(&table.quoted());
-    let mut distance = Statement::default();
-    push_distance(&mut distance, table, operator, query);
-    sql.values = distance.values;
     if query.plan.strategy.walks() {
         push_where(&mut sql, query);
-        sql.push(" order by ").push(&distance.text).push(" limit ").bind(i64::from(query.plan.candidates));
+        sql.push(" order by ").push(&distance).push(" limit ").bind(i64::from(query.plan.candidates));
     } else {
         push_scan(&mut sql, table, query, |sql| push_where(sql, query));
     }
@@ -245,7 +238,7 @@ pub(super) fn push_scan(
     query: &KnnQuery,
     push_where: impl FnOnce(&mut Statement),
 ) {
-    let order = [" order by (embedding ", table.operator(), " $1) + 0, namespace, key"].concat();
+    let order = [" order by (", &table.distance(), ") + 0, namespace, key"].concat();
     let push_nearest = |sql: &mut Statement| {
         push_where(sql);
         sql.push(&order).push(" limit ").bind(i64::from(query.plan.candidates));
@@ -276,12 +269,6 @@ fn columns(query: &KnnQuery) -> String {
         });
     }
     columns
-}
-
-/// `embedding <=> $1`; always the first value of its statement.
-fn push_distance(sql: &mut Statement, table: &ShardTable, operator: &str, query: &KnnQuery) {
-    sql.push("embedding ").push(operator).push(" ");
-    sql.bind(Embedding::new(query.vector.as_slice(), table.settings.vector_type));
 }
 
 /// Rows that have not expired and are not left out by name.

@@ -26,7 +26,7 @@ pub(super) fn tells_given(query: &KnnQuery) -> bool {
 
 /// Appends the statement to `sql`, whose first value is the vector. Rows that bring their distance have it after their `columns`.
 pub(super) fn push(sql: &mut Statement, table: &ShardTable, query: &KnnQuery, columns: &str) {
-    let (distance, from) = (["embedding ", table.operator(), " $1"].concat(), table.quoted());
+    let (distance, from) = (table.distance(), table.quoted());
     let conditions = conditions(sql, query);
     if let ([only], false) = (query.graphs.as_slice(), has_rest(query)) {
         sql.push("select ").push(columns);

@@ -59,13 +59,20 @@ impl ShardTable {
         }
     }
 
-    /// Distance operator: lower is nearer.
-    pub fn operator(&self) -> &'static str {
-        match self.settings.metric {
+    /// A row's distance from the vector `$1`: lower is nearer.
+    ///
+    /// The text differs by the vector's type. Connections keep statements prepared by their texts, and a collection may be made anew with another type.
+    pub fn distance(&self) -> String {
+        let operator = match self.settings.metric {
             Metric::Cosine => "<=>",
             Metric::L2 => "<->",
             Metric::Dot => "<#>",
-        }
+        };
+        let vector = match self.settings.vector_type {
+            VectorType::Float32 => " $1",
+            VectorType::Float16 => " $1::halfvec",
+        };
+        ["embedding ", operator, vector].concat()
     }
 }
 

@@ -69,6 +69,14 @@ async fn collections_come_change_and_go(client: &Client) {
     client.get(&entry_path("papers", "n", "k")).await.expect_problem(404, "entry-not-found");
     assert_eq!(client.export("papers", None).await, Vec::<Value>::new());
     client.delete(path).await.expect(200);
+    // Connections have prepared their searches for the type of before.
+    for vector_type in ["float32", "float16", "float32"] {
+        client.put(path, &json!({"dimensions": 2, "vector_type": vector_type})).await.expect(201);
+        client.put(&entry_path("papers", "n", "k"), &json!({"vector": [1, 2]})).await.expect(201);
+        let found = client.post(&format!("{path}/search"), &json!({"vector": [1, 1], "all": true})).await;
+        assert_eq!(found.expect(200).json()["hits"][0]["key"], "k");
+        client.delete(path).await.expect(200);
+    }
 }
 
 async fn batches_tell_what_became_of_each_entry(client: &Client) {
