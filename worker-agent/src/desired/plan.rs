@@ -87,16 +87,21 @@ impl Step {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     /// Nobody said that it may go.
-    #[error("table `{schema}`.`{collection}` belongs to another collection that is not being dropped")]
+    #[error(
+        "table `{schema}`.`{collection}` belongs to another collection of that name, from before this server or the catalog was put \
+         back: move it to another schema or drop it; if it is to be the collection's, set its comment to '{}'", comment(*id)
+    )]
     OtherCollection {
         /// The schema.
         schema: String,
         /// The collection that should be there.
         collection: CollectionName,
+        /// Its id.
+        id: CollectionId,
     },
     /// It does not say whose it is: perhaps somebody made it by hand.
     #[error(
-        "table `{schema}`.`{collection}` has no comment that says whose it is: rename or drop it; if it is the \
+        "table `{schema}`.`{collection}` has no comment that says whose it is: move it to another schema or drop it; if it is the \
          collection's, set its comment to '{}'", comment(*id)
     )]
     Unclaimed {
@@ -169,8 +174,11 @@ fn steps(
             Some(id) if desired.dropping.iter().any(|gone| gone.id == id) => {
                 changed.push(Step::ReplaceTable(collection.clone()));
             }
-            Some(_) => conflicts
-                .push(Conflict::OtherCollection { schema: schema.to_owned(), collection: collection.name.clone() }),
+            Some(_) => conflicts.push(Conflict::OtherCollection {
+                schema: schema.to_owned(),
+                collection: collection.name.clone(),
+                id: collection.id,
+            }),
             None => conflicts.push(unclaimed(collection)),
         }
     }

@@ -17,8 +17,16 @@ pub(super) async fn carry_out(
 ) -> Result<MoveReport, MoveError> {
     let subject = &order.subject;
     match order.work {
-        // A slot waits for every transaction that writes on this server, and the copy of another shard to here is one.
         MoveWork::Feed => {
+            if let Some(table) = feed::unknown_table(session, subject).await? {
+                let reason = format!(
+                    "table `{}`.`{table}` on the source is of no collection that the catalog knows, and would be lost: move it to another \
+                     schema, or drop it",
+                    subject.source_schema()
+                );
+                return Err(MoveError::NotReady { reason });
+            }
+            // A slot waits for every transaction that writes on this server, and the copy of another shard to here is one.
             let (made, ()) = tokio::join!(feed::make(session, subject), hands.pair.make_ready(&mover.worker, subject));
             unless_locked(mover, subject, made, "transactions on the source that began earlier have to end")
         }

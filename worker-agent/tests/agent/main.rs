@@ -8,6 +8,7 @@ mod grants_no_more;
 mod keeps_connections;
 mod keeps_it_running;
 mod keeps_to_its_data;
+mod keeps_unknown_tables;
 mod makes_do_with_few_rights;
 mod makes_way;
 mod refuses_late_orders;

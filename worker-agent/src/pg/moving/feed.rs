@@ -5,7 +5,7 @@ use super::{create_markers, drop_markers, literal, tables, unsigned};
 use crate::pg::connect::PgError;
 use crate::pg::ddl::{qualified, quote};
 use crate::pg::session::Session;
-use atoll_proto::agent::MOVE_ROLE;
+use atoll_proto::agent::{IDEMPOTENCY_TABLE, MOVE_ROLE};
 use atoll_proto::moves::MoveSubject;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,6 +20,16 @@ pub async fn make(session: &Session, subject: &MoveSubject) -> Result<(), PgErro
     let slot = "select pg_create_logical_replication_slot($1, 'pgoutput')
                  where not exists (select from pg_replication_slots where slot_name = $1)";
     session.query("make a replication slot", slot, &[&subject.channel()]).await.map(drop)
+}
+
+/// A table of the shard's schema that the catalog knows nothing of, if there is one. It would not be copied, and would go with the schema.
+pub async fn unknown_table(session: &Session, subject: &MoveSubject) -> Result<Option<String>, PgError> {
+    let statement = "select c.relname::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
+                      where n.nspname = $1 and c.relkind = 'r' and c.relname::text <> all ($2) order by 1 limit 1";
+    let collections = subject.collections.iter().map(|collection| collection.name.as_str());
+    let known: Vec<&str> = collections.chain([IDEMPOTENCY_TABLE]).collect();
+    let row = session.query_opt("look for unknown tables", statement, &[&subject.source_schema(), &known]).await?;
+    Ok(row.map(|row| row.get(0)))
 }
 
 async fn publish(session: &Session, subject: &MoveSubject) -> Result<(), PgError> {
