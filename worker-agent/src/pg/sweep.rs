@@ -9,7 +9,9 @@ use atoll_proto::agent::IDEMPOTENCY_TABLE;
 /// Rows deleted by one statement: short enough that nobody waits for it.
 const BATCH_ROWS: u64 = 1_000;
 /// Batches on one table in one round, so that one table does not keep the others waiting for ever.
-const BATCHES_PER_ROUND: usize = 100;
+const BATCHES_PER_ROUND: u64 = 100;
+/// Most rows of one table that a round deletes: after a round with so many there may be more.
+pub const TABLE_ROWS_MAX: u64 = BATCHES_PER_ROUND * BATCH_ROWS;
 
 /// Sweeps every table of `schemas` once; tells how many rows went.
 pub async fn sweep(session: &Session, schemas: &[String]) -> Result<u64, PgError> {
