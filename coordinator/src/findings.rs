@@ -99,8 +99,11 @@ impl Findings {
                 is_standby,
                 up: self.board.is_up(*id),
                 pgvector: facts.pgvector.clone(),
+                refusal: status.as_ref().and_then(|status| match is_standby {
+                    true => status.standby_refusal.clone(),
+                    false => status.apply_error.clone(),
+                }),
                 // What a standby tells of these is from when it was none.
-                refusal: status.as_ref().and_then(|status| status.apply_error.clone()).filter(|_| !is_standby),
                 move_facts: status.as_ref().and_then(|status| status.move_facts).filter(|_| !is_standby),
                 disk: status.as_ref().and_then(|status| status.disk),
                 statistics_age_seconds: status.and_then(|status| status.stats_age_seconds).filter(|_| !is_standby),
@@ -129,7 +132,7 @@ impl Findings {
         let certificates = ends.filter_map(|(setting, at)| Some((setting, at?.saturating_sub(now).as_secs())));
         let rows = |route: &ShardRoute| Some((route.shard.0, self.board.shard_size(catalog, route.shard)?.rows));
         Known {
-            has_leader: cluster.leader.is_some(),
+            has_leader: cluster.leader.is_some_and(|leader| leader != self.node.id() || self.node.is_able_leader()),
             // Without a catalog there is a group to wait for at least.
             groups: (catalog.full_groups().count() as u32, cluster.initial_groups.max(1)),
             placed: (view.shards().len() as u32, cluster.shard_count),
@@ -169,6 +172,7 @@ impl Findings {
             name: group.name.to_string(),
             has_primary: self.board.has_primary(record),
             copies: record.copies,
+            replicas: catalog.cluster.as_ref().map_or(0, |cluster| cluster.replicas),
             owns_shards: catalog.placements.values().any(|placement| placement.group == id),
             members: group.members.iter().map(member).collect(),
         })

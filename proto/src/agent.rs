@@ -209,11 +209,14 @@ pub struct AgentStatus {
     pub applied: Option<CatalogVersion>,
     /// Why the last desired state could not be applied.
     pub apply_error: Option<String>,
+    /// Why the server cannot be relied on as a standby.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby_refusal: Option<String>,
     /// Bytes of the database.
     pub bytes: u64,
     /// Rows and bytes of each table.
     pub tables: Vec<TableStats>,
-    /// Seconds since rows and bytes were counted; null before the first count.
+    /// Seconds since rows and bytes were counted, of the table where that is longest ago; null before the first count.
     pub stats_age_seconds: Option<u64>,
     /// Graphs that are not there yet.
     #[serde(default)]

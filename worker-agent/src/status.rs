@@ -74,6 +74,7 @@ struct Seen {
     move_facts: Option<MoveFacts>,
     postgres_pid: Option<u32>,
     refusal: Option<String>,
+    standby_refusal: Option<String>,
     applied: Option<CatalogVersion>,
     apply_error: Option<String>,
     bytes: u64,
@@ -81,6 +82,8 @@ struct Seen {
     graphs: Option<GraphsSeen>,
     builds: Vec<GraphBuild>,
     counted_at: Option<Instant>,
+    /// Since when a table has kept its old figures.
+    uncounted_since: Option<Instant>,
     settled: Option<Lsn>,
     moves: BTreeMap<MoveId, MoveSeen>,
 }
@@ -109,9 +112,15 @@ impl Status {
             data_dir: config.data_dir().map(|path| path.display().to_string()),
             applied: seen.applied,
             apply_error: seen.refusal.clone().or_else(|| seen.apply_error.clone()),
+            standby_refusal: seen.standby_refusal.clone(),
             bytes: seen.bytes,
             tables: seen.tables.iter().map(|table| seen.with_graphs(table)).collect(),
-            stats_age_seconds: seen.counted_at.map(|at| at.elapsed().as_secs()),
+            stats_age_seconds: seen
+                .counted_at
+                .iter()
+                .chain(&seen.uncounted_since)
+                .map(|at| at.elapsed().as_secs())
+                .max(),
             builds: seen.builds.clone(),
             settled: seen.settled,
             moves: seen.moves.values().cloned().collect(),
@@ -173,6 +182,11 @@ impl Status {
             (seen.facts, seen.move_facts) = (Some(facts.for_coordinators()), Some(facts.moves));
             seen.refusal = refusal;
         });
+    }
+
+    /// Why the server cannot be relied on as a standby, if so.
+    pub fn judged_as_standby(&self, refusal: Option<String>) {
+        self.write(|seen| seen.standby_refusal = refusal);
     }
 
     /// Why none of its servers may be worked with.
@@ -306,6 +320,7 @@ async fn count_once(
     });
     let sizes = counter.count(&session, &schemas_of(desired), &anew.collect()).await?;
     spare.keep(session);
+    worker.status.write(|seen| seen.uncounted_since = counter.failing_since());
     worker.status.counted(begun, bytes, by_shard(desired, sizes));
     Ok(())
 }

@@ -104,6 +104,8 @@ pub struct KnownGroup {
     pub has_primary: bool,
     /// On how many workers a write is before it is acknowledged.
     pub copies: u32,
+    /// How many workers a group of this cluster is to have.
+    pub replicas: u32,
     /// Whether shards are there to be written to: none are while it is put together, or once it was emptied.
     pub owns_shards: bool,
     /// Its workers.
@@ -126,6 +128,11 @@ pub struct KnownMember {
 }
 
 impl KnownGroup {
+    /// How many workers it has when it is whole. Shards can be moved to a group before its last worker has registered.
+    pub fn size(&self) -> usize {
+        self.members.len().max(if self.owns_shards { self.replicas as usize } else { 0 })
+    }
+
     /// How many of those in sync are up with all that they confirmed. Under a primary only itself and who receives from it count, for nobody
     /// else confirms a write.
     pub fn in_sync(&self) -> usize {

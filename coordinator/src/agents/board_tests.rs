@@ -47,6 +47,7 @@ fn record(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> Agent
         facts: None,
         move_facts: None,
         postgres_pid: None,
+        standby_refusal: None,
         data_dir: None,
         applied: None,
         apply_error: None,

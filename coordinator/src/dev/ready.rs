@@ -87,7 +87,9 @@ pub(super) async fn bring_up(cluster: &Cluster, supervisor: &mut Supervisor) -> 
             break;
         }
         if file.has_programs() && !is_new && Instant::now() >= enough_at {
-            say(format_args!("PostgreSQL of {stopped} does not run: unless its group was removed, see its agent's log"));
+            say(format_args!(
+                "PostgreSQL of {stopped} does not run: unless its group was removed, see its agent's log"
+            ));
             break;
         }
         wait.pause("the process ids of all servers").await?;

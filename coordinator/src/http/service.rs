@@ -134,7 +134,7 @@ fn scrape(app: &App) -> String {
     metrics.moves_active.set(moves.count() as i64);
     metrics.cache_bytes.set(app.searcher.cache_bytes() as i64);
     metrics.catalog_version.set(view.version.0 as i64);
-    metrics.leader.set(i64::from(app.node.is_leader()));
+    metrics.leader.set(i64::from(app.node.is_able_leader()));
     if let Ok(disk) = rustix::fs::statvfs(&app.data_dir) {
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize) as i64;
         metrics.disk_bytes.set(bytes(disk.f_blocks));
@@ -167,7 +167,7 @@ fn measure_group(app: &App, catalog: &Catalog, group: &Group, shards: &[[Option<
 fn measure_replication(app: &App, catalog: &Catalog, group: &Group, known: &KnownGroup) {
     let (metrics, labels) = (&app.metrics, [group.name.as_str()]);
     metrics.group_has_primary.with_label_values(&labels).set(i64::from(known.has_primary));
-    metrics.group_members.with_label_values(&labels).set(known.members.len() as i64);
+    metrics.group_members.with_label_values(&labels).set(known.size() as i64);
     metrics.group_in_sync.with_label_values(&labels).set(known.in_sync() as i64);
     if known.owns_shards {
         metrics.group_copies.with_label_values(&labels).set(i64::from(known.copies));

@@ -65,6 +65,8 @@ pub(super) enum Leader {
 
 /// A leader that has not heard from most coordinators for so long is not sure that it still is.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(1);
+/// After so long it is more than a busy moment.
+const FORSAKEN_AFTER: Duration = Duration::from_secs(5);
 
 const UNPOISONED: &str = "no holder of this lock panics";
 
@@ -105,9 +107,18 @@ impl CatalogNode {
 
     /// Whether this coordinator leads, and has just heard so from most: one that was cut off may not know yet that another leads.
     pub fn is_confirmed_leader(&self) -> bool {
+        self.leads_and_heard(CONFIRMED_WITHIN)
+    }
+
+    /// Whether it leads, as people are told. A leader that has lost its majority does not step down, though it can do nothing.
+    pub fn is_able_leader(&self) -> bool {
+        self.leads_and_heard(FORSAKEN_AFTER)
+    }
+
+    fn leads_and_heard(&self, within: Duration) -> bool {
         let metrics = self.metrics();
         let is_alone = metrics.membership_config.membership().voter_ids().all(|voter| voter == self.id().0);
-        let heard = self.shared.acknowledged.borrow().is_some_and(|at| at.elapsed() < CONFIRMED_WITHIN);
+        let heard = self.shared.acknowledged.borrow().is_some_and(|at| at.elapsed() < within);
         metrics.state == ServerState::Leader && (is_alone || heard)
     }
 

@@ -81,6 +81,7 @@ async fn survives_leader_loss() {
     assert_eq!(answers[0], answers[1]);
     assert_eq!(answers[0].as_array().unwrap().len(), 50);
     one_that_hangs_is_not_waited_for(&cluster).await;
+    a_leader_that_is_left_alone_says_so(&cluster).await;
     the_last_one_serves_on(&mut cluster).await;
     // An agent that asks a dead coordinator goes to the next. One that was stopped finds that time has passed.
     let expected = [
@@ -109,6 +110,26 @@ async fn one_that_hangs_is_not_waited_for(cluster: &Cluster) {
     assert!([200, 201].contains(&answer.status) && took < BREAK_MAX, "{took:?}: {}", answer.text());
     println!("a new collection was taken {:.1} s after the leader was stopped", took.as_secs_f64());
     cluster.client_of(leader).wait_until_active("made_past_one").await;
+}
+
+/// It does not step down, and can do nothing.
+async fn a_leader_that_is_left_alone_says_so(cluster: &Cluster) {
+    let leader = cluster.leader().await;
+    let client = cluster.client_of(leader);
+    let pid = |number: u16| {
+        let at_first = cluster.layout().coordinators[usize::from(number - 1)].pid;
+        cluster.extra_pid(&format!("coordinator-{number}")).unwrap_or(at_first)
+    };
+    let followers: Vec<u32> = (1..=3).filter(|number| *number != leader).map(pid).collect();
+    for (what, is_alone) in [(Signal::STOP, true), (Signal::CONT, false)] {
+        followers.iter().for_each(|pid| signal(*pid, what));
+        poll::until("findings to tell whether there is a leader", Duration::from_secs(60), async || {
+            let found = client.get("/v1/admin/findings").await.expect(200).text();
+            if found.contains("no-leader") == is_alone { Ok(()) } else { Err(found) }
+        })
+        .await;
+        assert!(!is_alone || client.metric("atoll_raft_leader").await == 0);
+    }
 }
 
 /// The leader is among those that are killed, so the last one neither leads nor finds who does.

@@ -5,6 +5,7 @@ use super::kept::{Kept, Mendable};
 use super::member::{Member, TellError};
 use super::unseen;
 use crate::identity::IdentityError;
+use crate::pg::admission::Refusal;
 use crate::pg::connect::chain;
 use crate::pg::replica::{Look, ReplicaError, is_starting};
 use crate::pg::supervise::died_of_its_data;
@@ -261,6 +262,9 @@ impl Rounds<'_> {
     fn say(&mut self, known: &GroupRecord, sight: &Sight, found: Option<&Look>, stamp: Option<Stamp>) {
         let report = Report { stamp, ..self.report(known, sight, found) };
         self.member.note_lags(found);
+        self.worker
+            .status
+            .judged_as_standby(found.filter(|found| found.lacks_fsync).map(|_| Refusal::FsyncOff.to_string()));
         self.member.saw(known, report);
     }
 

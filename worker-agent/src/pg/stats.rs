@@ -33,6 +33,8 @@ pub struct Counter {
     counted: HashMap<i64, Counted>,
     /// Tables that could not be counted, told once each.
     told: HashSet<i64>,
+    /// Tables that could not be counted last time, and since when that is so.
+    failing: HashMap<i64, Instant>,
 }
 
 /// Size of one table.
@@ -99,7 +101,7 @@ impl Counter {
     ) -> Result<Vec<TableSize>, PgError> {
         let lock_limit = format!("set lock_timeout = {LOCK_WAIT_MS}");
         session.run("limit the wait for locks", &lock_limit).await?;
-        let mut sizes = Vec::new();
+        let (mut sizes, mut failing) = (Vec::new(), HashMap::new());
         for row in session.query("list its tables", include_str!("tables.sql"), &[&schemas]).await? {
             let table = TableRow {
                 oid: row.get("oid"),
@@ -116,15 +118,24 @@ impl Counter {
                     self.counted.insert(table.oid, now);
                 }
                 Err(error) if error.is_lost() => return Err(error),
-                Err(error) => self.tell(&table, &error),
+                Err(error) => {
+                    failing.insert(table.oid, self.failing.get(&table.oid).copied().unwrap_or_else(Instant::now));
+                    self.tell(&table, &error);
+                }
             }
             if let Some(known) = self.counted.get(&table.oid).cloned() {
                 sizes.push((table, known));
             }
         }
+        self.failing = failing;
         let there: HashSet<i64> = sizes.iter().map(|(table, _)| table.oid).collect();
         self.counted.retain(|oid, _| there.contains(oid));
         Ok(sizes.into_iter().map(|(table, known)| known.size_of(table)).collect())
+    }
+
+    /// Since when some table could not be counted; none if the last count had all.
+    pub fn failing_since(&self) -> Option<Instant> {
+        self.failing.values().min().copied()
     }
 
     /// A table never counted is one that nobody knows the size of; others have an old one.

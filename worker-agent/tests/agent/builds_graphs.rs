@@ -174,6 +174,9 @@ async fn a_locked_table_with_a_graph_keeps_no_other_from_getting_one() {
     somebody.run("lock", "begin; lock table s0000_g1.memories in access exclusive mode").await.unwrap();
     insert(&writer, "s0001_g1", "b", 3_000).await;
     place.until(&agent, "another graph", |status| (graphs(status) == ["a", "b"]).then_some(())).await;
+    place.until(&agent, "its figures to grow old", |status| (status.stats_age_seconds >= Some(5)).then_some(())).await;
+    somebody.run("let go", "rollback").await.unwrap();
+    place.until(&agent, "new figures", |status| (status.stats_age_seconds < Some(5)).then_some(())).await;
     agent.stop();
 }
 

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{Place, collection, desired, moving};
+use crate::tells_vitals;
 use atoll_agent::pg::connect::Target;
 use atoll_proto::agent::MoveFacts;
 use atoll_proto::moves::MoveWork;
@@ -38,6 +39,8 @@ async fn a_server_whose_user_may_not_replicate_is_ready_all_the_same() {
     let status = place.until_applied(&agent, 2).await;
     let nothing = MoveFacts { logical_log: true, role: false, slots: false, subscriptions: false };
     assert_eq!(status.move_facts, Some(nothing), "{}", place.log());
+    // The owner's, of which this user is told next to nothing.
+    tells_vitals::until(&agent, "postgres_connections{state=\"unknown\"}", |connections| connections >= 1.0).await;
 
     let subject = moving(&place, "plain");
     for (work, code) in [(MoveWork::Feed, 500), (MoveWork::RemoveFeed, 200)] {

@@ -35,7 +35,7 @@ fn value(vitals: &[(String, f64)], key: &str) -> Option<f64> {
 }
 
 /// Waits until the value of `key` is as wished.
-async fn until(agent: &RunningAgent, key: &str, wish: impl Fn(f64) -> bool) -> f64 {
+pub(crate) async fn until(agent: &RunningAgent, key: &str, wish: impl Fn(f64) -> bool) -> f64 {
     let begun = Instant::now();
     loop {
         let seen = vitals(agent).await;

@@ -5,7 +5,7 @@ use atoll_proto::finding::{Finding, FindingCode, Severity};
 
 /// All there is to say of a group. Of workers that are down it is said elsewhere that they are.
 pub(super) fn of_a_group(group: &KnownGroup, found: &mut Vec<Finding>) {
-    let KnownGroup { name, has_primary, copies, owns_shards, members } = group;
+    let KnownGroup { name, has_primary, copies, owns_shards, members, .. } = group;
     let voters = members.iter().filter(|member| member.in_sync);
     let down: Vec<&str> = voters.clone().filter(|member| !member.up).map(|member| member.name.as_str()).collect();
     let up = group.in_sync();
@@ -42,12 +42,14 @@ pub(super) fn of_a_group(group: &KnownGroup, found: &mut Vec<Finding>) {
             "start those that are down; if their disks are lost: atoll group accept-loss --help"
         };
         found.push(of_the_group(Severity::Error, FindingCode::WritesWait, detail, action.to_owned()));
-    } else if up == copies && up < members.len() {
+    } else if up == copies && up < group.size() {
         let detail = format!(
             "group {name} has {up} of {} workers in sync: one more that is lost stops its writes",
-            members.len()
+            group.size()
         );
-        let action = "bring the others back (atoll group list), before anything else is restarted".to_owned();
+        let first =
+            if up < members.len() { "bring the others back" } else { "start the agents that have not registered" };
+        let action = format!("{first} (atoll group list), before anything else is restarted");
         found.push(of_the_group(Severity::Warning, FindingCode::GroupShort, detail, action));
     }
     for KnownMember { name: worker, .. } in members.iter().filter(|member| member.restored) {
@@ -90,7 +92,8 @@ mod tests {
         };
         let members = members.iter().map(member).collect();
         let mut found = Vec::new();
-        let group = KnownGroup { name: "g".to_owned(), has_primary, copies: 2, owns_shards: true, members };
+        let group =
+            KnownGroup { name: "g".to_owned(), has_primary, copies: 2, replicas: 3, owns_shards: true, members };
         of_a_group(&group, &mut found);
         found.into_iter().map(|finding| (finding.code, finding.action)).collect()
     }
@@ -125,6 +128,12 @@ mod tests {
         assert!(is_well(&group));
         group.owns_shards = true;
         assert!(!is_well(&group));
+        group.members.push(group.members[0].clone());
+        assert!(is_well(&group));
+        group.replicas = 3;
+        assert!(!is_well(&group), "it has shards, and its third worker never came");
+        group.owns_shards = false;
+        assert!(is_well(&group));
     }
 
     #[test]
