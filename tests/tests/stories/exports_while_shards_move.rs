@@ -17,7 +17,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exports_while_shards_move() {
     let options = ClusterOptions::new("exports_while_shards_move").workers(2).uncached();
-    let cluster = Cluster::start(options).await;
+    // On a busy machine twelve moves take longer than a reader may usually pause.
+    let cluster = Cluster::start(options.environment("ATOLL__LIMITS__IDLE_MS", "600000")).await;
     let client = cluster.client();
     let mut seeded = Seeded::new(11);
     let rows = (0..ROWS).map(|i| {

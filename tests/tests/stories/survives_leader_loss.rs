@@ -80,8 +80,8 @@ async fn survives_leader_loss() {
     }
     assert_eq!(answers[0], answers[1]);
     assert_eq!(answers[0].as_array().unwrap().len(), 50);
-    one_that_hangs_is_not_waited_for(&cluster).await;
     a_leader_that_is_left_alone_says_so(&cluster).await;
+    one_that_hangs_is_not_waited_for(&cluster).await;
     the_last_one_serves_on(&mut cluster).await;
     // An agent that asks a dead coordinator goes to the next. One that was stopped finds that time has passed.
     let expected = [
@@ -129,6 +129,15 @@ async fn a_leader_that_is_left_alone_says_so(cluster: &Cluster) {
         })
         .await;
         assert!(!is_alone || client.metric("atoll_raft_leader").await == 0);
+    }
+    // Those that were stopped may call an election. It is over when all have taken part in a change.
+    poll::until("a new collection to be taken", Duration::from_secs(60), async || {
+        let answer = client.put("/v1/collections/made_by_all", &json!({"dimensions": 2})).await;
+        if [200, 201].contains(&answer.status) { Ok(()) } else { Err(answer.text()) }
+    })
+    .await;
+    for number in 1..=3 {
+        cluster.client_of(number).wait_until_active("made_by_all").await;
     }
 }
 

@@ -5,7 +5,7 @@
 //! too, and gets no graph that it would lose again.
 
 use crate::pg::connect::{PgError, chain};
-use crate::pg::ddl::qualified;
+use crate::pg::ddl::{COMMENT_PREFIX, qualified};
 use crate::pg::parameter::Parameter;
 use crate::pg::session::Session;
 use atoll_proto::agent::{LARGE_NAMESPACE_ROWS, NamespaceRows};
@@ -33,7 +33,7 @@ pub struct Counter {
     counted: HashMap<i64, Counted>,
     /// Tables that could not be counted, told once each.
     told: HashSet<i64>,
-    /// Tables that could not be counted last time, and since when that is so.
+    /// Tables of collections that could not be counted last time, and since when that is so.
     failing: HashMap<i64, Instant>,
 }
 
@@ -102,7 +102,7 @@ impl Counter {
         let lock_limit = format!("set lock_timeout = {LOCK_WAIT_MS}");
         session.run("limit the wait for locks", &lock_limit).await?;
         let (mut sizes, mut failing) = (Vec::new(), HashMap::new());
-        for row in session.query("list its tables", include_str!("tables.sql"), &[&schemas]).await? {
+        for row in session.query("list its tables", include_str!("tables.sql"), &[&schemas, &COMMENT_PREFIX]).await? {
             let table = TableRow {
                 oid: row.get("oid"),
                 schema: row.get("schema"),
@@ -119,7 +119,10 @@ impl Counter {
                 }
                 Err(error) if error.is_lost() => return Err(error),
                 Err(error) => {
-                    failing.insert(table.oid, self.failing.get(&table.oid).copied().unwrap_or_else(Instant::now));
+                    // One that somebody made by hand may never be countable, and no search is planned by it.
+                    if row.get("is_ours") {
+                        failing.insert(table.oid, self.failing.get(&table.oid).copied().unwrap_or_else(Instant::now));
+                    }
                     self.tell(&table, &error);
                 }
             }
