@@ -177,7 +177,9 @@ fn entries(namespace: &str, alike: usize, seed: u64) -> Vec<Sample> {
     let ok = unit(chance.vector(DIMENSIONS));
     let mut entries = Vec::new();
     for i in 0..alike {
-        entries.push(entry(namespace, format!("alike{i}"), "ok", ok.clone()));
+        // A crowd comes in eight lengths, which are all the same to a graph for cosine.
+        let length = if alike == CROWD { f32::from(1_u8 << (i % 8)) } else { 1.0 };
+        entries.push(entry(namespace, format!("alike{i}"), "ok", ok.iter().map(|x| x * length).collect()));
     }
     for i in 0..NEAR {
         let aside = unit(chance.vector(DIMENSIONS));

@@ -8,7 +8,7 @@
 //! have gone. A graph that was not looked into yet is walked.
 
 use crate::status::{Graphs, TableKey};
-use atoll_proto::VectorType;
+use atoll_proto::{Metric, VectorType};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -39,6 +39,8 @@ pub struct ServingGraph {
     pub rows: u64,
     /// How their vectors are stored.
     pub vector_type: VectorType,
+    /// How they are compared.
+    pub metric: Metric,
 }
 
 /// What was found in graphs. None of it must survive a restart: it is learned again.
@@ -117,7 +119,14 @@ mod tests {
 
     fn graph(namespace: Option<&str>, rows: u64) -> ServingGraph {
         let (table, schema) = ((None, "c".parse().unwrap()), "s".to_owned());
-        ServingGraph { table, schema, namespace: namespace.map(str::to_owned), rows, vector_type: VectorType::Float32 }
+        ServingGraph {
+            table,
+            schema,
+            namespace: namespace.map(str::to_owned),
+            rows,
+            vector_type: VectorType::Float32,
+            metric: Metric::Cosine,
+        }
     }
 
     /// A whole sample, with some vectors that come so often, and others once each.

@@ -193,6 +193,7 @@ fn one_by_one(graphs: &Graphs, schema: &str, collection: &DesiredCollection, sta
         namespace,
         rows,
         vector_type,
+        metric: collection.settings.metric,
     })
     .collect()
 }
