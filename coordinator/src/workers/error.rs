@@ -54,7 +54,7 @@ pub enum ShardError {
         worker: String,
     },
     /// The shard is not there (any more): the view is out of date, or the table is not made yet. Nothing happened.
-    #[error("worker {worker} has no such table")]
+    #[error("worker {worker} has no such table, or its server is read-only")]
     Stale {
         /// The worker.
         worker: String,

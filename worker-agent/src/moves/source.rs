@@ -18,11 +18,12 @@ pub(super) async fn carry_out(
     let subject = &order.subject;
     match order.work {
         MoveWork::Feed => {
-            if let Some(table) = feed::unknown_table(session, subject).await? {
+            let foreign = feed::left_behind(session, subject).await?;
+            if !foreign.is_empty() {
                 let reason = format!(
-                    "table `{}`.`{table}` on the source is of no collection that the catalog knows, and would be lost: move it to another \
-                     schema, or drop it",
-                    subject.source_schema()
+                    "the source has what the catalog knows nothing of, and would lose it: {}. Take such tables to another schema; drop \
+                     the rest, and make it anew on the target afterwards",
+                    foreign.join(", ")
                 );
                 return Err(MoveError::NotReady { reason });
             }

@@ -11,6 +11,8 @@ use sha2::{Digest, Sha256};
 const INLINE_EMBEDDING_BYTES_MAX: u64 = 6_000;
 /// Before the collection's id in the comment of its table.
 pub const COMMENT_PREFIX: &str = "atoll collection ";
+/// What the name of a namespace's graph begins with.
+pub const NAMESPACE_GRAPH_PREFIX: &str = "_ns_";
 
 /// An identifier in quotes.
 pub fn quote(name: &str) -> String {
@@ -39,7 +41,7 @@ pub fn graph_name(collection: &DesiredCollection, namespace: Option<&Namespace>)
 fn namespace_graph(collection: CollectionId, namespace: &Namespace) -> String {
     let digest = Sha256::digest(namespace.as_str());
     let digest: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    format!("_ns_{collection}_{digest}")
+    format!("{NAMESPACE_GRAPH_PREFIX}{collection}_{digest}")
 }
 
 /// Tables and indexes of a schema share one space of names. A collection begins with a letter, so nothing that begins with

@@ -1,7 +1,7 @@
 //! What is on the server now: the schemas of shards and of reference collections, their tables and vector indexes.
 
 use crate::pg::connect::PgError;
-use crate::pg::ddl::{collection_of_comment, graph_name};
+use crate::pg::ddl::{NAMESPACE_GRAPH_PREFIX, collection_of_comment, graph_name};
 use crate::pg::session::Session;
 use atoll_proto::CollectionId;
 use atoll_proto::agent::DesiredCollection;
@@ -45,7 +45,10 @@ impl ExistingTable {
     pub fn graphs(&self, collection: &DesiredCollection) -> impl Iterator<Item = (&str, &str, &ExistingVectorIndex)> {
         let of_table = graph_name(collection, None);
         self.vector_indexes.iter().filter_map(move |(name, index)| {
-            let namespace = index.namespace.as_deref().or(name.starts_with(&of_table).then_some(WHOLE_TABLE))?;
+            let namespace = match index.namespace.as_deref() {
+                Some(namespace) => name.starts_with(NAMESPACE_GRAPH_PREFIX).then_some(namespace),
+                None => name.starts_with(&of_table).then_some(WHOLE_TABLE),
+            }?;
             Some((name.as_str(), namespace, index))
         })
     }
@@ -107,7 +110,19 @@ fn parse_indexes(text: &str) -> BTreeMap<String, ExistingVectorIndex> {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+    use atoll_proto::CollectionSettings;
+
+    #[test]
+    fn a_partial_index_made_by_hand_is_no_graph_of_a_namespace() {
+        let (id, settings) = (CollectionId(7), CollectionSettings::memory_entries());
+        let collection = DesiredCollection { id, name: "c".parse().unwrap(), settings };
+        let text =
+            r#"[{"name":"_ns_7_00","valid":true,"namespace":"a"}, {"name":"mine","valid":true,"namespace":"lang"}]"#;
+        let table = ExistingTable { collection: Some(id), logged: true, vector_indexes: parse_indexes(text) };
+        assert_eq!(table.graphs(&collection).map(|(_, namespace, _)| namespace).collect::<Vec<_>>(), ["a"]);
+    }
 
     #[test]
     fn index_options_are_read() {

@@ -22,14 +22,15 @@ pub async fn make(session: &Session, subject: &MoveSubject) -> Result<(), PgErro
     session.query("make a replication slot", slot, &[&subject.channel()]).await.map(drop)
 }
 
-/// A table of the shard's schema that the catalog knows nothing of, if there is one. It would not be copied, and would go with the schema.
-pub async fn unknown_table(session: &Session, subject: &MoveSubject) -> Result<Option<String>, PgError> {
-    let statement = "select c.relname::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
-                      where n.nspname = $1 and c.relkind = 'r' and c.relname::text <> all ($2) order by 1 limit 1";
+/// What a move would not take along and would drop with the old schema, in PostgreSQL's words; ten things at most. These are tables that the
+/// catalog knows nothing of, and what somebody has built on the others: views, columns, triggers, foreign keys, publications.
+pub async fn left_behind(session: &Session, subject: &MoveSubject) -> Result<Vec<String>, PgError> {
     let collections = subject.collections.iter().map(|collection| collection.name.as_str());
     let known: Vec<&str> = collections.chain([IDEMPOTENCY_TABLE]).collect();
-    let row = session.query_opt("look for unknown tables", statement, &[&subject.source_schema(), &known]).await?;
-    Ok(row.map(|row| row.get(0)))
+    let (what, statement) = ("look for what would be left behind", include_str!("left_behind.sql"));
+    let rows = session.query(what, statement, &[&subject.source_schema(), &known]).await?;
+    // One that is dropped at this moment has no description.
+    Ok(rows.iter().filter_map(|row| row.get(0)).collect())
 }
 
 async fn publish(session: &Session, subject: &MoveSubject) -> Result<(), PgError> {
