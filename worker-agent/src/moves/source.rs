@@ -1,7 +1,7 @@
 //! Orders to the group that gives a shard away.
 
 use super::mover::{Hands, HeldFence, MoveError, Mover};
-use crate::pg::connect::PgError;
+use crate::pg::connect::{PgError, chain};
 use crate::pg::moving::fence::Fence;
 use crate::pg::moving::{self, copy, feed, names, sums};
 use crate::pg::session::Session;
@@ -25,6 +25,7 @@ pub(super) async fn carry_out(
                      the rest, and make it anew on the target afterwards",
                     foreign.join(", ")
                 );
+                tell(mover, subject, Some(reason.clone()));
                 return Err(MoveError::NotReady { reason });
             }
             // A slot waits for every transaction that writes on this server, and the copy of another shard to here is one.
@@ -76,10 +77,18 @@ fn unless_locked(
     let waits = match done {
         Ok(()) => None,
         Err(error) if error.is_locked() => Some(others.to_owned()),
-        Err(error) => return Err(error.into()),
+        Err(error) => {
+            tell(mover, subject, Some(chain(&error)));
+            return Err(error.into());
+        }
     };
-    mover.worker.status.move_seen(MoveSeen { waits: waits.clone(), ..MoveSeen::of(subject.id) });
+    tell(mover, subject, waits.clone());
     Ok(waits.map_or_else(MoveReport::done, |waits| MoveReport::not_yet(Some(waits))))
+}
+
+/// Shows what a move waits for. A failure is tried again for half a minute before the move has it as its error.
+fn tell(mover: &Mover, subject: &MoveSubject, waits: Option<String>) {
+    mover.worker.status.move_seen(MoveSeen { waits, ..MoveSeen::of(subject.id) });
 }
 
 async fn fence(

@@ -46,6 +46,8 @@ async fn a_server_whose_user_may_not_replicate_is_ready_all_the_same() {
     for (work, code) in [(MoveWork::Feed, 500), (MoveWork::RemoveFeed, 200)] {
         let (answered, body) = agent.order(&subject, 3, work).await;
         assert_eq!(answered, code, "{work:?}: {body}");
+        let waits = agent.status().await.unwrap().moves.pop().and_then(|seen| seen.waits);
+        assert!(code == 200 || waits.is_some(), "it is shown why at once");
     }
     agent.stop();
 }

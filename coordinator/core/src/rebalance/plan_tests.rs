@@ -177,6 +177,12 @@ fn shards_that_may_not_move_are_not_planned_to() {
         assert!(obstacle.ends_with("no shard may move while a collection is ephemeral"), "{obstacle}");
     }
 
+    // No move would concern the second: it is too full only because the third stays empty.
+    let aside = situation(&[(100, Draining, &[10, 10]), (100, Active, &[10, 10]), (100, Active, &[])]);
+    let aside = plan(&Situation { kept_by: kept.kept_by.clone(), ..aside }, by_bytes());
+    assert_eq!(stays(&aside), [("g1", StayReason::Ephemeral, 2), ("g2", StayReason::Ephemeral, 2)]);
+    assert!(of(&aside, "g2").obstacle.as_ref().unwrap().ends_with("ephemeral"));
+
     let even = situation(&[(100, Active, &[10, 11]), (100, Active, &[9, 8])]);
     let even = plan(&Situation { kept_by: kept.kept_by, ..even }, by_bytes());
     assert_eq!(even.report.kept_by(), None, "nothing is to do anyway");

@@ -161,7 +161,8 @@ impl Figures<'_> {
     /// What keeps a group from being as full as it should be.
     fn obstacle(&self, group: GroupId, shards_after: u32) -> Option<String> {
         let full = words(self.of_mean(&self.end, group).unwrap_or_default());
-        let is_kept = self.kept.iter().any(|step| [step.from, step.to].contains(&group));
+        // Also a group that none of those steps names is judged by a balance that lacks them.
+        let is_kept = !self.kept.is_empty();
         let is_off = || self.end.is_too_full(group, self.policy) || self.end.is_too_empty(group, self.policy);
         match self.parts[&group] {
             GroupPart::Active if self.end.fullness(group).is_none() => {
@@ -240,7 +241,13 @@ impl Figures<'_> {
         match self.parts.get(&group) {
             Some(_) if self.kept.iter().any(|step| step.from == group) => StayReason::Ephemeral,
             Some(GroupPart::Active) if self.end.fullness(group).is_none() => StayReason::Uncounted,
-            Some(GroupPart::Active) if self.end.is_too_full(group, self.policy) => StayReason::TooLarge,
+            Some(GroupPart::Active) if self.end.is_too_full(group, self.policy) => {
+                if self.kept.is_empty() {
+                    StayReason::TooLarge
+                } else {
+                    StayReason::Ephemeral
+                }
+            }
             Some(GroupPart::Active) if self.end.is_too_empty(group, self.policy) => StayReason::TooEmpty,
             Some(GroupPart::Active) => StayReason::Balanced,
             Some(GroupPart::Draining) => StayReason::NoTarget,
