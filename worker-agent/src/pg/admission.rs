@@ -22,6 +22,23 @@ pub enum Refusal {
     /// A crash could leave torn pages.
     #[error("full_page_writes is off, so a crash could damage data: set `full_page_writes = on` and reload the server")]
     FullPageWritesOff,
+    /// Most text could not be stored.
+    #[error(
+        "the database's encoding is {encoding}, which cannot hold all text: give Atoll a database with `encoding 'UTF8'`"
+    )]
+    Encoding {
+        /// Its encoding.
+        encoding: String,
+    },
+    /// No statement that names a vector would be understood.
+    #[error(
+        "pgvector is in the schema {schema}, where Atoll's sessions do not find it: add that to the database's `search_path`, and \
+         `grant usage on schema {schema}` to `atoll_rw` and to the agent's user"
+    )]
+    PgvectorHidden {
+        /// The schema.
+        schema: String,
+    },
     /// No vectors.
     #[error("the server has no pgvector: install {} or newer for its PostgreSQL", PgvectorVersion::OLDEST_SAFE)]
     PgvectorMissing,
@@ -51,6 +68,13 @@ pub fn admit(facts: &ServerFacts, pgvector: Option<&str>, allow_old_pgvector: bo
     if !facts.full_page_writes {
         return Err(Refusal::FullPageWritesOff);
     }
+    // SQL_ASCII keeps bytes as they come.
+    if !["UTF8", "SQL_ASCII"].contains(&facts.encoding.as_str()) {
+        return Err(Refusal::Encoding { encoding: facts.encoding.clone() });
+    }
+    if let Some(schema) = &facts.pgvector_hidden_in {
+        return Err(Refusal::PgvectorHidden { schema: schema.clone() });
+    }
     let Some(version) = pgvector else {
         return Err(Refusal::PgvectorMissing);
     };
@@ -75,11 +99,13 @@ mod tests {
             max_connections: 100,
             fsync: true,
             full_page_writes: true,
+            encoding: "UTF8".to_owned(),
             in_recovery: false,
             started_at_us: 1,
             system_identifier: "7".to_owned(),
             pgvector_installed: Some("0.8.5".to_owned()),
             pgvector_available: Some("0.8.5".to_owned()),
+            pgvector_hidden_in: None,
             pending_restart: None,
             moves: MoveFacts { logical_log: true, role: true, slots: true, subscriptions: true },
         }
@@ -102,6 +128,7 @@ mod tests {
         assert_eq!(refused(ServerFacts { in_recovery: true, ..good() }), Refusal::InRecovery);
         assert_eq!(refused(ServerFacts { fsync: false, ..good() }), Refusal::FsyncOff);
         assert_eq!(refused(ServerFacts { full_page_writes: false, ..good() }), Refusal::FullPageWritesOff);
+        assert!(matches!(refused(ServerFacts { encoding: "LATIN1".to_owned(), ..good() }), Refusal::Encoding { .. }));
         let none = ServerFacts { pgvector_installed: None, pgvector_available: None, ..good() };
         assert_eq!(refused(none), Refusal::PgvectorMissing);
     }

@@ -43,6 +43,8 @@ pub async fn make_ready(target: &Target, password: &Secret) -> Result<(), PgErro
         done => done?,
     }
     grant(&session, target).await?;
+    let_vectors_be_used(&session).await?;
+    lift_time_limits(&session).await?;
     if target.first_database.is_some() && exists(&session, HAS_ROLE, REPLICA_ROLE).await? {
         let_standbys_copy(&session, &target.database, password).await?;
     }
@@ -154,6 +156,31 @@ async fn grant(session: &Session, target: &Target) -> Result<(), PgError> {
         "revoke execute on function lo_creat(integer), lo_create(oid), lo_from_bytea(oid, bytea) from public;
                      revoke all on database postgres, template1 from public";
     session.run("take away what everybody may do", statement).await
+}
+
+/// Providers keep extensions in a schema of their own. Whether the right was given is judged afterwards.
+async fn let_vectors_be_used(session: &Session) -> Result<(), PgError> {
+    let closed = "select extnamespace::regnamespace::text from pg_extension
+                   where extname = 'vector' and not has_schema_privilege($1::text::name, extnamespace, 'usage')";
+    let Some(row) = session.query_opt("look into its catalog", closed, &[&COORDINATOR_ROLE]).await? else {
+        return Ok(());
+    };
+    let schema: String = row.get(0);
+    grant_or_warn(session, &format!("grant usage on schema {schema} to {}", quote(COORDINATOR_ROLE))).await
+}
+
+/// A limit that the database or the server has for everybody would end each backup and each copy of a shard that takes longer. Coordinators
+/// set their own for statements; that for transactions they cannot name when they connect, for servers before 17 do not know it.
+async fn lift_time_limits(session: &Session) -> Result<(), PgError> {
+    let unlifted = "select rolname::text, setting
+                      from (values ($1, 'transaction_timeout'), ($2, 'transaction_timeout'), ($2, 'statement_timeout')) as wanted (role, setting)
+                      join pg_roles on rolname::text = role
+                     where current_setting(setting, true) is not null and setting || '=0' <> all (coalesce(rolconfig, '{}'))";
+    for row in session.query("look into its catalog", unlifted, &[&COORDINATOR_ROLE, &MOVE_ROLE]).await? {
+        let (role, setting): (&str, &str) = (row.get(0), row.get(1));
+        grant_or_warn(session, &format!("alter role {} set {setting} = 0", quote(role))).await?;
+    }
+    Ok(())
 }
 
 async fn grant_or_warn(session: &Session, statement: &str) -> Result<(), PgError> {

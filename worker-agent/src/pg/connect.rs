@@ -1,7 +1,7 @@
 //! Connections to the server.
 
 use crate::config::Endpoint;
-use crate::pg::session::Session;
+use crate::pg::session::{NO_TRANSACTION_LIMIT, Session};
 use crate::secret::{Secret, SecretError};
 use atoll_trust::{Kept, PostgresTls};
 use std::net::IpAddr;
@@ -206,7 +206,9 @@ impl Target {
             }
         });
         let limit = (!statement_limit.is_zero()).then_some(statement_limit);
-        Ok(Session::new(client, limit, connection.abort_handle()))
+        let session = Session::new(client, limit, connection.abort_handle());
+        session.run("lift its limit of transactions", NO_TRANSACTION_LIMIT).await?;
+        Ok(session)
     }
 }
 

@@ -19,6 +19,8 @@ pub struct ServerFacts {
     pub fsync: bool,
     /// Whether torn pages can be repaired.
     pub full_page_writes: bool,
+    /// Of the database, such as `UTF8`.
+    pub encoding: String,
     /// Whether it is a standby.
     pub in_recovery: bool,
     /// When it started, in microseconds since 1970: tells one run of the server from the next.
@@ -29,6 +31,8 @@ pub struct ServerFacts {
     pub pgvector_installed: Option<String>,
     /// Version of `vector` that could be installed.
     pub pgvector_available: Option<String>,
+    /// Its schema, quoted as needed, if that is not in the agent's `search_path` or coordinators may not use it.
+    pub pgvector_hidden_in: Option<String>,
     /// Settings in its files that it takes up only when it is started anew.
     pub pending_restart: Option<String>,
     /// What it has of what moves of shards need.
@@ -50,12 +54,14 @@ impl ServerFacts {
             max_connections: number("max_connections"),
             fsync: row.get("fsync"),
             full_page_writes: row.get("full_page_writes"),
+            encoding: row.get("encoding"),
             in_recovery: row.get("in_recovery"),
             started_at_us: row.get("started_at_us"),
             // Where it may not be read the server is known by the worker's claim in it.
             system_identifier: system_identifier.unwrap_or_else(|| identity.uid.clone()),
             pgvector_installed: row.get("pgvector_installed"),
             pgvector_available: row.get("pgvector_available"),
+            pgvector_hidden_in: row.get("pgvector_hidden_in"),
             pending_restart: row.get("pending_restart"),
             moves: MoveFacts {
                 logical_log: row.get("logical_log"),

@@ -9,10 +9,15 @@ select current_setting('server_version') as version,
        current_setting('max_connections')::int as max_connections,
        current_setting('fsync')::bool as fsync,
        current_setting('full_page_writes')::bool as full_page_writes,
+       current_setting('server_encoding') as encoding,
        pg_is_in_recovery() as in_recovery,
        (extract(epoch from pg_postmaster_start_time()) * 1000000)::bigint as started_at_us,
        (select extversion from pg_extension where extname = 'vector') as pgvector_installed,
        (select default_version from pg_available_extensions where name = 'vector') as pgvector_available,
+       (select extnamespace::regnamespace::text from pg_extension
+         where extname = 'vector'
+           and (to_regtype('vector') is null or not has_schema_privilege(to_regrole('atoll_rw')::oid, extnamespace, 'usage'))
+       ) as pgvector_hidden_in,
        (select string_agg(name, ', ' order by name) from pg_settings where pending_restart) as pending_restart,
        current_setting('wal_level') = 'logical' as logical_log,
        exists (select from replicating where rolname = 'atoll_move') as move_role_replicates,

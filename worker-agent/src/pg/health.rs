@@ -130,13 +130,12 @@ async fn serve_as_long_as_it_can(worker: &Worker, endpoints: &mut Option<Endpoin
 async fn make_ready(worker: &Worker) -> Result<(Session, ServerFacts), NotReady> {
     let target = &worker.target();
     let first = target.first_database.as_deref().unwrap_or(&target.database);
-    // An old extension is no reason yet: it is updated below, if it can be.
-    judge(worker, &target.connect_to(first, ANSWER_LIMIT).await?, ServerFacts::pgvector_to_come).await?;
+    judge(worker, &target.connect_to(first, ANSWER_LIMIT).await?, Judged::AsItCanBeMade).await?;
     bootstrap::make_database(target).await?;
     bootstrap::make_ready(target, &Secret::read(&worker.config.postgres_password_file)?).await?;
     let session = target.connect(ANSWER_LIMIT).await?;
     // Again, because now it is known which pgvector is installed.
-    let facts = judge(worker, &session, ServerFacts::pgvector).await?;
+    let facts = judge(worker, &session, Judged::AsItIs).await?;
     if let (WorkerMode::Managed, Some(settings)) = (worker.config.mode, &facts.pending_restart) {
         tracing::warn!(settings, "PostgreSQL runs with older settings until it is started anew");
     }
@@ -144,14 +143,24 @@ async fn make_ready(worker: &Worker) -> Result<(Session, ServerFacts), NotReady>
     Ok((session, facts))
 }
 
-async fn judge(
-    worker: &Worker,
-    session: &Session,
-    pgvector: impl FnOnce(&ServerFacts) -> Option<&str>,
-) -> Result<ServerFacts, NotReady> {
-    let facts = ServerFacts::read(session, &worker.identity()).await?;
+#[derive(Debug, Clone, Copy)]
+enum Judged {
+    AsItIs,
+    /// An old extension, or one that may not be used, is no reason yet: the agent mends that, if it can.
+    AsItCanBeMade,
+}
+
+async fn judge(worker: &Worker, session: &Session, how: Judged) -> Result<ServerFacts, NotReady> {
+    let mut facts = ServerFacts::read(session, &worker.identity()).await?;
     worker.status.answered(true);
-    let judgement = admit(&facts, pgvector(&facts), worker.config.allow_old_pgvector);
+    let pgvector = match how {
+        Judged::AsItIs => facts.pgvector(),
+        Judged::AsItCanBeMade => {
+            facts.pgvector_hidden_in = None;
+            facts.pgvector_to_come()
+        }
+    };
+    let judgement = admit(&facts, pgvector, worker.config.allow_old_pgvector);
     worker.status.described(&facts, judgement.as_ref().err().map(ToString::to_string));
     judgement?;
     Ok(facts)
@@ -179,7 +188,7 @@ async fn ask_always(
             worker.status.answered(true);
             worker.status.settled(settled);
         }
-        judge(worker, session, ServerFacts::pgvector).await?;
+        judge(worker, session, Judged::AsItIs).await?;
         // The one before may not know, and take writes still.
         if let Some(endpoints) = &mut several
             && endpoints.is_overtaken(worker).await

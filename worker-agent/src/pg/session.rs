@@ -11,6 +11,10 @@ use tokio_postgres::{Client, Row};
 /// How much longer than the server's own limit an answer is waited for, so that its word comes first.
 const GRACE: Duration = Duration::from_secs(1);
 
+/// A limit of the database's would end every build that takes longer. It cannot be named when connecting: servers before 17 do not know it.
+pub(super) const NO_TRANSACTION_LIMIT: &str =
+    "select set_config('transaction_timeout', '0', false) where current_setting('transaction_timeout', true) <> '0'";
+
 /// A connection. After a lost statement ([`PgError::is_lost`]) it is of no more use.
 pub struct Session {
     client: Client,
@@ -41,7 +45,11 @@ impl Session {
     pub async fn anew(mut self, limit: Duration) -> Result<Self, PgError> {
         // Who has no limit afterwards waits for this as for the statements before.
         self.limit = Some(limit).filter(|limit| !limit.is_zero()).or(self.limit);
-        self.run("begin a session anew", &format!("reset all; set statement_timeout = {}", limit.as_millis())).await?;
+        self.run(
+            "begin a session anew",
+            &format!("reset all; {NO_TRANSACTION_LIMIT}; set statement_timeout = {}", limit.as_millis()),
+        )
+        .await?;
         self.limit = self.limit.filter(|_| !limit.is_zero());
         Ok(self)
     }

@@ -13,6 +13,7 @@ mod makes_do_with_few_rights;
 mod makes_way;
 mod refuses_late_orders;
 mod shapes_its_server;
+mod suits_a_providers_database;
 mod support;
 mod tells_positions;
 mod tells_vitals;
