@@ -131,11 +131,17 @@ impl Status {
         })
     }
 
-    /// How far a move is.
+    /// How far a move is. What it waits for stays.
     pub fn move_seen(&self, seen: MoveSeen) {
         self.write(|status| {
-            status.moves.insert(seen.id, seen);
+            let waits = status.moves.remove(&seen.id).and_then(|before| before.waits);
+            status.moves.insert(seen.id, MoveSeen { waits, ..seen });
         });
+    }
+
+    /// What keeps a move here, if anything.
+    pub fn move_waits(&self, id: MoveId, waits: Option<String>) {
+        self.write(|status| status.moves.entry(id).or_insert(MoveSeen::of(id)).waits = waits);
     }
 
     /// Forgets all other moves.

@@ -111,11 +111,12 @@ async fn watch(id: u64, client: &Client, output: &Output) -> Result<(), CommandE
 /// How far a move is, in a line.
 pub(super) fn progress(of: &MoveInfo) -> String {
     let lag = of.lag_bytes.map(|lag| format!(", lag {}", bytes(lag))).unwrap_or_default();
+    let waits = of.waits.as_ref().map(|waits| format!(", waits: {waits}")).unwrap_or_default();
     if let (MovePhase::Indexing, Some(indexes)) = (of.phase, &of.indexes) {
-        return format!("{} {} %, {}/{} indexes{lag}", of.phase, indexes.percent, indexes.done, indexes.total);
+        return format!("{} {} %, {}/{} indexes{lag}{waits}", of.phase, indexes.percent, indexes.done, indexes.total);
     }
-    if let Some(waits) = &of.waits {
-        return format!("{}, waits: {waits}", of.phase);
+    if !waits.is_empty() {
+        return format!("{}{lag}{waits}", of.phase);
     }
     let (done, total) = (bytes(of.bytes_done), bytes(of.bytes_total));
     format!("{} {}/{} rows, {done}/{total}{lag}", of.phase, of.rows_done, of.rows_total)

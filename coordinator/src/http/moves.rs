@@ -129,17 +129,16 @@ pub(super) fn info(app: &App, view: &RoutingTable, id: MoveId, job: &MoveJob) ->
     let told = |seen: &Option<MoveSeen>| seen.as_ref()?.waits.clone();
     let waits = match job.phase {
         MovePhase::Planned => view.catalog.planned_waits(id),
-        MovePhase::Preparing | MovePhase::Cleaning => told(&source),
-        MovePhase::Copying => told(&target),
-        MovePhase::Indexing
+        MovePhase::Preparing
+        | MovePhase::Copying
+        | MovePhase::Indexing
         | MovePhase::CatchingUp
         | MovePhase::Verifying
         | MovePhase::Fencing
         | MovePhase::Switching
-        | MovePhase::Cancelling
-        | MovePhase::Cancelled
-        | MovePhase::Failed
-        | MovePhase::Done => None,
+        | MovePhase::Cleaning
+        | MovePhase::Cancelling => told(&source).or_else(|| told(&target)),
+        MovePhase::Cancelled | MovePhase::Failed | MovePhase::Done => None,
     };
     let has_moved = matches!(job.phase, MovePhase::Switching | MovePhase::Cleaning | MovePhase::Done);
     let rows_total = if has_moved { job.rows.unwrap_or(rows) } else { rows };

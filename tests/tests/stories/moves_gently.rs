@@ -9,7 +9,7 @@ use cluster_tests::moves::{begin, shard_of, wait_for_phase, wait_nothing_left, w
 use cluster_tests::poll;
 use cluster_tests::seeded::Seeded;
 use cluster_tests::sql;
-use cluster_tests::{Cluster, ClusterOptions};
+use cluster_tests::{Client, Cluster, ClusterOptions};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -114,8 +114,26 @@ async fn moves_gently() {
 async fn a_graph_that_cannot_be_walked_holds_no_move_up(cluster: &Cluster, shard: u64, to: &WorkerPlace) {
     let client = cluster.client();
     sql::rows(&to.owner_dsn(), NO_DISTANCE).await;
-    let over = wait_over(&client, begin(&client, shard, &to.group).await).await;
-    assert_eq!(over["phase"], "done", "{over}");
+    let id = begin_with_a_build_that_fails(&client, shard, to).await;
+    let over = wait_over(&client, id).await;
+    assert_eq!((&over["phase"], &over["waits"]), (&json!("done"), &Value::Null), "{over}");
     let log = std::fs::read_to_string(cluster.folder().join(format!("logs/{}.log", to.name))).unwrap();
     assert!(log.contains("a graph stays cold"), "it was tried");
+}
+
+/// Begins a move that says why it does not get on, and mends that.
+async fn begin_with_a_build_that_fails(client: &Client, shard: u64, to: &WorkerPlace) -> u64 {
+    let rename = async |from: &str, name: &str| {
+        sql::rows(&to.owner_dsn(), &format!("alter operator class public.{from} using hnsw rename to {name}")).await
+    };
+    rename("vector_cosine_ops", "away").await;
+    let id = begin(client, shard, &to.group).await;
+    poll::until("the move to say what failed", PATIENCE, async || {
+        let told = client.get(&format!("/v1/admin/moves/{id}")).await.expect(200).json();
+        let is_told = told["waits"].as_str().is_some_and(|waits| waits.contains("vector_cosine_ops"));
+        if is_told && told["phase"] == "indexing" { Ok(()) } else { Err(told.to_string()) }
+    })
+    .await;
+    rename("away", "vector_cosine_ops").await;
+    id
 }

@@ -101,7 +101,21 @@ impl Mover {
             Ok(report) => tracing::debug!(%id, ?work, done = report.done, "order for a move"),
             Err(error) => tracing::info!(%id, ?work, error = chain(error), "order for a move not carried out"),
         }
+        self.tell_wait(id, &done);
         done
+    }
+
+    /// Shows what became of the last order: a failure is tried again for minutes before the move has it as its error.
+    fn tell_wait(&self, id: MoveId, done: &Result<MoveReport, MoveError>) {
+        let waits = match done {
+            Ok(report) => report.waits.clone(),
+            Err(MoveError::Stale { .. } | MoveError::NotOurs) => return,
+            Err(MoveError::NotReady { reason }) => Some(reason.clone()),
+            Err(error @ (MoveError::Secret(_) | MoveError::Postgres { .. })) => {
+                Some(format!("the last try failed: {}", chain(error)))
+            }
+        };
+        self.worker.status.move_waits(id, waits);
     }
 
     async fn carry_out_alone(&self, order: MoveOrder) -> Result<MoveReport, MoveError> {

@@ -1,11 +1,11 @@
 //! Orders to the group that gives a shard away.
 
 use super::mover::{Hands, HeldFence, MoveError, Mover};
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::moving::fence::Fence;
 use crate::pg::moving::{self, copy, feed, names, sums};
 use crate::pg::session::Session;
-use atoll_proto::moves::{MoveOrder, MoveReport, MoveSeen, MoveSubject, MoveWork};
+use atoll_proto::moves::{MoveOrder, MoveReport, MoveSeen, MoveWork};
 use std::time::Duration;
 
 /// Does the source's part.
@@ -25,12 +25,11 @@ pub(super) async fn carry_out(
                      the rest, and make it anew on the target afterwards",
                     foreign.join(", ")
                 );
-                tell(mover, subject, Some(reason.clone()));
                 return Err(MoveError::NotReady { reason });
             }
             // A slot waits for every transaction that writes on this server, and the copy of another shard to here is one.
             let (made, ()) = tokio::join!(feed::make(session, subject), hands.pair.make_ready(&mover.worker, subject));
-            unless_locked(mover, subject, made, "transactions on the source that began earlier have to end")
+            unless_locked(made, "transactions on the source that began earlier have to end")
         }
         MoveWork::Mark => {
             let marker = moving::mark(session, subject).await?;
@@ -51,7 +50,7 @@ pub(super) async fn carry_out(
         }
         MoveWork::DropRetired => {
             let dropped = copy::drop_retired(session, subject).await;
-            unless_locked(mover, subject, dropped, "exports that still read the old copy have to end")
+            unless_locked(dropped, "exports that still read the old copy have to end")
         }
         MoveWork::Receive
         | MoveWork::Copied
@@ -68,27 +67,12 @@ pub(super) async fn carry_out(
 }
 
 /// What was to be done, or what it waits for where something is locked.
-fn unless_locked(
-    mover: &Mover,
-    subject: &MoveSubject,
-    done: Result<(), PgError>,
-    others: &str,
-) -> Result<MoveReport, MoveError> {
-    let waits = match done {
-        Ok(()) => None,
-        Err(error) if error.is_locked() => Some(others.to_owned()),
-        Err(error) => {
-            tell(mover, subject, Some(chain(&error)));
-            return Err(error.into());
-        }
-    };
-    tell(mover, subject, waits.clone());
-    Ok(waits.map_or_else(MoveReport::done, |waits| MoveReport::not_yet(Some(waits))))
-}
-
-/// Shows what a move waits for. A failure is tried again for half a minute before the move has it as its error.
-fn tell(mover: &Mover, subject: &MoveSubject, waits: Option<String>) {
-    mover.worker.status.move_seen(MoveSeen { waits, ..MoveSeen::of(subject.id) });
+fn unless_locked(done: Result<(), PgError>, others: &str) -> Result<MoveReport, MoveError> {
+    match done {
+        Ok(()) => Ok(MoveReport::done()),
+        Err(error) if error.is_locked() => Ok(MoveReport::not_yet(Some(others.to_owned()))),
+        Err(error) => Err(error.into()),
+    }
 }
 
 async fn fence(

@@ -43,14 +43,11 @@ pub(super) async fn carry_out(
                 tokio::join!(wait_for_copy(session, subject), hands.pair.make_ready(&mover.worker, subject));
             waited?;
             let standing = standing(session, subject).await?;
-            let progress = copy::progress(session, subject).await?;
+            mover.worker.status.move_seen(copy::progress(session, subject).await?);
             if standing.tables_left == 0 {
-                mover.worker.status.move_seen(progress);
                 return Ok(MoveReport::done());
             }
-            let waits = hands.troubles.judge(&standing, 0, Instant::now())?;
-            mover.worker.status.move_seen(MoveSeen { waits: waits.clone(), ..progress });
-            Ok(MoveReport::not_yet(waits))
+            Ok(MoveReport::not_yet(hands.troubles.judge(&standing, 0, Instant::now())?))
         }
         MoveWork::Index => {
             build_indexes(mover, &mut hands.pair, session, subject).await?;
