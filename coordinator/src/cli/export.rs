@@ -10,13 +10,14 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::Method;
 use http_body_util::BodyExt;
+use rustix::fs::OFlags;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
-use std::fs::{File, TryLockError};
+use std::fs::{File, Permissions, TryLockError};
 use std::io::{BufWriter, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 const AFTER_HELP: &str = "\
@@ -49,8 +50,13 @@ pub(crate) async fn run(args: ExportArgs, client: &Client, _output: &Output) -> 
         error = stopped("export"), if output.is_some() => Err(error),
     };
     // Of a coordinator that fails, what came before may be of use; a disk that is full would stay so.
-    if let (Err(CommandError::Stopped(_) | CommandError::File { .. }), Some(target)) = (&saved, &output) {
-        discard(target);
+    if let (Err(error), Some(target)) = (&saved, &output) {
+        let has_some = std::fs::metadata(unfinished(target)).is_ok_and(|file| file.len() > 0);
+        if !has_some || matches!(error, CommandError::Stopped(_) | CommandError::File { .. }) {
+            discard(target);
+        } else if matches!(error, CommandError::Broken { .. } | CommandError::Problem(_)) {
+            say(format_args!("what came before the error is in {}", unfinished(target).display()));
+        }
     }
     let (lines, ()) = saved?;
     if let Some(target) = output {
@@ -82,13 +88,14 @@ pub(super) async fn save<T>(
         return copy(client, from, &mut std::io::stdout().lock(), CommandError::Output, end).await;
     };
     // The whole file would take the place of a link, a device or a pipe.
-    if std::fs::symlink_metadata(target).is_ok_and(|there| !there.is_file()) {
+    let before = std::fs::symlink_metadata(target).ok();
+    if before.as_ref().is_some_and(|there| !there.is_file()) {
         let told = format!("{} is no regular file: name another, or lead standard output there", target.display());
         return Err(CommandError::Usage(told));
     }
     let unfinished = unfinished(target);
     let failed = |source| CommandError::File { doing: "write", path: unfinished.clone(), source };
-    let mut file = BufWriter::new(alone(&unfinished)?);
+    let mut file = BufWriter::new(alone(&unfinished, before.map(|there| there.mode()))?);
     let copied = match target.extension().is_some_and(|extension| extension == "gz") {
         true => {
             let mut packed = GzEncoder::new(&mut file, Compression::fast());
@@ -155,10 +162,15 @@ fn unfinished(target: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Opens an unfinished file and empties it, unless another command writes it.
-fn alone(path: &Path) -> Result<File, CommandError> {
+/// Opens an unfinished file and empties it, unless another command writes it. No more may read it than the file that it is to replace, if that
+/// has a `mode`.
+fn alone(path: &Path, mode: Option<u32>) -> Result<File, CommandError> {
     let failed = |source| CommandError::File { doing: "write", path: path.to_owned(), source };
-    let file = File::options().write(true).create(true).truncate(false).open(path).map_err(failed)?;
+    let mode = mode.map(|mode| Permissions::from_mode(mode & 0o777 | 0o600));
+    let mut options = File::options();
+    // Its name can be guessed: a link that was put there would have another file emptied.
+    options.write(true).create(true).truncate(false).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    let file = options.mode(mode.as_ref().map_or(0o666, Permissions::mode)).open(path).map_err(failed)?;
     let opened = file.metadata().map_err(failed)?.ino();
     let is_ours = match file.try_lock() {
         // Who held it until now may have given it its final name. Not every file system has locks.
@@ -170,13 +182,17 @@ fn alone(path: &Path) -> Result<File, CommandError> {
         return Err(CommandError::Failed(told));
     }
     file.set_len(0).map_err(failed)?;
+    if let Some(mode) = mode {
+        // For one that was left from before. Not every file system has rights.
+        let _ = file.set_permissions(mode);
+    }
     Ok(file)
 }
 
 /// Removes what is unfinished of a file, unless another command writes it.
 pub(super) fn discard(target: &Path) {
     let path = unfinished(target);
-    if let Ok(_held) = alone(&path) {
+    if let Ok(_held) = alone(&path, None) {
         let _ = std::fs::remove_file(path);
     }
 }
@@ -235,18 +251,35 @@ mod tests {
         assert!(link.is_symlink());
     }
 
+    #[tokio::test]
+    async fn a_private_file_stays_so_and_no_other_is_written_through_a_link() {
+        let folder = tempfile::tempdir().unwrap();
+        let (target, other) = (folder.path().join("out.jsonl"), folder.path().join("other"));
+        std::fs::write(&other, "precious").unwrap();
+        std::os::unix::fs::symlink(&other, unfinished(&target)).unwrap();
+        let fake = FakeCoordinator::answering(200, "").await;
+        save(&fake.client(), "/", Some(target.as_path()), entry_or_nothing).await.unwrap_err();
+        assert_eq!(std::fs::read_to_string(&other).unwrap(), "precious");
+
+        std::fs::remove_file(unfinished(&target)).unwrap();
+        std::fs::rename(&other, &target).unwrap();
+        std::fs::set_permissions(&target, Permissions::from_mode(0o640)).unwrap();
+        save(&fake.client(), "/", Some(target.as_path()), entry_or_nothing).await.unwrap();
+        assert_eq!(std::fs::metadata(&target).unwrap().mode() & 0o777, 0o640);
+    }
+
     #[test]
     fn an_unfinished_file_is_written_by_one_command() {
         let folder = tempfile::tempdir().unwrap();
         let target = folder.path().join("out.jsonl");
-        let mut first = alone(&unfinished(&target)).unwrap();
+        let mut first = alone(&unfinished(&target), None).unwrap();
         first.write_all(b"first").unwrap();
-        let refusal = alone(&unfinished(&target)).unwrap_err().to_string();
+        let refusal = alone(&unfinished(&target), None).unwrap_err().to_string();
         assert!(refusal.contains("another command writes"), "{refusal}");
         discard(&target);
         assert_eq!(std::fs::read(unfinished(&target)).unwrap(), b"first");
         drop(first);
-        assert_eq!(alone(&unfinished(&target)).unwrap().metadata().unwrap().len(), 0);
+        assert_eq!(alone(&unfinished(&target), None).unwrap().metadata().unwrap().len(), 0);
         discard(&target);
         assert!(!unfinished(&target).exists());
     }

@@ -16,6 +16,7 @@ use http::Method;
 use serde::Deserialize;
 use std::fs::File;
 use std::io::{self, BufRead};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 const AFTER_HELP: &str = "\
@@ -49,13 +50,21 @@ pub(crate) struct RestoreArgs {
 
 /// Reads the file to its end, then again to restore what is in it.
 pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &Output) -> Result<(), CommandError> {
-    if args.file == Path::new("-") {
+    if args.file == Path::new("-") || std::fs::metadata(&args.file).is_ok_and(|file| file.file_type().is_fifo()) {
         let told = "restore reads the file twice, so it takes no pipe: save it to a file first";
         return Err(CommandError::Usage(told.to_owned()));
     }
     let unreadable = |source| CommandError::File { doing: "read", path: args.file.clone(), source };
     let open = || Backup::open(&args.file, &args.namespaces).map_err(unreadable);
-    let mut wanted = open()?.looked_through()?;
+    let mut first = open()?;
+    let mut wanted = first.looked_through()?;
+    if let Some(line) = first.damaged {
+        let told = format!("line {line} of {} is damaged, and its entry lost", args.file.display());
+        if args.check {
+            return Err(CommandError::Failed(told));
+        }
+        say(format_args!("warning: {told}"));
+    }
     if let Some(missing) = args.collections.iter().find(|name| wanted.iter().all(|(held, _)| held.name != **name)) {
         return Err(CommandError::Usage(format!("{} has no collection {missing}", args.file.display())));
     }
@@ -165,6 +174,8 @@ struct Backup {
     number: u64,
     /// What ended the entries that were read last.
     mark: Option<BackupMark>,
+    /// The first entry's line that is no JSON. A plain file has no checksum.
+    damaged: Option<u64>,
 }
 
 /// What an entry's line says of whose it is.
@@ -180,11 +191,12 @@ struct InNamespace {
 
 impl Backup {
     fn open(path: &Path, namespaces: &[NamespacePattern]) -> io::Result<Self> {
-        Ok(Self { lines: unpacked(File::open(path)?)?, namespaces: namespaces.to_vec(), number: 0, mark: None })
+        let lines = unpacked(File::open(path)?)?;
+        Ok(Self { lines, namespaces: namespaces.to_vec(), number: 0, mark: None, damaged: None })
     }
 
     /// Reads it to its end: its collections with the number of their entries that are wanted, or why it can't be restored.
-    fn looked_through(mut self) -> Result<Vec<(SavedCollection, u64)>, CommandError> {
+    fn looked_through(&mut self) -> Result<Vec<(SavedCollection, u64)>, CommandError> {
         let mut line = Vec::new();
         let first = match self.next_entry(&mut line) {
             Err(RowsError::Read { source, .. }) if source.kind() == io::ErrorKind::InvalidData => None,
@@ -204,6 +216,9 @@ impl Backup {
             let mut wanted = 0;
             while self.next_entry(&mut line)? {
                 all += 1;
+                if self.damaged.is_none() && serde_json::from_slice::<Line>(&line).is_err() {
+                    self.damaged = Some(self.number);
+                }
                 wanted += u64::from(self.is_wanted(&line)?);
             }
             collections.push((collection, wanted));
@@ -241,9 +256,12 @@ impl Backup {
     /// Reads the next entry's line in place of what `line` held. False where none follows: at the file's end, or at a mark, which is kept.
     fn next_entry(&mut self, line: &mut Vec<u8>) -> Result<bool, RowsError> {
         line.clear();
+        if self.mark.is_some() {
+            return Ok(false);
+        }
         self.number += 1;
         let failed = |source| RowsError::Read { line: self.number, source };
-        if self.mark.is_some() || self.lines.read_until(b'\n', line).map_err(failed)? == 0 {
+        if self.lines.read_until(b'\n', line).map_err(failed)? == 0 {
             return Ok(false);
         }
         if line.starts_with(b"{\"entry\":") {
@@ -353,6 +371,16 @@ mod tests {
         backup.next_collection().unwrap();
         assert_eq!(backup.next_chunk().unwrap().unwrap(), "\n");
         assert_eq!(backup.next_chunk().unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn a_check_finds_a_damaged_entry() {
+        let folder = tempfile::tempdir().unwrap();
+        let text = format!("{HEAD}\n{}{{\"end\":{{\"entries\":2}}}}\n", collection("a", &["1", "\0\0"]));
+        let fake = FakeCoordinator::answering(200, "{}").await;
+        let args = RestoreArgs { check: true, ..args(folder.path(), &text, &[]) };
+        let error = run(args, &fake.client(), &Output::detect(true)).await.unwrap_err().to_string();
+        assert!(error.starts_with("line 4 of"), "{error}");
     }
 
     #[tokio::test]
