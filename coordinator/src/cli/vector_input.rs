@@ -51,6 +51,9 @@ fn from_file(path: &Path, row: u32) -> Result<Vector, CommandError> {
         };
         return Vector::new(numbers).map_err(|error| CommandError::Failed(format!("{}: {error}", path.display())));
     }
+    if row > 0 {
+        return Err(CommandError::Usage(format!("{} is no f16bin file, and has no row {row}", path.display())));
+    }
     serde_json::from_slice(&bytes).map_err(|error| {
         CommandError::Failed(format!("{} is neither a JSON vector ({error}) nor an f16bin file", path.display()))
     })
@@ -88,6 +91,7 @@ mod tests {
         let json = folder.path().join("v.json");
         std::fs::write(&json, "[1, -0.5]\n").unwrap();
         assert_eq!(from_file(&json, 0).unwrap().as_slice(), [1.0, -0.5]);
+        assert!(matches!(from_file(&json, 1), Err(CommandError::Usage(_))));
 
         let binary = folder.path().join("v.f16bin");
         let mut bytes = Vec::new();

@@ -75,7 +75,7 @@ async fn load(client: &Client) -> Result<(), CommandError> {
     let bar = progress_bar(rows.expected());
     let outcome = upload(client, &collection, rows, |line| bar.set_position(line.written + line.failed)).await;
     bar.finish_and_clear();
-    let last = outcome?.last;
+    let last = outcome?;
     if let Some(problem) = last.problem {
         return Err(CommandError::Failed(format!("the sample was loaded in part: {problem}")));
     }
@@ -185,7 +185,7 @@ mod tests {
                 ids.insert((entry.namespace.to_string(), entry.key.to_string()));
             }
         }
-        assert_eq!((ids.len(), rows.vectors_left()), (5_000, 0));
+        assert_eq!(ids.len(), 5_000);
         assert!(ids.contains(&(EXAMPLE.0.to_owned(), EXAMPLE.1.to_owned())));
     }
 

@@ -80,7 +80,7 @@ async fn import(client: &Client, collection: &CollectionName, rows: Rows) -> Res
     let bar = progress_bar(rows.expected());
     let outcome = upload(client, collection, rows, |line| bar.set_position(line.written + line.failed)).await;
     bar.finish_and_clear();
-    let last = outcome?.last;
+    let last = outcome?;
     if let Some(problem) = &last.problem {
         return Err(CommandError::Failed(format!("the import ended early: {problem}")));
     }

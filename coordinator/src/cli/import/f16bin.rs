@@ -11,6 +11,7 @@ const HALF_BYTES: u64 = 2;
 pub(crate) struct F16Rows {
     reader: Box<dyn Read + Send>,
     dimensions: u32,
+    rows: u64,
     left: u64,
     row: Vec<u8>,
 }
@@ -40,12 +41,17 @@ impl F16Rows {
         }
         // The length was checked, so a row is no longer than the file.
         let row = vec![0; row_bytes as usize];
-        Ok(Self { reader, dimensions, left: rows.into(), row })
+        Ok(Self { reader, dimensions, rows: rows.into(), left: rows.into(), row })
     }
 
     /// Numbers in each row.
     pub(crate) fn dimensions(&self) -> u32 {
         self.dimensions
+    }
+
+    /// Rows in the file.
+    pub(crate) fn rows(&self) -> u64 {
+        self.rows
     }
 
     /// Rows not yet read.

@@ -10,7 +10,7 @@ pub(crate) use upload::{upload, upload_to};
 
 use super::client::Client;
 use super::error::CommandError;
-use super::output::{Output, count, say};
+use super::output::{Output, count, one_line, say};
 use super::{InCollection, builds, path};
 use atoll_proto::CollectionName;
 use atoll_proto::agent::GRAPH_FROM_ROWS;
@@ -28,7 +28,8 @@ const AFTER_HELP: &str = "\
 The file holds one JSON object a line, plain or gzipped:
   {\"namespace\":\"notes\",\"key\":\"n-1\",\"value\":\"buy milk\",\"vector\":[0.1,…],\"metadata\":{},\"tags\":[\"todo\"]}
 Where there is no `value`, `text` is taken for it. Vectors stand in the lines, or in an f16bin file beside it: little-endian
-uint32 n, uint32 d, then n*d half-precision floats, in the order of the lines. What `atoll export` writes can be imported.
+uint32 n, uint32 d, then n*d half-precision floats, as many as there are lines and in their order.
+What `atoll export` writes can be imported.
 
 Examples:
   atoll import notes.jsonl.gz
@@ -85,6 +86,11 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &Output) -> R
                 }
             )));
         }
+        // One line that is missing gives all later entries the wrong vectors. A pipe shows that only at its end.
+        if args.file != Path::new("-") && args.file.is_file() {
+            let all = Rows::open(&args.file).map_err(unreadable(&args.file))?;
+            all.with_vectors(F16Rows::open(path).map_err(unreadable(path))?).check_pairs()?;
+        }
         rows = rows.with_vectors(vectors);
     }
     let skipped = rows.skip(args.skip)?;
@@ -96,30 +102,25 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &Output) -> R
     let started = Instant::now();
     let outcome = upload(client, collection, rows, |line| bar.set_position(line.written + line.failed)).await;
     bar.finish_and_clear();
-    let mut uploaded = outcome?;
+    let mut last = outcome?;
     // The coordinator counts the lines that it was sent.
-    for failure in uploaded.last.first_failures.iter_mut().flatten() {
+    for failure in last.first_failures.iter_mut().flatten() {
         failure.line += skipped;
     }
     let imported = Instant::now();
-    let last = &uploaded.last;
     let told = if output.json {
-        serde_json::to_string(last).expect("wire shapes have text keys only, so they serialise")
+        serde_json::to_string(&last).expect("wire shapes have text keys only, so they serialise")
     } else {
         let seconds = started.elapsed().as_secs_f64();
         let rate = last.written as f64 / seconds.max(0.001);
         format!("{} written in {seconds:.1} s ({rate:.0}/s)", count(last.written, "row"))
     };
     output.line(told)?;
-    if uploaded.vectors_left > 0 && args.limit.is_none() {
-        let (left, file) = (count(uploaded.vectors_left, "vector"), args.file.display());
-        say(format_args!("warning: {left} without an entry: does {file} belong to these vectors?"));
-    }
     let failures = last.first_failures.as_deref().unwrap_or_default();
     for failure in failures {
         say(format_args!("line {}: {}", failure.line, refusal(&failure.problem)));
         for error in failure.problem.errors.iter().filter(|error| error.detail != failure.problem.detail) {
-            say(format_args!("  {}: {}", error.pointer, error.detail));
+            say(one_line(&format!("  {}: {}", error.pointer, error.detail), None));
         }
     }
     if last.failed > failures.len() as u64 {
@@ -145,7 +146,7 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &Output) -> R
 
 /// Why a line was refused, without the place in it: the coordinator reads each by itself, and calls it line 1.
 pub(crate) fn refusal(problem: &Problem) -> String {
-    let text = problem.to_string();
+    let text = one_line(&problem.to_string(), None);
     let place = " at line 1 column ";
     text.trim_end_matches(|c: char| c.is_ascii_digit()).strip_suffix(place).unwrap_or(&text).to_owned()
 }
@@ -186,6 +187,7 @@ mod tests {
         for (detail, told) in [
             ("missing field `key` at line 1 column 28", "malformed-json: missing field `key`"),
             ("at most 64", "malformed-json: at most 64"),
+            ("unknown field `\u{1b}[2J`", "malformed-json: unknown field ` [2J`"),
         ] {
             assert_eq!(refusal(&Problem::new(ProblemCode::MalformedJson, detail)), told);
         }

@@ -19,6 +19,9 @@ pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
 /// Or with what has come so long after the one before: the coordinator ends an import that falls silent.
 const CHUNK_TIME: Duration = Duration::from_secs(1);
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+/// What some editors and shells begin a file with.
+const UTF_8_MARK: &[u8] = "\u{feff}".as_bytes();
+const UTF_16_MARKS: [[u8; 2]; 2] = [[0xff, 0xfe], [0xfe, 0xff]];
 /// What the server gives and does not take: so that what was exported can be imported.
 const SERVERS_OWN: [&str; 3] = ["version", "created_at", "updated_at"];
 
@@ -52,17 +55,13 @@ pub(crate) enum RowsError {
         /// What the system said.
         source: io::Error,
     },
-    /// A line beyond the limit: hardly an entry.
-    #[error("line {line} is longer than the {} bytes that are allowed", limits::IMPORT_LINE_BYTES)]
-    TooLong {
-        /// Which line, from 1.
-        line: u64,
-    },
     /// Entries and vectors don't belong together.
-    #[error("there are {vectors} vectors, but more entries: the files do not belong together")]
-    TooFewVectors {
+    #[error("there are {vectors} vectors, but {} entries: the files do not belong together", entries.map_or_else(|| "more".to_owned(), |entries| entries.to_string()))]
+    Unpaired {
         /// Vectors in the file.
         vectors: u64,
+        /// Entries, where they are fewer.
+        entries: Option<u64>,
     },
 }
 
@@ -139,6 +138,12 @@ impl Rows {
         Ok(line)
     }
 
+    /// Reads to the end, only to see whether each entry has its vector and none is left.
+    pub(crate) fn check_pairs(mut self) -> Result<(), RowsError> {
+        while self.next_line()?.is_some() {}
+        Ok(())
+    }
+
     /// Entries to come, where the vectors tell.
     pub(crate) fn expected(&self) -> Option<u64> {
         match (&self.vectors, self.left) {
@@ -146,11 +151,6 @@ impl Rows {
             (Some(vectors), None) => Some(vectors.left()),
             (None, left) => left,
         }
-    }
-
-    /// Vectors that no entry took.
-    pub(crate) fn vectors_left(&self) -> u64 {
-        self.vectors.as_ref().map_or(0, F16Rows::left)
     }
 
     /// The next entries as NDJSON; none after the last.
@@ -200,36 +200,49 @@ impl Rows {
         let Some(vectors) = &mut self.vectors else {
             return Ok(None);
         };
-        match vectors.next_row().map_err(|source| RowsError::Read { line, source })? {
-            Some(row) => {
-                let bytes: Vec<u8> = row.iter().flat_map(|number| number.to_le_bytes()).collect();
-                Ok(Some(STANDARD.encode(bytes)))
+        let row = vectors.next_row().map_err(|source| RowsError::Read { line, source })?;
+        Ok(row.map(|row| STANDARD.encode(row.iter().flat_map(|number| number.to_le_bytes()).collect::<Vec<u8>>())))
+    }
+
+    /// The next line that is not blank, without its end. An error where it has no vector, or vectors are left after the last.
+    fn next_line(&mut self) -> Result<Option<Vec<u8>>, RowsError> {
+        let vectors = self.vectors.as_ref().map(F16Rows::rows);
+        loop {
+            let read = self.read_line().map_err(|source| RowsError::Read { line: self.number + 1, source })?;
+            let Some(line) = read else {
+                return match vectors.filter(|vectors| *vectors > self.entries) {
+                    Some(vectors) => Err(RowsError::Unpaired { vectors, entries: Some(self.entries) }),
+                    None => Ok(None),
+                };
+            };
+            self.number += 1;
+            if line.iter().all(u8::is_ascii_whitespace) {
+                continue;
             }
-            None => Err(RowsError::TooFewVectors { vectors: self.entries - 1 }),
+            self.entries += 1;
+            return match vectors.filter(|vectors| *vectors < self.entries) {
+                Some(vectors) => Err(RowsError::Unpaired { vectors, entries: None }),
+                None => Ok(Some(line)),
+            };
         }
     }
 
-    /// The next line that is not blank, without its end.
-    fn next_line(&mut self) -> Result<Option<Vec<u8>>, RowsError> {
-        loop {
-            let number = self.number + 1;
-            let mut line = Vec::new();
-            let limit = limits::IMPORT_LINE_BYTES as u64 + 1;
-            let read = self.lines.by_ref().take(limit).read_until(b'\n', &mut line);
-            if read.map_err(|source| RowsError::Read { line: number, source })? == 0 {
-                return Ok(None);
-            }
-            if line.last() == Some(&b'\n') {
-                line.pop();
-            } else if line.len() as u64 == limit {
-                return Err(RowsError::TooLong { line: number });
-            }
-            self.number = number;
-            if !line.iter().all(u8::is_ascii_whitespace) {
-                self.entries += 1;
-                return Ok(Some(line));
-            }
+    /// A line without its end. Of one that is too long just so much that the coordinator refuses it as that, and goes on.
+    fn read_line(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let mut line = Vec::new();
+        let limit = limits::IMPORT_LINE_BYTES + 1;
+        if self.lines.by_ref().take(limit as u64).read_until(b'\n', &mut line)? == 0 {
+            return Ok(None);
         }
+        if line.pop_if(|last| *last == b'\n').is_none() && line.len() == limit {
+            self.lines.skip_until(b'\n')?;
+        } else if self.number == 0 && line.starts_with(UTF_8_MARK) {
+            line.drain(..UTF_8_MARK.len());
+        }
+        if self.number == 0 && UTF_16_MARKS.iter().any(|mark| line.starts_with(mark)) {
+            return Err(io::Error::other("it is UTF-16; `iconv -f utf-16 -t utf-8` makes it what JSON is"));
+        }
+        Ok(Some(line))
     }
 }
 
@@ -319,13 +332,21 @@ mod tests {
     }
 
     #[test]
-    fn more_entries_than_vectors_is_an_error_and_more_vectors_can_be_seen() {
-        let text = "{}\n{}\n{}\n";
-        let error = all(rows(text).with_vectors(vectors(2))).unwrap_err();
-        assert!(matches!(error, RowsError::TooFewVectors { vectors: 2 }), "{error}");
-        let mut rows = rows(text).with_vectors(vectors(5));
-        while rows.next_chunk().unwrap().is_some() {}
-        assert_eq!(rows.vectors_left(), 2);
+    fn entries_and_vectors_have_to_be_as_many() {
+        let text = "{}\n{}\n\n{}\n";
+        for (count, told) in [(2, "2 vectors, but more entries"), (5, "5 vectors, but 3 entries")] {
+            let sent = all(rows(text).with_vectors(vectors(count)).with_limit(100)).unwrap_err();
+            let skipped = rows(text).with_vectors(vectors(count)).skip(100).unwrap_err();
+            assert!(sent.to_string().contains(told) && skipped.to_string().contains(told), "{sent}; {skipped}");
+        }
+        assert_eq!(rows(text).with_vectors(vectors(3)).skip(100).unwrap(), 4);
+    }
+
+    #[test]
+    fn a_mark_of_the_encoding_is_no_part_of_the_first_entry() {
+        assert_eq!(all(rows("\u{feff}{}\n")).unwrap(), "{}\n");
+        let error = all(Rows::new(Cursor::new(b"\xff\xfe{\0}\0\n\0")).unwrap()).unwrap_err();
+        assert!(CommandError::from(error).to_string().contains("UTF-16"));
     }
 
     #[test]
@@ -375,10 +396,11 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_line_is_left_to_the_coordinator_and_an_endless_one_is_not() {
+    fn a_broken_line_is_left_to_the_coordinator_and_of_a_long_one_its_beginning() {
         assert_eq!(all(rows("not json\n{}\n")).unwrap(), "not json\n{}\n");
-        let endless = io::repeat(b'x');
-        assert!(matches!(all(Rows::new(endless).unwrap()), Err(RowsError::TooLong { line: 1 })));
+        let long = "x".repeat(limits::IMPORT_LINE_BYTES * 2);
+        let sent = all(rows(&format!("{{}}\n{long}\n{{}}\n"))).unwrap();
+        assert_eq!(sent.lines().map(str::len).collect::<Vec<_>>(), [2, limits::IMPORT_LINE_BYTES + 1, 2]);
     }
 
     #[test]

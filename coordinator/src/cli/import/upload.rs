@@ -26,25 +26,22 @@ const LINE_BYTES_MAX: usize = 1024 * 1024;
 /// What to do about entries of a file that did not get through whole.
 const AGAIN: &str = "sending the whole file again does no harm";
 
-/// What became of an upload.
-#[derive(Debug)]
-pub(crate) struct Uploaded {
-    /// The coordinator's last line.
-    pub(crate) last: ImportProgress,
-    /// Vectors that no entry took.
-    pub(crate) vectors_left: u64,
+/// Why the input ended early.
+struct Failure {
+    error: RowsError,
+    /// Whether something was sent before.
+    has_sent: bool,
 }
 
-/// Imports all rows; `progress` is called for each line of the answer.
+/// Imports all rows; `progress` is called for each line of the answer. Gives the last one.
 pub(crate) async fn upload(
     client: &Client,
     collection: &CollectionName,
     rows: Rows,
     progress: impl FnMut(&ImportProgress),
-) -> Result<Uploaded, CommandError> {
+) -> Result<ImportProgress, CommandError> {
     let to = path::collection(collection, "/import");
-    let (last, rows) = upload_to(client, &to, rows, Rows::next_chunk, progress).await?;
-    Ok(Uploaded { last, vectors_left: rows.map_or(0, |rows| rows.vectors_left()) })
+    Ok(upload_to(client, &to, rows, Rows::next_chunk, progress).await?.0)
 }
 
 /// The next lines of an input; none after the last.
@@ -75,11 +72,16 @@ pub(crate) async fn upload_to<I: Send + 'static>(
         Err(error) => Err(error),
     };
     // Unreadable input breaks the request off: then the input is what the user must hear of.
-    if let Some(error) = failure.get() {
+    if let Some(Failure { error, has_sent }) = failure.get() {
         let told = CommandError::failed(error);
-        return Err(match written {
-            0 => told,
-            _ => CommandError::Failed(format!("{told}; {written} entries or more were written before; {AGAIN}")),
+        let next = match error {
+            RowsError::Read { .. } => AGAIN,
+            RowsError::Unpaired { .. } => "they may have the vectors of others: import them again from files that fit",
+        };
+        return Err(match (has_sent, written) {
+            (false, _) => told,
+            (true, 0) => CommandError::Failed(format!("{told}; entries before that may have been written; {next}")),
+            (true, _) => CommandError::Failed(format!("{told}; {written} entries or more were written before; {next}")),
         });
     }
     let last = outcome?;
@@ -93,8 +95,9 @@ fn read_all<I>(
     mut input: I,
     next_chunk: NextChunk<I>,
     to: &mpsc::Sender<Result<Frame<Bytes>, io::Error>>,
-    failure: &OnceLock<RowsError>,
+    failure: &OnceLock<Failure>,
 ) -> Option<I> {
+    let mut has_sent = false;
     loop {
         match next_chunk(&mut input) {
             Ok(Some(chunk)) => {
@@ -102,11 +105,12 @@ fn read_all<I>(
                     // The coordinator wants no more; its answer says why.
                     return None;
                 }
+                has_sent = true;
             }
             Ok(None) => return Some(input),
             Err(error) => {
                 // Told first, so that it is known when the request is seen to break.
-                failure.get_or_init(|| error);
+                failure.get_or_init(|| Failure { error, has_sent });
                 // An error in the body breaks the request off, so that the coordinator does not take it for whole.
                 let _ = to.blocking_send(Err(io::Error::other("the input ended early")));
                 return None;
@@ -123,9 +127,11 @@ async fn follow(
     let mut waiting = BytesMut::new();
     let mut last: Option<ImportProgress> = None;
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|error| client.broken(error))?.into_data() else {
-            continue;
+        let Ok(frame) = frame else {
+            waiting.clear();
+            break;
         };
+        let Ok(data) = frame.into_data() else { continue };
         waiting.extend_from_slice(&data);
         while let Some(end) = waiting.iter().position(|byte| *byte == b'\n') {
             let line = waiting.split_to(end + 1);
@@ -144,11 +150,11 @@ async fn follow(
     }
     match last {
         Some(last) if last.done => Ok(last),
-        Some(last) => {
-            let written = last.written;
-            Err(CommandError::Failed(format!("the answer was cut off after {written} entries were written; {AGAIN}")))
+        Some(_) | None => {
+            let (url, written) = (client.base(), last.map_or(0, |last| last.written));
+            let told = format!("the answer of {url} was cut off after {written} entries or more were written; {AGAIN}");
+            Err(CommandError::Failed(told))
         }
-        None => Err(client.broken("the answer was empty")),
     }
 }
 
@@ -257,7 +263,7 @@ mod tests {
             }
         });
         let done = tokio::time::timeout(PATIENCE, done).await.expect("in time").unwrap();
-        assert_eq!((done.last.written, done.last.done), (3, true));
+        assert_eq!((done.written, done.done), (3, true));
         assert_eq!(server.await.unwrap(), 3);
         assert_eq!(seen, [1, 2, 3, 3]);
     }
@@ -302,11 +308,16 @@ mod tests {
             let _ = stream.read_to_end(&mut sink).await;
             sink
         });
-        let rows = Rows::new(io::repeat(b'x')).unwrap();
+        let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        io::Write::write_all(&mut packed, &large_piece()).unwrap();
+        let mut packed = packed.finish().unwrap();
+        packed.pop();
+        let rows = Rows::new(Cursor::new(packed)).unwrap();
         let collection = CollectionName::parse("c").unwrap();
         let sent = upload(&client, &collection, rows, |_| {});
         let error = tokio::time::timeout(PATIENCE, sent).await.expect("in time").unwrap_err();
-        assert!(error.to_string().contains("line 1 is longer"), "{error}");
+        let told = ["line 2: the input cannot be read", "may have been written"];
+        assert!(told.iter().all(|told| error.to_string().contains(told)), "{error}");
         assert!(!server.await.unwrap().ends_with(b"0\r\n\r\n"));
     }
 }
