@@ -161,7 +161,8 @@ impl RequestError {
             ),
             RequestError::Foreign => Problem::new(
                 ProblemCode::Forbidden,
-                "the key is for some namespaces only, and this is not all within them: name namespaces, or a prefix, that it is for",
+                "the key is for some namespaces only, and this is not all within them: name namespaces, or a prefix, that it is for, \
+                 and ask for no `pg_plan`, which counts in whole tables",
             ),
             RequestError::KeyGone => Problem::new(
                 ProblemCode::Unauthenticated,

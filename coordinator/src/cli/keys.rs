@@ -104,6 +104,9 @@ impl KeyCommand {
                 let made = async {
                     match client.post(RECOVER_PATH, &RecoverKey { name }).await {
                         Err(error) if error.is(ProblemCode::Unauthenticated) => Err(wrong_secret(&secret_file)),
+                        Err(error) if error.is(ProblemCode::RouteNotFound) => Err(CommandError::Usage(format!(
+                            "{internal_url} is no address for coordinators and agents: give --internal-url that of `server.internal_listen`"
+                        ))),
                         answer => answer,
                     }
                 };

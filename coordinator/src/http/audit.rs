@@ -20,6 +20,8 @@ pub(super) struct Audit<'a> {
     pub(super) needed: Option<KeyAccess>,
     /// The key that it came with, or claimed to, if it was denied.
     pub(super) key: Option<KeyId>,
+    /// Whether it waits for its key to become known: who leaves meanwhile has been denied.
+    pub(super) is_in_doubt: bool,
     pub(super) is_noted: bool,
 }
 
@@ -44,7 +46,7 @@ impl Audit<'_> {
 
 impl Drop for Audit<'_> {
     fn drop(&mut self) {
-        if self.is_noted || !self.matters() {
+        if self.is_noted || !(self.matters() || self.is_in_doubt) {
             return;
         }
         let (method, path, key) = (self.method, self.path, self.key());

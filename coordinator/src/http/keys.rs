@@ -4,7 +4,7 @@ use super::json::{Body, Json};
 use super::problem::{Answer, ApiError};
 use super::record::record;
 use super::state::App;
-use super::terms::Terms;
+use super::terms::{Terms, usual_timeout};
 use super::uri::{InPath, InQuery};
 use crate::access::{Caller, NewKey};
 use crate::raft::CatalogNode;
@@ -95,8 +95,13 @@ pub(super) async fn remove(
     let Some(id) = KeyId::parse(&id) else {
         return Err(Problem::invalid("", "an id of a key has twelve hexadecimal digits").into());
     };
-    if !app.node.view().catalog.keys.contains_key(&id) {
-        return Err(ApiError::from(Refusal::NoSuchKey { id }));
+    let is_known = || app.node.view().catalog.keys.contains_key(&id);
+    if !is_known() {
+        // "There is none" is taken for "it is worth nothing": that must not rest on a view that lags.
+        app.node.catch_up(terms.deadline_or(usual_timeout(&app))).await?;
+        if !is_known() {
+            return Err(ApiError::from(Refusal::NoSuchKey { id }));
+        }
     }
     let by = caller.key.ok_or(Refusal::KeyNotValid)?;
     record(&app, Command::RemoveKey { by, id, open: query.open }, &terms).await?;

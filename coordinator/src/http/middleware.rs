@@ -13,7 +13,7 @@ use atoll_core::freshness::SessionToken;
 use atoll_proto::key::KeyAccess;
 use atoll_proto::problem::{Problem, ProblemCode};
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use jiff::Timestamp;
@@ -25,6 +25,8 @@ const TIMEOUT: HeaderName = HeaderName::from_static("x-timeout-ms");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// Longest name of a request taken from a client.
 const ID_BYTES: usize = 128;
+/// For this coordinator to hear of a key that another has made.
+const NEW_KEY_WITHIN: Duration = Duration::from_millis(500);
 
 pub(super) async fn around(State(app): State<App>, request: Request, next: Next) -> Response {
     let started = Instant::now();
@@ -36,9 +38,15 @@ pub(super) async fn around(State(app): State<App>, request: Request, next: Next)
 
     let (mut request, reading) = unread::watch(request);
     let needed = needed(&method, route, named.uri.path());
-    let caller = caller(&app, needed, &request);
+    let mut caller = caller(&app, needed, request.headers());
     let key = caller.as_ref().map_or_else(Denied::key, |caller| caller.key);
-    let audit = Audit { method: &method, path: named.uri.path(), span: &span, needed, key, is_noted: false };
+    let is_in_doubt = matches!(caller, Err(Denied::Unauthenticated { claimed: Some(_) }));
+    let mut audit =
+        Audit { method: &method, path: named.uri.path(), span: &span, needed, key, is_in_doubt, is_noted: false };
+    if is_in_doubt {
+        caller = late_caller(&app, needed, request.headers()).await;
+        audit.is_in_doubt = false;
+    }
     let route = route.unwrap_or("none");
     let admitted = match caller {
         Ok(caller) => admit(&app, &method, route, &request).map(|admitted| (admitted, caller)),
@@ -84,15 +92,26 @@ pub(super) async fn around(State(app): State<App>, request: Request, next: Next)
     response
 }
 
+/// Whose request it is where its key is not valid here: another coordinator may have made it a moment ago. All such keys are waited for alike, so the
+/// time tells nobody why one is refused.
+async fn late_caller(app: &App, needed: Option<KeyAccess>, headers: &HeaderMap) -> Result<Caller, Denied> {
+    let mut views = app.node.watch();
+    let is_refused = || matches!(caller(app, needed, headers), Err(Denied::Unauthenticated { .. }));
+    let heard = async { while is_refused() && views.changed().await.is_ok() {} };
+    // Either way the latest view decides.
+    let _ = tokio::time::timeout(NEW_KEY_WITHIN, heard).await;
+    caller(app, needed, headers)
+}
+
 /// Whose request it is, and what it may touch, by the latest view.
-fn caller(app: &App, needed: Option<KeyAccess>, request: &Request) -> Result<Caller, Denied> {
+fn caller(app: &App, needed: Option<KeyAccess>, headers: &HeaderMap) -> Result<Caller, Denied> {
     // Asked first: a view that is taken after it has the keys that it has caught up with.
     let has_caught_up = app.node.has_caught_up();
     let view = app.node.view();
     if needed.is_some() && view.catalog.keys.is_empty() {
         without_keys(has_caught_up, app.strangers_reach_it)?;
     }
-    let authorization = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+    let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
     authorize(&view.catalog, authorization, needed, || Timestamp::now().as_second())
 }
 
