@@ -301,7 +301,8 @@ fn app(
     freshness: Freshness,
     metrics: Metrics,
 ) -> App {
-    let cursors = CursorKey::new(&credentials.cluster.presented());
+    let secret = credentials.cluster.clone();
+    let cursors = CursorKey::new(move || secret.taken());
     let views = node.watch();
     let facts: Arc<dyn TableFacts> = Arc::new(board.clone());
     let recall = Arc::new(Recall::new(config.search.clone()));

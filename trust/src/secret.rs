@@ -27,6 +27,11 @@ impl ClusterSecret {
         self.0.read().unwrap_or_else(PoisonError::into_inner).first().cloned().unwrap_or_default()
     }
 
+    /// All that are taken, the presented one first.
+    pub fn taken(&self) -> Vec<String> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Value of the `Authorization` header that presents it.
     pub fn bearer(&self) -> String {
         format!("Bearer {}", self.presented())
