@@ -65,6 +65,8 @@ pub enum FindingCode {
     DiskRestored,
     /// A worker can't be what it should, such as with fsync off.
     WorkerRefuses,
+    /// A worker holds rows of a shard where the catalog does not look for them.
+    RowsUnplaced,
     /// A worker's pgvector is not known to be safe.
     PgvectorOld,
     /// A worker's disk is nearly full.

@@ -6,6 +6,7 @@ use crate::desired::loads::Loads;
 use crate::desired::upkeep::schemas_of;
 use crate::pg::connect::{PgError, chain};
 use crate::pg::facts::ServerFacts;
+use crate::pg::moving::copy;
 use crate::pg::spare::Spare;
 use crate::pg::stats::{Counter, TableSize};
 use crate::pg::vitals::disk_space;
@@ -75,6 +76,7 @@ struct Seen {
     postgres_pid: Option<u32>,
     refusal: Option<String>,
     standby_refusal: Option<String>,
+    unplaced: Vec<String>,
     applied: Option<CatalogVersion>,
     apply_error: Option<String>,
     bytes: u64,
@@ -113,6 +115,7 @@ impl Status {
             applied: seen.applied,
             apply_error: seen.refusal.clone().or_else(|| seen.apply_error.clone()),
             standby_refusal: seen.standby_refusal.clone(),
+            unplaced: seen.unplaced.clone(),
             bytes: seen.bytes,
             tables: seen.tables.iter().map(|table| seen.with_graphs(table)).collect(),
             stats_age_seconds: seen
@@ -324,9 +327,11 @@ async fn count_once(
         let placed = desired.shards.iter().find(|placed| placed.shard == *shard)?;
         Some((shard_schema(placed.shard, placed.generation), collection.to_string()))
     });
-    let sizes = counter.count(&session, &schemas_of(desired), &anew.collect()).await?;
+    let schemas = schemas_of(desired);
+    let sizes = counter.count(&session, &schemas, &anew.collect()).await?;
+    let unplaced = copy::unplaced(&session, &schemas).await?;
     spare.keep(session);
-    worker.status.write(|seen| seen.uncounted_since = counter.failing_since());
+    worker.status.write(|seen| (seen.uncounted_since, seen.unplaced) = (counter.failing_since(), unplaced));
     worker.status.counted(begun, bytes, by_shard(desired, sizes));
     Ok(())
 }

@@ -87,6 +87,8 @@ pub struct KnownWorker {
     pub pgvector: String,
     /// Why its server is not what it should be, by its agent.
     pub refusal: Option<String>,
+    /// Schemas with rows of shards that the catalog has elsewhere.
+    pub unplaced: Vec<String>,
     /// Seconds since its rows were counted; none before they were.
     pub statistics_age_seconds: Option<u64>,
     /// What its server has of what moves need; none where that is not known.
@@ -176,6 +178,7 @@ pub fn findings(known: &Known) -> Vec<Finding> {
     for worker in &known.workers {
         of_a_worker(worker, &mut found);
         found.extend(moves::of_a_server(worker));
+        found.extend(moves::of_unplaced_rows(worker));
         found.extend(running_out::of_a_disk(worker));
     }
     for group in &known.replicated {

@@ -4,6 +4,7 @@ use super::*;
 
 fn worker(name: &str) -> KnownWorker {
     KnownWorker {
+        unplaced: Vec::new(),
         name: name.to_owned(),
         group: "g".to_owned(),
         is_standby: false,

@@ -55,6 +55,7 @@ async fn status(State(state): State<Arc<Mutex<Received>>>) -> Json<AgentStatus> 
         move_facts: state.move_facts,
         postgres_pid: None,
         standby_refusal: None,
+        unplaced: Vec::new(),
         data_dir: None,
         applied: state.last.as_ref().map(|desired| desired.catalog_version).max(state.shaped_by),
         apply_error: None,

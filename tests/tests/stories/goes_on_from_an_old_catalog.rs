@@ -8,7 +8,7 @@ use cluster_tests::logs::WORKER_LOSS;
 use cluster_tests::moves::{begin, shard_of, wait_for_phase, wait_nothing_left, wait_over};
 use cluster_tests::processes::{copy_tree, program};
 use cluster_tests::standbys::{self, PRIMARY_LOSS, group, holds, stamps_drawn, takes_over, whole, write};
-use cluster_tests::{Cluster, ClusterOptions, CommandLine, poll, sql};
+use cluster_tests::{Client, Cluster, ClusterOptions, CommandLine, poll, sql};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -45,7 +45,26 @@ async fn a_move_that_was_open_then_leaves_its_shard_alone() {
     assert_eq!(wait_over(&client, id).await["phase"], "cancelled");
     let kept = sql::rows(&target.dsn, &format!("select key from s{shard:04}_g2.c")).await;
     assert_eq!(BTreeSet::from_iter(kept), acknowledged);
+
+    until_unplaced_rows_are_told(&client, true).await;
+    let lines = format!(
+        "select jsonb_build_object('namespace', namespace, 'key', key, 'value', value, 'vector', embedding::text::jsonb)::text
+           from s{shard:04}_g2.c"
+    );
+    let lines = sql::rows(&target.dsn, &lines).await.join("\n");
+    assert_eq!(client.import("c", lines).await["failed"], 0);
+    holds(&client, "c", &acknowledged).await;
+    sql::rows(&target.owner_dsn(), &format!("drop schema s{shard:04}_g2 cascade")).await;
+    until_unplaced_rows_are_told(&client, false).await;
     cluster.finish(&[STARTING]).await;
+}
+
+async fn until_unplaced_rows_are_told(client: &Client, is_so: bool) {
+    poll::until("findings to say whether rows lie where nobody looks", PATIENCE, async || {
+        let findings = client.get("/v1/admin/findings").await.expect(200).text();
+        if findings.contains("rows-unplaced") == is_so { Ok(()) } else { Err(findings) }
+    })
+    .await;
 }
 
 /// The old catalog knows none of the disks' stamps, nor who is in sync by now. So it chooses nobody, and an operator does.

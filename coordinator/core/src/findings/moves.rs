@@ -37,6 +37,22 @@ pub fn cannot_move(worker: &str, facts: MoveFacts) -> Option<Finding> {
     })
 }
 
+pub(super) fn of_unplaced_rows(worker: &KnownWorker) -> Option<Finding> {
+    let KnownWorker { name, unplaced, .. } = worker;
+    (!unplaced.is_empty()).then(|| Finding {
+        severity: Severity::Error,
+        code: FindingCode::RowsUnplaced,
+        subject: format!("worker {name}"),
+        detail: format!(
+            "worker {name} has rows that no request finds, in {}: the catalog or a server was put back to before a move",
+            unplaced.join(", ")
+        ),
+        action: "if it was the catalog, these are the shard's entries: import them (docs/operations.md, \"Rows that the catalog has \
+                 lost\"); then, or if they are out of date, drop the schema"
+            .to_owned(),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

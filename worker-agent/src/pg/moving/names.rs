@@ -116,15 +116,12 @@ pub async fn reclaim(session: &Session, serving: &[String], desired: &DesiredSta
     for row in session.query(what, left, &[&serving, &open, &number(desired.catalog_version.0)]).await? {
         let (id, schema): (_, &str) = (MoveId(super::unsigned(row.get(0))), row.get(1));
         let retired = retired_schema(id, schema);
+        let mut statements = format!("update atoll.moves set retired = null, marker = null where move_id = {id};\n");
+        // It is gone where the catalog was put back to before a move that was done: that shard is made anew, now and not at some later change.
         if schema_exists(session, &retired).await? {
-            let statements = format!(
-                "update atoll.moves set retired = null, marker = null where move_id = {id};
-                 alter schema {} rename to {}",
-                quote(&retired),
-                quote(schema)
-            );
-            session.run(what, &statements).await?;
+            statements.push_str(&format!("alter schema {} rename to {}", quote(&retired), quote(schema)));
         }
+        session.run(what, &statements).await?;
     }
     Ok(())
 }
