@@ -95,11 +95,12 @@ impl Served {
         let client = InternalClient::new(&secret(), None);
         let internal = format!("http://{}", self.internal.address);
         let asked = worker(name, &agent.url);
-        eventually("the worker is registered", async || {
+        let registered = eventually("the worker is registered", async || {
             let registered: Result<Registered, _> = client.post(&internal, REGISTER_PATH, &asked, deadline()).await;
             registered.map_err(|error| error.to_string())
         })
         .await;
+        agent.state.lock().unwrap().worker = Some(registered.worker);
     }
 
     async fn send(&self, text: &str) -> TcpStream {

@@ -99,10 +99,15 @@ impl AgentBoard {
         self.record(worker)?.status
     }
 
-    /// Whether agent and PostgreSQL answer; one late answer is nothing.
-    pub fn is_up(&self, worker: WorkerId) -> bool {
+    /// Whether its agent answers, and not another at its address that was not let in; one late answer is nothing.
+    pub fn answers(&self, worker: WorkerId) -> bool {
         let Some(record) = self.record(worker) else { return false };
-        record.holds() && record.status.is_some_and(|status| status.postgres_up)
+        record.holds() && record.status.is_some_and(|status| status.worker == Some(worker))
+    }
+
+    /// Whether agent and PostgreSQL answer.
+    pub fn is_up(&self, worker: WorkerId) -> bool {
+        self.answers(worker) && self.status(worker).is_some_and(|status| status.postgres_up)
     }
 
     /// Whether agent and PostgreSQL answered in one of the last rounds, and have not said otherwise since.
@@ -110,7 +115,7 @@ impl AgentBoard {
         let Some(AgentRecord { status: Some(status), answered_at: Some(at), .. }) = self.record(worker) else {
             return false;
         };
-        status.postgres_up && at.elapsed() <= LATELY
+        status.worker == Some(worker) && status.postgres_up && at.elapsed() <= LATELY
     }
 
     /// How these members of a group stand, of those whose agents answer and had just seen their servers.

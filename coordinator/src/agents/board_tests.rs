@@ -41,7 +41,7 @@ fn record(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> Agent
     });
     let status = AgentStatus {
         name: "w".parse().unwrap(),
-        worker: None,
+        worker: Some(WORKERS[0]),
         process: None,
         postgres_up,
         facts: None,
@@ -179,6 +179,9 @@ async fn up_needs_the_agent_and_its_server() {
     };
     assert_eq!(one_is_up(record(1, None, true)), (true, true));
     assert_eq!(one_is_up(record(1, None, false)), (false, false), "the agent says that its server is down");
+    let mut refused = record(1, None, true);
+    Arc::make_mut(refused.status.as_mut().unwrap()).worker = None;
+    assert_eq!(one_is_up(refused), (false, false), "a new agent at its address, which was not let in");
     assert_eq!(one_is_up(silent.clone()), (true, true), "one late answer");
     let silent_for = |time| AgentRecord { answered_at: Instant::now().checked_sub(time), ..silent.clone() };
     assert_eq!(one_is_up(silent_for(LATE_MAX)), (false, true));

@@ -22,11 +22,13 @@ Examples:
   atoll group failover g1 --to w2      w2 does
 
 For before the primary's machine is worked on. Both have to be well; no acknowledged `quorum` write is lost, and the old primary follows
-the new one. A primary that is lost is replaced by itself within seconds: then there is nothing to do by hand.";
+the new one. A primary that is lost is replaced by itself within seconds: then there is nothing to do by hand. Standbys have nothing of
+`ephemeral` collections: the group's part of those is empty afterwards.";
 
 pub(super) const ACCEPT_LOSS_HELP: &str = "\
 For when so many servers of a group are gone for good that nobody can tell any more which of the others has every acknowledged write. What
-the survivor lacks is lost. Be sure that the others are off and stay off; bring one of them back with its data instead, if you can:
+the survivor lacks is lost, also whole shards that moved to the group while it was away.
+Be sure that the others are off and stay off; bring one of them back with its data instead, if you can:
 then the group goes on by itself and nothing is lost. Refused while that is so.";
 
 /// What `atoll group failover` takes.
@@ -162,8 +164,8 @@ fn question(group: &GroupInfo, survivor: &WorkerName) -> String {
     });
     let heard = table(&["WORKER", "IN SYNC", "GEN>", "POSITION>", "HEARD"], rows);
     format!(
-        "{heard}\n\nGroup {} would go on with what {survivor} has. Acknowledged writes that only the others have are lost for good, and the \
-         others' data\nis replaced when they come back. Are they off, and do they stay off? Go on? [y/N] ",
+        "{heard}\n\nGroup {} would go on with what {survivor} has. Acknowledged writes that only the others have are lost for good, and so are\n\
+         shards that moved here while it was away (atoll move list). The others' data is replaced when they come back.\nAre they off, and do they stay off? Go on? [y/N] ",
         group.group
     )
 }

@@ -50,7 +50,9 @@ pub(super) async fn accept_loss(
         return Err(of.for_the_leader(&app));
     }
     let lately = app.board.lately(&of.record.workers);
-    let change = acceptance(&of.record, &lately, survivor).map_err(|refused| of.refused(refused, "/survivor"))?;
+    let agents = of.record.workers.iter().copied().filter(|worker| app.board.answers(*worker)).collect();
+    let change = acceptance(&of.record, &lately, &agents, survivor);
+    let change = change.map_err(|refused| of.refused(refused, "/survivor"))?;
     of.carry_out(&app, change, terms).await
 }
 
@@ -170,6 +172,11 @@ impl Replicated {
             )),
             NotByHand::NotUsable(worker) => later(format!(
                 "{} does not answer, or its data is not whole; start it, or choose another",
+                self.name_of(worker)
+            )),
+            NotByHand::NotKnownYet(worker) => later(format!(
+                "{} is still starting, or replaying its log, and may have every acknowledged write: wait for it (its agent's log says how \
+                 it is). To go on without it, stop its agent and ask again",
                 self.name_of(worker)
             )),
             NotByHand::HasLess(better) => Problem::invalid(

@@ -5,10 +5,11 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::client::Request;
+use cluster_tests::cluster::WorkerPlace;
 use cluster_tests::logs::WORKER_LOSS;
 use cluster_tests::standbys::{self, PRIMARY_LOSS, holds, whole};
 use cluster_tests::traffic::{Asked, Traffic};
-use cluster_tests::{Client, Cluster, ClusterOptions};
+use cluster_tests::{Client, Cluster, ClusterOptions, sql};
 use http::Method;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -43,6 +44,15 @@ async fn survives_primary_loss() {
         }
         let primary = standbys::primary(&client, "g1").await;
         let lost = cluster.layout().workers.into_iter().find(|worker| worker.name == primary).unwrap();
+        if round == 1 {
+            // As a DBA may have left them: they receive, and would never be through with what they have.
+            for standby in cluster.layout().workers.iter().filter(|worker| worker.name != primary) {
+                // The owner's password is the primary's.
+                let owner = WorkerPlace { dsn: standby.dsn.clone(), ..lost.clone() }.owner_dsn();
+                sql::rows(&owner, "select pg_wal_replay_pause()::text").await;
+            }
+            writers[0].1.wait_for_successes(ENOUGH, PATIENCE).await;
+        }
         let killed = Instant::now();
         cluster.kill_worker(&lost).await;
         for (writer, traffic) in writers {

@@ -20,7 +20,8 @@ pub enum Refusal {
     NotInitialised,
     /// Another worker has the name.
     #[error(
-        "the name {name} belongs to another worker; give this one a name of its own, or bring back its data directory"
+        "the name {name} belongs to another worker; give this one a name of its own, or bring back its data directory. Of a \
+         group with standbys a lost worker's name is free once it is not in sync any more; if it stays so: atoll group accept-loss --help"
     )]
     NameTaken {
         /// The name.
@@ -44,7 +45,9 @@ pub enum Refusal {
         member: String,
     },
     /// A group has all its workers.
-    #[error("group {group} has all its {replicas} workers; choose another group")]
+    #[error(
+        "group {group} has all its {replicas} workers; choose another group, or take the name of the one that is lost"
+    )]
     GroupFull {
         /// The group.
         group: String,

@@ -6,7 +6,7 @@ use super::change::Change;
 use super::step::is_primary;
 use atoll_proto::WorkerId;
 use atoll_proto::group::{Disk, GroupRecord, MemberSeen, Phase, Report, Server};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Who has more than this to replay would keep writers waiting, in bytes.
 pub const BEHIND_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -39,6 +39,8 @@ pub enum NotByHand {
     EnoughAnswer,
     /// It does not answer, or its data is half.
     NotUsable(WorkerId),
+    /// Its agent answers, and can't tell yet how far its server is: that starts, or replays.
+    NotKnownYet(WorkerId),
     /// This one has more.
     HasLess(WorkerId),
 }
@@ -82,8 +84,13 @@ pub fn switchover(record: &GroupRecord, lately: &Lately, to: Option<WorkerId>) -
 }
 
 /// Going on with what `survivor` has, where nobody can find out any more who has every acknowledged write, or too few are left to acknowledge
-/// one.
-pub fn acceptance(record: &GroupRecord, lately: &Lately, survivor: WorkerId) -> Result<Change, NotByHand> {
+/// one. `agents` are the workers whose agents answer, whether or not they know how their servers stand.
+pub fn acceptance(
+    record: &GroupRecord,
+    lately: &Lately,
+    agents: &BTreeSet<WorkerId>,
+    survivor: WorkerId,
+) -> Result<Change, NotByHand> {
     if !record.workers.contains(&survivor) {
         return Err(NotByHand::NoMember(survivor));
     }
@@ -101,6 +108,11 @@ pub fn acceptance(record: &GroupRecord, lately: &Lately, survivor: WorkerId) -> 
     let may_not_mend = |disk: &Disk| usable[disk].diverged && answering.len() <= record.answers_needed();
     if answering.iter().filter(|disk| !(has_primary && may_not_mend(disk))).count() >= needed {
         return Err(NotByHand::EnoughAnswer);
+    }
+    // It may have every acknowledged write, and be about to say so.
+    let is_untold = |worker: &WorkerId| agents.contains(worker) && !lately.contains_key(worker);
+    if let Some(worker) = record.voters.iter().map(|disk| disk.worker).find(is_untold).filter(|_| !has_primary) {
+        return Err(NotByHand::NotKnownYet(worker));
     }
     let found = usable.iter().find(|(disk, _)| disk.worker == survivor);
     let (disk, report) = found.ok_or(NotByHand::NotUsable(survivor))?;

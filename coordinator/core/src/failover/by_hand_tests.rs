@@ -35,6 +35,11 @@ fn well() -> Lately {
     lately(&[primary(&[(2, 300), (3, 200), (4, 0)]), follower(2), follower(3), follower(4)])
 }
 
+/// Where every agent that answers knows how its server stands.
+fn acceptance(record: &GroupRecord, lately: &Lately, survivor: WorkerId) -> Result<Change, NotByHand> {
+    super::acceptance(record, lately, &lately.keys().copied().collect(), survivor)
+}
+
 fn hands_over(worker: u64) -> Change {
     Change::HandOver { to: disk(worker) }
 }
@@ -144,4 +149,12 @@ fn a_primary_that_waits_for_others_while_one_is_looked_for_may_be_the_survivor()
     let fencing = record(Phase::Fencing { wish: None });
     let left = lately(&[seen(1, Server::Detached, 99)]);
     assert_eq!(acceptance(&fencing, &left, WorkerId(1)), Ok(Change::AcceptLoss { survivor: disk(1) }));
+}
+
+#[test]
+fn no_loss_is_accepted_while_a_voter_has_yet_to_say_what_it_has() {
+    let (fencing, heard) = (record(Phase::Fencing { wish: None }), lately(&[seen(2, Server::Detached, 50)]));
+    let with = |other| super::acceptance(&fencing, &heard, &[2, other].map(WorkerId).into(), WorkerId(2));
+    assert_eq!(with(3), Err(NotByHand::NotKnownYet(WorkerId(3))));
+    assert_eq!(with(4), Ok(Change::AcceptLoss { survivor: disk(2) }), "nothing was acknowledged on its word");
 }

@@ -25,8 +25,8 @@ pub(super) fn of_a_group(group: &KnownGroup, found: &mut Vec<Finding>) {
             )
         } else {
             format!(
-                "start {}: {needed} of those in sync have to answer before one may take over, {up} do. If they never come back: \
-                 atoll group accept-loss --help",
+                "start {}: {needed} of those in sync have to answer before one may take over, {up} do. Of one that runs, its agent's \
+                 log says what keeps it. If they never come back: atoll group accept-loss --help",
                 down.join(" or ")
             )
         };
@@ -36,8 +36,10 @@ pub(super) fn of_a_group(group: &KnownGroup, found: &mut Vec<Finding>) {
         let detail = format!(
             "each write to group {name} has to be on {copies} workers, and {up} of those in sync can take it: writes are not acknowledged"
         );
-        let action = if down.is_empty() {
+        let action = if members.iter().all(|member| member.up) {
             "none is down: look whether the standbys reach the primary's PostgreSQL, and at their agents' logs"
+        } else if down.is_empty() {
+            "start those that are down, or new agents of their names on empty disks"
         } else {
             "start those that are down; if their disks are lost: atoll group accept-loss --help"
         };
@@ -141,6 +143,8 @@ mod tests {
         assert_eq!(codes(true, ["A", "~B", "C"]), [FindingCode::GroupShort]);
         let (code, action) = found(true, ["A", "~B", "~C"]).remove(0);
         assert!(code == FindingCode::WritesWait && action.starts_with("none is down"), "{code:?}: {action}");
+        let (_, action) = found(true, ["A", "-b", "-c"]).remove(0);
+        assert!(action.starts_with("start those"), "{action}");
         let (code, action) = found(false, ["-A", "~B", "~C"]).remove(0);
         assert!(code == FindingCode::NoPrimary && action.contains("by itself"), "{code:?}: {action}");
     }

@@ -104,7 +104,13 @@ async fn look(session: &Session) -> Result<Result<Look, ReplicaError>, PgError> 
         // Between two settings, or by somebody's hand.
         (true, true, None) => return Ok(Err(ReplicaError::NotYet("it still receives"))),
         (true, false, _) if row.get("has_replayed") => Server::Detached,
-        (true, false, _) => return Ok(Err(ReplicaError::NotYet("it replays what it has"))),
+        (true, false, _) => {
+            // A primary is being looked for, which a pause by somebody's hand would hold up for ever.
+            if row.get("paused") {
+                session.run("go on replaying", "select pg_wal_replay_resume()").await?;
+            }
+            return Ok(Err(ReplicaError::NotYet("it replays what it has")));
+        }
     };
     // What was received beyond the last whole record says nothing that could have been acknowledged.
     let lsn = if matches!(server, Server::Following { .. }) { whole.max(received) } else { whole };

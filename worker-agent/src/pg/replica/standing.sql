@@ -7,6 +7,7 @@ select pg_is_in_recovery() as in_recovery,
        current_setting('atoll.listed', true) as listed,
        exists (select from pg_stat_activity
                 where backend_type = 'startup' and wait_event = 'RecoveryRetrieveRetryInterval') as has_replayed,
+       case when pg_is_in_recovery() then pg_is_wal_replay_paused() else false end as paused,
        case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_flush_lsn() end as whole,
        case when pg_is_in_recovery() then pg_last_wal_receive_lsn() end as received,
        to_regclass('atoll.generation') is not null as has_generations
