@@ -2,10 +2,12 @@
 
 mod process;
 
+use prometheus::core::Collector;
 use prometheus::{
     Encoder, GaugeVec, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
     TextEncoder,
 };
+use std::collections::HashMap;
 use std::io::IsTerminal;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -305,6 +307,17 @@ impl Metrics {
             open_fds: plain_gauge(names::OPEN_FDS, "Files and connections that it has open."),
             scraping: Arc::default(),
             registry,
+        }
+    }
+
+    /// Forgets what was counted of other collections: else there would be ever more series where collections come and go.
+    pub fn keep_collections(&self, is_there: impl Fn(&str) -> bool) {
+        for series in self.recall_samples.collect().iter().flat_map(|family| family.get_metric()) {
+            let labels: HashMap<_, _> = series.get_label().iter().map(|label| (label.name(), label.value())).collect();
+            if !labels.get("collection").is_some_and(|name| is_there(name)) {
+                // Another scrape may have been quicker.
+                let _ = self.recall_samples.remove(&labels);
+            }
         }
     }
 

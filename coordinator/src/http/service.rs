@@ -126,6 +126,7 @@ fn scrape(app: &App) -> String {
     for (collection, profile, recall) in app.searcher.recall_estimates(&view) {
         metrics.recall_estimate.with_label_values(&[collection.as_str(), profile.word()]).set(recall);
     }
+    metrics.keep_collections(|name| view.catalog.collections.values().any(|one| one.name.as_str() == name));
     for finding in findings(&known) {
         let (code, severity) = (finding.code.to_string(), finding.severity.to_string());
         metrics.findings.with_label_values(&[code.as_str(), severity.as_str()]).inc();

@@ -28,6 +28,9 @@ async fn measures_recall() {
     searches_go_by_what_was_measured(&client, &entries).await;
     live_searches_are_estimated(&client, &entries).await;
     the_command_line_shows_it(&CommandLine::new(client.base())).await;
+    client.delete("/v1/collections/memory_entries").await.expect(200);
+    let metrics = client.get("/metrics").await.expect(200).text();
+    assert!(!metrics.contains("memory_entries"), "no series outlives its collection: {metrics}");
     cluster.finish(&[]).await;
 }
 
