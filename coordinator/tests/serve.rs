@@ -299,7 +299,8 @@ async fn headers_mean_what_they_say_or_are_refused() {
         ("DELETE", "/v1/collections/c/namespaces/n"),
     ] {
         for header in ["if-match: \"1\"\r\n", "if-none-match: *\r\n"] {
-            served.ask(method, path, header, collection).await.expect(422, "go with one entry");
+            let body = if method == "DELETE" { "" } else { collection };
+            served.ask(method, path, header, body).await.expect(422, "go with one entry");
         }
     }
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";

@@ -5,6 +5,7 @@ use super::decompression::plain;
 use super::needed::needed;
 use super::problem::{Answer, ApiError, problem_of_status, respond};
 use super::state::App;
+use super::uri::refuse_unread;
 use super::{session, unread};
 use crate::access::{Caller, Denied, authorize, without_keys};
 use crate::error::RequestError;
@@ -179,6 +180,7 @@ fn admit<'a>(app: &'a App, method: &Method, route: &str, request: &Request) -> A
         // Only large answers are compressed, and nobody knows yet how large this one will be.
         return Err(Problem::new(ProblemCode::NotAcceptable, "answers may be plain, also where gzip is taken").into());
     }
+    refuse_unread(method, route, request)?;
     let session = session::sent(request.headers())?;
     let streamed = matches!(
         (method, route),

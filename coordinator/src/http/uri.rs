@@ -8,7 +8,9 @@ use atoll_core::access::Touched;
 use atoll_proto::entry::EntryId;
 use atoll_proto::problem::Problem;
 use atoll_proto::{CollectionName, EntryKey, Namespace};
-use axum::extract::{FromRequestParts, Path, Query};
+use axum::body::HttpBody;
+use axum::extract::{FromRequestParts, Path, Query, Request};
+use axum::http::Method;
 use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
 
@@ -57,4 +59,18 @@ impl<T: DeserializeOwned> FromRequestParts<App> for InQuery<T> {
             Err(rejection) => Err(Problem::invalid("", format!("the query: {}", rejection.body_text())).into()),
         }
     }
+}
+
+/// Refuses what a request that changes something brings along, and its route would pass over: who means a filter by it, or a trial, would
+/// lose more than he asked for.
+pub(super) fn refuse_unread(method: &Method, route: &str, request: &Request) -> Result<(), ApiError> {
+    if method == Method::DELETE && !request.body().is_end_stream() {
+        let detail = "DELETE takes no body; entries that match a filter are deleted by POST …/entries/delete";
+        return Err(Problem::invalid("", detail).into());
+    }
+    let takes_none = !method.is_safe() && route.starts_with("/v1/collections/");
+    if takes_none && request.uri().query().is_some_and(|query| !query.is_empty()) {
+        return Err(Problem::invalid("", "this takes no query; a ? in a name is written %3F").into());
+    }
+    Ok(())
 }

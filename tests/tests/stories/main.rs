@@ -12,6 +12,7 @@ mod comes_back_as_it_was_left;
 mod command_line;
 mod coordinators_come_and_go;
 mod copies_reference_collections;
+mod deletes_no_more_than_meant;
 mod describes_itself;
 mod documents_metrics;
 mod documents_settings;
