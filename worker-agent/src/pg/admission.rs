@@ -16,6 +16,12 @@ pub enum Refusal {
     /// A standby cannot take writes.
     #[error("the server is in recovery: register its primary, or promote it")]
     InRecovery,
+    /// Commits might not wait for the disk, searches would meet each other's settings, and locks would stay.
+    #[error(
+        "the settings that sessions are opened with do not reach the server, as behind PgBouncer: give the server's own address and port. \
+         Coordinators keep pools of their own"
+    )]
+    BehindPooler,
     /// A crash would lose acknowledged writes.
     #[error("fsync is off, so a crash would lose or damage data: set `fsync = on` and reload the server")]
     FsyncOff,
@@ -62,6 +68,9 @@ pub fn admit(facts: &ServerFacts, pgvector: Option<&str>, allow_old_pgvector: bo
     if facts.in_recovery {
         return Err(Refusal::InRecovery);
     }
+    if !facts.takes_options {
+        return Err(Refusal::BehindPooler);
+    }
     if !facts.fsync {
         return Err(Refusal::FsyncOff);
     }
@@ -101,6 +110,7 @@ mod tests {
             full_page_writes: true,
             encoding: "UTF8".to_owned(),
             in_recovery: false,
+            takes_options: true,
             started_at_us: 1,
             system_identifier: "7".to_owned(),
             pgvector_installed: Some("0.8.5".to_owned()),
@@ -126,6 +136,7 @@ mod tests {
         let refused = |facts: ServerFacts| judged(&facts).unwrap_err();
         assert!(matches!(refused(ServerFacts { version_num: 140_012, ..good() }), Refusal::PostgresTooOld { .. }));
         assert_eq!(refused(ServerFacts { in_recovery: true, ..good() }), Refusal::InRecovery);
+        assert_eq!(refused(ServerFacts { takes_options: false, ..good() }), Refusal::BehindPooler);
         assert_eq!(refused(ServerFacts { fsync: false, ..good() }), Refusal::FsyncOff);
         assert_eq!(refused(ServerFacts { full_page_writes: false, ..good() }), Refusal::FullPageWritesOff);
         assert!(matches!(refused(ServerFacts { encoding: "LATIN1".to_owned(), ..good() }), Refusal::Encoding { .. }));

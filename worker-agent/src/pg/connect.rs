@@ -184,7 +184,7 @@ impl Target {
         config.application_name(name).connect_timeout(CONNECT_LIMIT);
         config.keepalives_idle(KEEPALIVE_IDLE).tcp_user_timeout(UNACKNOWLEDGED_LIMIT);
         config.options(format!(
-            "-c statement_timeout={} -c lock_timeout={} -c client_min_messages=warning \
+            "-c statement_timeout={} -c lock_timeout={} -c client_min_messages=warning -c standard_conforming_strings=on \
              -c default_transaction_isolation=read\\ committed {options}",
             statement_limit.as_millis(),
             LOCK_LIMIT.as_millis()

@@ -23,6 +23,8 @@ pub struct ServerFacts {
     pub encoding: String,
     /// Whether it is a standby.
     pub in_recovery: bool,
+    /// Whether it has got the settings that the session was opened with. Poolers drop them.
+    pub takes_options: bool,
     /// When it started, in microseconds since 1970: tells one run of the server from the next.
     pub started_at_us: i64,
     /// Identity of the data directory; of an external server the one that it is known by.
@@ -56,6 +58,7 @@ impl ServerFacts {
             full_page_writes: row.get("full_page_writes"),
             encoding: row.get("encoding"),
             in_recovery: row.get("in_recovery"),
+            takes_options: row.get("takes_options"),
             started_at_us: row.get("started_at_us"),
             // Where it may not be read the server is known by the worker's claim in it.
             system_identifier: system_identifier.unwrap_or_else(|| identity.uid.clone()),

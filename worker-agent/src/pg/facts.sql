@@ -11,6 +11,8 @@ select current_setting('server_version') as version,
        current_setting('full_page_writes')::bool as full_page_writes,
        current_setting('server_encoding') as encoding,
        pg_is_in_recovery() as in_recovery,
+       -- Every session is opened with it.
+       (select source = 'client' from pg_settings where name = 'client_min_messages') as takes_options,
        (extract(epoch from pg_postmaster_start_time()) * 1000000)::bigint as started_at_us,
        (select extversion from pg_extension where extname = 'vector') as pgvector_installed,
        (select default_version from pg_available_extensions where name = 'vector') as pgvector_available,
