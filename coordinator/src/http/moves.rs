@@ -137,7 +137,10 @@ pub(super) fn info(app: &App, view: &RoutingTable, id: MoveId, job: &MoveJob) ->
         | MovePhase::Fencing
         | MovePhase::Switching
         | MovePhase::Cleaning
-        | MovePhase::Cancelling => told(&source).or_else(|| told(&target)),
+        | MovePhase::Cancelling => told(&source)
+            .into_iter()
+            .chain(told(&target))
+            .reduce(|one, other| format!("{one}; and on the target: {other}")),
         MovePhase::Cancelled | MovePhase::Failed | MovePhase::Done => None,
     };
     let has_moved = matches!(job.phase, MovePhase::Switching | MovePhase::Cleaning | MovePhase::Done);

@@ -94,14 +94,17 @@ impl Mover {
     pub async fn carry_out(self: &Arc<Self>, order: MoveOrder) -> Result<MoveReport, MoveError> {
         let mover = Arc::clone(self);
         let (id, work) = (order.subject.id, order.work);
-        let working = tokio::spawn(async move { mover.carry_out_alone(order).await });
+        let working = tokio::spawn(async move {
+            let done = mover.carry_out_alone(order).await;
+            mover.tell_wait(id, &done);
+            done
+        });
         let done =
             working.await.unwrap_or_else(|_| Err(MoveError::NotReady { reason: "the order met a bug".to_owned() }));
         match &done {
             Ok(report) => tracing::debug!(%id, ?work, done = report.done, "order for a move"),
             Err(error) => tracing::info!(%id, ?work, error = chain(error), "order for a move not carried out"),
         }
-        self.tell_wait(id, &done);
         done
     }
 
