@@ -5,6 +5,7 @@ use crate::workers::ShardError;
 use atoll_proto::CollectionName;
 use atoll_proto::problem::{FieldError, Problem, ProblemCode, ShardFailure};
 use std::fmt::Display;
+use tokio::time::error::Elapsed;
 
 /// Why a request did not do what it asked.
 #[derive(Debug, thiserror::Error)]
@@ -232,7 +233,11 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
     };
     let all = |reason: &str| all_of(&[reason]);
     let some = |reason: &str| failures.iter().any(|failure| failure.reason == reason);
-    let gave_none = format!("{} of {total} shards gave no answer", failures.len());
+    let gave_none = match total {
+        // Reads of several end with the first that fails.
+        1 => "a shard gave no answer".to_owned(),
+        _ => format!("{} of {total} shards gave no answer", failures.len()),
+    };
     let mut problem = if matches!(cause, ShardError::Refused { .. } | ShardError::Malformed { .. }) {
         Problem::new(
             ProblemCode::Internal,
@@ -248,9 +253,11 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
     } else if all("deadline") && failures.len() == total {
         Problem::new(ProblemCode::DeadlineExceeded, format!("{gave_none} before the deadline; X-Timeout-Ms sets it"))
     } else {
+        let was_late = matches!(cause, ShardError::Unreachable { source, .. } if source.is::<Elapsed>());
+        let why = if was_late { ": no connection was there in time (X-Timeout-Ms may allow too little)" } else { "" };
         Problem::new(
             ProblemCode::ShardUnavailable,
-            format!("{gave_none}; see failures, and GET /v1/admin/workers for the state of workers"),
+            format!("{gave_none}{why}; see failures, and GET /v1/admin/workers for the state of workers"),
         )
     };
     problem.failures = failures.to_vec();

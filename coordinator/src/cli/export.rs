@@ -15,9 +15,9 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
-use std::fs::{File, Permissions, TryLockError};
+use std::fs::{File, Metadata, Permissions, TryLockError};
 use std::io::{BufWriter, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 const AFTER_HELP: &str = "\
@@ -95,7 +95,7 @@ pub(super) async fn save<T>(
     }
     let unfinished = unfinished(target);
     let failed = |source| CommandError::File { doing: "write", path: unfinished.clone(), source };
-    let mut file = BufWriter::new(alone(&unfinished, before.map(|there| there.mode()))?);
+    let mut file = BufWriter::new(alone(&unfinished, before.as_ref())?);
     let copied = match target.extension().is_some_and(|extension| extension == "gz") {
         true => {
             let mut packed = GzEncoder::new(&mut file, Compression::fast());
@@ -162,15 +162,13 @@ fn unfinished(target: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Opens an unfinished file and empties it, unless another command writes it. No more may read it than the file that it is to replace, if that
-/// has a `mode`.
-fn alone(path: &Path, mode: Option<u32>) -> Result<File, CommandError> {
+/// Opens an unfinished file and empties it, unless another command writes it. It gets the rights of the file that it is to replace.
+fn alone(path: &Path, replaced: Option<&Metadata>) -> Result<File, CommandError> {
     let failed = |source| CommandError::File { doing: "write", path: path.to_owned(), source };
-    let mode = mode.map(|mode| Permissions::from_mode(mode & 0o777 | 0o600));
     let mut options = File::options();
     // Its name can be guessed: a link that was put there would have another file emptied.
     options.write(true).create(true).truncate(false).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
-    let file = options.mode(mode.as_ref().map_or(0o666, Permissions::mode)).open(path).map_err(failed)?;
+    let file = options.mode(if replaced.is_some() { 0o600 } else { 0o666 }).open(path).map_err(failed)?;
     let opened = file.metadata().map_err(failed)?.ino();
     let is_ours = match file.try_lock() {
         // Who held it until now may have given it its final name. Not every file system has locks.
@@ -182,9 +180,11 @@ fn alone(path: &Path, mode: Option<u32>) -> Result<File, CommandError> {
         return Err(CommandError::Failed(told));
     }
     file.set_len(0).map_err(failed)?;
-    if let Some(mode) = mode {
-        // For one that was left from before. Not every file system has rights.
-        let _ = file.set_permissions(mode);
+    if let Some(replaced) = replaced {
+        // What that file's group may do, no other shall.
+        let kept = if fchown(&file, None, Some(replaced.gid())).is_ok() { 0o777 } else { 0o707 };
+        // Not every file system has rights.
+        let _ = file.set_permissions(Permissions::from_mode(replaced.mode() & kept | 0o600));
     }
     Ok(file)
 }

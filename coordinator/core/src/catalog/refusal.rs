@@ -147,7 +147,10 @@ pub enum Refusal {
         group: String,
     },
     /// Its shards would be lost.
-    #[error("group {group} still holds {shards} shards; wait until they have moved, or: atoll group drain {group}")]
+    #[error(
+        "group {group} still holds {shards} shards; wait until they have moved, or: atoll group drain {group}. Shards of a server that is \
+         lost cannot move: bring it back from a copy of its disk, or restore a backup into a new cluster"
+    )]
     GroupHoldsShards {
         /// The group.
         group: String,

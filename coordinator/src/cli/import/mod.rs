@@ -208,4 +208,19 @@ mod tests {
         let cause = error.strip_prefix("line 1: the input cannot be read: ");
         assert!(cause.is_some_and(|cause| !cause.is_empty()), "{error}");
     }
+
+    #[tokio::test]
+    async fn nothing_is_sent_of_files_that_do_not_belong_together() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, vectors) = (folder.path().join("rows.jsonl"), folder.path().join("rows.f16bin"));
+        std::fs::write(&file, "{}\n{}\n").unwrap();
+        std::fs::write(&vectors, [3, 0, 0, 0, 1, 0, 0, 0, 0, 60, 0, 60, 0, 60]).unwrap();
+        let fake = FakeCoordinator::answering(200, r#"{"name":"c","state":"active","dimensions":1}"#).await;
+        let collection = InCollection { collection: "c".parse().unwrap() };
+        // It would end before that shows.
+        let limit = Some(1);
+        let args = ImportArgs { collection, file, vectors: Some(vectors), skip: 0, limit, wait_for_graphs: false };
+        let error = run(args, &fake.client(), &Output::detect(false)).await.unwrap_err().to_string();
+        assert_eq!(error, "there are 3 vectors, but 2 entries: the files do not belong together");
+    }
 }
