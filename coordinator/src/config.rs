@@ -347,8 +347,10 @@ impl Config {
             ("cache.ttl_seconds", cache.ttl_seconds as usize),
             ("failover.stamp_seconds", failover.stamp_seconds as usize),
         ];
-        match at_least_one.into_iter().find(|(_, value)| *value == 0) {
-            Some((key, _)) => wrong(key, "must be at least 1"),
+        // More places than a semaphore takes would be a panic.
+        match at_least_one.into_iter().find(|(_, value)| *value == 0 || *value as u64 > 1 << 48) {
+            Some((key, 0)) => wrong(key, "must be at least 1"),
+            Some((key, _)) => wrong(key, "is far more than any machine has room for"),
             None => Ok(()),
         }
     }

@@ -5,6 +5,7 @@ use crate::shared_cache;
 use crate::workers::{Workers, WorkersSettings};
 use atoll_trust::{ClusterSecret, Kept, Pair, PeerTls, PostgresTls, ServerConfig, server, tell};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// What clients are shown.
@@ -36,8 +37,13 @@ impl Credentials {
     /// Reads all that the configuration names.
     pub(crate) fn read(config: &Config) -> Result<Self, ConfigError> {
         let public = config.server.tls.clone().map(|files| {
+            let has_one = AtomicBool::new(false);
             Kept::new(move || {
-                let pair = Pair::read("server.tls", &files.cert_file, &files.key_file)?;
+                // At the start any will do: the catalog needs this coordinator, whatever its clients think of it.
+                let pair = match has_one.swap(true, Ordering::Relaxed) {
+                    true => Pair::read_unexpired("server.tls", &files)?,
+                    false => Pair::read("server.tls", &files.cert_file, &files.key_file)?,
+                };
                 Ok(PublicTls { server: Arc::new(server(&pair, None)), ends_at: pair.ends_at() })
             })
         });

@@ -77,9 +77,9 @@ impl Findings {
         Self { node, board, recall, credentials, lacking, _watching }
     }
 
-    /// All there is to say now, the worst first.
-    pub fn list(&self) -> Vec<Finding> {
-        findings(&self.known())
+    /// All there is to say now, the worst first. `unreached` as in [`Known`].
+    pub fn list(&self, unreached: Vec<(String, String)>) -> Vec<Finding> {
+        findings(&Known { unreached, ..self.known() })
     }
 
     /// What [`findings`] judges, as it is now.
@@ -145,6 +145,8 @@ impl Findings {
             placed: (view.shards().len() as u32, cluster.shard_count),
             coordinators_down: down.map(|coordinator| (coordinator.id.0, coordinator.http.clone())).collect(),
             workers: workers.collect(),
+            // It takes a try.
+            unreached: Vec::new(),
             replicated: catalog.groups.values().filter_map(|group| self.replicated(catalog, group)).collect(),
             unsettled: catalog
                 .unsettled()

@@ -386,3 +386,17 @@ async fn no_move_begins_from_or_to_a_server_that_lacks_what_it_needs() {
     }
     served.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_new_worker_names_the_server_of_one_that_runs() {
+    let (served, first) = Served::with_worker("").await;
+    let mut asked = worker("w2", &FakeAgent::start().await.url);
+    asked.postgres = worker("w1", &first.url).postgres;
+    let (client, internal) = (InternalClient::new(&secret(), None), format!("http://{}", served.internal.address));
+    let refused = client.post::<Registered>(&internal, REGISTER_PATH, &asked, deadline()).await.unwrap_err();
+    assert!(format!("{refused:?}").contains("is the PostgreSQL of worker w1"), "{refused:?}");
+    // Whoever answers there now is another.
+    first.state.lock().unwrap().worker = None;
+    client.post::<Registered>(&internal, REGISTER_PATH, &asked, deadline()).await.unwrap();
+    served.stop().await;
+}

@@ -53,6 +53,8 @@ pub enum FindingCode {
     NotPlaced,
     /// A worker's agent or server does not answer.
     WorkerDown,
+    /// The coordinator gets no connection to the server of a worker that is up.
+    WorkerUnreached,
     /// A group has no primary.
     NoPrimary,
     /// Too few workers of a group are up, and connected to its primary, for a write to be acknowledged.

@@ -86,6 +86,17 @@ impl Pair {
         Ok(Self(Arc::new(pair)))
     }
 
+    /// The same for a server whose clients' authorities are not known here: all that can be told is whether its certificate has expired.
+    pub fn read_unexpired(section: &str, files: &ServerFiles) -> Result<Self, TlsError> {
+        let pair = Self::read(section, &files.cert_file, &files.key_file)?;
+        // Its own alone: clients may know another way to an authority than the file shows.
+        if first_end(&pair.0.cert[..1]).is_some_and(|end| end.as_secs() < UnixTime::now().as_secs()) {
+            let (key, path) = (format!("{section}.cert_file"), files.cert_file.clone());
+            return Err(TlsError::Content { key, path, detail: "has expired: clients would refuse it".to_owned() });
+        }
+        Ok(pair)
+    }
+
     /// When the first of its certificates ends, since 1970. None if that can't be read, which need not keep others from taking them.
     pub fn ends_at(&self) -> Option<Duration> {
         first_end(&self.0.cert)

@@ -89,6 +89,10 @@ fn of_certificate(error: &CertificateError) -> Option<String> {
                 expected.to_str()
             ));
         }
+        // webpki's own error, which rustls has no variant for.
+        CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
+            "its certificate is that of an authority: make it with basicConstraints = CA:FALSE"
+        }
         CertificateError::NotValidForName => "its certificate is for another name than was dialled",
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "its certificate is not for this use: its extendedKeyUsage must have both serverAuth and clientAuth, or be left out"

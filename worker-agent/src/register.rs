@@ -9,6 +9,7 @@ use crate::pg::connect::chain;
 use crate::stop::Stop;
 use crate::worker::{ServerState, Worker};
 use atoll_proto::agent::{PostgresAddress, PostgresFacts, REGISTER_PATH, RegisterWorker, Registered, Registering};
+use atoll_proto::problem::ProblemCode;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -168,6 +169,10 @@ impl Registration {
             match error {
                 CallError::Refused(problem) if problem.retryable => {
                     tracing::info!(coordinator = url, reason = problem.detail, "not registered yet");
+                }
+                CallError::Refused(problem) if problem.code == ProblemCode::RouteNotFound => {
+                    let reason = "this is an address for clients: give `coordinators` that of `server.internal_listen`";
+                    tracing::error!(coordinator = url, reason, "registration refused");
                 }
                 CallError::Refused(problem) => {
                     tracing::error!(coordinator = url, code = %problem.code, reason = problem.detail, "registration refused");

@@ -39,6 +39,8 @@ pub struct Known {
     pub coordinators_down: Vec<(u64, String)>,
     /// Every worker.
     pub workers: Vec<KnownWorker>,
+    /// Workers that are up by their agents, and to whose servers this coordinator gets no connection: the name, and where and why.
+    pub unreached: Vec<(String, String)>,
     /// Groups that have standbys.
     pub replicated: Vec<KnownGroup>,
     /// Collections that are not active.
@@ -181,6 +183,7 @@ pub fn findings(known: &Known) -> Vec<Finding> {
         found.extend(moves::of_unplaced_rows(worker));
         found.extend(running_out::of_a_disk(worker));
     }
+    found.extend(known.unreached.iter().map(|(name, why)| of_an_unreached_server(name, why)));
     for group in &known.replicated {
         groups::of_a_group(group, &mut found);
     }
@@ -194,6 +197,18 @@ pub fn findings(known: &Known) -> Vec<Finding> {
     }
     found.sort_by_key(|finding| finding.severity);
     found
+}
+
+fn of_an_unreached_server(name: &str, why: &str) -> Finding {
+    Finding {
+        severity: Severity::Error,
+        code: FindingCode::WorkerUnreached,
+        subject: format!("worker {name}"),
+        detail: format!("worker {name} is up, but this coordinator gets no connection to its PostgreSQL at {why}"),
+        action: "hold the coordinator's postgres.password_file, tls and ca_file against the agent's; see its postgres.advertise_host, \
+                 and firewalls"
+            .to_owned(),
+    }
 }
 
 fn of_a_move(of: &KnownMove) -> Option<Finding> {
@@ -296,7 +311,8 @@ fn of_a_worker(worker: &KnownWorker, found: &mut Vec<Finding>) {
             code: FindingCode::WorkerDown,
             subject: subject(),
             detail: format!("worker {name} of group {group} is down: {meaning}"),
-            action: "see the logs of its agent and of its PostgreSQL; an agent that starts again starts its server"
+            action: "see the logs of its agent and of its PostgreSQL; an agent that starts again starts its server. If both run: is its \
+                     `advertise` its own address?"
                 .to_owned(),
         });
     }

@@ -6,10 +6,13 @@ use super::state::App;
 use super::terms::Terms;
 use super::uri::{InPath, InQuery};
 use crate::raft::Hop;
+use crate::telemetry::chain;
 use atoll_proto::admin::{AddCoordinator, ClusterInfo, ShardInfo, ShardList, WorkerInfo, WorkerList};
+use atoll_proto::agent::PostgresAddress;
 use atoll_proto::finding::FindingList;
 use atoll_proto::{CoordinatorId, Generation, WorkerId};
 use axum::extract::State;
+use futures::future::join_all;
 use serde::Deserialize;
 use std::time::Duration;
 
@@ -111,7 +114,13 @@ pub(super) async fn shards(
 #[utoipa::path(get, path = "/v1/admin/findings", tag = "admin",
     responses((status = 200, body = FindingList)))]
 pub(super) async fn findings(State(app): State<App>) -> Answer<Json<FindingList>> {
-    Ok(Json(FindingList { findings: app.findings.list() }))
+    let primaries = app.node.view().primaries();
+    let tries = primaries.iter().filter(|route| app.board.is_up(route.worker)).map(async |route| {
+        let (why, PostgresAddress { host, port, .. }) = (app.workers.why_unreached(route).await?, &route.postgres);
+        Some((route.name.clone(), format!("{host}:{port}: {}", chain(&*why))))
+    });
+    let unreached = join_all(tries).await.into_iter().flatten().collect();
+    Ok(Json(FindingList { findings: app.findings.list(unreached) }))
 }
 
 pub(super) fn role(is_primary: bool) -> String {

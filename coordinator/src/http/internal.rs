@@ -11,7 +11,7 @@ use crate::raft::{
     SNAPSHOT_PATH, VOTE_PATH,
 };
 use atoll_core::catalog::{Catalog, Command, Outcome, Refusal};
-use atoll_proto::agent::{REGISTER_PATH, RegisterWorker, Registered, Registering};
+use atoll_proto::agent::{PostgresAddress, REGISTER_PATH, RegisterWorker, Registered, Registering};
 use atoll_proto::join::{JOIN_PATH, JoinCluster, JoinReady, READY_PATH};
 use atoll_proto::key::RECOVER_PATH;
 use atoll_proto::problem::{Problem, ProblemCode};
@@ -137,6 +137,7 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> Answer {
         Rehearsal::Refused(refusal) => return Err(refusal_problem(&refusal).into()),
         Rehearsal::Changes => {
             refuse_copy(&node, &worker).await?;
+            refuse_taken_address(&node, &worker).await?;
             let name = worker.name.clone();
             let command = Command::RegisterWorker(worker);
             let proposed = node.propose(command, Instant::now() + REGISTER_WITHIN).await?;
@@ -200,6 +201,26 @@ async fn refuse_copy(node: &CatalogNode, asked: &RegisterWorker) -> super::probl
     }
     let detail = format!("worker {} still answers at {}: stop one of the two agents", known.name, known.agent_url);
     Err(Problem::new(ProblemCode::AlreadyExists, detail).into())
+}
+
+/// Refuses a new worker that names the server of one that runs: what is meant for it would be read and written there. Known ones are let be,
+/// for two of them may swap their addresses.
+async fn refuse_taken_address(node: &CatalogNode, asked: &RegisterWorker) -> super::problem::Answer<()> {
+    let view = node.view();
+    let is_new = view.catalog.worker(&asked.name).is_none();
+    let agents = AgentClient::new(node.client().clone());
+    for (id, known) in view.catalog.workers.iter().filter(|(_, known)| is_new && known.postgres == asked.postgres) {
+        let there = agents.status(&known.agent_url, Instant::now() + ANSWERS_WITHIN).await;
+        if there.is_ok_and(|there| there.worker == Some(*id) && there.postgres_up) {
+            let PostgresAddress { host, port, .. } = &asked.postgres;
+            let detail = format!(
+                "{host}:{port} is the PostgreSQL of worker {}: set postgres.advertise_host to where others reach this agent's own",
+                known.name
+            );
+            return Err(Problem::new(ProblemCode::AlreadyExists, detail).into());
+        }
+    }
+    Ok(())
 }
 
 /// What a registration would come to.

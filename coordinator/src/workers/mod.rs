@@ -22,6 +22,7 @@ pub mod patch;
 pub mod pg_plan;
 mod pool;
 mod prepared;
+mod reach;
 pub mod read;
 pub mod reference;
 mod row;

@@ -147,5 +147,8 @@ pub async fn leader_of(coordinators: &[Coordinator]) -> usize {
 }
 
 pub fn worker(name: &str, agent_url: &str) -> RegisterWorker {
-    RegisterWorker { agent_url: agent_url.to_owned(), ..atoll_core::catalog::testing::worker(name) }
+    let mut worker = RegisterWorker { agent_url: agent_url.to_owned(), ..atoll_core::catalog::testing::worker(name) };
+    // No two may name the same.
+    name.clone_into(&mut worker.postgres.database);
+    worker
 }

@@ -64,5 +64,6 @@ mod survives_primary_loss;
 mod survives_worker_loss;
 mod switches_back;
 mod switches_over;
+mod tells_of_wrong_settings;
 mod waits_for_copies;
 mod waits_for_the_one_ahead;

@@ -297,6 +297,10 @@ async fn nobody_starts_with_files_that_the_others_would_refuse() {
         let ended = story.running.pop().unwrap().wait().unwrap();
         assert_eq!(ended.code(), Some(1), "{name}");
     }
+    story.start_and_wait(&story.encrypted("renewed", 5)).await;
+    story.ours.certify_expired(&[HOST], &story.file("renewed-public"));
+    signal(story.running[0].id(), Signal::HUP);
+    story.wait_for_log("renewed", &["server.tls.cert_file", "has expired"]).await;
     story.finish();
 }
 
