@@ -212,7 +212,7 @@ pub struct AgentStatus {
     /// Why the server cannot be relied on as a standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby_refusal: Option<String>,
-    /// Schemas of shards with rows in them that the desired state does not place here, and that are no copies of a move.
+    /// Schemas of shards with rows in them that the desired state does not place here, and that are no copies of an open move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unplaced: Vec<String>,
     /// Bytes of the database.

@@ -329,7 +329,7 @@ async fn count_once(
     });
     let schemas = schemas_of(desired);
     let sizes = counter.count(&session, &schemas, &anew.collect()).await?;
-    let unplaced = copy::unplaced(&session, &schemas).await?;
+    let unplaced = copy::unplaced(&session, &schemas, desired).await?;
     spare.keep(session);
     worker.status.write(|seen| (seen.uncounted_since, seen.unplaced) = (counter.failing_since(), unplaced));
     worker.status.counted(begun, bytes, by_shard(desired, sizes));

@@ -3,7 +3,10 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{Place, collection, desired, moving};
+use atoll_agent::pg::moving::copy::unplaced;
 use atoll_agent::pg::stats::Counter;
+use atoll_proto::MoveId;
+use atoll_proto::agent::DesiredState;
 use atoll_proto::moves::MoveWork;
 use std::collections::HashSet;
 use std::time::Duration;
@@ -57,5 +60,22 @@ async fn a_shard_with_a_table_that_would_be_lost_does_not_move() {
     owner.run("make what holds no data", "create index on s0001_g1.memories (value)").await.unwrap();
     let (code, body) = agent.order(&subject, 3, MoveWork::Feed).await;
     assert_eq!(code, 200, "{body}");
+    agent.stop();
+}
+
+/// As on a target whose backup was taken in the middle of a move: its copy may be all that there is of the shard.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_outlives_its_move_is_told_of() {
+    let place = Place::new("outlives").await;
+    place.coordinator.set_desired(desired(2, vec![collection(5, "memories")], Vec::new()));
+    let agent = place.start();
+    place.until_applied(&agent, 2).await;
+    let owner = place.owner().connect(Duration::from_secs(30)).await.unwrap();
+    let copy = "create schema s0009_g1; comment on schema s0009_g1 is 'atoll move 12'; create table s0009_g1.memories as select 1";
+    owner.run("make a copy", copy).await.unwrap();
+    for (version, moves, told) in [(11, vec![], 0), (20, vec![MoveId(12)], 0), (20, vec![MoveId(13)], 1)] {
+        let state = DesiredState { moves, ..desired(version, Vec::new(), Vec::new()) };
+        assert_eq!(unplaced(&owner, &[], &state).await.unwrap().len(), told, "{state:?}");
+    }
     agent.stop();
 }

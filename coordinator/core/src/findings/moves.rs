@@ -47,8 +47,8 @@ pub(super) fn of_unplaced_rows(worker: &KnownWorker) -> Option<Finding> {
             "worker {name} has rows that no request finds, in {}: the catalog or a server was put back to before a move",
             unplaced.join(", ")
         ),
-        action: "if it was the catalog, these are the shard's entries: import them (docs/operations.md, \"Rows that the catalog has \
-                 lost\"); then, or if they are out of date, drop the schema"
+        action: "they may be the only ones of their shard, or out of date: drop nothing before you have read \"Rows that the catalog has lost\" \
+                 in docs/operations.md"
             .to_owned(),
     })
 }
