@@ -68,8 +68,6 @@ async fn asks_for_keys() {
     answers(&other.with_key(&first), 401).await;
     client.with_key(&second).get(ENTRY).await.expect(200);
 
-    a_new_key_is_known_everywhere(&cluster, &operator).await;
-
     // Everything dies, and nothing is open when it comes back, nor where a coordinator joins.
     cluster.kill_everything().await;
     cluster.start_all().await;
@@ -100,23 +98,6 @@ async fn asks_for_keys() {
     is_noted(&cluster, &format!("\"key\":\"{}\"", id(&first)), "\"status\":401");
     let of_coordinators = ["\"target\":\"openraft::", "\"code\":\"no-leader\""];
     cluster.finish(&[&of_coordinators[..], &WORKER_LOSS[..]].concat()).await;
-}
-
-/// The follower hears of a key a moment after the leader has told it.
-async fn a_new_key_is_known_everywhere(cluster: &Cluster, operator: &str) {
-    let shown = cluster.client().with_key(operator).get("/v1/admin/cluster").await.expect(200).json();
-    let leader = if shown["leader"] == cluster.layout().coordinators[0].id { 1 } else { 2 };
-    let (leader, follower) = (cluster.client_of(leader).with_key(operator), cluster.client_of(3 - leader));
-    let mut refused = 0;
-    for _ in 0..30 {
-        let key = create(&leader, "read", &[]).await;
-        follower.with_key(operator).delete(&path_of(&key)).await.expect(200);
-        let key = create(&leader, "read", &[]).await;
-        refused += u32::from(follower.with_key(&key).get(ENTRY).await.status != 200);
-        leader.delete(&path_of(&key)).await.expect(200);
-    }
-    // A busy machine may hold the follower up for longer than it waits.
-    assert!(refused <= 1, "{refused} new keys were refused");
 }
 
 /// The second coordinator starts without the first: there may be keys that it has not heard of.

@@ -31,6 +31,7 @@ mod goes_on_from_an_old_catalog;
 mod groups_survive_faults;
 mod keeps_entries;
 mod keeps_keys_to_their_namespaces;
+mod knows_new_keys;
 mod loads_in_bulk;
 mod measures_recall;
 mod moves_a_shard;
