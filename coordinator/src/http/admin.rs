@@ -117,7 +117,8 @@ pub(super) async fn findings(State(app): State<App>) -> Answer<Json<FindingList>
     let primaries = app.node.view().primaries();
     let tries = primaries.iter().filter(|route| app.board.is_up(route.worker)).map(async |route| {
         let (why, PostgresAddress { host, port, .. }) = (app.workers.why_unreached(route).await?, &route.postgres);
-        Some((route.name.clone(), format!("{host}:{port}: {}", chain(&*why))))
+        // It may have died meanwhile, which is told as that.
+        app.board.is_up(route.worker).then(|| (route.name.clone(), format!("{host}:{port}: {}", chain(&*why))))
     });
     let unreached = join_all(tries).await.into_iter().flatten().collect();
     Ok(Json(FindingList { findings: app.findings.list(unreached) }))

@@ -64,8 +64,10 @@ impl<T: DeserializeOwned> FromRequestParts<App> for InQuery<T> {
 /// Refuses what a request that changes something brings along, and its route would pass over: who means a filter by it, or a trial, would
 /// lose more than he asked for.
 pub(super) fn refuse_unread(method: &Method, route: &str, request: &Request) -> Result<(), ApiError> {
-    if method == Method::DELETE && !request.body().is_end_stream() {
-        let detail = "DELETE takes no body; entries that match a filter are deleted by POST …/entries/delete";
+    // Some clients send `{}` or `null` for nothing.
+    let says_nothing = request.body().size_hint().upper().is_some_and(|bytes| bytes <= "null".len() as u64);
+    if method == Method::DELETE && !says_nothing {
+        let detail = "DELETE takes no body, also no chunked one; entries that match a filter are deleted by POST …/entries/delete";
         return Err(Problem::invalid("", detail).into());
     }
     let takes_none = !method.is_safe() && route.starts_with("/v1/collections/");

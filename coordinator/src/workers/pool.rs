@@ -257,6 +257,10 @@ impl WorkerPool {
         self.size.saturating_sub(self.places.available_permits()) + self.waiting.load(Ordering::Relaxed)
     }
 
+    pub(super) fn is_full(&self) -> bool {
+        self.places.available_permits() == 0
+    }
+
     fn gauge(&self) -> PoolGauge {
         let status = self.pool.status();
         let idle = status.available;

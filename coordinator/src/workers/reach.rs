@@ -12,7 +12,11 @@ const WITHIN: Duration = Duration::from_secs(2);
 impl Workers {
     /// Why there is no connection to be had; none if there is one, or all are busy.
     pub async fn why_unreached(&self, route: &WorkerRoute) -> Option<Box<dyn std::error::Error + Send + Sync>> {
-        let error = self.pool(route).connection(Instant::now() + WITHIN).await.err()?;
+        let pool = self.pool(route);
+        if pool.is_full() {
+            return None;
+        }
+        let error = pool.connection(Instant::now() + WITHIN).await.err()?;
         let ShardError::Unreachable { source, .. } = error else { return None };
         Some(explained(source))
     }

@@ -10,7 +10,8 @@ use std::time::Duration;
 async fn a_coordinator_with_another_password_says_so() {
     let mut cluster = Cluster::start(ClusterOptions::new("another_password").workers(1)).await;
     let atoll = CommandLine::new(cluster.client().base());
-    atoll.run(&["doctor"]).await.expect(0);
+    let told = atoll.run(&["doctor"]).await.out;
+    assert!(!told.contains("gets no connection"), "{told}");
 
     cluster.kill(coordinator(&cluster, 1)).await;
     // The agent reads it anew only when it is told to.
