@@ -216,10 +216,15 @@ impl Backup {
             let mut wanted = 0;
             while self.next_entry(&mut line)? {
                 all += 1;
-                if self.damaged.is_none() && serde_json::from_slice::<Line>(&line).is_err() {
-                    self.damaged = Some(self.number);
+                match self.whose(&line) {
+                    Ok(namespace) => wanted += u64::from(self.wants(&namespace)),
+                    // Where all are wanted the coordinator refuses it, and takes the others.
+                    Err(_) if self.namespaces.is_empty() => {
+                        self.damaged.get_or_insert(self.number);
+                        wanted += 1;
+                    }
+                    Err(error) => return Err(error.into()),
                 }
-                wanted += u64::from(self.is_wanted(&line)?);
             }
             collections.push((collection, wanted));
         }
@@ -271,14 +276,14 @@ impl Backup {
         Ok(false)
     }
 
-    /// Whether the entry of this line is of a namespace that is wanted.
-    fn is_wanted(&self, line: &[u8]) -> Result<bool, RowsError> {
-        if self.namespaces.is_empty() {
-            return Ok(true);
-        }
+    /// The namespace of this line's entry.
+    fn whose(&self, line: &[u8]) -> Result<String, RowsError> {
         let failed = |error: serde_json::Error| RowsError::Read { line: self.number, source: error.into() };
-        let Line { entry } = serde_json::from_slice(line).map_err(failed)?;
-        Ok(self.namespaces.iter().any(|pattern| pattern.holds(&entry.namespace)))
+        Ok(serde_json::from_slice::<Line>(line).map_err(failed)?.entry.namespace)
+    }
+
+    fn wants(&self, namespace: &str) -> bool {
+        self.namespaces.is_empty() || self.namespaces.iter().any(|pattern| pattern.holds(namespace))
     }
 
     /// The next entries of a collection that are wanted; none after the last. Where many others stand between them it is an empty line, which
@@ -287,7 +292,7 @@ impl Backup {
         let (mut chunk, mut line, mut read) = (Vec::new(), Vec::new(), 0);
         while read < CHUNK_BYTES && self.next_entry(&mut line)? {
             read += line.len();
-            if self.is_wanted(&line)? {
+            if self.namespaces.is_empty() || self.wants(&self.whose(&line)?) {
                 chunk.append(&mut line);
             }
         }

@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
 /// Or with what has come so long after the one before: the coordinator ends an import that falls silent.
 const CHUNK_TIME: Duration = Duration::from_secs(1);
+/// Of a line that is too long. What has no end by then is not made of lines, and may have no end at all.
+const SKIPPED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// What some editors and shells begin a file with.
 const UTF_8_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -235,7 +237,9 @@ impl Rows {
             return Ok(None);
         }
         if line.pop_if(|last| *last == b'\n').is_none() && line.len() == limit {
-            self.lines.skip_until(b'\n')?;
+            if self.lines.by_ref().take(SKIPPED_BYTES_MAX).skip_until(b'\n')? as u64 == SKIPPED_BYTES_MAX {
+                return Err(io::Error::other("the line does not end; each entry has to be a line of its own"));
+            }
         } else if self.number == 0 && line.starts_with(UTF_8_MARK) {
             line.drain(..UTF_8_MARK.len());
         }
@@ -401,6 +405,13 @@ mod tests {
         let long = "x".repeat(limits::IMPORT_LINE_BYTES * 2);
         let sent = all(rows(&format!("{{}}\n{long}\n{{}}\n"))).unwrap();
         assert_eq!(sent.lines().map(str::len).collect::<Vec<_>>(), [2, limits::IMPORT_LINE_BYTES + 1, 2]);
+    }
+
+    #[test]
+    fn a_line_without_an_end_is_not_read_for_ever() {
+        let zeros = File::open("/dev/zero").unwrap().take(2 * SKIPPED_BYTES_MAX);
+        let error = all(Rows::new(zeros).unwrap()).map(drop).unwrap_err();
+        assert!(CommandError::from(error).to_string().contains("does not end"));
     }
 
     #[test]
