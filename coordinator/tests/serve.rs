@@ -83,12 +83,14 @@ impl Served {
             if shown.json()["state"] == "active" { Ok(()) } else { Err(shown.text) }
         })
         .await;
-        eventually("it is ready", async || {
-            let ready = served.ask("GET", "/readyz", "", "").await;
-            if ready.json()["ready"] == true { Ok(()) } else { Err(ready.text) }
-        })
-        .await;
+        eventually("it is ready", async || served.lacks_only_postgres().await).await;
         (served, agent)
+    }
+
+    /// As ready as it gets: agents here have no server.
+    async fn lacks_only_postgres(&self) -> Result<(), String> {
+        let ready = self.ask("GET", "/readyz", "", "").await;
+        if ready.text.contains("\"reasons\":[\"it gets no connection") { Ok(()) } else { Err(ready.text) }
     }
 
     async fn register(&self, name: &str, agent: &FakeAgent) {
@@ -352,7 +354,7 @@ async fn a_collection_that_is_being_made_does_not_make_it_unready() {
     let collection = r#"{"dimensions":2}"#;
     let put = served.ask("PUT", "/v1/collections/c", "x-timeout-ms: 3000\r\n", collection).await;
     put.expect(503, "will be carried out when these groups answer: w1");
-    served.ask("GET", "/readyz", "", "").await.expect(200, "\"ready\":true");
+    served.lacks_only_postgres().await.unwrap();
     agent.state.lock().unwrap().failing = false;
 
     served.ask("PUT", "/v1/collections/c", "", collection).await.expect(200, "active");

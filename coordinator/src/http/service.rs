@@ -21,11 +21,15 @@ pub(super) async fn healthz() -> &'static str {
     "ok\n"
 }
 
-/// Whether requests will be served: a view of the catalog, shards placed, a member of every group in reach.
+/// Whether requests will be served: a view of the catalog, shards placed, a member of every group in reach, and a first connection to PostgreSQL.
 #[utoipa::path(get, path = "/readyz", tag = "service",
     responses((status = 200, body = Readiness), (status = 503, description = "Not yet, or not any more", body = Readiness)))]
 pub(super) async fn readyz(State(app): State<App>) -> Response {
-    let reasons = not_ready_because(&app);
+    let mut reasons = not_ready_because(&app);
+    // With a wrong password or authority it would take its share of the requests, and fail them all.
+    if reasons.is_empty() && !app.workers.have_connected(&app.node.view().primaries()).await {
+        reasons.push("it gets no connection to a worker's PostgreSQL: `atoll doctor` tells why".to_owned());
+    }
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, Json(Readiness { ready: reasons.is_empty(), reasons })).into_response()
 }

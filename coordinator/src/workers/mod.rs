@@ -3,6 +3,7 @@
 //! A statement goes to one placement of one shard. What comes back is rows, or a [`ShardError`] that says what the caller can
 //! do; whether a shard's failure fails the request is decided further up.
 
+mod connection;
 pub mod copy;
 pub mod delete;
 mod doubt;
@@ -21,6 +22,7 @@ mod pace;
 pub mod patch;
 pub mod pg_plan;
 mod pool;
+mod pools;
 mod prepared;
 mod reach;
 pub mod read;
@@ -37,10 +39,12 @@ pub mod straight;
 mod superseded;
 pub mod write;
 
+pub use connection::Connection;
 pub use error::ShardError;
 pub use flight::Written;
 pub use logged::{Logged, Watch, position};
 pub use member_load::Asked;
-pub use pool::{Connection, PoolGauge, UNSENT_TIME, WorkerPool, Workers, WorkersSettings};
+pub use pool::{PoolGauge, UNSENT_TIME, WorkerPool, WorkersSettings};
+pub use pools::Workers;
 pub use session::Session;
 pub use shard_table::ShardTable;

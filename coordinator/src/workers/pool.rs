@@ -1,32 +1,26 @@
 //! Connections to workers: one pool a server, bounded in connections and in those who wait, so that a server that hangs holds
 //! up nobody but its own callers.
-//!
-//! A future that is dropped does not stop its statement: the backend goes on, and the connection's next user would wait for it.
-//! So every checkout is a [`Connection`] guard: dropped with a statement under way, it cancels the statement on the server and
-//! throws the connection away (a late cancel could hit the next user's statement).
 
 use super::ShardError;
+use super::connection::Connection;
 use super::member_load::MemberLoad;
 use super::pace::Pace;
 use super::session::{Session, Sessions};
 use super::spare::Spare;
 use atoll_core::routing::WorkerRoute;
 use atoll_proto::WorkerId;
-use atoll_proto::agent::COORDINATOR_ROLE;
+use atoll_proto::agent::{COORDINATOR_ROLE, PostgresAddress};
 use atoll_trust::PostgresTls;
-use deadpool::managed::{Object, Pool, PoolError, QueueMode};
-use std::collections::HashMap;
+use deadpool::managed::{Pool, PoolError, QueueMode};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// Longest that connecting may take.
 const CONNECT_TIME: Duration = Duration::from_secs(2);
-/// Between two looks for connections that nobody needs any more.
-const GIVE_BACK_EVERY: Duration = Duration::from_secs(30);
 /// A connection is given up when the server has not taken what was sent for so long.
 pub const UNSENT_TIME: Duration = Duration::from_secs(20);
 
@@ -49,100 +43,6 @@ pub struct WorkersSettings {
 impl std::fmt::Debug for WorkersSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("WorkersSettings").field("pool_size", &self.pool_size).finish_non_exhaustive()
-    }
-}
-
-/// The pools of all workers.
-#[derive(Debug)]
-pub struct Workers {
-    settings: RwLock<WorkersSettings>,
-    pools: RwLock<HashMap<WorkerId, Arc<WorkerPool>>>,
-}
-
-impl Workers {
-    /// No pool yet: each is made when its worker is first asked.
-    pub fn new(settings: WorkersSettings) -> Self {
-        Self { settings: RwLock::new(settings), pools: RwLock::default() }
-    }
-
-    /// Connects with another password from now on. Connections that are in use go on, and are given up when they come back.
-    pub fn change_password(&self, password: &str) {
-        let mut settings = self.settings.write().unwrap_or_else(PoisonError::into_inner);
-        if settings.password != password {
-            password.clone_into(&mut settings.password);
-            self.pools.write().unwrap_or_else(PoisonError::into_inner).clear();
-        }
-    }
-
-    /// The pool of a worker, made anew if the worker's address changed, or what its size depends on. Who asks by a route of an earlier view, as
-    /// what takes long does, gets the one that there is.
-    pub fn pool(&self, route: &WorkerRoute) -> Arc<WorkerPool> {
-        {
-            let pools = self.pools.read().unwrap_or_else(PoisonError::into_inner);
-            if let Some(pool) = pools.get(&route.worker).filter(|pool| pool.fits(route)) {
-                return pool.clone();
-            }
-        }
-        // Held as long as the pool is made, so that none is made with a password of before.
-        let settings = self.settings.read().unwrap_or_else(PoisonError::into_inner);
-        let mut pools = self.pools.write().unwrap_or_else(PoisonError::into_inner);
-        // Another request may have made it since.
-        if let Some(pool) = pools.get(&route.worker).filter(|pool| pool.fits(route)) {
-            return pool.clone();
-        }
-        let pool = Arc::new(WorkerPool::new(route, &settings));
-        let before = pools.insert(route.worker, pool.clone());
-        // The server of before is not the worker's any more.
-        if let Some(before) = before.filter(|before| before.route.postgres != route.postgres) {
-            before.superseded.notify_waiters();
-        }
-        pool
-    }
-
-    /// Gives up the connections to all other workers: those that nobody uses now, the others when they come back.
-    pub fn keep_only(&self, stays: impl Fn(WorkerId) -> bool) {
-        let is_left_over = |pools: &HashMap<WorkerId, Arc<WorkerPool>>| pools.keys().any(|worker| !stays(*worker));
-        if is_left_over(&self.pools.read().unwrap_or_else(PoisonError::into_inner)) {
-            self.pools.write().unwrap_or_else(PoisonError::into_inner).retain(|worker, _| stays(*worker));
-        }
-    }
-
-    /// Gives up connections that nobody needs any more, time after time.
-    pub async fn keep_giving_back(self: Arc<Self>) {
-        loop {
-            sleep(GIVE_BACK_EVERY).await;
-            let pools: Vec<Arc<WorkerPool>> =
-                self.pools.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
-            pools.iter().for_each(|pool| pool.give_back());
-        }
-    }
-
-    /// Nobody waits for this worker any longer: another one has taken its place. What is under way ends without its answer, and what has
-    /// not been sent is not sent. What is asked of it from now on is.
-    pub fn supersede(&self, worker: WorkerId) {
-        if let Some(pool) = self.pools.read().unwrap_or_else(PoisonError::into_inner).get(&worker) {
-            pool.superseded.notify_waiters();
-        }
-    }
-
-    /// Whether requests wait for a connection to any worker: no time for what nobody waits for.
-    pub fn have_waiters(&self) -> bool {
-        let pools = self.pools.read().unwrap_or_else(PoisonError::into_inner);
-        pools.values().any(|pool| pool.waiting.load(Ordering::Relaxed) > 0)
-    }
-
-    /// Whether some worker would come in time to one statement more, of a request that has so long and needs no other.
-    pub fn have_room(&self, time: Duration) -> bool {
-        let pools = self.pools.read().unwrap_or_else(PoisonError::into_inner);
-        // Looked at first, so that the try is left to a search: this may be something else.
-        let has_room = |pool: &WorkerPool| pool.pace.is_to_try() || pool.has_room(1, Instant::now() + time, 1);
-        pools.is_empty() || pools.values().any(|pool| pool.waiting.load(Ordering::Relaxed) == 0 || has_room(pool))
-    }
-
-    /// How many connections there are, for metrics.
-    pub fn gauges(&self) -> Vec<PoolGauge> {
-        let pools = self.pools.read().unwrap_or_else(PoisonError::into_inner);
-        pools.values().map(|pool| pool.gauge()).collect()
     }
 }
 
@@ -180,7 +80,7 @@ pub struct WorkerPool {
 }
 
 impl WorkerPool {
-    fn new(route: &WorkerRoute, settings: &WorkersSettings) -> Self {
+    pub(super) fn new(route: &WorkerRoute, settings: &WorkersSettings) -> Self {
         let mut config = tokio_postgres::Config::new();
         config
             .host(&route.postgres.host)
@@ -221,7 +121,7 @@ impl WorkerPool {
     }
 
     /// Whether it is as it would be made for this route, or was made for a later one.
-    fn fits(&self, route: &WorkerRoute) -> bool {
+    pub(super) fn fits(&self, route: &WorkerRoute) -> bool {
         let WorkerRoute { postgres, connections, cores, version, .. } = &self.route;
         let is_alike = *postgres == route.postgres && *connections == route.connections && *cores == route.cores;
         is_alike || *version > route.version
@@ -247,7 +147,7 @@ impl WorkerPool {
         self.pool.retain(|_, _| false);
     }
 
-    fn give_back(&self) {
+    pub(super) fn give_back(&self) {
         let mut spare = Spare::of(self.pool.status().available);
         self.pool.retain(|_, known| !spare.goes(known.last_used(), known.age()));
     }
@@ -257,11 +157,29 @@ impl WorkerPool {
         self.size.saturating_sub(self.places.available_permits()) + self.waiting.load(Ordering::Relaxed)
     }
 
+    pub(super) fn address(&self) -> &PostgresAddress {
+        &self.route.postgres
+    }
+
+    pub(super) fn has_connected(&self) -> bool {
+        self.pace.answers() > 0 || self.pool.status().available > 0
+    }
+
+    pub(super) fn has_waiters(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether it would come in time to one statement more, of a request that has so long and needs no other.
+    pub(super) fn has_room_for_one(&self, time: Duration) -> bool {
+        // Looked at before the room, so that the try is left to a search: this may be something else.
+        !self.has_waiters() || self.pace.is_to_try() || self.has_room(1, Instant::now() + time, 1)
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.places.available_permits() == 0
     }
 
-    fn gauge(&self) -> PoolGauge {
+    pub(super) fn gauge(&self) -> PoolGauge {
         let status = self.pool.status();
         let idle = status.available;
         PoolGauge {
@@ -296,8 +214,7 @@ impl WorkerPool {
             Ok(Err(error)) => return Err(ShardError::Unreachable { worker: worker(), source: Box::new(error) }),
             Err(elapsed) => return Err(ShardError::Unreachable { worker: worker(), source: Box::new(elapsed) }),
         };
-        let pace = self.pace.clone();
-        Ok(Connection { object: Some(object), worker: worker(), under_way: false, pace, _place: place })
+        Ok(Connection::new(object, worker(), self.pace.clone(), place))
     }
 
     /// Waits for a place among those that have a connection.
@@ -438,63 +355,3 @@ impl Drop for Queued<'_> {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
-
-/// A borrowed connection.
-pub struct Connection {
-    object: Option<Object<Sessions>>,
-    worker: String,
-    under_way: bool,
-    pace: Arc<Pace>,
-    /// Given back last, when the object is back in its pool.
-    _place: OwnedSemaphorePermit,
-}
-
-impl Connection {
-    /// The client, from now on taken as busy until [`Self::finish`].
-    pub fn start(&mut self) -> &Session {
-        self.under_way = true;
-        self.object.as_ref().expect("only discard and drop take the object")
-    }
-
-    /// Every statement has been answered: the connection may be lent again.
-    pub fn finish(&mut self) {
-        self.under_way = false;
-        self.pace.answered();
-    }
-
-    /// Throws the connection away; the server rolls back what was open.
-    pub fn discard(mut self) {
-        self.under_way = false;
-        if let Some(object) = self.object.take() {
-            drop(Object::take(object));
-        }
-    }
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        if !self.under_way {
-            return;
-        }
-        let Some(object) = self.object.take() else { return };
-        let client = Object::take(object);
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let worker = std::mem::take(&mut self.worker);
-        runtime.spawn(async move {
-            let cancel = cancel(&client);
-            if tokio::time::timeout(Duration::from_secs(2), cancel).await.is_err() {
-                tracing::warn!(worker, "a statement could not be cancelled in time");
-            }
-        });
-    }
-}
-
-async fn cancel(session: &Session) {
-    if let Err(error) = session.cancel_token().cancel_query(session.tls()).await {
-        tracing::debug!(error = &error as &dyn std::error::Error, "cancel failed");
-    }
-}
-
-#[cfg(test)]
-#[path = "pool_tests.rs"]
-mod tests;

@@ -3,8 +3,8 @@
 //! All are locked when the moment is taken, so that none of them goes, and read when their turns come, hours later if need be. By then a table may
 //! have another name, for its shard has moved away: it is found by its number. What reading it locks besides, its indexes, is let go after it.
 
+use super::connection::Connection;
 use super::export::{OPEN_TIME, begin, send, unless_gone};
-use super::pool::Connection;
 use super::read::ALIVE;
 use super::superseded::unless_superseded;
 use super::{Session, ShardError, ShardTable, WorkerPool, row};

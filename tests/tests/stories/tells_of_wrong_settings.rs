@@ -23,5 +23,10 @@ async fn a_coordinator_with_another_password_says_so() {
         if is_told { Ok(()) } else { Err(told) }
     })
     .await;
+    poll::until("it not to be ready for that", Duration::from_secs(60), async || {
+        let ready = cluster.client().get("/readyz").await;
+        if ready.status == 503 && ready.text().contains("gets no connection") { Ok(()) } else { Err(ready.text()) }
+    })
+    .await;
     cluster.finish(&["password authentication failed", r#""code":"no-leader""#, "not registered"]).await;
 }
