@@ -9,7 +9,7 @@ use atoll_core::access::{Grant, Touched};
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::findings::{Known, KnownCopy, KnownGroup, KnownMember, KnownMove, KnownWorker, MissingGraph, findings};
 use atoll_core::routing::{RoutingTable, ShardRoute};
-use atoll_proto::agent::{GRAPH_FROM_ROWS, GRAPHS_MAX, NamespaceRows, TableStats, shard_schema};
+use atoll_proto::agent::{GRAPH_FROM_ROWS, GRAPHS_MAX, NamespaceRows, TableStats};
 use atoll_proto::build::{BuildState, GraphBuild};
 use atoll_proto::finding::Finding;
 use atoll_proto::{CollectionId, CollectionName, GroupId, IndexScope, WorkerId};
@@ -94,13 +94,14 @@ impl Findings {
             let group = &catalog.groups[&worker.group];
             let is_standby = group.primary != *id;
             // Its agent may not have heard of a shard that has just come.
-            let is_placed = |schema: &String| {
-                let mut here = catalog.placements.iter().filter(|(_, placed)| placed.group == worker.group);
-                here.any(|(shard, placed)| shard_schema(*shard, placed.generation) == *schema)
+            let is_placed = |schema: &str| {
+                view.shards().iter().any(|route| route.group == worker.group && *route.schema == *schema)
             };
-            let unplaced = status.iter().filter(|_| !is_standby).flat_map(|status| &status.unplaced);
+            let of_primary = || status.iter().filter(|_| !is_standby);
+            let unplaced = of_primary().flat_map(|status| &status.unplaced);
             KnownWorker {
                 unplaced: unplaced.filter(|schema| !is_placed(schema)).cloned().collect(),
+                emptied: of_primary().flat_map(|status| status.emptied.clone()).collect(),
                 name: worker.name.to_string(),
                 group: group.name.to_string(),
                 is_standby,

@@ -157,6 +157,18 @@ pub struct DesiredState {
     pub moves: Vec<MoveId>,
 }
 
+impl DesiredState {
+    /// The schemas that serve its shards.
+    pub fn shard_schemas(&self) -> Vec<String> {
+        self.shards.iter().map(|shard| shard_schema(shard.shard, shard.generation)).collect()
+    }
+
+    /// Whether a move is over, and has left nothing. A move's id is the catalog version that began it: of a younger one this knows nothing.
+    pub fn is_over(&self, id: MoveId) -> bool {
+        id.0 <= self.catalog_version.0 && !self.moves.contains(&id)
+    }
+}
+
 /// A shard that a group owns. Its schema is `s{shard:04}_g{generation}`, see [`shard_schema`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DesiredShard {
@@ -215,6 +227,9 @@ pub struct AgentStatus {
     /// Schemas of shards with rows in them that the desired state does not place here, and that are no copies of an open move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unplaced: Vec<String>,
+    /// Schemas of its shards that were made anew, and empty, although a move had brought them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub emptied: Vec<String>,
     /// Bytes of the database.
     pub bytes: u64,
     /// Rows and bytes of each table.

@@ -69,6 +69,8 @@ pub enum FindingCode {
     WorkerRefuses,
     /// A worker holds rows of a shard where the catalog does not look for them.
     RowsUnplaced,
+    /// A worker did not have a shard that had moved to it, and serves an empty one in its place.
+    ShardEmptied,
     /// A worker's pgvector is not known to be safe.
     PgvectorOld,
     /// A worker's disk is nearly full.

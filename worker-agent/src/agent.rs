@@ -30,7 +30,7 @@ use atoll_trust::{Kept, Names, PostgresTls};
 use std::future::Future;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -99,7 +99,6 @@ pub enum AgentError {
 
 struct Prepared {
     target: Target,
-    identity_file: PathBuf,
     supervised: Option<Supervised>,
     member: Option<Arc<Member>>,
     server_tls: Option<ServerTls>,
@@ -128,10 +127,13 @@ pub async fn run(config: Config, stopped: impl Future<Output = ()>) -> Result<()
     let layout = config.data_dir().map(Layout::new);
     // Held as long as the agent lives.
     let claim = layout.as_ref().map(claim).transpose()?;
+    let identity_file = config.identity_file.clone().or_else(|| layout.as_ref().map(Layout::identity));
+    let identity_file = identity_file.ok_or_else(|| missing("identity_file"))?;
+    let _identity_claim = Identity::claim(&identity_file)?;
     tokio::pin!(stopped);
     let preparing = tokio::task::spawn_blocking({
-        let (config, tls) = (config.clone(), credentials.postgres.clone());
-        move || prepare_server(&config, tls)
+        let (config, identity_file, tls) = (config.clone(), identity_file.clone(), credentials.postgres.clone());
+        move || prepare_server(&config, &identity_file, tls)
     });
     let prepared = tokio::select! {
         prepared = preparing => prepared.map_err(|_| AgentError::CutOff)??,
@@ -144,7 +146,7 @@ pub async fn run(config: Config, stopped: impl Future<Output = ()>) -> Result<()
             return Ok(());
         }
     };
-    let Prepared { target, identity_file, supervised, member, server_tls } = prepared;
+    let Prepared { target, supervised, member, server_tls } = prepared;
     let worker = Arc::new(Worker::new(config, credentials, target, server_tls, identity_file)?);
     credentials::measure(&worker);
     let applier = Arc::new(Applier::new(Arc::clone(&worker)));
@@ -221,14 +223,14 @@ pub async fn run(config: Config, stopped: impl Future<Output = ()>) -> Result<()
 }
 
 /// Finds and prepares a managed server, or says how to reach an external one. Blocks.
-fn prepare_server(config: &Config, tls: PostgresTls) -> Result<Prepared, AgentError> {
+fn prepare_server(config: &Config, identity_file: &Path, tls: PostgresTls) -> Result<Prepared, AgentError> {
     match config.mode {
-        WorkerMode::Managed => prepare_managed(config, tls),
+        WorkerMode::Managed => prepare_managed(config, identity_file, tls),
         WorkerMode::External => prepare_external(config, tls),
     }
 }
 
-fn prepare_managed(config: &Config, tls: PostgresTls) -> Result<Prepared, AgentError> {
+fn prepare_managed(config: &Config, identity_file: &Path, tls: PostgresTls) -> Result<Prepared, AgentError> {
     let data_dir = config.data_dir().ok_or_else(|| missing("postgres.data_dir"))?;
     let host = config.postgres.host.parse().map_err(|_| missing("postgres.host"))?;
     let layout = Layout::new(data_dir);
@@ -259,10 +261,9 @@ fn prepare_managed(config: &Config, tls: PostgresTls) -> Result<Prepared, AgentE
     if let Some(server_tls) = &server_tls {
         server_tls.hand_over()?;
     }
-    let identity_file = config.identity_file.clone().unwrap_or_else(|| layout.identity());
     // Data that is half a copy gets its settings when it is whole; were it taken for none, the worker would lose its identity.
     if unusable.is_none() {
-        prepare(&layout, &identity_file, &install, account.as_ref(), &settings)?;
+        prepare(&layout, identity_file, &install, account.as_ref(), &settings)?;
         if let Some(server_tls) = &server_tls {
             server_tls.check(&install)?;
         }
@@ -270,9 +271,8 @@ fn prepare_managed(config: &Config, tls: PostgresTls) -> Result<Prepared, AgentE
     let kept = KeptOfGroup::load_or_make(&layout.group())?;
     let steering = Steering::new(kept.record.is_some());
     // Data that was a group's, and of which nothing else is left, comes from a backup: it is no primary.
-    let is_left_over = kept.record.is_none()
-        && layout.stamp().exists()
-        && Identity::load_or_make(&identity_file)?.membership.is_some();
+    let is_left_over =
+        kept.record.is_none() && layout.stamp().exists() && Identity::load_or_make(identity_file)?.membership.is_some();
     let replica = Replica {
         layout: layout.clone(),
         install: install.clone(),
@@ -306,7 +306,6 @@ fn prepare_managed(config: &Config, tls: PostgresTls) -> Result<Prepared, AgentE
     };
     Ok(Prepared {
         target,
-        identity_file,
         supervised: Some(Supervised { layout, install, account, port, steering }),
         member: Some(member),
         server_tls,
@@ -329,8 +328,7 @@ fn prepare_external(config: &Config, tls: PostgresTls) -> Result<Prepared, Agent
         first_database: None,
         tls,
     };
-    let identity_file = config.identity_file.clone().ok_or_else(|| missing("identity_file"))?;
-    Ok(Prepared { target, identity_file, supervised: None, member: None, server_tls: None })
+    Ok(Prepared { target, supervised: None, member: None, server_tls: None })
 }
 
 /// What a managed server shows, if the configuration gives it something.

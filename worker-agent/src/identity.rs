@@ -4,7 +4,10 @@
 use crate::secret::random_hex;
 use atoll_proto::agent::PostgresFacts;
 use atoll_proto::{GroupId, WorkerId};
+use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -49,6 +52,12 @@ pub enum IdentityError {
         /// What the system said.
         source: io::Error,
     },
+    /// Another agent has it.
+    #[error("an agent that runs has the identity in {}: give each its own `identity_file`", path.display())]
+    Claimed {
+        /// The file.
+        path: PathBuf,
+    },
     /// The file holds something else.
     #[error("the identity file {} is damaged; restore it, or remove it to join as a new worker", path.display())]
     Damaged {
@@ -60,6 +69,23 @@ pub enum IdentityError {
 }
 
 impl Identity {
+    /// Claims the file for this agent, as long as the answer is held: another would pass for the same worker, or set it aside for its new data.
+    /// None where its folder may only be read, which is enough for an agent that has registered.
+    pub fn claim(path: &Path) -> Result<Option<File>, IdentityError> {
+        let mut lock = path.as_os_str().to_owned();
+        lock.push(".lock");
+        match locked(Path::new(&lock)) {
+            Ok(Some(held)) => Ok(Some(held)),
+            Ok(None) => Err(IdentityError::Claimed { path: path.to_owned() }),
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied) =>
+            {
+                Ok(None)
+            }
+            Err(source) => Err(IdentityError::File { path: lock.into(), source }),
+        }
+    }
+
     /// Reads the file, or makes an identity and keeps it.
     pub fn load_or_make(path: &Path) -> Result<Self, IdentityError> {
         match std::fs::read(path) {
@@ -79,6 +105,20 @@ impl Identity {
     pub fn keep(&self, path: &Path) -> Result<(), IdentityError> {
         let text = serde_json::to_vec_pretty(self).expect("strings and numbers always serialise");
         write_whole(path, &text).map_err(|source| IdentityError::File { path: path.to_owned(), source })
+    }
+}
+
+/// Makes a file and locks it, as long as the answer is held; none if another has it.
+pub(crate) fn locked(path: &Path) -> io::Result<Option<File>> {
+    if let Some(parent) = path.parent() {
+        std::fs::create_dir_all(parent)?;
+    }
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::from_raw_mode(0o644))?);
+    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(Some(file)),
+        Err(Errno::WOULDBLOCK) => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 

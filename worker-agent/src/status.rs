@@ -6,7 +6,7 @@ use crate::desired::loads::Loads;
 use crate::desired::upkeep::schemas_of;
 use crate::pg::connect::{PgError, chain};
 use crate::pg::facts::ServerFacts;
-use crate::pg::moving::copy;
+use crate::pg::moving::lost;
 use crate::pg::spare::Spare;
 use crate::pg::stats::{Counter, TableSize};
 use crate::pg::vitals::disk_space;
@@ -77,6 +77,7 @@ struct Seen {
     refusal: Option<String>,
     standby_refusal: Option<String>,
     unplaced: Vec<String>,
+    emptied: Vec<String>,
     applied: Option<CatalogVersion>,
     apply_error: Option<String>,
     bytes: u64,
@@ -116,6 +117,7 @@ impl Status {
             apply_error: seen.refusal.clone().or_else(|| seen.apply_error.clone()),
             standby_refusal: seen.standby_refusal.clone(),
             unplaced: seen.unplaced.clone(),
+            emptied: seen.emptied.clone(),
             bytes: seen.bytes,
             tables: seen.tables.iter().map(|table| seen.with_graphs(table)).collect(),
             stats_age_seconds: seen
@@ -329,9 +331,11 @@ async fn count_once(
     });
     let schemas = schemas_of(desired);
     let sizes = counter.count(&session, &schemas, &anew.collect()).await?;
-    let unplaced = copy::unplaced(&session, &schemas, desired).await?;
+    let (unplaced, emptied) = (lost::unplaced(&session, desired).await?, lost::emptied(&session, desired).await?);
     spare.keep(session);
-    worker.status.write(|seen| (seen.uncounted_since, seen.unplaced) = (counter.failing_since(), unplaced));
+    worker.status.write(|seen| {
+        (seen.uncounted_since, seen.unplaced, seen.emptied) = (counter.failing_since(), unplaced, emptied)
+    });
     worker.status.counted(begun, bytes, by_shard(desired, sizes));
     Ok(())
 }

@@ -91,6 +91,8 @@ pub struct KnownWorker {
     pub refusal: Option<String>,
     /// Schemas with rows of shards that the catalog has elsewhere.
     pub unplaced: Vec<String>,
+    /// Schemas of shards that it serves without the rows that had moved to it.
+    pub emptied: Vec<String>,
     /// Seconds since its rows were counted; none before they were.
     pub statistics_age_seconds: Option<u64>,
     /// What its server has of what moves need; none where that is not known.
@@ -181,6 +183,7 @@ pub fn findings(known: &Known) -> Vec<Finding> {
         of_a_worker(worker, &mut found);
         found.extend(moves::of_a_server(worker));
         found.extend(moves::of_unplaced_rows(worker));
+        found.extend(moves::of_emptied_shards(worker));
         found.extend(running_out::of_a_disk(worker));
     }
     found.extend(known.unreached.iter().map(|(name, why)| of_an_unreached_server(name, why)));

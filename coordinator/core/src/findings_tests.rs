@@ -5,6 +5,7 @@ use super::*;
 fn worker(name: &str) -> KnownWorker {
     KnownWorker {
         unplaced: Vec::new(),
+        emptied: Vec::new(),
         name: name.to_owned(),
         group: "g".to_owned(),
         is_standby: false,

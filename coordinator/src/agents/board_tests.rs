@@ -49,6 +49,7 @@ fn record(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> Agent
         postgres_pid: None,
         standby_refusal: None,
         unplaced: Vec::new(),
+        emptied: Vec::new(),
         data_dir: None,
         applied: None,
         apply_error: None,

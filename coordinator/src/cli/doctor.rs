@@ -3,7 +3,21 @@
 use super::client::Client;
 use super::error::CommandError;
 use super::output::{Output, count, say};
-use atoll_proto::finding::{Finding, FindingList, Severity};
+use atoll_proto::finding::Severity;
+use serde::Deserialize;
+
+/// What is read of [`atoll_proto::finding::FindingList`]: not the codes, of which a newer coordinator has more.
+#[derive(Deserialize)]
+struct FindingList {
+    findings: Vec<Finding>,
+}
+
+#[derive(Deserialize)]
+struct Finding {
+    severity: Severity,
+    detail: String,
+    action: String,
+}
 
 /// Prints what the coordinator finds. An error if something is wrong, so that scripts can ask.
 pub(crate) async fn run(client: &Client, output: &Output) -> Result<(), CommandError> {
@@ -36,7 +50,7 @@ mod tests {
     use serde_json::json;
 
     async fn told(severities: &[&str]) -> Result<(), CommandError> {
-        let finding = |severity: &&str| json!({"severity":severity,"code":"shard-skew","subject":"shard 7","detail":"is large","action":"look"});
+        let finding = |severity: &&str| json!({"severity":severity,"code":"of-a-later-version","subject":"shard 7","detail":"is large","action":"look"});
         let findings: Vec<_> = severities.iter().map(finding).collect();
         let fake = FakeCoordinator::routing(vec![("/v1/admin/findings", json!({"findings": findings}))]).await;
         run(&fake.client(), &Output::detect(true)).await

@@ -56,6 +56,7 @@ async fn status(State(state): State<Arc<Mutex<Received>>>) -> Json<AgentStatus> 
         postgres_pid: None,
         standby_refusal: None,
         unplaced: Vec::new(),
+        emptied: Vec::new(),
         data_dir: None,
         applied: state.last.as_ref().map(|desired| desired.catalog_version).max(state.shaped_by),
         apply_error: None,

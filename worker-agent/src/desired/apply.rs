@@ -242,10 +242,8 @@ impl Applier {
             tracing::error!(error = chain(&error), "it cannot be kept that the database was shaped");
         }
         self.adopt(&session).await?;
-        let serving = desired.shards.iter().map(|shard| shard_schema(shard.shard, shard.generation));
-        let serving: Vec<String> = serving.collect();
-        moving::copy::disown(&session, &serving).await?;
-        moving::names::reclaim(&session, &serving, desired).await?;
+        moving::copy::disown(&session, &desired.shard_schemas()).await?;
+        moving::names::reclaim(&session, desired).await?;
         let shaped = self.shape(&session, desired, progress).await;
         // A step that fails again and again must not hold up what goes on beside this. The same state again is no news there.
         if shaped.is_ok() || self.current.borrow().as_deref() != Some(desired) {

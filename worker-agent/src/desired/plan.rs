@@ -4,7 +4,7 @@
 use crate::pg::ddl::{comment, is_logged};
 use crate::pg::existing::{Existing, ExistingTable};
 use atoll_proto::agent::{DesiredCollection, DesiredState, IDEMPOTENCY_TABLE, REFERENCE_SCHEMA, shard_schema};
-use atoll_proto::{CollectionId, CollectionName, Distribution};
+use atoll_proto::{CollectionId, CollectionName, Distribution, Generation};
 use std::collections::BTreeMap;
 
 /// What a server lacks, and what is in the way.
@@ -57,6 +57,8 @@ pub struct SchemaPlan {
 pub enum Step {
     /// The schema, or its table of remembered outcomes, is missing.
     CreateSchema,
+    /// That schema should have been here, with its shard's rows. This comes right after it, so that both are one transaction.
+    MarkEmptied,
     /// A collection has no table here.
     CreateTable(DesiredCollection),
     /// A collection was dropped, and another one has its name.
@@ -76,7 +78,7 @@ impl Step {
     /// The table that it is about.
     pub fn table(&self) -> &str {
         match self {
-            Self::CreateSchema => IDEMPOTENCY_TABLE,
+            Self::CreateSchema | Self::MarkEmptied => IDEMPOTENCY_TABLE,
             Self::CreateTable(collection) | Self::ReplaceTable(collection) => collection.name.as_str(),
             Self::SetDurability { collection, .. } | Self::DropTable(collection) => collection.as_str(),
         }
@@ -134,12 +136,21 @@ pub fn plan(desired: &DesiredState, existing: &Existing) -> Plan {
     let mut plan = Plan::default();
     for (schema, distribution) in schemas(desired) {
         let tables = existing.schemas.get(&schema).unwrap_or(&empty);
-        let steps = steps(&schema, distribution, desired, tables, &mut plan.conflicts);
+        let mut steps = steps(&schema, distribution, desired, tables, &mut plan.conflicts);
+        if tables.is_empty() && has_moved_here(&schema, desired) {
+            steps.insert(1, Step::MarkEmptied);
+        }
         if !steps.is_empty() {
             plan.schemas.push(SchemaPlan { schema, steps });
         }
     }
     plan
+}
+
+/// Only a shard's first schema is made here. Each later one is brought by a move, before the catalog places it.
+fn has_moved_here(schema: &str, desired: &DesiredState) -> bool {
+    let mut moved = desired.shards.iter().filter(|shard| shard.generation > Generation(1));
+    moved.any(|shard| shard_schema(shard.shard, shard.generation) == schema)
 }
 
 fn steps(
@@ -268,10 +279,21 @@ mod tests {
     #[test]
     fn an_empty_server_gets_everything_and_a_right_one_nothing() {
         let wanted = desired(vec![collection(7, "a")], Vec::new());
+        let mut first = wanted.clone();
+        first.shards[0].generation = Generation(1);
         let steps = vec![Step::CreateSchema, Step::CreateTable(collection(7, "a"))];
-        let schemas = vec![SchemaPlan { schema: "s0003_g2".to_owned(), steps }];
-        assert_eq!(plan(&wanted, &Existing::default()), Plan { schemas, conflicts: Vec::new() });
+        let schemas = vec![SchemaPlan { schema: "s0003_g1".to_owned(), steps }];
+        assert_eq!(plan(&first, &Existing::default()), Plan { schemas, conflicts: Vec::new() });
         assert_eq!(plan(&wanted, &existing(vec![table(7, "a")])), Plan::default());
+    }
+
+    #[test]
+    fn a_shard_that_should_have_come_by_a_move_is_not_made_in_silence() {
+        let wanted = desired(vec![collection(7, "a")], Vec::new());
+        let steps = [Step::CreateSchema, Step::MarkEmptied, Step::CreateTable(collection(7, "a"))];
+        assert_eq!(only_steps(&wanted, &Existing::default()), steps);
+        let with_rows = Existing { schemas: BTreeMap::from([("s0003_g2".to_owned(), [table(7, "a")].into())]) };
+        assert_eq!(only_steps(&wanted, &with_rows), [Step::CreateSchema]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use crate::pg::connect::{PgError, chain};
 use crate::pg::sweep;
 use crate::stop::Stop;
 use crate::worker::Worker;
-use atoll_proto::agent::{DesiredState, REFERENCE_SCHEMA, shard_schema};
+use atoll_proto::agent::{DesiredState, REFERENCE_SCHEMA};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +17,7 @@ const SWEEP_STATEMENT_LIMIT: Duration = Duration::from_secs(30);
 
 /// The schemas that a desired state speaks of. Others, such as those of shards that moved away, are left alone.
 pub fn schemas_of(desired: &DesiredState) -> Vec<String> {
-    let shards = desired.shards.iter().map(|shard| shard_schema(shard.shard, shard.generation));
-    shards.chain([REFERENCE_SCHEMA.to_owned()]).collect()
+    desired.shard_schemas().into_iter().chain([REFERENCE_SCHEMA.to_owned()]).collect()
 }
 
 /// Deletes expired rows each minute, and sooner while there are many, until `stop`.

@@ -183,7 +183,7 @@ impl Mover {
             return Err(MoveError::NotReady { reason: "no desired state has come yet".to_owned() });
         };
         // Of a move that is over nothing is kept that could tell how old an order is.
-        if desired.catalog_version >= order.ordered_at && !desired.moves.contains(&order.subject.id) {
+        if desired.catalog_version >= order.ordered_at && desired.is_over(order.subject.id) {
             return Err(MoveError::Stale { id: order.subject.id });
         }
         Ok(())
@@ -191,12 +191,7 @@ impl Mover {
 
     fn hands_of(&self, id: MoveId) -> Arc<Mutex<Hands>> {
         let desired = self.applier.current().borrow().clone();
-        // Of younger moves the desired state knows nothing yet.
-        let is_over = |known: MoveId| {
-            desired
-                .as_ref()
-                .is_some_and(|desired| known.0 <= desired.catalog_version.0 && !desired.moves.contains(&known))
-        };
+        let is_over = |known: MoveId| desired.as_ref().is_some_and(|desired| desired.is_over(known));
         let mut hands = self.hands.lock().unwrap_or_else(PoisonError::into_inner);
         hands.retain(|known, held| *known == id || !is_over(*known) || Arc::strong_count(held) > 1);
         Arc::clone(hands.entry(id).or_default())

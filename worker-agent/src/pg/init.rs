@@ -1,14 +1,13 @@
 //! Makes a managed server's data directory. It is made under another name and renamed when it is complete, so a crash in
 //! the middle leaves nothing that looks like a cluster.
 
-use crate::identity::write_whole;
+use crate::identity::{locked, write_whole};
 use crate::pg::account::{Account, AccountError};
 use crate::pg::conf::ServerSettings;
 use crate::pg::find::Install;
 use crate::pg::layout::Layout;
 use crate::secret::{Secret, SecretError, random_hex};
-use rustix::fs::{FlockOperation, Mode, OFlags};
-use rustix::io::Errno;
+use rustix::fs::{Mode, OFlags};
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -96,15 +95,7 @@ pub enum InitError {
 /// stops.
 pub fn claim(layout: &Layout) -> Result<File, InitError> {
     let path = layout.lock();
-    if let Some(parent) = path.parent() {
-        std::fs::create_dir_all(parent).map_err(at(parent))?;
-    }
-    let file = File::create(&path).map_err(at(&path))?;
-    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(file),
-        Err(Errno::WOULDBLOCK) => Err(InitError::Claimed { path: layout.data_dir().to_owned() }),
-        Err(error) => Err(at(&path)(error.into())),
-    }
+    locked(&path).map_err(at(&path))?.ok_or_else(|| InitError::Claimed { path: layout.data_dir().to_owned() })
 }
 
 /// Makes the data directory if there is none, and writes the server's settings. With data made anew, the identity in

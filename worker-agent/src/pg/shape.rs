@@ -3,6 +3,7 @@
 use crate::desired::plan::{SchemaPlan, Step};
 use crate::pg::connect::PgError;
 use crate::pg::ddl;
+use crate::pg::moving::lost;
 use crate::pg::patience::{self, SendAway};
 use crate::pg::session::Session;
 
@@ -35,6 +36,12 @@ pub async fn carry_out(session: &Session, plan: &SchemaPlan) -> Result<(), PgErr
         let table = ddl::qualified(&plan.schema, steps[0].table());
         let who = send_away(&steps[0]).unwrap_or(SendAway::Nobody);
         match patience::run(session, &what, &statements, &table, who).await {
+            Ok(()) if steps.contains(&Step::MarkEmptied) => {
+                tracing::error!(
+                    schema = plan.schema,
+                    "a shard that had moved here is missing, and was made anew, empty"
+                );
+            }
             Ok(()) => {}
             Err(error) if error.is_lost() => return Err(error),
             Err(error) => first_error = first_error.or(Some(error)),
@@ -46,7 +53,7 @@ pub async fn carry_out(session: &Session, plan: &SchemaPlan) -> Result<(), PgErr
 /// Who has to go when a step needs its table for itself; none for a step that makes something new.
 fn send_away(step: &Step) -> Option<SendAway> {
     match step {
-        Step::CreateSchema | Step::CreateTable(_) => None,
+        Step::CreateSchema | Step::MarkEmptied | Step::CreateTable(_) => None,
         Step::SetDurability { .. } => Some(SendAway::Agent),
         Step::ReplaceTable(_) | Step::DropTable(_) => Some(SendAway::AgentAndCoordinators),
     }
@@ -55,6 +62,7 @@ fn send_away(step: &Step) -> Option<SendAway> {
 fn statement(schema: &str, step: &Step) -> String {
     match step {
         Step::CreateSchema => ddl::create_schema(schema),
+        Step::MarkEmptied => lost::mark_emptied(schema),
         Step::CreateTable(collection) => ddl::create_table(schema, collection),
         Step::ReplaceTable(collection) => {
             ddl::drop_table(schema, &collection.name) + &ddl::create_table(schema, collection)

@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{Place, collection, desired};
-use atoll_proto::Durability;
 use atoll_proto::agent::{AgentStatus, DesiredState};
+use atoll_proto::{Durability, Generation};
 use cluster_tests::poll;
 use std::time::Duration;
 
@@ -42,6 +42,44 @@ async fn another_database_is_not_given_empty_shards() {
     place.postgres_lines = own;
     let agent = place.start();
     place.until_applied(&agent, 2).await;
+    agent.stop();
+}
+
+/// As on a server that was put back to before the shard came, or a standby that was away then and is all that is left.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_that_is_made_anew_is_told_of_until_somebody_has_seen_to_it() {
+    let place = Place::new("emptied").await;
+    let mut state = with(2, Durability::Quorum);
+    state.shards[1].generation = Generation(2);
+    place.coordinator.set_desired(state);
+    let is_told = |status: &AgentStatus| (status.emptied == ["s0001_g2"]).then_some(());
+    let agent = place.start();
+    place.until(&agent, "it tells", is_told).await;
+    agent.stop();
+    let agent = place.start();
+    place.until(&agent, "the next one tells too", is_told).await;
+    let owner = place.owner().connect(LIMIT).await.unwrap();
+    owner.run("do as told", "comment on schema s0001_g2 is null").await.unwrap();
+    place.until(&agent, "it tells no more", |status| status.emptied.is_empty().then_some(())).await;
+    agent.stop();
+}
+
+/// As when a configuration is copied, and all but this is changed. New data would set the identity aside.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_identity_of_an_agent_that_runs_is_not_taken() {
+    let place = Place::new("identity").await;
+    place.coordinator.set_desired(with(2, Durability::Quorum));
+    let agent = place.start();
+    place.until_applied(&agent, 2).await;
+    let file = place.data_dir().with_extension("identity");
+    let before = std::fs::read(&file).unwrap();
+    let mut other = Place::new("identity-other").await;
+    other.first_lines = format!("identity_file = \"{}\"\n", file.display());
+    let _second = other.start();
+    let is_refused =
+        async || Some(other.log()).filter(|log| log.contains("`identity_file`")).ok_or_else(|| other.log());
+    poll::until("a refusal", LIMIT, is_refused).await;
+    assert_eq!(std::fs::read(&file).unwrap(), before);
     agent.stop();
 }
 

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{Place, collection, desired, moving};
-use atoll_agent::pg::moving::copy::unplaced;
+use atoll_agent::pg::moving::lost::unplaced;
 use atoll_agent::pg::stats::Counter;
 use atoll_proto::MoveId;
 use atoll_proto::agent::DesiredState;
@@ -75,7 +75,7 @@ async fn a_copy_that_outlives_its_move_is_told_of() {
     owner.run("make a copy", copy).await.unwrap();
     for (version, moves, told) in [(11, vec![], 0), (20, vec![MoveId(12)], 0), (20, vec![MoveId(13)], 1)] {
         let state = DesiredState { moves, ..desired(version, Vec::new(), Vec::new()) };
-        assert_eq!(unplaced(&owner, &[], &state).await.unwrap().len(), told, "{state:?}");
+        assert_eq!(unplaced(&owner, &state).await.unwrap().len(), told, "{state:?}");
     }
     agent.stop();
 }

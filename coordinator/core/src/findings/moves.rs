@@ -53,6 +53,24 @@ pub(super) fn of_unplaced_rows(worker: &KnownWorker) -> Option<Finding> {
     })
 }
 
+pub(super) fn of_emptied_shards(worker: &KnownWorker) -> Option<Finding> {
+    let KnownWorker { name, emptied, .. } = worker;
+    let first = emptied.first()?;
+    Some(Finding {
+        severity: Severity::Error,
+        code: FindingCode::ShardEmptied,
+        subject: format!("worker {name}"),
+        detail: format!(
+            "worker {name} lacked {}, which a move had brought: made anew, they answer without the entries from before",
+            emptied.join(", ")
+        ),
+        action: format!(
+            "bring the entries back (docs/operations.md, \"Rows that the catalog has lost\"), then end this for each by SQL: \
+             comment on schema {first} is null"
+        ),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

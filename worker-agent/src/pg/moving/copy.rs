@@ -8,12 +8,12 @@ use crate::pg::ddl::{self, quote};
 use crate::pg::session::Session;
 use crate::secret::Secret;
 use atoll_proto::Generation;
-use atoll_proto::agent::{DesiredState, IDEMPOTENCY_TABLE, MOVE_ROLE, shard_schema};
+use atoll_proto::agent::{MOVE_ROLE, shard_schema};
 use atoll_proto::moves::{MoveSeen, MoveSubject};
 use std::path::Path;
 
 /// What the comment on a copy's schema begins with; the move's id follows.
-const COMMENT: &str = "atoll move";
+pub(super) const COMMENT: &str = "atoll move";
 
 /// Makes an empty copy that subscribes to the source, and is filled by so many bytes a second (0 for as fast as it goes); gives the
 /// subscription's number. With `authorities`, a file of this server's machine, it speaks TLS and judges the source by them.
@@ -134,28 +134,6 @@ pub async fn disown(session: &Session, schemas: &[String]) -> Result<(), PgError
         session.run(what, &format!("comment on schema {} is null", quote(row.get(0)))).await?;
     }
     Ok(())
-}
-
-/// Schemas of shards that hold rows, and are neither `serving` nor copies of moves that may still be open. There are such only where the
-/// catalog or this server was put back to before the end of a move.
-pub async fn unplaced(session: &Session, serving: &[String], desired: &DesiredState) -> Result<Vec<String>, PgError> {
-    // The schemas first: to ask a table's size takes a lock.
-    let statement = "with others as materialized (
-                         select oid, nspname
-                           from pg_namespace,
-                                cast(substring(obj_description(oid, 'pg_namespace') from '^' || $2 || ' ([0-9]+)$') as bigint) as of_move
-                          where nspname ~ '^s[0-9]{4,}_g[0-9]+$' and nspname <> all ($1)
-                            and (of_move = any ($4) or of_move > $5) is not true),
-                     tables as materialized (
-                         select nspname, c.oid from others n join pg_class c on c.relnamespace = n.oid
-                          where relkind = 'r' and relname <> $3)
-                     select distinct nspname::text from tables where pg_relation_size(oid) > 0 order by 1";
-    let what = "look for rows that nobody serves";
-    let open: Vec<i64> = desired.moves.iter().map(|id| super::number(id.0)).collect();
-    // Of younger moves the desired state knows nothing yet.
-    let as_of = super::number(desired.catalog_version.0);
-    let rows = session.query(what, statement, &[&serving, &COMMENT, &IDEMPOTENCY_TABLE, &open, &as_of]).await?;
-    Ok(rows.iter().map(|row| row.get(0)).collect())
 }
 
 /// The schema that holds this move's copy, under whichever of its names.

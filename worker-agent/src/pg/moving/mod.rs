@@ -1,11 +1,12 @@
 //! What moves of shards need of a server: replication from the source ([`feed`]) to the copy ([`copy`]) at a bounded `rate`, the
 //! copy's [`indexes`], the comparison of both ([`sums`]), what is read into memory ([`warm`]), the fence ([`fence`]) and the names
-//! ([`names`]). A [`pair`] of connections serves one after the other of these.
+//! ([`names`]). A [`pair`] of connections serves one after the other of these. What a restore does to a move's outcome is in [`lost`].
 
 pub mod copy;
 pub mod feed;
 pub mod fence;
 pub mod indexes;
+pub mod lost;
 pub mod names;
 pub mod pair;
 mod rate;

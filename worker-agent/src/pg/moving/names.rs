@@ -108,13 +108,14 @@ async fn reach_standby(session: &Session, within: Duration) -> Result<(), PgErro
 
 /// Gives schemas that are to serve their names back, where a move that is over as of a desired state has left them retired: a standby that took
 /// over may have the log of a cut-over and not of its end. Forgotten with that move, the shard would be made anew, and empty.
-pub async fn reclaim(session: &Session, serving: &[String], desired: &DesiredState) -> Result<(), PgError> {
+pub async fn reclaim(session: &Session, desired: &DesiredState) -> Result<(), PgError> {
     let what = "put the name of a shard back";
-    let open: Vec<i64> = desired.moves.iter().map(|id| number(id.0)).collect();
-    let left =
-        "select move_id, retired from atoll.moves where retired = any ($1) and move_id <> all ($2) and ordered_at < $3";
-    for row in session.query(what, left, &[&serving, &open, &number(desired.catalog_version.0)]).await? {
+    let left = "select move_id, retired from atoll.moves where retired = any ($1) and ordered_at < $2";
+    for row in session.query(what, left, &[&desired.shard_schemas(), &number(desired.catalog_version.0)]).await? {
         let (id, schema): (_, &str) = (MoveId(super::unsigned(row.get(0))), row.get(1));
+        if !desired.is_over(id) {
+            continue;
+        }
         let retired = retired_schema(id, schema);
         let mut statements = format!("update atoll.moves set retired = null, marker = null where move_id = {id};\n");
         // It is gone where the catalog was put back to before a move that was done: that shard is made anew, now and not at some later change.

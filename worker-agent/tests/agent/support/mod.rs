@@ -43,6 +43,8 @@ pub(crate) struct Place {
     pub(crate) agent_port: u16,
     pub(crate) postgres_port: u16,
     pub(crate) coordinator: FakeCoordinator,
+    /// Lines added before all sections.
+    pub(crate) first_lines: String,
     /// Lines added to `[postgres]`.
     pub(crate) postgres_lines: String,
     /// The coordinator that agents ask first: by itself one that is not there.
@@ -66,6 +68,7 @@ impl Place {
             postgres_port: ports.first() + 1,
             ports,
             coordinator: FakeCoordinator::start().await,
+            first_lines: String::new(),
             postgres_lines: String::new(),
             first_coordinator_port: 1,
         }
@@ -110,7 +113,7 @@ impl Place {
             coordinator = self.coordinator.port,
             folder = folder.display(),
         );
-        std::fs::write(&path, text).unwrap();
+        std::fs::write(&path, self.first_lines.clone() + &text).unwrap();
         let log = std::fs::File::options().create(true).append(true).open(folder.join("agent.log")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_atoll-agent"));
         command.arg("--config").arg(&path).arg("--stop-on-stdin-eof").arg("--log").arg("atoll_agent=debug,info");
