@@ -257,7 +257,7 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
         let why = if was_late { ": no connection was there in time (X-Timeout-Ms may allow too little)" } else { "" };
         Problem::new(
             ProblemCode::ShardUnavailable,
-            format!("{gave_none}{why}; see failures, and GET /v1/admin/workers for the state of workers"),
+            format!("{gave_none}{why}; see failures, and GET /v1/admin/findings of this coordinator (atoll doctor)"),
         )
     };
     problem.failures = failures.to_vec();

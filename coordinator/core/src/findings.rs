@@ -209,7 +209,7 @@ fn of_an_unreached_server(name: &str, why: &str) -> Finding {
         subject: format!("worker {name}"),
         detail: format!("worker {name} is up, but this coordinator gets no connection to its PostgreSQL at {why}"),
         action: "hold the coordinator's postgres.password_file, tls and ca_file against the agent's; see its postgres.advertise_host, \
-                 and firewalls"
+                 and firewalls. If no coordinator gets there, and it has standbys: atoll group failover --help"
             .to_owned(),
     }
 }
@@ -244,13 +244,16 @@ fn of_a_move(of: &KnownMove) -> Option<Finding> {
 
 fn of_the_catalog(known: &Known, found: &mut Vec<Finding>) {
     if !known.has_leader {
+        let meanwhile = match known.replicated.is_empty() {
+            true => "searches and writes go on",
+            false => "and groups with standbys stop their primaries until there is one",
+        };
         found.push(Finding {
             severity: Severity::Error,
             code: FindingCode::NoLeader,
             subject: "catalog".to_owned(),
-            detail: "the catalog has no leader: nothing that changes it can be done, searches and writes go on"
-                .to_owned(),
-            action: "start coordinators until a majority of the voters is up".to_owned(),
+            detail: format!("the catalog has no leader: nothing that changes it can be done, {meanwhile}"),
+            action: "start coordinators until a majority of the voters is up; if they run, this one is cut off from them: ask another".to_owned(),
         });
     }
     for (id, url) in &known.coordinators_down {
@@ -260,7 +263,7 @@ fn of_the_catalog(known: &Known, found: &mut Vec<Finding>) {
             subject: format!("coordinator {id}"),
             detail: format!("coordinator {id} at {url} is down"),
             action:
-                "start it again and see its log; if its disk is lost: atoll coordinator remove ID, then join a new one"
+                "start it again and see its log; if it runs, look at the network between the two; if its disk is lost: atoll coordinator remove ID, then join a new one"
                     .to_owned(),
         });
     }

@@ -5,6 +5,7 @@ use super::ports::postmaster;
 use super::supervisor::Supervisor;
 use super::topology::{Topology, coordinator_name, worker_name};
 use crate::cli::CommandError;
+use atoll_proto::admin::ClusterInfo;
 use atoll_proto::agent::COORDINATOR_ROLE;
 use atoll_proto::{CoordinatorId, WorkerId};
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,11 @@ pub(crate) struct WorkerEntry {
 }
 
 impl ClusterFile {
+    /// Whether it describes this cluster, by where a coordinator of it listens.
+    pub(crate) fn is_of(&self, cluster: &ClusterInfo) -> bool {
+        self.coordinators.iter().any(|ours| cluster.coordinators.iter().any(|theirs| theirs.http == ours.http))
+    }
+
     /// What is known before the processes are looked at: ids are those of the catalog. Coordinators that it no longer has are left out.
     pub(super) fn new(
         folder: &Folder,

@@ -29,10 +29,20 @@ async fn measures_and_leaves_no_traces() {
     atoll.run(&["bench", "prepare", "--limit", "1500"]).await.expect(0).prints(&["1500 rows written"]);
 
     both_sides_are_measured(&cluster, &atoll).await;
+    another_clusters_file_is_refused(&cluster, &atoll).await;
     walks_are_measured(&cluster, &client, &atoll).await;
     writes_are_measured_and_taken_away(&cluster, &client, &atoll).await;
     ctrl_c_ends_with_a_report(&client).await;
     cluster.finish(&[]).await;
+}
+
+async fn another_clusters_file_is_refused(cluster: &Cluster, atoll: &CommandLine) {
+    let ours = std::fs::read_to_string(cluster.folder().join("cluster.json")).unwrap();
+    let file = cluster.scratch().join("other.json");
+    std::fs::write(&file, ours.replace(cluster.client().base(), "http://127.0.0.1:1")).unwrap();
+    let refused =
+        atoll.run(&["bench", "upsert", "--requests", "5", "--clients", "1", "--cluster", argument(&file)]).await;
+    refused.expect(2).complains(&["another cluster"]);
 }
 
 async fn both_sides_are_measured(cluster: &Cluster, atoll: &CommandLine) {

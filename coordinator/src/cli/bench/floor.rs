@@ -59,6 +59,13 @@ impl Floor {
         let unreadable = |source| CommandError::File { doing: "read", path: file.to_owned(), source };
         let cluster: ClusterFile = serde_json::from_slice(&std::fs::read(file).map_err(unreadable)?)
             .map_err(|error| CommandError::Failed(format!("{} is no cluster.json: {error}", file.display())))?;
+        // Groups and shards of two clusters have the same names: rows would be written to one, and be deleted from the other.
+        if !cluster.is_of(&client.get("/v1/admin/cluster").await?.parse()?) {
+            let (file, url) = (file.display(), client.base());
+            return Err(CommandError::Usage(format!(
+                "{file} is of another cluster than {url}: see to --url and --cluster"
+            )));
+        }
         let connections = std::thread::available_parallelism().map_or(1, usize::from) * 2 + 1;
         let deadline = Duration::from_millis(client.timeout_ms().unwrap_or(limits::DEADLINE_MS));
         let groups: GroupList = client.get("/v1/admin/groups").await?.parse()?;

@@ -163,7 +163,7 @@ fn last_entry(mut rows: Rows) -> Result<NewEntry, CommandError> {
     let chunk = last.unwrap_or_default();
     let line = chunk.split(|byte| *byte == b'\n').rfind(|line| !line.is_empty());
     serde_json::from_slice(line.unwrap_or_default())
-        .map_err(|error| CommandError::Failed(format!("the last entry is none: {error}")))
+        .map_err(|error| CommandError::Failed(format!("the last line is no valid entry: {error}")))
 }
 
 #[cfg(test)]

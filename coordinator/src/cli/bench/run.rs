@@ -127,6 +127,9 @@ async fn measure(
     let namespaces = with_entries(client, collection, &queries).await?;
     keep_those_with_entries(&mut queries, &namespaces, collection)?;
     let scenarios = scenarios(args, client, &queries).await?;
+    if args.filter.is_some() && !scenarios.contains(&Scenario::Filtered) {
+        say("warning: --filter is for the scenario filtered, which is not measured");
+    }
     let address = Address::of(client)?;
     let filter = args.filter.clone().unwrap_or_else(usual_filter);
     let checked_filter = filter::check(&filter, "/filter").map_err(|errors| {
