@@ -65,6 +65,7 @@ mod survives_primary_loss;
 mod survives_worker_loss;
 mod switches_back;
 mod switches_over;
+mod tells_of_an_emptied_shard;
 mod tells_of_wrong_settings;
 mod waits_for_copies;
 mod waits_for_the_one_ahead;
