@@ -10,6 +10,8 @@ const ERRORS_MAX: u64 = 100;
 /// A source that starts again is heard of sooner. A slot that was lost is never heard of, and counts as no error. What was heard of two
 /// minutes ago is not unheard yet.
 const UNHEARD_MAX: Duration = Duration::from_secs(180);
+/// One that has just been made has not heard anything either.
+const UNHEARD_TOLD: Duration = Duration::from_secs(5);
 
 /// What a subscription went through since it last got anywhere.
 #[derive(Debug, Default)]
@@ -39,13 +41,14 @@ impl Troubles {
         if errors > ERRORS_MAX {
             return Err(MoveError::NotReady { reason: told });
         }
-        if standing.is_heard {
-            self.unheard_since = None;
-        } else if now.duration_since(*self.unheard_since.get_or_insert(now)) > UNHEARD_MAX {
+        self.unheard_since = (!standing.is_heard).then(|| self.unheard_since.unwrap_or(now));
+        let unheard = self.unheard_since.map_or(Duration::ZERO, |since| now.duration_since(since));
+        if unheard > UNHEARD_MAX {
             let reason = "the subscription has received nothing for minutes; see the logs of both PostgreSQL servers";
             return Err(MoveError::NotReady { reason: reason.to_owned() });
         }
-        Ok((errors > 0).then_some(told))
+        let silent = "the target's PostgreSQL hears nothing from the source's; look whether it can connect there";
+        Ok((errors > 0).then_some(told).or_else(|| (unheard > UNHEARD_TOLD).then(|| silent.to_owned())))
     }
 }
 
@@ -76,8 +79,8 @@ mod tests {
     fn silence_is_borne_for_a_while() {
         let (mut troubles, began) = (Troubles::default(), Instant::now());
         let silent = Standing { is_heard: false, ..standing(0, 0) };
-        assert!(troubles.judge(&silent, 4, began).is_ok());
-        assert!(troubles.judge(&silent, 4, began + UNHEARD_MAX).is_ok());
+        assert_eq!(troubles.judge(&silent, 4, began).unwrap(), None);
+        assert!(troubles.judge(&silent, 4, began + UNHEARD_MAX).unwrap().unwrap().contains("hears nothing"));
         assert!(troubles.judge(&silent, 4, began + UNHEARD_MAX + Duration::from_secs(1)).is_err());
         assert!(troubles.judge(&standing(0, 0), 4, began + UNHEARD_MAX * 2).is_ok());
         assert!(troubles.judge(&silent, 4, began + UNHEARD_MAX * 3).is_ok(), "heard of meanwhile");
