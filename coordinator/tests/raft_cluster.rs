@@ -69,7 +69,8 @@ async fn a_proposal_reaches_the_leader_from_every_coordinator_and_survives_it() 
     let leader = coordinators.remove(leader_of(&coordinators).await);
     let id = leader.node.id();
 
-    let dead = leader.kill().await;
+    // Were it only killed, it could take the next proposal over a connection that is still open.
+    let dead = leader.stop().await;
     let started = std::time::Instant::now();
     let survivor = &coordinators[0].node;
     put_collection(survivor, "after_failover").await;
