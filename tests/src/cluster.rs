@@ -5,13 +5,13 @@
 
 use crate::certificates::Authority;
 use crate::client::Client;
+use crate::layout::{Layout, WorkerPlace};
 use crate::logs;
 use crate::poll;
 use crate::ports::PortRange;
 use crate::processes::{self, program, signal};
 use http::Method;
 use rustix::process::Signal;
-use serde::Deserialize;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -97,56 +97,6 @@ impl ClusterOptions {
     }
 }
 
-/// What runs where: `cluster.json`.
-#[derive(Debug, Clone, Deserialize)]
-pub struct Layout {
-    /// Coordinators, in the order of their numbers.
-    pub coordinators: Vec<CoordinatorPlace>,
-    /// Workers, in the order of their names.
-    pub workers: Vec<WorkerPlace>,
-}
-
-/// A coordinator's process.
-#[derive(Debug, Clone, Deserialize)]
-pub struct CoordinatorPlace {
-    /// Its id in the catalog.
-    pub id: u64,
-    /// Its base URL.
-    pub http: String,
-    /// Its process.
-    pub pid: u32,
-}
-
-/// A worker's processes.
-#[derive(Debug, Clone, Deserialize)]
-pub struct WorkerPlace {
-    /// Its id in the catalog.
-    pub id: u64,
-    /// Its name.
-    pub name: String,
-    /// Its group.
-    pub group: String,
-    /// How to connect to its database.
-    pub dsn: String,
-    /// The agent's process.
-    pub agent_pid: u32,
-    /// The postmaster's process.
-    pub postgres_pid: u32,
-    /// The server's data directory.
-    pub data_dir: PathBuf,
-}
-
-impl WorkerPlace {
-    /// How to connect to its database as the agent does, who may do everything.
-    pub fn owner_dsn(&self) -> String {
-        let mut file = self.data_dir.clone().into_os_string();
-        file.push(".secret");
-        let password = std::fs::read_to_string(&file).expect("the agent keeps its password beside the data");
-        let (_, place) = self.dsn.split_once('@').expect("a user comes first");
-        format!("postgresql://atoll_owner:{}@{place}", password.trim())
-    }
-}
-
 /// A process that the story started itself.
 #[derive(Debug)]
 struct Extra {
@@ -170,7 +120,11 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster and waits until it is ready.
     pub async fn start(options: ClusterOptions) -> Self {
-        let ports = PortRange::take();
+        Self::start_on(PortRange::take(), options).await
+    }
+
+    /// The same on these ports: for who has to put something in front of them first.
+    pub async fn start_on(ports: PortRange, options: ClusterOptions) -> Self {
         // Short, for the sockets of standbys. Named after the user too: nobody can remove what another user's failed story left behind.
         let user = rustix::process::geteuid().as_raw();
         let root = PathBuf::from(format!("/tmp/story-{user}-{}-{}", options.story, ports.first()));

@@ -16,6 +16,7 @@ pub mod fourth_worker;
 pub mod group_faults;
 pub mod history;
 pub mod keys;
+pub mod layout;
 pub mod logs;
 pub mod moves;
 pub mod operations;

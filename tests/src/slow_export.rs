@@ -1,7 +1,8 @@
 //! An export or a backup whose reader takes its time: what happens to servers meanwhile happens in the middle of it.
 
 use crate::client::Client;
-use crate::cluster::{Cluster, WorkerPlace};
+use crate::cluster::Cluster;
+use crate::layout::WorkerPlace;
 use crate::{poll, sql};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty};

@@ -1,7 +1,7 @@
 //! Groups of three workers: asked for, waited for until they are whole, and for what they hold.
 
 use crate::client::Client;
-use crate::cluster::WorkerPlace;
+use crate::layout::WorkerPlace;
 use crate::poll;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

@@ -5,7 +5,7 @@
 use atoll_proto::limits;
 use clap::Parser;
 use cluster_tests::Client;
-use cluster_tests::cluster::Layout;
+use cluster_tests::layout::Layout;
 use cluster_tests::moves::{begin, wait_for_phase, wait_over};
 use cluster_tests::traffic::{Asked, Traffic, longest_gap};
 use cluster_tests::wordnet::{self, Sample};

@@ -4,7 +4,7 @@
 use atoll_proto::Metric;
 use clap::Parser;
 use cluster_tests::Client;
-use cluster_tests::cluster::Layout;
+use cluster_tests::layout::Layout;
 use cluster_tests::oracle::{self, Neighbour};
 use cluster_tests::wordnet::{self, Sample};
 use serde_json::{Value, json};

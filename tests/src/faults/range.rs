@@ -6,7 +6,7 @@ use super::ledger::Ledger;
 use super::once::{Held, Once};
 use super::slow_copy::SlowCopy;
 use super::traffic::{self, Clients, Seen};
-use crate::cluster::WorkerPlace;
+use crate::layout::WorkerPlace;
 use crate::logs::WORKER_LOSS;
 use crate::moves::{GRAPH_PUT_OFF, wait_nothing_left};
 use crate::processes::{self, signal, signal_tree};

@@ -1,7 +1,7 @@
 //! Makes the copy of a table slow, so that something can happen in the middle of it: a trigger on the target waits at each row for as
 //! long as a file is there.
 
-use crate::cluster::WorkerPlace;
+use crate::layout::WorkerPlace;
 use crate::poll;
 use crate::sql;
 use std::path::PathBuf;

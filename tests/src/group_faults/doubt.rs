@@ -1,7 +1,7 @@
 //! Writes that a primary has and nobody acknowledged, and what becomes of its log.
 
 use super::range::GroupRange;
-use crate::cluster::WorkerPlace;
+use crate::layout::WorkerPlace;
 use crate::{poll, sql};
 use std::time::Duration;
 

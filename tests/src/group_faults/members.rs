@@ -2,7 +2,7 @@
 
 use super::fault::{Blow, Part, Victim};
 use crate::Cluster;
-use crate::cluster::WorkerPlace;
+use crate::layout::WorkerPlace;
 use crate::processes::{signal, signal_tree, wait_gone};
 use rustix::process::Signal;
 

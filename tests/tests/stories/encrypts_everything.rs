@@ -5,6 +5,7 @@
 
 use cluster_tests::certificates::{Authority, client_of_agent, told_end};
 use cluster_tests::command_line::argument;
+use cluster_tests::ports::PortRange;
 use cluster_tests::postgres_front::PostgresFront;
 use cluster_tests::processes::signal;
 use cluster_tests::{Client, Cluster, ClusterOptions, CommandLine, poll};
@@ -34,13 +35,14 @@ async fn encrypts_everything() {
         .environment("ATOLL__POSTGRES__TLS", "verify-full")
         .environment("ATOLL__POSTGRES__CA_FILE", argument(&postgres_ca))
         .environment("ATOLL_AGENT__POSTGRES__ADVERTISE_HOST", FRONT);
-    let mut cluster = Cluster::start(options).await;
-    let mut fronts = Vec::new();
+    // Without its fronts no coordinator is ready.
+    let (ports, mut fronts) = (PortRange::take(), Vec::new());
     for worker in 0..2 {
-        let port = cluster.first_port() + POSTGRES_OFFSET + worker;
+        let port = ports.first() + POSTGRES_OFFSET + worker;
         let at = |host: &str| SocketAddr::new(host.parse().unwrap(), port);
         fronts.push(PostgresFront::start(at(FRONT), at("127.0.0.1"), &shown).await);
     }
+    let mut cluster = Cluster::start_on(ports, options).await;
 
     let first = cluster.client();
     first.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);

@@ -3,9 +3,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::cluster::WorkerPlace;
 use cluster_tests::command_line::CommandLine;
 use cluster_tests::group_faults;
+use cluster_tests::layout::WorkerPlace;
 use cluster_tests::logs::WORKER_LOSS;
 use cluster_tests::processes::copy_tree;
 use cluster_tests::standbys::{

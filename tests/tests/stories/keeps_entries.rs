@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::cluster::WorkerPlace;
 use cluster_tests::entries::{entry_path, statuses};
+use cluster_tests::layout::WorkerPlace;
 use cluster_tests::{Client, Cluster, ClusterOptions, poll, sql};
 use http::Method;
 use serde_json::{Value, json};

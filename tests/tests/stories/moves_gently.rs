@@ -3,8 +3,8 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::cluster::WorkerPlace;
 use cluster_tests::command_line::CommandLine;
+use cluster_tests::layout::WorkerPlace;
 use cluster_tests::moves::{begin, shard_of, wait_for_phase, wait_nothing_left, wait_over};
 use cluster_tests::poll;
 use cluster_tests::seeded::Seeded;

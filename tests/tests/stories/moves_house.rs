@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::cluster::WorkerPlace;
+use cluster_tests::layout::WorkerPlace;
 use cluster_tests::logs::WORKER_LOSS;
 use cluster_tests::standbys::{PRIMARY_LOSS, group, holds, is_whole, whole, write};
 use cluster_tests::{Cluster, ClusterOptions, poll};

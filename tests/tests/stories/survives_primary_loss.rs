@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::client::Request;
-use cluster_tests::cluster::WorkerPlace;
+use cluster_tests::layout::WorkerPlace;
 use cluster_tests::logs::WORKER_LOSS;
 use cluster_tests::standbys::{self, PRIMARY_LOSS, holds, whole};
 use cluster_tests::traffic::{Asked, Traffic};

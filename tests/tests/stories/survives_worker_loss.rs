@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use atoll_proto::Metric;
-use cluster_tests::cluster::WorkerPlace;
+use cluster_tests::layout::WorkerPlace;
 use cluster_tests::logs::WORKER_LOSS;
 use cluster_tests::poll;
 use cluster_tests::processes::signal_tree;

@@ -5,8 +5,8 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::client::Request;
-use cluster_tests::cluster::WorkerPlace;
 use cluster_tests::command_line::CommandLine;
+use cluster_tests::layout::WorkerPlace;
 use cluster_tests::standbys::{group, holds, in_sync, primary, whole};
 use cluster_tests::traffic::{Asked, Traffic};
 use cluster_tests::{Client, Cluster, ClusterOptions, poll, sql};

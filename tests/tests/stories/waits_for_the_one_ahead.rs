@@ -3,8 +3,8 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::cluster::WorkerPlace;
 use cluster_tests::group_faults::kill;
+use cluster_tests::layout::WorkerPlace;
 use cluster_tests::logs::WORKER_LOSS;
 use cluster_tests::processes::signal;
 use cluster_tests::standbys::{self, PRIMARY_LOSS, group, holds, takes_over, whole, write};
