@@ -7,6 +7,7 @@ pub mod admin;
 pub mod agent;
 pub mod backup;
 pub mod build;
+mod causes;
 pub mod collection;
 pub mod entry;
 pub mod explain;
@@ -31,6 +32,7 @@ pub mod recall;
 pub mod search;
 pub mod vector;
 
+pub use causes::chain;
 pub use collection::{CollectionSettings, Distribution, Durability, IndexProfile, IndexScope, IndexSettings};
 pub use id::{CatalogVersion, CollectionId, CoordinatorId, Generation, GroupId, MoveId, ShardId, WorkerId};
 pub use lsn::Lsn;

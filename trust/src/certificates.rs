@@ -1,18 +1,17 @@
-//! Certificates and keys in PEM files, and what is made of them: rustls on ring, TLS 1.2 and 1.3.
+//! Certificates and keys, and what is made of them: rustls on ring, TLS 1.2 and 1.3.
 
 use crate::fault::words;
+use crate::pem::{certificates, private_key};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::{Error as PemError, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,15 +74,22 @@ impl Pair {
     pub fn read(section: &str, cert_file: &Path, key_file: &Path) -> Result<Self, TlsError> {
         let (cert_key, key_key) = (format!("{section}.cert_file"), format!("{section}.key_file"));
         let chain = certificates(&cert_key, cert_file)?;
-        warn_if_open(&key_key, key_file);
-        let key =
-            PrivateKeyDer::from_pem_file(key_file).map_err(|error| of_pem(&key_key, key_file, "private key", error))?;
-        let pair = CertifiedKey::from_der(chain, key, &provider()).map_err(|error| TlsError::Content {
-            key: key_key,
-            path: key_file.to_owned(),
-            detail: format!("does not go with {}: {error}", cert_file.display()),
+        let wrong_key = |detail| TlsError::Content { key: key_key.clone(), path: key_file.to_owned(), detail };
+        let key = provider().key_provider.load_private_key(private_key(&key_key, key_file)?).map_err(|_| {
+            wrong_key(
+                "is of a kind that is not taken: make one of RSA (2048 to 4096 bits), P-256, P-384 or Ed25519"
+                    .to_owned(),
+            )
         })?;
-        Ok(Self(Arc::new(pair)))
+        let fits = |from: usize| CertifiedKey::new(chain[from..].to_vec(), Arc::clone(&key)).keys_match();
+        match fits(0) {
+            Ok(()) => Ok(Self(Arc::new(CertifiedKey::new(chain, key)))),
+            Err(_) if (1..chain.len()).any(|from| fits(from).is_ok()) => {
+                let detail = "is in the wrong order: the key's own certificate comes first, then those that lead to its authority";
+                Err(TlsError::Content { key: cert_key, path: cert_file.to_owned(), detail: detail.to_owned() })
+            }
+            Err(error) => Err(wrong_key(format!("does not go with {}: {error}", cert_file.display()))),
+        }
     }
 
     /// The same for a server whose clients' authorities are not known here: all that can be told is whether its certificate has expired.
@@ -211,34 +217,6 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn certificates(key: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let wrong = |error| of_pem(key, path, "certificate", error);
-    let found: Vec<_> =
-        CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<_, _>>).map_err(wrong)?;
-    if found.is_empty() { Err(wrong(PemError::NoItemsFound)) } else { Ok(found) }
-}
-
-fn of_pem(key: &str, path: &Path, wanted: &str, error: PemError) -> TlsError {
-    let (key, path) = (key.to_owned(), path.to_owned());
-    if let PemError::Io(source) = error {
-        return TlsError::Read { key, path, source };
-    }
-    let detail = match matches!(error, PemError::NoItemsFound) {
-        true => format!("holds no {wanted} in PEM"),
-        false => format!("is no good PEM: {error:?}"),
-    };
-    TlsError::Content { key, path, detail }
-}
-
-fn warn_if_open(key: &str, path: &Path) {
-    // What can't be looked at can't be read either, which is told then.
-    let Ok(metadata) = std::fs::metadata(path) else { return };
-    let mode = metadata.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
-        tracing::warn!(key, path = %path.display(), mode = format!("{mode:o}"), "key file is open to others, make it 0600");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -278,6 +256,27 @@ mod tests {
         let (roots, _) = authorities("tls.ca_file", &cert_file).unwrap();
         assert!(!server(&pair, Some(who_shows_one_of(&roots).unwrap())).session_storage.can_cache());
         assert!(server(&pair, None).session_storage.can_cache());
+    }
+
+    #[test]
+    fn a_chain_in_the_wrong_order_is_not_blamed_on_the_key() {
+        let folder = tempfile::tempdir().unwrap();
+        let (cert_file, key_file) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
+        let key = KeyPair::generate().unwrap();
+        let own = CertificateParams::new(Vec::<String>::new()).unwrap().self_signed(&key).unwrap().pem();
+        let read = |chain: String, key: &str| {
+            std::fs::write(&cert_file, chain).unwrap();
+            std::fs::write(&key_file, key).unwrap();
+            Pair::read("tls", &cert_file, &key_file).err().map(|error| error.to_string()).unwrap_or_default()
+        };
+        let (key, other) = (key.serialize_pem(), ending_with(2040));
+        assert_eq!(read(format!("{own}{other}"), &key), "");
+        let told = read(format!("{other}{own}"), &key);
+        assert!(told.starts_with("tls.cert_file") && told.contains("wrong order"), "{told}");
+        let told = read(other, &key);
+        assert!(told.starts_with("tls.key_file") && told.contains("does not go with"), "{told}");
+        let told = read(own, "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n");
+        assert!(told.contains("of a kind that is not taken"), "{told}");
     }
 
     #[test]

@@ -76,7 +76,7 @@ pub(crate) fn words(error: &Tls) -> Option<String> {
 fn of_certificate(error: &CertificateError) -> Option<String> {
     let said = match error {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "its certificate is of no authority that is trusted here: see ca_file"
+            "its certificate is of no authority that is trusted here: see ca_file, and whether those between it and the authority follow it in its cert_file"
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "its certificate has expired",
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {

@@ -1,5 +1,6 @@
 //! What was read from files, and can be read anew.
 
+use atoll_proto::chain;
 use std::error::Error;
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -48,7 +49,7 @@ pub fn tell(what: &str, renewed: Result<(), impl Error + 'static>) {
     match renewed {
         Ok(()) => tracing::info!(what, "read anew"),
         Err(error) => {
-            let error = &error as &dyn Error;
+            let error = chain(&error);
             tracing::error!(what, error, "can't be read anew: what was read before stays in use");
         }
     }

@@ -11,6 +11,7 @@ mod kept;
 mod listener;
 mod names;
 mod peers;
+mod pem;
 mod postgres;
 mod secret;
 
