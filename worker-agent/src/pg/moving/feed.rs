@@ -10,6 +10,11 @@ use atoll_proto::moves::MoveSubject;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+/// First half of the number of the advisory lock under which the right to the schema `atoll` is given and taken; the second is 0.
+///
+/// All moves from here share that right. It comes with a publication, and goes when there is none: nobody must commit one between the look and
+/// the taking.
+const RIGHT_CLASS: i32 = 0x6174_6f72;
 const SLOT_TRIES: u32 = 250;
 /// Short, for writes may wait for a server that drops slots before it follows the next primary.
 const SLOT_AGAIN_AFTER: Duration = Duration::from_millis(20);
@@ -46,11 +51,15 @@ async fn publish(session: &Session, subject: &MoveSubject) -> Result<(), PgError
     }
     let published = published.join(", ");
     let publication = match there {
-        Some(_) => format!("alter publication {} set table {published};\n", quote(&channel)),
-        None => format!("create publication {} for table {published};\n", quote(&channel)),
+        Some(_) => format!("alter publication {} set table {published};", quote(&channel)),
+        None => format!("create publication {} for table {published};", quote(&channel)),
     };
     let statements = format!(
-        "{}grant usage on schema {}, atoll to {role};\ngrant select on {published} to {role};\n{publication}",
+        "{}grant usage on schema {} to {role};
+         grant select on {published} to {role};
+         {publication}
+         select pg_advisory_xact_lock({RIGHT_CLASS}, 0);
+         grant usage on schema atoll to {role}",
         create_markers(subject),
         quote(&schema)
     );
@@ -79,8 +88,7 @@ pub async fn remove(session: &Session, subject: &MoveSubject, alone: bool) -> Re
         drop_slots(session, &format!("pg\\_{subscription}\\_sync\\_%\\_{}", subject.target_system)).await?;
     }
     let (role, schema) = (quote(MOVE_ROLE), quote(&subject.source_schema()));
-    // Where the agent may not make the role there may be none. The last right goes with the last table of markers: who makes one at this
-    // moment changes the same row, and then this fails and is done again.
+    // Where the agent may not make the role there may be none.
     let statements = format!(
         "{}do $$ begin
              if to_regrole({}) is null then
@@ -90,8 +98,8 @@ pub async fn remove(session: &Session, subject: &MoveSubject, alone: bool) -> Re
                  revoke select on all tables in schema {schema} from {role};
                  revoke usage on schema {schema} from {role};
              end if;
-             if not exists (select from pg_class c join pg_namespace n on n.oid = c.relnamespace
-                             where n.nspname = 'atoll' and c.relname ~ '^move_[0-9]+$') then
+             perform pg_advisory_xact_lock({RIGHT_CLASS}, 0);
+             if not exists (select from pg_publication where pubname ~ '^atoll_move_[0-9]+$') then
                  revoke usage on schema atoll from {role};
              end if;
          end $$",
