@@ -18,6 +18,7 @@ use crate::pg::machine::Machine;
 use crate::pg::process::Postmaster;
 use crate::pg::replica::{Replica, ReplicaError};
 use crate::pg::server_tls::{ServerTls, ServerTlsError};
+use crate::pg::standby_password;
 use crate::pg::steer::Steering;
 use crate::pg::supervise::Supervised;
 use crate::pg::version::PgvectorVersion;
@@ -180,6 +181,9 @@ pub async fn run(config: Config, stopped: impl Future<Output = ()>) -> Result<()
             }
         }
     });
+    if let Some(layout) = layout {
+        parts.spawn(standby_password::try_always(Arc::clone(&worker), layout, stop.clone()));
+    }
     if let Some(member) = member.clone() {
         let (worker, stop) = (Arc::clone(&worker), stop.clone());
         parts.spawn(async move { member.run(&worker, stop).await });

@@ -72,8 +72,7 @@ impl Coordinators {
     }
 
     async fn post_unlimited<T: Serialize>(&self, url: &str, body: &T) -> Result<(u16, Bytes), CallError> {
-        let unreachable =
-            |error: &dyn std::error::Error| CallError::Unreachable { detail: crate::pg::connect::chain(error) };
+        let unreachable = |error: &dyn std::error::Error| CallError::Unreachable { detail: atoll_proto::chain(error) };
         let body = serde_json::to_vec(body).map_err(|error| unreachable(&error))?;
         let request = http::Request::post(url)
             .header(http::header::AUTHORIZATION, self.cluster_secret.bearer())

@@ -69,17 +69,18 @@ pub async fn renew(worker: &Worker) {
     let secret = Secret::read(&config.cluster_secret_file);
     tell("cluster_secret_file", secret.map(|secret| credentials.cluster.replace(secret.expose())));
     if let Some(password) = &target.password {
-        tell("postgres.password_file", password.renew());
+        // A managed server's owner has one that no setting names.
+        let what =
+            if config.postgres.password_file.is_some() { "postgres.password_file" } else { "the owner's password" };
+        tell(what, password.renew());
     }
     if let Some(server_tls) = server_tls {
         tell("postgres.cert_file", server_tls.renew());
     }
     measure(worker);
-    if worker.is_still() {
-        // A standby gets it with what its primary writes.
-        return;
-    }
     match Secret::read(&config.postgres_password_file) {
+        // A standby's roles get it with what its primary writes. Its own file counts when it connects to that one, or takes over.
+        Ok(_) if worker.is_still() => tell("postgres_password_file", Ok::<_, SecretError>(())),
         // A server that is away gets it when it comes back.
         Ok(password) => tell("postgres_password_file", bootstrap::make_ready(&target, &password).await),
         Err(error) => tell("postgres_password_file", Err(error)),

@@ -3,11 +3,12 @@
 use crate::desired::apply::{Applier, ApplyError};
 use crate::failover::{Member, TellError};
 use crate::moves::{MoveError, Mover};
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::machine::Machine;
 use crate::pg::vitals;
 use crate::worker::Worker;
 use atoll_proto::agent::{AgentStatus, Applied, DESIRED_PATH, DesiredState, STATUS_PATH};
+use atoll_proto::chain;
 use atoll_proto::group::{GROUP_PATH, Report, ToldGroup};
 use atoll_proto::load::{DROP_PATIENCE, LOAD_PATH, LoadHeard, LoadReport};
 use atoll_proto::moves::{MOVE_PATH, MoveOrder, MoveReport};
@@ -213,10 +214,7 @@ fn problem(error: &ApplyError) -> Problem {
         ApplyError::NotOurs { .. } => ProblemCode::Forbidden,
         ApplyError::NotReady { .. } | ApplyError::OtherDatabase { .. } => ProblemCode::ShardUnavailable,
         ApplyError::Conflict { .. } => ProblemCode::AlreadyExists,
-        ApplyError::Postgres { source } => match source {
-            PgError::Unreachable { .. } | PgError::Slow { .. } => ProblemCode::ShardUnavailable,
-            PgError::Rights { .. } | PgError::Refused { .. } | PgError::NoSlot => ProblemCode::Internal,
-        },
+        ApplyError::Postgres { source } => code_of(source),
     };
     let detail = match error {
         ApplyError::Conflict { source } => source.to_string(),
@@ -235,13 +233,14 @@ fn move_problem(error: &MoveError) -> Problem {
         MoveError::NotOurs => ProblemCode::Forbidden,
         MoveError::NotReady { .. } => ProblemCode::ShardUnavailable,
         MoveError::Secret(_) => ProblemCode::Internal,
-        MoveError::Postgres { source } => match source {
-            PgError::Unreachable { .. } | PgError::Slow { .. } => ProblemCode::ShardUnavailable,
-            PgError::Rights { .. } | PgError::Refused { .. } | PgError::NoSlot => ProblemCode::Internal,
-        },
+        MoveError::Postgres { source } => code_of(source),
     };
     // To the leader, which tells it to operators: with its causes.
     Problem::new(code, chain(error))
+}
+
+fn code_of(error: &PgError) -> ProblemCode {
+    if error.is_lost() { ProblemCode::ShardUnavailable } else { ProblemCode::Internal }
 }
 
 /// A problem document as an answer.

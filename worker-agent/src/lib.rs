@@ -10,6 +10,7 @@ pub mod coordinators;
 pub mod credentials;
 pub mod desired;
 pub mod failover;
+mod files;
 pub mod http;
 pub mod identity;
 pub mod logging;

@@ -46,7 +46,13 @@ impl Secret {
         if mode & 0o077 != 0 {
             tracing::warn!(path = %path.display(), mode = format!("{mode:o}"), "secret file is open to others, make it 0600");
         }
-        let text = std::fs::read_to_string(path).map_err(source)?;
+        Self::read_again(path)
+    }
+
+    /// The same without the warning, for who reads it time after time.
+    pub fn read_again(path: &Path) -> Result<Self, SecretError> {
+        let text =
+            std::fs::read_to_string(path).map_err(|source| SecretError::Read { path: path.to_owned(), source })?;
         let text = text.trim();
         if text.is_empty() {
             return Err(SecretError::Empty { path: path.to_owned() });

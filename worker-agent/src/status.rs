@@ -4,7 +4,7 @@
 use crate::config::Config;
 use crate::desired::loads::Loads;
 use crate::desired::upkeep::schemas_of;
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::facts::ServerFacts;
 use crate::pg::moving::lost;
 use crate::pg::spare::Spare;
@@ -19,7 +19,7 @@ use atoll_proto::agent::{
 use atoll_proto::build::GraphBuild;
 use atoll_proto::load::LoadReport;
 use atoll_proto::moves::MoveSeen;
-use atoll_proto::{CatalogVersion, CollectionName, Lsn, MoveId, ShardId, WorkerId};
+use atoll_proto::{CatalogVersion, CollectionName, Lsn, MoveId, ShardId, WorkerId, chain};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, LazyLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -76,6 +76,7 @@ struct Seen {
     postgres_pid: Option<u32>,
     refusal: Option<String>,
     standby_refusal: Option<String>,
+    password_refusal: Option<String>,
     unplaced: Vec<String>,
     emptied: Vec<String>,
     applied: Option<CatalogVersion>,
@@ -115,7 +116,7 @@ impl Status {
             data_dir: config.data_dir().map(|path| path.display().to_string()),
             applied: seen.applied,
             apply_error: seen.refusal.clone().or_else(|| seen.apply_error.clone()),
-            standby_refusal: seen.standby_refusal.clone(),
+            standby_refusal: seen.standby_refusal.clone().or_else(|| seen.password_refusal.clone()),
             unplaced: seen.unplaced.clone(),
             emptied: seen.emptied.clone(),
             bytes: seen.bytes,
@@ -200,6 +201,11 @@ impl Status {
         self.write(|seen| seen.standby_refusal = refusal);
     }
 
+    /// What is wrong with the password that a standby would give the roles, if anything.
+    pub fn tried_password(&self, refusal: Option<String>) {
+        self.write(|seen| seen.password_refusal = refusal);
+    }
+
     /// Why none of its servers may be worked with.
     pub fn refused(&self, refusal: String) {
         self.write(|seen| seen.refusal = Some(refusal));
@@ -276,6 +282,7 @@ pub async fn count_always(
     let (mut counter, mut spare) = (Counter::default(), Spare::default());
     let mut loads = worker.loads.subscribe();
     let (mut counted_at, mut server_start) = (None, None);
+    let mut was_cut_off = false;
     loop {
         let desired = current.borrow_and_update().clone();
         let (ended, begun) = {
@@ -290,8 +297,10 @@ pub async fn count_always(
                 counter = Counter::default();
             }
             match count_once(&worker, &desired, &mut counter, &mut spare, begun, &ended).await {
-                Ok(()) => counted_at = Some(begun),
+                Ok(()) => (counted_at, was_cut_off) = (Some(begun), false),
                 Err(error) if error.is_gone() => {}
+                // Once is nothing, as for a desired state.
+                Err(error) if error.is_cut_off() && !was_cut_off => was_cut_off = true,
                 Err(error) => {
                     tracing::warn!(error = chain(&error), "rows and bytes not counted, trying again later");
                 }

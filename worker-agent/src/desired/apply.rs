@@ -5,7 +5,7 @@
 
 use crate::desired::plan::{Conflict, Plan, SchemaPlan, plan};
 use crate::pg::applied;
-use crate::pg::connect::{PgError, Target, chain};
+use crate::pg::connect::{PgError, Target};
 use crate::pg::endpoints::claim;
 use crate::pg::existing::Existing;
 use crate::pg::moving;
@@ -13,10 +13,10 @@ use crate::pg::session::Session;
 use crate::pg::shape;
 use crate::pg::spare::Spare;
 use crate::worker::Worker;
-use atoll_proto::CatalogVersion;
 use atoll_proto::agent::{Applied, DesiredState, WorkerMode, shard_schema};
-use std::sync::Arc;
+use atoll_proto::{CatalogVersion, chain};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
@@ -33,10 +33,15 @@ const REWRITE_REST: u32 = 3;
 pub struct Applier {
     worker: Arc<Worker>,
     progress: Arc<Mutex<Progress>>,
+    /// What keeps it from applying, while anybody has it.
+    still: Mutex<Weak<OwnedMutexGuard<Progress>>>,
     /// The catalog version that was asked for last.
     asked: AtomicU64,
     current: watch::Sender<Option<Arc<DesiredState>>>,
 }
+
+/// Keeps desired states from being applied while names change.
+pub type Stillness = Arc<OwnedMutexGuard<Progress>>;
 
 /// How far this process got.
 #[derive(Debug, Default)]
@@ -49,6 +54,8 @@ pub struct Progress {
     unconfirmed: Option<bool>,
     /// The failure that was logged last: the same again, every few seconds, is not worth a line.
     told: String,
+    /// Whether a try since the last that succeeded has lost its connection.
+    was_cut_off: bool,
 }
 
 /// What this process finished, and in which run of the server: in another run it is looked at again.
@@ -134,7 +141,13 @@ pub enum ApplyError {
 impl Applier {
     /// For `worker`.
     pub fn new(worker: Arc<Worker>) -> Self {
-        Self { worker, progress: Arc::default(), asked: AtomicU64::new(0), current: watch::Sender::new(None) }
+        Self {
+            worker,
+            progress: Arc::default(),
+            still: Mutex::default(),
+            asked: AtomicU64::new(0),
+            current: watch::Sender::new(None),
+        }
     }
 
     /// The state that this process applied last, or tried to: what works by it looks itself at what is there.
@@ -143,8 +156,19 @@ impl Applier {
     }
 
     /// Waits a little for the one that is being applied; none is applied while the answer is held. None if it takes longer.
-    pub async fn hold_still(&self) -> Option<OwnedMutexGuard<Progress>> {
-        tokio::time::timeout(STILL_WITHIN, Arc::clone(&self.progress).lock_owned()).await.ok()
+    ///
+    /// Moves share it, each changes other names. With a lock for readers one would still wait for the other, behind a state that waits.
+    pub async fn hold_still(&self) -> Option<Stillness> {
+        let holding = async {
+            let mut shared = self.still.lock().await;
+            let held = match shared.upgrade() {
+                Some(held) => held,
+                None => Arc::new(Arc::clone(&self.progress).lock_owned().await),
+            };
+            *shared = Arc::downgrade(&held);
+            held
+        };
+        tokio::time::timeout(STILL_WITHIN, holding).await.ok()
     }
 
     /// Whether one is being applied right now.
@@ -177,6 +201,7 @@ impl Applier {
                 self.worker.status.applied(applied.catalog_version);
                 progress.failed = None;
                 progress.told.clear();
+                progress.was_cut_off = false;
                 return Ok(applied);
             }
             Err(error) => Arc::new(error),
@@ -188,6 +213,12 @@ impl Applier {
             // Starting, on its way back, or waiting for standbys: the status tells of it, and whoever asked tries again.
             ApplyError::NotReady { .. } => {
                 tracing::debug!(catalog_version, error = text, "desired state not applied yet");
+                self.worker.status.apply_failed(text);
+            }
+            // Once is nothing: the agent ends its sessions itself when its server gets another role.
+            ApplyError::Postgres { source } if source.is_cut_off() && !progress.was_cut_off => {
+                progress.was_cut_off = true;
+                tracing::info!(catalog_version, error = text, "desired state not applied yet");
                 self.worker.status.apply_failed(text);
             }
             ApplyError::NotOurs { .. }

@@ -2,11 +2,12 @@
 //! desired state, and is done again and again.
 
 use crate::desired::apply::Applier;
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::sweep;
 use crate::stop::Stop;
 use crate::worker::Worker;
 use atoll_proto::agent::{DesiredState, REFERENCE_SCHEMA};
+use atoll_proto::chain;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! What a member keeps on its disk, beside the data, before it acts by it or speaks of it.
 
-use crate::identity::{IdentityError, write_whole};
+use crate::files::write_whole;
+use crate::identity::IdentityError;
 use atoll_proto::WorkerId;
 use atoll_proto::agent::PostgresAddress;
 use atoll_proto::group::{Disk, GroupRecord, Incarnation, Stamp, Stamps};

@@ -2,9 +2,8 @@
 //! a second or two, and not until its silence is noticed. The leader does it, who reads in its reports that it leaves.
 
 use super::member::Member;
-use crate::pg::connect::chain;
-use atoll_proto::WorkerId;
 use atoll_proto::group::{GroupRecord, Phase, Report, Server};
+use atoll_proto::{WorkerId, chain};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

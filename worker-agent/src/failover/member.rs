@@ -182,7 +182,7 @@ impl Member {
     fn unstamped(&self, error: &(dyn std::error::Error + 'static)) {
         if !self.is_unstamped.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                error,
+                error = atoll_proto::chain(error),
                 "the data cannot be stamped; if it is put back to an earlier state, that may not be found"
             );
         }

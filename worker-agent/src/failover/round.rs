@@ -6,15 +6,14 @@ use super::member::{Member, TellError};
 use super::unseen;
 use crate::identity::IdentityError;
 use crate::pg::admission::Refusal;
-use crate::pg::connect::chain;
 use crate::pg::replica::{Look, ReplicaError, is_starting};
 use crate::pg::supervise::died_of_its_data;
 use crate::pg::vitals::disk_space;
 use crate::stop::Stop;
 use crate::worker::Worker;
 use atoll_proto::agent::DiskSpace;
-use atoll_proto::group::{Act, Disk, Fit, GroupRecord, Phase, Position, Report, Server, Sight, Stamp, act};
-use atoll_proto::{Generation, Lsn};
+use atoll_proto::group::{Act, Disk, Fit, GroupRecord, LEASE_MS, Phase, Position, Report, Server, Sight, Stamp, act};
+use atoll_proto::{Generation, Lsn, chain};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -225,6 +224,13 @@ impl Rounds<'_> {
             next = act(known, &sight);
         }
         self.say(known, &sight, found.as_ref().ok(), stamp);
+        if next == Act::Stop && sight.silent_ms > LEASE_MS {
+            let silent_ms = sight.silent_ms;
+            tracing::info!(
+                silent_ms,
+                "the lease has ended: no primary runs here until the catalog's leader is heard of"
+            );
+        }
         self.carry_out(&next, kept, known, me, &sight).await?;
         if let (Act::Nothing, Ok(Look { server: Server::Following { worker }, connected: false, .. })) = (&next, &found)
             && self.followed_on.is_none_or(|at| at.elapsed() >= FOLLOW_ON_EVERY)

@@ -2,22 +2,22 @@
 
 use super::troubles::Troubles;
 use super::{source, target};
-use crate::desired::apply::Applier;
+use crate::desired::apply::{Applier, Stillness};
 use crate::pauses;
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::moving::{self, fence::Fence, pair::Pair};
 use crate::pg::server_tls::ServerTls;
 use crate::pg::spare::Spare;
 use crate::secret::{Secret, SecretError};
 use crate::worker::Worker;
 use atoll_proto::moves::{MoveOrder, MoveReport, MoveSubject, MoveWork, TableSum};
-use atoll_proto::{CatalogVersion, MoveId};
+use atoll_proto::{CatalogVersion, MoveId, chain};
 use atoll_trust::Kept;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
+use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
 
 /// Carries out orders.
@@ -50,9 +50,6 @@ pub(super) struct HeldFence {
     pub(super) retire: oneshot::Sender<()>,
     pub(super) retired: JoinHandle<Result<(), MoveError>>,
 }
-
-/// Keeps desired states from being applied while names change.
-pub(super) type Stillness = OwnedMutexGuard<crate::desired::apply::Progress>;
 
 /// Why an order was not carried out.
 #[derive(Debug, thiserror::Error)]

@@ -2,7 +2,7 @@
 
 use super::mover::{Hands, MoveError, Mover};
 use crate::pauses;
-use crate::pg::connect::{PgError, Target, chain};
+use crate::pg::connect::{PgError, Target};
 use crate::pg::existing::Existing;
 use crate::pg::index;
 use crate::pg::moving::copy::Standing;
@@ -12,6 +12,7 @@ use crate::pg::moving::sums::Stopper;
 use crate::pg::moving::{self, ANY_TIME, STATEMENT_LIMIT, copy, names, warm};
 use crate::pg::session::Session;
 use atoll_proto::agent::MOVE_ROLE;
+use atoll_proto::chain;
 use atoll_proto::moves::{MoveOrder, MoveReport, MoveSeen, MoveSubject, MoveWork};
 use std::time::{Duration, Instant};
 

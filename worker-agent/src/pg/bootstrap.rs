@@ -2,13 +2,14 @@
 //! owns nothing and may only read and write rows. Every step looks first, so it can be repeated at each connection, and
 //! so that on a server that is not ours it needs no right for what is there already.
 
-use crate::pg::connect::{PgError, Target, chain};
+use crate::pg::connect::{PgError, Target};
 use crate::pg::ddl::quote;
 use crate::pg::replica::REPLICA_ROLE;
 use crate::pg::session::Session;
 use crate::pg::version::is_newer;
 use crate::secret::Secret;
 use atoll_proto::agent::{COORDINATOR_ROLE, MOVE_ROLE};
+use atoll_proto::chain;
 use postgres_protocol::password::scram_sha_256;
 use std::time::Duration;
 

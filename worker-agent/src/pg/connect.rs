@@ -6,6 +6,7 @@ use crate::secret::{Secret, SecretError};
 use atoll_trust::{Kept, PostgresTls};
 use std::net::IpAddr;
 use std::time::Duration;
+use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
@@ -131,7 +132,19 @@ impl PgError {
 
     /// Whether the connection is of no more use.
     pub fn is_lost(&self) -> bool {
-        matches!(self, Self::Unreachable { .. } | Self::Slow { .. })
+        self.is_cut_off() || matches!(self, Self::Slow { .. })
+    }
+
+    /// Whether the connection has ended, or was not made. A server that stops, or ends a session, says so as if it refused the statement.
+    pub fn is_cut_off(&self) -> bool {
+        let Self::Refused { source, .. } = self else { return matches!(self, Self::Unreachable { .. }) };
+        source.code().is_some_and(|code| [SqlState::ADMIN_SHUTDOWN, SqlState::CRASH_SHUTDOWN].contains(code))
+    }
+
+    /// Whether the server did not take the password.
+    pub fn is_wrong_password(&self) -> bool {
+        let Self::Refused { source, .. } = self else { return false };
+        source.code() == Some(&SqlState::INVALID_PASSWORD)
     }
 
     /// Whether the server said that a right is missing.
@@ -172,6 +185,14 @@ impl Target {
         self.open(database, "atoll-agent", statement_limit, "-c synchronous_commit=local").await
     }
 
+    /// Logs in and out. A [`Session`] is dropped without a word, of which a server with TLS complains in its log.
+    pub async fn try_login(&self) -> Result<(), PgError> {
+        let (client, connection) = self.log_in(&self.database, "atoll-agent", CONNECT_LIMIT, "").await?;
+        drop(client);
+        let _ = tokio::time::timeout(CONNECT_LIMIT, connection).await;
+        Ok(())
+    }
+
     async fn open(
         &self,
         database: &str,
@@ -179,6 +200,21 @@ impl Target {
         statement_limit: Duration,
         options: &str,
     ) -> Result<Session, PgError> {
+        let (client, connection) = self.log_in(database, name, statement_limit, options).await?;
+        let limit = (!statement_limit.is_zero()).then_some(statement_limit);
+        let session = Session::new(client, limit, tokio::spawn(connection).abort_handle());
+        session.run("lift its limit of transactions", NO_TRANSACTION_LIMIT).await?;
+        Ok(session)
+    }
+
+    /// A client, and what has to run for as long as it is used.
+    async fn log_in(
+        &self,
+        database: &str,
+        name: &str,
+        statement_limit: Duration,
+        options: &str,
+    ) -> Result<(Client, impl Future<Output = ()> + use<>), PgError> {
         let mut config = tokio_postgres::Config::new();
         config.host(&self.host).port(self.port).user(&self.user).dbname(database);
         config.application_name(name).connect_timeout(CONNECT_LIMIT);
@@ -200,30 +236,10 @@ impl Target {
         let (client, connection) = connecting
             .map_err(|_| PgError::Slow { limit: CONNECT_LIMIT })?
             .map_err(PgError::of(format!("let `{}` into database `{database}`", self.user)))?;
-        let connection = tokio::spawn(async move {
+        Ok((client, async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "connection ended");
             }
-        });
-        let limit = (!statement_limit.is_zero()).then_some(statement_limit);
-        let session = Session::new(client, limit, connection.abort_handle());
-        session.run("lift its limit of transactions", NO_TRANSACTION_LIMIT).await?;
-        Ok(session)
+        }))
     }
-}
-
-/// An error and all that caused it, in one line.
-pub fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        let said = inner.to_string();
-        // The client library repeats its source's text.
-        if !text.ends_with(&said) {
-            text.push_str(": ");
-            text.push_str(&said);
-        }
-        cause = inner.source();
-    }
-    text
 }

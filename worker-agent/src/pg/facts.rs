@@ -1,10 +1,11 @@
 //! What a server says of itself.
 
 use crate::identity::Identity;
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::machine::Machine;
 use crate::pg::session::Session;
 use atoll_proto::agent::{MoveFacts, PostgresFacts};
+use atoll_proto::chain;
 
 /// A server's own words, read in one statement.
 #[derive(Debug, Clone, PartialEq, Eq)]

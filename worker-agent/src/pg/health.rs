@@ -1,7 +1,7 @@
 //! Watches the server: connects, judges it, makes it ready, then asks once a second whether it still answers.
 
 use crate::pg::admission::{Refusal, admit};
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::endpoints::{self, Endpoints, NoPrimary};
 use crate::pg::facts::ServerFacts;
 use crate::pg::session::Session;
@@ -10,6 +10,7 @@ use crate::secret::{Secret, SecretError};
 use crate::stop::Stop;
 use crate::worker::{ServerState, Worker};
 use atoll_proto::agent::WorkerMode;
+use atoll_proto::chain;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

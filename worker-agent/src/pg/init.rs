@@ -1,7 +1,7 @@
 //! Makes a managed server's data directory. It is made under another name and renamed when it is complete, so a crash in
 //! the middle leaves nothing that looks like a cluster.
 
-use crate::identity::{locked, write_whole};
+use crate::files::{locked, write_whole};
 use crate::pg::account::{Account, AccountError};
 use crate::pg::conf::ServerSettings;
 use crate::pg::find::Install;

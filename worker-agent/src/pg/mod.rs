@@ -31,6 +31,7 @@ pub mod server_tls;
 pub mod session;
 pub mod shape;
 pub mod spare;
+pub mod standby_password;
 pub mod stats;
 pub mod steer;
 pub mod supervise;

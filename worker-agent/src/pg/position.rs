@@ -1,8 +1,8 @@
 //! Where the server's log stands, and up to where everything is visible: what coordinators judge kept answers by.
 
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::session::Session;
-use atoll_proto::Lsn;
+use atoll_proto::{Lsn, chain};
 use tokio_postgres::types::PgLsn;
 
 /// The position below which every commit is seen by statements that begin now; none on a standby, and on a server that tells no

@@ -1,6 +1,6 @@
 //! The managed server's certificate. The server runs as another user, so it gets copies of its own beside its data.
 
-use crate::identity::write_whole;
+use crate::files::write_whole;
 use crate::pg::account::Account;
 use crate::pg::find::Install;
 use crate::pg::init::clean_environment;

@@ -4,11 +4,12 @@
 //! counted, and no graph goes because the statistics do not know its namespace. A small one may seem large by chance, so that is counted
 //! too, and gets no graph that it would lose again.
 
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::ddl::{COMMENT_PREFIX, qualified};
 use crate::pg::parameter::Parameter;
 use crate::pg::session::Session;
 use atoll_proto::agent::{LARGE_NAMESPACE_ROWS, NamespaceRows};
+use atoll_proto::chain;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Instant;
 

@@ -117,6 +117,41 @@ async fn a_connection_that_is_begun_anew_keeps_only_its_new_limit() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_that_its_server_ends_is_lost_and_one_that_it_refuses_is_not() {
+    let place = Place::new("ended").await;
+    let agent = place.start();
+    place.until_applied(&agent, 1).await;
+    let session = place.owner().connect(LIMIT).await.unwrap();
+    for (statement, is_lost) in [("select 1 / 0", false), ("select pg_terminate_backend(pg_backend_pid())", true)] {
+        assert_eq!(session.run("fail", statement).await.unwrap_err().is_lost(), is_lost, "{statement}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_desired_state_that_is_cut_off_raises_an_alarm_only_when_that_goes_on() {
+    let place = Place::new("cut-off").await;
+    let agent = place.start();
+    place.until_applied(&agent, 1).await;
+    let trap = "create function public.cut() returns event_trigger language plpgsql as $$ begin
+                    perform pg_terminate_backend(pg_backend_pid()), pg_sleep(10);
+                end $$;
+                create event trigger cut on ddl_command_start when tag in ('create table') execute function public.cut()";
+    place.owner().connect(LIMIT).await.unwrap().run("lay a trap", trap).await.unwrap();
+    let state = desired(2, vec![collection(5, "memories")], Vec::new());
+    place.coordinator.set_desired(state.clone());
+    for _ in 0..3 {
+        assert_eq!(agent.put(&state).await.0, 503);
+    }
+    poll::until("the alarm, after one word", LIMIT, async || {
+        let log = place.log();
+        let told = log.lines().filter(|line| line.contains("desired state not applied"));
+        let alarms: Vec<bool> = told.map(|line| line.contains("ERROR")).collect();
+        if alarms.starts_with(&[false, true]) && alarms[1..].iter().all(|is| *is) { Ok(()) } else { Err(log) }
+    })
+    .await;
+}
+
 async fn process(session: &Session) -> u32 {
     session.query_one("name its process", "select pg_backend_pid()", &[]).await.unwrap().get::<_, i32>(0).unsigned_abs()
 }

@@ -11,6 +11,7 @@ mod keeps_to_its_data;
 mod keeps_unknown_tables;
 mod makes_do_with_few_rights;
 mod makes_way;
+mod moves_side_by_side;
 mod refuses_late_orders;
 mod shapes_its_server;
 mod suits_a_providers_database;

@@ -8,8 +8,8 @@ mod seen;
 pub use seen::takes_writes;
 
 use crate::config::Endpoint;
-use crate::pg::connect::chain;
 use crate::worker::Worker;
+use atoll_proto::chain;
 use choice::{Choice, choose};
 use seen::Seen;
 use std::collections::BTreeMap;

@@ -4,10 +4,11 @@
 //! that keep writers out have their caches filled.
 
 use super::{STATEMENT_LIMIT, session};
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::session::Session;
 use crate::pg::spare::Spare;
 use crate::worker::Worker;
+use atoll_proto::chain;
 use atoll_proto::moves::MoveSubject;
 use std::time::Duration;
 

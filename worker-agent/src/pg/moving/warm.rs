@@ -5,12 +5,12 @@
 //! reads just what searches will read. Rows of namespaces without a graph are read whole soon after, for the sums.
 
 use super::indexes::{Graph, Indexes};
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::ddl;
 use crate::pg::session::Session;
-use atoll_proto::Metric;
 use atoll_proto::agent::DesiredCollection;
 use atoll_proto::moves::MoveSubject;
+use atoll_proto::{Metric, chain};
 use std::time::{Duration, Instant};
 
 /// For all graphs of a copy together; one alone may take half of what is left. Those that are not reached stay cold, as after any start of

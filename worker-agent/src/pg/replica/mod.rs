@@ -11,11 +11,12 @@ mod standing;
 pub use copy::is_starting;
 pub use standing::{Look, Reached};
 
-use crate::identity::{Identity, write_whole_of};
+use crate::files::write_whole_of;
+use crate::identity::Identity;
 use crate::pg::account::Account;
 use crate::pg::bootstrap;
 use crate::pg::conf::ServerSettings;
-use crate::pg::connect::{PgError, Target, chain};
+use crate::pg::connect::{PgError, Target};
 use crate::pg::facts::ServerFacts;
 use crate::pg::find::Install;
 use crate::pg::init::{self, InitError, OWNER_ROLE};
@@ -27,7 +28,7 @@ use crate::pg::steer::Steering;
 use crate::secret::{Secret, SecretError};
 use atoll_proto::agent::{PostgresAddress, PostgresFacts};
 use atoll_proto::group::{Disk, GroupRecord};
-use atoll_proto::{Generation, WorkerId};
+use atoll_proto::{Generation, WorkerId, chain};
 use atoll_trust::{Names, PostgresTls};
 use postgres_protocol::password::scram_sha_256;
 use settings::Settings;
@@ -296,7 +297,7 @@ impl Replica {
 
     /// How the server itself reaches another. It finds the password as it is now.
     fn connection_to(&self, me: Disk, address: &PostgresAddress, found: &[IpAddr]) -> Result<String, ReplicaError> {
-        let (passfile, text) = (self.layout.passfile(), settings::passfile(&Secret::read(&self.password_file)?));
+        let (passfile, text) = (self.layout.passfile(), settings::passfile(&Secret::read_again(&self.password_file)?));
         // Asked for each second while the other one is away, and a write waits for the disk.
         if std::fs::read_to_string(&passfile).ok().as_ref() != Some(&text) {
             self.write(passfile.clone(), &text)?;

@@ -5,12 +5,13 @@
 mod growth;
 mod statements;
 
-use crate::pg::connect::{PgError, chain};
+use crate::pg::connect::PgError;
 use crate::pg::spare::Spare;
 use crate::stop::Stop;
 use crate::telemetry::{PgMetric, PgSample, postgres};
 use crate::worker::Worker;
 use atoll_proto::agent::DiskSpace;
+use atoll_proto::chain;
 use growth::{Growth, ObjectSample};
 use statements::{Statement, for_version};
 use std::collections::HashSet;
