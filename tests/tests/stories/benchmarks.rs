@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::command_line::argument;
+use cluster_tests::entries::entry_path;
 use cluster_tests::processes::{program, signal};
 use cluster_tests::{Client, Cluster, ClusterOptions, CommandLine, poll, sql};
 use rustix::process::Signal;
@@ -33,7 +34,17 @@ async fn measures_and_leaves_no_traces() {
     walks_are_measured(&cluster, &client, &atoll).await;
     writes_are_measured_and_taken_away(&cluster, &client, &atoll).await;
     ctrl_c_ends_with_a_report(&client).await;
+    what_spoils_figures_is_told(&client, &atoll).await;
     cluster.finish(&[]).await;
+}
+
+async fn what_spoils_figures_is_told(client: &Client, atoll: &CommandLine) {
+    let left = json!({"value": "of a benchmark that was killed", "vector": vec![1.0; 384]});
+    client.put(&entry_path("memory_entries", "bench:1-2:3", "k"), &left).await.expect(201);
+    let nothing = r#"{"must":[{"field":"metadata.mod20","eq":20}]}"#;
+    let line = ["bench", "filtered", "--filter", nothing, "--requests", "5", "--warm-up", "0", "--clients", "1"];
+    let told = atoll.run(&[&line[..], &QUERIES].concat()).await.expect(0);
+    told.complains(&["namespaces such as bench:1-2:3", "the filter matches no entry"]);
 }
 
 async fn another_clusters_file_is_refused(cluster: &Cluster, atoll: &CommandLine) {

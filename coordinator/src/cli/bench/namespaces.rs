@@ -48,6 +48,19 @@ pub(super) async fn with_entries(
     Ok(namespaces)
 }
 
+/// Warns of what another benchmark has written: one that was killed leaves it for good.
+pub(super) async fn tell_of_other_runs(client: &Client, collection: &CollectionName) -> Result<(), CommandError> {
+    let query = [("limit", Some("1".to_owned())), ("prefix", Some(scratch::PREFIX.to_owned()))];
+    if let Some(first) = page(client, collection, &query).await?.namespaces.first() {
+        say(format_args!(
+            "warning: another benchmark runs, or was killed and left namespaces such as {first}, which searches of everything find: \
+             atoll namespace list --prefix {} shows them, atoll namespace delete takes one away",
+            scratch::PREFIX
+        ));
+    }
+    Ok(())
+}
+
 async fn page(
     client: &Client,
     collection: &CollectionName,

@@ -7,7 +7,7 @@ use super::html;
 use super::import::{bulk, pair, prepare};
 use super::load::{self, Length};
 use super::machine::Machine;
-use super::namespaces::{keep_those_with_entries, with_entries};
+use super::namespaces::{keep_those_with_entries, tell_of_other_runs, with_entries};
 use super::queries::{self, Query};
 use super::report::{Point, Report};
 use super::scenario::Scenario;
@@ -126,6 +126,7 @@ async fn measure(
     check_dimensions(&queries, &info)?;
     let namespaces = with_entries(client, collection, &queries).await?;
     keep_those_with_entries(&mut queries, &namespaces, collection)?;
+    tell_of_other_runs(client, collection).await?;
     let scenarios = scenarios(args, client, &queries).await?;
     if args.filter.is_some() && !scenarios.contains(&Scenario::Filtered) {
         say("warning: --filter is for the scenario filtered, which is not measured");

@@ -12,6 +12,7 @@ use super::stop::Stop;
 use super::truth::{Found, Truth};
 use crate::cli::client::{Client, Patience};
 use crate::cli::error::CommandError;
+use crate::cli::output::say;
 use crate::cli::path;
 use atoll_core::filter::Expr;
 use atoll_proto::entry::{EntryId, EntryPage};
@@ -192,6 +193,11 @@ impl Builder<'_> {
         };
         let bodies: Vec<Value> = bodies.collect();
         let truths: Vec<Arc<Truth>> = stream::iter(bodies).map(exact).buffered(EXACT_AT_ONCE).try_collect().await?;
+        if scenario == Scenario::Filtered && !truths.is_empty() && truths.iter().all(|truth| truth.hits() == 0) {
+            say(
+                "warning: the filter matches no entry in the namespaces of the queries: what is measured is to find nothing",
+            );
+        }
         self.truths.insert(scenario, truths.clone());
         Ok(truths)
     }
