@@ -23,6 +23,8 @@ const FAILING_MS_MAX: u64 = 5 * 60 * 1_000;
 const FAILED_MS_MAX: u64 = 30_000;
 /// Failures in a row before what a dead server holds is left for later.
 const CLEANUP_FAILURES_MAX: u32 = 30;
+/// The same in milliseconds: thirty tries at a host that says nothing take more than five minutes.
+const CLEANUP_FAILING_MS_MAX: u64 = 60_000;
 /// Failures in a row before the other server is asked to clean up.
 const FAILURES_OF_A_TURN: u32 = 3;
 /// Failures in a row of a target that is to step back, while writers find no table, before the shard goes back to the source without it.
@@ -131,6 +133,11 @@ impl Observed {
         self.last_failure = Some(reason);
     }
 
+    /// Whether what is still to be cleaned up is left for later.
+    fn cleans_in_vain(&self) -> bool {
+        self.failures >= CLEANUP_FAILURES_MAX || self.failing_ms >= CLEANUP_FAILING_MS_MAX
+    }
+
     fn has(&self, work: MoveWork) -> bool {
         self.done.contains(&work)
     }
@@ -162,7 +169,7 @@ pub fn next_step(job: &MoveJob, seen: &Observed) -> Step {
         MovePhase::Verifying => verifying(seen),
         MovePhase::Fencing => fencing(job, seen),
         MovePhase::Switching => begin(MovePhase::Cleaning),
-        MovePhase::Cleaning if seen.failures >= CLEANUP_FAILURES_MAX => begin(MovePhase::Done),
+        MovePhase::Cleaning if seen.cleans_in_vain() => begin(MovePhase::Done),
         MovePhase::Cleaning => cleaning(job, seen).unwrap_or_else(|| begin(MovePhase::Done)),
         MovePhase::Done => cleaning(job, seen).unwrap_or(Step::End),
         MovePhase::Cancelling => cancelling(job, seen),
@@ -301,7 +308,7 @@ fn cancelling(job: &MoveJob, seen: &Observed) -> Step {
         Some(_) => MovePhase::Failed,
         None => MovePhase::Cancelled,
     };
-    if !job.may_be_retired() && seen.failures >= CLEANUP_FAILURES_MAX {
+    if !job.may_be_retired() && seen.cleans_in_vain() {
         // A server does not answer. What it holds stays on the record, and nobody else waits for it.
         return begin(over);
     }

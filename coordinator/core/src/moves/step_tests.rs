@@ -175,6 +175,13 @@ fn a_host_that_says_nothing_is_given_up_in_minutes() {
     assert!(!gives_up(&seen));
     (0..9).for_each(|_| seen.failed(MoveWork::Index, "silent".to_owned(), 36_000));
     assert!(gives_up(&seen));
+
+    let cancelling = MoveJob { phase: MovePhase::Cancelling, cleanups: [Cleanup::Feed].into(), ..job.clone() };
+    let mut seen = Observed::default();
+    (0..5).for_each(|_| seen.failed(MoveWork::RemoveFeed, "silent".to_owned(), 10_000));
+    assert_eq!(next_step(&cancelling, &seen), Step::Order(Side::Source, MoveWork::RemoveFeed));
+    seen.failed(MoveWork::RemoveFeed, "silent".to_owned(), 10_000);
+    assert!(matches!(next_step(&cancelling, &seen), Step::Record(MovePhase::Cancelled, _)));
 }
 
 #[test]
