@@ -4,15 +4,19 @@ use crate::agents::AgentBoard;
 use crate::credentials::Credentials;
 use crate::raft::CatalogNode;
 use crate::search::Recall;
+use crate::shared_cache::SharedCache;
 use crate::targets::Target;
 use atoll_core::access::{Grant, Touched};
 use atoll_core::catalog::{Catalog, Group};
-use atoll_core::findings::{Known, KnownCopy, KnownGroup, KnownMember, KnownMove, KnownWorker, MissingGraph, findings};
+use atoll_core::findings::{
+    Known, KnownCopy, KnownCut, KnownGroup, KnownMember, KnownMove, KnownWorker, MissingGraph, findings,
+};
+use atoll_core::reach::{Silence, cuts, silence};
 use atoll_core::routing::{RoutingTable, ShardRoute};
 use atoll_proto::agent::{GRAPH_FROM_ROWS, GRAPHS_MAX, NamespaceRows, TableStats};
 use atoll_proto::build::{BuildState, GraphBuild};
 use atoll_proto::finding::Finding;
-use atoll_proto::{CollectionId, CollectionName, GroupId, IndexScope, WorkerId};
+use atoll_proto::{CollectionId, CollectionName, CoordinatorId, GroupId, IndexScope, WorkerId};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -33,6 +37,7 @@ pub struct Findings {
     board: AgentBoard,
     recall: Arc<Recall>,
     credentials: Credentials,
+    shared_cache: Option<SharedCache>,
     lacking: Arc<Mutex<Lacking>>,
     _watching: Arc<AbortOnDropHandle<()>>,
 }
@@ -70,16 +75,44 @@ enum Outlook {
 
 impl Findings {
     /// Starts looking.
-    pub(crate) fn start(node: CatalogNode, board: AgentBoard, recall: Arc<Recall>, credentials: Credentials) -> Self {
+    pub(crate) fn start(
+        node: CatalogNode,
+        board: AgentBoard,
+        recall: Arc<Recall>,
+        credentials: Credentials,
+        shared_cache: Option<SharedCache>,
+    ) -> Self {
         let lacking = Arc::default();
         let watching = watch_data(node.watch(), board.clone(), Arc::clone(&lacking));
         let _watching = Arc::new(AbortOnDropHandle::new(tokio::spawn(watching)));
-        Self { node, board, recall, credentials, lacking, _watching }
+        Self { node, board, recall, credentials, shared_cache, lacking, _watching }
     }
 
     /// All there is to say now, the worst first. `unreached` as in [`Known`].
     pub fn list(&self, unreached: Vec<(String, String)>) -> Vec<Finding> {
         findings(&Known { unreached, ..self.known() })
+    }
+
+    /// Workers that other coordinators hear, and this one does not.
+    pub fn out_of_reach(&self) -> BTreeSet<WorkerId> {
+        // Load balancers ask all the time, and nearly always none is lost.
+        if self.board.reach().lost.is_empty() {
+            return BTreeSet::new();
+        }
+        self.cuts().remove(&self.node.id()).unwrap_or_default()
+    }
+
+    /// Why the catalog's leader can't order this worker about, if that is known.
+    pub fn silence(&self, worker: WorkerId) -> Option<Silence> {
+        // Nothing is known against one that has not been asked yet.
+        let is_up = self.board.is_up(worker) || self.board.record(worker).is_none();
+        silence(worker, is_up, self.node.id(), self.node.cluster_info().leader, &self.cuts())
+    }
+
+    fn cuts(&self) -> BTreeMap<CoordinatorId, BTreeSet<WorkerId>> {
+        let mut reaches = self.node.reach_of_others();
+        reaches.insert(self.node.id(), self.board.reach());
+        cuts(&reaches)
     }
 
     /// What [`findings`] judges, as it is now.
@@ -88,6 +121,15 @@ impl Findings {
         let cluster = self.node.cluster_info();
         let catalog = &view.catalog;
         let down = cluster.coordinators.iter().filter(|coordinator| !coordinator.up);
+        let cuts = self.cuts();
+        let out_of_reach = cuts.get(&self.node.id()).cloned().unwrap_or_default();
+        let cuts = cuts.into_iter().map(|(id, workers)| KnownCut {
+            coordinator: id.0,
+            is_this: id == self.node.id(),
+            leads: cluster.leader == Some(id),
+            workers: workers.iter().filter_map(|id| Some(catalog.workers.get(id)?.name.to_string())).collect(),
+            lacks_a_primary: catalog.groups.values().any(|group| workers.contains(&group.primary)),
+        });
         let workers = catalog.workers.iter().map(|(id, worker)| {
             let status = self.board.status(*id);
             let facts = status.as_ref().and_then(|status| status.facts.as_ref()).unwrap_or(&worker.facts);
@@ -140,15 +182,20 @@ impl Findings {
         let certificates = ends.filter_map(|(setting, at)| Some((setting, at?.saturating_sub(now).as_secs())));
         let rows = |route: &ShardRoute| Some((route.shard.0, self.board.shard_size(catalog, route.shard)?.rows));
         Known {
-            has_leader: cluster.leader.is_some_and(|leader| leader != self.node.id() || self.node.is_able_leader()),
+            has_leader: cluster.leader.is_some(),
             // Without a catalog there is a group to wait for at least.
             groups: (catalog.full_groups().count() as u32, cluster.initial_groups.max(1)),
             placed: (view.shards().len() as u32, cluster.shard_count),
             coordinators_down: down.map(|coordinator| (coordinator.id.0, coordinator.http.clone())).collect(),
+            cuts: cuts.collect(),
             workers: workers.collect(),
             // It takes a try.
             unreached: Vec::new(),
-            replicated: catalog.groups.values().filter_map(|group| self.replicated(catalog, group)).collect(),
+            replicated: catalog
+                .groups
+                .values()
+                .filter_map(|group| self.replicated(catalog, group, &out_of_reach))
+                .collect(),
             unsettled: catalog
                 .unsettled()
                 .map(|(_, collection)| (collection.name.to_string(), collection.state))
@@ -159,12 +206,13 @@ impl Findings {
             copies_behind: copies_behind.collect(),
             moves: moves.collect(),
             certificates: certificates.collect(),
+            shared_cache_failure: self.shared_cache.as_ref().and_then(SharedCache::failure),
             shard_rows: view.shards().iter().filter_map(rows).collect(),
         }
     }
 
     /// What is known of a group that has standbys; none of another one.
-    fn replicated(&self, catalog: &Catalog, group: &Group) -> Option<KnownGroup> {
+    fn replicated(&self, catalog: &Catalog, group: &Group, out_of_reach: &BTreeSet<WorkerId>) -> Option<KnownGroup> {
         let record = group.record.as_ref()?;
         let primary = record.primary.worker;
         let streaming = self.board.lately([&primary]).remove(&primary).map(|seen| seen.report.streaming);
@@ -172,6 +220,7 @@ impl Findings {
         let member = |id: &WorkerId| {
             let in_sync = group.in_sync.contains(id);
             let up = if in_sync { self.board.is_up_in_sync(record, *id) } else { self.board.is_up(*id) };
+            let up = up || out_of_reach.contains(id);
             let member = self.board.status(*id).and_then(|status| status.member.clone());
             let restored = member.is_some_and(|member| member.report.restored);
             let streams = *id == primary || streaming.contains(id);

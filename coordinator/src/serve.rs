@@ -156,12 +156,13 @@ pub async fn serve(config: Config, options: Options, stop: impl Future<Output = 
         () = &mut stop => return Ok(()),
     };
 
-    let (close_internal, closed) = oneshot::channel::<()>();
-    let internal_router = http::internal::router(node.clone(), credentials.cluster.clone());
-    let at_once = Patience { headers, drain: Duration::from_secs(1) };
-    let internal = tokio::spawn(http::serve(internal, internal_router, async { drop(closed.await) }, at_once));
     let freshness = Freshness::new(write::late_by(config.statement_timeout()));
     let board = AgentBoard::start(AgentClient::new(node.client().clone()), node.watch(), freshness.clone());
+    let (close_internal, closed) = oneshot::channel::<()>();
+    let heard = board.clone();
+    let internal_router = http::internal::router(node.clone(), credentials.cluster.clone(), move || heard.reach());
+    let at_once = Patience { headers, drain: Duration::from_secs(1) };
+    let internal = tokio::spawn(http::serve(internal, internal_router, async { drop(closed.await) }, at_once));
     let settler = Settler::start(node.clone(), board.clone());
     let mover = moves::start(node.clone());
     let failover = failover::start(node.clone(), Duration::from_secs(config.failover.stamp_seconds));
@@ -312,9 +313,9 @@ fn app(
     let reads = NextPrimary::new(views.clone(), workers.clone(), Arc::new(Semaphore::new(reads_held)));
     let seal = Seal::new(&credentials.cluster.presented(), node.cluster_id());
     let shared = credentials.shared_cache.clone().map(|server| SharedCache::start(server, seal, metrics.clone()));
-    let cache = AnswerCache::new(&config.cache, shared, freshness.clone(), metrics.clone());
+    let cache = AnswerCache::new(&config.cache, shared.clone(), freshness.clone(), metrics.clone());
     App::new(Parts {
-        findings: Findings::start(node.clone(), board.clone(), recall.clone(), credentials.clone()),
+        findings: Findings::start(node.clone(), board.clone(), recall.clone(), credentials.clone(), shared),
         rebalancer: Rebalancer::new(node.clone(), board.clone()),
         searcher: Searcher::new(views.clone(), workers.clone(), facts, metrics.clone(), recall, cache, reads.clone()),
         writer: Writer::new(

@@ -2,6 +2,7 @@
 
 mod process;
 
+use atoll_proto::chain;
 use prometheus::core::Collector;
 use prometheus::{
     Encoder, GaugeVec, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
@@ -327,7 +328,7 @@ impl Metrics {
         self.open_fds.set(process::open_fds().unwrap_or_default() as i64);
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&self.registry.gather(), &mut text) {
-            tracing::error!(error = &error as &dyn std::error::Error, "metrics could not be written");
+            tracing::error!(error = chain(&error), "metrics could not be written");
         }
         String::from_utf8(text).unwrap_or_default()
     }
@@ -337,12 +338,6 @@ impl Default for Metrics {
     fn default() -> Self {
         Self::new()
     }
-}
-
-/// An error with its causes, for the log.
-pub fn chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// The filter that was asked for, and what is noted of operators with it: only who names `audit` silences that.

@@ -49,6 +49,8 @@ pub enum FindingCode {
     NoLeader,
     /// A coordinator was not reached lately.
     CoordinatorDown,
+    /// A coordinator gets no answer from workers that others hear.
+    CoordinatorCutOff,
     /// Shards wait for groups, or for the catalog.
     NotPlaced,
     /// A worker's agent or server does not answer.
@@ -97,6 +99,8 @@ pub enum FindingCode {
     MoveLeftThings,
     /// A worker's server lacks what moves need.
     CannotMoveShards,
+    /// The coordinator gets no connection that works to the cache that coordinators share.
+    SharedCacheUnused,
 }
 
 /// The word that JSON has for it.

@@ -2,6 +2,7 @@
 
 use crate::certificates::Files;
 use crate::poll;
+use atoll_proto::chain;
 use atoll_trust::{ByScheme, Connector, Names, Pair, Roots, explained};
 use bytes::Bytes;
 use http::{HeaderMap, Method, header};
@@ -240,16 +241,4 @@ impl Answer {
 
 fn shortened(text: &str) -> String {
     text.chars().take(2_000).collect()
-}
-
-/// An error with its causes.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        next = cause.source();
-    }
-    text
 }

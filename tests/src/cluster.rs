@@ -23,6 +23,9 @@ const START_PATIENCE: Duration = Duration::from_secs(240);
 const LEADER_PATIENCE: Duration = Duration::from_secs(20);
 const STOP_PATIENCE: Duration = Duration::from_secs(90);
 const TAIL_LINES: usize = 25;
+/// What an agent says whose turn to register comes while a coordinator is away. That is every few seconds, so a story that takes one away
+/// for a moment passes many times without it.
+const MISSED_A_COORDINATOR: &str = r#""message":"not registered""#;
 
 /// What a cluster is made of.
 #[derive(Debug, Clone)]
@@ -112,6 +115,8 @@ pub struct Cluster {
     root: PathBuf,
     dev: Option<Child>,
     extras: Vec<Extra>,
+    /// The processes of the coordinators that the story began with.
+    first_coordinators: Vec<u32>,
     finished: bool,
     /// Where members that the story starts have control groups of their names.
     control_groups: Option<PathBuf>,
@@ -132,8 +137,16 @@ impl Cluster {
         std::fs::create_dir(&root).unwrap_or_else(|error| panic!("{}: {error}", root.display()));
         // Passable, because PostgreSQL may run as another user.
         std::fs::set_permissions(&root, PermissionsExt::from_mode(0o755)).expect("the folder is ours");
-        let mut cluster =
-            Self { options, ports, root, dev: None, extras: Vec::new(), finished: false, control_groups: None };
+        let mut cluster = Self {
+            options,
+            ports,
+            root,
+            dev: None,
+            extras: Vec::new(),
+            first_coordinators: Vec::new(),
+            finished: false,
+            control_groups: None,
+        };
         if cluster.options.encrypted {
             let (authority, folder) = (Authority::new("cluster"), cluster.certificates());
             authority.certify(&["127.0.0.1"], &folder);
@@ -143,6 +156,7 @@ impl Cluster {
         std::fs::create_dir(&pauses).expect("the folder is ours");
         cluster.options.environment.push(("ATOLL_PAUSE_DIR", pauses.display().to_string()));
         cluster.start_all().await;
+        cluster.first_coordinators = cluster.layout().coordinators.iter().map(|coordinator| coordinator.pid).collect();
         cluster
     }
 
@@ -371,10 +385,14 @@ impl Cluster {
     }
 
     /// Stops everything in an orderly way, looks through the logs and removes the folder. `allowed` are parts of lines at WARN or
-    /// ERROR that the story expects.
+    /// ERROR that the story expects. That agents miss a coordinator which it has ended goes without saying.
     pub async fn finish(mut self, allowed: &[&str]) {
+        let mut allowed = allowed.to_vec();
+        if !self.first_coordinators.iter().all(|pid| processes::runs(*pid)) {
+            allowed.push(MISSED_A_COORDINATOR);
+        }
         // What is logged while everything stops is not looked at, except for panics.
-        let unlisted = logs::unlisted(&self.folder().join("logs"), allowed);
+        let unlisted = logs::unlisted(&self.folder().join("logs"), &allowed);
         for extra in &mut self.extras {
             signal(extra.child.id(), Signal::TERM);
         }

@@ -71,10 +71,11 @@ pub fn panics(folder: &Path) -> Vec<Finding> {
 }
 
 /// What is said, as it should be, of a worker that is killed and comes back, besides the requests that failed for it.
-pub const WORKER_LOSS: [&str; 7] = [
+pub const WORKER_LOSS: [&str; 8] = [
     "the agent does not answer",
     "killing what is left of a server that died",
     "rows and bytes not counted, trying again later",
+    "expired rows not deleted, trying again later",
     "PostgreSQL died, starting it again",
     "desired state not applied",
     "the agent could not apply the desired state; will retry",

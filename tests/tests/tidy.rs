@@ -173,7 +173,7 @@ const MAY_USE: [(&str, &[&str]); 26] = [
     ("dev", &["cli", "raft"]),
     ("error", &["workers"]),
     ("failover", &["agents", "internal_client", "raft", "telemetry"]),
-    ("findings", &["agents", "credentials", "raft", "search", "targets"]),
+    ("findings", &["agents", "credentials", "raft", "search", "shared_cache", "targets"]),
     ("freshness", &[]),
     (
         "http",
@@ -182,6 +182,7 @@ const MAY_USE: [(&str, &[&str]); 26] = [
             "agents",
             "config",
             "error",
+            "failover",
             "findings",
             "internal_client",
             "parsed",

@@ -2,12 +2,14 @@
 
 mod copies;
 mod crowds;
+mod cuts;
 mod groups;
 mod moves;
 mod running_out;
 
 pub use copies::KnownCopy;
 pub use crowds::CrowdedGraph;
+pub use cuts::KnownCut;
 pub use moves::cannot_move;
 
 use atoll_proto::agent::{DiskSpace, MoveFacts, PGVECTOR_MIN};
@@ -37,6 +39,8 @@ pub struct Known {
     pub placed: (u32, u32),
     /// Coordinators that were not reached lately: id and URL.
     pub coordinators_down: Vec<(u64, String)>,
+    /// Coordinators that are cut off from workers, this one too.
+    pub cuts: Vec<KnownCut>,
     /// Every worker.
     pub workers: Vec<KnownWorker>,
     /// Workers that are up by their agents, and to whose servers this coordinator gets no connection: the name, and where and why.
@@ -59,6 +63,8 @@ pub struct Known {
     pub moves: Vec<KnownMove>,
     /// Certificates that this coordinator shows or trusts: the setting, and seconds until the end.
     pub certificates: Vec<(&'static str, u64)>,
+    /// Where the shared cache is and why this coordinator goes on without it; none where it is used, or there is none.
+    pub shared_cache_failure: Option<String>,
 }
 
 /// What is known of a move.
@@ -179,7 +185,12 @@ pub struct BrokenPromise {
 pub fn findings(known: &Known) -> Vec<Finding> {
     let mut found = Vec::new();
     of_the_catalog(known, &mut found);
-    for worker in &known.workers {
+    found.extend(known.cuts.iter().map(cuts::of_a_cut));
+    // They are not down, and what this coordinator last heard of them is old.
+    let is_out_of_sight =
+        |worker: &&KnownWorker| known.cuts.iter().any(|cut| cut.is_this && cut.workers.contains(&worker.name));
+    let (out_of_sight, in_sight): (Vec<_>, Vec<_>) = known.workers.iter().partition(is_out_of_sight);
+    for worker in in_sight {
         of_a_worker(worker, &mut found);
         found.extend(moves::of_a_server(worker));
         found.extend(moves::of_unplaced_rows(worker));
@@ -187,7 +198,9 @@ pub fn findings(known: &Known) -> Vec<Finding> {
         found.extend(running_out::of_a_disk(worker));
     }
     found.extend(known.unreached.iter().map(|(name, why)| of_an_unreached_server(name, why)));
-    for group in &known.replicated {
+    let is_judged =
+        |group: &&KnownGroup| out_of_sight.iter().all(|worker| worker.is_standby || worker.group != group.name);
+    for group in known.replicated.iter().filter(is_judged) {
         groups::of_a_group(group, &mut found);
     }
     of_the_data(known, &mut found);
@@ -198,6 +211,7 @@ pub fn findings(known: &Known) -> Vec<Finding> {
     for (setting, seconds_left) in &known.certificates {
         found.extend(running_out::of_a_certificate(setting, *seconds_left));
     }
+    found.extend(known.shared_cache_failure.as_deref().map(of_an_unused_cache));
     found.sort_by_key(|finding| finding.severity);
     found
 }
@@ -211,6 +225,16 @@ fn of_an_unreached_server(name: &str, why: &str) -> Finding {
         action: "hold the coordinator's postgres.password_file, tls and ca_file against the agent's; see its postgres.advertise_host, \
                  and firewalls. If no coordinator gets there, and it has standbys: atoll group failover --help"
             .to_owned(),
+    }
+}
+
+fn of_an_unused_cache(failure: &str) -> Finding {
+    Finding {
+        severity: Severity::Warning,
+        code: FindingCode::SharedCacheUnused,
+        subject: "shared cache".to_owned(),
+        detail: format!("this coordinator searches without the shared cache at {failure}"),
+        action: "see to that server, or to [cache.shared] of the coordinator; it is tried again by itself".to_owned(),
     }
 }
 
@@ -317,8 +341,8 @@ fn of_a_worker(worker: &KnownWorker, found: &mut Vec<Finding>) {
             code: FindingCode::WorkerDown,
             subject: subject(),
             detail: format!("worker {name} of group {group} is down: {meaning}"),
-            action: "see the logs of its agent and of its PostgreSQL; an agent that starts again starts its server. If both run: is its \
-                     `advertise` its own address?"
+            action: "see the logs of its agent and of its PostgreSQL; an agent that starts again starts its server. If both run, this \
+                     coordinator's log says why it gets no answer: `advertise`, the cluster secret, a certificate"
                 .to_owned(),
         });
     }

@@ -8,6 +8,7 @@
 //! - [`filter`]: a client's conditions, checked and typed.
 //! - [`freshness`]: whether an answer is new enough, out of the cache or of a standby.
 //! - [`members`]: which member of a group answers a read.
+//! - [`reach`]: which coordinators are cut off from workers that others hear.
 //! - [`findings`]: what is wrong or unwise, by what a coordinator knows.
 //! - [`search`]: what to ask of each shard, and how to make one answer of theirs.
 //! - [`loads`]: which namespaces an import adds so much to that their graphs should go meanwhile.
@@ -24,6 +25,7 @@ pub mod freshness;
 pub mod loads;
 pub mod members;
 pub mod moves;
+pub mod reach;
 pub mod rebalance;
 pub mod routing;
 pub mod search;

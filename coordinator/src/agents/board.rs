@@ -9,11 +9,12 @@ use atoll_core::failover::{Lately, serves};
 use atoll_core::findings::CrowdedGraph;
 use atoll_core::freshness::Position;
 use atoll_core::members::is_too_old;
+use atoll_core::reach::Reach;
 use atoll_core::rebalance::ShardSize;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::agent::{AgentStatus, LARGE_NAMESPACE_ROWS, TableStats};
 use atoll_proto::group::{GroupRecord, Lag, MemberSeen, Phase};
-use atoll_proto::{CollectionName, GroupId, Namespace, ShardId, WorkerId};
+use atoll_proto::{CollectionName, GroupId, Namespace, ShardId, WorkerId, chain};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +33,11 @@ const LATELY: Duration = Duration::from_secs(5);
 /// One late answer is no silence: the next is there by then.
 const LATE_MAX: Duration = Duration::from_millis(2_500);
 
+/// Rounds in a row after which an agent counts as heard, or as lost. By then this coordinator knows if another has noticed the same.
+const STEADY_ROUNDS: u32 = 6;
+/// A round that began longer ago tells nothing of who is heard now: this coordinator stood still.
+const ROUND_OLD_AFTER: Duration = Duration::from_secs(3);
+
 /// An agent that has not seen its server for so long does not know how it stands, in milliseconds.
 const SEEN_MS_MAX: u64 = 2_500;
 
@@ -46,6 +52,8 @@ pub struct AgentRecord {
     pub error: Option<Arc<CallError>>,
     /// Whether the log has it that there is none.
     told: bool,
+    /// Rounds in a row in which it answered, or did not, as in the last.
+    rounds: u32,
 }
 
 impl AgentRecord {
@@ -69,6 +77,8 @@ pub struct AgentBoard {
 /// Everything known after a round.
 #[derive(Debug, Default)]
 struct Round {
+    /// When its questions were asked; none before the first.
+    asked_at: Option<Instant>,
     agents: BTreeMap<WorkerId, AgentRecord>,
     /// Tables of shards by the shard's primary; of reference collections (no shard) by the first group's, once it has told.
     tables: BTreeMap<(Option<ShardId>, CollectionName), TableStats>,
@@ -103,6 +113,22 @@ impl AgentBoard {
     pub fn answers(&self, worker: WorkerId) -> bool {
         let Some(record) = self.record(worker) else { return false };
         record.holds() && record.status.is_some_and(|status| status.worker == Some(worker))
+    }
+
+    /// Whose agents have answered for a while, and whose have not.
+    pub fn reach(&self) -> Reach {
+        let mut reach = Reach::default();
+        let round = self.round();
+        for (id, record) in
+            round.agents.iter().filter(|(_, record)| round.is_recent() && record.rounds >= STEADY_ROUNDS)
+        {
+            if record.error.is_some() {
+                reach.lost.insert(*id);
+            } else if record.status.as_ref().is_some_and(|status| status.worker == Some(*id)) {
+                reach.heard.insert(*id);
+            }
+        }
+        reach
     }
 
     /// Whether agent and PostgreSQL answer.
@@ -263,11 +289,12 @@ async fn keep_asking(
         }
         let current = view.borrow_and_update().clone();
         let before = last.read().expect(UNPOISONED).clone();
+        let asked_at = Some(Instant::now());
         let agents = ask_all(&client, &current, &before).await;
         for (group, position) in positions(&agents, &current) {
             freshness.learn(group, position);
         }
-        let round = Round::new(agents, &current, &before);
+        let round = Round { asked_at, ..Round::new(agents, &current, &before) };
         *last.write().expect(UNPOISONED) = Arc::new(round);
     }
 }
@@ -282,27 +309,35 @@ async fn ask_all(client: &AgentClient, view: &RoutingTable, before: &Round) -> B
     let mut agents = BTreeMap::new();
     while let Some((id, name, answer)) = answers.next().await {
         let known = before.agents.get(&id);
+        let as_before = known.filter(|known| before.is_recent() && known.error.is_none() == answer.is_ok());
+        let rounds = as_before.map_or(1, |known| known.rounds.saturating_add(1));
         let record = match answer {
             Ok(status) => {
                 if known.is_some_and(|known| known.told) {
                     tracing::info!(worker = name, "the agent answers again");
                 }
-                AgentRecord { status: Some(status.into()), answered_at: Some(Instant::now()), error: None, told: false }
+                AgentRecord {
+                    status: Some(status.into()),
+                    answered_at: Some(Instant::now()),
+                    error: None,
+                    told: false,
+                    rounds,
+                }
             }
             Err(error) => {
-                let reason = std::error::Error::source(&error).map(ToString::to_string);
                 let is_news = known.is_some_and(|known| is_news(known, &error));
                 if known.is_none() {
                     // Started together with its agent, a coordinator is often the quicker one.
-                    tracing::info!(worker = name, %error, reason, "the agent does not answer yet");
+                    tracing::info!(worker = name, error = chain(&error), "the agent does not answer yet");
                 } else if is_news {
-                    tracing::warn!(worker = name, %error, reason, "the agent does not answer");
+                    tracing::warn!(worker = name, error = chain(&error), "the agent does not answer");
                 }
                 AgentRecord {
                     status: known.and_then(|known| known.status.clone()),
                     answered_at: known.and_then(|known| known.answered_at),
                     error: Some(error.into()),
                     told: is_news || known.is_none_or(|known| known.told),
+                    rounds,
                 }
             }
         };
@@ -328,6 +363,10 @@ fn positions(agents: &BTreeMap<WorkerId, AgentRecord>, view: &RoutingTable) -> V
 }
 
 impl Round {
+    fn is_recent(&self) -> bool {
+        self.asked_at.is_some_and(|at| at.elapsed() < ROUND_OLD_AFTER)
+    }
+
     fn new(agents: BTreeMap<WorkerId, AgentRecord>, view: &RoutingTable, before: &Self) -> Self {
         let mut round = Self { agents, ..Self::default() };
         for group in view.catalog.groups.values() {

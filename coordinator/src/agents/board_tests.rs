@@ -63,7 +63,7 @@ fn record(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> Agent
         member: None,
         disk: None,
     };
-    AgentRecord { status: Some(status.into()), answered_at: Some(Instant::now()), error: None, told: false }
+    AgentRecord { status: Some(status.into()), answered_at: Some(Instant::now()), error: None, told: false, rounds: 1 }
 }
 
 fn board(agents: BTreeMap<WorkerId, AgentRecord>) -> AgentBoard {
@@ -276,4 +276,18 @@ async fn a_row_is_no_larger_for_its_copies_in_graphs() {
     let record = AgentRecord { status, ..before };
     let board = board(WORKERS.into_iter().map(|worker| (worker, record.clone())).collect());
     assert_eq!(board.row_bytes(Some(ShardId(0)), &notes()), Some(2_000));
+}
+
+#[tokio::test]
+async fn only_what_has_been_so_for_a_while_and_still_is_counts_as_heard_or_lost() {
+    let reach = |rounds, ago| {
+        let heard = AgentRecord { rounds, ..record(1, None, true) };
+        let lost = AgentRecord { error: Some(Arc::new(CallError::Deadline { url: String::new() })), ..heard.clone() };
+        let agents = BTreeMap::from([(WORKERS[0], heard), (WORKERS[1], lost)]);
+        let round = Round { agents, asked_at: Instant::now().checked_sub(ago), ..Round::default() };
+        AgentBoard { last: Arc::new(RwLock::new(Arc::new(round))), ..board(BTreeMap::new()) }.reach()
+    };
+    assert_eq!(reach(STEADY_ROUNDS, Duration::ZERO), Reach { heard: [WORKERS[0]].into(), lost: [WORKERS[1]].into() });
+    assert_eq!(reach(STEADY_ROUNDS - 1, Duration::ZERO), Reach::default());
+    assert_eq!(reach(STEADY_ROUNDS, ROUND_OLD_AFTER), Reach::default());
 }

@@ -2,6 +2,7 @@
 
 use super::output::{Output, say};
 use atoll::serve::ServeError;
+use atoll_proto::chain;
 use atoll_proto::problem::{FieldError, ProblemCode, ShardFailure};
 use atoll_trust::{Remedy, TlsFault};
 use serde::Deserialize;
@@ -147,7 +148,7 @@ impl ShownProblem {
 impl CommandError {
     /// All that is to be said of `error`, with its causes: the user sees it once.
     pub(crate) fn failed(error: &dyn Error) -> Self {
-        Self::Failed(format!("{error}{}", causes(error)))
+        Self::Failed(chain(error))
     }
 
     /// Whether the coordinator refused for this reason.
@@ -222,7 +223,7 @@ impl CommandError {
             say(problem.text.trim_end());
             return;
         }
-        say(format_args!("{} {self}{}", output.red("error:"), causes(self)));
+        say(format_args!("{} {}", output.red("error:"), chain(self)));
         for line in self.particulars() {
             say(format_args!("  {line}"));
         }
@@ -278,18 +279,6 @@ impl CommandError {
     }
 }
 
-/// The chain below an error, as `: cause: cause`.
-fn causes(error: &dyn Error) -> String {
-    let mut text = String::new();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        next = cause.source();
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -342,6 +331,6 @@ mod tests {
     fn causes_follow_the_message_once() {
         let source = io::Error::other("disk on fire");
         let error = CommandError::File { doing: "read", path: "x".into(), source };
-        assert_eq!(format!("{error}{}", causes(&error)), "cannot read x: disk on fire");
+        assert_eq!(chain(&error), "cannot read x: disk on fire");
     }
 }

@@ -1,6 +1,7 @@
 //! Drives one group: tells its members the record, remembers what they say, and proposes what the core says is next.
 
 use super::knock::{Knock, knock};
+use super::relay::{ANSWER_WITHIN, relays, tell_through, told};
 use super::seen::Seen;
 use crate::agents::AgentClient;
 use crate::internal_client::CallError;
@@ -8,7 +9,8 @@ use crate::raft::{CatalogNode, ProposeError, Proposed};
 use atoll_core::catalog::{Catalog, Command, Group, Outcome};
 use atoll_core::failover::{Change, Step, next_step};
 use atoll_proto::group::{Disk, GroupRecord, Phase, Report, ToldGroup};
-use atoll_proto::{CatalogVersion, GroupId, WorkerId};
+use atoll_proto::{CatalogVersion, CoordinatorId, GroupId, WorkerId, chain};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -21,8 +23,6 @@ const TELL_SOON: Duration = Duration::from_millis(20);
 const KNOCK_WITHIN: Duration = Duration::from_millis(300);
 /// Between two questions for one.
 const KNOCK_EVERY: Duration = Duration::from_millis(100);
-/// For a member's answer. The next question does not wait for it.
-const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 /// For the catalog to take note.
 const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
 /// Before something is proposed again that was not done.
@@ -32,6 +32,8 @@ const AGAIN_AFTER: Duration = Duration::from_millis(100);
 enum Ended {
     /// A member's answer to what it was told at that time.
     Told(WorkerId, Instant, Result<Report, CallError>),
+    /// The same through another coordinator; none if it gave that one none.
+    Relayed((CoordinatorId, WorkerId), Instant, Option<Report>),
     /// What a server itself gave as a sign of life, when it was asked at that time.
     Knocked(Disk, Instant, Knock),
     /// A change that was proposed.
@@ -47,6 +49,8 @@ struct Driver {
     calls: JoinSet<Ended>,
     /// The record that members were told last, and when.
     told: Option<(CatalogVersion, Instant)>,
+    /// Through whom a member is being told: one call at a time, for most that are asked so are dead.
+    relaying: BTreeSet<(CoordinatorId, WorkerId)>,
     /// Whether the primary is being asked for a sign of life, and when it may be next.
     knocking: bool,
     knock_at: Instant,
@@ -67,6 +71,7 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, s
         seen: Seen::new(now, stamp_every),
         calls: JoinSet::new(),
         told: None,
+        relaying: BTreeSet::new(),
         knocking: false,
         knock_at: now,
         proposing: false,
@@ -87,7 +92,7 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, s
             Some(ended) = driver.calls.join_next() => match ended {
                 Ok(ended) => driver.ended(group, ended),
                 Err(error) => {
-                    tracing::error!(group = %group.name, error = &error as &dyn std::error::Error, "a call met a bug; will begin anew");
+                    tracing::error!(group = %group.name, error = chain(&error), "a call met a bug; will begin anew");
                     return;
                 }
             },
@@ -117,25 +122,28 @@ impl Driver {
             return at + every;
         }
         self.told = Some((record.changed_at, now));
-        let member = |worker: &WorkerId| Some((*worker, catalog.workers.get(worker)?));
-        let servers = record.workers.iter().filter_map(member);
-        let servers = servers.map(|(id, worker)| (id, worker.postgres.clone())).collect();
-        let told = ToldGroup {
-            cluster_id: self.node.cluster_id().to_owned(),
-            worker: record.primary.worker,
-            record: record.clone(),
-            servers,
-            confirmed: self.node.is_confirmed_leader(),
-        };
-        for (id, worker) in record.workers.iter().filter_map(member) {
+        for (id, worker) in record.workers.iter().filter_map(|id| Some((*id, catalog.workers.get(id)?))) {
+            let told = told(&self.node, catalog, record, id);
+            if self.seen.is_unanswering(id) {
+                self.tell_through_others(catalog, &told, now);
+            }
             let (agents, agent_url) = (self.agents.clone(), worker.agent_url.clone());
-            let told = ToldGroup { worker: id, ..told.clone() };
             self.calls.spawn(async move {
                 let answer = agents.put_group(&agent_url, &told, now + ANSWER_WITHIN).await;
                 Ended::Told(id, now, answer)
             });
         }
         now + every
+    }
+
+    fn tell_through_others(&mut self, catalog: &Catalog, told: &ToldGroup, now: Instant) {
+        for (relay, through) in relays(&self.node, catalog) {
+            let way = (relay, told.worker);
+            if self.relaying.insert(way) {
+                let report = tell_through(self.node.clone(), through, told.clone());
+                self.calls.spawn(async move { Ended::Relayed(way, now, report.await) });
+            }
+        }
     }
 
     /// Asks the primary itself for a sign of life, while it is missed; gives when it is next.
@@ -172,8 +180,15 @@ impl Driver {
             }
             Ended::Told(worker, _, Err(error)) => {
                 if self.seen.note_silence(worker) {
-                    let reason = std::error::Error::source(&error).map(ToString::to_string);
-                    tracing::info!(group = %group.name, %worker, %error, reason, "a member does not say how it is; will retry");
+                    tracing::info!(group = %group.name, %worker, error = chain(&error), "a member does not say how it is; will retry");
+                    // Others are asked at once: where this leader's network refuses, it would soon take the primary for dead.
+                    self.told = None;
+                }
+            }
+            Ended::Relayed(way @ (_, worker), at, report) => {
+                self.relaying.remove(&way);
+                if report.is_some_and(|report| self.seen.note_relayed(worker, report, at)) {
+                    tracing::info!(group = %group.name, %worker, "a member is heard through another coordinator");
                 }
             }
             Ended::Knocked(disk, at, knocked) => {

@@ -2,14 +2,17 @@
 //! answer how they are; when something follows from that, the record changes. `docs/failover.md` is the protocol.
 //!
 //! - [`start`] drives every group that has a record, on the leader.
+//! - [`relay()`] passes the record on, on the others, to a member that the leader does not reach.
 //! - [`Gaps`] counts on every coordinator how often and for how long groups had no primary.
 
 mod driver;
 mod gaps;
 mod knock;
+mod relay;
 mod seen;
 
 pub use gaps::Gaps;
+pub use relay::{RELAY_PATH, others_hear, relay};
 
 use crate::agents::AgentClient;
 use crate::raft::{CatalogNode, Drivers};

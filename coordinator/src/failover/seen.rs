@@ -23,8 +23,9 @@ const MISSED_AFTER: Duration = Duration::from_millis(300);
 #[derive(Debug)]
 pub(super) struct Seen {
     heard: BTreeMap<WorkerId, Said>,
-    /// Who gave no answer when asked last.
+    /// Who gave the leader itself no answer when asked last, and who of these has been heard through other coordinators since.
     unanswering: BTreeSet<WorkerId>,
+    heard_by_relay: BTreeSet<WorkerId>,
     /// Since when this leader has listened without a break.
     listens_since: Instant,
     looked_at: Instant,
@@ -62,6 +63,7 @@ impl Seen {
         Self {
             heard: BTreeMap::new(),
             unanswering: BTreeSet::new(),
+            heard_by_relay: BTreeSet::new(),
             listens_since: now,
             looked_at: now,
             record: None,
@@ -81,6 +83,17 @@ impl Seen {
     /// A worker's answer to a question that was sent at `at`. Answers may overtake each other.
     pub(super) fn note(&mut self, worker: WorkerId, report: Report, at: Instant) {
         self.unanswering.remove(&worker);
+        self.heard_by_relay.remove(&worker);
+        self.keep(worker, report, at);
+    }
+
+    /// The same through another coordinator. Says whether it is news that the worker is heard only so.
+    pub(super) fn note_relayed(&mut self, worker: WorkerId, report: Report, at: Instant) -> bool {
+        self.keep(worker, report, at);
+        self.unanswering.contains(&worker) && self.heard_by_relay.insert(worker)
+    }
+
+    fn keep(&mut self, worker: WorkerId, report: Report, at: Instant) {
         if self.heard.get(&worker).is_none_or(|before| before.at <= at) {
             let seen_at = at.checked_sub(Duration::from_millis(report.age_ms)).unwrap_or(at);
             self.heard.insert(worker, Said { report, at, seen_at });
@@ -92,9 +105,17 @@ impl Seen {
         self.unanswering.insert(worker)
     }
 
+    /// Whether a worker gave the leader itself no answer when it was asked last.
+    pub(super) fn is_unanswering(&self, worker: WorkerId) -> bool {
+        self.unanswering.contains(&worker)
+    }
+
     /// Whether the primary itself should be asked: its agent does not answer or has not seen it for a moment, or no standby has a
-    /// connection to it.
+    /// connection to it. Not where only others reach it: the answer would tell of this leader's network.
     pub(super) fn misses(&self, record: &GroupRecord, now: Instant) -> bool {
+        if self.heard_by_relay.contains(&record.primary.worker) {
+            return false;
+        }
         let primary = self.heard.get(&record.primary.worker);
         let (cut, standbys) = self.standbys(record, now);
         let is_old = |said: &Said| now.saturating_duration_since(said.seen_at) >= MISSED_AFTER;

@@ -232,3 +232,20 @@ fn stamps_are_due_once_in_a_while_and_no_news() {
     leader.record = GroupRecord { changed_at: CatalogVersion(7), ..leader.record };
     assert!(leader.seen.look(&leader.record, leader.at(120_200)));
 }
+
+#[test]
+fn what_a_leader_s_own_network_says_is_not_held_against_a_primary_that_others_reach() {
+    let mut leader = Leader::new();
+    let serves = says(1, Server::Primary, &[2, 3]);
+    leader.hears(0, serves.clone());
+    leader.looks(0);
+    assert!(leader.seen.note_silence(WorkerId(1)));
+    leader.seen.knocked(disk(1), Knock::Refused, leader.at(100));
+    assert!(leader.seen.note_relayed(WorkerId(1), serves.clone(), leader.at(100)));
+    assert!(!leader.seen.note_relayed(WorkerId(1), serves.clone(), leader.at(300)), "it is no news");
+    assert!(leader.seen.is_unanswering(WorkerId(1)), "others are asked again");
+    assert_eq!(suspicion(&leader.listens(300, 600).evidence), None);
+
+    leader.hears(900, serves);
+    assert!(leader.seen.misses(&leader.record, leader.at(1_300)), "it is asked itself again");
+}

@@ -122,7 +122,7 @@ async fn wait(app: &App, id: CollectionId, changed_at: CatalogVersion, deadline:
             Err(Problem::new(ProblemCode::ShardUnavailable, detail).into())
         }
         SettleWait::NotNoted => {
-            let detail = "the change was carried out, but the catalog has not noted it yet; send it again to wait";
+            let detail = "the change was carried out, but the catalog has not noted it yet; send it again to wait. If it stays so, the leader is missing or does not reach the workers: atoll doctor";
             Err(Problem::new(ProblemCode::NoLeader, detail).into())
         }
     }

@@ -8,6 +8,7 @@ use super::record::proposed;
 use super::state::App;
 use super::terms::Terms;
 use super::uri::InPath;
+use crate::failover::others_hear;
 use atoll_core::catalog::{Catalog, Command, Group, Outcome};
 use atoll_core::failover::{BEHIND_BYTES_MAX, Change, NotByHand, acceptance, switchover};
 use atoll_proto::admin::{AcceptLoss, GroupInfo, SwitchOver};
@@ -29,6 +30,9 @@ pub(super) async fn failover(
 ) -> Answer<Json<GroupInfo>> {
     let of = Replicated::named(&app, &name)?;
     let to = body.value.to.map(|to| of.worker(&to, "/to")).transpose()?;
+    if !app.findings.out_of_reach().is_disjoint(&of.record.workers) {
+        return Err(of.cut_off("ask one of those"));
+    }
     let lately = app.board.lately(&of.record.workers);
     let change = switchover(&of.record, &lately, to).map_err(|refused| of.refused(refused, "/to"))?;
     of.carry_out(&app, change, terms).await
@@ -50,8 +54,12 @@ pub(super) async fn accept_loss(
         return Err(of.for_the_leader(&app));
     }
     let lately = app.board.lately(&of.record.workers);
-    let agents = of.record.workers.iter().copied().filter(|worker| app.board.answers(*worker)).collect();
-    let change = acceptance(&of.record, &lately, &agents, survivor);
+    let (agents, silent): (Vec<_>, Vec<_>) = of.record.workers.iter().partition(|worker| app.board.answers(**worker));
+    // Asked now: through others the group may go on acknowledging writes that the survivor lacks.
+    if others_hear(&app.node, &of.catalog, &of.record, &silent).await {
+        return Err(of.cut_off("they are not lost; if it stays so, stop this one, and another leads"));
+    }
+    let change = acceptance(&of.record, &lately, &agents.into_iter().collect(), survivor);
     let change = change.map_err(|refused| of.refused(refused, "/survivor"))?;
     of.carry_out(&app, change, terms).await
 }
@@ -93,6 +101,11 @@ impl Replicated {
 
     fn name_of(&self, worker: WorkerId) -> String {
         self.catalog.workers.get(&worker).map_or_else(|| worker.to_string(), |worker| worker.name.to_string())
+    }
+
+    fn cut_off(&self, action: &str) -> ApiError {
+        let detail = format!("other coordinators hear workers of group {} that this one does not: {action}", self.name);
+        Problem::new(ProblemCode::ShardUnavailable, detail).into()
     }
 
     /// One that is cut off from workers would take them for lost: whoever decides about them anyway is to say so.

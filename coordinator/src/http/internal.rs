@@ -1,16 +1,18 @@
-//! The internal listener: Raft's messages, coordinators that join and leave, agents that register, the way back where all admin keys are
+//! The internal listener: Raft's messages, coordinators that join and leave, agents that register, records for members that the leader does not reach, the way back where all admin keys are
 //! lost. Every route asks for the cluster secret.
 
 use super::middleware::around_internal;
 use super::problem::{ApiError, refusal_problem};
 use super::{audit, keys};
 use crate::agents::AgentClient;
+use crate::failover::{self, RELAY_PATH};
 use crate::internal_client::{BODY_BYTES_MAX, FORWARDED_HEADER};
 use crate::raft::{
-    APPEND_PATH, CatalogNode, ForwardedCommand, HEALTH_PATH, Hop, PROPOSE_PATH, REMOVE_PATH, RemoveCoordinator,
+    APPEND_PATH, Alive, CatalogNode, ForwardedCommand, HEALTH_PATH, Hop, PROPOSE_PATH, REMOVE_PATH, RemoveCoordinator,
     SNAPSHOT_PATH, VOTE_PATH,
 };
 use atoll_core::catalog::{Catalog, Command, Outcome, Refusal};
+use atoll_core::reach::Reach;
 use atoll_proto::agent::{PostgresAddress, REGISTER_PATH, RegisterWorker, Registered, Registering};
 use atoll_proto::join::{JOIN_PATH, JoinCluster, JoinReady, READY_PATH};
 use atoll_proto::key::RECOVER_PATH;
@@ -23,7 +25,7 @@ use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{get, post, put};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
@@ -38,8 +40,12 @@ const RECOVER_WITHIN: Duration = Duration::from_secs(5);
 /// For a coordinator to become a member: the catalog has to be carried over to it first. Below what a newcomer waits.
 const MEMBERSHIP_WITHIN: Duration = Duration::from_secs(25);
 
-/// The routes of the internal listener.
-pub fn router(node: CatalogNode, secret: ClusterSecret) -> Router {
+/// The routes of the internal listener. `reach` tells which workers this coordinator hears.
+pub fn router(
+    node: CatalogNode,
+    secret: ClusterSecret,
+    reach: impl Fn() -> Reach + Clone + Send + Sync + 'static,
+) -> Router {
     Router::new()
         .route(APPEND_PATH, post(append))
         .route(VOTE_PATH, post(vote))
@@ -49,8 +55,9 @@ pub fn router(node: CatalogNode, secret: ClusterSecret) -> Router {
         .route(READY_PATH, post(ready))
         .route(REMOVE_PATH, post(remove))
         .route(REGISTER_PATH, post(register))
+        .route(RELAY_PATH, put(relay))
         .route(RECOVER_PATH, post(recover_key))
-        .route(HEALTH_PATH, get(health))
+        .route(HEALTH_PATH, get(move |State(node)| std::future::ready(health(&node, reach()))))
         .fallback(no_such_route)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn_with_state(secret, require_secret))
@@ -107,6 +114,10 @@ async fn remove(State(node): State<CatalogNode>, headers: HeaderMap, body: Bytes
     Ok(json_response(json(&node.remove_coordinator(id, hop(&headers), Instant::now() + MEMBERSHIP_WITHIN).await?)))
 }
 
+async fn relay(State(node): State<CatalogNode>, body: Bytes) -> Answer {
+    Ok(json_response(json(&failover::relay(&node, &parsed(&body)?).await)))
+}
+
 /// Noted whatever becomes of it: who keeps an eye on keys has to hear of one that no key allowed.
 async fn recover_key(State(node): State<CatalogNode>, body: Bytes) -> Answer {
     // A task of its own: the catalog takes the key also if who asked goes away.
@@ -122,8 +133,8 @@ async fn recover_key(State(node): State<CatalogNode>, body: Bytes) -> Answer {
     recovering.await.expect("it neither panics nor is cancelled")
 }
 
-async fn health(State(node): State<CatalogNode>) -> Response {
-    json_response(json(&node.alive()))
+fn health(node: &CatalogNode, reach: Reach) -> Response {
+    json_response(json(&Alive { reach, ..node.alive() }))
 }
 
 async fn register(State(node): State<CatalogNode>, body: Bytes) -> Answer {

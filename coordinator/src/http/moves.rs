@@ -10,6 +10,7 @@ use crate::rebalance::acknowledges;
 use atoll_core::catalog::{Catalog, Command, Group, Outcome, Refusal};
 use atoll_core::findings::cannot_move;
 use atoll_core::moves::MoveJob;
+use atoll_core::reach::Silence;
 use atoll_core::rebalance::ShardSize;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::agent::MoveFacts;
@@ -117,6 +118,16 @@ fn info_of(app: &App, id: MoveId) -> Result<MoveInfo, ApiError> {
     }
 }
 
+/// Why a group's primary gets no orders, if it does not.
+fn silent(app: &App, catalog: &Catalog, group: GroupId) -> Option<String> {
+    let primary = catalog.groups.get(&group)?.primary;
+    let name = &catalog.workers.get(&primary)?.name;
+    Some(match app.findings.silence(primary)? {
+        Silence::Down => format!("worker {name} does not answer (atoll doctor)"),
+        Silence::LeaderCutOff(id) => format!("coordinator {id} leads, and does not hear worker {name} (atoll doctor)"),
+    })
+}
+
 /// The record, and what the two agents said last.
 pub(super) fn info(app: &App, view: &RoutingTable, id: MoveId, job: &MoveJob) -> MoveInfo {
     let seen = |group: GroupId| -> Option<MoveSeen> {
@@ -126,7 +137,9 @@ pub(super) fn info(app: &App, view: &RoutingTable, id: MoveId, job: &MoveJob) ->
     let size = ShardSize::copied(&view.catalog, |collection| app.board.size(Some(job.shard), collection));
     let ShardSize { rows, bytes } = size.unwrap_or_default();
     let (source, target) = (seen(job.from), seen(job.to));
-    let told = |seen: &Option<MoveSeen>| seen.as_ref()?.waits.clone();
+    // What a silent agent said last is old.
+    let told =
+        |group, seen: &Option<MoveSeen>| silent(app, &view.catalog, group).or_else(|| seen.as_ref()?.waits.clone());
     let waits = match job.phase {
         MovePhase::Planned => view.catalog.planned_waits(id),
         MovePhase::Preparing
@@ -137,9 +150,9 @@ pub(super) fn info(app: &App, view: &RoutingTable, id: MoveId, job: &MoveJob) ->
         | MovePhase::Fencing
         | MovePhase::Switching
         | MovePhase::Cleaning
-        | MovePhase::Cancelling => told(&source)
+        | MovePhase::Cancelling => told(job.from, &source)
             .into_iter()
-            .chain(told(&target))
+            .chain(told(job.to, &target))
             .reduce(|one, other| format!("{one}; and on the target: {other}")),
         MovePhase::Cancelled | MovePhase::Failed | MovePhase::Done => None,
     };

@@ -21,13 +21,13 @@ pub(super) async fn healthz() -> &'static str {
     "ok\n"
 }
 
-/// Whether requests will be served: a view of the catalog, shards placed, a member of every group in reach, and a first connection to PostgreSQL.
+/// Whether requests will be served: a view of the catalog, shards placed, a member of every group in reach, no primary that only others reach, and a first connection to PostgreSQL.
 #[utoipa::path(get, path = "/readyz", tag = "service",
     responses((status = 200, body = Readiness), (status = 503, description = "Not yet, or not any more", body = Readiness)))]
 pub(super) async fn readyz(State(app): State<App>) -> Response {
     let mut reasons = not_ready_because(&app);
     // With a wrong password or authority it would take its share of the requests, and fail them all.
-    if reasons.is_empty() && !app.workers.have_connected(&app.node.view().primaries()).await {
+    if reasons.is_empty() && !app.workers.have_connected(&app.node.view()).await {
         reasons.push("it gets no connection to a worker's PostgreSQL: `atoll doctor` tells why".to_owned());
     }
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -50,8 +50,11 @@ fn not_ready_because(app: &App) -> Vec<String> {
     if !app.node.has_caught_up() {
         reasons.push("the catalog's leader has not been heard of yet".to_owned());
     }
+    let out_of_reach = app.findings.out_of_reach();
     for group in view.catalog.groups.values() {
-        if !group.members.iter().any(|member| app.board.was_up_lately(*member)) {
+        if out_of_reach.contains(&group.primary) {
+            reasons.push(format!("other coordinators hear the primary of group {}, and this one does not", group.name));
+        } else if !group.members.iter().any(|member| app.board.was_up_lately(*member)) {
             reasons.push(format!("no worker of group {} answers", group.name));
         }
     }

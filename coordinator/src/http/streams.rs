@@ -14,7 +14,7 @@ use crate::write::{ImportState, LinesOf};
 use atoll_core::freshness::SessionToken;
 use atoll_proto::entry::{Entry, ImportProgress, NewEntry};
 use atoll_proto::problem::{Problem, ProblemCode};
-use atoll_proto::{CollectionName, Namespace, StoredMetadata, Vector};
+use atoll_proto::{CollectionName, Namespace, StoredMetadata, Vector, chain};
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Extensions, HeaderMap, Version, header};
@@ -122,7 +122,7 @@ impl Import {
             let problem = error.problem();
             // Bad input is the client's to mend: it is told, the operator need not be.
             if problem.status >= 500 {
-                tracing::warn!(error = &error as &dyn std::error::Error, written = state.written, "import ended early");
+                tracing::warn!(error = chain(&error), written = state.written, "import ended early");
             }
             report.problem = Some(problem);
         }
@@ -225,7 +225,7 @@ pub(super) async fn send_all<T, L: Serialize>(
             },
         }
     };
-    tracing::warn!(error = &failed as &dyn std::error::Error, "export ended early");
+    tracing::warn!(error = chain(&failed), "export ended early");
     lines.end_with(&serde_json::json!({ "problem": failed.problem() }));
 }
 

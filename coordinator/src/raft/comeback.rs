@@ -102,7 +102,7 @@ mod tests {
 
     fn leader(term: u64, confirmed: &[(u64, u64)]) -> Alive {
         let confirmed = confirmed.iter().map(|(id, last)| (CoordinatorId(*id), *last)).collect();
-        Alive { cluster_id: "c".to_owned(), id: CoordinatorId(1), term, confirmed }
+        Alive { term, confirmed, ..Alive::bare("c", CoordinatorId(1)) }
     }
 
     #[test]

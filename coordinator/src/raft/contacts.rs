@@ -1,15 +1,16 @@
 //! Which of the other coordinators answer: each asks each, every second. For people to see; nothing is decided by it but whether a coordinator
-//! may come back, go, or begin to vote.
+//! may come back, go, or begin to vote, and who is cut off from workers.
 
 use super::node::CatalogNode;
 use crate::internal_client::{CallError, InternalClient};
+use atoll_core::reach::Reach;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::CoordinatorId;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -36,6 +37,16 @@ pub struct Alive {
     /// If it leads: the last log entry that each coordinator has confirmed to it, 0 for none. Else empty.
     #[serde(default)]
     pub confirmed: BTreeMap<CoordinatorId, u64>,
+    /// Which workers it hears. Raft knows nothing of that: who answers adds it.
+    #[serde(default)]
+    pub reach: Reach,
+}
+
+impl Alive {
+    /// Of one that has no more to say than who it is.
+    pub(super) fn bare(cluster_id: &str, id: CoordinatorId) -> Self {
+        Self { cluster_id: cluster_id.to_owned(), id, term: 0, confirmed: BTreeMap::new(), reach: Reach::default() }
+    }
 }
 
 impl CatalogNode {
@@ -49,21 +60,26 @@ impl CatalogNode {
             let members = replicated.into_iter();
             confirmed.extend(members.map(|(id, last)| (CoordinatorId(id), last.map_or(0, |last| last.index))));
         }
-        Alive { cluster_id: self.cluster_id().to_owned(), id: self.id(), term: metrics.current_term, confirmed }
+        Alive { term: metrics.current_term, confirmed, ..Alive::bare(self.cluster_id(), self.id()) }
+    }
+
+    /// Which workers the others hear, of those that answered a moment ago.
+    pub fn reach_of_others(&self) -> BTreeMap<CoordinatorId, Reach> {
+        self.shared().contacts.up.read().expect(UNPOISONED).clone()
     }
 }
 
-/// Coordinators that answered in the last round.
+/// Coordinators that answered in the last round, and which workers they hear.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Contacts {
-    up: Arc<RwLock<BTreeSet<CoordinatorId>>>,
+    up: Arc<RwLock<BTreeMap<CoordinatorId, Reach>>>,
 }
 
 const UNPOISONED: &str = "no holder of this lock panics";
 
 impl Contacts {
     pub(super) fn is_up(&self, id: CoordinatorId) -> bool {
-        self.up.read().expect(UNPOISONED).contains(&id)
+        self.up.read().expect(UNPOISONED).contains_key(&id)
     }
 
     /// Asks the others for ever.
@@ -80,7 +96,7 @@ impl Contacts {
             let catalog = view.borrow().catalog.clone();
             let others = catalog.coordinators.iter().map(|(id, coordinator)| (*id, coordinator.internal.clone()));
             let answers = who_answers(&client, &this, others.collect()).await;
-            let up = answers.iter().map(|other| other.id).collect();
+            let up = answers.into_iter().map(|other| (other.id, other.reach)).collect();
             *self.up.write().expect(UNPOISONED) = up;
         }
     }

@@ -2,6 +2,7 @@
 
 use super::CatalogNode;
 use atoll_core::catalog::Catalog;
+use atoll_proto::chain;
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::time::Duration;
@@ -61,7 +62,7 @@ where
                 let task = match &done {
                     Ok((task, ())) => *task,
                     Err(error) => {
-                        tracing::error!(error = error as &dyn std::error::Error, "a driver met a bug; will retry");
+                        tracing::error!(error = chain(error), "a driver met a bug; will retry");
                         error.id()
                     }
                 };

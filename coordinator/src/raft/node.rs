@@ -150,7 +150,7 @@ impl CatalogNode {
         });
         ClusterInfo {
             cluster_id: cluster.map(|cluster| cluster.id.clone()),
-            leader: metrics.current_leader.map(CoordinatorId),
+            leader: metrics.current_leader.map(CoordinatorId).filter(|id| *id != self.id() || self.is_able_leader()),
             term: metrics.current_term,
             applied_index: *self.shared.applied.index.borrow(),
             catalog_version: view.version,

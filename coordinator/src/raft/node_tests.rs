@@ -9,11 +9,10 @@ use super::{
     APPEND_PATH, Alive, CatalogNode, FirstStart, ForwardedCommand, HEALTH_PATH, Hop, MembershipError, PROPOSE_PATH,
     ProposeError, REMOVE_PATH, RaftSettings, VOTE_PATH,
 };
-use crate::telemetry::chain;
 use atoll_core::catalog::{Command, CommandEnvelope, FORMAT, testing};
-use atoll_proto::CoordinatorId;
 use atoll_proto::join::JoinCluster;
 use atoll_proto::problem::{Problem, ProblemCode};
+use atoll_proto::{CoordinatorId, chain};
 use atoll_trust::ClusterSecret;
 use axum::Router;
 use axum::http::StatusCode;
@@ -73,7 +72,7 @@ fn takes_entries() -> Router {
 
 /// Answers also that it is there, as coordinator `id`.
 fn is_there(id: CoordinatorId) -> Router {
-    let alive = Alive { cluster_id: "c".to_owned(), id, term: 0, confirmed: BTreeMap::new() };
+    let alive = Alive::bare("c", id);
     let alive = serde_json::to_string(&alive).unwrap();
     takes_entries().route(HEALTH_PATH, get(move || async move { alive }))
 }

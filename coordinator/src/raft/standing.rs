@@ -4,8 +4,8 @@
 use super::contacts::{Alive, HEALTH_PATH};
 use super::types::RaftMetrics;
 use crate::internal_client::{CallError, InternalClient};
-use crate::telemetry::chain;
 use atoll_core::routing::RoutingTable;
+use atoll_proto::chain;
 use atoll_proto::join::{JoinReady, READY_PATH};
 use atoll_proto::problem::ProblemCode;
 use openraft::ServerState;

@@ -16,11 +16,10 @@ use super::standing::Standing;
 use super::state_machine::StateMachine;
 use super::types::{Raft, RaftMember, RaftMetrics, StorageError};
 use crate::internal_client::{CallError, InternalClient};
-use crate::telemetry::chain;
 use atoll_core::catalog::{Command, Outcome, Refusal};
-use atoll_proto::CoordinatorId;
 use atoll_proto::join::{JOIN_PATH, JoinCluster, Joined};
 use atoll_proto::problem::ProblemCode;
+use atoll_proto::{CoordinatorId, chain};
 use atoll_trust::{ClusterSecret, Kept, PeerTls};
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Config, ServerState, SnapshotPolicy};
@@ -221,7 +220,7 @@ impl CatalogNode {
             }
         };
         let id = identity.id;
-        let this = Alive { cluster_id: identity.cluster_id.clone(), id, term: 0, confirmed: BTreeMap::new() };
+        let this = Alive::bare(&identity.cluster_id, id);
         if let Some(patience) = alone_after {
             tracing::info!(seconds = patience.as_secs(), "looking for the other coordinators before going on alone");
             if let Some(other) = first_there(&client, id, on_disk.members, patience).await {

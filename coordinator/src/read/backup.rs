@@ -14,7 +14,7 @@ use atoll_core::catalog::Catalog;
 use atoll_proto::backup::{BackupEnd, BackupHead, BackupMark, FORMAT, SavedCollection};
 use atoll_proto::collection::CollectionState;
 use atoll_proto::entry::Entry;
-use atoll_proto::{CollectionId, CollectionName, WorkerId};
+use atoll_proto::{CollectionId, CollectionName, WorkerId, chain};
 use futures::future::try_join_all;
 use jiff::Timestamp;
 use std::collections::BTreeMap;
@@ -142,7 +142,7 @@ impl Moments {
         for snapshot in self.snapshots.into_values() {
             if let Err(error) = snapshot.end().await {
                 // All of it was read.
-                tracing::warn!(error = &error as &dyn std::error::Error, "the moment of a backup was not let go");
+                tracing::warn!(error = chain(&error), "the moment of a backup was not let go");
             }
         }
         tell(BackupMark::End(BackupEnd { entries })).await

@@ -15,7 +15,7 @@ use atoll_core::filter;
 use atoll_core::freshness::SessionToken;
 use atoll_core::routing::ShardRoute;
 use atoll_proto::entry::{CountEntries, Entry, EntryId, EntryPage, GetEntries, ListEntries, ListOrder};
-use atoll_proto::{CollectionName, Namespace, ShardId, limits};
+use atoll_proto::{CollectionName, Namespace, ShardId, chain, limits};
 pub use backup::Saved;
 pub use cursor::CursorKey;
 pub use export::Streamed;
@@ -188,7 +188,7 @@ impl Reader {
         let count = match self.count_in(&target, namespace, None, &terms).await {
             Ok(count) => Some(count),
             Err(error) => {
-                tracing::debug!(error = &error as &dyn std::error::Error, "a namespace was not counted");
+                tracing::debug!(error = chain(&error), "a namespace was not counted");
                 None
             }
         };

@@ -21,7 +21,7 @@ use atoll_proto::explain::{
     WarningCode,
 };
 use atoll_proto::search::SearchAnswer;
-use atoll_proto::{CollectionName, IndexScope, Namespace};
+use atoll_proto::{CollectionName, IndexScope, Namespace, chain};
 use futures::future::join_all;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -96,7 +96,7 @@ impl Searcher {
                     shard.pg_plan = Some(plan);
                 }
                 Err(error) => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, shard = %shard.shard, "no plan of a server");
+                    tracing::warn!(error = chain(&error), shard = %shard.shard, "no plan of a server");
                     let detail = format!("worker {} gave no plan: {}", shard.worker, error.reason());
                     let (code, shards) = (WarningCode::PlanMissing, vec![shard.shard]);
                     explanation.warnings.push(SearchWarning { code, shards, detail });

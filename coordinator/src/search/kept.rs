@@ -7,7 +7,7 @@
 
 use crate::targets::{Place, Target};
 use crate::workers::ShardError;
-use atoll_proto::CatalogVersion;
+use atoll_proto::{CatalogVersion, chain};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -95,7 +95,7 @@ impl<T: Send + Sync + 'static> Kept<T> {
             match making.await {
                 Ok(made) => kept.hold(&table, made),
                 Err(error) => {
-                    let error = &error as &dyn std::error::Error;
+                    let error = chain(&error);
                     tracing::debug!(error, table = table.1, what = kept.rule.name, "not made, trying again later");
                     kept.fail(&table);
                 }

@@ -10,7 +10,7 @@ use crate::workers::{Logged, ShardError, Watch, WorkerPool, position};
 use atoll_core::freshness::{Position, SessionToken, Shown, Wanted};
 use atoll_core::members::{Hedges, in_order};
 use atoll_proto::search::Consistency;
-use atoll_proto::{CatalogVersion, Lsn};
+use atoll_proto::{CatalogVersion, Lsn, chain};
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -257,7 +257,7 @@ impl<'a> Members<'a> {
             let Logged { value, log } = match read(place.clone(), Watch::Around).await {
                 Ok(logged) => logged,
                 Err(error) => {
-                    tracing::debug!(error = &error as &dyn std::error::Error, "a standby did not answer a session");
+                    tracing::debug!(error = chain(&error), "a standby did not answer a session");
                     if is_in_trouble(&error) {
                         asked.failed();
                     }

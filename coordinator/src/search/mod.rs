@@ -36,7 +36,7 @@ use atoll_proto::problem::ShardFailure;
 use atoll_proto::search::{
     CachePolicy, Coverage, Hit, PlanSummary, SearchAnswer, SearchRequest, ShardCoverage, Strategies, Timings,
 };
-use atoll_proto::{CollectionName, Namespace, ShardId, Vector, WorkerId};
+use atoll_proto::{CollectionName, Namespace, ShardId, Vector, WorkerId, chain};
 pub use cache::{AnswerCache, CacheSettings};
 use explain::Explained;
 use fanout::{FanOut, ShardAnswer};
@@ -342,7 +342,7 @@ impl Searcher {
         let failed = accept_missing_shards(search, &fan_out, failed.into_iter().chain(not_fetched).collect())?;
         let failures = failed.iter().map(|(place, error)| {
             let failure = fan_out.failure(*place, error);
-            let cause = error as &dyn std::error::Error;
+            let cause = chain(error);
             tracing::warn!(error = cause, shard = %failure.shard, "a search goes on without a shard");
             failure
         });

@@ -7,7 +7,7 @@ use crate::raft::{CatalogNode, UNHEARD_MAX};
 use atoll_core::catalog::{Catalog, Command, Outcome, Placement};
 use atoll_proto::agent::{Applied, DesiredState};
 use atoll_proto::problem::ProblemCode;
-use atoll_proto::{CatalogVersion, GroupId, ShardId, WorkerId};
+use atoll_proto::{CatalogVersion, GroupId, ShardId, WorkerId, chain};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 use tokio::task::{self, JoinError, JoinSet};
@@ -169,11 +169,7 @@ impl Term {
             }
             Err(error) => {
                 let worker = self.telling.remove(&error.id());
-                tracing::error!(
-                    ?worker,
-                    error = &error as &dyn std::error::Error,
-                    "telling an agent met a bug; will retry"
-                );
+                tracing::error!(?worker, error = chain(&error), "telling an agent met a bug; will retry");
             }
         }
     }
@@ -185,11 +181,10 @@ impl Term {
                 self.answers.insert(worker, (applied.catalog_version, Instant::now()));
             }
             Err(error) => {
-                let reason = std::error::Error::source(&error).map(ToString::to_string);
                 if is_not_ready(&error) {
-                    tracing::debug!(%group, %error, reason, "the agent does not take the desired state now; will retry");
+                    tracing::debug!(%group, error = chain(&error), "the agent does not take the desired state now; will retry");
                 } else if self.failing.insert(worker) {
-                    tracing::warn!(%group, %error, reason, "the agent could not apply the desired state; will retry");
+                    tracing::warn!(%group, error = chain(&error), "the agent could not apply the desired state; will retry");
                 }
             }
         }

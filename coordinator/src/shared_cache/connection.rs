@@ -3,7 +3,7 @@
 use super::settings::Address;
 use atoll_trust::MaybeTls;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, RedisConnectionInfo};
+use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ impl Connection {
         // Who asks has a timeout of his own.
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         let opened = MultiplexedConnection::new_with_config(&login, stream, config).await;
-        let (commands, driver) = opened.map_err(io::Error::other)?;
+        let (commands, driver) = opened.map_err(without_arguments)?;
         Ok(Self { commands, _driver: Arc::new(AbortOnDropHandle::new(tokio::spawn(driver))) })
     }
 
@@ -46,5 +46,39 @@ impl Connection {
         let mut set = redis::cmd("SET");
         set.arg(name).arg(value).arg("PX").arg(lasts.as_millis() as u64);
         set.exec_async(&mut self.commands).await.map_err(io::Error::other)
+    }
+}
+
+/// A server that knows no `AUTH` repeats what it was sent, and the password would be in the log.
+fn without_arguments(error: RedisError) -> io::Error {
+    let said = error.to_string();
+    io::Error::other(said.split_once(", with args").map_or(said.as_str(), |(before, _)| before))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+
+    #[tokio::test]
+    async fn a_password_that_the_server_repeats_is_not_told() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            while stream.read(&mut [0; 256]).await.is_ok_and(|read| read > 0) {
+                stream
+                    .write_all(b"-ERR unknown command 'AUTH', with args beginning with: 'hunter2' \r\n")
+                    .await
+                    .unwrap();
+            }
+        });
+        let stream = MaybeTls::Plain(TcpStream::connect(at).await.unwrap());
+        let opened =
+            Connection::open(stream, &Address::parse(&format!("redis://{at}")).unwrap(), Some("hunter2")).await;
+        let told = atoll_proto::chain(&opened.err().unwrap());
+        assert!(told.contains("unknown command 'AUTH'") && !told.contains("hunter2"), "{told}");
     }
 }

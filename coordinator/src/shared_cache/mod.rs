@@ -16,8 +16,9 @@ mod seal;
 mod server;
 mod settings;
 
-use crate::telemetry::{Metrics, chain};
+use crate::telemetry::Metrics;
 use atoll_core::freshness::Moment;
+use atoll_proto::chain;
 use connection::Connection;
 pub use seal::Seal;
 pub use server::Server;
@@ -49,6 +50,7 @@ struct Shared {
     timeout: Duration,
     /// None while there is none that works.
     connection: watch::Sender<Option<Connection>>,
+    failure: watch::Receiver<Option<String>>,
     _connecting: AbortOnDropHandle<()>,
     puts: Arc<Semaphore>,
     metrics: Metrics,
@@ -69,15 +71,22 @@ impl SharedCache {
     /// Begins to connect, and keeps a connection until the last clone is dropped.
     pub fn start(server: Server, seal: Seal, metrics: Metrics) -> Self {
         let (connection, timeout) = (watch::Sender::new(None), server.timeout);
-        let connecting = tokio::spawn(server.keep_connected(connection.clone(), metrics.clone()));
+        let (failed, failure) = watch::channel(None);
+        let connecting = tokio::spawn(server.keep_connected(connection.clone(), failed, metrics.clone()));
         Self(Arc::new(Shared {
             seal,
             timeout,
             connection,
+            failure,
             _connecting: AbortOnDropHandle::new(connecting),
             puts: Arc::new(Semaphore::new(PUTS_MAX)),
             metrics,
         }))
+    }
+
+    /// Where the server is and why no connection to it works, if the last try says so.
+    pub fn failure(&self) -> Option<String> {
+        self.0.failure.borrow().clone()
     }
 
     /// Looks for a value; none if the server is not there, does not answer in time, or might leave too little of it.
@@ -107,9 +116,11 @@ impl SharedCache {
     /// After a failure nobody asks until there is a new connection: a server that hangs costs its timeout once, not each search.
     async fn in_time<T>(&self, asking: impl Future<Output = io::Result<T>>) -> Option<T> {
         let failed = |error: &io::Error| {
-            tracing::debug!(error = chain(error), "the shared cache failed; will connect anew");
             self.0.metrics.cache_shared_failures.inc();
-            self.0.connection.send_replace(None);
+            // Once for all who were under way.
+            if self.0.connection.send_replace(None).is_some() {
+                tracing::info!(error = chain(error), "the shared cache failed; will connect anew");
+            }
         };
         within(self.0.timeout, asking).await.inspect_err(failed).ok()
     }

@@ -3,7 +3,8 @@
 use super::connection::Connection;
 use super::seal::TRIAL;
 use super::settings::{Address, SharedCacheSettings};
-use crate::telemetry::{Metrics, chain};
+use crate::telemetry::Metrics;
+use atoll_proto::chain;
 use atoll_trust::{ClientConfig, MaybeTls, Roots, TlsError};
 use std::io;
 use std::path::PathBuf;
@@ -43,13 +44,19 @@ impl Server {
         })
     }
 
-    /// Puts a connection into `in_use`, and another whenever one who used it has taken it out. Never ends.
-    pub(super) async fn keep_connected(self, in_use: watch::Sender<Option<Connection>>, metrics: Metrics) {
-        let (at, mut was_told) = (self.address.host_and_port.as_str(), None);
+    /// Puts a connection into `in_use`, and another whenever one who used it has taken it out. While none can be made, `failure` says where
+    /// and why. Never ends.
+    pub(super) async fn keep_connected(
+        self,
+        in_use: watch::Sender<Option<Connection>>,
+        failure: watch::Sender<Option<String>>,
+        metrics: Metrics,
+    ) {
+        let at = self.address.host_and_port.as_str();
         loop {
             match within(CONNECT_WITHIN, self.connect()).await {
                 Ok(connection) => {
-                    if was_told.take().is_some() {
+                    if failure.send_replace(None).is_some() {
                         tracing::info!(at, "the shared cache is used again");
                     }
                     in_use.send_replace(Some(connection));
@@ -60,14 +67,14 @@ impl Server {
                 Err(error) => {
                     metrics.cache_shared_failures.inc();
                     let error = chain(&error);
-                    if was_told.as_ref() != Some(&error) {
+                    let now = Some(format!("{at}: {error}"));
+                    if failure.send_replace(now.clone()) != now {
                         tracing::warn!(
                             at,
                             error,
                             "searches go on without the shared cache; see to it, or to [cache.shared]"
                         );
                     }
-                    was_told = Some(error);
                 }
             }
             sleep(CONNECT_AGAIN_AFTER).await;

@@ -6,6 +6,7 @@
 
 use super::pace::Pace;
 use super::session::{Session, Sessions};
+use atoll_proto::chain;
 use deadpool::managed::Object;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,6 +68,6 @@ impl Drop for Connection {
 
 async fn cancel(session: &Session) {
     if let Err(error) = session.cancel_token().cancel_query(session.tls()).await {
-        tracing::debug!(error = &error as &dyn std::error::Error, "cancel failed");
+        tracing::debug!(error = chain(&error), "cancel failed");
     }
 }

@@ -5,6 +5,7 @@
 //! an acknowledgement, and the client library tells warnings to none but the task that drives the connection. So that task listens
 //! here. A warning comes ahead of the answer to its commit, and is noted before the answer is passed on.
 
+use atoll_proto::chain;
 use deadpool_postgres::ClientWrapper;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -64,7 +65,7 @@ where
                 Ok(AsyncMessage::Notice(notice)) => heard.hear(&notice),
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(error = &error as &dyn std::error::Error, "a connection to a worker broke");
+                    tracing::debug!(error = chain(&error), "a connection to a worker broke");
                     return;
                 }
             }

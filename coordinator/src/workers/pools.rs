@@ -4,6 +4,7 @@ use super::pool::{PoolGauge, WorkerPool, WorkersSettings};
 use atoll_core::routing::WorkerRoute;
 use atoll_proto::WorkerId;
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -16,12 +17,15 @@ const GIVE_BACK_EVERY: Duration = Duration::from_secs(30);
 pub struct Workers {
     settings: RwLock<WorkersSettings>,
     pools: RwLock<HashMap<WorkerId, Arc<WorkerPool>>>,
+    /// Whether a connection is known to have been made with this password. Pools forget that with their last one. Each password has a
+    /// flag of its own: a try that began with the one before says nothing of this one.
+    has_connected: RwLock<Arc<AtomicBool>>,
 }
 
 impl Workers {
     /// No pool yet: each is made when its worker is first asked.
     pub fn new(settings: WorkersSettings) -> Self {
-        Self { settings: RwLock::new(settings), pools: RwLock::default() }
+        Self { settings: RwLock::new(settings), pools: RwLock::default(), has_connected: RwLock::default() }
     }
 
     /// Connects with another password from now on. Connections that are in use go on, and are given up when they come back.
@@ -30,7 +34,13 @@ impl Workers {
         if settings.password != password {
             password.clone_into(&mut settings.password);
             self.pools.write().unwrap_or_else(PoisonError::into_inner).clear();
+            *self.has_connected.write().unwrap_or_else(PoisonError::into_inner) = Arc::default();
         }
+    }
+
+    /// Where is noted that the password of now has given a connection.
+    pub(super) fn has_connected(&self) -> Arc<AtomicBool> {
+        self.has_connected.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The pool of a worker, made anew if the worker's address changed, or what its size depends on. Who asks by a route of an earlier view, as

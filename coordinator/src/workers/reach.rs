@@ -1,10 +1,12 @@
 //! Whether this coordinator gets at a worker's server. Its agent can't tell: that has another role, password and way there.
 
 use super::{ShardError, WorkerPool, Workers};
-use atoll_core::routing::WorkerRoute;
+use atoll_core::routing::{RoutingTable, WorkerRoute};
 use atoll_trust::explained;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use std::future::ready;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -16,22 +18,22 @@ const READY_WITHIN: Duration = Duration::from_millis(500);
 const TRIED_AT_ONCE: usize = 3;
 
 impl Workers {
-    /// Whether this coordinator's password and certificates give a connection: tried with a few of these servers, unless they have before.
+    /// Whether this coordinator's password and certificates give a connection: tried with a few primaries, unless they have before.
     /// Later failures are more likely a server's, and the same for all coordinators.
-    pub async fn have_connected(&self, routes: &[WorkerRoute]) -> bool {
-        if self.any(WorkerPool::has_connected) {
-            return true;
-        }
+    pub async fn have_connected(&self, view: &RoutingTable) -> bool {
+        let has_connected = self.has_connected();
+        let is_so =
+            has_connected.load(Ordering::Relaxed) || self.any(WorkerPool::has_connected) || self.connects(view).await;
+        has_connected.fetch_or(is_so, Ordering::Relaxed);
+        is_so
+    }
+
+    async fn connects(&self, view: &RoutingTable) -> bool {
+        let routes = view.primaries();
         let first = rand::random_range(0..routes.len().max(1));
         let tried = routes.iter().cycle().skip(first).take(TRIED_AT_ONCE.min(routes.len()));
         let connects = async |route| self.pool(route).connection(Instant::now() + READY_WITHIN).await.is_ok();
-        let mut tries: FuturesUnordered<_> = tried.map(connects).collect();
-        while let Some(has_connected) = tries.next().await {
-            if has_connected {
-                return true;
-            }
-        }
-        false
+        tried.map(connects).collect::<FuturesUnordered<_>>().any(ready).await
     }
 
     /// Why there is no connection to be had; none if there is one, or all are busy.

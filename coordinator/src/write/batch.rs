@@ -8,7 +8,7 @@ use crate::workers::write::{self, RowOutcome, WriteRow, WriteRule};
 use atoll_core::freshness::MarkSet;
 use atoll_proto::entry::{EntryId, NewEntry, WriteAnswer, WriteBatch, WriteMode, WriteResult, WriteStatus};
 use atoll_proto::problem::{FieldError, Problem, ProblemCode};
-use atoll_proto::{CollectionName, ShardId, limits};
+use atoll_proto::{CollectionName, ShardId, chain, limits};
 use futures::future::join_all;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
@@ -82,7 +82,7 @@ impl Writer {
             return Err(joined(errors, shards).unwrap_or_else(|| none_written(&results)));
         }
         for error in &errors {
-            tracing::warn!(error = error as &dyn std::error::Error, "a shard's part of a batch was not written");
+            tracing::warn!(error = chain(error), "a shard's part of a batch was not written");
         }
         if let Some(copies) = copies {
             let ids: Vec<EntryId> = asked.into_iter().map(|asked| asked.id).collect();

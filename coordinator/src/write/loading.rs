@@ -11,7 +11,7 @@ use atoll_core::loads::{Loads, Stored, Table};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::build::WHOLE_TABLE;
 use atoll_proto::load::{DROP_PATIENCE, LoadHeard, LoadReport, LoadedTable, RENEW_EVERY};
-use atoll_proto::{CollectionName, Namespace, WorkerId};
+use atoll_proto::{CollectionName, Namespace, WorkerId, chain};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -164,7 +164,7 @@ async fn tell(client: &AgentClient, agent_url: String, report: LoadReport) -> u3
     match client.put_load(&agent_url, &report, Instant::now() + ANSWER_WITHIN).await {
         Ok(LoadHeard { graphs_left }) => graphs_left,
         Err(error) => {
-            let error = &error as &dyn std::error::Error;
+            let error = chain(&error);
             tracing::debug!(agent_url, error, "the agent does not hear of the load");
             0
         }

@@ -81,7 +81,7 @@ impl Coordinator {
                 Err(error) => Err(format!("{error:?}")),
             })
             .await;
-        let router = atoll::http::internal::router(node.clone(), secret());
+        let router = atoll::http::internal::router(node.clone(), secret(), Default::default);
         let server = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         Self { node, internal, dir, port, server }
     }

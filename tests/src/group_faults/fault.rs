@@ -10,6 +10,11 @@ pub enum GroupFault {
     Break(Victim, Blow),
     /// The primary is cut off from others.
     Cut(Cut),
+    /// The coordinator that leads is cut off from all workers, and not from the other coordinators.
+    CutLeader {
+        /// Whether all of the primary is killed then.
+        kills_primary: bool,
+    },
     /// Both standbys die, the primary takes writes that nobody acknowledges, and dies. The standbys come back without it, then it does.
     Unacknowledged,
     /// Every worker and every coordinator is stopped in an orderly way and started again, one after the other.
@@ -96,7 +101,13 @@ impl GroupFault {
         let both = [Cut::Coordinators, Cut::Standbys, Cut::Everybody];
         let one_way = [Cut::FromCoordinators, Cut::ToCoordinators, Cut::FromStandbys, Cut::ToStandbys];
         all.extend(both.into_iter().chain(one_way).map(Self::Cut));
+        all.extend([false, true].map(|kills_primary| Self::CutLeader { kills_primary }));
         all
+    }
+
+    /// Whether packets are lost.
+    pub fn needs_wires(self) -> bool {
+        matches!(self, Self::Cut(_) | Self::CutLeader { .. })
     }
 
     /// Whether another member has to take over before it ends. A server that dies alone is started again by its agent, maybe before anybody
@@ -107,6 +118,7 @@ impl GroupFault {
             | Self::Break(Victim::Standby(_) | Victim::Leader, _)
             | Self::RollingRestart => false,
             Self::Break(Victim::Primary(_) | Victim::LeaderAndPrimary, _) | Self::Cut(_) | Self::Unacknowledged => true,
+            Self::CutLeader { kills_primary } => kills_primary,
         }
     }
 
@@ -117,6 +129,8 @@ impl GroupFault {
             Self::Break(Victim::LeaderAndPrimary, _) | Self::Break(Victim::Leader, Blow::Stop) => None,
             Self::Break(_, Blow::Kill) => Some(DIES),
             Self::Break(_, Blow::Stop) | Self::Cut(_) => Some(SILENT),
+            // Who writes through that coordinator waits until it gives up and turns to another.
+            Self::CutLeader { .. } => None,
             Self::Unacknowledged | Self::RollingRestart => None,
         }
     }
@@ -146,6 +160,8 @@ impl fmt::Display for GroupFault {
             Self::Cut(Cut::FromStandbys) => "cut-from-standbys".to_owned(),
             Self::Cut(Cut::ToStandbys) => "cut-to-standbys".to_owned(),
             Self::Cut(Cut::Everybody) => "cut-everybody".to_owned(),
+            Self::CutLeader { kills_primary: false } => "cut-leader".to_owned(),
+            Self::CutLeader { kills_primary: true } => "cut-leader-kill-primary".to_owned(),
             Self::Unacknowledged => "unacknowledged-writes".to_owned(),
             Self::RollingRestart => "rolling-restart".to_owned(),
         };

@@ -63,7 +63,7 @@ pub struct GroupRange {
 }
 
 impl GroupRange {
-    /// Starts a cluster and waits until its group is whole. With `wires` the primary can be cut off, if this machine lets us.
+    /// Starts a cluster and waits until its group is whole. With `wires` members can be cut off, if this machine lets us.
     pub async fn start(story: &'static str, wires: bool) -> Self {
         let options = ClusterOptions { shards: 4, ..ClusterOptions::new(story) };
         let options = options.workers(WORKERS).replicas(WORKERS).coordinators(COORDINATORS).uncached();
@@ -87,12 +87,12 @@ impl GroupRange {
     /// Why a fault cannot be tried here; nothing if it can.
     pub fn obstacle(&self, fault: GroupFault) -> Option<&str> {
         let wires = self.wires.as_ref().err().map(String::as_str);
-        wires.filter(|_| matches!(fault, GroupFault::Cut(_)))
+        wires.filter(|_| fault.needs_wires())
     }
 
     /// Tries a fault.
     pub async fn run(&mut self, fault: GroupFault) -> Trial {
-        if matches!(fault, GroupFault::Cut(_)) && !self.is_wired() {
+        if fault.needs_wires() && !self.is_wired() {
             self.restart_all().await.unwrap_or_else(|waited| panic!("{waited}"));
         }
         let (number, began) = (self.trials.len() as u32, Instant::now());
@@ -168,11 +168,22 @@ impl GroupRange {
             GroupFault::Cut(cut) => {
                 let coordinators: Vec<String> = (1..=COORDINATORS).map(coordinator_name).collect();
                 let standbys: Vec<String> = roles.standbys.iter().map(|standby| standby.name.clone()).collect();
-                let wires = self.wires.as_ref().map_err(Clone::clone)?;
+                let wires = self.wires()?;
                 wires.cut(&roles.primary.name, &coordinators, &standbys, cut);
                 let over = self.wait_over(fault, roles, clients).await;
                 wires.mend();
                 over
+            }
+            GroupFault::CutLeader { kills_primary } => {
+                let workers = roles.standbys.iter().chain([&roles.primary]).map(|worker| worker.name.as_str());
+                self.wires()?.part(&coordinator_name(roles.leader), workers);
+                let victims = if kills_primary { vec![&roles.primary] } else { Vec::new() };
+                let mut dead = Broken::kill_hosts(&mut self.cluster, &victims).await;
+                let over = self.wait_over(fault, roles, clients).await;
+                let told = self.wait_told_as_cut_off(roles.leader).await;
+                self.wires()?.mend();
+                dead.bring_back(&mut self.cluster);
+                over.and(told)
             }
             GroupFault::Unacknowledged => {
                 let [one, other] = roles.standbys.as_slice() else {
@@ -217,6 +228,24 @@ impl GroupRange {
             let _ = poll::within("another primary", BROKEN_FOR, another).await;
         }
         clients.wait_for_successes(PROOFS, OVER_PATIENCE).await
+    }
+
+    /// Waits until every coordinator tells that this one is cut off and none that there is no primary, and until this one gives nothing up.
+    async fn wait_told_as_cut_off(&self, cut_off: u16) -> Result<(), String> {
+        poll::within("the cut to be told", OVER_PATIENCE, async || {
+            for number in 1..=COORDINATORS {
+                let told = self.cluster.client_of(number).get("/v1/admin/findings").await.text();
+                if !told.contains("coordinator-cut-off") || told.contains("no-primary") {
+                    return Err(format!("coordinator {number}: {told}"));
+                }
+            }
+            let client = self.cluster.client_of(cut_off);
+            let ready = client.get("/readyz").await.text();
+            let loss = client.post("/v1/admin/groups/g1/accept-loss", &json!({"survivor": "w1"})).await.text();
+            let says_why = [&ready, &loss].iter().all(|told| told.contains("other coordinators hear"));
+            if says_why { Ok(()) } else { Err(format!("{ready} {loss}")) }
+        })
+        .await
     }
 
     /// Looks at all entries of a trial, when everything is whole.
@@ -281,6 +310,10 @@ impl GroupRange {
             if is_whole(&run.json()["groups"][0], WORKERS) { Ok(Ok(())) } else { Err(told) }
         })
         .await?
+    }
+
+    fn wires(&self) -> Result<&Wires, String> {
+        self.wires.as_ref().map_err(Clone::clone)
     }
 
     fn is_wired(&self) -> bool {

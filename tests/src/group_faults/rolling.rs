@@ -2,12 +2,13 @@
 
 use super::members::{agent, coordinator, coordinator_name, restart};
 use super::range::{COORDINATORS, GroupRange};
-use crate::poll;
+use crate::layout::WorkerPlace;
+use crate::{poll, sql};
 use http::Method;
 use serde_json::json;
 use std::time::Duration;
 
-/// For a switchover that was taken.
+/// For a switchover that was taken, and for a member to follow.
 const SWITCH_PATIENCE: Duration = Duration::from_secs(20);
 
 impl GroupRange {
@@ -17,11 +18,11 @@ impl GroupRange {
         let (primary, standbys): (Vec<_>, Vec<_>) =
             self.cluster.layout().workers.into_iter().partition(|worker| group["primary"] == worker.name.as_str());
         for standby in &standbys {
-            self.restart(&standby.name, agent(&self.cluster, standby)).await?;
+            self.restart_worker(standby).await?;
         }
         let primary = primary.into_iter().next().ok_or_else(|| format!("no primary: {group}"))?;
         self.switch_over(&group["group"], &primary.name, &standbys[0].name).await?;
-        self.restart(&primary.name, agent(&self.cluster, &primary)).await?;
+        self.restart_worker(&primary).await?;
         for number in 1..=COORDINATORS {
             self.restart(&coordinator_name(number), coordinator(&self.cluster, number)).await?;
         }
@@ -41,6 +42,16 @@ impl GroupRange {
             let group = self.group().await?;
             let is_over = group["primary"] != from && group["phase"] == "steady";
             if is_over { Ok(()) } else { Err(group.to_string()) }
+        })
+        .await
+    }
+
+    /// Coordinators look once a second, and may not have noticed that it was away: its server is asked too.
+    async fn restart_worker(&mut self, worker: &WorkerPlace) -> Result<(), String> {
+        self.restart(&worker.name, agent(&self.cluster, worker)).await?;
+        poll::within("it to follow again", SWITCH_PATIENCE, async || {
+            let receivers = sql::try_rows(&worker.dsn, "select pid from pg_stat_wal_receiver").await?;
+            if receivers.is_empty() { Err(format!("{} receives nothing", worker.name)) } else { Ok(()) }
         })
         .await
     }

@@ -76,6 +76,14 @@ impl Wires {
         }
     }
 
+    /// Cuts one off from those, both ways.
+    pub(super) fn part<'a>(&self, one: &str, others: impl Iterator<Item = &'a str>) {
+        for other in others {
+            self.lose(one, other);
+            self.lose(other, one);
+        }
+    }
+
     /// Everything gets through again.
     pub(super) fn mend(&self) {
         iptables(&["-F", &self.chain]).unwrap_or_else(|error| panic!("wires stay cut: {error}"));

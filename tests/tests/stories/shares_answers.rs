@@ -16,6 +16,7 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Begins a script about all answers that the server holds.
 const ANSWERS: &str = "local names = redis.call('keys', 'atoll:?*')";
+const UNUSED: &str = "shared-cache-unused";
 
 struct World {
     redis: RedisServer,
@@ -100,6 +101,10 @@ impl World {
         .await
     }
 
+    async fn findings(&self) -> String {
+        self.first.get("/v1/admin/findings").await.expect(200).text()
+    }
+
     async fn answers_are_shared(&self) {
         let hits = self.second.metric("cache_shared_hits_total").await;
         let (body, made, given) = poll::until("an answer of the other coordinator", PATIENCE, async || {
@@ -108,6 +113,7 @@ impl World {
             if given["cache"] == "hit" { Ok((body, made, given)) } else { Err(given.to_string()) }
         })
         .await;
+        assert!(!self.findings().await.contains(UNUSED));
         assert_eq!((&given["hits"], &given["plan"]), (&made["hits"], &made["plan"]));
         assert_eq!(search(&self.second, &body, None).await["cache"], "hit");
         assert_eq!(self.second.metric("cache_shared_hits_total").await, hits + 1, "the second time it has it itself");
@@ -146,7 +152,12 @@ impl World {
         poll::until("the server to be left alone", PATIENCE, async || {
             assert_eq!(told(&search(&self.first, &new_search(), None).await), ("miss", "three"));
             let connected = self.first.metric("cache_shared_connected").await;
-            if connected == 0 { Ok(()) } else { Err("it is asked".to_owned()) }
+            let found = self.findings().await;
+            if connected == 0 && found.contains(UNUSED) {
+                Ok(())
+            } else {
+                Err(format!("connected: {connected}; {found}"))
+            }
         })
         .await;
         let body = new_search();

@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::group_faults::{coordinator, coordinator_name};
+use cluster_tests::group_faults::{coordinator, coordinator_name, kill};
+use cluster_tests::logs::WORKER_LOSS;
+use cluster_tests::standbys::{PRIMARY_LOSS, whole_of};
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, poll};
 use std::time::Duration;
 
@@ -28,5 +30,42 @@ async fn a_coordinator_with_another_password_says_so() {
         if ready.status == 503 && ready.text().contains("gets no connection") { Ok(()) } else { Err(ready.text()) }
     })
     .await;
-    cluster.finish(&["password authentication failed", r#""code":"no-leader""#, "not registered"]).await;
+    cluster.finish(&["password authentication failed", r#""code":"no-leader""#]).await;
+}
+
+/// It receives all the same, so nothing else shows that it would lock coordinators out when it takes over.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_with_another_password_says_so() {
+    let cluster = Cluster::start(ClusterOptions::new("standby_password").workers(2).replicas(2)).await;
+    let client = cluster.client();
+    whole_of(&client, 2).await;
+    let file = cluster.folder().join("secrets/postgres.password");
+    let right = std::fs::read_to_string(&file).unwrap();
+    // The primary's agent reads it anew only when it is told to.
+    for (password, is_told) in [("f".repeat(64), true), (right, false)] {
+        std::fs::write(&file, password).unwrap();
+        poll::until("findings to follow the file", Duration::from_secs(60), async || {
+            let found = client.get("/v1/admin/findings").await.expect(200).text();
+            if found.contains("another password than its primary") == is_told { Ok(()) } else { Err(found) }
+        })
+        .await;
+    }
+    cluster.finish(&[&PRIMARY_LOSS[..], &WORKER_LOSS].concat()).await;
+}
+
+/// Else all coordinators that have served nothing yet would leave the load balancer at a failover.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_dies_is_not_taken_for_a_wrong_password() {
+    let mut cluster = Cluster::start(ClusterOptions::new("no_wrong_password").workers(1)).await;
+    let (client, worker) = (cluster.client(), cluster.layout().workers.remove(0));
+    kill(&mut cluster, &[&worker]).await;
+    poll::until("the worker to be missed", Duration::from_secs(60), async || {
+        // That tries the one connection that there was.
+        client.get("/v1/admin/findings").await.expect(200);
+        let ready = client.get("/readyz").await.text();
+        assert!(!ready.contains("gets no connection"), "{ready}");
+        if ready.contains("no worker of group g1 answers") { Ok(()) } else { Err(ready) }
+    })
+    .await;
+    cluster.finish(&WORKER_LOSS).await;
 }

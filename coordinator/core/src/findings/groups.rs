@@ -17,8 +17,7 @@ pub(super) fn of_a_group(group: &KnownGroup, found: &mut Vec<Finding>) {
     if !has_primary {
         let needed = if voters < copies { voters } else { voters - copies + 1 };
         let action = if up >= needed {
-            "another takes over by itself within seconds, where the catalog has a leader; if it stays so, see the leader's log, and stop it \
-             if it alone does not reach the agents"
+            "another takes over by itself within seconds, where the catalog has a leader; if it stays so, see the leader's log"
                 .to_owned()
         } else if down.is_empty() {
             format!(
@@ -28,7 +27,7 @@ pub(super) fn of_a_group(group: &KnownGroup, found: &mut Vec<Finding>) {
         } else {
             format!(
                 "start {}: {needed} of those in sync have to answer before one may take over, {up} do. Of one that runs, its agent's \
-                 log says what keeps it; if other coordinators reach them and the leader does not, stop the leader. If they never come back: atoll group accept-loss --help",
+                 log says what keeps it. If they never come back: atoll group accept-loss --help",
                 down.join(" or ")
             )
         };

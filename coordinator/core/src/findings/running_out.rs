@@ -28,14 +28,16 @@ pub(super) fn of_a_disk(worker: &KnownWorker) -> Option<Finding> {
 /// A certificate of this coordinator's configuration that ends soon. Nothing is wrong yet, and where they live for days and are renewed by
 /// themselves it is always so.
 pub(super) fn of_a_certificate(setting: &str, seconds_left: u64) -> Option<Finding> {
+    let left = match seconds_left / DAY_SECONDS {
+        0 => "less than a day".to_owned(),
+        1 => "less than two days".to_owned(),
+        days => format!("{days} days"),
+    };
     (seconds_left < CERTIFICATE_SECONDS_MIN).then(|| Finding {
         severity: Severity::Info,
         code: FindingCode::CertificateEnds,
         subject: format!("certificate {setting}"),
-        detail: format!(
-            "the certificate of {setting} ends in {} days: new connections that need it are refused then",
-            seconds_left / DAY_SECONDS
-        ),
+        detail: format!("the certificate of {setting} ends in {left}: new connections that need it are refused then"),
         action: "put a new one in its place, and send SIGHUP to the coordinator".to_owned(),
     })
 }

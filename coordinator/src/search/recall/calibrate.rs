@@ -15,7 +15,7 @@ use crate::targets::Target;
 use crate::workers::knn::Scope;
 use atoll_core::access::{Grant, Touched};
 use atoll_core::search::calibration::{LADDER, MEASURED_K, Tier};
-use atoll_proto::Namespace;
+use atoll_proto::{Namespace, chain};
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -53,7 +53,7 @@ async fn run(searcher: Searcher, pause: Duration) {
         let Some(step) = searcher.next_step() else { continue };
         let started = Instant::now();
         if let Err(error) = searcher.calibrate(&step).await {
-            let error = &error as &dyn std::error::Error;
+            let error = chain(&error);
             tracing::debug!(error, collection = %step.target.name, "recall not measured; will go on");
         }
         sleep(started.elapsed() * REST).await;

@@ -9,7 +9,7 @@ use super::{Kind, RECHECK_EVERY, REST, UNPOISONED};
 use crate::targets::Target;
 use atoll_core::search::estimate::Shown;
 use atoll_core::search::tally::Distances;
-use atoll_proto::Vector;
+use atoll_proto::{Vector, chain};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -45,7 +45,7 @@ impl Searcher {
                 Ok(None) => searcher.recall.not_rechecked(&target, kind),
                 Err(error) => {
                     searcher.recall.not_rechecked(&target, kind);
-                    tracing::debug!(error = &error as &dyn std::error::Error, "a search was not run again");
+                    tracing::debug!(error = chain(&error), "a search was not run again");
                 }
             }
             sleep(started.elapsed() * REST).await;

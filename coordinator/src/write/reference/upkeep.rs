@@ -9,7 +9,7 @@ use crate::workers::reference;
 use atoll_core::access::Grant;
 use atoll_core::catalog::{Catalog, Command, Outcome};
 use atoll_proto::entry::EntryId;
-use atoll_proto::{CollectionId, GroupId};
+use atoll_proto::{CollectionId, GroupId, chain};
 use futures::future::try_join;
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -145,7 +145,7 @@ async fn look_after(writer: Writer, places: Arc<Semaphore>, copy: CopyId) {
     loop {
         let place = places.acquire().await.expect("nobody closes it");
         if let Err(error) = writer.bring_up(copy).await {
-            let error = &*error as &dyn Error;
+            let error = chain(&*error);
             tracing::info!(%collection, %group, error, "a copy could not be brought up; will retry");
         }
         drop(place);
