@@ -21,6 +21,10 @@ use tokio::time::{Instant, timeout_at};
 
 /// Longest that connecting may take.
 const CONNECT_TIME: Duration = Duration::from_secs(2);
+/// Part of a request's time that has to be left when its turn comes: one in so many.
+const RESERVE_PART: u32 = 10;
+/// So much is always enough.
+const RESERVE_MAX: Duration = Duration::from_millis(200);
 /// A connection is given up when the server has not taken what was sent for so long.
 pub const UNSENT_TIME: Duration = Duration::from_secs(20);
 
@@ -218,6 +222,9 @@ impl WorkerPool {
     }
 
     /// Waits for a place among those that have a connection.
+    ///
+    /// Whose turn comes at the very end of its time is refused. Its statement would be cut off: of a write nobody would know what
+    /// became, and the connection would be lost to all who wait behind it.
     async fn place(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, ShardError> {
         if let Ok(place) = self.places.clone().try_acquire_owned() {
             self.pace.was_idle();
@@ -225,13 +232,16 @@ impl WorkerPool {
         }
         let _queued = self.queue_up()?;
         let before = self.pace.answers();
-        match timeout_at(deadline, self.places.clone().acquire_owned()).await {
+        let reserve = (deadline.saturating_duration_since(Instant::now()) / RESERVE_PART).min(RESERVE_MAX);
+        let place = timeout_at(deadline, self.places.clone().acquire_owned()).await;
+        let is_late = place.is_err() || Instant::now() + reserve > deadline;
+        if is_late && self.pace.answers() != before {
+            return Err(ShardError::Overloaded { worker: self.route.name.clone() });
+        }
+        match place {
             Ok(place) => Ok(place.expect("nobody closes the places")),
             // Nobody before us got an answer either: the server hangs, or can't be connected to.
-            Err(elapsed) if self.pace.answers() == before => {
-                Err(ShardError::Unreachable { worker: self.route.name.clone(), source: Box::new(elapsed) })
-            }
-            Err(_) => Err(ShardError::Overloaded { worker: self.route.name.clone() }),
+            Err(elapsed) => Err(ShardError::Unreachable { worker: self.route.name.clone(), source: Box::new(elapsed) }),
         }
     }
 
@@ -353,5 +363,60 @@ struct Queued<'a>(&'a AtomicUsize);
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use atoll_proto::CatalogVersion;
+
+    fn pool() -> WorkerPool {
+        let route = WorkerRoute {
+            worker: WorkerId(1),
+            name: "w1".to_owned(),
+            postgres: PostgresAddress { host: "127.0.0.1".to_owned(), port: 1, database: "atoll".to_owned() },
+            agent_url: String::new(),
+            connections: 2,
+            cores: 1,
+            version: CatalogVersion(1),
+        };
+        let settings = WorkersSettings {
+            password: String::new(),
+            tls: PostgresTls::off(),
+            pool_size: 2,
+            queue: 1,
+            statement_timeout: Duration::from_secs(1),
+        };
+        WorkerPool::new(&route, &settings)
+    }
+
+    /// What becomes of a request that has `time_ms`, where those before it end after `turn_ms`, answered or not.
+    async fn turn(time_ms: u64, turn_ms: u64, answered: bool) -> Result<(), ShardError> {
+        let pool = pool();
+        let taken = pool.places.clone().try_acquire_many_owned(2).expect("nobody else asks");
+        let others = async {
+            if answered {
+                pool.pace.answered();
+            }
+            tokio::time::sleep(Duration::from_millis(turn_ms)).await;
+            drop(taken);
+        };
+        let (place, ()) = tokio::join!(biased; pool.place(Instant::now() + Duration::from_millis(time_ms)), others);
+        place.map(drop)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn whose_turn_comes_at_the_end_of_its_time_sends_nothing() {
+        assert!(matches!(turn(1_000, 890, true).await, Ok(())));
+        assert!(matches!(turn(1_000, 910, true).await, Err(ShardError::Overloaded { .. })));
+        assert!(matches!(turn(1_000, 1_010, true).await, Err(ShardError::Overloaded { .. })));
+        assert!(matches!(turn(15_000, 14_790, true).await, Ok(())), "who has long needs no more");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_worker_that_answers_nobody_is_not_called_busy() {
+        assert!(matches!(turn(1_000, 910, false).await, Ok(())));
+        assert!(matches!(turn(1_000, 1_010, false).await, Err(ShardError::Unreachable { .. })));
     }
 }
