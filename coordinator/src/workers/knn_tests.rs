@@ -165,7 +165,7 @@ fn several_graphs_say_how_many_rows_each_gave() {
         format!(
             "with graph_0 {}, graph_1 {} select namespace, key, version, expires_at, embedding, \
              array[{}, {}] as given_by_each from (select * from graph_0 \
-             union all select * from graph_1 union all (select namespace, key, version, expires_at, embedding, embedding <=> $1 as distance \
+             union all select * from graph_1 union all (select namespace, key, version, expires_at, embedding, (embedding <=> $1) + 0 as distance \
              from \"s0003_g1\".\"c\" where ctid = any(array(select ctid from \"s0003_g1\".\"c\" where namespace = any($4) and {ALIVE_TEXT} \
              order by (embedding <=> $1) + 0, namespace, key limit $5)) order by (embedding <=> $1) + 0, namespace, key)) as candidates order by distance, namespace, key limit $6",
             graph("m", 2),

@@ -49,7 +49,8 @@ pub(super) fn push(sql: &mut Statement, table: &ShardTable, query: &KnnQuery, co
     let distance_too = if brings_distance(query) { ", distance" } else { "" };
     sql.push(&format!(" select {columns}{distance_too}, array[{given}] as {GIVEN} from ({graphs}"));
     if has_rest(query) {
-        sql.push(" union all (").push(&select);
+        // The very expression that a scan orders by, so that it is computed once a row.
+        sql.push(&format!(" union all (select {columns}, ({distance}) + 0 as distance from {from}"));
         push_scan(sql, table, query, |sql| {
             push_rest(sql.push(" where "), query);
             sql.push(" and ").push(&conditions);
