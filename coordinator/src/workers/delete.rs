@@ -1,7 +1,7 @@
 //! Removing entries of one shard.
 
 use super::filter_sql::push_condition;
-use super::flight::{Bound, Written};
+use super::flight::{Bound, Plans, Written};
 use super::idempotency::{Replay, Ticket, in_transaction};
 use super::read::ALIVE;
 use super::statement::Statement;
@@ -75,7 +75,7 @@ async fn remove(
         Some(row) => row.try_get::<_, i64>(0).map(i64::unsigned_abs),
         None => Ok(0),
     };
-    in_transaction(pool, table, &[statement], count, ticket, deadline).await
+    in_transaction(pool, table, &[statement], Plans::Fresh, count, ticket, deadline).await
 }
 
 /// What became of a conditional delete of one entry.
@@ -117,5 +117,5 @@ pub async fn one(
             (false, _) => DeleteOutcome::Missing,
         })
     };
-    in_transaction(pool, table, &[statement], outcome, ticket, deadline).await
+    in_transaction(pool, table, &[statement], Plans::Fresh, outcome, ticket, deadline).await
 }

@@ -29,6 +29,15 @@ pub(super) struct Transaction {
     position: &'static str,
 }
 
+/// How the statements of a transaction are planned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Plans {
+    /// Each time, for the values at hand.
+    Fresh,
+    /// Once on a connection, without sorts and sequential scans where that can be. For statements that this leaves one way to their rows.
+    Kept,
+}
+
 /// What was written, and a position in the worker's log from after it could be seen; none if nothing was, or nobody asked.
 #[derive(Debug)]
 pub struct Written<T> {
@@ -94,6 +103,17 @@ fn begin(durability: Durability, deadline: Instant) -> String {
 }
 
 impl Transaction {
+    /// The same with such plans; they are fresh unless told.
+    pub(super) fn with(mut self, plans: Plans) -> Self {
+        self.begin.push_str(match plans {
+            Plans::Fresh => "",
+            Plans::Kept => {
+                "; set local plan_cache_mode = force_generic_plan; set local enable_seqscan = off; set local enable_sort = off"
+            }
+        });
+        self
+    }
+
     /// What to send to open it.
     pub(super) fn opening(&self, session: &Session) -> String {
         session.opening(&self.begin).into_owned()

@@ -5,7 +5,7 @@
 //! with another body is caught, whatever shards the two bodies touch. A third kind of row names an import's batch that was written
 //! (`copy.rs`). Agents remove rows after 24 hours.
 
-use super::flight::{self, Bound, Transaction, Written};
+use super::flight::{self, Bound, Plans, Transaction, Written};
 use super::shard_table::idempotency_table;
 use super::{Session, ShardError, ShardTable, WorkerPool};
 use atoll_core::routing::ShardRoute;
@@ -75,20 +75,21 @@ pub(super) async fn in_transaction<T: Serialize + DeserializeOwned + Debug + Sen
     pool: &WorkerPool,
     table: &ShardTable,
     statements: &[Bound<'_>],
+    plans: Plans,
     outcome: impl FnOnce(Vec<Vec<Row>>) -> Result<T, Error> + Send,
     ticket: Option<&Ticket>,
     deadline: Instant,
 ) -> Result<Written<Replay<T>>, ShardError> {
     let Some(ticket) = ticket else {
         let done = pool.run(deadline, async |client| {
-            let transaction = flight::writing(table, deadline);
+            let transaction = flight::writing(table, deadline).with(plans);
             let Written { value: rows, position } = flight::fly(client, &transaction, statements).await?;
             Ok(Written { value: Replay::Fresh(outcome(rows)?), position })
         });
         return done.await;
     };
     pool.run(deadline, async |client| {
-        let transaction = flight::writing(table, deadline);
+        let transaction = flight::writing(table, deadline).with(plans);
         if let Some(replay) = open(client, &transaction, table, Some(ticket)).await? {
             return Ok(replay);
         }

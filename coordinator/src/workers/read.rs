@@ -11,6 +11,7 @@ use atoll_core::filter::Expr;
 use atoll_core::search::filtered::RowPath;
 use atoll_proto::entry::{Entry, EntryId, Include, ListOrder};
 use atoll_proto::{EntryKey, Namespace, limits};
+use std::collections::BTreeSet;
 use tokio::time::Instant;
 use tokio_postgres::Row;
 
@@ -65,24 +66,37 @@ pub(super) fn get_statement(
     include: &[Include],
 ) -> Statement {
     let mut sql = Statement::new("select ");
-    sql.push(&row::columns(table, include)).push(" from ").push(&table.quoted()).push(" where ").push(ALIVE);
+    sql.push(&row::columns(table, include));
     match ids {
         [id] => {
-            sql.push(" and namespace = ").bind(id.namespace.to_string());
-            sql.push(" and key = ").bind(id.key.to_string());
+            sql.values = vec![Box::new(id.namespace.to_string()), Box::new(id.key.to_string())];
+            sql.push(" from (select * ").push(&by_id(table, "$1", "$2"));
         }
         _ => {
-            let namespaces: Vec<String> = ids.iter().map(|id| id.namespace.to_string()).collect();
-            let keys: Vec<String> = ids.iter().map(|id| id.key.to_string()).collect();
-            sql.push(" and (namespace, key) in (select * from unnest(").bind(namespaces).push("::text[], ");
-            sql.bind(keys).push("::text[]))");
+            // An entry may have a megabyte, and be named a thousand times.
+            let ids: BTreeSet<_> = ids.iter().map(|id| (id.namespace.to_string(), id.key.to_string())).collect();
+            let (namespaces, keys): (Vec<String>, Vec<String>) = ids.into_iter().unzip();
+            sql.push(" from unnest(").bind(namespaces).push("::text[], ").bind(keys).push("::text[]) as id (n, k)");
+            sql.push(", lateral (select * ").push(&by_id(table, "id.n", "id.k"));
         }
     }
+    sql.push(") as found");
     if let Some(filter) = filter {
-        sql.push(" and ");
+        sql.push(" where ");
         push_on_path(&mut sql, filter, RowPath::Namespaces);
     }
     sql
+}
+
+/// What follows the columns of a select that gives the entry with this `namespace` and `key`, which are expressions, if it is there.
+///
+/// Where sorts are off only the primary key answers it. By `key =` a plan that is made while the table is small may take an index on times, or
+/// join all rows, and is kept while the table grows (adr/0022).
+pub(super) fn by_id(table: &ShardTable, namespace: &str, key: &str) -> String {
+    format!(
+        "from {} where namespace = {namespace} and key between {key} and {key} and {ALIVE} order by key limit 1",
+        table.quoted()
+    )
 }
 
 /// A page of a namespace. It ends early, one entry after that with which its values have [`limits::LIST_VALUES_BYTES`]:

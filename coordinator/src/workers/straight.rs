@@ -50,8 +50,9 @@ impl ReadyStatement {
 
     /// Writes an entry, whether it is there or not.
     pub fn upsert(table: &ShardTable, row: WriteRow, deadline: Duration) -> Self {
-        let transaction = flight::writing(table, Instant::now() + deadline);
-        Self { flight: Flight::Write(transaction, Parts::new(table, &[row], WriteRule::Upsert)) }
+        let parts = Parts::new(table, &[row], WriteRule::Upsert);
+        let transaction = flight::writing(table, Instant::now() + deadline).with(parts.plans);
+        Self { flight: Flight::Write(transaction, parts) }
     }
 }
 

@@ -4,9 +4,9 @@
 //! disturb the others. Rows are written in the order of their ids, so that two batches wait for each other, not for both. But a batch of which only some
 //! rows have vectors locks those that exist before it makes any: where it and another make the same new entry, PostgreSQL may have to end one, which is tried again.
 
-use super::flight::{Bound, Written};
+use super::flight::{Bound, Plans, Written};
 use super::idempotency::{Replay, Ticket, in_transaction};
-use super::read::ALIVE;
+use super::read::{ALIVE, by_id};
 use super::statement::Embedding;
 use super::{ShardError, ShardTable, WorkerPool};
 use atoll_proto::entry::{EntryId, Metadata};
@@ -16,6 +16,9 @@ use std::time::SystemTime;
 use tokio::time::Instant;
 use tokio_postgres::types::{Json, ToSql};
 use tokio_postgres::{Error, Row};
+
+/// Up to this many rows are inserted by a plan that is kept. That is made for some ten, and may hold each row against each outcome.
+const KEPT_PLAN_ROWS_MAX: usize = 32;
 
 /// Which rows may be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,11 +98,14 @@ pub async fn write(
     deadline: Instant,
 ) -> Result<Written<Replay<Vec<RowOutcome>>>, ShardError> {
     let parts = Parts::new(table, rows, rule);
-    in_transaction(pool, table, &parts.statements(), |answers| parts.outcomes(&answers), ticket, deadline).await
+    let outcomes = |answers: Vec<Vec<Row>>| parts.outcomes(&answers);
+    in_transaction(pool, table, &parts.statements(), parts.plans, outcomes, ticket, deadline).await
 }
 
 /// The statements that write rows: an insert and an update, or one of them.
 pub(super) struct Parts {
+    /// How they are planned.
+    pub(super) plans: Plans,
     rule: WriteRule,
     rows: usize,
     has_vectors: bool,
@@ -119,23 +125,24 @@ struct Part {
 
 impl Parts {
     pub(super) fn new(table: &ShardTable, rows: &[WriteRow], rule: WriteRule) -> Self {
+        let may_insert = match rule {
+            WriteRule::Upsert | WriteRule::InsertOnly => true,
+            WriteRule::UpdateOnly | WriteRule::AtVersion(_) => false,
+        };
         // Rows that bring no vector can't be inserted: they are updates, whatever the rule.
-        let (whole, partial): (Vec<usize>, Vec<usize>) =
-            (0..rows.len()).partition(|i| !table.has_vectors() || rows[*i].vector.is_some());
-        let parts = match rule {
-            WriteRule::Upsert | WriteRule::InsertOnly => {
-                vec![(insert_statement(table, rule), whole), (update_statement(table, rule), partial)]
-            }
-            WriteRule::UpdateOnly | WriteRule::AtVersion(_) => {
-                vec![(update_statement(table, rule), (0..rows.len()).collect())]
-            }
+        let (inserts, updates): (Vec<usize>, Vec<usize>) =
+            (0..rows.len()).partition(|i| may_insert && (!table.has_vectors() || rows[*i].vector.is_some()));
+        let plans = if updates.is_empty() && inserts.len() <= KEPT_PLAN_ROWS_MAX { Plans::Kept } else { Plans::Fresh };
+        let part = |statement: fn(&ShardTable, WriteRule) -> String, indexes: Vec<usize>| {
+            (!indexes.is_empty()).then(|| {
+                let columns = Columns::new(table, rows, &indexes);
+                Part { text: statement(table, rule), indexes, columns }
+            })
         };
-        let part = |(text, indexes): (String, Vec<usize>)| {
-            let columns = Columns::new(table, rows, &indexes);
-            Part { text, indexes, columns }
-        };
-        let parts: Vec<Part> = parts.into_iter().filter(|(_, indexes)| !indexes.is_empty()).map(part).collect();
+        let parts: Vec<Part> =
+            part(insert_statement, inserts).into_iter().chain(part(update_statement, updates)).collect();
         Self {
+            plans,
             rule,
             rows: rows.len(),
             has_vectors: table.has_vectors(),
@@ -257,12 +264,11 @@ fn insert_statement(table: &ShardTable, rule: WriteRule) -> String {
         WriteRule::Upsert | WriteRule::UpdateOnly | WriteRule::AtVersion(_) => MayReplace::AnyOfThoseSeen,
     };
     format!(
-        "{input}, known as (select i.*, e.version as seen from input as i left join {quoted} as e \
-         on e.namespace = i.namespace and e.key = i.key and (e.expires_at is null or e.expires_at > now())), \
+        "{input}, known as (select i.*, (select version {stored}) as seen from input as i), \
          written as ({merge} returning namespace, key, version, (xmax = 0 or created_at = now()) as created, \
          updated_at = now() as changed) {answer}",
         input = input(table),
-        quoted = table.quoted(),
+        stored = by_id(table, "i.namespace", "i.key"),
         merge = merge(table, "known", may_replace),
         // One that was met and kept, and that the statement does not see, is new: another writer's, of the same moment.
         answer = answer("known as i", "coalesce(i.seen, 1)"),

@@ -55,3 +55,14 @@ fn an_update_tells_of_rows_as_they_were_locked() {
         );
     }
 }
+
+#[test]
+fn only_a_few_rows_that_may_all_be_inserted_go_by_a_kept_plan() {
+    let whole = row("b", Some(Vector::new(vec![1.0, 0.0]).unwrap()));
+    let plans = |rows: Vec<WriteRow>, rule| Parts::new(&table(), &rows, rule).plans;
+    assert_eq!(plans(vec![whole.clone()], WriteRule::InsertOnly), Plans::Kept);
+    assert_eq!(plans(vec![whole.clone(); KEPT_PLAN_ROWS_MAX], WriteRule::Upsert), Plans::Kept);
+    assert_eq!(plans(vec![whole.clone(); KEPT_PLAN_ROWS_MAX + 1], WriteRule::Upsert), Plans::Fresh);
+    assert_eq!(plans(vec![whole.clone(), row("a", None)], WriteRule::Upsert), Plans::Fresh);
+    assert_eq!(plans(vec![whole], WriteRule::AtVersion(1)), Plans::Fresh);
+}

@@ -33,6 +33,7 @@ mod keeps_entries;
 mod keeps_keys_to_their_namespaces;
 mod knows_new_keys;
 mod loads_in_bulk;
+mod looks_up_by_the_key;
 mod measures_recall;
 mod moves_a_shard;
 mod moves_ephemeral;
