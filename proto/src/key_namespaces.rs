@@ -22,7 +22,7 @@ pub enum PatternError {
 }
 
 /// One namespace, or all that begin alike.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum NamespacePattern {
     /// This one.
@@ -106,7 +106,7 @@ impl fmt::Display for NamespacePattern {
 
 /// The namespaces that a key is for: all, or those of some patterns. In the order of their names, none twice and none that another one
 /// includes, so that the same namespaces are always told by the same list. A clone shares it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<NamespacePattern>", into = "Vec<NamespacePattern>")]
 pub struct KeyNamespaces(Arc<[NamespacePattern]>);
 

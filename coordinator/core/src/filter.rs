@@ -11,7 +11,7 @@ use serde_json::Value;
 const PATH_NAMES_MAX: usize = 128;
 
 /// A condition on entries.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Hash)]
 pub enum Expr {
     /// Every one holds; holds if there is none.
     All(Vec<Expr>),
@@ -24,7 +24,7 @@ pub enum Expr {
 }
 
 /// One field, one operator, operands of the types that the two allow.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Hash)]
 pub enum Test {
     /// The metadata has this scalar at the path.
     MetadataIs(Path, Value),
@@ -91,7 +91,7 @@ impl Test {
 pub type Path = Vec<String>;
 
 /// How two values compare.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Comparison {
     /// `>`
     Greater,
@@ -104,7 +104,7 @@ pub enum Comparison {
 }
 
 /// Times of an entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TimeField {
     /// When it was first written.
     Created,

@@ -54,15 +54,14 @@ impl Part {
             Some(rows) if wants_sample && rows > ALWAYS_EXACT_ROWS => samples.of(target, &place, table_rows),
             Some(_) | None => None,
         };
-        let may_see = |name: &str| target.grant.namespaces().is_none_or(|own| own.hold(name));
-        let tried = sample.as_ref().map(|sample| sample.tried(search.filter.as_deref(), may_see));
+        let tried = sample.map(|sample| sample.tried(search.filter.as_deref(), target.grant.namespaces()));
         let tried = tried.filter(|tried| !tried.is_empty());
         let rows = match &tried {
             Some(tried) if !is_counted => Some(((tried.asked(asked) * table_rows as f64) as u64).max(own_rows)),
             Some(_) | None => counted,
         };
         let graphs_asked = own.len();
-        let matching = tried.filter(|tried| search.filter.is_some() && !tried.is_untried()).map(|tried| {
+        let matching = tried.filter(|tried| search.filter.is_some() && tried.rows() > 0).map(|tried| {
             let mut share_of_graphs = 1.0_f64;
             own.retain(|(namespace, rows)| {
                 let share = tried.matching(|name| name == namespace.as_str());

@@ -17,5 +17,6 @@ pub mod plan;
 pub mod sample;
 pub mod summary;
 pub mod tally;
+pub mod tried;
 pub mod unseen;
 pub mod warnings;

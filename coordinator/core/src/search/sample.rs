@@ -4,14 +4,13 @@
 //! tell both, without asking anybody. What is estimated decides which way to the rows is taken, never which rows are right: so a
 //! sample may be old, and [`holds`] may differ from the SQL condition in the last digit of a number.
 
+use super::tried::{Count, Tried};
 use crate::filter::{Comparison, Expr, Test, TimeField};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-/// Below this many sampled rows of what is asked for, those of the whole table have a say as well.
-const FEW: usize = 32;
-/// How many rows that say is worth.
-const TABLE_WEIGHT: f64 = 4.0;
-/// Comparisons that trying a filter may cost, about: it is done in every filtered search. Usual filters need a thousandth.
+/// Comparisons that trying a filter may cost, about: a search waits for it. Usual filters need a thousandth.
 const COMPARISONS_MAX: usize = 1_000_000;
 
 /// What a filter can ask of a row.
@@ -34,49 +33,49 @@ pub struct SampledRow {
 /// Rows of one table, drawn at random, in random order.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Sample {
-    rows: Vec<SampledRow>,
-    others: Vec<String>,
+    /// Each with the place of its namespace among them.
+    rows: Vec<(usize, SampledRow)>,
+    /// In their order, each with how many of its rows were drawn.
+    namespaces: Arc<[(String, u32)]>,
 }
 
 impl Sample {
     /// Of these rows, and of others drawn with them of which the namespace alone is held: their metadata would take too much.
     pub fn new(rows: Vec<SampledRow>, others: Vec<String>) -> Self {
-        Self { rows, others }
+        let mut drawn = BTreeMap::new();
+        for namespace in rows.iter().map(|row| row.namespace.clone()).chain(others) {
+            *drawn.entry(namespace).or_default() += 1;
+        }
+        let namespaces: Arc<[(String, u32)]> = drawn.into_iter().collect();
+        let place = |row: &SampledRow| namespaces.partition_point(|(name, _)| *name < row.namespace);
+        Self { rows: rows.into_iter().map(|row| (place(&row), row)).collect(), namespaces }
     }
 
-    /// Bytes that it holds, about.
-    pub fn bytes(&self) -> usize {
-        let of_row = |row: &SampledRow| {
+    /// Bytes that it holds, about, with what came of so many `filters` that were tried on it.
+    pub fn bytes(&self, filters: usize) -> usize {
+        let rows = self.rows.iter().map(|(_, row)| {
             let tags: usize = row.tags.iter().map(|tag| size_of::<String>() + tag.len()).sum();
             size_of::<SampledRow>() + row.namespace.len() + row.key.len() + tags + map_bytes(&row.metadata)
-        };
-        let others = self.others.iter().map(|namespace| size_of::<String>() + namespace.len());
-        self.rows.iter().map(of_row).chain(others).sum()
+        });
+        let each = size_of::<(String, u32)>() + filters * size_of::<Count>();
+        rows.chain(self.namespaces.iter().map(|(name, _)| each + name.len())).sum()
     }
 
     /// Tries a filter, or none, on the rows of those namespaces that the asker `may_see`: what comes of it can be guessed from how a search is
     /// planned. On few or none if the filter is huge.
-    pub fn tried(&self, filter: Option<&Expr>, may_see: impl Fn(&str) -> bool) -> Tried<'_> {
-        let mut so_far = 0;
-        let mut is_tried = |row: &SampledRow| {
-            may_see(&row.namespace) && {
-                so_far += filter.map_or(0, |filter| comparisons(filter, row));
-                so_far <= COMPARISONS_MAX
+    pub fn tried(&self, filter: Option<&Expr>, may_see: impl Fn(&str) -> bool) -> Tried {
+        let are_seen: Vec<bool> = self.namespaces.iter().map(|(name, _)| may_see(name)).collect();
+        let (mut tried, mut so_far) = (Tried::on_none_of(self.namespaces.clone()), 0);
+        for (place, row) in self.rows.iter().filter(|(place, _)| are_seen[*place]) {
+            so_far += filter.map_or(0, |filter| comparisons(filter, row));
+            if so_far > COMPARISONS_MAX {
+                break;
             }
-        };
-        let (mut rows, mut untried) = (Vec::with_capacity(self.rows.len()), Vec::new());
-        for row in &self.rows {
-            let namespace = row.namespace.as_str();
-            if is_tried(row) {
-                let matches = filter.is_none_or(|filter| holds(filter, row));
-                let indexed = filter.and_then(|filter| indexed_part_holds(filter, row));
-                rows.push((namespace, TriedRow { matches, indexed }));
-            } else {
-                untried.push(namespace);
-            }
+            let indexed = filter.and_then(|filter| indexed_part_holds(filter, row));
+            let matches = indexed != Some(false) && filter.is_none_or(|filter| holds(filter, row));
+            tried.note(*place, matches, indexed);
         }
-        untried.extend(self.others.iter().map(String::as_str));
-        Tried { rows, untried }
+        tried
     }
 }
 
@@ -93,65 +92,6 @@ fn value_bytes(value: &Value) -> usize {
         Value::Object(map) => map_bytes(map),
     };
     size_of::<Value>() + inside
-}
-
-/// Rows of a sample, and what became of a filter on each.
-#[derive(Debug, Clone)]
-pub struct Tried<'a> {
-    rows: Vec<(&'a str, TriedRow)>,
-    /// Namespaces of the others.
-    untried: Vec<&'a str>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct TriedRow {
-    matches: bool,
-    /// Whether the part of the filter that indexes answer lets it through; none if there is no such part.
-    indexed: Option<bool>,
-}
-
-impl Tried<'_> {
-    /// Whether there are no rows at all to judge by.
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.untried.is_empty()
-    }
-
-    /// Whether it was tried on no row, so that nothing is known of what matches.
-    pub fn is_untried(&self) -> bool {
-        self.rows.is_empty()
-    }
-
-    /// Share of the table's rows that are of these namespaces.
-    pub fn asked(&self, asked: impl Fn(&str) -> bool) -> f64 {
-        let namespaces = self.rows.iter().map(|(namespace, _)| namespace).chain(&self.untried);
-        share(namespaces.map(|namespace| asked(namespace)), None)
-    }
-
-    /// Share of the rows of these namespaces that match; of one with few sampled rows, the whole table has a say as well.
-    pub fn matching(&self, asked: impl Fn(&str) -> bool) -> f64 {
-        let of_table = share(self.rows.iter().map(|(_, row)| row.matches), None);
-        let here = self.rows.iter().filter(|(namespace, _)| asked(namespace));
-        share(here.map(|(_, row)| row.matches), Some(of_table))
-    }
-
-    /// Share of the table's rows that indexes lead to; none if they answer no part of the filter.
-    pub fn indexed(&self) -> Option<f64> {
-        let (_, TriedRow { indexed: Some(_), .. }) = self.rows.first()? else { return None };
-        Some(share(self.rows.iter().map(|(_, row)| row.indexed == Some(true)), None))
-    }
-}
-
-/// Above 0 and below 1: none of a few hundred does not mean none at all.
-fn share(rows: impl Iterator<Item = bool>, prior: Option<f64>) -> f64 {
-    let (mut all, mut yes) = (0_usize, 0_usize);
-    for row in rows {
-        all += 1;
-        yes += usize::from(row);
-    }
-    match prior {
-        Some(prior) if all < FEW => (yes as f64 + prior * TABLE_WEIGHT) / (all as f64 + TABLE_WEIGHT),
-        Some(_) | None => (yes as f64 + 0.5) / (all as f64 + 1.0),
-    }
 }
 
 /// How many comparisons it takes to try a filter on a row, at most.

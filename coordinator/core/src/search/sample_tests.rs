@@ -112,7 +112,7 @@ fn rows_whose_metadata_is_not_held_count_by_their_namespace() {
     assert!((0.45..=0.55).contains(&matching), "by the others: {matching}");
     let large = Sample::new(Vec::new(), vec!["large".to_owned(); 300]);
     let tried = large.tried(Some(&even), |_| true);
-    assert!(tried.is_untried() && !tried.is_empty() && tried.asked(|name| name == "large") > 0.99);
+    assert!(tried.rows() == 0 && !tried.is_empty() && tried.asked(|name| name == "large") > 0.99);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_huge_filter_is_tried_on_few_rows_or_none() {
         let filter = filter(json!({"must": clauses}));
         let tried = sample.tried(Some(&filter), |_| true);
         assert!(tried.asked(|name| name == "n") > 0.99, "all rows tell that");
-        tried.rows.len()
+        tried.rows()
     };
     assert_eq!(tried_on(1, 1), 600);
     assert_eq!(tried_on(1_000, 1), 250);
@@ -133,7 +133,7 @@ fn a_huge_filter_is_tried_on_few_rows_or_none() {
     let with_array = row("n", "k", json!({"acl": vec!["x"; 99]}), &[]);
     let sample = Sample::new(vec![with_array; 600], Vec::new());
     let acl = filter(json!({"must": [{"field": "metadata.acl", "any": vec!["y"; 1_000]}]}));
-    assert_eq!(sample.tried(Some(&acl), |_| true).rows.len(), 10, "each value is compared with each element");
+    assert_eq!(sample.tried(Some(&acl), |_| true).rows(), 10, "each value is compared with each element");
 }
 
 proptest! {
