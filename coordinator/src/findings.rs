@@ -9,7 +9,8 @@ use crate::targets::Target;
 use atoll_core::access::{Grant, Touched};
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::findings::{
-    Known, KnownCopy, KnownCut, KnownGroup, KnownMember, KnownMove, KnownWorker, MissingGraph, findings,
+    Known, KnownCopy, KnownCut, KnownGroup, KnownMember, KnownMove, KnownWorker, MissingGraph, MoveLook, Standstills,
+    findings,
 };
 use atoll_core::reach::{Silence, cuts, silence};
 use atoll_core::routing::{RoutingTable, ShardRoute};
@@ -25,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, interval};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How often is looked which graphs are missing, and which copies are behind.
+/// How often is looked which graphs are missing, which copies are behind, and which moves stand still.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 const UNPOISONED: &str = "no holder of this lock panics: it is held for a look or a swap only";
@@ -42,12 +43,13 @@ pub struct Findings {
     _watching: Arc<AbortOnDropHandle<()>>,
 }
 
-/// What data lacks.
+/// What is wrong only if it lasts.
 #[derive(Debug, Clone, Default)]
 struct Lacking {
     graphs: Missing,
     /// Copies of reference collections that are behind, and since when this coordinator saw that.
     copies: BTreeMap<(CollectionId, GroupId), Instant>,
+    standstills: Standstills,
 }
 
 /// Large namespaces that lack the graph that they should have.
@@ -159,7 +161,7 @@ impl Findings {
                 statistics_age_seconds: status.and_then(|status| status.stats_age_seconds).filter(|_| !is_standby),
             }
         });
-        let Lacking { graphs, copies } = self.lacking.lock().expect(UNPOISONED).clone();
+        let Lacking { graphs, copies, standstills } = self.lacking.lock().expect(UNPOISONED).clone();
         let graphs_missing = graphs.into_iter().map(|((collection, namespace), lack)| MissingGraph {
             collection: collection.to_string(),
             namespace,
@@ -175,6 +177,7 @@ impl Findings {
             id: id.0,
             shard: job.shard.0,
             attempts: job.attempts,
+            standstill: standstills.of(*id),
             is_over: job.phase.is_over(),
         });
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -244,12 +247,23 @@ async fn watch_data(views: watch::Receiver<Arc<RoutingTable>>, board: AgentBoard
         looks.tick().await;
         let view = views.borrow().clone();
         let (absent, behind) = (absent_graphs(&view, &board), view.catalog.copies_behind());
-        let now = Instant::now();
+        let (moves, now) = (moves_under_way(&view.catalog, &board), Instant::now());
         let mut lacking = lacking.lock().expect(UNPOISONED);
         lacking.graphs = still_missing(&lacking.graphs, absent, now);
         let copies = behind.into_iter().map(|copy| (copy, lacking.copies.get(&copy).copied().unwrap_or(now)));
         lacking.copies = copies.collect();
+        lacking.standstills = lacking.standstills.after(LOOK_EVERY.as_secs(), moves);
     }
+}
+
+/// Those that have neither switched nor turned round.
+fn moves_under_way(catalog: &Catalog, board: &AgentBoard) -> Vec<MoveLook> {
+    let under_way = catalog.moves.iter().filter(|(_, job)| job.phase.may_be_cancelled());
+    let looks = under_way.map(|(id, job)| {
+        let [source, target] = [job.from, job.to].map(|group| board.move_seen(catalog, group, *id));
+        MoveLook { id: *id, changed_at: job.changed_at, source, target }
+    });
+    looks.collect()
 }
 
 /// What is missing now, by what was at the last look. A graph that comes is not, unless builds of it have failed: those are tried anew time

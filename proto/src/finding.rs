@@ -93,7 +93,7 @@ pub enum FindingCode {
     RecallBelowPromise,
     /// One shard holds far more than the others.
     ShardSkew,
-    /// A move does not get through with its cut-over.
+    /// A move stands still, or does not get through with its cut-over.
     MoveStuck,
     /// A move is over, and a server still holds what it made.
     MoveLeftThings,

@@ -6,11 +6,13 @@ mod cuts;
 mod groups;
 mod moves;
 mod running_out;
+mod standstills;
 
 pub use copies::KnownCopy;
 pub use crowds::CrowdedGraph;
 pub use cuts::KnownCut;
-pub use moves::cannot_move;
+pub use moves::{KnownMove, cannot_move};
+pub use standstills::{MoveLook, Standstill, Standstills};
 
 use atoll_proto::agent::{DiskSpace, MoveFacts, PGVECTOR_MIN};
 use atoll_proto::collection::CollectionState;
@@ -25,8 +27,6 @@ const GRAPH_MISSING_SECONDS_MAX: u64 = 1_800;
 /// A shard of so many times the rows of the mean is worth a word, from so many rows on.
 const SKEW_FACTOR: f64 = 3.0;
 const SKEW_FROM_ROWS: u64 = 50_000;
-/// A verification or cut-over that was given up so often is worth a word.
-const STUCK_FROM_ATTEMPTS: u32 = 3;
 
 /// What a coordinator knows.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -65,19 +65,6 @@ pub struct Known {
     pub certificates: Vec<(&'static str, u64)>,
     /// Where the shared cache is and why this coordinator goes on without it; none where it is used, or there is none.
     pub shared_cache_failure: Option<String>,
-}
-
-/// What is known of a move.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KnownMove {
-    /// Its id.
-    pub id: u64,
-    /// Its shard.
-    pub shard: u32,
-    /// Verifications that were given up; once one held, cut-overs that were.
-    pub attempts: u32,
-    /// Whether it is over.
-    pub is_over: bool,
 }
 
 /// What is known of a worker.
@@ -206,7 +193,7 @@ pub fn findings(known: &Known) -> Vec<Finding> {
     of_the_data(known, &mut found);
     found.extend(known.copies_behind.iter().filter_map(copies::of_a_copy));
     for one in &known.moves {
-        found.extend(of_a_move(one));
+        found.extend(moves::of_a_move(one));
     }
     for (setting, seconds_left) in &known.certificates {
         found.extend(running_out::of_a_certificate(setting, *seconds_left));
@@ -236,35 +223,6 @@ fn of_an_unused_cache(failure: &str) -> Finding {
         detail: format!("this coordinator searches without the shared cache at {failure}"),
         action: "see to that server, or to [cache.shared] of the coordinator; it is tried again by itself".to_owned(),
     }
-}
-
-fn of_a_move(of: &KnownMove) -> Option<Finding> {
-    let KnownMove { id, shard, attempts, is_over } = of;
-    let subject = format!("move {id}");
-    if *is_over {
-        return Some(Finding {
-            severity: Severity::Warning,
-            code: FindingCode::MoveLeftThings,
-            subject,
-            detail: format!(
-                "move {id} of shard {shard} is over, and a server still holds what it made: it does not answer, somebody \
-                 reads the old copy, or the target may lack the shard's rows"
-            ),
-            action: format!(
-                "see what it waits for: atoll move show {id}. When that is over, what is left goes by itself"
-            ),
-        });
-    }
-    (*attempts >= STUCK_FROM_ATTEMPTS).then(|| Finding {
-        severity: Severity::Warning,
-        code: FindingCode::MoveStuck,
-        subject,
-        detail: format!(
-            "move {id} of shard {shard} has given its verification or cut-over up {attempts} times: something holds its \
-             tables"
-        ),
-        action: format!("end long transactions on the source, wait for a quieter hour, or: atoll move cancel {id}"),
-    })
 }
 
 fn of_the_catalog(known: &Known, found: &mut Vec<Finding>) {

@@ -143,9 +143,16 @@ fn graphs_that_are_missing_are_one_finding_a_collection() {
 
 #[test]
 fn moves_that_do_not_get_through_or_left_something_are_told() {
-    let one = |attempts, is_over| KnownMove { id: 12, shard: 7, attempts, is_over };
+    let one = |attempts, is_over| KnownMove { id: 12, shard: 7, attempts, standstill: None, is_over };
     assert_eq!(codes(&Known { moves: vec![one(2, false)], ..healthy() }), []);
     let both = vec![one(3, false), one(0, true)];
     let wanted = [FindingCode::MoveStuck, FindingCode::MoveLeftThings];
     assert_eq!(codes(&Known { moves: both, ..healthy() }), wanted);
+
+    let waiting = |seconds| {
+        let standstill = Some(Standstill { waits: "others have to end".to_owned(), seconds });
+        findings(&Known { moves: vec![KnownMove { standstill, ..one(0, false) }], ..healthy() })
+    };
+    assert_eq!(waiting(299), []);
+    assert_eq!(waiting(300)[0].detail, "move 12 of shard 7 has got no further for 5 min: others have to end");
 }

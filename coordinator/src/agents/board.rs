@@ -14,7 +14,8 @@ use atoll_core::rebalance::ShardSize;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::agent::{AgentStatus, LARGE_NAMESPACE_ROWS, TableStats};
 use atoll_proto::group::{GroupRecord, Lag, MemberSeen, Phase};
-use atoll_proto::{CollectionName, GroupId, Namespace, ShardId, WorkerId, chain};
+use atoll_proto::moves::MoveSeen;
+use atoll_proto::{CollectionName, GroupId, MoveId, Namespace, ShardId, WorkerId, chain};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
@@ -215,6 +216,12 @@ impl AgentBoard {
         let round = self.round();
         let table = round.tables.get(&(shard, collection.clone()))?;
         Some(table.bytes.saturating_sub(table.vector_index_bytes) / table.rows.max(1))
+    }
+
+    /// What the agent of a group's primary said last of a move.
+    pub fn move_seen(&self, catalog: &Catalog, group: GroupId, id: MoveId) -> Option<MoveSeen> {
+        let status = self.status(catalog.groups.get(&group)?.primary)?;
+        status.moves.iter().find(|seen| seen.id == id).cloned()
     }
 
     /// Rows and bytes of all tables of a shard; none before each was counted.

@@ -130,10 +130,7 @@ fn silent(app: &App, catalog: &Catalog, group: GroupId) -> Option<String> {
 
 /// The record, and what the two agents said last.
 pub(super) fn info(app: &App, view: &RoutingTable, id: MoveId, job: &MoveJob) -> MoveInfo {
-    let seen = |group: GroupId| -> Option<MoveSeen> {
-        let status = app.board.status(view.catalog.groups.get(&group)?.primary)?;
-        status.moves.iter().find(|seen| seen.id == id).cloned()
-    };
+    let seen = |group| app.board.move_seen(&view.catalog, group, id);
     let size = ShardSize::copied(&view.catalog, |collection| app.board.size(Some(job.shard), collection));
     let ShardSize { rows, bytes } = size.unwrap_or_default();
     let (source, target) = (seen(job.from), seen(job.to));

@@ -1,9 +1,71 @@
-//! Whether shards can move from a worker's server, and to it. A managed one can do both; of others it is their owner's to see to, who may
+//! Moves that do not get through, or left something.
+//!
+//! And whether shards can move from a worker's server, and to it. A managed one can do both; of others it is their owner's to see to, who may
 //! want no moves: PostgreSQL's own settings do not allow them.
 
-use super::KnownWorker;
+use super::{KnownWorker, Standstill};
 use atoll_proto::agent::MoveFacts;
 use atoll_proto::finding::{Finding, FindingCode, Severity};
+
+/// A verification or cut-over that was given up so often is worth a word.
+const STUCK_FROM_ATTEMPTS: u32 = 3;
+/// So is a standstill of so long. Shorter ones are usual: a move from a server waits for the copy of one to there.
+const STUCK_FROM_SECONDS: u64 = 300;
+
+/// What is known of a move.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownMove {
+    /// Its id.
+    pub id: u64,
+    /// Its shard.
+    pub shard: u32,
+    /// Verifications that were given up; once one held, cut-overs that were.
+    pub attempts: u32,
+    /// None where it waits for nothing.
+    pub standstill: Option<Standstill>,
+    /// Whether it is over.
+    pub is_over: bool,
+}
+
+pub(super) fn of_a_move(of: &KnownMove) -> Option<Finding> {
+    let KnownMove { id, shard, attempts, standstill, is_over } = of;
+    let subject = format!("move {id}");
+    if *is_over {
+        return Some(Finding {
+            severity: Severity::Warning,
+            code: FindingCode::MoveLeftThings,
+            subject,
+            detail: format!(
+                "move {id} of shard {shard} is over, and a server still holds what it made: it does not answer, somebody \
+                 reads the old copy, or the target may lack the shard's rows"
+            ),
+            action: format!(
+                "see what it waits for: atoll move show {id}. When that is over, what is left goes by itself"
+            ),
+        });
+    }
+    if let Some(Standstill { waits, seconds }) = standstill
+        && *seconds >= STUCK_FROM_SECONDS
+    {
+        return Some(Finding {
+            severity: Severity::Warning,
+            code: FindingCode::MoveStuck,
+            subject,
+            detail: format!("move {id} of shard {shard} has got no further for {} min: {waits}", seconds / 60),
+            action: format!("see to that (docs/operations.md, \"Moving a shard\"), or: atoll move cancel {id}"),
+        });
+    }
+    (*attempts >= STUCK_FROM_ATTEMPTS).then(|| Finding {
+        severity: Severity::Warning,
+        code: FindingCode::MoveStuck,
+        subject,
+        detail: format!(
+            "move {id} of shard {shard} has given its verification or cut-over up {attempts} times: something holds its \
+             tables"
+        ),
+        action: format!("end long transactions on the source, wait for a quieter hour, or: atoll move cancel {id}"),
+    })
+}
 
 /// What a server lacks to give shards away, or to take them. Of one that is down nothing newer can be known.
 pub(super) fn of_a_server(worker: &KnownWorker) -> Option<Finding> {

@@ -1,0 +1,73 @@
+//! Moves that stand still. What a move waits for may last for ever, a forgotten transaction for one, and no try fails meanwhile.
+
+use atoll_proto::moves::{IndexProgress, MoveSeen};
+use atoll_proto::{CatalogVersion, MoveId};
+use std::collections::BTreeMap;
+
+/// A move that waits, and gets no further.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Standstill {
+    /// What for, in its agent's words.
+    pub waits: String,
+    /// For how long that was seen.
+    pub seconds: u64,
+}
+
+/// What is seen of a move at one look.
+#[derive(Debug, Clone)]
+pub struct MoveLook {
+    /// The move.
+    pub id: MoveId,
+    /// When its phase began.
+    pub changed_at: CatalogVersion,
+    /// What the source's agent said last.
+    pub source: Option<MoveSeen>,
+    /// What the target's did.
+    pub target: Option<MoveSeen>,
+}
+
+/// How far a move is: its phase, rows copied, indexes built.
+type Progress = (CatalogVersion, Option<(Option<u64>, Option<IndexProgress>)>);
+
+/// The moves that waited at the last look.
+#[derive(Debug, Clone, Default)]
+pub struct Standstills(BTreeMap<MoveId, (Progress, Standstill)>);
+
+impl Standstills {
+    /// After another look, so many `seconds` later. Progress begins the count anew: a failure is still told while the next try works for hours.
+    pub fn after(&self, seconds: u64, looks: impl IntoIterator<Item = MoveLook>) -> Self {
+        let standing = |MoveLook { id, changed_at, source, target }| {
+            let progress: Progress = (changed_at, target.as_ref().map(|seen| (seen.rows, seen.indexes)));
+            let waits = source.into_iter().chain(target).find_map(|seen| seen.waits)?;
+            let before = self.0.get(&id).filter(|(then, _)| *then == progress);
+            let seconds = before.map_or(0, |(_, before)| before.seconds + seconds);
+            Some((id, (progress, Standstill { waits, seconds })))
+        };
+        Self(looks.into_iter().filter_map(standing).collect())
+    }
+
+    /// None of a move that did not wait.
+    pub fn of(&self, id: MoveId) -> Option<Standstill> {
+        self.0.get(&id).map(|(_, standstill)| standstill.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_counts_while_a_move_waits_and_gets_no_further() {
+        let (id, mut known) = (MoveId(1), Standstills::default());
+        let mut look = |phase, rows, waits: Option<&str>| {
+            let source = Some(MoveSeen { waits: waits.map(str::to_owned), ..MoveSeen::of(id) });
+            let target = Some(MoveSeen { rows: Some(rows), ..MoveSeen::of(id) });
+            known = known.after(10, [MoveLook { id, changed_at: CatalogVersion(phase), source, target }]);
+            known.of(id).map(|standstill| standstill.seconds)
+        };
+        assert_eq!([look(1, 0, Some("a")), look(1, 0, Some("a")), look(1, 0, Some("b"))], [0, 10, 20].map(Some));
+        assert_eq!(look(1, 5, Some("b")), Some(0), "rows came");
+        assert_eq!(look(2, 5, Some("b")), Some(0), "the next phase");
+        assert_eq!([look(2, 5, None), look(2, 5, Some("b"))], [None, Some(0)]);
+    }
+}
