@@ -16,6 +16,7 @@ pub mod internal_client;
 pub mod moves;
 pub mod next_primary;
 mod parsed;
+mod pauses;
 pub mod raft;
 pub mod read;
 pub mod rebalance;

@@ -162,7 +162,7 @@ fn names_stay_in_their_folders() {
 }
 
 /// Who may use whom inside the coordinator, beyond itself. `serve` knows all parts; `cli` and `dev` belong to the program.
-const MAY_USE: [(&str, &[&str]); 26] = [
+const MAY_USE: [(&str, &[&str]); 27] = [
     ("access", &[]),
     ("agents", &["freshness", "internal_client"]),
     // Workers for the floor of benchmarks alone: `commands_go_through_the_coordinator` keeps it there.
@@ -198,10 +198,11 @@ const MAY_USE: [(&str, &[&str]); 26] = [
         ],
     ),
     ("internal_client", &[]),
-    ("moves", &["agents", "internal_client", "raft"]),
+    ("moves", &["agents", "internal_client", "pauses", "raft"]),
     ("next_primary", &["targets", "workers"]),
     ("parsed", &[]),
-    ("raft", &["internal_client", "telemetry"]),
+    ("pauses", &[]),
+    ("raft", &["internal_client", "pauses", "telemetry"]),
     ("read", &["error", "next_primary", "targets", "telemetry", "vectors", "workers"]),
     ("rebalance", &["agents", "raft"]),
     ("search", &["error", "freshness", "next_primary", "shared_cache", "targets", "telemetry", "vectors", "workers"]),

@@ -1,9 +1,9 @@
 //! Drives one move: asks the core what to do next, does it, and remembers what was seen.
 
-use super::pauses;
 use super::write_pause::WritePause;
 use crate::agents::AgentClient;
 use crate::internal_client::CallError;
+use crate::pauses;
 use crate::raft::CatalogNode;
 use atoll_core::catalog::{Catalog, Command, Outcome};
 use atoll_core::moves::{Advance, MoveJob, Observed, Side, Step, next_step};

@@ -3,7 +3,6 @@
 //! - [`start`] drives every open move, on the leader.
 
 mod drive;
-mod pauses;
 mod write_pause;
 
 use crate::agents::AgentClient;

@@ -4,6 +4,7 @@
 
 use super::snapshot_file::{ReadSnapshotError, SnapshotContent, SnapshotFile};
 use super::types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig, stop_process};
+use crate::pauses;
 use atoll_core::catalog::{Catalog, Coordinator, FORMAT, Outcome};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::CoordinatorId;
@@ -96,6 +97,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        pauses::before_apply().await;
         let mut outcomes = Vec::new();
         let mut has_changed = false;
         for entry in entries {

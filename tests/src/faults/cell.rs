@@ -6,6 +6,8 @@ use std::fmt;
 /// A moment of a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Moment {
+    /// It is recorded, and the leader is about to begin it.
+    Planned,
     /// The source can be subscribed to, the target has nothing yet.
     Preparing,
     /// Some rows are copied.
@@ -82,6 +84,7 @@ impl Moment {
     /// The step that is held meanwhile, by the name that agents and leaders know it by; a copy is made slow instead.
     pub(super) fn step(self) -> &'static str {
         match self {
+            Self::Planned => "record-preparing",
             Self::Preparing => "before-receive",
             Self::Copying => "subscribe",
             Self::Indexing => "index",

@@ -145,8 +145,8 @@ mod tests {
     use clap::ValueEnum;
     use serde_json::json;
 
-    const BEFORE_LOCK: [Moment; 5] =
-        [Moment::Preparing, Moment::Copying, Moment::Indexing, Moment::CatchingUp, Moment::Verifying];
+    const BEFORE_LOCK: [Moment; 6] =
+        [Moment::Planned, Moment::Preparing, Moment::Copying, Moment::Indexing, Moment::CatchingUp, Moment::Verifying];
 
     fn broken(moment: Moment, victim: Victim, fault: Fault) -> Cell {
         Cell { moment, deed: Deed::Break(victim, fault) }

@@ -174,7 +174,8 @@ impl Range {
                 self.wait_reached(cell.moment.step(), id).await;
                 None
             }
-            Moment::Preparing
+            Moment::Planned
+            | Moment::Preparing
             | Moment::Indexing
             | Moment::CatchingUp
             | Moment::Verifying
