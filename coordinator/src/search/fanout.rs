@@ -93,7 +93,8 @@ impl FanOut {
         // Where others than primaries may be asked, one of them may have room.
         let are_primaries = search.consistency == Consistency::Primary;
         let wish = search.wish(are_primaries && places.iter().any(|(place, _)| place.pool.is_overrun()));
-        let part = |(place, scope)| Part::new(target, facts, samples, search, &wish, place, scope);
+        let trial = samples.trial(search.filter.as_deref(), target.grant.namespaces());
+        let part = |(place, scope)| Part::new(target, facts, &trial, search, &wish, place, scope);
         let parts: Vec<Part> = places.into_iter().map(part).collect();
         let tiers = Tiers::of(&parts);
         let reach = Reach {

@@ -2,7 +2,7 @@
 
 use super::TableFacts;
 use super::request::CheckedSearch;
-use super::samples::Samples;
+use super::samples::Trial;
 use crate::error::RequestError;
 use crate::targets::{Place, Target};
 use crate::workers::knn::Scope;
@@ -29,7 +29,7 @@ impl Part {
     pub(super) fn new(
         target: &Target,
         facts: &dyn TableFacts,
-        samples: &Samples,
+        trial: &Trial<'_>,
         search: &CheckedSearch,
         wish: &Wish,
         place: Place,
@@ -50,11 +50,10 @@ impl Part {
         let is_counted = whole_table || matches!(scope, Scope::Namespaces(_));
         let table_rows = in_table.or(counted).unwrap_or_default();
         let wants_sample = search.filter.is_some() || !(is_counted || wish.exact);
-        let sample = match counted {
-            Some(rows) if wants_sample && rows > ALWAYS_EXACT_ROWS => samples.of(target, &place, table_rows),
+        let tried = match counted {
+            Some(rows) if wants_sample && rows > ALWAYS_EXACT_ROWS => trial.at(target, &place, table_rows),
             Some(_) | None => None,
         };
-        let tried = sample.map(|sample| sample.tried(search.filter.as_deref(), target.grant.namespaces()));
         let tried = tried.filter(|tried| !tried.is_empty());
         let rows = match &tried {
             Some(tried) if !is_counted => Some(((tried.asked(asked) * table_rows as f64) as u64).max(own_rows)),
