@@ -26,8 +26,22 @@ pub struct MoveLook {
     pub target: Option<MoveSeen>,
 }
 
-/// How far a move is: its phase, rows copied, indexes built.
-type Progress = (CatalogVersion, Option<(Option<u64>, Option<IndexProgress>)>);
+/// How far a move is.
+#[derive(Debug, Clone)]
+struct Progress {
+    changed_at: CatalogVersion,
+    /// Rows copied, indexes built.
+    made: Option<(Option<u64>, Option<IndexProgress>)>,
+    lag_bytes: Option<u64>,
+}
+
+impl Progress {
+    /// Lag grows by itself, and falls only when the target confirms something.
+    fn is_beyond(&self, then: &Self) -> bool {
+        let catches_up = self.lag_bytes.zip(then.lag_bytes).is_some_and(|(now, then)| now < then);
+        self.changed_at != then.changed_at || self.made != then.made || catches_up
+    }
+}
 
 /// The moves that waited at the last look.
 #[derive(Debug, Clone, Default)]
@@ -37,9 +51,10 @@ impl Standstills {
     /// After another look, so many `seconds` later. Progress begins the count anew: a failure is still told while the next try works for hours.
     pub fn after(&self, seconds: u64, looks: impl IntoIterator<Item = MoveLook>) -> Self {
         let standing = |MoveLook { id, changed_at, source, target }| {
-            let progress: Progress = (changed_at, target.as_ref().map(|seen| (seen.rows, seen.indexes)));
+            let made = target.as_ref().map(|seen| (seen.rows, seen.indexes));
+            let progress = Progress { changed_at, made, lag_bytes: source.as_ref().and_then(|seen| seen.lag_bytes) };
             let waits = source.into_iter().chain(target).find_map(|seen| seen.waits)?;
-            let before = self.0.get(&id).filter(|(then, _)| *then == progress);
+            let before = self.0.get(&id).filter(|(then, _)| !progress.is_beyond(then));
             let seconds = before.map_or(0, |(_, before)| before.seconds + seconds);
             Some((id, (progress, Standstill { waits, seconds })))
         };
@@ -69,5 +84,17 @@ mod tests {
         assert_eq!(look(1, 5, Some("b")), Some(0), "rows came");
         assert_eq!(look(2, 5, Some("b")), Some(0), "the next phase");
         assert_eq!([look(2, 5, None), look(2, 5, Some("b"))], [None, Some(0)]);
+    }
+
+    #[test]
+    fn a_copy_that_catches_up_does_not_stand_still() {
+        let (id, mut known) = (MoveId(1), Standstills::default());
+        let look = |lag_bytes| {
+            let source = Some(MoveSeen { lag_bytes, ..MoveSeen::of(id) });
+            let target = Some(MoveSeen { waits: Some("the copy is behind".to_owned()), ..MoveSeen::of(id) });
+            known = known.after(10, [MoveLook { id, changed_at: CatalogVersion(1), source, target }]);
+            known.of(id).map(|standstill| standstill.seconds)
+        };
+        assert_eq!([Some(800), Some(800), Some(900), Some(850), None].map(look), [0, 10, 20, 0, 10].map(Some));
     }
 }
