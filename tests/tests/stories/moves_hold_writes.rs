@@ -1,4 +1,4 @@
-//! A cut-over hangs while the shard has no table. A write is held for as long as it has time, and then told that it did not happen.
+//! A cut-over hangs while the shard has no table. A write is held for some seconds, however much time it has, and then told that it did not happen.
 
 #![allow(clippy::unwrap_used)]
 
@@ -25,10 +25,10 @@ async fn moves_hold_writes() {
     })
     .await;
 
-    // With more time than writes are held: it is that bound which ends the wait.
     let path = entry_path("c", "n", "k");
-    let write = || client.request(Method::PUT, &path).header("x-timeout-ms", "20000").json(&json!({"vector": [1]}));
-    let refused = write().send().await;
+    let write = || client.request(Method::PUT, &path).header("x-timeout-ms", "60000").json(&json!({"vector": [1]}));
+    let refused = tokio::time::timeout(Duration::from_secs(45), write().send()).await;
+    let refused = refused.expect("it is not held until its deadline");
     assert!(!refused.header("retry-after").is_empty());
     refused.expect_problem(503, "write-fenced");
 
