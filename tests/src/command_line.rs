@@ -1,7 +1,9 @@
 //! The command line of `atoll` as a user has it: arguments in, exit code and two streams of text out.
 
-use crate::processes::program;
+use crate::processes::{program, signal};
+use rustix::process::Signal;
 use serde_json::Value;
+use std::future::pending;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -48,16 +50,27 @@ impl CommandLine {
 
     /// Runs a command that reads standard input.
     pub async fn run_with_input(&self, arguments: &[&str], input: impl AsRef<[u8]>) -> Run {
-        self.run_into(Stdio::piped(), arguments, input).await
+        self.run_into(Stdio::piped(), arguments, input, pending()).await
     }
 
     /// Runs a command whose standard output nobody reads, as after `| head`.
     pub async fn run_unread(&self, arguments: &[&str]) -> Run {
         let (_, unread) = std::io::pipe().expect("a pipe can be made");
-        self.run_into(unread.into(), arguments, "").await
+        self.run_into(unread.into(), arguments, "", pending()).await
     }
 
-    async fn run_into(&self, out: Stdio, arguments: &[&str], input: impl AsRef<[u8]>) -> Run {
+    /// Runs a command, and presses Ctrl-C when something has happened.
+    pub async fn run_until(&self, arguments: &[&str], happened: impl Future<Output = ()>) -> Run {
+        self.run_into(Stdio::piped(), arguments, "", happened).await
+    }
+
+    async fn run_into(
+        &self,
+        out: Stdio,
+        arguments: &[&str],
+        input: impl AsRef<[u8]>,
+        ctrl_c: impl Future<Output = ()>,
+    ) -> Run {
         let mut command = Command::new(program("atoll"));
         command.env("ATOLL_URL", &self.url).env_remove("RUST_LOG").args(arguments).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(out).stderr(Stdio::piped());
@@ -67,7 +80,15 @@ impl CommandLine {
         let input = input.as_ref().to_vec();
         // Beside the reading: a command may print before it has read everything, or read nothing at all.
         let feeding = tokio::spawn(async move { drop(stdin.write_all(&input).await) });
-        let ended = tokio::time::timeout(PATIENCE, child.wait_with_output()).await;
+        let pid = child.id().expect("nobody has waited for it");
+        let mut ending = std::pin::pin!(tokio::time::timeout(PATIENCE, child.wait_with_output()));
+        let ended = tokio::select! {
+            ended = &mut ending => ended,
+            () = ctrl_c => {
+                signal(pid, Signal::INT);
+                ending.await
+            }
+        };
         let ended = ended.unwrap_or_else(|_| panic!("{asked}: it did not end in time"));
         let ended = ended.unwrap_or_else(|error| panic!("{asked}: {error}"));
         feeding.abort();

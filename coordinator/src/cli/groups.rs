@@ -5,6 +5,7 @@ use super::error::CommandError;
 use super::failover::{ACCEPT_LOSS_HELP, AcceptLossArgs, FAILOVER_HELP, FailoverArgs};
 use super::output::{Output, bytes, count, or_dash, table, yes_no};
 use super::rebalance;
+use super::signals::unless_stopped;
 use atoll_proto::GroupName;
 use atoll_proto::admin::{GroupInfo, GroupList, MemberInfo};
 use atoll_proto::limits;
@@ -121,13 +122,13 @@ impl DrainArgs {
              atoll group drain {group}"
         );
         let emptied = Box::pin(rebalance::empty(&group, max_parallel_moves, client, output, &stopped));
-        let moved = rebalance::unless_stopped(emptied, &stopped).await;
+        let moved = unless_stopped(emptied, &stopped).await;
         if let Err(CommandError::Stopped(_)) = moved {
             return moved;
         }
         // Before shards are counted: one that arrives in between is then in one of both.
         let left = async { Ok((rebalance::awaits_shards(&group, client).await?, shown(&group, client).await?)) };
-        let (awaits, left) = rebalance::unless_stopped(left, &stopped).await?;
+        let (awaits, left) = unless_stopped(left, &stopped).await?;
         let Some(left) = left else {
             return Err(CommandError::Failed(format!("group {group} was removed meanwhile")));
         };

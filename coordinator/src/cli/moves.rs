@@ -1,10 +1,11 @@
 //! `atoll shard move` and `atoll move`: begin, watch, list, show and cancel moves of shards. The work goes on in the cluster whether
 //! somebody watches or not.
 
-use super::client::Client;
+use super::client::{Answer, Client};
 use super::error::CommandError;
 use super::output::{Output, bytes, or_dash, table};
 use super::poll::{ASK_EVERY, ask};
+use super::signals::unless_stopped;
 use super::time_left::TimeLeft;
 use atoll_proto::ShardId;
 use atoll_proto::moves::{MoveInfo, MoveList, MovePhase, StartMove, WRITE_PAUSE_MS};
@@ -87,6 +88,23 @@ async fn watch(id: u64, client: &Client, output: &Output) -> Result<(), CommandE
     let bar = ProgressBar::new(1);
     let style = ProgressStyle::with_template("{bar:30} {msg}").expect("the template is well-formed");
     bar.set_style(style);
+    let goes_on = format!(
+        "stopped watching; the move goes on in the cluster: `atoll move show {id} --wait` watches again, \
+         `atoll move cancel {id}` stops it"
+    );
+    let ended = unless_stopped(until_over(id, client, &bar), &goes_on).await;
+    bar.finish_and_clear();
+    let answer = ended?;
+    output.show(&answer, |one: MoveInfo| shown(&one))?;
+    let MoveInfo { phase, shard, error, .. } = answer.parse()?;
+    if phase == MovePhase::Done {
+        return Ok(());
+    }
+    let why = error.map(|why| format!(": {why}")).unwrap_or_default();
+    Err(CommandError::Failed(format!("move {id} is {phase}{why}; shard {shard} is where it was")))
+}
+
+async fn until_over(id: u64, client: &Client, bar: &ProgressBar) -> Result<Answer, CommandError> {
     let mut left = TimeLeft::default();
     loop {
         let answer = ask(client, &format!("/v1/admin/moves/{id}")).await?;
@@ -95,14 +113,7 @@ async fn watch(id: u64, client: &Client, output: &Output) -> Result<(), CommandE
         bar.set_position(now.rows_done);
         bar.set_message(progress(&now) + &left.of(&now, Instant::now()));
         if now.phase.is_over() {
-            bar.finish_and_clear();
-            output.show(&answer, |one: MoveInfo| shown(&one))?;
-            if now.phase == MovePhase::Done {
-                return Ok(());
-            }
-            let MoveInfo { phase, shard, error, .. } = now;
-            let why = error.map(|why| format!(": {why}")).unwrap_or_default();
-            return Err(CommandError::Failed(format!("move {id} is {phase}{why}; shard {shard} is where it was")));
+            return Ok(answer);
         }
         tokio::time::sleep(ASK_EVERY).await;
     }

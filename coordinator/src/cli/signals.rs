@@ -51,6 +51,20 @@ pub(crate) async fn stopped(what: &str) -> CommandError {
     }
 }
 
+/// Waits for something; Ctrl-C ends it with `stopped`. After the first such wait Ctrl-C has no other effect, so whatever follows has to
+/// be waited for in this way too.
+pub(super) async fn unless_stopped<T>(
+    work: impl Future<Output = Result<T, CommandError>>,
+    stopped: &str,
+) -> Result<T, CommandError> {
+    tokio::select! {
+        // Where the work waits for something in this way itself, it knows better what is left.
+        biased;
+        ended = work => ended,
+        _ = tokio::signal::ctrl_c() => Err(CommandError::Stopped(stopped.to_owned())),
+    }
+}
+
 /// Whether a process ignores SIGHUP, by its `/proc/…/status`: `SigIgn` is a set in hexadecimal, and SIGHUP, signal 1, its lowest bit.
 fn ignores_hang_up(status: &str) -> bool {
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

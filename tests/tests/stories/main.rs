@@ -45,6 +45,7 @@ mod moves_its_graphs;
 mod moves_lose_their_slot;
 mod moves_meet_a_full_disk;
 mod moves_name_a_silent_worker;
+mod moves_outlive_ctrl_c;
 mod moves_past_a_lost_group;
 mod moves_survive_faults;
 mod moves_tell_how_they_are;

@@ -3,7 +3,7 @@
 mod policy;
 mod run;
 
-pub(super) use run::{awaits_shards, empty, unless_stopped};
+pub(super) use run::{awaits_shards, empty};
 
 use super::client::{Answer, Client};
 use super::error::CommandError;

@@ -7,6 +7,7 @@ use crate::cli::error::CommandError;
 use crate::cli::moves::progress;
 use crate::cli::output::{Output, count, or_dash, table};
 use crate::cli::poll::{ASK_EVERY, ask};
+use crate::cli::signals::unless_stopped;
 use crate::cli::time_left::TimeLeft;
 use atoll_proto::admin::{GroupList, GroupState};
 use atoll_proto::moves::MoveList;
@@ -201,20 +202,6 @@ async fn watch_to_the_end(client: &Client, stopped: &str) -> Result<Answer, Comm
     let ended = unless_stopped(until_it_stops(client, &mut bars), stopped).await;
     bars.clear();
     ended
-}
-
-/// Waits for something; Ctrl-C ends it with `stopped`. After the first such wait Ctrl-C has no other effect, so whatever follows has to
-/// be waited for in this way too.
-pub(in crate::cli) async fn unless_stopped<T>(
-    work: impl Future<Output = Result<T, CommandError>>,
-    stopped: &str,
-) -> Result<T, CommandError> {
-    tokio::select! {
-        // Where the work waits for something in this way itself, it knows better what is left.
-        biased;
-        ended = work => ended,
-        _ = tokio::signal::ctrl_c() => Err(CommandError::Stopped(stopped.to_owned())),
-    }
 }
 
 /// Whether a move to the group is under way: it was begun before the group was marked, and goes on.
