@@ -371,7 +371,7 @@ async fn no_move_begins_from_or_to_a_server_that_lacks_what_it_needs() {
     let (served, giver) = Served::with_worker("").await;
     let taker = FakeAgent::start().await;
     served.register("w2", &taker).await;
-    let able = MoveFacts { logical_log: true, role: true, slots: true, subscriptions: true };
+    let able = MoveFacts { logical_log: true, role: true, slots: true, subscriptions: true, slots_unbounded: false };
     for (agent, facts, told) in [
         (&taker, MoveFacts { subscriptions: false, ..able }, "no shard can move to w2: the agent's user may not"),
         (&giver, MoveFacts { logical_log: false, ..able }, "no shard can move from w1: wal_level is not logical; set"),

@@ -72,6 +72,9 @@ pub struct MoveFacts {
     pub slots: bool,
     /// To take shards: the agent's user may make subscriptions.
     pub subscriptions: bool,
+    /// Whether a slot may keep any amount of the log (`max_slot_wal_keep_size` is -1). Shards move all the same.
+    #[serde(default)]
+    pub slots_unbounded: bool,
 }
 
 impl MoveFacts {

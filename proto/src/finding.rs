@@ -99,6 +99,8 @@ pub enum FindingCode {
     MoveLeftThings,
     /// A worker's server lacks what moves need.
     CannotMoveShards,
+    /// A move that stands still could fill a worker's disk with its log.
+    SlotsUnbounded,
     /// The coordinator gets no connection that works to the cache that coordinators share.
     SharedCacheUnused,
 }

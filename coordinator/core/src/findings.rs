@@ -180,6 +180,7 @@ pub fn findings(known: &Known) -> Vec<Finding> {
     for worker in in_sight {
         of_a_worker(worker, &mut found);
         found.extend(moves::of_a_server(worker));
+        found.extend(moves::of_unbounded_slots(worker));
         found.extend(moves::of_unplaced_rows(worker));
         found.extend(moves::of_emptied_shards(worker));
         found.extend(running_out::of_a_disk(worker));

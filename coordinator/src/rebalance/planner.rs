@@ -205,7 +205,7 @@ mod tests {
         let mut catalog = catalog();
         catalog.apply(20, Command::SetGroupState { id: GroupId(3), state: GroupState::Draining });
         let standings = |logical_log, subscriptions| -> Vec<Standing> {
-            let facts = MoveFacts { logical_log, role: true, slots: true, subscriptions };
+            let facts = MoveFacts { logical_log, role: true, slots: true, subscriptions, slots_unbounded: false };
             let groups = situation(&catalog, |_| true, |_| Some(facts), |_, _| None).groups;
             groups.values().map(|known| known.standing).collect()
         };

@@ -5,7 +5,7 @@
 use cluster_tests::group_faults::{coordinator, coordinator_name, kill};
 use cluster_tests::logs::WORKER_LOSS;
 use cluster_tests::standbys::{PRIMARY_LOSS, whole_of};
-use cluster_tests::{Cluster, ClusterOptions, CommandLine, poll};
+use cluster_tests::{Cluster, ClusterOptions, CommandLine, poll, sql};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,6 +51,22 @@ async fn a_standby_with_another_password_says_so() {
         .await;
     }
     cluster.finish(&[&PRIMARY_LOSS[..], &WORKER_LOSS].concat()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_whose_slots_have_no_bound_says_so() {
+    let cluster = Cluster::start(ClusterOptions::new("slots_unbounded").coordinators(1).workers(1)).await;
+    let (client, dsn) = (cluster.client(), cluster.layout().workers[0].owner_dsn());
+    for (bound, is_told) in [("-1", true), ("1GB", false)] {
+        sql::rows(&dsn, &format!("alter system set max_slot_wal_keep_size = '{bound}'")).await;
+        sql::rows(&dsn, "select pg_reload_conf()").await;
+        poll::until("findings to follow the setting", Duration::from_secs(60), async || {
+            let found = client.get("/v1/admin/findings").await.expect(200).text();
+            if found.contains("slots-unbounded") == is_told { Ok(()) } else { Err(found) }
+        })
+        .await;
+    }
+    cluster.finish(&[]).await;
 }
 
 /// Else all coordinators that have served nothing yet would leave the load balancer at a failover.

@@ -117,7 +117,13 @@ mod tests {
             pgvector_available: Some("0.8.5".to_owned()),
             pgvector_hidden_in: None,
             pending_restart: None,
-            moves: MoveFacts { logical_log: true, role: true, slots: true, subscriptions: true },
+            moves: MoveFacts {
+                logical_log: true,
+                role: true,
+                slots: true,
+                subscriptions: true,
+                slots_unbounded: false,
+            },
         }
     }
 

@@ -72,6 +72,7 @@ impl ServerFacts {
                 role: row.get("move_role_replicates"),
                 slots: row.get("makes_slots"),
                 subscriptions: row.get("makes_subscriptions"),
+                slots_unbounded: row.get("slots_unbounded"),
             },
         })
     }

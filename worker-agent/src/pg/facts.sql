@@ -22,6 +22,7 @@ select current_setting('server_version') as version,
        ) as pgvector_hidden_in,
        (select string_agg(name, ', ' order by name) from pg_settings where pending_restart) as pending_restart,
        current_setting('wal_level') = 'logical' as logical_log,
+       current_setting('max_slot_wal_keep_size') = '-1' as slots_unbounded,
        exists (select from replicating where rolname = 'atoll_move') as move_role_replicates,
        exists (select from replicating where rolname = current_user) as makes_slots,
        -- Before PostgreSQL 16 only a superuser may; on Amazon RDS who stands for one.

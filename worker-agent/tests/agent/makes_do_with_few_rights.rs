@@ -16,7 +16,8 @@ async fn a_server_whose_user_may_not_replicate_is_ready_all_the_same() {
     let place = Place::new("few-rights").await;
     let agent = place.start();
     let managed = place.until_applied(&agent, 1).await;
-    let everything = MoveFacts { logical_log: true, role: true, slots: true, subscriptions: true };
+    let everything =
+        MoveFacts { logical_log: true, role: true, slots: true, subscriptions: true, slots_unbounded: false };
     assert_eq!(managed.move_facts, Some(everything));
     agent.kill();
     let owner = place.owner().connect(LIMIT).await.unwrap();
@@ -37,7 +38,7 @@ async fn a_server_whose_user_may_not_replicate_is_ready_all_the_same() {
     place.coordinator.set_desired(desired(2, vec![collection(5, "memories")], Vec::new()));
     let agent = place.start_external_as("plain", "plain");
     let status = place.until_applied(&agent, 2).await;
-    let nothing = MoveFacts { logical_log: true, role: false, slots: false, subscriptions: false };
+    let nothing = MoveFacts { role: false, slots: false, subscriptions: false, ..everything };
     assert_eq!(status.move_facts, Some(nothing), "{}", place.log());
     // The owner's, of which this user is told next to nothing.
     tells_vitals::until(&agent, "postgres_connections{state=\"unknown\"}", |connections| connections >= 1.0).await;

@@ -80,7 +80,7 @@ pub fn cannot_move(worker: &str, facts: MoveFacts) -> Option<Finding> {
         (true, false) => "to",
         (false, false) => "from or to",
     };
-    let MoveFacts { logical_log, role, slots, subscriptions } = facts;
+    let MoveFacts { logical_log, role, slots, subscriptions, slots_unbounded: _ } = facts;
     let needed = [
         (logical_log, "wal_level is not logical", "set wal_level = logical and start the server anew"),
         (role, "no role atoll_move may replicate", "make that role, with the right to replicate"),
@@ -96,6 +96,21 @@ pub fn cannot_move(worker: &str, facts: MoveFacts) -> Option<Finding> {
         subject: format!("worker {worker}"),
         detail: format!("no shard can move {direction} {worker}: {}", lacks.join(", ")),
         action: format!("{} (docs/operations.md, \"An existing server\")", actions.join("; ")),
+    })
+}
+
+/// The setting holds for all slots of a server, its owner's standbys' too: so it is theirs to choose.
+pub(super) fn of_unbounded_slots(worker: &KnownWorker) -> Option<Finding> {
+    let KnownWorker { name, up, move_facts, .. } = worker;
+    move_facts.is_some_and(|facts| *up && facts.can_give() && facts.slots_unbounded).then(|| Finding {
+        severity: Severity::Info,
+        code: FindingCode::SlotsUnbounded,
+        subject: format!("worker {name}"),
+        detail: format!("a move from {name} that stands still would keep its log until the disk is full"),
+        action:
+            "set max_slot_wal_keep_size to what the disk can spare, such as 4GB, and reload the server: then such a \
+                 move fails, and the shard stays. The bound holds for your own slots too"
+                .to_owned(),
     })
 }
 
@@ -138,7 +153,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const ALL: MoveFacts = MoveFacts { logical_log: true, role: true, slots: true, subscriptions: true };
+    const ALL: MoveFacts =
+        MoveFacts { logical_log: true, role: true, slots: true, subscriptions: true, slots_unbounded: false };
 
     fn found(facts: Option<MoveFacts>, up: bool) -> Option<Finding> {
         of_a_server(&KnownWorker { name: "w2".to_owned(), up, move_facts: facts, ..KnownWorker::default() })
@@ -148,6 +164,15 @@ mod tests {
     fn a_server_that_has_all_is_well_and_of_an_older_agents_nothing_is_known() {
         assert_eq!((found(Some(ALL), true), found(None, true)), (None, None));
         assert_eq!(found(Some(MoveFacts { role: false, ..ALL }), false), None, "it is down");
+    }
+
+    #[test]
+    fn slots_without_a_bound_matter_where_shards_can_leave() {
+        let is_told = |facts| {
+            of_unbounded_slots(&KnownWorker { up: true, move_facts: Some(facts), ..KnownWorker::default() }).is_some()
+        };
+        let unbounded = MoveFacts { slots_unbounded: true, ..ALL };
+        assert_eq!([ALL, unbounded, MoveFacts { logical_log: false, ..unbounded }].map(is_told), [false, true, false]);
     }
 
     #[test]
