@@ -261,7 +261,7 @@ fn moves_under_way(catalog: &Catalog, board: &AgentBoard) -> Vec<MoveLook> {
     let under_way = catalog.moves.iter().filter(|(_, job)| job.phase.may_be_cancelled());
     let looks = under_way.map(|(id, job)| {
         let [source, target] = [job.from, job.to].map(|group| board.move_seen(catalog, group, *id));
-        MoveLook { id: *id, changed_at: job.changed_at, source, target }
+        MoveLook { id: *id, phase: job.phase, changed_at: job.changed_at, source, target }
     });
     looks.collect()
 }

@@ -1,6 +1,6 @@
 //! Moves that stand still. What a move waits for may last for ever, a forgotten transaction for one, and no try fails meanwhile.
 
-use atoll_proto::moves::{IndexProgress, MoveSeen};
+use atoll_proto::moves::{IndexProgress, MovePhase, MoveSeen};
 use atoll_proto::{CatalogVersion, MoveId};
 use std::collections::BTreeMap;
 
@@ -18,7 +18,9 @@ pub struct Standstill {
 pub struct MoveLook {
     /// The move.
     pub id: MoveId,
-    /// When its phase began.
+    /// Its phase.
+    pub phase: MovePhase,
+    /// When that began.
     pub changed_at: CatalogVersion,
     /// What the source's agent said last.
     pub source: Option<MoveSeen>,
@@ -50,9 +52,11 @@ pub struct Standstills(BTreeMap<MoveId, (Progress, Standstill)>);
 impl Standstills {
     /// After another look, so many `seconds` later. Progress begins the count anew: a failure is still told while the next try works for hours.
     pub fn after(&self, seconds: u64, looks: impl IntoIterator<Item = MoveLook>) -> Self {
-        let standing = |MoveLook { id, changed_at, source, target }| {
+        let standing = |MoveLook { id, phase, changed_at, source, target }| {
             let made = target.as_ref().map(|seen| (seen.rows, seen.indexes));
-            let progress = Progress { changed_at, made, lag_bytes: source.as_ref().and_then(|seen| seen.lag_bytes) };
+            // In other phases it wavers with the source's writes, while the move waits for something else.
+            let lag_bytes = source.as_ref().and_then(|seen| seen.lag_bytes).filter(|_| phase == MovePhase::CatchingUp);
+            let progress = Progress { changed_at, made, lag_bytes };
             let waits = source.into_iter().chain(target).find_map(|seen| seen.waits)?;
             let before = self.0.get(&id).filter(|(then, _)| !progress.is_beyond(then));
             let seconds = before.map_or(0, |(_, before)| before.seconds + seconds);
@@ -74,10 +78,13 @@ mod tests {
     #[test]
     fn time_counts_while_a_move_waits_and_gets_no_further() {
         let (id, mut known) = (MoveId(1), Standstills::default());
-        let mut look = |phase, rows, waits: Option<&str>| {
+        let mut look = |version, rows, waits: Option<&str>| {
             let source = Some(MoveSeen { waits: waits.map(str::to_owned), ..MoveSeen::of(id) });
             let target = Some(MoveSeen { rows: Some(rows), ..MoveSeen::of(id) });
-            known = known.after(10, [MoveLook { id, changed_at: CatalogVersion(phase), source, target }]);
+            known = known.after(
+                10,
+                [MoveLook { id, phase: MovePhase::Copying, changed_at: CatalogVersion(version), source, target }],
+            );
             known.of(id).map(|standstill| standstill.seconds)
         };
         assert_eq!([look(1, 0, Some("a")), look(1, 0, Some("a")), look(1, 0, Some("b"))], [0, 10, 20].map(Some));
@@ -89,12 +96,14 @@ mod tests {
     #[test]
     fn a_copy_that_catches_up_does_not_stand_still() {
         let (id, mut known) = (MoveId(1), Standstills::default());
-        let look = |lag_bytes| {
+        let mut look = |phase, lag_bytes| {
             let source = Some(MoveSeen { lag_bytes, ..MoveSeen::of(id) });
             let target = Some(MoveSeen { waits: Some("the copy is behind".to_owned()), ..MoveSeen::of(id) });
-            known = known.after(10, [MoveLook { id, changed_at: CatalogVersion(1), source, target }]);
+            known = known.after(10, [MoveLook { id, phase, changed_at: CatalogVersion(1), source, target }]);
             known.of(id).map(|standstill| standstill.seconds)
         };
-        assert_eq!([Some(800), Some(800), Some(900), Some(850), None].map(look), [0, 10, 20, 0, 10].map(Some));
+        let lags = [Some(800), Some(800), Some(900), Some(850), None];
+        assert_eq!(lags.map(|lag| look(MovePhase::CatchingUp, lag)), [0, 10, 20, 0, 10].map(Some));
+        assert_eq!(lags.map(|lag| look(MovePhase::Copying, lag)), [20, 30, 40, 50, 60].map(Some), "no rows come");
     }
 }
