@@ -177,9 +177,7 @@ impl Checker {
         }
         match field {
             Field::Metadata(path) => {
-                for value in values {
-                    self.scalar(value, pointer);
-                }
+                self.scalars(values, pointer);
                 match values {
                     [value] => Expr::Test(Test::MetadataIs(path.clone(), value.clone())),
                     _ => Expr::Test(Test::MetadataIn(path.clone(), values.to_vec())),
@@ -276,9 +274,7 @@ impl Checker {
         }
         match field {
             Field::Metadata(path) => {
-                for value in values {
-                    self.scalar(value, pointer);
-                }
+                self.scalars(values, pointer);
                 Expr::Test(of_metadata(path.clone(), values.to_vec()))
             }
             Field::Tags => Expr::Test(of_tags(self.texts(values, pointer))),
@@ -306,13 +302,15 @@ impl Checker {
         fits
     }
 
-    fn scalar(&mut self, value: &Value, pointer: &str) {
-        match value {
-            Value::Array(_) | Value::Object(_) => {
-                self.refuse(pointer, "only text, numbers, true, false and null compare")
+    fn scalars(&mut self, values: &[Value], pointer: &str) {
+        for value in values {
+            match value {
+                Value::Array(_) | Value::Object(_) => {
+                    self.refuse(pointer, "only text, numbers, true, false and null compare")
+                }
+                Value::String(text) => self.no_nul(text, pointer),
+                Value::Null | Value::Bool(_) | Value::Number(_) => {}
             }
-            Value::String(text) => self.no_nul(text, pointer),
-            Value::Null | Value::Bool(_) | Value::Number(_) => {}
         }
     }
 
