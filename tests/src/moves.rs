@@ -63,6 +63,15 @@ pub async fn wait_for_phase(client: &Client, id: u64, phases: &[&str]) -> Value 
     .await
 }
 
+/// Waits until a move has come to a step that the story holds.
+pub async fn wait_held(cluster: &Cluster, step: &str, patience: Duration) {
+    let reached = cluster.pauses().join(format!("{step}.reached"));
+    poll::until(&format!("a move to be held at {step}"), patience, async || {
+        reached.metadata().map(drop).map_err(|error| error.to_string())
+    })
+    .await;
+}
+
 /// Waits until each server has the schemas of the shards that its group owns, and nothing else of shards or of moves.
 pub async fn wait_nothing_left(cluster: &Cluster, client: &Client) {
     poll::until("nothing to be left of moves", Duration::from_secs(60), async || {

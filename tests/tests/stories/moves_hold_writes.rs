@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::entries::entry_path;
-use cluster_tests::moves::{shard_of, wait_over};
-use cluster_tests::{Cluster, ClusterOptions, moves, poll};
+use cluster_tests::moves::{shard_of, wait_held, wait_over};
+use cluster_tests::{Cluster, ClusterOptions, moves};
 use http::Method;
 use serde_json::json;
 use std::time::Duration;
@@ -20,10 +20,7 @@ async fn moves_hold_writes() {
     let switch = cluster.pauses().join("record-switching");
     std::fs::write(&switch, "").unwrap();
     let id = moves::begin(&client, shard, &to).await;
-    poll::until("the cut-over to hang", Duration::from_secs(60), async || {
-        switch.with_extension("reached").metadata().map_err(|error| error.to_string())
-    })
-    .await;
+    wait_held(&cluster, "record-switching", Duration::from_secs(60)).await;
 
     let path = entry_path("c", "n", "k");
     let write = || client.request(Method::PUT, &path).header("x-timeout-ms", "60000").json(&json!({"vector": [1]}));

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::command_line::{CommandLine, argument};
-use cluster_tests::moves::{begin, shard_of, wait_nothing_left, wait_over};
+use cluster_tests::moves::{begin, shard_of, wait_held, wait_nothing_left, wait_over};
 use cluster_tests::wordnet::{self, Sample};
 use cluster_tests::{Cluster, ClusterOptions, poll, sql};
 use serde_json::json;
@@ -30,13 +30,10 @@ async fn moves_its_graphs() {
     let target = cluster.layout().workers.into_iter().find(|worker| worker.group != from).unwrap();
 
     // Until then the shard is not the target's, whose agent would build what is missing by itself.
-    let (held, reached) = (cluster.pauses().join("record-fencing"), cluster.pauses().join("record-fencing.reached"));
+    let held = cluster.pauses().join("record-fencing");
     std::fs::write(&held, "").unwrap();
     let id = begin(&client, shard, &target.group).await;
-    poll::until("the move to be about to cut over", PATIENCE, async || {
-        reached.metadata().map_err(|error| error.to_string())
-    })
-    .await;
+    wait_held(&cluster, "record-fencing", PATIENCE).await;
     assert_eq!(sql::rows(&target.dsn, GRAPHS).await, ["(namespace = 'large'::text)", "all rows"]);
     std::fs::remove_file(held).unwrap();
     assert_eq!(wait_over(&client, id).await["phase"], "done");

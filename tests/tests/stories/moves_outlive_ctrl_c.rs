@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::moves::{shard_of, wait_nothing_left};
+use cluster_tests::moves::{shard_of, wait_held, wait_nothing_left};
 use cluster_tests::standbys::{holds, write};
-use cluster_tests::{Cluster, ClusterOptions, CommandLine, poll};
+use cluster_tests::{Cluster, ClusterOptions, CommandLine};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,7 @@ async fn moves_outlive_ctrl_c() {
 
     interrupt_and_watch_again(&cluster, &["shard", "move", &shard.to_string(), "--to", &to]).await;
     assert_eq!(shard_of(&client, "c", "n").await.1, to);
-    // Of two shards, so that a move begins which no command has seen.
+    // Of two shards, so that a move begins after the command has ended.
     interrupt_and_watch_again(&cluster, &["group", "drain", &to]).await;
     let shards = client.get("/v1/admin/shards").await.expect(200).json();
     assert!(shards["shards"].as_array().unwrap().iter().all(|shard| shard["group"] == from), "{shards}");
@@ -35,9 +35,7 @@ async fn interrupt_and_watch_again(cluster: &Cluster, command: &[&str]) {
     let atoll = CommandLine::new(cluster.client().base());
     let [hold, reached] = ["warm", "warm.reached"].map(|name| cluster.pauses().join(name));
     std::fs::write(&hold, "").unwrap();
-    let under_way = poll::until("a move to be held", Duration::from_secs(60), async || {
-        reached.metadata().map(drop).map_err(|error| error.to_string())
-    });
+    let under_way = wait_held(cluster, "warm", Duration::from_secs(60));
     let stopped = atoll.run_until(command, under_way).await.expect(1);
     stopped.complains(&["stopped watching", "goes on"]);
 

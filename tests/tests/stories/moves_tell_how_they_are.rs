@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::moves::{begin, shard_of, wait_for_phase, wait_nothing_left, wait_over};
+use cluster_tests::moves::{begin, shard_of, wait_for_phase, wait_held, wait_nothing_left, wait_over};
 use cluster_tests::standbys::{holds, write};
 use cluster_tests::{Client, Cluster, ClusterOptions, poll, sql};
 use serde_json::{Value, json};
@@ -31,10 +31,7 @@ async fn moves_tell_how_they_are() {
     std::fs::remove_file(pause("warm")).unwrap();
 
     // The shard has no table from before this moment until after the next.
-    poll::until("the schema to be retired", PATIENCE, async || {
-        pause("after-retire.reached").metadata().map_err(|error| error.to_string())
-    })
-    .await;
+    wait_held(&cluster, "after-retire", PATIENCE).await;
     let retired = Instant::now();
     wait_for_phase(&client, id, &["catching-up"]).await;
     let at_least = retired.elapsed();

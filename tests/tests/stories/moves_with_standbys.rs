@@ -4,8 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::logs::WORKER_LOSS;
-use cluster_tests::moves::{GRAPH_PUT_OFF, begin, shard_of, wait_for_phase, wait_nothing_left, wait_over};
-use cluster_tests::poll;
+use cluster_tests::moves::{GRAPH_PUT_OFF, begin, shard_of, wait_for_phase, wait_held, wait_nothing_left, wait_over};
 use cluster_tests::standbys::{PRIMARY_LOSS, holds, primary, whole};
 use cluster_tests::traffic::{Asked, Traffic};
 use cluster_tests::{Client, Cluster, ClusterOptions, CommandLine};
@@ -95,11 +94,7 @@ async fn a_copy_that_takes_nothing_holds_no_switchover_up(
 async fn begin_held(cluster: &Cluster, shard: u64, to: &str) -> u64 {
     std::fs::write(cluster.pauses().join(HELD), "").unwrap();
     let id = begin(&cluster.client(), shard, to).await;
-    poll::until("the move to be held", PATIENCE, async || {
-        let reached = cluster.pauses().join(format!("{HELD}.reached"));
-        if reached.exists() { Ok(()) } else { Err("it goes on".to_owned()) }
-    })
-    .await;
+    wait_held(cluster, HELD, PATIENCE).await;
     id
 }
 
