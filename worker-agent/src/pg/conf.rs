@@ -54,9 +54,9 @@ impl ServerSettings {
         let needed_bytes = builds * maintenance_work_mem_mb * MEBIBYTE;
         let parallel_builders = match machine.shared_memory_bytes {
             Some(bytes) if bytes < needed_bytes => 0,
-            // The most that one build may have, a move's: how many it takes is decided when it begins. Twice the cores: beside searches and
+            // The most that one build may have, a move's: how many it takes is decided when it begins. Four for a core: beside searches and
             // writes, which take their share by the process, it then gets most of the machine. PostgreSQL has eight for everything.
-            Some(_) | None => (2 * machine.cores).min(7),
+            Some(_) | None => (4 * machine.cores).min(7),
         };
         Self { host, port, shared_buffers_mb, maintenance_work_mem_mb, fsync, parallel_builders, tls: None }
     }
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(settings("127.0.0.1", 0).shared_buffers_mb, 4096);
         assert_eq!(settings("127.0.0.1", 32).shared_buffers_mb, 32);
         let small = ServerSettings::for_machine("127.0.0.1".parse().unwrap(), 7900, 0, true, 1, Machine::default());
-        assert_eq!((small.shared_buffers_mb, small.parallel_builders), (128, 2));
+        assert_eq!((small.shared_buffers_mb, small.parallel_builders), (128, 4));
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!((shared.maintenance_work_mem_mb, shared.parallel_builders), (512, 7));
         let machine = Machine { memory_bytes: Some(4 << 30), shared_memory_bytes: None, cores: 2 };
         let alone = ServerSettings::for_machine("127.0.0.1".parse().unwrap(), 7900, 0, true, 1, machine);
-        assert_eq!((alone.maintenance_work_mem_mb, alone.parallel_builders), (512, 4));
+        assert_eq!((alone.maintenance_work_mem_mb, alone.parallel_builders), (512, 7));
         let many = ServerSettings::for_machine("127.0.0.1".parse().unwrap(), 7900, 0, true, 64, machine);
         assert_eq!(many.maintenance_work_mem_mb, 64, "too little makes a build slower than it saves");
     }
@@ -200,7 +200,7 @@ mod tests {
         let one_of_three =
             ServerSettings::for_machine("127.0.0.1".parse().unwrap(), 7900, 0, true, 1, machine.shared_by(3));
         assert_eq!((one_of_three.shared_buffers_mb, one_of_three.maintenance_work_mem_mb), (2048, 1024));
-        assert_eq!(one_of_three.parallel_builders, 4);
+        assert_eq!(one_of_three.parallel_builders, 7);
     }
 
     #[test]
