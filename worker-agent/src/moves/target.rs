@@ -155,18 +155,19 @@ async fn build_indexes(
     };
     let there = async { Existing::read(&source.connect(STATEMENT_LIMIT).await?).await };
     let building = async {
-        let [building, walking] = pair.take(&mover.worker, subject, [ANY_TIME; 2]).await?;
+        let [for_graphs, for_trees] = pair.take(&mover.worker, subject, [ANY_TIME; 2]).await?;
         // As many helpers as the server allows (`ServerSettings::for_machine`): the sooner it is over, the better for all, for until then
         // writes are done twice and kept in the source's log.
-        index::prepare(&building, u32::MAX).await?;
-        copy::is_complete(&building, subject).await?;
-        Ok([building, walking])
+        let (builder, _) =
+            tokio::try_join!(index::prepare(&for_graphs, u32::MAX), index::prepare(&for_trees, u32::MAX))?;
+        copy::is_complete(&for_graphs, subject).await?;
+        Ok((for_graphs, for_trees, builder))
     };
-    let (there, [building, walking]) = tokio::try_join!(there, building)?;
-    let Some(indexes) = Indexes::as_on(&there, &building, subject).await? else { return Ok(()) };
+    let (there, (for_graphs, for_trees, builder)) = tokio::try_join!(there, building)?;
+    let Some(indexes) = Indexes::as_on(&there, &for_graphs, subject).await? else { return Ok(()) };
     let look = async || {
         let progress = copy::progress(session, subject).await?;
-        Ok::<_, PgError>(MoveSeen { indexes: Some(indexes.progress(session).await?), ..progress })
+        Ok::<_, PgError>(MoveSeen { indexes: Some(indexes.progress(session, builder).await?), ..progress })
     };
     // What cannot be told is no reason to give up a build of hours.
     let tell = async || match look().await {
@@ -180,18 +181,17 @@ async fn build_indexes(
         }
     };
     tokio::select! {
-        built = indexes.build(&building) => built?,
+        built = indexes.build(&for_graphs, &for_trees) => built?,
         () = tell_on => {}
     }
     let warm = async {
         pauses::let_through("warm").await;
-        warm::warm(&walking, subject, &indexes).await;
+        warm::warm(&for_graphs, subject, &indexes).await;
     };
-    let (analyzed, (), ()) = tokio::join!(indexes.analyze(&building, subject), warm, tell());
-    analyzed?;
+    tokio::join!(warm, tell());
     // The last walk may have had a millisecond: then this may fail too, and the next step connects anew.
-    if let Ok(walking) = walking.anew(STATEMENT_LIMIT).await {
-        pair.keep([building, walking]);
+    if let Ok(for_graphs) = for_graphs.anew(STATEMENT_LIMIT).await {
+        pair.keep([for_graphs, for_trees]);
     }
     Ok(())
 }

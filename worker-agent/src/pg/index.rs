@@ -10,7 +10,7 @@ const TURN_CLASS: i32 = 0x6174_6f67;
 
 /// With less memory, in kilobytes, PostgreSQL lets no process help a build.
 pub const LEAST_FOR_HELPERS_KB: i64 = 65_536;
-/// Least memory, in kilobytes, of builds [`by_all_helpers`]: they get help whatever they have.
+/// Least memory, in kilobytes, of builds after [`call_all_helpers`]: they get help whatever they have.
 pub const LEAST_KB: i64 = 16_384;
 
 /// Ends the name of a graph that serves on while its successor is built under the name that it had.
@@ -58,10 +58,15 @@ pub async fn prepare(session: &Session, helpers: u32) -> Result<i32, PgError> {
     Ok(session.query_one("prepare for work on an index", statement, &[&helpers]).await?.get(0))
 }
 
-/// Lets as many processes as there may be build a graph, in one transaction. PostgreSQL would count the table's pages, while a graph takes the
-/// time of its rows' vectors, and it would give each process 32 MB, which takes longer to clear than a small graph to build.
-pub fn by_all_helpers(table: &str, build: &str) -> String {
-    format!("alter table {table} set (parallel_workers = 1024); {build} alter table {table} reset (parallel_workers)")
+/// Lets as many processes as there may be build a table's graphs, until [`dismiss_helpers`]. PostgreSQL would count the table's pages, while a graph
+/// takes the time of its rows' vectors, and it would give each process 32 MB, which takes longer to clear than a small graph to build.
+pub async fn call_all_helpers(session: &Session, table: &str) -> Result<(), PgError> {
+    session.run("call helpers for builds", &format!("alter table {table} set (parallel_workers = 1024)")).await
+}
+
+/// Leaves the number of helpers to PostgreSQL again: it counts for scans of the table too.
+pub async fn dismiss_helpers(session: &Session, table: &str) -> Result<(), PgError> {
+    session.run("dismiss the helpers of builds", &format!("alter table {table} reset (parallel_workers)")).await
 }
 
 /// Gives the session's next build as much memory as a graph over so many rows of a table surely takes, at least so many kilobytes, or all that

@@ -1,7 +1,7 @@
 //! The target's side of replication: the copy and its subscription.
 
 use super::fence::clear_way;
-use super::{create_markers, drop_markers, literal, rate, schema_exists, unsigned};
+use super::{ANY_TIME, create_markers, drop_markers, literal, rate, schema_exists, unsigned};
 use crate::pauses;
 use crate::pg::connect::PgError;
 use crate::pg::ddl::{self, quote};
@@ -210,6 +210,16 @@ pub async fn is_complete(session: &Session, subject: &MoveSubject) -> Result<(),
     }
     let statement = format!("alter subscription {} set (synchronous_commit = off)", quote(&subject.channel()));
     session.run("let changes come without waiting for the disk", &statement).await
+}
+
+/// Has the server take the statistics that it plans by, however long that takes.
+pub(super) async fn analyze(session: Session, subject: &MoveSubject, schema: &str) -> Result<(), PgError> {
+    let session = session.anew(ANY_TIME).await?;
+    for collection in subject.copied() {
+        let table = ddl::qualified(schema, collection.name.as_str());
+        session.run("take statistics of a copy", &format!("set local lock_timeout = 0; analyze {table}")).await?;
+    }
+    Ok(())
 }
 
 /// Removes the subscription and the markers. The source need not be there.

@@ -68,6 +68,8 @@ impl Stopper {
     }
 
     /// Waits for the marker, takes a snapshot, lets the subscription go on, and sums up. Also tells the last marker before it.
+    ///
+    /// The session that held the lock takes the copy's statistics meanwhile: both read the same pages, and no copy serves without having been here.
     pub async fn sums(self) -> Result<(u64, Vec<TableSum>), PgError> {
         let Self { holder, summing, subject } = self;
         let waits = format!(
@@ -85,9 +87,13 @@ impl Stopper {
         summing.run("take a snapshot", SNAPSHOT).await?;
         let last = last_marker(&summing, &subject).await?;
         holder.run("let a subscription go on", "rollback").await?;
-        drop(holder);
         let schema = copy::owned(&summing, &subject).await?.unwrap_or_else(|| subject.source_schema());
-        Ok((last, sums(&summing, &subject, &schema).await?))
+        let summed = async {
+            let sums = sums(&summing, &subject, &schema).await?;
+            summing.run("let go of a snapshot", "rollback").await.map(|()| sums)
+        };
+        let (sums, ()) = tokio::try_join!(summed, copy::analyze(holder, &subject, &schema))?;
+        Ok((last, sums))
     }
 }
 
