@@ -249,7 +249,7 @@ pub struct EntryList {
     pub entries: Vec<Entry>,
 }
 
-/// Body of `POST …/entries/delete`: ids, or a namespace with an optional filter.
+/// Body of `POST …/entries/delete`: ids, or a namespace with a filter.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
@@ -260,7 +260,7 @@ pub struct DeleteEntries {
     /// The namespace to delete from.
     #[serde(default)]
     pub namespace: Option<Namespace>,
-    /// Which entries of it; null for all.
+    /// Selects the entries to delete. Required with `namespace`, and must state a condition.
     #[serde(default)]
     pub filter: Option<Filter>,
     /// At most this many, 100,000 unless told.

@@ -11,7 +11,7 @@ crate::object::only_objects!(Filter, Clause, Range);
 /// Most filters inside a filter: enough for the most conditions, each as deep as one may be.
 pub const NESTED_FILTERS: usize = limits::FILTER_CONDITIONS * (limits::FILTER_DEPTH - 1);
 
-/// All of `must`, at least one of `should` (if there are any), none of `must_not`.
+/// Matches all of `must`, at least one of `should` (if present) and none of `must_not`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
@@ -19,9 +19,10 @@ pub struct Filter {
     /// Every one holds.
     #[serde(default, deserialize_with = "clauses", skip_serializing_if = "Vec::is_empty")]
     pub must: Vec<Clause>,
-    /// At least one holds.
-    #[serde(default, deserialize_with = "clauses", skip_serializing_if = "Vec::is_empty")]
-    pub should: Vec<Clause>,
+    /// At least one holds. An empty list matches nothing.
+    #[serde(default, deserialize_with = "alternatives", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub should: Option<Vec<Clause>>,
     /// None holds.
     #[serde(default, deserialize_with = "clauses", skip_serializing_if = "Vec::is_empty")]
     pub must_not: Vec<Clause>,
@@ -101,10 +102,15 @@ fn clauses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Clause>, D:
     limited(deserializer, limits::FILTER_CONDITIONS + NESTED_FILTERS, clauses_in)
 }
 
+/// Rejects `null`, so that only an absent `should` places no restriction.
+fn alternatives<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Clause>>, D::Error> {
+    clauses(deserializer).map(Some)
+}
+
 /// How many clauses one is, with those inside it.
 fn clauses_in(clause: &Clause) -> usize {
-    let inside = clause.filter.iter().flat_map(|filter| [&filter.must, &filter.should, &filter.must_not]);
-    1 + inside.flatten().map(clauses_in).sum::<usize>()
+    let Some(Filter { must, should, must_not }) = clause.filter.as_deref() else { return 1 };
+    1 + must.iter().chain(should.iter().flatten()).chain(must_not).map(clauses_in).sum::<usize>()
 }
 
 /// Reads a list of which `limit` elements are allowed, and gives up at four times as many: a few bytes of text may take hundreds in memory.

@@ -41,15 +41,19 @@ impl Writer {
                     let detail = format!("limit must be 1 to {}, {limit} given", limits::DELETE_ENTRIES);
                     return Err(RequestError::invalid("/limit", detail));
                 }
-                let filter = match &filter {
-                    Some(filter) => Some(filter::check(filter, "/filter").map_err(RequestError::Invalid)?),
-                    None => None,
-                };
+                let filter = filter::check(&filter.unwrap_or_default(), "/filter").map_err(RequestError::Invalid)?;
+                if filter::is_vacuous(&filter) {
+                    let detail = format!(
+                        "a delete needs a filter that states a condition; to delete all entries of the namespace, \
+                         send DELETE /v1/collections/{collection}/namespaces/{namespace}"
+                    );
+                    return Err(RequestError::invalid("/filter", detail));
+                }
                 self.claim(&target, terms).await?;
-                self.delete_matching(&mut target, &namespace, filter.as_ref(), limit, terms).await
+                self.delete_matching(&mut target, &namespace, &filter, limit, terms).await
             }
             DeleteEntries { .. } => {
-                Err(RequestError::invalid("", "give either ids, or a namespace with an optional filter and limit"))
+                Err(RequestError::invalid("", "give either ids, or a namespace with a filter and an optional limit"))
             }
         }
     }
@@ -82,10 +86,11 @@ impl Writer {
         &self,
         target: &mut Target,
         namespace: &Namespace,
-        filter: Option<&Expr>,
+        filter: &Expr,
         limit: u32,
         terms: &WriteTerms,
     ) -> Result<u64, RequestError> {
+        let filter = Some(filter);
         let Some(mut copies) = self.copies(target, terms.deadline).await? else {
             return outcome(self.delete_by_filter(target, namespace, filter, Some(limit), terms).await?);
         };

@@ -84,7 +84,7 @@ async fn every_write_reaches_every_copy(cluster: &Cluster, client: &Client) {
     let filter = json!({"namespace": "r2", "filter": {"must": [{"field": "metadata.i", "range": {"gte": 16}}]}});
     assert_eq!(client.post(&format!("{ENTRIES}/delete"), &filter).await.expect(200).json(), json!({"deleted": 4}));
     assert_copies(cluster, 34, "a delete by filter").await;
-    let some = json!({"namespace": "r3", "limit": 2});
+    let some = json!({"namespace": "r3", "filter": {"must": [{"field": "metadata.i", "exists": true}]}, "limit": 2});
     assert_eq!(client.post(&format!("{ENTRIES}/delete"), &some).await.expect(200).json(), json!({"deleted": 2}));
     assert_copies(cluster, 32, "a delete of some").await;
     client.delete("/v1/collections/countries/namespaces/r4").await.expect(200);
@@ -156,7 +156,8 @@ async fn a_copy_that_was_away_catches_up(cluster: &mut Cluster, client: &Client)
     cluster.kill_worker(away).await;
     let written = client.post(ENTRIES, &json!({"entries": [entry(5), entry(200), entry(201)]})).await.expect(200);
     assert_eq!(written.json()["written"], 3);
-    client.post(&format!("{ENTRIES}/delete"), &json!({"namespace": "r6"})).await.expect(200);
+    let by_filter = json!({"namespace": "r6", "filter": {"must": [{"field": "metadata.i", "exists": true}]}});
+    client.post(&format!("{ENTRIES}/delete"), &by_filter).await.expect(200);
     client.put(&entry_path("countries", "put", "k"), &json!({"vector": [1, 2]})).await.expect(201);
 
     cluster.start_member(&away.name);

@@ -445,7 +445,7 @@ async fn entries_vanish_in_time(client: &Client, cluster: &Cluster) {
     // What has expired is no entry: it uses up no limit, and what takes its place is new.
     client.put("/v1/collections/fleeting", &json!({"dimensions": 2, "ttl_seconds": 600})).await.expect(200);
     client.put(&entry_path("fleeting", "n", "z"), &json!({"vector": [1, 2]})).await.expect(201);
-    let delete = json!({"namespace": "n", "limit": 1});
+    let delete = json!({"namespace": "n", "filter": {"must": [{"field": "tags", "exists": false}]}, "limit": 1});
     let deleted = client.post("/v1/collections/fleeting/entries/delete", &delete).await.expect(200).json();
     assert_eq!(deleted, json!({"deleted": 1}), "not the row of what has expired before it");
     let absent = client.request(Method::PUT, &path).header("if-none-match", "*").json(&json!({"vector": [1, 2]}));

@@ -370,7 +370,7 @@ async fn deletes(client: &Client) {
     assert_eq!(client.post(&delete, &ids).await.expect(200).json(), json!({"deleted": 0}));
     let filter = json!({"namespace": "del-2", "filter": {"must": [{"field": "metadata.i", "range": {"gte": 15}}]}});
     assert_eq!(client.post(&delete, &filter).await.expect(200).json(), json!({"deleted": 5}));
-    let limited = json!({"namespace": "del-2", "limit": 2});
+    let limited = json!({"namespace": "del-2", "filter": {"must": [{"field": "key", "prefix": "k"}]}, "limit": 2});
     assert_eq!(client.post(&delete, &limited).await.expect(200).json(), json!({"deleted": 2}));
     let count = |namespace: &'static str| async move {
         client.post("/v1/collections/c/entries/count", &json!({"namespace": namespace})).await.expect(200).json()["count"].clone()
@@ -398,7 +398,7 @@ async fn copies_lose_the_same_entries(client: &Client, cluster: &Cluster) {
     let path = "/v1/collections/ref/entries/delete";
     let left =
         async |worker: &WorkerPlace| sql::rows(&worker.dsn, "select key from atoll_reference.ref order by 1").await;
-    let delete = json!({"namespace": "many", "limit": 3});
+    let delete = json!({"namespace": "many", "filter": {"must": [{"field": "key", "prefix": "k"}]}, "limit": 3});
     assert_eq!(client.post(path, &delete).await.expect(200).json(), json!({"deleted": 3}));
     for worker in &workers {
         let wanted = ["k4", "k5", "k6", "k7"];

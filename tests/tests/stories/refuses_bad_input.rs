@@ -474,7 +474,8 @@ async fn counts_at_and_beyond_their_limits(client: &Client) {
     for bad in [0, 1_001] {
         refuse_post(client, &format!("{ENTRIES}/list"), &json!({"namespace": "n", "limit": bad}), "/limit").await;
     }
-    client.post(&path("entries/delete"), &json!({"namespace": "empty", "limit": 100_000})).await.expect(200);
+    let largest = json!({"namespace": "empty", "filter": {"should": []}, "limit": 100_000});
+    client.post(&path("entries/delete"), &largest).await.expect(200);
     for bad in [0, 100_001] {
         refuse_post(client, &format!("{ENTRIES}/delete"), &json!({"namespace": "n", "limit": bad}), "/limit").await;
     }

@@ -156,7 +156,7 @@ async fn the_rest_goes_on(client: &Client, entries: &[Sample], places: &Places, 
         assert_eq!(client.delete(&path).await.expect(200).json(), json!({"deleted": 1}));
     }
     // Never a part where the whole was asked for.
-    let delete = json!({"namespace": lost_one});
+    let delete = json!({"namespace": lost_one, "filter": {"must": [{"field": "key", "prefix": "n"}]}});
     client.post(&format!("{ENTRIES}/delete"), &delete).await.expect_problem(503, "shard-unavailable");
     let export = client.export("memory_entries", None).await;
     assert_eq!(export.last().unwrap()["problem"]["code"], "shard-unavailable", "an export in part says so");

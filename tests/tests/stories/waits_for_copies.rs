@@ -115,7 +115,7 @@ async fn nothing_is_acknowledged(client: &Client) {
         (Method::POST, entries.to_owned(), json!({"entries": [entry("again", "before"), entry("more", "x")]})),
         (Method::POST, entries.to_owned(), json!({"entries": [entry("again", "before")], "mode": "update_only"})),
         (Method::POST, delete.to_owned(), json!({"ids": [{"namespace": "n", "key": "never"}]})),
-        (Method::POST, delete.to_owned(), json!({"namespace": "none"})),
+        (Method::POST, delete.to_owned(), json!({"namespace": "none", "filter": {"should": []}})),
     ];
     for (method, path, body) in writes {
         let told = format!("{method} {path} {body}");

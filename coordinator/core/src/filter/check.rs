@@ -75,9 +75,8 @@ impl Checker {
             return Expr::All(Vec::new());
         }
         let mut all = self.clauses(&filter.must, &format!("{pointer}/must"), depth);
-        let any = self.clauses(&filter.should, &format!("{pointer}/should"), depth);
-        if !any.is_empty() {
-            all.push(Expr::Any(any));
+        if let Some(should) = &filter.should {
+            all.push(Expr::Any(self.clauses(should, &format!("{pointer}/should"), depth)));
         }
         let none = self.clauses(&filter.must_not, &format!("{pointer}/must_not"), depth);
         all.extend(none.into_iter().map(|expr| Expr::Not(Box::new(expr))));
@@ -161,10 +160,12 @@ impl Checker {
             return if *wanted { expr } else { negated(expr) };
         }
         if let Some(values) = any {
-            return self.contains(&field, values, &at("any"), Test::MetadataAny, Test::TagsAny);
+            let expr = self.contains(&field, values, &at("any"), Test::MetadataAny, Test::TagsAny);
+            return if values.is_empty() { Expr::Any(Vec::new()) } else { expr };
         }
         if let Some(values) = all {
-            return self.contains(&field, values, &at("all"), Test::MetadataAll, Test::TagsAll);
+            let expr = self.contains(&field, values, &at("all"), Test::MetadataAll, Test::TagsAll);
+            return if values.is_empty() { Expr::All(Vec::new()) } else { expr };
         }
         let text = prefix.clone().unwrap_or_default();
         self.prefix(field, text, &at("prefix"))
@@ -172,6 +173,9 @@ impl Checker {
 
     /// `eq` and `in`, and, negated by the caller, `ne` and `not_in`.
     fn equal(&mut self, field: &Field, values: &[Value], pointer: &str) -> Expr {
+        if values.is_empty() {
+            return Expr::Any(Vec::new());
+        }
         if !self.count_fits(values, pointer) {
             return Expr::All(Vec::new());
         }
@@ -295,9 +299,12 @@ impl Checker {
     }
 
     fn count_fits(&mut self, values: &[Value], pointer: &str) -> bool {
-        let fits = (1..=limits::FILTER_VALUES).contains(&values.len());
+        let fits = values.len() <= limits::FILTER_VALUES;
         if !fits {
-            self.refuse(pointer, format!("1 to {} values are allowed, {} given", limits::FILTER_VALUES, values.len()));
+            self.refuse(
+                pointer,
+                format!("at most {} values are allowed, {} given", limits::FILTER_VALUES, values.len()),
+            );
         }
         fits
     }

@@ -46,7 +46,20 @@ fn what_is_wrong_is_named_by_its_pointer() {
         "/filter/must/0/range/gt"
     );
     assert_eq!(pointer_of_error(json!({"must": [{"field": "metadata.a", "eq": [1]}]})), "/filter/must/0/eq");
-    assert_eq!(pointer_of_error(json!({"must": [{"field": "metadata.a", "in": []}]})), "/filter/must/0/in");
+    assert_eq!(pointer_of_error(json!({"must": [{"field": "key", "any": []}]})), "/filter/must/0/any");
+}
+
+#[test]
+fn empty_lists_follow_set_logic() {
+    let (nothing, everything) = (Expr::Any(Vec::new()), Expr::All(Vec::new()));
+    assert_eq!(checked(json!({"should": []})).unwrap(), Expr::All(vec![nothing.clone()]));
+    for field in ["metadata.a", "tags"] {
+        let with = |operator: &str| checked(json!({"must": [{"field": field, operator: []}]})).unwrap();
+        assert_eq!(with("in"), Expr::All(vec![nothing.clone()]));
+        assert_eq!(with("any"), Expr::All(vec![nothing.clone()]));
+        assert_eq!(with("not_in"), Expr::All(vec![negated(nothing.clone())]));
+        assert_eq!(with("all"), Expr::All(vec![everything.clone()]));
+    }
 }
 
 #[test]

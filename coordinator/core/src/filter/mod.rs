@@ -3,6 +3,8 @@
 
 mod check;
 mod expr;
+mod vacuous;
 
 pub use check::check;
 pub use expr::{Comparison, Expr, Path, Test, TimeField};
+pub use vacuous::is_vacuous;
