@@ -151,7 +151,9 @@ impl RequestError {
             RequestError::EntryNotFound => Problem::new(ProblemCode::EntryNotFound, "there is no such entry"),
             RequestError::VersionMismatch { current } => {
                 let detail = match current {
-                    Some(version) => format!("the entry is at version {version}; read it again and decide anew"),
+                    Some(version) => format!(
+                        "the precondition does not match the entry, which is at version {version}; read the entry again for its ETag"
+                    ),
                     None => "there is no such entry".to_owned(),
                 };
                 Problem::new(ProblemCode::VersionMismatch, detail)

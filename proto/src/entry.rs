@@ -3,7 +3,7 @@
 use crate::build::GraphBuild;
 use crate::filter::Filter;
 use crate::problem::Problem;
-use crate::{EntryKey, Namespace, ShardId, StoredMetadata, Vector};
+use crate::{ETag, EntryKey, Namespace, ShardId, StoredMetadata, Vector};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
@@ -162,6 +162,9 @@ pub struct WriteResult {
     pub status: WriteStatus,
     /// Its version now; null if it failed.
     pub version: Option<i64>,
+    /// The entry's current ETag, for `If-Match`. Null if the write failed.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub etag: Option<ETag>,
     /// Why it failed.
     pub problem: Option<Problem>,
 }
@@ -235,6 +238,9 @@ pub struct Entry {
     pub vector: Option<Vector>,
     /// Grows by one with each change.
     pub version: i64,
+    /// Identifies this revision of the entry, for `If-Match`. No later revision has the same ETag.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub etag: ETag,
     /// When it was first written (RFC 3339, UTC).
     pub created_at: String,
     /// When it was last changed (RFC 3339, UTC).

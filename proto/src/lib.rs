@@ -10,6 +10,7 @@ pub mod build;
 mod causes;
 pub mod collection;
 pub mod entry;
+pub mod etag;
 pub mod explain;
 pub mod filter;
 pub mod finding;
@@ -34,6 +35,7 @@ pub mod vector;
 
 pub use causes::chain;
 pub use collection::{CollectionSettings, Distribution, Durability, IndexProfile, IndexScope, IndexSettings};
+pub use etag::ETag;
 pub use id::{CatalogVersion, CollectionId, CoordinatorId, Generation, GroupId, MoveId, ShardId, WorkerId};
 pub use lsn::Lsn;
 pub use metadata::StoredMetadata;

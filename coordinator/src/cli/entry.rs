@@ -10,7 +10,7 @@ use atoll_proto::entry::{
     Entry, EntryBody, EntryId, EntryList, GetEntries, Include, Metadata, WriteAnswer, WriteStatus,
 };
 use atoll_proto::json::Plain;
-use atoll_proto::{EntryKey, Namespace, limits};
+use atoll_proto::{ETag, EntryKey, Namespace, limits};
 use http::{HeaderName, Method, header};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 const PUT_HELP: &str = "\
 Examples:
   atoll put notes n-1 --value 'buy milk' --vector-file n-1.json --tag todo --metadata '{\"lang\":\"en\"}'
-  atoll put notes n-1 --value-file n-1.txt --if-version 3
+  atoll put notes n-1 --value-file n-1.txt --if-match 3-64b5c1a0f3e21
   echo 'buy milk' | atoll put notes n-2 --value-file - --vector-file n-2.json --if-absent
 
 A stored entry is replaced: text, metadata and tags that are not given are emptied. Only its vector stays, unless
@@ -56,9 +56,9 @@ pub(crate) struct PutArgs {
     /// A word to filter by; may be given again.
     #[arg(long, value_name = "WORD")]
     tag: Vec<String>,
-    /// Write only if the stored entry is at this version.
-    #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
-    if_version: Option<u64>,
+    /// Write only if the stored entry has this ETag, which `atoll get` prints.
+    #[arg(long, value_name = "ETAG", conflicts_with = "if_absent")]
+    if_match: Option<ETag>,
     /// Write only if there is no such entry.
     #[arg(long)]
     if_absent: bool,
@@ -101,8 +101,8 @@ pub(crate) async fn put(args: PutArgs, client: &Client, output: &Output) -> Resu
         tags: args.tag,
     };
     let mut headers = Vec::new();
-    if let Some(version) = args.if_version {
-        headers.push((header::IF_MATCH, format!("\"{version}\"")));
+    if let Some(etag) = args.if_match {
+        headers.push((header::IF_MATCH, etag.quoted()));
     }
     if args.if_absent {
         headers.push((header::IF_NONE_MATCH, "*".to_owned()));
@@ -174,6 +174,7 @@ fn described(entry: &Entry) -> String {
         format!("namespace  {}", entry.namespace),
         format!("key        {}", entry.key),
         format!("version    {}", entry.version),
+        format!("etag       {}", entry.etag),
         format!("created    {}", entry.created_at),
         format!("updated    {}", entry.updated_at),
     ];
@@ -216,7 +217,8 @@ mod tests {
     fn an_entry_reads_well() {
         let entry: Entry = serde_json::from_value(serde_json::json!({
             "namespace":"n","key":"k","value":"two\nlines","metadata":{"a":1},"tags":["x","y"],
-            "vector":[1,2,3,4,5],"version":7,"created_at":"2026-01-01T00:00:00Z","updated_at":"2026-01-02T00:00:00Z"
+            "vector":[1,2,3,4,5],"version":7,"etag":"7-a",
+            "created_at":"2026-01-01T00:00:00Z","updated_at":"2026-01-02T00:00:00Z"
         }))
         .unwrap();
         let text = described(&entry);

@@ -192,7 +192,7 @@ mod tests {
     #[tokio::test]
     async fn what_is_stored_is_not_loaded_again() {
         let (namespace, key) = EXAMPLE;
-        let stored = json!({"namespace": namespace, "key": key, "version": 2, "created_at": "", "updated_at": ""});
+        let stored = json!({"namespace": namespace, "key": key, "version": 2, "etag": "2-0", "created_at": "", "updated_at": ""});
         let fake = FakeCoordinator::answering(200, &json!({ "entries": [stored] }).to_string()).await;
         let missing = missing(&fake.client()).await.unwrap();
         let ids: BTreeSet<Id> = missing.iter().map(|line| serde_json::from_slice(line).unwrap()).collect();

@@ -93,6 +93,7 @@ mod tests {
             tags: Some(vec!["t".to_owned()]),
             vector: Some(Vector::new(vec![0.5, -1.0]).unwrap()),
             version: 7,
+            etag: "7-a".parse().unwrap(),
             created_at: "2026-01-02T03:04:05.000006Z".to_owned(),
             updated_at: "2026-01-02T03:04:06Z".to_owned(),
         };

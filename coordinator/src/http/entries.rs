@@ -12,7 +12,7 @@ use atoll_proto::entry::{
     Count, CountEntries, DeleteEntries, Deleted, Entry, EntryBody, EntryId, EntryList, EntryPage, EntryPatch,
     GetEntries, Include, ListEntries, WriteAnswer, WriteBatch, WriteResult, WriteStatus,
 };
-use atoll_proto::{CollectionName, EntryKey, Namespace};
+use atoll_proto::{CollectionName, ETag, EntryKey, Namespace};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -85,7 +85,7 @@ pub(super) async fn get_one(
     let request = GetEntries { ids: vec![id], include };
     let found = app.reader.get(&collection, &request, &terms.of_read()).await?;
     let Some(entry) = found.into_iter().next() else { return Err(RequestError::EntryNotFound.into()) };
-    let etag = etag(entry.version);
+    let etag = etag_header(entry.etag);
     if etag.to_str().is_ok_and(|etag| is_known(&headers, etag)) {
         return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
@@ -172,18 +172,19 @@ pub(super) fn within(terms: &WriteTerms, answer: impl IntoResponse) -> Response 
 fn written_one(
     app: &App,
     id: EntryId,
-    (status, version): (WriteStatus, i64),
+    (status, etag): (WriteStatus, ETag),
     terms: &WriteTerms,
     started: Instant,
 ) -> Response {
     let EntryId { namespace, key } = id;
-    let results = vec![WriteResult { namespace, key, status, version: Some(version), problem: None }];
+    let results =
+        vec![WriteResult { namespace, key, status, version: Some(etag.version), etag: Some(etag), problem: None }];
     count_written(app, &results);
     let took_ms = started.elapsed().as_secs_f64() * 1_000.0;
     let session = terms.session.token().text();
     let answer = WriteAnswer { written: 1, failed: 0, results, session, took_ms };
     let code = if status == WriteStatus::Created { StatusCode::CREATED } else { StatusCode::OK };
-    within(terms, (code, [(header::ETAG, etag(version))], Json(answer)))
+    within(terms, (code, [(header::ETAG, etag_header(etag))], Json(answer)))
 }
 
 fn count_written(app: &App, results: &[WriteResult]) {
@@ -198,6 +199,6 @@ fn count_written(app: &App, results: &[WriteResult]) {
     }
 }
 
-fn etag(version: i64) -> HeaderValue {
-    HeaderValue::from_str(&format!("\"{version}\"")).expect("digits and quotes make a header value")
+fn etag_header(etag: ETag) -> HeaderValue {
+    HeaderValue::from_str(&etag.quoted()).expect("an ETag is printable ASCII")
 }

@@ -8,8 +8,8 @@ use crate::workers::idempotency::Ticket;
 use crate::write::{Precondition, SessionLog, WriteTerms};
 use atoll_core::access::Grant;
 use atoll_core::freshness::SessionToken;
-use atoll_proto::limits;
 use atoll_proto::problem::{Problem, ProblemCode};
+use atoll_proto::{ETag, limits};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, Method, header};
@@ -163,14 +163,20 @@ fn precondition(headers: &HeaderMap) -> Answer<Precondition> {
     match (header_text(headers, "if-match")?, header_text(headers, "if-none-match")?) {
         (None, None) => Ok(Precondition::None),
         (Some("*"), None) => Ok(Precondition::Exists),
-        (Some(etag), None) => {
-            let version = etag.strip_prefix('"').and_then(|etag| etag.strip_suffix('"')).and_then(|v| v.parse().ok());
-            let detail = "If-Match must be \"<version>\", as in an entry's ETag, or *";
-            version.map(Precondition::AtVersion).ok_or_else(|| Problem::invalid("", detail).into())
-        }
+        (Some(text), None) => if_match(text).map(Precondition::IfMatch),
         (None, Some("*")) => Ok(Precondition::Absent),
         (None, Some(_)) => Err(Problem::invalid("", "If-None-Match must be *").into()),
         (Some(_), Some(_)) => Err(Problem::invalid("", "give If-Match or If-None-Match, not both").into()),
+    }
+}
+
+/// Parses one strong entity tag. A well-formed tag that Atoll did not issue matches no entry.
+fn if_match(text: &str) -> Answer<ETag> {
+    let unquoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    match text.parse() {
+        Ok(etag) => Ok(etag),
+        Err(_) if unquoted.is_some_and(|tag| !tag.contains('"')) => Ok(ETag::UNMATCHABLE),
+        Err(_) => Err(Problem::invalid("", "If-Match must be * or one ETag, as a read or write returned it").into()),
     }
 }
 

@@ -226,7 +226,7 @@ mod tests {
         let (namespace, key) = ("n".to_owned(), "k".to_owned());
         let row = KnnRow { namespace, key, version: 1, expires_at: None, distance: found_at, wide };
         let at = "2026-01-01T00:00:00Z";
-        let entry = json!({"namespace": "n", "key": "k", "vector": vector, "version": version, "created_at": at, "updated_at": at});
+        let entry = json!({"namespace": "n", "key": "k", "vector": vector, "version": version, "etag": "1-0", "created_at": at, "updated_at": at});
         let mut fetched = Fetched::default();
         let entry = serde_json::from_str(&entry.to_string()).unwrap();
         fetched.take(Candidate { row, place: 0, receded: false }, Some(entry), query, is_rough);

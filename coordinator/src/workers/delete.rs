@@ -4,11 +4,12 @@ use super::filter_sql::push_condition;
 use super::flight::{Bound, Plans, Written};
 use super::idempotency::{Replay, Ticket, in_transaction};
 use super::read::ALIVE;
+use super::row::has_etag;
 use super::statement::Statement;
 use super::{ShardError, ShardTable, WorkerPool};
 use atoll_core::filter::Expr;
-use atoll_proto::Namespace;
 use atoll_proto::entry::EntryId;
+use atoll_proto::{ETag, Namespace};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_postgres::Row;
@@ -86,28 +87,30 @@ pub enum DeleteOutcome {
     Gone,
     /// There was none.
     Missing,
-    /// It is at another version.
+    /// The entry has another ETag, and is at this version.
     OtherVersion(i64),
 }
 
-/// Removes one entry, if it is at a version.
+/// Deletes one entry, if the entry has the ETag `if_match`.
 pub async fn one(
     pool: &WorkerPool,
     table: &ShardTable,
     id: &EntryId,
-    at_version: Option<i64>,
+    if_match: Option<ETag>,
     ticket: Option<&Ticket>,
     deadline: Instant,
 ) -> Result<Written<Replay<DeleteOutcome>>, ShardError> {
     let quoted = table.quoted();
+    let matches = has_etag("f", 3);
     let text = format!(
-        "with found as (select namespace, key, version, expires_at is null or expires_at > now() as alive from {quoted} \
-         where namespace = $1 and key = $2 for update), gone as (delete from {quoted} as e using found as f \
-         where e.namespace = f.namespace and e.key = f.key and ($3::int8 is null or f.version = $3) returning f.alive) \
+        "with found as (select namespace, key, version, updated_at, expires_at is null or expires_at > now() as alive \
+         from {quoted} where namespace = $1 and key = $2 for update), gone as (delete from {quoted} as e using found as f \
+         where e.namespace = f.namespace and e.key = f.key and ($3::int8 is null or {matches}) returning f.alive) \
          select f.version, f.alive, exists (select from gone) from found as f"
     );
     let (namespace, key) = (id.namespace.as_str(), id.key.as_str());
-    let statement = Bound { text: &text, params: vec![&namespace, &key, &at_version] };
+    let (version, updated_at_us) = if_match.map(|etag| (etag.version, etag.updated_at_us)).unzip();
+    let statement = Bound { text: &text, params: vec![&namespace, &key, &version, &updated_at_us] };
     let outcome = |rows: Vec<Vec<Row>>| {
         let Some(row) = rows.first().and_then(|rows| rows.first()) else { return Ok(DeleteOutcome::Missing) };
         let (alive, gone): (bool, bool) = (row.try_get(1)?, row.try_get(2)?);

@@ -4,8 +4,10 @@
 use super::flight::{self, Written};
 use super::idempotency::{self, Replay, Ticket};
 use super::read::ALIVE;
+use super::row::etag;
 use super::write::{self, RowOutcome, WriteRow, WriteRule};
 use super::{ShardError, ShardTable, WorkerPool};
+use atoll_proto::ETag;
 use atoll_proto::entry::{EntryId, Metadata};
 use atoll_proto::json::Plain;
 use tokio::time::Instant;
@@ -22,18 +24,18 @@ pub struct Stored {
     pub tags: Vec<String>,
 }
 
-/// Changes one entry by `change`, if it is at a version; nothing is kept of a change that is refused.
+/// Applies `change` to one entry, if the entry has the ETag `if_match`. A rejected change is rolled back.
 pub async fn patch<R: Send>(
     pool: &WorkerPool,
     table: &ShardTable,
     id: &EntryId,
-    at_version: Option<i64>,
+    if_match: Option<ETag>,
     change: impl Fn(Stored) -> Result<WriteRow, R> + Send + Sync,
     ticket: Option<&Ticket>,
     deadline: Instant,
 ) -> Result<Written<Result<Replay<RowOutcome>, R>>, ShardError> {
     let find = format!(
-        "select version, value, metadata, tags from {} where namespace = $1 and key = $2 and {ALIVE} for update",
+        "select version, value, metadata, tags, updated_at from {} where namespace = $1 and key = $2 and {ALIVE} for update",
         table.quoted()
     );
     let (namespace, key) = (id.namespace.as_str(), id.key.as_str());
@@ -46,11 +48,11 @@ pub async fn patch<R: Send>(
         let outcome = match found {
             None => RowOutcome::Missing,
             Some(row) => {
-                let version: i64 = row.try_get(0)?;
+                let current = etag(row.try_get(0)?, row.try_get(4)?);
                 let Json(Plain(metadata)) = row.try_get(2)?;
                 let stored = Stored { value: row.try_get(1)?, metadata, tags: row.try_get(3)? };
-                if at_version.is_some_and(|wanted| wanted != version) {
-                    RowOutcome::Exists(version)
+                if if_match.is_some_and(|wanted| wanted != current) {
+                    RowOutcome::Exists(current.version)
                 } else {
                     let row = match change(stored) {
                         Ok(row) => row,
@@ -59,7 +61,7 @@ pub async fn patch<R: Send>(
                             return Ok(Written::nothing(Err(refusal)));
                         }
                     };
-                    let parts = write::Parts::new(table, std::slice::from_ref(&row), WriteRule::AtVersion(version));
+                    let parts = write::Parts::new(table, std::slice::from_ref(&row), WriteRule::IfMatch(current));
                     let answers = flight::each(client, &parts.statements()).await?;
                     parts.outcomes(&answers)?.into_iter().next().unwrap_or(RowOutcome::Missing)
                 }

@@ -2,7 +2,7 @@
 
 use super::{ShardError, ShardTable};
 use atoll_proto::entry::{Entry, Include};
-use atoll_proto::{StoredMetadata, Vector, VectorType};
+use atoll_proto::{ETag, StoredMetadata, Vector, VectorType};
 use std::time::SystemTime;
 use tokio_postgres::Row;
 use tokio_postgres::types::{FromSql, Type};
@@ -32,17 +32,32 @@ pub(super) fn entry(worker: &str, table: &ShardTable, row: &Row) -> Result<Entry
         true => embedding(worker, table.settings.vector_type, row, 8)?,
         false => None,
     };
+    let (version, updated_at) = (row.try_get(2).map_err(failed)?, row.try_get(4).map_err(failed)?);
     Ok(Entry {
         namespace: row.try_get(0).map_err(failed)?,
         key: row.try_get(1).map_err(failed)?,
-        version: row.try_get(2).map_err(failed)?,
+        version,
+        etag: etag(version, updated_at),
         created_at: time(worker, row.try_get(3).map_err(failed)?)?,
-        updated_at: time(worker, row.try_get(4).map_err(failed)?)?,
+        updated_at: time(worker, updated_at)?,
         value: row.try_get(5).map_err(failed)?,
         metadata: metadata(worker, row, 6)?,
         tags: row.try_get(7).map_err(failed)?,
         vector,
     })
+}
+
+/// Returns the ETag of a row from its `version` and `updated_at` columns.
+pub(super) fn etag(version: i64, updated_at: SystemTime) -> ETag {
+    let updated_at_us = jiff::Timestamp::try_from(updated_at).map_or(i64::MAX, |time| time.as_microsecond());
+    ETag { version, updated_at_us }
+}
+
+/// Returns the SQL condition that the row `alias` has the ETag whose version and microseconds are
+/// bound to the parameters `$first` and `$first + 1`.
+pub(super) fn has_etag(alias: &str, first: usize) -> String {
+    let second = first + 1;
+    format!("({alias}.version = ${first}::int8 and extract(epoch from {alias}.updated_at) * 1000000 = ${second}::int8)")
 }
 
 /// Reads when an entry expires, if it does: the column after [`columns`].

@@ -7,10 +7,11 @@
 use super::flight::{Bound, Plans, Written};
 use super::idempotency::{Replay, Ticket, in_transaction};
 use super::read::{ALIVE, by_id};
+use super::row::{etag, has_etag};
 use super::statement::Embedding;
 use super::{ShardError, ShardTable, WorkerPool};
 use atoll_proto::entry::{EntryId, Metadata};
-use atoll_proto::{EntryKey, Namespace};
+use atoll_proto::{ETag, EntryKey, Namespace};
 use serde::{Deserialize, Serialize};
 use std::time::SystemTime;
 use tokio::time::Instant;
@@ -29,8 +30,8 @@ pub enum WriteRule {
     InsertOnly,
     /// Those that exist only.
     UpdateOnly,
-    /// Those that exist at this version.
-    AtVersion(i64),
+    /// Only an existing row with this ETag.
+    IfMatch(ETag),
 }
 
 /// A row to write.
@@ -76,13 +77,13 @@ impl WriteRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RowOutcome {
-    /// It is new, at this version.
-    Created(i64),
-    /// It was changed, to this version.
-    Updated(i64),
-    /// It already was as given, at this version.
-    Unchanged(i64),
-    /// It exists, at this version, and the rule wanted otherwise.
+    /// The row was inserted.
+    Created(ETag),
+    /// The row was changed.
+    Updated(ETag),
+    /// The row already had the given content.
+    Unchanged(ETag),
+    /// The row exists at this version, and the rule forbids the write.
     Exists(i64),
     /// It does not exist, and the rule or the missing vector wanted it to.
     Missing,
@@ -110,7 +111,7 @@ pub(super) struct Parts {
     rows: usize,
     has_vectors: bool,
     ttl: Option<f64>,
-    version: Option<i64>,
+    if_match: Option<ETag>,
     /// Sent ahead of two parts: see [`lock_statement`].
     lock: Option<String>,
     parts: Vec<Part>,
@@ -127,7 +128,7 @@ impl Parts {
     pub(super) fn new(table: &ShardTable, rows: &[WriteRow], rule: WriteRule) -> Self {
         let may_insert = match rule {
             WriteRule::Upsert | WriteRule::InsertOnly => true,
-            WriteRule::UpdateOnly | WriteRule::AtVersion(_) => false,
+            WriteRule::UpdateOnly | WriteRule::IfMatch(_) => false,
         };
         // Rows that bring no vector can't be inserted: they are updates, whatever the rule.
         let (inserts, updates): (Vec<usize>, Vec<usize>) =
@@ -147,8 +148,8 @@ impl Parts {
             rows: rows.len(),
             has_vectors: table.has_vectors(),
             ttl: table.settings.ttl_seconds.map(f64::from),
-            version: match rule {
-                WriteRule::AtVersion(version) => Some(version),
+            if_match: match rule {
+                WriteRule::IfMatch(etag) => Some(etag),
                 WriteRule::Upsert | WriteRule::InsertOnly | WriteRule::UpdateOnly => None,
             },
             lock: (parts.len() > 1).then(|| lock_statement(table)),
@@ -163,8 +164,9 @@ impl Parts {
             if self.has_vectors {
                 params.push(embeddings);
             }
-            if self.version.is_some() {
-                params.push(&self.version);
+            if let Some(etag) = &self.if_match {
+                params.push(&etag.version);
+                params.push(&etag.updated_at_us);
             }
             Bound { text: &part.text, params }
         };
@@ -185,7 +187,7 @@ impl Parts {
         for (part, answer) in self.parts.iter().zip(answers) {
             for row in answer {
                 let place: i64 = row.try_get(0)?;
-                let outcome = outcome(self.rule, row.try_get(1)?, row.try_get(2)?);
+                let outcome = outcome(self.rule, row.try_get(1)?, etag(row.try_get(2)?, row.try_get(3)?));
                 if let Some(index) = usize::try_from(place - 1).ok().and_then(|place| part.indexes.get(place)) {
                     outcomes[*index] = outcome;
                 }
@@ -196,13 +198,13 @@ impl Parts {
 }
 
 /// `what` is `c`reated, `u`pdated, the `s`ame as before, or `k`ept because the rule said so or nothing was to do.
-fn outcome(rule: WriteRule, what: i8, version: i64) -> RowOutcome {
+fn outcome(rule: WriteRule, what: i8, etag: ETag) -> RowOutcome {
     match (u8::try_from(what).unwrap_or_default(), rule) {
-        (b'c', _) => RowOutcome::Created(version),
-        (b'u', _) => RowOutcome::Updated(version),
-        (b's', _) => RowOutcome::Unchanged(version),
-        (_, WriteRule::InsertOnly | WriteRule::AtVersion(_)) => RowOutcome::Exists(version),
-        (_, WriteRule::Upsert | WriteRule::UpdateOnly) => RowOutcome::Unchanged(version),
+        (b'c', _) => RowOutcome::Created(etag),
+        (b'u', _) => RowOutcome::Updated(etag),
+        (b's', _) => RowOutcome::Unchanged(etag),
+        (_, WriteRule::InsertOnly | WriteRule::IfMatch(_)) => RowOutcome::Exists(etag.version),
+        (_, WriteRule::Upsert | WriteRule::UpdateOnly) => RowOutcome::Unchanged(etag),
     }
 }
 
@@ -261,17 +263,18 @@ fn lock_statement(table: &ShardTable) -> String {
 fn insert_statement(table: &ShardTable, rule: WriteRule) -> String {
     let may_replace = match rule {
         WriteRule::InsertOnly => MayReplace::Expired,
-        WriteRule::Upsert | WriteRule::UpdateOnly | WriteRule::AtVersion(_) => MayReplace::AnyOfThoseSeen,
+        WriteRule::Upsert | WriteRule::UpdateOnly | WriteRule::IfMatch(_) => MayReplace::AnyOfThoseSeen,
     };
     format!(
-        "{input}, known as (select i.*, (select version {stored}) as seen from input as i), \
-         written as ({merge} returning namespace, key, version, (xmax = 0 or created_at = now()) as created, \
+        "{input}, known as (select i.*, s.version as seen, s.updated_at as seen_at from input as i \
+         left join lateral (select version, updated_at {stored}) as s on true), \
+         written as ({merge} returning namespace, key, version, updated_at, (xmax = 0 or created_at = now()) as created, \
          updated_at = now() as changed) {answer}",
         input = input(table),
         stored = by_id(table, "i.namespace", "i.key"),
         merge = merge(table, "known", may_replace),
         // One that was met and kept, and that the statement does not see, is new: another writer's, of the same moment.
-        answer = answer("known as i", "coalesce(i.seen, 1)"),
+        answer = answer("known as i", "i.seen, 1", "i.seen_at, now()"),
     )
 }
 
@@ -354,7 +357,7 @@ fn update_statement(table: &ShardTable, rule: WriteRule) -> String {
     let changed = format!("((e.value, e.metadata, e.tags{own}) is distinct from (i.value, i.metadata, i.tags{given}))");
     let may = match rule {
         // Written even if nothing changes: what is kept is at another version.
-        WriteRule::AtVersion(_) => format!("found.version = ${}::int8", if table.has_vectors() { 8 } else { 7 }),
+        WriteRule::IfMatch(_) => has_etag("found", if table.has_vectors() { 8 } else { 7 }),
         // Without a vector nothing can be inserted: what exists is kept.
         WriteRule::InsertOnly => "false".to_owned(),
         // A row that changed while its lock was waited for is first seen as it was before, and compared anew when it is written.
@@ -364,23 +367,25 @@ fn update_statement(table: &ShardTable, rule: WriteRule) -> String {
     };
     // Rows are locked in the order of ids, as by every other write: no two batches wait for each other. What was found stays as it is.
     format!(
-        "{input}, found as (select e.namespace, e.key, e.version from {quoted} as e join input as i on e.namespace = i.namespace \
-         and e.key = i.key where e.expires_at is null or e.expires_at > now() order by e.namespace, e.key for update of e), \
+        "{input}, found as (select e.namespace, e.key, e.version, e.updated_at from {quoted} as e \
+         join input as i on e.namespace = i.namespace and e.key = i.key where e.expires_at is null or e.expires_at > now() order by e.namespace, e.key for update of e), \
          written as (update {quoted} as e set value = i.value, metadata = i.metadata, tags = i.tags{change}, \
          version = e.version + {changed}::int, updated_at = case when {changed} then now() else e.updated_at end, \
          expires_at = i.expires_at from input as i join found using (namespace, key) \
          where e.namespace = i.namespace and e.key = i.key and {may} \
-         returning e.namespace, e.key, e.version, false as created, e.updated_at = now() as changed) {answer}",
+         returning e.namespace, e.key, e.version, e.updated_at, false as created, e.updated_at = now() as changed) {answer}",
         input = input(table),
-        answer = answer("input as i join found as e using (namespace, key)", "e.version"),
+        answer = answer("input as i join found as e using (namespace, key)", "e.version", "e.updated_at"),
     )
 }
 
-/// One row for each that was written or exists: its place in the input, what became of it, its version; that is `kept` of what was not written.
-fn answer(rows: &str, kept: &str) -> String {
+/// Selects, for each row that was written or exists: its input position, outcome, version and
+/// modification time. `old_version` and `old_time` are the SQL expressions for an unwritten row.
+fn answer(rows: &str, old_version: &str, old_time: &str) -> String {
     format!(
         "select i.place, case when w.created then 'c' when w.changed then 'u' when w.version is not null then 's' else 'k' end::\"char\", \
-         coalesce(w.version, {kept}) from {rows} left join written as w using (namespace, key)"
+         coalesce(w.version, {old_version}), coalesce(w.updated_at, {old_time}) \
+         from {rows} left join written as w using (namespace, key)"
     )
 }
 

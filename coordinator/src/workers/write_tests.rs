@@ -44,7 +44,7 @@ fn an_update_tells_of_rows_as_they_were_locked() {
         (WriteRule::Upsert, " or e.version <> found.version)"),
         (WriteRule::UpdateOnly, " or e.version <> found.version)"),
         (WriteRule::InsertOnly, " and false"),
-        (WriteRule::AtVersion(1), " and found.version = $8::int8"),
+        (WriteRule::IfMatch(ETag::UNMATCHABLE), " = $9::int8)"),
     ];
     for (rule, may) in rules {
         let text = update_statement(&table(), rule);
@@ -64,5 +64,5 @@ fn only_a_few_rows_that_may_all_be_inserted_go_by_a_kept_plan() {
     assert_eq!(plans(vec![whole.clone(); KEPT_PLAN_ROWS_MAX], WriteRule::Upsert), Plans::Kept);
     assert_eq!(plans(vec![whole.clone(); KEPT_PLAN_ROWS_MAX + 1], WriteRule::Upsert), Plans::Fresh);
     assert_eq!(plans(vec![whole.clone(), row("a", None)], WriteRule::Upsert), Plans::Fresh);
-    assert_eq!(plans(vec![whole], WriteRule::AtVersion(1)), Plans::Fresh);
+    assert_eq!(plans(vec![whole], WriteRule::IfMatch(ETag::UNMATCHABLE)), Plans::Fresh);
 }

@@ -157,10 +157,10 @@ fn check_batch(batch: &WriteBatch, target: &Target) -> Result<(), RequestError> 
 }
 
 fn result(index: usize, asked: &Asked, outcome: RowOutcome) -> WriteResult {
-    let (status, version) = match outcome {
-        RowOutcome::Created(version) => (WriteStatus::Created, version),
-        RowOutcome::Updated(version) => (WriteStatus::Updated, version),
-        RowOutcome::Unchanged(version) => (WriteStatus::Unchanged, version),
+    let (status, etag) = match outcome {
+        RowOutcome::Created(etag) => (WriteStatus::Created, etag),
+        RowOutcome::Updated(etag) => (WriteStatus::Updated, etag),
+        RowOutcome::Unchanged(etag) => (WriteStatus::Unchanged, etag),
         RowOutcome::Exists(_) => {
             return failed(asked, Problem::new(ProblemCode::AlreadyExists, "the entry exists already"));
         }
@@ -173,12 +173,12 @@ fn result(index: usize, asked: &Asked, outcome: RowOutcome) -> WriteResult {
         }
     };
     let EntryId { namespace, key } = asked.id.clone();
-    WriteResult { namespace, key, status, version: Some(version), problem: None }
+    WriteResult { namespace, key, status, version: Some(etag.version), etag: Some(etag), problem: None }
 }
 
 fn failed(asked: &Asked, problem: Problem) -> WriteResult {
     let EntryId { namespace, key } = asked.id.clone();
-    WriteResult { namespace, key, status: WriteStatus::Failed, version: None, problem: Some(problem) }
+    WriteResult { namespace, key, status: WriteStatus::Failed, version: None, etag: None, problem: Some(problem) }
 }
 
 /// Every shard answered, and each entry was refused.

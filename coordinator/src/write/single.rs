@@ -8,8 +8,8 @@ use crate::workers::delete::{self, DeleteOutcome};
 use crate::workers::patch::{self, Stored};
 use crate::workers::write::{self, RowOutcome, WriteRow, WriteRule};
 use atoll_core::freshness::MarkSet;
-use atoll_proto::CollectionName;
 use atoll_proto::entry::{EntryBody, EntryId, EntryPatch, Metadata, WriteStatus};
+use atoll_proto::{CollectionName, ETag};
 use serde_json::Value;
 
 /// When a write may happen.
@@ -17,8 +17,8 @@ use serde_json::Value;
 pub enum Precondition {
     /// Always.
     None,
-    /// `If-Match: "7"`: only at this version.
-    AtVersion(i64),
+    /// `If-Match: "<etag>"`: only if the entry has this ETag.
+    IfMatch(ETag),
     /// `If-Match: *`: only if it exists.
     Exists,
     /// `If-None-Match: *`: only if it does not.
@@ -26,7 +26,7 @@ pub enum Precondition {
 }
 
 impl Writer {
-    /// Writes one entry; says what became of it and its version.
+    /// Writes one entry and returns the outcome and the new ETag.
     pub async fn put(
         &self,
         collection: &CollectionName,
@@ -34,7 +34,7 @@ impl Writer {
         body: EntryBody,
         precondition: Precondition,
         terms: &WriteTerms,
-    ) -> Result<(WriteStatus, i64), RequestError> {
+    ) -> Result<(WriteStatus, ETag), RequestError> {
         let mut target = self.target_of_one(collection, id, terms)?;
         let EntryBody { value, vector, metadata, tags } = body;
         let mut errors = Vec::new();
@@ -50,27 +50,25 @@ impl Writer {
         let row = WriteRow { namespace, key, value, metadata, tags, vector, past: None };
         let rule = match precondition {
             Precondition::None => WriteRule::Upsert,
-            Precondition::AtVersion(version) => WriteRule::AtVersion(version),
+            Precondition::IfMatch(etag) => WriteRule::IfMatch(etag),
             Precondition::Exists => WriteRule::UpdateOnly,
             Precondition::Absent => WriteRule::InsertOnly,
         };
         match self.write_one(&mut target, id, row, rule, terms).await? {
-            RowOutcome::Created(version) => Ok((WriteStatus::Created, version)),
-            RowOutcome::Updated(version) => Ok((WriteStatus::Updated, version)),
-            RowOutcome::Unchanged(version) => Ok((WriteStatus::Unchanged, version)),
+            RowOutcome::Created(etag) => Ok((WriteStatus::Created, etag)),
+            RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
+            RowOutcome::Unchanged(etag) => Ok((WriteStatus::Unchanged, etag)),
             RowOutcome::Exists(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
             RowOutcome::Missing => match precondition {
                 Precondition::None | Precondition::Absent => {
                     Err(RequestError::invalid("/vector", "a new entry of this collection needs its vector"))
                 }
-                Precondition::AtVersion(_) | Precondition::Exists => {
-                    Err(RequestError::VersionMismatch { current: None })
-                }
+                Precondition::IfMatch(_) | Precondition::Exists => Err(RequestError::VersionMismatch { current: None }),
             },
         }
     }
 
-    /// Changes parts of one entry; says what became of it and its version.
+    /// Changes parts of one entry and returns the outcome and the new ETag.
     pub async fn patch(
         &self,
         collection: &CollectionName,
@@ -78,7 +76,7 @@ impl Writer {
         patch: EntryPatch,
         precondition: Precondition,
         terms: &WriteTerms,
-    ) -> Result<(WriteStatus, i64), RequestError> {
+    ) -> Result<(WriteStatus, ETag), RequestError> {
         let mut target = self.target_of_one(collection, id, terms)?;
         let known = target.collection.clone();
         let settings = &known.settings;
@@ -89,8 +87,8 @@ impl Writer {
         if !errors.is_empty() {
             return Err(RequestError::Invalid(errors));
         }
-        let at_version = match precondition {
-            Precondition::AtVersion(version) => Some(version),
+        let if_match = match precondition {
+            Precondition::IfMatch(etag) => Some(etag),
             Precondition::None | Precondition::Exists => None,
             Precondition::Absent => return Err(RequestError::invalid("", "If-None-Match makes no sense for a patch")),
         };
@@ -107,7 +105,7 @@ impl Writer {
         let copies = self.copies(&mut target, terms.deadline).await?;
         let place = target.place(&self.workers, target.route(&id.namespace)?);
         let write = |place: Place| async move {
-            patch::patch(&place.pool, &place.table, id, at_version, change, terms.ticket(), terms.deadline).await
+            patch::patch(&place.pool, &place.table, id, if_match, change, terms.ticket(), terms.deadline).await
         };
         let patched = self.carry_out(terms, touched(&target, id), &place, write).await?;
         let outcome = outcome(patched.map_err(RequestError::Invalid)?)?;
@@ -115,14 +113,12 @@ impl Writer {
             copies.spread(std::slice::from_ref(id), terms.deadline).await?;
         }
         match outcome {
-            RowOutcome::Created(version) | RowOutcome::Updated(version) => Ok((WriteStatus::Updated, version)),
-            RowOutcome::Unchanged(version) => Ok((WriteStatus::Unchanged, version)),
+            RowOutcome::Created(etag) | RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
+            RowOutcome::Unchanged(etag) => Ok((WriteStatus::Unchanged, etag)),
             RowOutcome::Exists(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
             RowOutcome::Missing => match precondition {
                 Precondition::None | Precondition::Absent => Err(RequestError::EntryNotFound),
-                Precondition::AtVersion(_) | Precondition::Exists => {
-                    Err(RequestError::VersionMismatch { current: None })
-                }
+                Precondition::IfMatch(_) | Precondition::Exists => Err(RequestError::VersionMismatch { current: None }),
             },
         }
     }
@@ -136,8 +132,8 @@ impl Writer {
         terms: &WriteTerms,
     ) -> Result<(), RequestError> {
         let mut target = self.target_of_one(collection, id, terms)?;
-        let at_version = match precondition {
-            Precondition::AtVersion(version) => Some(version),
+        let if_match = match precondition {
+            Precondition::IfMatch(etag) => Some(etag),
             Precondition::None | Precondition::Exists => None,
             Precondition::Absent => return Err(RequestError::invalid("", "If-None-Match makes no sense for a delete")),
         };
@@ -145,7 +141,7 @@ impl Writer {
         let copies = self.copies(&mut target, terms.deadline).await?;
         let place = target.place(&self.workers, target.route(&id.namespace)?);
         let write = |place: Place| async move {
-            delete::one(&place.pool, &place.table, id, at_version, terms.ticket(), terms.deadline).await
+            delete::one(&place.pool, &place.table, id, if_match, terms.ticket(), terms.deadline).await
         };
         let replay = self.carry_out(terms, touched(&target, id), &place, write).await?;
         let outcome = outcome(replay)?;

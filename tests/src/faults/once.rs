@@ -17,6 +17,8 @@ const HASTY_EVERY: u64 = 5;
 pub(super) struct Once {
     next: u64,
     held: BTreeMap<String, Held>,
+    /// The ETag that the last write of each key returned.
+    pub(super) etags: BTreeMap<String, String>,
 }
 
 /// What an entry holds.

@@ -172,11 +172,13 @@ pub(super) fn write_once(anyone: Anyone, namespace: &'static str, vector: Vec<f3
             let write = once.next_write();
             let path = format!("/v1/collections/memory_entries/namespaces/{namespace}/entries/{}", write.key);
             let body = write.leaves.map(|held| json!({"value": held.content.to_string(), "vector": vector}));
+            let etag = once.etags.remove(&write.key).unwrap_or_default();
             let mut patience = write.patience;
             let deadline = Instant::now() + OUTCOME_PATIENCE;
             let answer = loop {
                 let patience = patience.take().unwrap_or(OUTCOME_PATIENCE);
-                let sent = anyone.try_send_within(patience, |client| request(client, &path, &write, body.as_ref()));
+                let sent =
+                    anyone.try_send_within(patience, |client| request(client, &path, &write, &etag, body.as_ref()));
                 let told = match sent.await {
                     Ok(answer) if answer.status == 429 || answer.status >= 500 => answer.text(),
                     Ok(answer) => break answer,
@@ -188,6 +190,7 @@ pub(super) fn write_once(anyone: Anyone, namespace: &'static str, vector: Vec<f3
             };
             counts.note(true, &successes);
             let version = answer.json()["results"][0]["version"].as_i64();
+            once.etags.insert(write.key.clone(), answer.header("etag").to_owned());
             counts.wrong.extend(once.note(write, answer.status, version).err());
             tokio::time::sleep(ONCE_PAUSE).await;
         }
@@ -195,7 +198,7 @@ pub(super) fn write_once(anyone: Anyone, namespace: &'static str, vector: Vec<f3
     })
 }
 
-fn request<'a>(client: &'a Client, path: &str, write: &OnceWrite, body: Option<&Value>) -> Request<'a> {
+fn request<'a>(client: &'a Client, path: &str, write: &OnceWrite, etag: &str, body: Option<&Value>) -> Request<'a> {
     let request = match body {
         Some(body) => client.request(Method::PUT, path).json(body),
         None => client.request(Method::DELETE, path),
@@ -204,7 +207,7 @@ fn request<'a>(client: &'a Client, path: &str, write: &OnceWrite, body: Option<&
     match write.condition {
         Condition::Any => request,
         Condition::Absent => request.header("if-none-match", "*"),
-        Condition::At(version) => request.header("if-match", format!("\"{version}\"")),
+        Condition::At(_) => request.header("if-match", etag),
     }
 }
 

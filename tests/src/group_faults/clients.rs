@@ -80,7 +80,7 @@ impl Clients {
                 token: String::new(),
                 chance: Seeded::new(u64::from(trial) << 8 | number as u64),
                 writes: 0,
-                versions: BTreeMap::new(),
+                etags: BTreeMap::new(),
                 successes,
                 account: Account { role, operations: Vec::new(), failed: BTreeMap::new(), repeated: 0 },
             };
@@ -179,8 +179,8 @@ struct Asker {
     token: String,
     chance: Seeded,
     writes: u64,
-    /// Versions that entries are known to be at, by their names in the history.
-    versions: BTreeMap<String, i64>,
+    /// The last known ETag of each entry, by the entry's name in the history.
+    etags: BTreeMap<String, String>,
     successes: Arc<AtomicUsize>,
     account: Account,
 }
@@ -253,16 +253,15 @@ impl Asker {
 
     /// Writes one entry; at the version that it is known to be at, every other time.
     async fn put(&mut self, namespace: &str, key: &str) {
-        let known = self.versions.get(&place(namespace, key)).copied();
-        let condition =
-            known.filter(|_| self.chance.below(2) == 0).map(|version| ("if-match", format!("\"{version}\"")));
+        let known = self.etags.get(&place(namespace, key)).cloned();
+        let condition = known.filter(|_| self.chance.below(2) == 0).map(|etag| ("if-match", etag));
         self.put_if(namespace, key, condition).await;
     }
 
     /// Writes an entry that others write too: at the version that it is known to be at, or if there is none.
     async fn put_at_version(&mut self, namespace: &str, key: &str) {
-        let condition = match self.versions.get(&place(namespace, key)) {
-            Some(version) => ("if-match", format!("\"{version}\"")),
+        let condition = match self.etags.get(&place(namespace, key)) {
+            Some(etag) => ("if-match", etag.clone()),
             None => ("if-none-match", "*".to_owned()),
         };
         if self.put_if(namespace, key, Some(condition)).await == Outcome::Refused {
@@ -305,12 +304,12 @@ impl Asker {
         let is_keyed = self.chance.below(2) == 0;
         let key = is_keyed.then(|| format!("{}-{}-{}", self.trial, self.number, self.writes));
         let ask = Ask { key, ..ask };
-        let (invoked, answer) = self.ask(&ask).await;
+        let (invoked, mut answer) = self.ask(&ask).await;
         let mut outcome = told(answer.as_ref());
         let mut times = 1;
         while is_keyed && outcome == Outcome::Unknown && times < SENT_MAX {
             tokio::time::sleep(SEND_AGAIN_AFTER).await;
-            let (_, answer) = self.ask(&ask).await;
+            (_, answer) = self.ask(&ask).await;
             times += 1;
             match told(answer.as_ref()) {
                 done @ Outcome::Done(_) => {
@@ -322,16 +321,8 @@ impl Asker {
                 Outcome::Unknown => {}
             }
         }
-        let versions = match &outcome {
-            Outcome::Done(versions) => versions.as_slice(),
-            Outcome::Refused | Outcome::Unknown => &[],
-        };
-        for (number, key) in keys.iter().enumerate() {
-            match versions.get(number) {
-                Some(version) => self.versions.insert(key.clone(), *version),
-                None => self.versions.remove(key),
-            };
-        }
+        let response = answer.filter(|answer| answer.status < 300).map(|answer| answer.json()).unwrap_or_default();
+        self.update_etags(&keys, &response["results"]);
         self.note(invoked, Deed::Write(Write { keys, content, outcome: outcome.clone() }));
         outcome
     }
@@ -348,13 +339,19 @@ impl Asker {
         let Some(answer) = answer.filter(|answer| answer.status == 200) else { return };
         let absent = keys.iter().map(|key| (place(namespace, key), None));
         let seen: BTreeMap<_, _> = absent.chain(entries_seen(namespace, &answer.json()["entries"])).collect();
-        for (key, seen) in &seen {
-            match seen {
-                Some(seen) => self.versions.insert(key.clone(), seen.version),
-                None => self.versions.remove(key),
-            };
-        }
+        self.update_etags(seen.keys(), &answer.json()["entries"]);
         self.note(invoked, Deed::Read(Read { promise: Promise::Session, seen }));
+    }
+
+    /// Forgets the ETags of the entries `names`, then records those in a response's `entries`.
+    fn update_etags<'a>(&mut self, names: impl IntoIterator<Item = &'a String>, entries: &Value) {
+        for name in names {
+            self.etags.remove(name);
+        }
+        self.etags.extend(entries.as_array().into_iter().flatten().filter_map(|entry| {
+            let name = place(entry["namespace"].as_str()?, entry["key"].as_str()?);
+            Some((name, entry["etag"].as_str()?.to_owned()))
+        }));
     }
 
     /// Asks, and counts. None where no answer came.

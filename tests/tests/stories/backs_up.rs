@@ -77,7 +77,7 @@ async fn what_was_backed_up_comes_back_as_it_was() {
     // Who read it before it was lost can go on.
     let next = json!({"value": "next", "vector": [1, 1]});
     let answer = client.request(Method::PUT, &lost).header("if-match", &etag).json(&next).send().await.expect(200);
-    assert_eq!((etag.as_str(), answer.header("etag")), ("\"2\"", "\"3\""));
+    assert_eq!(answer.json()["results"][0]["version"], 3);
     let file = std::fs::read(backup).unwrap();
     cluster.finish(&[]).await;
     assert_eq!(restored_elsewhere(&file).await, (backed_up, fleeting), "in other shards");

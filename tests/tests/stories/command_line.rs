@@ -114,9 +114,11 @@ async fn entries_are_written_and_read(atoll: &CommandLine, folder: &Path) {
     atoll.run(&first).await.expect(0).prints(&["unchanged: k/1 é at version 1"]);
     let second = put("buy bread");
     let second: Vec<&str> = second.iter().map(String::as_str).chain(["--vector", "[-1, 0, 0]"]).collect();
-    let at = |version: &'static str| second.iter().copied().chain(["--if-version", version]).collect::<Vec<&str>>();
-    atoll.run(&at("7")).await.expect(1).complains(&["next: see what is stored: atoll get NAMESPACE KEY"]);
-    atoll.run(&at("1")).await.expect(0).prints(&["updated: k/1 é at version 2"]);
+    let stored = atoll.json(&["get", "team:a", "k/1 é", "--collection", "notes"]).await;
+    let etag = stored["entries"][0]["etag"].as_str().unwrap();
+    let conditional = [&second[..], &["--if-match", etag]].concat();
+    atoll.run(&conditional).await.expect(0).prints(&["updated: k/1 é at version 2"]);
+    atoll.run(&conditional).await.expect(1).complains(&["next: see what is stored: atoll get NAMESPACE KEY"]);
     let absent = ["put", "team:a", "k/1 é", "--collection", "notes", "--vector", "[1, 1, 1]", "--if-absent"];
     atoll.run(&absent).await.expect(1).complains(&["error:"]);
     let piped = ["put", "team:a", "k2", "--collection", "notes", "--value-file", "-", "--vector", "[1, 1, 1]"];

@@ -4,7 +4,7 @@
 
 use cluster_tests::entries::{entry_path, statuses};
 use cluster_tests::layout::WorkerPlace;
-use cluster_tests::{Client, Cluster, ClusterOptions, poll, sql};
+use cluster_tests::{Answer, Client, Cluster, ClusterOptions, poll, sql};
 use http::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -86,9 +86,10 @@ async fn batches_tell_what_became_of_each_entry(client: &Client) {
     let answer = client.post(path, &first).await.expect(200).json();
     assert_eq!((&answer["written"], &answer["failed"]), (&json!(3), &json!(0)));
     assert_eq!(statuses(&answer), ["created"; 3]);
+    let etag = client.get(&entry_path("c", "n2", "b")).await.expect(200).json()["etag"].clone();
     assert_eq!(
         answer["results"][1],
-        json!({"namespace": "n2", "key": "b", "status": "created", "version": 1, "problem": null}),
+        json!({"namespace": "n2", "key": "b", "status": "created", "version": 1, "etag": etag, "problem": null}),
         "results come in the order given"
     );
     assert!(answer["took_ms"].is_f64() && answer["session"].is_string());
@@ -166,10 +167,10 @@ async fn one_entry_at_a_time(client: &Client) {
     client.get(&path).await.expect_problem(404, "entry-not-found");
     let body = json!({"value": "text", "vector": [0.5, -0.25, 1e-3], "metadata": {"a": {"b": [1, null, "x"]}, "big": 12345678901234567890_u64, "double": 1.6590187499750757}, "tags": ["x", "y"]});
     let answer = client.put(&path, &body).await.expect(201);
-    assert_eq!(answer.header("etag"), "\"1\"");
+    let etag = answer.header("etag");
     assert_eq!(statuses(&answer.json()), ["created"]);
     let got = client.get(&path).await.expect(200);
-    assert_eq!(got.header("etag"), "\"1\"");
+    assert_eq!(got.header("etag"), etag);
     let got = got.json();
     for field in ["value", "metadata", "tags"] {
         assert_eq!(got[field], body[field], "{field}");
@@ -181,9 +182,9 @@ async fn one_entry_at_a_time(client: &Client) {
     assert!(got["created_at"].as_str().unwrap().ends_with('Z'), "{got}");
 
     let same = client.put(&path, &body).await.expect(200);
-    assert_eq!((statuses(&same.json()), same.header("etag")), (vec!["unchanged"], "\"1\""));
+    assert_eq!((statuses(&same.json()), same.header("etag")), (vec!["unchanged"], etag));
     let changed = client.put(&path, &json!({"value": null, "vector": {"b64": "AACAPwAAAEAAAEBA"}})).await.expect(200);
-    assert_eq!((statuses(&changed.json()), changed.header("etag")), (vec!["updated"], "\"2\""));
+    assert_eq!((statuses(&changed.json()), version(&changed)), (vec!["updated"], 2));
     let got = client.get(&path).await.expect(200).json();
     assert_eq!(
         (&got["value"], &got["vector"], &got["metadata"], &got["tags"]),
@@ -196,39 +197,41 @@ async fn one_entry_at_a_time(client: &Client) {
     client.get(&path).await.expect_problem(404, "entry-not-found");
 }
 
+/// Returns the version that a single-entry write reported.
+fn version(response: &Answer) -> i64 {
+    response.json()["results"][0]["version"].as_i64().unwrap()
+}
+
 async fn preconditions(client: &Client) {
     let path = entry_path("c", "cond", "k");
     let body = |value: &str| json!({"value": value, "vector": [1, 1, 1]});
-    let put = |header: &'static str, value: &'static str, text: &str| {
+    let put = |header: &'static str, value: &str, text: &str| {
         client.request(Method::PUT, &path).header(header, value).json(&body(text))
     };
-    put("if-match", "\"1\"", "x").send().await.expect_problem(412, "version-mismatch");
+    put("if-match", "\"1-a\"", "x").send().await.expect_problem(412, "version-mismatch");
     put("if-match", "*", "x").send().await.expect_problem(412, "version-mismatch");
-    put("if-none-match", "*", "1").send().await.expect(201);
+    let first = put("if-none-match", "*", "1").send().await.expect(201).header("etag").to_owned();
     put("if-none-match", "*", "2").send().await.expect_problem(412, "version-mismatch");
-    put("if-match", "\"7\"", "2").send().await.expect_problem(412, "version-mismatch");
-    assert_eq!(put("if-match", "\"1\"", "2").send().await.expect(200).header("etag"), "\"2\"");
-    let same = put("if-match", "\"2\"", "2").send().await.expect(200);
-    assert_eq!((statuses(&same.json()), same.header("etag")), (vec!["unchanged"], "\"2\""), "as given already");
-    let patch = client.request(Method::PATCH, &path).header("if-match", "\"1\"").json(&json!({"value": "3"}));
+    for foreign in ["\"1\"", "\"x\"", "\"1-ffffffffffffffff\""] {
+        put("if-match", foreign, "2").send().await.expect_problem(412, "version-mismatch");
+    }
+    let second = put("if-match", &first, "2").send().await.expect(200).header("etag").to_owned();
+    let same = put("if-match", &second, "2").send().await.expect(200);
+    assert_eq!((statuses(&same.json()), same.header("etag")), (vec!["unchanged"], &*second), "as given already");
+    let patch = client.request(Method::PATCH, &path).header("if-match", &first).json(&json!({"value": "3"}));
     patch.send().await.expect_problem(412, "version-mismatch");
-    client
-        .request(Method::DELETE, &path)
-        .header("if-match", "\"1\"")
-        .send()
-        .await
-        .expect_problem(412, "version-mismatch");
+    let delete = |etag: &str| client.request(Method::DELETE, &path).header("if-match", etag).send();
+    delete(&first).await.expect_problem(412, "version-mismatch");
     assert_eq!(client.get(&path).await.json()["value"], "2");
-    for bad in ["1", "\"x\"", "W/\"1\"", ""] {
-        let answer = client.request(Method::PUT, &path).header("if-match", bad).json(&body("9")).send().await;
-        answer.expect_problem(422, "validation-failed");
+    for malformed in ["1", &format!("W/{second}"), &format!("{first}, {second}"), ""] {
+        put("if-match", malformed, "9").send().await.expect_problem(422, "validation-failed");
     }
     // Of writers that all read the same version, one wins.
-    let races = (0..8).map(|i| put("if-match", "\"2\"", ["a", "b", "c", "d", "e", "f", "g", "h"][i]).send());
+    let races = (0..8).map(|i| put("if-match", &second, ["a", "b", "c", "d", "e", "f", "g", "h"][i]).send());
     let outcomes: Vec<u16> = futures::future::join_all(races).await.into_iter().map(|answer| answer.status).collect();
     assert_eq!(outcomes.iter().filter(|status| **status == 200).count(), 1, "{outcomes:?}");
     assert!(outcomes.iter().all(|status| [200, 412].contains(status)), "{outcomes:?}");
-    client.request(Method::DELETE, &path).header("if-match", "\"3\"").send().await.expect(200);
+    delete(client.get(&path).await.json()["etag"].as_str().unwrap()).await.expect(200);
     // Writers of the same new entry: one creates it, the others find it as they want it, and nobody is refused.
     for round in 0..5 {
         let path = entry_path("c", "cond", &format!("race-{round}"));
@@ -253,7 +256,7 @@ async fn patches(client: &Client) {
     let body = json!({"value": "v", "vector": [1, 2, 3], "tags": ["a"], "metadata": {"keep": 1, "drop": 2, "deep": {"x": 1, "y": 2}}});
     client.put(&path, &body).await.expect(201);
     let merge = json!({"metadata": {"drop": null, "deep": {"y": null, "z": [1]}, "new": "n"}});
-    assert_eq!(client.patch(&path, &merge).await.expect(200).header("etag"), "\"2\"");
+    assert_eq!(version(&client.patch(&path, &merge).await.expect(200)), 2);
     let got = client.get(&path).await.json();
     assert_eq!(got["metadata"], json!({"keep": 1, "deep": {"x": 1, "z": [1]}, "new": "n"}));
     assert_eq!((&got["value"], &got["vector"], &got["tags"]), (&json!("v"), &json!([1.0, 2.0, 3.0]), &json!(["a"])));
@@ -264,10 +267,10 @@ async fn patches(client: &Client) {
         (&Value::Null, &json!([3.0, 2.0, 1.0]), &json!(["b", "c"]))
     );
     let same = client.patch(&path, &json!({"tags": ["b", "c"]})).await.expect(200);
-    assert_eq!((statuses(&same.json()), same.header("etag")), (vec!["unchanged"], "\"3\""));
-    assert_eq!(client.patch(&path, &json!({})).await.expect(200).header("etag"), "\"3\"");
+    assert_eq!((statuses(&same.json()), version(&same)), (vec!["unchanged"], 3));
+    assert_eq!(version(&client.patch(&path, &json!({})).await.expect(200)), 3);
     let same = client.patch(&path, &json!({"vector": [3, 2, 1]})).await.expect(200);
-    assert_eq!((statuses(&same.json()), same.header("etag")), (vec!["unchanged"], "\"3\""), "the same vector");
+    assert_eq!((statuses(&same.json()), version(&same)), (vec!["unchanged"], 3), "the same vector");
     let keyed = client.request(Method::PATCH, &path).header("idempotency-key", "patch-same").json(&json!({}));
     assert_eq!(statuses(&keyed.send().await.expect(200).json()), ["unchanged"], "nothing changes, under a key too");
     // Writers at the same moment take turns: none is lost, none refused, with a key or without.
@@ -314,7 +317,7 @@ async fn repeated_requests_happen_once(client: &Client) {
             .send()
     };
     put("1").await.expect(201);
-    assert_eq!(put("1").await.expect(201).header("etag"), "\"1\"", "the same answer, also its status");
+    assert_eq!(version(&put("1").await.expect(201)), 1, "the same answer, also its status");
     put("2").await.expect_problem(422, "idempotency-key-reused");
     let delete = || client.request(Method::DELETE, &path).header("idempotency-key", "delete-1").send();
     assert_eq!(delete().await.expect(200).json(), json!({"deleted": 1}));
@@ -329,13 +332,13 @@ async fn repeated_requests_happen_once(client: &Client) {
     patch("patch-early").await.expect_problem(404, "entry-not-found");
     client.put(&path, &json!({"vector": [1, 0, 0]})).await.expect(201);
     patch("patch-early").await.expect_problem(404, "entry-not-found");
-    assert_eq!(patch("patch-1").await.expect(200).header("etag"), "\"2\"");
+    assert_eq!(version(&patch("patch-1").await.expect(200)), 2);
     let full = json!({"vector": [1, 0, 0], "metadata": {"full": "x".repeat(64 * 1024 - 20)}});
     client.put(&path, &full).await.expect(200);
-    assert_eq!(patch("patch-1").await.expect(200).header("etag"), "\"2\"", "it has grown since");
+    assert_eq!(version(&patch("patch-1").await.expect(200)), 2, "it has grown since");
     patch("patch-2").await.expect_problem(422, "validation-failed");
     client.delete(&path).await.expect(200);
-    assert_eq!(patch("patch-1").await.expect(200).header("etag"), "\"2\"", "it is gone since");
+    assert_eq!(version(&patch("patch-1").await.expect(200)), 2, "it is gone since");
     client.get(&path).await.expect_problem(404, "entry-not-found");
 
     let race = (0..6).map(|_| {

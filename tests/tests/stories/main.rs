@@ -64,6 +64,7 @@ mod restarts_in_turn;
 mod returns_from_far_behind;
 mod shares_answers;
 mod shares_ef_out;
+mod stale_etags;
 mod stops_for_clients_that_leave;
 mod stops_on_a_full_disk;
 mod stops_without_its_catalog;

@@ -25,7 +25,7 @@ const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const UTF_8_MARK: &[u8] = "\u{feff}".as_bytes();
 const UTF_16_MARKS: [[u8; 2]; 2] = [[0xff, 0xfe], [0xfe, 0xff]];
 /// What the server gives and does not take: so that what was exported can be imported.
-const SERVERS_OWN: [&str; 3] = ["version", "created_at", "updated_at"];
+const SERVERS_OWN: [&str; 4] = ["version", "etag", "created_at", "updated_at"];
 
 /// Changes an entry before it is sent.
 pub(crate) type Edit = Box<dyn FnMut(&mut Map<String, Value>) + Send>;
