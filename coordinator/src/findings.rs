@@ -155,6 +155,7 @@ impl Findings {
                     true => status.standby_refusal.clone(),
                     false => status.apply_error.clone(),
                 }),
+                issues: status.as_ref().map(|status| status.issues.clone()).unwrap_or_default(),
                 // What a standby tells of these is from when it was none.
                 move_facts: status.as_ref().and_then(|status| status.move_facts).filter(|_| !is_standby),
                 disk: status.as_ref().and_then(|status| status.disk),

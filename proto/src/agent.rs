@@ -7,6 +7,7 @@
 
 use crate::build::GraphBuild;
 use crate::group::{Incarnation, MemberSeen};
+use crate::issue::ServerIssue;
 use crate::moves::MoveSeen;
 use crate::problem::Problem;
 use crate::{
@@ -227,6 +228,9 @@ pub struct AgentStatus {
     /// Why the server cannot be relied on as a standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby_refusal: Option<String>,
+    /// Current and recently corrected problems of the server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub issues: Vec<ServerIssue>,
     /// Schemas of shards with rows in them that the desired state does not place here, and that are no copies of an open move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unplaced: Vec<String>,

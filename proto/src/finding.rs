@@ -69,6 +69,16 @@ pub enum FindingCode {
     DiskRestored,
     /// A worker can't be what it should, such as with fsync off.
     WorkerRefuses,
+    /// A setting that durability, fencing or promotion depends on is or was overridden.
+    SettingOverridden,
+    /// A standby runs with its primary's value of a setting, because its own value is too low.
+    SettingRaised,
+    /// PostgreSQL cannot reload its configuration files.
+    ConfigFileInvalid,
+    /// A standby does not replay WAL.
+    ReplayStopped,
+    /// A worker's PostgreSQL exited and is not running again.
+    ServerExited,
     /// A worker holds rows of a shard where the catalog does not look for them.
     RowsUnplaced,
     /// A worker did not have a shard that had moved to it, and serves an empty one in its place.

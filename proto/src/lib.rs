@@ -16,6 +16,7 @@ pub mod filter;
 pub mod finding;
 pub mod group;
 pub mod id;
+pub mod issue;
 pub mod join;
 pub mod json;
 pub mod key;

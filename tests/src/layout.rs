@@ -43,6 +43,13 @@ pub struct WorkerPlace {
 }
 
 impl WorkerPlace {
+    /// Returns the DSN that logs in as the superuser through the Unix socket. Unlike
+    /// [`Self::owner_dsn`], it also works on a standby, which has its primary's passwords.
+    pub fn socket_dsn(&self) -> String {
+        let port = self.dsn.rsplit(':').next().and_then(|rest| rest.split('/').next()).expect("the DSN has a port");
+        format!("host={}.sock port={port} user=atoll_owner dbname=atoll", self.data_dir.display())
+    }
+
     /// How to connect to its database as the agent does, who may do everything.
     pub fn owner_dsn(&self) -> String {
         let mut file = self.data_dir.clone().into_os_string();

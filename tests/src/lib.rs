@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod command_line;
 pub mod entries;
 pub mod faults;
+pub mod findings;
 pub mod fourth_worker;
 pub mod group_faults;
 pub mod history;

@@ -18,6 +18,7 @@ use crate::pg::machine::Machine;
 use crate::pg::process::Postmaster;
 use crate::pg::replica::{Replica, ReplicaError};
 use crate::pg::server_tls::{ServerTls, ServerTlsError};
+use crate::pg::settings::{self, Enforcer};
 use crate::pg::standby_password;
 use crate::pg::steer::Steering;
 use crate::pg::supervise::Supervised;
@@ -37,7 +38,6 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -155,12 +155,12 @@ pub async fn run(config: Config, stopped: impl Future<Output = ()>) -> Result<()
 
     let (stop_parts, stop) = stop::pair();
     let (stop_server, server_stop) = stop::pair();
-    let server = supervised.map(|supervised| {
-        let (pid, pid_seen) = watch::channel(None);
-        tokio::spawn(report_process(Arc::clone(&worker), pid_seen));
-        tokio::spawn(supervised.run(pid, server_stop))
-    });
     let mut parts = JoinSet::new();
+    if let (Some(supervised), Some(member)) = (&supervised, member.clone()) {
+        let (enforcer, worker, stop) = (supervised.enforcer.clone(), Arc::clone(&worker), stop.clone());
+        parts.spawn(async move { settings::monitor(&enforcer, &member.replica, &worker, stop).await });
+    }
+    let server = supervised.map(|supervised| tokio::spawn(supervised.run(Arc::clone(&worker), server_stop)));
     parts.spawn(health::watch(Arc::clone(&worker), stop.clone()));
     parts.spawn(register::register_always(Arc::clone(&worker), Arc::clone(&applier), member.clone(), stop.clone()));
     parts.spawn(status::count_always(Arc::clone(&worker), applier.current(), stop.clone()));
@@ -308,9 +308,10 @@ fn prepare_managed(config: &Config, identity_file: &Path, tls: PostgresTls) -> R
         first_database: Some("postgres".to_owned()),
         tls,
     };
+    let enforcer = Enforcer { layout: layout.clone(), install: install.clone(), account: account.clone(), fsync };
     Ok(Prepared {
         target,
-        supervised: Some(Supervised { layout, install, account, port, steering }),
+        supervised: Some(Supervised { layout, install, account, port, steering, enforcer }),
         member: Some(member),
         server_tls,
     })
@@ -346,16 +347,6 @@ fn server_tls(config: &Config, layout: &Layout, account: Option<&Account>) -> Op
         cert_file: cert_file.clone()?,
         key_file: key_file.clone()?,
     })
-}
-
-async fn report_process(worker: Arc<Worker>, mut pid: watch::Receiver<Option<u32>>) {
-    loop {
-        let now = *pid.borrow_and_update();
-        worker.status.process(now);
-        if pid.changed().await.is_err() {
-            return;
-        }
-    }
 }
 
 fn missing(key: &'static str) -> AgentError {

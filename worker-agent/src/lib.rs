@@ -13,6 +13,7 @@ pub mod failover;
 mod files;
 pub mod http;
 pub mod identity;
+pub mod issues;
 pub mod logging;
 pub mod moves;
 pub mod pauses;

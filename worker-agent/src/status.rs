@@ -4,6 +4,7 @@
 use crate::config::Config;
 use crate::desired::loads::Loads;
 use crate::desired::upkeep::schemas_of;
+use crate::issues::{Check, IssueLog};
 use crate::pg::connect::PgError;
 use crate::pg::facts::ServerFacts;
 use crate::pg::moving::{feed, lost};
@@ -62,6 +63,8 @@ pub struct GraphsSeen {
 /// The worker's state as it was last seen.
 #[derive(Debug, Default)]
 pub struct Status {
+    /// Problems of the server.
+    pub issues: IssueLog,
     seen: RwLock<Seen>,
     /// When the last count began.
     counted: watch::Sender<Option<Instant>>,
@@ -75,7 +78,6 @@ struct Seen {
     move_facts: Option<MoveFacts>,
     postgres_pid: Option<u32>,
     refusal: Option<String>,
-    standby_refusal: Option<String>,
     password_refusal: Option<String>,
     unplaced: Vec<String>,
     emptied: Vec<String>,
@@ -116,7 +118,8 @@ impl Status {
             data_dir: config.data_dir().map(|path| path.display().to_string()),
             applied: seen.applied,
             apply_error: seen.refusal.clone().or_else(|| seen.apply_error.clone()),
-            standby_refusal: seen.standby_refusal.clone().or_else(|| seen.password_refusal.clone()),
+            standby_refusal: seen.password_refusal.clone(),
+            issues: self.issues.report(),
             unplaced: seen.unplaced.clone(),
             emptied: seen.emptied.clone(),
             bytes: seen.bytes,
@@ -181,6 +184,9 @@ impl Status {
 
     /// PostgreSQL answered or did not.
     pub fn answered(&self, up: bool) {
+        if up {
+            self.issues.set(Check::Exit, Vec::new());
+        }
         self.write(|seen| {
             seen.postgres_up = up;
             // A server that comes back may be another one.
@@ -199,11 +205,6 @@ impl Status {
             (seen.facts, seen.move_facts) = (Some(facts.for_coordinators()), Some(facts.moves));
             seen.refusal = refusal;
         });
-    }
-
-    /// Why the server cannot be relied on as a standby, if so.
-    pub fn judged_as_standby(&self, refusal: Option<String>) {
-        self.write(|seen| seen.standby_refusal = refusal);
     }
 
     /// What is wrong with the password that a standby would give the roles, if anything.

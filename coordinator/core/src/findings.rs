@@ -6,6 +6,7 @@ mod cuts;
 mod groups;
 mod moves;
 mod running_out;
+mod servers;
 mod standstills;
 
 pub use copies::KnownCopy;
@@ -17,6 +18,7 @@ pub use standstills::{MoveLook, Standstill, Standstills};
 use atoll_proto::agent::{DiskSpace, MoveFacts, PGVECTOR_MIN};
 use atoll_proto::collection::CollectionState;
 use atoll_proto::finding::{Finding, FindingCode, Severity};
+use atoll_proto::issue::ServerIssue;
 use atoll_proto::search::Profile;
 use std::collections::BTreeMap;
 
@@ -82,6 +84,8 @@ pub struct KnownWorker {
     pub pgvector: String,
     /// Why its server is not what it should be, by its agent.
     pub refusal: Option<String>,
+    /// Current and recently corrected problems that its agent reports.
+    pub issues: Vec<ServerIssue>,
     /// Schemas with rows of shards that the catalog has elsewhere.
     pub unplaced: Vec<String>,
     /// Schemas of shards that it serves without the rows that had moved to it.
@@ -179,6 +183,7 @@ pub fn findings(known: &Known) -> Vec<Finding> {
     let (out_of_sight, in_sight): (Vec<_>, Vec<_>) = known.workers.iter().partition(is_out_of_sight);
     for worker in in_sight {
         of_a_worker(worker, &mut found);
+        found.extend(worker.issues.iter().map(|issue| servers::server_finding(&worker.name, issue)));
         found.extend(moves::of_a_server(worker));
         found.extend(moves::of_unbounded_slots(worker));
         found.extend(moves::of_unplaced_rows(worker));

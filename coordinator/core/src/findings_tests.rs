@@ -12,6 +12,7 @@ fn worker(name: &str) -> KnownWorker {
         up: true,
         pgvector: "0.8.5".to_owned(),
         refusal: None,
+        issues: Vec::new(),
         statistics_age_seconds: Some(9),
         move_facts: None,
         disk: None,

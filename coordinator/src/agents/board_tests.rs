@@ -48,6 +48,7 @@ fn record(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> Agent
         move_facts: None,
         postgres_pid: None,
         standby_refusal: None,
+        issues: Vec::new(),
         unplaced: Vec::new(),
         emptied: Vec::new(),
         data_dir: None,

@@ -30,7 +30,7 @@ pub enum ShardError {
         worker: String,
     },
     /// The server committed, and then did not wait until enough of its standbys had it: a failover may take back what was sent.
-    #[error("worker {worker} committed, and no longer waited for its standbys")]
+    #[error("worker {worker} committed, but the commit is not known to be durable")]
     InDoubt {
         /// The worker.
         worker: String,

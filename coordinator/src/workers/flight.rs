@@ -3,10 +3,12 @@
 
 use super::session::{ReadSettings, Session};
 use super::{ShardError, ShardTable, WorkerPool};
+use atoll_proto::issue::{EXPECTED_STANDBYS_SETTING, RESTORING_STANDBYS_SETTING};
 use atoll_proto::{Durability, Lsn};
 use futures::future::{join, join_all};
 use futures::{Stream, TryStreamExt};
 use std::pin::pin;
+use std::sync::LazyLock;
 use tokio::time::Instant;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row, SimpleQueryMessage, Statement};
@@ -23,10 +25,15 @@ pub(super) struct Bound<'a> {
 /// What a transaction begins and ends with.
 pub(super) struct Transaction {
     begin: String,
-    /// Sent ahead of the commit, if it has to wait for standbys: see [`WAIT`].
-    wait: Option<&'static str>,
-    /// Sent along with its end: where the log then stands.
-    position: &'static str,
+    commit: Commit,
+}
+
+/// How a transaction commits.
+enum Commit {
+    /// `commit`, followed in the same message by this SQL, which may select the LSN.
+    Plain(&'static str),
+    /// [`WAIT`], `commit`, and then [`VERIFY_QUORUM`].
+    Quorum,
 }
 
 /// How the statements of a transaction are planned.
@@ -65,31 +72,44 @@ impl<T> Written<T> {
 const WAIT: &str = "select pg_logical_emit_message(true, 'atoll', '') \
     where pg_current_xact_id_if_assigned() is null and current_setting('synchronous_standby_names') <> ''";
 
+/// Selects the LSN after a `quorum` commit, and whether the server's settings made the commit durable.
+///
+/// If `synchronous_standby_names` is overridden, PostgreSQL releases waiting commits without a
+/// warning. The check is therefore a separate protocol message after the commit, because a backend
+/// applies a reload only between messages. See "Required settings" in `docs/failover.md`.
+static VERIFY_QUORUM: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "select pg_current_wal_flush_lsn(), current_setting('fsync')::bool and current_setting('full_page_writes')::bool \
+         and (current_setting('synchronous_standby_names') = current_setting('{EXPECTED_STANDBYS_SETTING}', true)) is not false \
+         and coalesce(current_setting('{RESTORING_STANDBYS_SETTING}', true), '') = ''"
+    )
+});
+
 /// A transaction that writes, with the collection's durability, until the deadline.
 pub(super) fn writing(table: &ShardTable, deadline: Instant) -> Transaction {
     let durability = table.settings.durability;
-    let (wait, position) = match durability {
-        Durability::Quorum => (Some(WAIT), "; select pg_current_wal_flush_lsn()"),
-        Durability::Local => (None, "; select pg_current_wal_flush_lsn()"),
+    let commit = match durability {
+        Durability::Quorum => Commit::Quorum,
+        Durability::Local => Commit::Plain("; select pg_current_wal_flush_lsn()"),
         // Its commit is not flushed yet.
-        Durability::Ephemeral => (None, "; select pg_current_wal_insert_lsn()"),
+        Durability::Ephemeral => Commit::Plain("; select pg_current_wal_insert_lsn()"),
     };
-    Transaction { begin: begin(durability, deadline), wait, position }
+    Transaction { begin: begin(durability, deadline), commit }
 }
 
 /// A transaction that remembers a request to a collection of this durability, until the deadline. It always writes.
 pub(super) fn remembering(durability: Durability, deadline: Instant) -> Transaction {
-    Transaction { begin: begin(durability, deadline), wait: None, position: "" }
+    Transaction { begin: begin(durability, deadline), commit: Commit::Plain("") }
 }
 
 /// A transaction that keeps nothing of what it does, until the deadline.
 pub(super) fn passing(deadline: Instant) -> Transaction {
-    Transaction { begin: format!("begin; {}", until(deadline)), wait: None, position: "" }
+    Transaction { begin: format!("begin; {}", until(deadline)), commit: Commit::Plain("") }
 }
 
 /// A transaction that reads, opened so.
 pub(super) fn reading(begin: String) -> Transaction {
-    Transaction { begin, wait: None, position: "" }
+    Transaction { begin, commit: Commit::Plain("") }
 }
 
 /// Opens a transaction whose commit is as durable as the collection wants, whatever the server's default.
@@ -121,9 +141,9 @@ impl Transaction {
 
     /// Commits, and tells where the log then stands.
     pub(super) async fn commit(&self, session: &Session) -> Result<Option<Lsn>, Error> {
-        match self.wait {
-            Some(wait) => end(session, 2, &format!("{wait}; commit{}", self.position)).await,
-            None => end(session, 1, &format!("commit{}", self.position)).await,
+        match self.commit {
+            Commit::Plain(position) => ended(session.simple_query_raw(&format!("commit{position}")).await?).await,
+            Commit::Quorum => commit_quorum(session).await,
         }
     }
 
@@ -135,28 +155,35 @@ impl Transaction {
     }
 }
 
-/// Ends a transaction by the first statements of `text` and asks for the position in one message. Sent when first polled.
-///
-/// When these were carried out nothing that comes after them may tell otherwise: a position that could not be had is unknown. Before
-/// that, whatever fails leaves a session that is not as it should be, and is not lent again.
-async fn end(session: &Session, statements: usize, text: &str) -> Result<Option<Lsn>, Error> {
-    ended(session.simple_query_raw(text).await?, statements).await
+/// Commits and verifies the commit in one round trip. Marks the session as in doubt if the commit
+/// succeeded and its durability could not be verified.
+async fn commit_quorum(session: &Session) -> Result<Option<Lsn>, Error> {
+    let commit = format!("{WAIT}; commit");
+    let (committed, verified) = join(session.batch_execute(&commit), session.simple_query(&VERIFY_QUORUM)).await;
+    committed?;
+    let position = verified.iter().flatten().find_map(|message| {
+        let SimpleQueryMessage::Row(row) = message else { return None };
+        row.get(0).filter(|_| row.get(1) == Some("t"))?.parse().ok()
+    });
+    if position.is_none() {
+        session.mark_outcome_unknown();
+    }
+    Ok(position)
 }
 
-async fn ended<E>(
-    answers: impl Stream<Item = Result<SimpleQueryMessage, E>>,
-    mut statements: usize,
-) -> Result<Option<Lsn>, E> {
-    let (mut answers, mut position) = (pin!(answers), None);
+/// Reads the responses to `commit` and to an optional LSN query in the same message. An error after
+/// the commit only makes the LSN unknown.
+async fn ended<E>(answers: impl Stream<Item = Result<SimpleQueryMessage, E>>) -> Result<Option<Lsn>, E> {
+    let (mut answers, mut committed, mut position) = (pin!(answers), false, None);
     loop {
         match answers.try_next().await {
-            Ok(Some(SimpleQueryMessage::CommandComplete(_))) => statements = statements.saturating_sub(1),
-            Ok(Some(SimpleQueryMessage::Row(row))) if statements == 0 => {
+            Ok(Some(SimpleQueryMessage::CommandComplete(_))) => committed = true,
+            Ok(Some(SimpleQueryMessage::Row(row))) => {
                 position = Some(row.get(0).and_then(|text| text.parse().ok()).unwrap_or(Lsn::UNKNOWN));
             }
             Ok(Some(_)) => {}
             Ok(None) => return Ok(position),
-            Err(_) if statements == 0 => return Ok(Some(Lsn::UNKNOWN)),
+            Err(_) if committed => return Ok(Some(Lsn::UNKNOWN)),
             Err(error) => return Err(error),
         }
     }
@@ -249,7 +276,7 @@ pub(super) async fn fly(
     // the connection is fit for use only when each was answered. What fails makes the server take the commit as a rollback.
     let (begun, (rows, committed)) = join(begin, join(queries, commit)).await;
     if have_strayed(&begun, &rows) {
-        client.note_stray();
+        client.mark_outcome_unknown();
     }
     begun?;
     let value = rows.into_iter().collect::<Result<_, _>>()?;
@@ -289,14 +316,10 @@ mod tests {
     #[tokio::test]
     async fn only_what_comes_after_the_end_may_fail() {
         let done = || Ok(SimpleQueryMessage::CommandComplete(0));
-        let of = |answers: Vec<Result<SimpleQueryMessage, &'static str>>, statements| {
-            ended(stream::iter(answers), statements)
-        };
-        assert_eq!(of(vec![done(), Err("no position")], 1).await, Ok(Some(Lsn::UNKNOWN)));
-        assert_eq!(of(vec![done(), done(), Err("no position")], 2).await, Ok(Some(Lsn::UNKNOWN)));
-        assert_eq!(of(vec![done(), Err("no commit")], 2).await, Err("no commit"), "what is to make it wait was sent");
-        assert_eq!(of(vec![Err("no commit")], 1).await, Err("no commit"));
-        assert_eq!(of(vec![done()], 1).await, Ok(None));
+        let of = |answers: Vec<Result<SimpleQueryMessage, &'static str>>| ended(stream::iter(answers));
+        assert_eq!(of(vec![done(), Err("no position")]).await, Ok(Some(Lsn::UNKNOWN)));
+        assert_eq!(of(vec![Err("no commit")]).await, Err("no commit"));
+        assert_eq!(of(vec![done()]).await, Ok(None));
     }
 
     #[test]

@@ -27,8 +27,8 @@ use tokio_postgres::{Config, Error, Statement};
 pub struct Session {
     client: ClientWrapper,
     doubt: Doubt,
-    /// Whether a statement was carried out without the transaction that it belongs to.
-    strayed: AtomicBool,
+    /// Set by [`Self::mark_outcome_unknown`].
+    outcome_unknown: AtomicBool,
     is_standby: bool,
     /// Settings of reads that are in force, if there are any.
     in_force: Mutex<Option<ReadSettings>>,
@@ -110,19 +110,18 @@ impl Session {
     pub(super) async fn connect(config: &Config, outdated: Arc<AtomicU64>, tls: PostgresTls) -> Result<Self, Error> {
         let Heard { client, doubt, is_standby } = doubt::connect(config, tls.clone()).await?;
         let (prepared, prepared_since) = (Mutex::new(Prepared::new()), outdated.load(Ordering::Relaxed).into());
-        let (strayed, in_force) = (AtomicBool::new(false), Mutex::default());
-        Ok(Self { client, doubt, strayed, is_standby, in_force, prepared, prepared_since, outdated, tls })
+        let (outcome_unknown, in_force) = (AtomicBool::new(false), Mutex::default());
+        Ok(Self { client, doubt, outcome_unknown, is_standby, in_force, prepared, prepared_since, outdated, tls })
     }
 
-    /// Whether something may have been written, whatever the answer says: a commit that its standbys may not have (see [`Doubt`]), or a
-    /// statement that strayed.
+    /// Returns true if a write has an unknown outcome, whatever the server's response said.
     pub(super) fn is_in_doubt(&self) -> bool {
-        self.doubt.is_there() || self.strayed.load(Ordering::Relaxed)
+        self.doubt.is_there() || self.outcome_unknown.load(Ordering::Relaxed)
     }
 
-    /// Notes that a statement was carried out without the transaction that it belongs to.
-    pub(super) fn note_stray(&self) {
-        self.strayed.store(true, Ordering::Relaxed);
+    /// Records that a statement ran outside its transaction, or that a commit may not be durable.
+    pub(super) fn mark_outcome_unknown(&self) {
+        self.outcome_unknown.store(true, Ordering::Relaxed);
     }
 
     /// How further connections to the same server are made, such as one that cancels a statement.

@@ -5,6 +5,7 @@ use super::Writer;
 use crate::error::RequestError;
 use crate::targets::Place;
 use atoll_proto::group::{Disk, GroupRecord};
+use atoll_proto::issue::ServerIssue;
 use atoll_proto::problem::{FieldError, ProblemCode};
 use atoll_proto::{Durability, WorkerId};
 use std::collections::BTreeSet;
@@ -16,10 +17,20 @@ impl Writer {
     /// Refuses to write to a place that nobody would acknowledge.
     pub(super) fn refuse_in_vain(&self, place: &Place) -> Result<(), RequestError> {
         let (catalog, board) = (self.views.borrow().catalog.clone(), &self.load_agents.board);
-        let record = catalog.groups.get(&place.route.group).and_then(|group| group.record.as_ref());
-        let Some(record) = record.filter(|_| place.table.settings.durability == Durability::Quorum) else {
+        let group = catalog.groups.get(&place.route.group);
+        let Some(group) = group.filter(|_| place.table.settings.durability == Durability::Quorum) else {
             return Ok(());
         };
+        let is_unsafe =
+            |issue: &ServerIssue| issue.corrected_seconds_ago.is_none() && issue.kind.blocks_quorum_writes();
+        if board.status(group.primary).is_some_and(|status| status.issues.iter().any(is_unsafe)) {
+            return Err(rejected(format!(
+                "nothing was written: a PostgreSQL setting on the primary of group {} makes quorum writes unsafe; \
+                 `atoll doctor` names the setting",
+                place.route.group_name
+            )));
+        }
+        let Some(record) = &group.record else { return Ok(()) };
         let silent = |worker| board.silent_seconds(worker);
         let told = board.lately([&record.primary.worker]);
         let is_in_vain = told.values().any(|seen| has_too_few(record, &seen.report.streaming, silent));
@@ -32,9 +43,13 @@ impl Writer {
              are down (atoll group list), or if their disks are lost: atoll group accept-loss --help",
             place.route.group_name, record.copies
         );
-        let errors = vec![FieldError { pointer: String::new(), detail }];
-        Err(RequestError::NoneWritten { code: ProblemCode::NotEnoughReplicas, errors })
+        Err(rejected(detail))
     }
+}
+
+fn rejected(detail: String) -> RequestError {
+    let errors = vec![FieldError { pointer: String::new(), detail }];
+    RequestError::NoneWritten { code: ProblemCode::NotEnoughReplicas, errors }
 }
 
 /// Whether too few workers are left for a write. Who is `streaming` from the primary counts, by its word, and who may do so in a moment: whose

@@ -55,6 +55,7 @@ async fn status(State(state): State<Arc<Mutex<Received>>>) -> Json<AgentStatus> 
         move_facts: state.move_facts,
         postgres_pid: None,
         standby_refusal: None,
+        issues: Vec::new(),
         unplaced: Vec::new(),
         emptied: Vec::new(),
         data_dir: None,

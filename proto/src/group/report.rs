@@ -41,6 +41,9 @@ pub struct Report {
     /// Whether its data was put back to an earlier state: it answers for nothing that it held since.
     #[serde(default)]
     pub restored: bool,
+    /// True if the server's configuration or WAL replay would prevent a fence or a promotion.
+    #[serde(default)]
+    pub unpromotable: bool,
 }
 
 impl Report {
@@ -60,6 +63,7 @@ impl Report {
             leaving: false,
             stamp: None,
             restored: false,
+            unpromotable: false,
         }
     }
 }

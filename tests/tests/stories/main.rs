@@ -60,6 +60,7 @@ mod rebalances;
 mod refills_a_lost_disk;
 mod refuses_bad_input;
 mod refuses_strangers;
+mod required_settings;
 mod restarts_in_turn;
 mod returns_from_far_behind;
 mod shares_answers;

@@ -6,10 +6,9 @@
 
 use cluster_tests::client::Request;
 use cluster_tests::command_line::CommandLine;
-use cluster_tests::layout::WorkerPlace;
 use cluster_tests::standbys::{group, holds, in_sync, primary, whole};
 use cluster_tests::traffic::{Asked, Traffic};
-use cluster_tests::{Client, Cluster, ClusterOptions, poll, sql};
+use cluster_tests::{Client, Cluster, ClusterOptions, poll};
 use http::Method;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -45,7 +44,6 @@ async fn switches_over() {
     let mut acknowledged = BTreeSet::new();
 
     refuses_what_is_not_needed(&client, &atoll).await;
-    tells_of_a_standby_without_fsync(&cluster, &client).await;
 
     // To the one that is named.
     let (old, new) = (primary(&client, "g1").await, standbys(&client).await.remove(1));
@@ -84,22 +82,6 @@ async fn switches_over() {
     assert_eq!(metric(&client, "atoll_group_has_primary{group=\"g1\"}").await, Some(1.0));
     println!("{} acknowledged writes outlived them all", acknowledged.len());
     cluster.finish(&EXPECTED).await;
-}
-
-async fn tells_of_a_standby_without_fsync(cluster: &Cluster, client: &Client) {
-    let place = |name: String| cluster.layout().workers.into_iter().find(|worker| worker.name == name).unwrap();
-    let standby = place(standbys(client).await.remove(0));
-    // The owner's password came with the primary's data.
-    let dsn = WorkerPlace { dsn: standby.dsn, ..place(primary(client, "g1").await) }.owner_dsn();
-    for (change, is_told) in [("set fsync = off", true), ("reset fsync", false)] {
-        sql::rows(&dsn, &format!("alter system {change}")).await;
-        sql::rows(&dsn, "select pg_reload_conf()").await;
-        poll::until("findings to follow the setting", Duration::from_secs(60), async || {
-            let found = client.get("/v1/admin/findings").await.expect(200).text();
-            if found.contains("fsync is off") == is_told { Ok(()) } else { Err(found) }
-        })
-        .await;
-    }
 }
 
 async fn refuses_what_is_not_needed(client: &Client, atoll: &CommandLine) {

@@ -55,7 +55,8 @@ impl Seen {
 /// The member, by its managed server.
 #[derive(Debug)]
 pub struct Member {
-    pub(super) replica: Replica,
+    /// The member's PostgreSQL server.
+    pub replica: Replica,
     file: PathBuf,
     kept: Mutex<Kept>,
     /// The record, for those who wait for another.

@@ -5,7 +5,6 @@ use super::kept::{Kept, Mendable};
 use super::member::{Member, TellError};
 use super::unseen;
 use crate::identity::IdentityError;
-use crate::pg::admission::Refusal;
 use crate::pg::replica::{Look, ReplicaError, is_starting};
 use crate::pg::supervise::died_of_its_data;
 use crate::pg::vitals::disk_space;
@@ -268,9 +267,6 @@ impl Rounds<'_> {
     fn say(&mut self, known: &GroupRecord, sight: &Sight, found: Option<&Look>, stamp: Option<Stamp>) {
         let report = Report { stamp, ..self.report(known, sight, found) };
         self.member.note_lags(found);
-        self.worker
-            .status
-            .judged_as_standby(found.filter(|found| found.lacks_fsync).map(|_| Refusal::FsyncOff.to_string()));
         self.member.saw(known, report);
     }
 
@@ -307,6 +303,7 @@ impl Rounds<'_> {
             leaving: self.member.is_leaving(),
             stamp: None,
             restored: sight.restored,
+            unpromotable: self.worker.status.issues.blocks_promotion(),
         }
     }
 

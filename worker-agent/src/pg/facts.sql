@@ -20,7 +20,7 @@ select current_setting('server_version') as version,
          where extname = 'vector'
            and (to_regtype('vector') is null or not has_schema_privilege(to_regrole('atoll_rw')::oid, extnamespace, 'usage'))
        ) as pgvector_hidden_in,
-       (select string_agg(name, ', ' order by name) from pg_settings where pending_restart) as pending_restart,
+       (select string_agg(name, ', ' order by name) from pg_settings where pending_restart and source <> 'command line') as pending_restart,
        current_setting('wal_level') = 'logical' as logical_log,
        current_setting('max_slot_wal_keep_size') = '-1' as slots_unbounded,
        exists (select from replicating where rolname = 'atoll_move') as move_role_replicates,

@@ -20,7 +20,7 @@ pub const OWNER_ROLE: &str = "atoll_owner";
 
 const REMOVE_TRIES: u32 = 50;
 const REMOVE_AGAIN_AFTER: Duration = Duration::from_millis(100);
-const INCLUDE: &str = "include 'atoll.conf'";
+pub(super) const INCLUDE: &str = "include 'atoll.conf'";
 
 /// Why there is no data directory to start a server on.
 #[derive(Debug, thiserror::Error)]
@@ -164,7 +164,7 @@ fn make(layout: &Layout, identity_file: &Path, install: &Install, account: Optio
     outcome?;
 
     let main = unfinished.join("postgresql.conf");
-    include_ours(&main).map_err(at(&main))?;
+    append_line(&main, INCLUDE).map_err(at(&main))?;
     let ours = unfinished.join("atoll.conf");
     write_whole(&ours, b"").map_err(at(&ours))?;
     give(account, &ours)?;
@@ -178,11 +178,12 @@ fn make(layout: &Layout, identity_file: &Path, install: &Install, account: Optio
     remove_tree(&parent)
 }
 
-/// Has the server's main file of settings include ours. The folder is the server's user's and we may be root, so no link is followed.
-fn include_ours(main: &Path) -> io::Result<()> {
+/// Appends a line to a configuration file. Symbolic links are not followed, because the agent may
+/// run as root and the directory belongs to PostgreSQL's user.
+pub(super) fn append_line(path: &Path, line: &str) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mut file = File::from(rustix::fs::open(main, flags, Mode::empty())?);
-    writeln!(file, "\n{INCLUDE}")?;
+    let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    writeln!(file, "\n{line}")?;
     file.sync_all()
 }
 
@@ -359,8 +360,8 @@ mod tests {
         let (file, link) = (folder.path().join("file"), folder.path().join("link"));
         std::fs::write(&file, "# settings").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        assert!(include_ours(&link).is_err());
-        include_ours(&file).unwrap();
+        assert!(append_line(&link, INCLUDE).is_err());
+        append_line(&file, INCLUDE).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "# settings\ninclude 'atoll.conf'\n");
     }
 

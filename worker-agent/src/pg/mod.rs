@@ -29,6 +29,7 @@ pub mod progress;
 pub mod replica;
 pub mod server_tls;
 pub mod session;
+pub mod settings;
 pub mod shape;
 pub mod spare;
 pub mod standby_password;

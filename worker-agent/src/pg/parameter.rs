@@ -31,6 +31,7 @@ parameters! {
     Vec<i32> => INT4_ARRAY,
     Vec<i64> => INT8_ARRAY,
     Vec<&str> => TEXT_ARRAY,
+    Vec<Option<&str>> => TEXT_ARRAY,
     &[String] => TEXT_ARRAY,
     Vec<String> => TEXT_ARRAY,
 }

@@ -43,7 +43,13 @@ pub enum Postmaster {
 
 impl Postmaster {
     /// Starts one, in a process group of its own so that a Ctrl-C at our terminal does not reach it.
-    pub fn start(layout: &Layout, install: &Install, account: Option<&Account>) -> io::Result<Self> {
+    /// `settings` are `name=value` pairs for the command line, which wins over all files.
+    pub fn start(
+        layout: &Layout,
+        install: &Install,
+        account: Option<&Account>,
+        settings: &[String],
+    ) -> io::Result<Self> {
         let log_path = layout.start_log();
         if std::fs::metadata(&log_path).is_ok_and(|metadata| metadata.len() > START_LOG_BYTES_MAX) {
             std::fs::rename(&log_path, log_path.with_extension("log.1"))?;
@@ -51,6 +57,7 @@ impl Postmaster {
         let log = OpenOptions::new().create(true).append(true).open(&log_path)?;
         let mut command = std::process::Command::new(install.bin.join("postgres"));
         command.arg("-D").arg(layout.data_dir());
+        command.args(settings.iter().flat_map(|setting| ["-c", setting]));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         clean_environment(&mut command);
         leftovers::overlook_dead(layout, &mut command);

@@ -1,18 +1,22 @@
 //! Keeps a managed server running: starts it, starts it again when it dies, stops it at the end.
 
 use super::backoff::Backoff;
+use crate::issues::Check;
 use crate::pg::account::Account;
 use crate::pg::find::Install;
 use crate::pg::layout::Layout;
 use crate::pg::leftovers;
 use crate::pg::process::Postmaster;
+use crate::pg::settings::Enforcer;
 use crate::pg::steer::{Run, Steering};
 use crate::stop::Stop;
+use crate::worker::Worker;
+use atoll_proto::issue::IssueKind;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
 
 const LAST_WORDS_BYTES: u64 = 16 * 1_024;
 
@@ -29,11 +33,14 @@ pub struct Supervised {
     pub port: u16,
     /// Whether it is to run.
     pub steering: Steering,
+    /// Enforces the required settings at each start.
+    pub enforcer: Enforcer,
 }
 
 impl Supervised {
-    /// Keeps the server running until `stop` is told, then stops it. The postmaster's process id goes to `pid`.
-    pub async fn run(self, pid: watch::Sender<Option<u32>>, mut stop: Stop) {
+    /// Keeps the server running until `stop` is told, then stops it.
+    pub async fn run(self, worker: Arc<Worker>, mut stop: Stop) {
+        let status = &worker.status;
         let mut backoff = Backoff::default();
         let mut running = self.adopt().await;
         if running.is_none() {
@@ -57,7 +64,7 @@ impl Supervised {
             let started_at = Instant::now();
             let mut postmaster = match running.take() {
                 Some(adopted) => adopted,
-                None => match Postmaster::start(&self.layout, &self.install, self.account.as_ref()) {
+                None => match self.start(&worker).await {
                     Ok(started) => {
                         tracing::info!(pid = started.pid(), port = self.port, "PostgreSQL started");
                         started
@@ -70,22 +77,24 @@ impl Supervised {
                     }
                 },
             };
-            pid.send_replace(Some(postmaster.pid()));
+            status.process(Some(postmaster.pid()));
             let how = tokio::select! {
                 how = postmaster.ended() => how,
                 () = self.steering.unwanted() => {
                     self.stop(postmaster).await;
-                    pid.send_replace(None);
+                    status.process(None);
                     continue;
                 }
                 () = stop.told() => {
                     self.stop(postmaster).await;
-                    pid.send_replace(None);
+                    status.process(None);
                     return;
                 }
             };
-            pid.send_replace(None);
+            status.process(None);
             self.end_processes().await;
+            let log = self.last_words();
+            status.issues.set(Check::Exit, vec![IssueKind::ServerExited { log: log.clone() }]);
             self.steering.died();
             let again_in = backoff.after(started_at.elapsed());
             tracing::error!(
@@ -93,11 +102,16 @@ impl Supervised {
                 how,
                 lived_ms = started_at.elapsed().as_millis(),
                 again_in_ms = again_in.as_millis(),
-                said = self.last_words(),
+                said = log,
                 "PostgreSQL died, starting it again"
             );
             wait(again_in, &mut stop).await;
         }
+    }
+
+    async fn start(&self, worker: &Worker) -> io::Result<Postmaster> {
+        let settings = self.enforcer.prepare_start(&worker.status.issues).await;
+        Postmaster::start(&self.layout, &self.install, self.account.as_ref(), &settings)
     }
 
     /// A server that an agent before us left running. One on another port is stopped: its settings are not ours.

@@ -13,11 +13,15 @@ const GONE_MS: u64 = 1_500;
 /// How the record's sets should change, by the report of its primary, which serves at the record's generation; none if they are right, or
 /// nothing can be done yet. `absent_ms` says for how long a voter has not been streaming, `following` which disks say themselves that they
 /// follow the primary: it may take others for standbys, such as a disk whose worker has another one now, which nobody could fence.
+///
+/// The standbys in `unpromotable` cannot answer a fence. They stay out of the set, unless it would
+/// then be too small to acknowledge a write.
 pub(super) fn reform(
     record: &GroupRecord,
     report: &Report,
     absent_ms: &BTreeMap<Disk, u64>,
     following: &BTreeSet<Disk>,
+    unpromotable: &BTreeSet<Disk>,
 ) -> Option<Change> {
     let is_gone = |disk: &Disk| {
         let absent = absent_ms.get(disk).is_some_and(|ms| *ms >= GONE_MS);
@@ -28,9 +32,12 @@ pub(super) fn reform(
         true => with(&report.caught_up, record.primary),
         false => BTreeSet::new(),
     };
-    let staying: BTreeSet<Disk> = record.voters.iter().copied().filter(|disk| !is_gone(disk)).collect();
+    let is_enough = |disks: &BTreeSet<Disk>| disks.len() >= record.copies as usize;
+    let present: BTreeSet<Disk> = record.voters.iter().copied().filter(|disk| !is_gone(disk)).collect();
+    let staying = Some(&present - unpromotable).filter(is_enough).unwrap_or(present);
+    let may_join = |disk: &&Disk| following.contains(*disk) && !(unpromotable.contains(*disk) && is_enough(&staying));
     let mut voters = staying.clone();
-    for disk in held_by.iter().filter(|disk| following.contains(*disk)) {
+    for disk in held_by.iter().filter(may_join) {
         if voters.iter().all(|voter| voter.worker != disk.worker) {
             voters.insert(*disk);
         }
@@ -40,7 +47,7 @@ pub(super) fn reform(
         return (record.listed != listed).then_some(Change::List { listed });
     }
     // With fewer nothing could be acknowledged; so whoever is gone stays until another has come.
-    if voters.len() < record.copies as usize {
+    if !is_enough(&voters) {
         return None;
     }
     if !record.listed.is_subset(&staying) {

@@ -96,7 +96,7 @@ fn steady(record: &GroupRecord, seen: &Observed) -> Option<Change> {
     }
     let report = serving(record, seen)?;
     leave(record, seen, report)
-        .or_else(|| reform(record, report, &seen.absent_ms, &following(record, seen)))
+        .or_else(|| reform(record, report, &seen.absent_ms, &following(record, seen), &unpromotable(record, seen)))
         .or_else(|| mend(record, seen, report))
         .or_else(|| stamp(record, seen))
 }
@@ -118,6 +118,12 @@ pub(super) fn is_primary(record: &GroupRecord, report: &Report) -> bool {
 pub(super) fn following(record: &GroupRecord, seen: &Observed) -> BTreeSet<Disk> {
     let follow = seen.heard.values().filter(|heard| is_following(record, heard));
     follow.map(|heard| heard.report.disk).collect()
+}
+
+/// Returns the standbys that report that they could not be fenced or promoted.
+fn unpromotable(record: &GroupRecord, seen: &Observed) -> BTreeSet<Disk> {
+    let reports = seen.heard.values().map(|heard| &heard.report);
+    reports.filter(|report| report.unpromotable && report.disk != record.primary).map(|report| report.disk).collect()
 }
 
 /// Whether one said lately that it follows the primary.

@@ -115,6 +115,22 @@ fn a_standby_that_has_all_joins() {
 }
 
 #[test]
+fn an_unpromotable_standby_is_in_sync_only_while_writes_need_it() {
+    let unpromotable = Report { unpromotable: true, ..follower(3) };
+    let all = seen(&[primary(&[2, 3]), follower(2), unpromotable.clone()]);
+    assert_eq!(next_step(&record(Phase::Steady), &all), Step::Record(Change::List { listed: set(&[1, 2]) }));
+    let unlisted = GroupRecord { listed: set(&[1, 2]), ..record(Phase::Steady) };
+    let leaves = Change::Vote { voters: set(&[1, 2]), held_by: set(&[1, 2, 3]) };
+    assert_eq!(next_step(&unlisted, &all), Step::Record(leaves));
+    let without = GroupRecord { voters: set(&[1, 2]), ..unlisted };
+    assert_eq!(next_step(&without, &all), Step::Wait, "it does not rejoin");
+
+    let last = Observed { absent_ms: BTreeMap::from([(disk(2), 1_500)]), ..seen(&[primary(&[3]), unpromotable]) };
+    let alone = GroupRecord { listed: set(&[1]), ..without };
+    assert_eq!(next_step(&alone, &last), Step::Record(Change::Vote { voters: set(&[1, 3]), held_by: set(&[1, 3]) }));
+}
+
+#[test]
 fn a_voter_mends_when_the_others_are_enough() {
     let steady = record(Phase::Steady);
     let diverged = Report { diverged: true, ..report(3, Server::Detached, (3, 80)) };

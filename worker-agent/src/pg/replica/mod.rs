@@ -278,7 +278,7 @@ impl Replica {
     }
 
     /// How the agent logs in on any data: as the owner by the socket, where the system says who it is.
-    fn owner(&self) -> Result<Target, ReplicaError> {
+    pub(super) fn owner(&self) -> Result<Target, ReplicaError> {
         let sockets = self.layout.sockets();
         let sockets = sockets.ok_or(ReplicaError::NotYet(
             "the data directory's name is too long for a socket beside it: choose a shorter one",
@@ -330,7 +330,7 @@ impl Replica {
     }
 
     /// Has the server read its files again, if it runs.
-    fn reload(&self) {
+    pub(super) fn reload(&self) {
         if let Some((postmaster, _)) = Postmaster::find_running(&self.layout) {
             postmaster.reload();
         }

@@ -7,6 +7,7 @@ use crate::secret::Secret;
 use atoll_proto::WorkerId;
 use atoll_proto::agent::PostgresAddress;
 use atoll_proto::group::{Disk, Incarnation};
+use atoll_proto::issue::EXPECTED_STANDBYS_SETTING;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
@@ -56,6 +57,7 @@ impl Settings<'_> {
             }
             Self::Closed | Self::Following { .. } => (String::new(), NOBODY.to_owned()),
         };
+        let waits_for = quoted(&waits_for);
         let read_only = matches!(self, Self::Retiring { .. });
         // A primary's is that of the workers which copy shards to it: they only look once a second, and sources may be busy for long.
         let given_up_after = match self {
@@ -69,7 +71,8 @@ impl Settings<'_> {
             "# Written by atoll-agent as the group's record changes; changes here are lost.\n\
              primary_conninfo = {connection}\n\
              atoll.follows = '{follows}'\n\
-             synchronous_standby_names = {}\n\
+             synchronous_standby_names = {waits_for}\n\
+             {EXPECTED_STANDBYS_SETTING} = {waits_for}\n\
              atoll.listed = '{listed}'\n\
              default_transaction_read_only = {read_only}\n\
              hot_standby_feedback = on\n\
@@ -78,8 +81,7 @@ impl Settings<'_> {
              wal_keep_size = 1GB\n\
              wal_receiver_timeout = {given_up_after}\n\
              wal_receiver_status_interval = 1s\n\
-             wal_retrieve_retry_interval = 100ms\n",
-            quoted(&waits_for)
+             wal_retrieve_retry_interval = 100ms\n"
         )
     }
 }

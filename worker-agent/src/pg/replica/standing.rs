@@ -23,8 +23,6 @@ pub struct Look {
     pub position: Option<Position>,
     /// Of a standby: whether it receives from its primary.
     pub connected: bool,
-    /// Whether it runs without `fsync`, and so confirms what a crash of its machine may take.
-    pub lacks_fsync: bool,
     /// PostgreSQL's number of the history that its newest generation began, if it recorded one.
     pub(super) timeline: Option<i32>,
     /// Whom it counts, as its settings in force have it; none where they name nobody.
@@ -52,7 +50,6 @@ impl Replica {
                 server,
                 position: None,
                 connected: false,
-                lacks_fsync: false,
                 timeline: None,
                 list: None,
                 streaming: BTreeMap::new(),
@@ -125,7 +122,6 @@ async fn look(session: &Session) -> Result<Result<Look, ReplicaError>, PgError> 
         server,
         position: Some(Position { generation, lsn }),
         connected: row.get("connected"),
-        lacks_fsync: !row.get::<_, bool>("fsync"),
         timeline: newest.map(|row| row.get(1)),
         list: row.get::<_, Option<String>>("listed").and_then(|text| settings::listed(&text)),
         streaming,

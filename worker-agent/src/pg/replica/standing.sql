@@ -2,7 +2,6 @@
 select pg_is_in_recovery() as in_recovery,
        current_setting('primary_conninfo') <> '' or exists (select from pg_stat_wal_receiver) as receives,
        exists (select from pg_stat_wal_receiver where status = 'streaming') as connected,
-       current_setting('fsync')::boolean as fsync,
        current_setting('atoll.follows', true) as follows,
        current_setting('atoll.listed', true) as listed,
        exists (select from pg_stat_activity

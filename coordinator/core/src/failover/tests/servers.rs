@@ -374,6 +374,7 @@ impl Member {
             leaving: false,
             stamp: Some(self.stamps.now).filter(|_| !matches!(server, Server::Unusable { .. })),
             restored: self.is_restored(known, broken),
+            unpromotable: false,
         })
     }
 }

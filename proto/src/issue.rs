@@ -1,0 +1,74 @@
+//! Problems that an agent found on its PostgreSQL server. Coordinators turn them into findings.
+
+use serde::{Deserialize, Serialize};
+
+/// The custom PostgreSQL setting in which the agent repeats the `synchronous_standby_names` that it
+/// configured. A commit counts as replicated only if the two values are equal.
+pub const EXPECTED_STANDBYS_SETTING: &str = "atoll.synchronous_standby_names";
+
+/// The custom PostgreSQL setting that the agent sets while it removes an override of
+/// `synchronous_standby_names`. A commit counts as replicated only if the setting is empty or unset.
+pub const RESTORING_STANDBYS_SETTING: &str = "atoll.restoring_standby_names";
+
+/// A current or recently corrected problem.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerIssue {
+    /// The problem.
+    pub kind: IssueKind,
+    /// Seconds since the agent corrected the problem. `None` while the problem persists.
+    pub corrected_seconds_ago: Option<u64>,
+}
+
+/// The kinds of problems.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum IssueKind {
+    /// A setting that durability, fencing or promotion depends on was overridden.
+    SettingOverride {
+        /// The PostgreSQL setting.
+        name: String,
+        /// The file, role, database or command line that the override comes from.
+        source: String,
+    },
+    /// A standby was started with its primary's value, because the configured value is too low.
+    SettingRaised {
+        /// The PostgreSQL setting.
+        name: String,
+        /// The value in this server's configuration.
+        configured: u32,
+        /// The value that the server runs with.
+        effective: u32,
+    },
+    /// A configuration file has an error that makes PostgreSQL ignore every reload.
+    ConfigFileError {
+        /// The file and line.
+        source: String,
+        /// PostgreSQL's message.
+        error: String,
+    },
+    /// `pg_wal_replay_pause()` paused WAL replay on a standby.
+    ReplayPaused,
+    /// A standby has WAL to replay and makes no progress.
+    ReplayStalled {
+        /// The startup process's wait event, or `none`.
+        wait_event: String,
+    },
+    /// The server exited and has not accepted a connection since.
+    ServerExited {
+        /// The end of the server's log.
+        log: String,
+    },
+}
+
+impl IssueKind {
+    /// Returns true if a standby with this problem cannot answer a fence or be promoted.
+    pub fn blocks_promotion(&self) -> bool {
+        matches!(self, Self::SettingOverride { .. } | Self::ConfigFileError { .. } | Self::ReplayStalled { .. })
+    }
+
+    /// Returns true if a primary with this problem could lose a `quorum` write after its commit.
+    pub fn blocks_quorum_writes(&self) -> bool {
+        let durability = ["fsync", "full_page_writes", "synchronous_standby_names"];
+        matches!(self, Self::SettingOverride { name, .. } if durability.contains(&name.as_str()))
+    }
+}

@@ -1,0 +1,67 @@
+//! The current and recently corrected problems of the worker's PostgreSQL server.
+
+use atoll_proto::issue::{IssueKind, ServerIssue};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A corrected problem is reported for this long.
+const CORRECTION_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+/// Bounds the size of the agent's status when thousands of tables have the same problem.
+const MAX_REPORTED_ISSUES: usize = 50;
+
+/// A check that finds problems. Each run replaces the check's previous result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Check {
+    /// The supervisor, when the server exits.
+    Exit,
+    /// The periodic check of settings and WAL replay.
+    Settings,
+    /// The check before the server starts.
+    Startup,
+}
+
+/// Collects problems in memory. A restart of the agent forgets the corrected ones.
+#[derive(Debug, Default)]
+pub struct IssueLog(Mutex<Issues>);
+
+#[derive(Debug, Default)]
+struct Issues {
+    current: BTreeMap<Check, Vec<IssueKind>>,
+    corrected: BTreeMap<IssueKind, Instant>,
+}
+
+impl IssueLog {
+    /// Replaces the problems that `check` found.
+    pub fn set(&self, check: Check, found: Vec<IssueKind>) {
+        self.lock().current.insert(check, found);
+    }
+
+    /// Records and logs that the agent corrected a problem.
+    pub fn record_correction(&self, issue: IssueKind) {
+        tracing::warn!(?issue, "corrected a manual change to PostgreSQL");
+        self.lock().corrected.insert(issue, Instant::now());
+    }
+
+    /// Returns true if a current problem prevents a fence or a promotion.
+    pub fn blocks_promotion(&self) -> bool {
+        self.lock().current.values().flatten().any(IssueKind::blocks_promotion)
+    }
+
+    /// Returns the current problems, followed by the corrected ones.
+    pub fn report(&self) -> Vec<ServerIssue> {
+        let Issues { current, corrected } = &mut *self.lock();
+        corrected.retain(|_, at| at.elapsed() < CORRECTION_RETENTION);
+        let current = || current.values().flatten();
+        let corrected = corrected.iter().filter(|(kind, _)| !current().any(|other| other == *kind));
+        let all =
+            current().map(|kind| (kind, None)).chain(corrected.map(|(kind, at)| (kind, Some(at.elapsed().as_secs()))));
+        all.take(MAX_REPORTED_ISSUES)
+            .map(|(kind, corrected_seconds_ago)| ServerIssue { kind: kind.clone(), corrected_seconds_ago })
+            .collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Issues> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
