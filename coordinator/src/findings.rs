@@ -1,6 +1,6 @@
 //! What this coordinator knows that is wrong or unwise: gathered here, judged by [`atoll_core::findings`].
 
-use crate::agents::AgentBoard;
+use crate::agents::{AgentBoard, AgentClient};
 use crate::credentials::Credentials;
 use crate::raft::CatalogNode;
 use crate::search::Recall;
@@ -17,7 +17,9 @@ use atoll_core::routing::{RoutingTable, ShardRoute};
 use atoll_proto::agent::{GRAPH_FROM_ROWS, GRAPHS_MAX, NamespaceRows, TableStats};
 use atoll_proto::build::{BuildState, GraphBuild};
 use atoll_proto::finding::Finding;
+use atoll_proto::issue::ServerIssue;
 use atoll_proto::{CollectionId, CollectionName, CoordinatorId, GroupId, IndexScope, WorkerId};
+use futures::future::join_all;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -28,6 +30,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// How often is looked which graphs are missing, which copies are behind, and which moves stand still.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
+
+/// An agent that is slower than this is judged by its last status.
+const AGENT_CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 const UNPOISONED: &str = "no holder of this lock panics: it is held for a look or a swap only";
 
@@ -90,9 +95,28 @@ impl Findings {
         Self { node, board, recall, credentials, shared_cache, lacking, _watching }
     }
 
-    /// All there is to say now, the worst first. `unreached` as in [`Known`].
-    pub fn list(&self, unreached: Vec<(String, String)>) -> Vec<Finding> {
-        findings(&Known { unreached, ..self.known() })
+    /// Returns all findings, the most severe first. Agents check their schemas first, so that the
+    /// result covers a change made a moment ago. `unreached` is described in [`Known`].
+    pub async fn list(&self, unreached: Vec<(String, String)>) -> Vec<Finding> {
+        let mut fresh = self.fresh_issues().await;
+        let mut known = Known { unreached, ..self.known() };
+        for worker in &mut known.workers {
+            if let Some(issues) = fresh.remove(&worker.name) {
+                worker.issues = issues;
+            }
+        }
+        findings(&known)
+    }
+
+    /// Queries every responsive agent for its server's problems, by worker name.
+    async fn fresh_issues(&self) -> BTreeMap<String, Vec<ServerIssue>> {
+        let (view, client) = (self.node.view(), AgentClient::new(self.node.client().clone()));
+        let deadline = Instant::now() + AGENT_CHECK_TIMEOUT;
+        let workers = view.catalog.workers.iter().filter(|(id, _)| self.board.is_up(**id));
+        let requests = workers.map(async |(_, worker)| {
+            Some((worker.name.to_string(), client.issues(&worker.agent_url, deadline).await.ok()?))
+        });
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Workers that other coordinators hear, and this one does not.

@@ -145,6 +145,7 @@ impl NextPrimary {
             | ShardError::Overloaded { .. }
             | ShardError::Fenced { .. }
             | ShardError::Conflict { .. }
+            | ShardError::Denied { .. }
             | ShardError::Refused { .. }
             | ShardError::Malformed { .. } => false,
         }

@@ -361,6 +361,7 @@ fn worth_a_second_try(error: &ShardError) -> bool {
         | ShardError::TimedOut { .. }
         | ShardError::Fenced { .. }
         | ShardError::Overloaded { .. }
+        | ShardError::Denied { .. }
         | ShardError::Refused { .. }
         | ShardError::Malformed { .. } => false,
     }

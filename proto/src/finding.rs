@@ -79,6 +79,8 @@ pub enum FindingCode {
     ReplayStopped,
     /// A worker's PostgreSQL exited and is not running again.
     ServerExited,
+    /// One of Atoll's tables was changed manually.
+    SchemaDrift,
     /// A worker holds rows of a shard where the catalog does not look for them.
     RowsUnplaced,
     /// A worker did not have a shard that had moved to it, and serves an empty one in its place.

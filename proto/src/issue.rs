@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Path on an agent: `GET` checks the schema now and returns a list of [`ServerIssue`].
+pub const ISSUES_PATH: &str = "/agent/v1/issues";
+
 /// The custom PostgreSQL setting in which the agent repeats the `synchronous_standby_names` that it
 /// configured. A commit counts as replicated only if the two values are equal.
 pub const EXPECTED_STANDBYS_SETTING: &str = "atoll.synchronous_standby_names";
@@ -57,6 +60,17 @@ pub enum IssueKind {
     ServerExited {
         /// The end of the server's log.
         log: String,
+    },
+    /// One of Atoll's tables differs from the definition that the agent created.
+    SchemaDrift {
+        /// The schema-qualified table.
+        table: String,
+        /// The difference, as a predicate of the table: "has row-level security enabled".
+        difference: String,
+        /// The operator's next step.
+        remedy: String,
+        /// True if requests can fail or return wrong results. False if they only get slower.
+        affects_results: bool,
     },
 }
 

@@ -24,6 +24,7 @@ use crate::pg::steer::Steering;
 use crate::pg::supervise::Supervised;
 use crate::pg::version::PgvectorVersion;
 use crate::pg::vitals;
+use crate::schema::DriftMonitor;
 use crate::secret::{Secret, SecretError};
 use crate::worker::Worker;
 use crate::{http, register, status, stop};
@@ -188,13 +189,19 @@ pub async fn run(config: Config, stopped: impl Future<Output = ()>) -> Result<()
         let (worker, stop) = (Arc::clone(&worker), stop.clone());
         parts.spawn(async move { member.run(&worker, stop).await });
     }
+    let drift = Arc::new(DriftMonitor::new(Arc::clone(&worker), Arc::clone(&applier)));
+    parts.spawn({
+        let (drift, stop) = (Arc::clone(&drift), stop.clone());
+        async move { drift.run(stop).await }
+    });
     let leaves = member.clone();
     let mover = Arc::new(Mover::new(Arc::clone(&worker), Arc::clone(&applier)));
     parts.spawn({
         let (worker, mut stop) = (Arc::clone(&worker), stop);
         let until_stop = async move { stop.told().await };
         async move {
-            if let Err(error) = http::serve(listener, http::Parts { worker, applier, mover, member }, until_stop).await
+            if let Err(error) =
+                http::serve(listener, http::Parts { worker, applier, mover, member, drift }, until_stop).await
             {
                 tracing::error!(%error, "the agent's HTTP ended");
             }

@@ -6,10 +6,12 @@ use crate::moves::{MoveError, Mover};
 use crate::pg::connect::PgError;
 use crate::pg::machine::Machine;
 use crate::pg::vitals;
+use crate::schema::DriftMonitor;
 use crate::worker::Worker;
 use atoll_proto::agent::{AgentStatus, Applied, DESIRED_PATH, DesiredState, STATUS_PATH};
 use atoll_proto::chain;
 use atoll_proto::group::{GROUP_PATH, Report, ToldGroup};
+use atoll_proto::issue::{ISSUES_PATH, ServerIssue};
 use atoll_proto::load::{DROP_PATIENCE, LOAD_PATH, LoadHeard, LoadReport};
 use atoll_proto::moves::{MOVE_PATH, MoveOrder, MoveReport};
 use atoll_proto::problem::{Problem, ProblemCode};
@@ -47,6 +49,8 @@ pub struct Parts {
     pub mover: Arc<Mover>,
     /// Its part of a group's failover; none for an external server.
     pub member: Option<Arc<Member>>,
+    /// Checks the tables for manual changes.
+    pub drift: Arc<DriftMonitor>,
 }
 
 /// Serves until `stopped`.
@@ -58,6 +62,7 @@ pub async fn serve(
     let peers = parts.worker.credentials.peers.clone();
     let routes = Router::new()
         .route(STATUS_PATH, get(status))
+        .route(ISSUES_PATH, get(issues))
         .route(DESIRED_PATH, put(desired))
         .route(LOAD_PATH, put(load))
         .route(MOVE_PATH, put(carry_out))
@@ -97,6 +102,11 @@ async fn status(State(parts): State<Parts>) -> Json<AgentStatus> {
     let Worker { status, config, loads, .. } = &*parts.worker;
     let member = parts.member.as_ref().and_then(|member| member.shown());
     Json(AgentStatus { member, ..status.report(config, &loads.borrow()) })
+}
+
+async fn issues(State(parts): State<Parts>) -> Json<Vec<ServerIssue>> {
+    parts.drift.check_now().await;
+    Json(parts.worker.status.issues.report())
 }
 
 async fn desired(

@@ -19,6 +19,8 @@ pub enum Check {
     Settings,
     /// The check before the server starts.
     Startup,
+    /// The periodic check for schema drift. It is last, so that the report limit applies to it first.
+    Schema,
 }
 
 /// Collects problems in memory. A restart of the agent forgets the corrected ones.

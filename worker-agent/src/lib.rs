@@ -19,6 +19,7 @@ pub mod moves;
 pub mod pauses;
 pub mod pg;
 pub mod register;
+pub mod schema;
 pub mod secret;
 pub mod status;
 pub mod stop;

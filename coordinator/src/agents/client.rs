@@ -3,6 +3,7 @@
 use crate::internal_client::{CallError, InternalClient};
 use atoll_proto::agent::{AgentStatus, Applied, DESIRED_PATH, DesiredState, STATUS_PATH};
 use atoll_proto::group::{GROUP_PATH, Report, ToldGroup};
+use atoll_proto::issue::{ISSUES_PATH, ServerIssue};
 use atoll_proto::load::{LOAD_PATH, LoadHeard, LoadReport};
 use atoll_proto::moves::{MOVE_PATH, MoveOrder, MoveReport};
 use tokio::time::Instant;
@@ -22,6 +23,11 @@ impl AgentClient {
     /// What the agent at this base URL knows of its server.
     pub async fn status(&self, agent_url: &str, deadline: Instant) -> Result<AgentStatus, CallError> {
         self.client.get(agent_url, STATUS_PATH, deadline).await
+    }
+
+    /// Makes the agent check its schema now, and returns all problems of its server.
+    pub async fn issues(&self, agent_url: &str, deadline: Instant) -> Result<Vec<ServerIssue>, CallError> {
+        self.client.get(agent_url, ISSUES_PATH, deadline).await
     }
 
     /// Tells the agent what its server should look like; answers when the server does. After an error or a cancelled call

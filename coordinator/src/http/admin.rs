@@ -120,7 +120,7 @@ pub(super) async fn findings(State(app): State<App>) -> Answer<Json<FindingList>
         app.board.is_up(route.worker).then(|| (route.name.clone(), format!("{host}:{port}: {}", chain(&*why))))
     });
     let unreached = join_all(tries).await.into_iter().flatten().collect();
-    Ok(Json(FindingList { findings: app.findings.list(unreached) }))
+    Ok(Json(FindingList { findings: app.findings.list(unreached).await }))
 }
 
 pub(super) fn role(is_primary: bool) -> String {

@@ -314,6 +314,7 @@ fn is_out_of_time(error: &ShardError) -> bool {
         | ShardError::Stale { .. }
         | ShardError::Fenced { .. }
         | ShardError::Conflict { .. }
+        | ShardError::Denied { .. }
         | ShardError::Refused { .. }
         | ShardError::Malformed { .. } => false,
     }

@@ -349,6 +349,7 @@ fn is_in_trouble(error: &ShardError) -> bool {
         | ShardError::Stale { .. }
         | ShardError::Fenced { .. }
         | ShardError::Conflict { .. }
+        | ShardError::Denied { .. }
         | ShardError::Refused { .. }
         | ShardError::Malformed { .. } => false,
     }

@@ -71,6 +71,15 @@ pub enum ShardError {
         /// The worker.
         worker: String,
     },
+    /// A privilege is missing, or row-level security applies to the table. Nothing happened.
+    #[error("worker {worker} denied access to a table")]
+    Denied {
+        /// The worker.
+        worker: String,
+        /// PostgreSQL's error.
+        #[source]
+        source: tokio_postgres::Error,
+    },
     /// The server refused the statement; nothing happened. Our fault, or the server is in trouble.
     #[error("worker {worker} refused a statement")]
     Refused {
@@ -128,6 +137,9 @@ impl ShardError {
             // The server may have committed before it went.
             return Self::Broken { worker, source: error };
         }
+        if *state == SqlState::INSUFFICIENT_PRIVILEGE {
+            return Self::Denied { worker, source: error };
+        }
         if *state == SqlState::DISK_FULL {
             return Self::Unreachable { worker, source: Box::new(error) };
         }
@@ -150,6 +162,7 @@ impl ShardError {
             | Self::Broken { .. }
             | Self::InDoubt { .. }
             | Self::Superseded { .. }
+            | Self::Denied { .. }
             | Self::Conflict { .. } => "unavailable",
             Self::Deadline { .. } | Self::TimedOut { .. } => "deadline",
             Self::Overloaded { .. } => "overloaded",
@@ -169,6 +182,7 @@ impl ShardError {
             | Self::Stale { .. }
             | Self::Fenced { .. }
             | Self::Conflict { .. }
+            | Self::Denied { .. }
             | Self::Refused { .. }
             | Self::Malformed { .. } => false,
         }

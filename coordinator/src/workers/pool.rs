@@ -348,11 +348,14 @@ struct Replaced;
 /// choose another. Nor does a statement start processes: that takes some milliseconds, more than a usual scan, and the fan-out keeps
 /// the cores of a worker busy by itself. Warnings have to come, whatever the role's own settings say: see `doubt.rs`. Where the server's
 /// settings are not ours, the locks of a coordinator that vanished would stay for hours, and writers of one entry might fail each other.
+///
+/// With `row_security=off`, a statement fails if a row-level security policy would filter its rows.
 pub(super) fn session_options(statement_timeout: Duration) -> String {
     format!(
         "-c statement_timeout={} -c plan_cache_mode=force_custom_plan -c jit=off -c max_parallel_workers_per_gather=0 \
          -c client_min_messages=warning -c idle_in_transaction_session_timeout=10s -c tcp_keepalives_idle=30 \
-         -c tcp_keepalives_interval=10 -c tcp_keepalives_count=3 -c default_transaction_isolation=read\\ committed",
+         -c tcp_keepalives_interval=10 -c tcp_keepalives_count=3 -c default_transaction_isolation=read\\ committed \
+         -c row_security=off",
         statement_timeout.as_millis()
     )
 }

@@ -20,6 +20,7 @@ pub(super) fn can_be_sent_again(error: &ShardError, once: bool) -> bool {
         | ShardError::Overloaded { .. }
         | ShardError::Fenced { .. }
         | ShardError::Conflict { .. }
+        | ShardError::Denied { .. }
         | ShardError::Refused { .. }
         | ShardError::Malformed { .. } => false,
     }

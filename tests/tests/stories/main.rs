@@ -63,6 +63,7 @@ mod refuses_strangers;
 mod required_settings;
 mod restarts_in_turn;
 mod returns_from_far_behind;
+mod schema_drift;
 mod shares_answers;
 mod shares_ef_out;
 mod stale_etags;

@@ -171,6 +171,18 @@ impl Applier {
         tokio::time::timeout(STILL_WITHIN, holding).await.ok()
     }
 
+    /// Returns the desired state if the server matches it. Returns `None` while a state is pending.
+    pub async fn converged(&self) -> Option<Arc<DesiredState>> {
+        let progress = tokio::time::timeout(STILL_WITHIN, self.progress.lock()).await.ok()?;
+        let finished = progress.finished?.catalog_version;
+        self.current.borrow().clone().filter(|desired| desired.catalog_version == finished)
+    }
+
+    /// Makes the next registration apply the desired state again, even if its version is unchanged.
+    pub async fn invalidate(&self) {
+        self.progress.lock().await.finished = None;
+    }
+
     /// Whether one is being applied right now.
     pub fn is_busy(&self) -> bool {
         self.progress.try_lock().is_err()

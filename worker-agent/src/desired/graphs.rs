@@ -219,7 +219,7 @@ impl Keeper {
         for place in chosen {
             let work = self.works[place].clone();
             let session = self.worker.target().connect(Duration::ZERO).await?;
-            if !index::take_turn(&session, &work.schema, &work.table.1).await? {
+            if !index::take_turn(&session, &work.schema, work.table.1.as_str()).await? {
                 self.elsewhere.push((work.schema, work.table));
                 continue;
             }

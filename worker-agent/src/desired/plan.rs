@@ -209,7 +209,7 @@ fn steps(
 }
 
 /// The schemas that should be, each with the distribution of the collections in it.
-fn schemas(desired: &DesiredState) -> Vec<(String, Distribution)> {
+pub(crate) fn schemas(desired: &DesiredState) -> Vec<(String, Distribution)> {
     let mut schemas: Vec<_> =
         desired.shards.iter().map(|shard| (shard_schema(shard.shard, shard.generation), Distribution::Hash)).collect();
     let references = desired.collections.iter().chain(&desired.dropping);

@@ -221,7 +221,7 @@ impl Target {
         config.keepalives_idle(KEEPALIVE_IDLE).tcp_user_timeout(UNACKNOWLEDGED_LIMIT);
         config.options(format!(
             "-c statement_timeout={} -c lock_timeout={} -c client_min_messages=warning -c standard_conforming_strings=on \
-             -c default_transaction_isolation=read\\ committed {options}",
+             -c default_transaction_isolation=read\\ committed -c row_security=off {options}",
             statement_limit.as_millis(),
             LOCK_LIMIT.as_millis()
         ));

@@ -1,5 +1,6 @@
 //! The statements that shape a server, composed from typed names. Nothing here talks to a server.
 
+use crate::pg::table_spec::TableSpec;
 use atoll_proto::agent::{COORDINATOR_ROLE, DesiredCollection, IDEMPOTENCY_TABLE};
 use atoll_proto::build::WHOLE_TABLE;
 use atoll_proto::{
@@ -33,7 +34,7 @@ pub fn graph_of(name: &str) -> Option<Option<Namespace>> {
 pub fn graph_name(collection: &DesiredCollection, namespace: Option<&Namespace>) -> String {
     match namespace {
         Some(namespace) => namespace_graph(collection.id, namespace),
-        None => index_name(&collection.name, "hnsw"),
+        None => index_name(collection.name.as_str(), "hnsw"),
     }
 }
 
@@ -46,8 +47,8 @@ fn namespace_graph(collection: CollectionId, namespace: &Namespace) -> String {
 
 /// Tables and indexes of a schema share one space of names. A collection begins with a letter, so nothing that begins with
 /// an underscore can be another collection's table; what belongs to `_idempotency` begins with two.
-fn index_name(collection: &CollectionName, purpose: &str) -> String {
-    format!("_{collection}_{purpose}")
+pub(super) fn index_name(table: &str, purpose: &str) -> String {
+    format!("_{table}_{purpose}")
 }
 
 /// The comment that ties a table to its collection's id: a name may be used again after a drop.
@@ -71,87 +72,67 @@ pub fn graph(profile: IndexProfile) -> (u32, u32) {
 
 /// A schema with its table of remembered outcomes.
 pub fn create_schema(schema: &str) -> String {
-    let role = quote(COORDINATOR_ROLE);
-    let outcomes = qualified(schema, IDEMPOTENCY_TABLE);
-    let schema = quote(schema);
+    let spec = TableSpec::idempotency();
+    let table = qualified(schema, IDEMPOTENCY_TABLE);
+    let indexes = spec.indexes.iter().map(|index| create_index(&table, &index.name, &index.sql()));
     format!(
-        "create schema if not exists {schema};\n\
-         grant usage on schema {schema} to {role};\n\
-         create table {outcomes} (\n\
-         \x20 key text collate \"C\" constraint \"_{IDEMPOTENCY_TABLE}_pkey\" primary key,\n\
-         \x20 request_hash bytea not null,\n\
-         \x20 outcome jsonb,\n\
-         \x20 created_at timestamptz not null default now()\n\
-         );\n\
-         create index \"_{IDEMPOTENCY_TABLE}_created\" on {outcomes} (created_at);\n\
-         grant select, insert, update, delete on {outcomes} to {role};\n"
+        "create schema if not exists {};\n{}create table {table} {};\n{}{}",
+        quote(schema),
+        grant_schema(schema),
+        table_body(&spec),
+        indexes.collect::<String>(),
+        grant(schema, IDEMPOTENCY_TABLE),
     )
 }
 
 /// A collection's table with its indexes. Graphs come with its rows.
 pub fn create_table(schema: &str, collection: &DesiredCollection) -> String {
     let indexes: String = indexes(schema, collection, &[]).into_iter().map(|(_, statement)| statement).collect();
-    table(schema, collection) + &indexes + &grant(schema, collection)
+    table(schema, collection) + &indexes + &grant(schema, collection.name.as_str())
 }
 
 /// A collection's table with its primary key alone, to be filled.
 pub fn create_bare_table(schema: &str, collection: &DesiredCollection) -> String {
-    table(schema, collection) + &grant(schema, collection)
+    table(schema, collection) + &grant(schema, collection.name.as_str())
 }
 
 /// The indexes of a collection's table besides its primary key, by name, with the `graphs` of these namespaces; none stands for
 /// the whole table. Each build keeps writers out, and is done whole or not at all.
 pub fn indexes(schema: &str, collection: &DesiredCollection, graphs: &[Option<Namespace>]) -> Vec<(String, String)> {
-    let name = &collection.name;
-    let table = qualified(schema, name.as_str());
-    let create = |index: String, definition: &str| {
-        let statement = format!("create index {} on {table} {definition};\n", quote(&index));
-        (index, statement)
-    };
-    let mut all: Vec<(String, String)> = [
-        ("created", "(namespace, created_at, key)"),
-        ("updated", "(namespace, updated_at, key)"),
-        ("tags", "using gin (tags)"),
-        ("meta", "using gin (metadata jsonb_path_ops)"),
-        ("expires", "(expires_at) where expires_at is not null"),
-    ]
-    .into_iter()
-    .map(|(purpose, definition)| create(index_name(name, purpose), definition))
-    .collect();
-    all.extend(graphs.iter().map(Option::as_ref).filter_map(|namespace| {
-        Some(create(graph_name(collection, namespace), &graph_definition(&collection.settings, namespace)?))
-    }));
-    all
+    let table = qualified(schema, collection.name.as_str());
+    let secondary = TableSpec::of_collection(collection).indexes.into_iter().map(|index| (index.sql(), index.name));
+    let hnsw = graphs.iter().map(Option::as_ref).filter_map(|namespace| {
+        Some((graph_definition(&collection.settings, namespace)?, graph_name(collection, namespace)))
+    });
+    secondary.chain(hnsw).map(|(definition, name)| (name.clone(), create_index(&table, &name, &definition))).collect()
 }
 
-fn grant(schema: &str, collection: &DesiredCollection) -> String {
-    let table = qualified(schema, collection.name.as_str());
-    format!("grant select, insert, update, delete on {table} to {};\n", quote(COORDINATOR_ROLE))
+fn create_index(table: &str, name: &str, definition: &str) -> String {
+    format!("create index {} on {table} {definition};\n", quote(name))
+}
+
+/// Lets coordinators use a schema.
+pub(super) fn grant_schema(schema: &str) -> String {
+    format!("grant usage on schema {} to {};\n", quote(schema), quote(COORDINATOR_ROLE))
+}
+
+/// Lets coordinators read and write a table.
+pub(super) fn grant(schema: &str, table: &str) -> String {
+    format!("grant select, insert, update, delete on {} to {};\n", qualified(schema, table), quote(COORDINATOR_ROLE))
+}
+
+/// Returns the parenthesized columns and primary key of `CREATE TABLE`.
+fn table_body(TableSpec { columns, primary_key, .. }: &TableSpec) -> String {
+    let columns: String = columns.iter().map(|column| format!("  {},\n", column.sql())).collect();
+    format!("(\n{columns}  constraint {} primary key {}\n)", quote(&primary_key.name), primary_key.definition)
 }
 
 fn table(schema: &str, collection: &DesiredCollection) -> String {
     let DesiredCollection { id, name, settings } = collection;
-    let table = qualified(schema, name.as_str());
-    let unlogged = if is_logged(settings.durability) { "" } else { "unlogged " };
-    let embedding = match settings.dimensions {
-        Some(dimensions) => format!("\x20 embedding {}({dimensions}) not null,\n", type_name(settings.vector_type)),
-        None => String::new(),
-    };
-    let primary_key = quote(&index_name(name, "pkey"));
+    let (table, spec) = (qualified(schema, name.as_str()), TableSpec::of_collection(collection));
+    let (unlogged, body) = (if spec.logged { "" } else { "unlogged " }, table_body(&spec));
     let mut text = format!(
-        "create {unlogged}table {table} (\n\
-         \x20 namespace text collate \"C\" not null,\n\
-         \x20 key text collate \"C\" not null,\n\
-         \x20 value text,\n\
-         \x20 metadata jsonb not null default '{{}}',\n\
-         \x20 tags text[] not null default '{{}}',\n\
-         {embedding}\
-         \x20 version bigint not null,\n\
-         \x20 created_at timestamptz not null,\n\
-         \x20 updated_at timestamptz not null,\n\
-         \x20 expires_at timestamptz,\n\
-         \x20 constraint {primary_key} primary key (namespace, key)\n\
-         ) with (autovacuum_vacuum_scale_factor = 0.05, autovacuum_analyze_scale_factor = 0.02);\n\
+        "create {unlogged}table {table} {body} with (autovacuum_vacuum_scale_factor = 0.05, autovacuum_analyze_scale_factor = 0.02);\n\
          comment on table {table} is '{}';\n\
          alter table {table} alter column namespace set statistics 1000;\n",
         comment(*id)

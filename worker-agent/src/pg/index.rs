@@ -3,7 +3,6 @@
 use crate::pg::connect::PgError;
 use crate::pg::ddl;
 use crate::pg::session::Session;
-use atoll_proto::CollectionName;
 
 /// First half of the number of a turn's advisory lock; the second is the table's own. Coordinators have another for theirs.
 const TURN_CLASS: i32 = 0x6174_6f67;
@@ -20,10 +19,10 @@ const ASIDE: &str = "_old";
 ///
 /// Whoever waited for the table instead would hold a snapshot, and a build that is under way waits for that at its end: PostgreSQL would
 /// break the circle by ending the build, with all its work done. What a killed agent left running keeps its turn until it is through.
-pub async fn take_turn(session: &Session, schema: &str, collection: &CollectionName) -> Result<bool, PgError> {
+pub async fn take_turn(session: &Session, schema: &str, table: &str) -> Result<bool, PgError> {
     // Of a table that is gone there is no turn to take.
     let statement = "select coalesce(pg_try_advisory_lock($1, to_regclass($2)::oid::int), false)";
-    let table = ddl::qualified(schema, collection.as_str());
+    let table = ddl::qualified(schema, table);
     Ok(session.query_one("take turns at a table's indexes", statement, &[&TURN_CLASS, &table]).await?.get(0))
 }
 

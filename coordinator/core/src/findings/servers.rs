@@ -87,6 +87,12 @@ fn describe(kind: &IssueKind, corrected: bool) -> Description {
             detail: format!("PostgreSQL exited and is not running again: {log}"),
             action: "remove the cause that the log names; the agent restarts PostgreSQL automatically".to_owned(),
         },
+        IssueKind::SchemaDrift { table, difference, remedy, affects_results } => Description {
+            severity: if *affects_results { Severity::Error } else { Severity::Warning },
+            code: FindingCode::SchemaDrift,
+            detail: format!("table {table} {difference}"),
+            action: if corrected { "find the script or person that changed the table" } else { remedy }.to_owned(),
+        },
     }
 }
 

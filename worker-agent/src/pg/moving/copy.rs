@@ -114,7 +114,8 @@ fn connection(subject: &MoveSubject, password: &Secret, authorities: Option<&Pat
     let source = &subject.source;
     let tls = authorities.map(|file| format!(" sslmode=verify-full sslrootcert={}", value(&file.to_string_lossy())));
     format!(
-        "host={} port={} dbname={} user={} password={} connect_timeout=5 keepalives_idle=10{}",
+        "host={} port={} dbname={} user={} password={} connect_timeout=5 keepalives_idle=10 \
+         options=-crow_security=off{}",
         value(&source.host),
         source.port,
         value(&source.database),

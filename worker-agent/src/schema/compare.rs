@@ -1,0 +1,158 @@
+//! Compares a table's actual definition with its specification. This module does no I/O.
+
+use crate::pg::drift::{ActualIndex, ActualTable, Repair};
+use crate::pg::table_spec::{IndexSpec, TableSpec};
+use atoll_proto::issue::IssueKind;
+
+const AUTOMATIC: &str = "the agent repairs this automatically; if the finding stays, see the agent's log";
+
+/// One difference between a table and its specification.
+#[derive(Debug, Clone)]
+pub(super) struct Drift {
+    pub(super) schema: String,
+    pub(super) table: String,
+    difference: String,
+    pub(super) remedy: Remedy,
+    affects_results: bool,
+}
+
+/// How a difference is removed.
+#[derive(Debug, Clone)]
+pub(super) enum Remedy {
+    /// The drift monitor executes this repair.
+    Repair(Repair),
+    /// Applying the desired state again removes the difference.
+    Reapply,
+    /// A repair could lose data, expose data or undo deliberate work. The text is the next step.
+    Manual(String),
+}
+
+impl Drift {
+    pub(super) fn issue(&self) -> IssueKind {
+        let remedy = match &self.remedy {
+            Remedy::Repair(Repair::PrimaryKey(_)) => format!("delete any duplicate rows; {AUTOMATIC}"),
+            Remedy::Repair(Repair::Grant | Repair::Index(_)) | Remedy::Reapply => AUTOMATIC.to_owned(),
+            Remedy::Manual(step) => step.clone(),
+        };
+        let (table, difference) = (format!("{}.{}", self.schema, self.table), self.difference.clone());
+        IssueKind::SchemaDrift { table, difference, remedy, affects_results: self.affects_results }
+    }
+}
+
+/// Returns the differences of one table. `actual` is `None` if the table does not exist.
+pub(super) fn compare(schema: &str, spec: &TableSpec, actual: Option<&ActualTable>) -> Vec<Drift> {
+    let mut comparison = Comparison { schema, spec, found: Vec::new() };
+    match actual {
+        Some(actual) => {
+            comparison.table_properties(actual);
+            comparison.columns(actual);
+            comparison.indexes(actual);
+        }
+        None => comparison.report(
+            "is missing".to_owned(),
+            "rename it back if it was renamed; otherwise restart the agent, which creates it empty, and run `atoll restore`",
+        ),
+    }
+    comparison.found
+}
+
+struct Comparison<'a> {
+    schema: &'a str,
+    spec: &'a TableSpec,
+    found: Vec<Drift>,
+}
+
+impl Comparison<'_> {
+    fn table_properties(&mut self, actual: &ActualTable) {
+        if !actual.accessible {
+            self.push("lacks privileges for `atoll_rw`".to_owned(), Remedy::Repair(Repair::Grant), true);
+        }
+        if actual.logged != self.spec.logged {
+            let difference =
+                if actual.logged { "is logged" } else { "is unlogged, so a crash or failover would empty it" };
+            self.push(difference.to_owned(), Remedy::Reapply, self.spec.logged);
+        }
+        if actual.row_security {
+            self.report(
+                "has row-level security enabled, so Atoll's requests to it fail".to_owned(),
+                "revoke the access that the policies restrict, then run `alter table … disable row level security`",
+            );
+        }
+        if !actual.default_replica_identity {
+            let difference = "has another replica identity, so writes can fail during a move".to_owned();
+            self.report(difference, "run `alter table … replica identity default`");
+        }
+        for object in &actual.foreign_objects {
+            self.report(
+                format!("has the {object}, which Atoll did not create and which can alter its requests"),
+                "remove it",
+            );
+        }
+    }
+
+    fn columns(&mut self, actual: &ActualTable) {
+        for column in &self.spec.columns {
+            let (name, step) = (column.name, format!("restore the column `{}`", column.sql()));
+            match actual.columns.get(name) {
+                None => self.report(format!("lacks the column `{name}`"), &step),
+                Some(found) if found.definition != column.definition => {
+                    self.report(format!("has the column `{name}` as `{}`", found.definition), &step);
+                }
+                Some(found) if column.default.is_some() && !found.has_default => {
+                    self.report(format!("lacks the default of the column `{name}`"), &step);
+                }
+                Some(_) => {}
+            }
+        }
+        for (name, found) in &actual.columns {
+            if self.spec.columns.iter().all(|column| column.name != name) {
+                let blocks_inserts = found.definition.ends_with(" not null") && !found.has_default;
+                let difference = format!("has the extra column `{name}`, which backups omit and which blocks moves");
+                self.push(difference, Remedy::Manual("remove the column".to_owned()), blocks_inserts);
+            }
+        }
+    }
+
+    fn indexes(&mut self, actual: &ActualTable) {
+        let key = &self.spec.primary_key;
+        match actual.indexes.values().find(|index| index.primary) {
+            Some(found) if is_equivalent(key, found) => {}
+            Some(found) => self.report(
+                format!("has the primary key {}", found.definition),
+                "remove it; the agent then adds the right one",
+            ),
+            None => {
+                self.push("lacks its primary key".to_owned(), Remedy::Repair(Repair::PrimaryKey(key.clone())), true)
+            }
+        }
+        for spec in &self.spec.indexes {
+            if !actual.indexes.get(&spec.name).is_some_and(|found| is_equivalent(spec, found)) {
+                self.push(
+                    format!("lacks the index `{}`", spec.name),
+                    Remedy::Repair(Repair::Index(spec.clone())),
+                    false,
+                );
+            }
+        }
+        // `REINDEX CONCURRENTLY` temporarily duplicates the primary key's index.
+        for (name, found) in &actual.indexes {
+            if found.unique && !found.primary && found.definition != key.definition {
+                self.report(format!("has the unique index `{name}`, which can reject Atoll's writes"), "remove it");
+            }
+        }
+    }
+
+    /// Records a difference that affects results and that the operator must remove.
+    fn report(&mut self, difference: String, next_step: &str) {
+        self.push(difference, Remedy::Manual(next_step.to_owned()), true);
+    }
+
+    fn push(&mut self, difference: String, remedy: Remedy, affects_results: bool) {
+        let (schema, table) = (self.schema.to_owned(), self.spec.name.clone());
+        self.found.push(Drift { schema, table, difference, remedy, affects_results });
+    }
+}
+
+fn is_equivalent(spec: &IndexSpec, actual: &ActualIndex) -> bool {
+    actual.valid && actual.definition == spec.definition && actual.partial == spec.predicate.is_some()
+}

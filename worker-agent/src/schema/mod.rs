@@ -1,0 +1,6 @@
+//! Detects manual changes to Atoll's tables, repairs the safe ones, and reports the rest.
+
+mod compare;
+mod monitor;
+
+pub use monitor::DriftMonitor;
