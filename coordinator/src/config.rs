@@ -75,6 +75,9 @@ pub struct Config {
     /// How groups with standbys are looked after.
     #[serde(default)]
     pub failover: Failover,
+    /// Shard moves.
+    #[serde(default)]
+    pub moves: Moves,
 }
 
 /// Where a coordinator listens.
@@ -185,6 +188,14 @@ pub struct Failover {
     pub stamp_seconds: u64,
 }
 
+/// Settings of shard moves.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct Moves {
+    /// Delay before a failed step of a move is retried, in milliseconds. A move fails after 60 consecutive failures.
+    pub retry_delay_ms: u64,
+}
+
 /// How much an import does at once.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -214,6 +225,12 @@ impl Default for Limits {
 impl Default for Failover {
     fn default() -> Self {
         Self { stamp_seconds: 60 }
+    }
+}
+
+impl Default for Moves {
+    fn default() -> Self {
+        Self { retry_delay_ms: 500 }
     }
 }
 
@@ -263,7 +280,7 @@ impl Config {
     }
 
     fn check(&self) -> Result<(), ConfigError> {
-        let Self { server, cluster, postgres, tls, limits, import, search, cache, failover } = self;
+        let Self { server, cluster, postgres, tls, limits, import, search, cache, failover, moves } = self;
         let wrong = |key, detail: &str| Err(ConfigError::Value { key, detail: detail.to_owned() });
         for (key, listen, encrypted, how) in [
             ("server.listen", server.listen, server.tls.is_some(), "server.tls"),
@@ -346,6 +363,7 @@ impl Config {
             ("search.calibration.queries_per_minute", search.calibration.queries_per_minute as usize),
             ("cache.ttl_seconds", cache.ttl_seconds as usize),
             ("failover.stamp_seconds", failover.stamp_seconds as usize),
+            ("moves.retry_delay_ms", moves.retry_delay_ms as usize),
         ];
         // More places than a semaphore takes would be a panic.
         match at_least_one.into_iter().find(|(_, value)| *value == 0 || *value as u64 > 1 << 48) {

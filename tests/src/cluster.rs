@@ -93,6 +93,12 @@ impl ClusterOptions {
         self.environment("ATOLL__CACHE__MAX_BYTES", "0")
     }
 
+    /// Shortens the agents' periodic checks and the retry delay of moves. This costs CPU, so it is
+    /// for tests that wait for these intervals.
+    pub fn short_intervals(self) -> Self {
+        self.environment("ATOLL_AGENT__STATS__INTERVAL_SECONDS", "1").environment("ATOLL__MOVES__RETRY_DELAY_MS", "100")
+    }
+
     /// With this in the environment of all processes.
     pub fn environment(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.environment.push((name, value.into()));

@@ -78,7 +78,8 @@ pub struct Config {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StatsSection {
-    /// Seconds between two counts of rows and bytes, and between two readings of what PostgreSQL counts.
+    /// Seconds between two counts of rows and bytes, and between two readings of what PostgreSQL counts. A value below 5 also
+    /// shortens the agent's other periodic checks, its registration interval and its longest restart delay.
     #[serde(default = "default_interval")]
     pub interval_seconds: u64,
 }
@@ -249,6 +250,11 @@ impl Config {
     /// Time between two counts of rows and bytes.
     pub fn stats_interval(&self) -> Duration {
         Duration::from_secs(self.stats.interval_seconds)
+    }
+
+    /// Returns the interval between registrations, eligibility checks and repeated restarts.
+    pub fn poll_interval(&self) -> Duration {
+        self.stats_interval().min(Duration::from_secs(5))
     }
 
     /// Builds of graphs that may work at the same time on a machine with so many cores.

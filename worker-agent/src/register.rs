@@ -14,8 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Between registrations.
-const EVERY: Duration = Duration::from_secs(5);
 /// Until the first success, and after each coordinator failed once.
 const FIRST_EVERY: Duration = Duration::from_secs(1);
 /// Before the next coordinator is tried.
@@ -83,7 +81,7 @@ impl Registration {
             Ok(registered) => {
                 self.failures = 0;
                 self.registered(&url, registered);
-                EVERY
+                self.worker.config.poll_interval()
             }
             Err(error) => {
                 self.next = (self.next + 1) % urls.len();
@@ -188,8 +186,8 @@ impl Registration {
         }
         match error {
             _ if !is_round_over => NEXT_COORDINATOR_AFTER,
-            CallError::OtherCluster { .. } => EVERY,
-            CallError::Refused(problem) if !problem.retryable => EVERY,
+            CallError::OtherCluster { .. } => self.worker.config.poll_interval(),
+            CallError::Refused(problem) if !problem.retryable => self.worker.config.poll_interval(),
             CallError::Refused(_) | CallError::Unreachable { .. } | CallError::Garbled { .. } => FIRST_EVERY,
         }
     }

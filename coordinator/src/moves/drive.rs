@@ -41,6 +41,8 @@ struct Driver {
     node: CatalogNode,
     agents: AgentClient,
     id: MoveId,
+    /// The delay before a failed step is retried.
+    retry_delay: Duration,
     seen: Observed,
     /// The phase that `seen` is about, and when it was first seen.
     phase: Option<(CatalogVersion, Instant)>,
@@ -50,12 +52,13 @@ struct Driver {
 }
 
 /// Goes on until nothing is left to do, or there are no more views.
-pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: MoveId) {
+pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: MoveId, retry_delay: Duration) {
     let mut views = node.watch();
     let mut driver = Driver {
         node,
         agents,
         id,
+        retry_delay,
         seen: Observed::default(),
         phase: None,
         write_pause: WritePause::default(),
@@ -199,7 +202,7 @@ impl Driver {
         }
         self.seen.failed(work, reason, took_ms);
         if job.phase != MovePhase::Fencing {
-            sleep(AGAIN_AFTER).await;
+            sleep(self.retry_delay).await;
         }
     }
 

@@ -21,7 +21,7 @@ async fn measures_and_leaves_no_traces() {
     let options = ClusterOptions { shards: 4, ..ClusterOptions::new("benchmarks").workers(2) };
     // What walks graphs besides would be counted with the benchmark's own walks.
     let options = options.environment("ATOLL__SEARCH__CALIBRATION__ENABLED", "false");
-    let cluster = Cluster::start(options.environment("ATOLL_AGENT__STATS__INTERVAL_SECONDS", "1")).await;
+    let cluster = Cluster::start(options.short_intervals()).await;
     let client = cluster.client();
     let atoll = CommandLine::new(client.base());
 

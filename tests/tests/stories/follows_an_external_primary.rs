@@ -36,7 +36,7 @@ const EXPECTED: [&str; 13] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_external_worker_follows_its_primary() {
-    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("follows_external") };
+    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("follows_external").short_intervals() };
     let mut cluster = Cluster::start(options.coordinators(2).workers(1).uncached()).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);

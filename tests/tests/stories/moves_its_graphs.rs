@@ -21,7 +21,7 @@ const CUT_OFF: &str =
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_its_graphs() {
     let options = ClusterOptions { shards: 2, ..ClusterOptions::new("moves_its_graphs").workers(2).uncached() };
-    let cluster = Cluster::start(options.environment("ATOLL_AGENT__STATS__INTERVAL_SECONDS", "1")).await;
+    let cluster = Cluster::start(options.short_intervals()).await;
     let (client, command_line) = (cluster.client(), CommandLine::new(cluster.client().base()));
     client.put("/v1/collections/c", &json!({"dimensions": 384, "index": {"scope": "both"}})).await.expect(201);
     let large = |entry| Sample { namespace: "large".to_owned(), ..entry };

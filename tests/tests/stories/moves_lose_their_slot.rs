@@ -11,7 +11,7 @@ use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_lose_their_slot() {
-    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("moves_lose_their_slot") };
+    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("moves_lose_their_slot").short_intervals() };
     let cluster = Cluster::start(options.coordinators(1).workers(2)).await;
     let (client, mut written) = (cluster.client(), BTreeSet::new());
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);

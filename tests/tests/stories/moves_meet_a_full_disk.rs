@@ -22,7 +22,7 @@ async fn moves_meet_a_full_disk() {
     let Some(disk) = SmallDisk::mount(DISK_MEGABYTES) else {
         return not_tried("no right to mount a disk");
     };
-    let options = ClusterOptions::new("moves_meet_a_full_disk").workers(2).uncached();
+    let options = ClusterOptions::new("moves_meet_a_full_disk").short_intervals().workers(2).uncached();
     let mut cluster = Cluster::start(options).await;
     let client = cluster.client();
     client.wait_until_active("memory_entries").await;

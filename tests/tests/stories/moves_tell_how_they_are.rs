@@ -14,7 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_tell_how_they_are() {
-    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("moves_tell_how_they_are") };
+    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("moves_tell_how_they_are").short_intervals() };
     let cluster = Cluster::start(options.coordinators(1).workers(2)).await;
     let (client, mut written) = (cluster.client(), BTreeSet::new());
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);

@@ -18,7 +18,7 @@ const KEPT: usize = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plans_say_what_to_move_and_why() {
-    let mut cluster = Cluster::start(ClusterOptions::new("plans_rebalances")).await;
+    let mut cluster = Cluster::start(ClusterOptions::new("plans_rebalances").short_intervals()).await;
     let client = cluster.client();
     let atoll = CommandLine::new(client.base());
     fourth_worker::fill(&client).await;

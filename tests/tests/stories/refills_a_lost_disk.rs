@@ -53,7 +53,8 @@ async fn refills_a_lost_disk() {
 /// Of two nobody can leave the in-sync set, so it is copied while it is a voter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_standby_is_copied_anew_when_its_data_is_damaged() {
-    let mut cluster = Cluster::start(ClusterOptions::new("refills_a_damaged_disk").workers(2).replicas(2)).await;
+    let mut cluster =
+        Cluster::start(ClusterOptions::new("refills_a_damaged_disk").short_intervals().workers(2).replicas(2)).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
     whole_of(&client, 2).await;

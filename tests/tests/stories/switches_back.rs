@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn switches_back() {
     let options = ClusterOptions { shards: 1, ..ClusterOptions::new("switches_back") };
-    let options = options.environment("ATOLL_AGENT__STATS__INTERVAL_SECONDS", "1");
+    let options = options.short_intervals();
     let cluster = Cluster::start(options.workers(2).replicas(2)).await;
     let (client, atoll) = (cluster.client(), CommandLine::new(cluster.client().base()));
     client.put("/v1/collections/c", &json!({"dimensions": 8})).await.expect(201);

@@ -36,7 +36,8 @@ async fn a_coordinator_with_another_password_says_so() {
 /// It receives all the same, so nothing else shows that it would lock coordinators out when it takes over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_with_another_password_says_so() {
-    let cluster = Cluster::start(ClusterOptions::new("standby_password").workers(2).replicas(2)).await;
+    let cluster =
+        Cluster::start(ClusterOptions::new("standby_password").short_intervals().workers(2).replicas(2)).await;
     let client = cluster.client();
     whole_of(&client, 2).await;
     let file = cluster.folder().join("secrets/postgres.password");
@@ -55,7 +56,8 @@ async fn a_standby_with_another_password_says_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_whose_slots_have_no_bound_says_so() {
-    let cluster = Cluster::start(ClusterOptions::new("slots_unbounded").coordinators(1).workers(1)).await;
+    let cluster =
+        Cluster::start(ClusterOptions::new("slots_unbounded").short_intervals().coordinators(1).workers(1)).await;
     let (client, dsn) = (cluster.client(), cluster.layout().workers[0].owner_dsn());
     for (bound, is_told) in [("-1", true), ("1GB", false)] {
         sql::rows(&dsn, &format!("alter system set max_slot_wal_keep_size = '{bound}'")).await;

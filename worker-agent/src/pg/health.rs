@@ -19,11 +19,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// A server that is starting is asked often, so that it serves soon.
 const DOWN_ASK_EVERY: Duration = Duration::from_millis(200);
-const REFUSED_ASK_EVERY: Duration = Duration::from_secs(5);
 /// While the agent is this young its server may still be starting, and takes no connection yet: nothing to warn of.
 const STARTING: Duration = Duration::from_secs(10);
-/// The server's settings are judged again after this many answers: they can be changed while it runs.
-const JUDGE_AFTER_ANSWERS: u32 = 10;
 
 #[derive(Debug, thiserror::Error)]
 enum NotReady {
@@ -66,7 +63,7 @@ pub async fn watch(worker: Arc<Worker>, mut stop: Stop) {
             NotReady::Refused(refusal) => {
                 log_once(&mut told, &text, || tracing::error!(reason = %refusal, "this server is refused as a worker"));
                 worker.server.set(ServerState::Refused { reason: refusal.to_string() });
-                REFUSED_ASK_EVERY
+                worker.config.poll_interval()
             }
             NotReady::NoPrimary(NoPrimary::Strangers { said }) => {
                 log_once(&mut told, &text, || tracing::error!(reason = said, "no server can be worked with"));
@@ -91,7 +88,7 @@ pub async fn watch(worker: Arc<Worker>, mut stop: Stop) {
             NotReady::Password(_) => {
                 log_once(&mut told, &text, || tracing::error!(error = text, "PostgreSQL cannot be made ready"));
                 worker.server.set(ServerState::Down { reason: text.clone() });
-                REFUSED_ASK_EVERY
+                worker.config.poll_interval()
             }
         };
         tokio::select! {
@@ -173,7 +170,8 @@ async fn ask_always(
     mut several: Option<&mut Endpoints>,
 ) -> Result<std::convert::Infallible, NotReady> {
     loop {
-        for _ in 0..JUDGE_AFTER_ANSWERS {
+        // The server's settings can change while it runs, so they are checked after each interval.
+        for _ in 0..worker.config.poll_interval().as_secs() {
             let asked_at = Instant::now();
             // A server that dies closes the connection, which is seen without asking.
             while !session.is_closed() && asked_at.elapsed() < ASK_EVERY {

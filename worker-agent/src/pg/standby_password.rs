@@ -11,9 +11,6 @@ use atoll_proto::agent::COORDINATOR_ROLE;
 use atoll_proto::chain;
 use atoll_trust::Kept;
 use std::sync::Arc;
-use std::time::Duration;
-
-const TRY_EVERY: Duration = Duration::from_secs(5);
 
 const ANOTHER: &str = "its `postgres_password_file` has another password than its primary gave the roles, and coordinators would be locked \
                        out when it takes over: give all agents the same file, and SIGHUP the primary's. A standby that is behind \
@@ -24,7 +21,7 @@ pub async fn try_always(worker: Arc<Worker>, layout: Layout, mut stop: Stop) {
     let mut was_wrong = false;
     loop {
         let tried = async {
-            tokio::time::sleep(TRY_EVERY).await;
+            tokio::time::sleep(worker.config.poll_interval()).await;
             if layout.standby_signal().exists() { what_is_wrong(&worker).await } else { None }
         };
         let wrong = tokio::select! {

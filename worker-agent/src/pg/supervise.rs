@@ -41,7 +41,7 @@ impl Supervised {
     /// Keeps the server running until `stop` is told, then stops it.
     pub async fn run(self, worker: Arc<Worker>, mut stop: Stop) {
         let status = &worker.status;
-        let mut backoff = Backoff::default();
+        let mut backoff = Backoff::up_to(worker.config.poll_interval());
         let mut running = self.adopt().await;
         if running.is_none() {
             self.end_processes().await;

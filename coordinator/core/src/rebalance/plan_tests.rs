@@ -379,6 +379,12 @@ proptest! {
         }
     }
 
+}
+
+proptest! {
+    // Each case plans hundreds of moves.
+    #![proptest_config(ProptestConfig::with_cases(200))]
+
     /// Where shards are many and small, nothing is in the way.
     #[test]
     fn small_shards_are_evened_out_by_capacity(

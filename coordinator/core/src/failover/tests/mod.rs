@@ -16,7 +16,7 @@ const SEEDS: u64 = 1_500;
 /// Until a broken rule is noticed.
 const BROKEN_SEEDS: u64 = 10_000;
 /// Tried first, to save a minute: histories that showed rules which are seldom needed. Where they no longer do, the search goes on as ever.
-const TELLING_SEEDS: [u64; 5] = [1_259, 1_348, 1_696, 1_775, 3_108];
+const TELLING_SEEDS: [u64; 5] = [1_259, 1_348, 1_775, 3_108, 3_308];
 
 #[test]
 fn whatever_breaks_nothing_acknowledged_is_lost_and_it_heals() {
