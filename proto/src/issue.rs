@@ -5,9 +5,13 @@ use serde::{Deserialize, Serialize};
 /// Path on an agent: `GET` checks the schema now and returns a list of [`ServerIssue`].
 pub const ISSUES_PATH: &str = "/agent/v1/issues";
 
-/// The custom PostgreSQL setting in which the agent repeats the `synchronous_standby_names` that it
-/// configured. A commit counts as replicated only if the two values are equal.
-pub const EXPECTED_STANDBYS_SETTING: &str = "atoll.synchronous_standby_names";
+/// The custom PostgreSQL setting that holds the hexadecimal SHA-256 of the `synchronous_standby_names`
+/// that the agent configured. A search-and-replace in the file cannot change both values alike.
+pub const STANDBYS_CHECKSUM_SETTING: &str = "atoll.standbys_checksum";
+
+/// The SQL expression that computes [`STANDBYS_CHECKSUM_SETTING`] from the effective value.
+pub const STANDBYS_CHECKSUM_SQL: &str =
+    "encode(sha256(convert_to(current_setting('synchronous_standby_names'), 'UTF8')), 'hex')";
 
 /// The custom PostgreSQL setting that the agent sets while it removes an override of
 /// `synchronous_standby_names`. A commit counts as replicated only if the setting is empty or unset.
@@ -42,7 +46,7 @@ pub enum IssueKind {
         /// The value that the server runs with.
         effective: u32,
     },
-    /// A configuration file has an error that makes PostgreSQL ignore every reload.
+    /// A configuration file has an error that makes a reload or the next start fail.
     ConfigFileError {
         /// The file and line.
         source: String,

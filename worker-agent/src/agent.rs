@@ -297,6 +297,7 @@ fn prepare_managed(config: &Config, identity_file: &Path, tls: PostgresTls) -> R
         names: Names::default(),
         session: tokio::sync::Mutex::new(None),
         ended_at: AtomicU64::new(0),
+        written_settings: std::sync::Mutex::default(),
     };
     if is_left_over {
         replica.start_detached()?;

@@ -3,7 +3,7 @@
 
 use super::session::{ReadSettings, Session};
 use super::{ShardError, ShardTable, WorkerPool};
-use atoll_proto::issue::{EXPECTED_STANDBYS_SETTING, RESTORING_STANDBYS_SETTING};
+use atoll_proto::issue::{RESTORING_STANDBYS_SETTING, STANDBYS_CHECKSUM_SETTING, STANDBYS_CHECKSUM_SQL};
 use atoll_proto::{Durability, Lsn};
 use futures::future::{join, join_all};
 use futures::{Stream, TryStreamExt};
@@ -28,7 +28,7 @@ pub(super) struct Transaction {
     commit: Commit,
 }
 
-/// How a transaction commits.
+/// The statements that commit a transaction.
 enum Commit {
     /// `commit`, followed in the same message by this SQL, which may select the LSN.
     Plain(&'static str),
@@ -80,7 +80,7 @@ const WAIT: &str = "select pg_logical_emit_message(true, 'atoll', '') \
 static VERIFY_QUORUM: LazyLock<String> = LazyLock::new(|| {
     format!(
         "select pg_current_wal_flush_lsn(), current_setting('fsync')::bool and current_setting('full_page_writes')::bool \
-         and (current_setting('synchronous_standby_names') = current_setting('{EXPECTED_STANDBYS_SETTING}', true)) is not false \
+         and ({STANDBYS_CHECKSUM_SQL} = current_setting('{STANDBYS_CHECKSUM_SETTING}', true)) is not false \
          and coalesce(current_setting('{RESTORING_STANDBYS_SETTING}', true), '') = ''"
     )
 });

@@ -16,9 +16,8 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const WAITING_COMMITS: &str = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'";
-const STANDBYS_ARE_THE_AGENTS: &str =
-    "select current_setting('synchronous_standby_names') = current_setting('atoll.synchronous_standby_names')
-        and coalesce(current_setting('atoll.restoring_standby_names', true), '') = ''";
+const STANDBYS_ARE_THE_AGENTS: &str = "select current_setting('synchronous_standby_names') like 'ANY 1 (w%'
+    and coalesce(current_setting('atoll.restoring_standby_names', true), '') = ''";
 
 /// A group of three workers with the `quorum` collection `c`.
 struct Group {
@@ -162,14 +161,21 @@ async fn overrides_from_other_sources_are_corrected(group: &Group) {
         findings::wait_for(&group.client, "setting-overridden", &[setting, source, "corrected"]).await;
     }
     wait_for_value(primary, STANDBYS_ARE_THE_AGENTS, "t").await;
+    edit_file(primary, "atoll.replica.conf", |text| text.replace("'ANY 1 (", "'' # ")).await;
+    findings::wait_for(&group.client, "setting-overridden", &["atoll.replica.conf", "corrected"]).await;
+    wait_for_value(primary, STANDBYS_ARE_THE_AGENTS, "t").await;
     wait_for_value(standby, "show max_standby_streaming_delay", "500ms").await;
     wait_for_value(standby, "show work_mem", "9MB").await;
 }
 
 async fn uncorrectable_override_rejects_quorum_writes(group: &Group) {
+    // The agent does not write through a symbolic link.
+    let [link, target] = ["postgresql.conf", "linked.conf"].map(|name| group.primary.data_dir.join(name));
+    std::fs::rename(&link, &target).unwrap();
+    std::os::unix::fs::symlink(&target, &link).unwrap();
     let emptied = |text: &str| format!("{text}synchronous_standby_names = ''\n");
-    let original = edit_file(&group.primary, "atoll.replica.conf", emptied).await;
-    let details = ["`synchronous_standby_names`", "atoll.replica.conf", "quorum writes are unsafe"];
+    edit_file(&group.primary, "postgresql.conf", emptied).await;
+    let details = ["`synchronous_standby_names`", "postgresql.conf", "quorum writes are unsafe"];
     findings::wait_for(&group.client, "setting-overridden", &details).await;
     // Until the coordinator has the agent's next status, only the check after the commit applies.
     poll::until("the coordinator to reject quorum writes", TIMEOUT, async || {
@@ -180,7 +186,7 @@ async fn uncorrectable_override_rejects_quorum_writes(group: &Group) {
     .await;
     group.put("rejected", 2_000).await.expect_problem(503, "not-enough-replicas");
     group.client.get("/v1/collections/c/namespaces/n/entries/rejected").await.expect(404);
-    edit_file(&group.primary, "atoll.replica.conf", |_| original).await;
+    std::fs::rename(&target, &link).unwrap();
     poll::until("quorum writes to succeed again", TIMEOUT, async || {
         let response = group.put("replicated", 2_000).await;
         if response.status < 300 { Ok(()) } else { Err(response.text()) }
@@ -209,6 +215,7 @@ async fn standbys_take_over_from_a_primary_with_higher_limits() {
         findings::wait_for(&client, "setting-raised", &[&standby.name, "`max_connections` = 200"]).await;
     }
     whole(&client).await;
+    findings::wait_for_no_errors(&client).await;
     write(&client, "c", &mut acknowledged).await;
 
     group.crash_primary().await;
@@ -225,6 +232,10 @@ async fn standby_that_cannot_take_over_is_reported_and_not_in_sync() {
     sql::rows(&standby.socket_dsn(), "select pg_wal_replay_pause()").await;
     findings::wait_for(&client, "replay-stopped", &[&standby.name, "pg_wal_replay_pause"]).await;
     sql::rows(&standby.socket_dsn(), "select pg_wal_replay_resume()").await;
+
+    let original = edit_file(&standby, "postgresql.conf", |text| format!("{text}work_mem = 64mb\n")).await;
+    findings::wait_for(&client, "config-file-invalid", &[&standby.name, "`work_mem`"]).await;
+    edit_file(&standby, "postgresql.conf", |_| original).await;
 
     // PostgreSQL now ignores reloads, so the agent could not stop this standby's WAL receiver.
     let original = edit_file(&standby, "postgresql.conf", |text| format!("work_mem = = 4MB\n{text}")).await;

@@ -55,15 +55,17 @@ fn describe(kind: &IssueKind, corrected: bool) -> Description {
             severity: Severity::Info,
             code: FindingCode::SettingRaised,
             detail: format!(
-                "PostgreSQL runs with `{name}` = {effective}, although {configured} is configured, because a standby \
-                 needs at least its primary's value"
+                "PostgreSQL runs with `{name}` = {effective}, although {configured} is configured, because it started \
+                 as a standby of a primary with the higher value"
             ),
             action: format!("run `alter system set {name} = {effective}` on every worker of the group"),
         },
         IssueKind::ConfigFileError { source, error } => Description {
             severity: Severity::Error,
             code: FindingCode::ConfigFileInvalid,
-            detail: format!("PostgreSQL cannot reload its configuration, restart or be promoted: {error} in {source}"),
+            detail: format!(
+                "PostgreSQL's configuration is invalid, so a restart or failover can fail: {error} in {source}"
+            ),
             action: "correct or remove that line".to_owned(),
         },
         IssueKind::ReplayPaused => Description {

@@ -35,6 +35,7 @@ use settings::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
@@ -132,6 +133,8 @@ pub struct Replica {
     pub session: Mutex<Option<Session>>,
     /// The generation that was recorded last and whose older connections were ended.
     pub ended_at: AtomicU64,
+    /// The content that this process last wrote to `atoll.replica.conf`. Writers hold the lock.
+    pub written_settings: std::sync::Mutex<Option<String>>,
 }
 
 impl Replica {
@@ -318,15 +321,37 @@ impl Replica {
     }
 
     fn be_standby(&self, settings: &Settings<'_>) -> Result<(), ReplicaError> {
-        self.write(self.layout.replica_settings(), &settings.text())?;
+        self.write_settings(settings)?;
         self.write(self.layout.standby_signal(), "")
     }
 
     async fn take_up(&self, settings: &Settings<'_>) -> Result<(), ReplicaError> {
-        self.write(self.layout.replica_settings(), &settings.text())?;
+        self.write_settings(settings)?;
         self.reload();
         tokio::time::sleep(TAKEN_UP_AFTER).await;
         Ok(())
+    }
+
+    fn write_settings(&self, settings: &Settings<'_>) -> Result<(), ReplicaError> {
+        let mut written = self.written_settings.lock().unwrap_or_else(PoisonError::into_inner);
+        // After a failed write the file may have either content, and neither may be restored.
+        *written = None;
+        let text = settings.text();
+        self.write(self.layout.replica_settings(), &text)?;
+        *written = Some(text);
+        Ok(())
+    }
+
+    /// Undoes a manual edit of `atoll.replica.conf`. Returns true if there was one.
+    pub(super) fn restore_settings(&self) -> Result<bool, ReplicaError> {
+        let written = self.written_settings.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = self.layout.replica_settings();
+        match &*written {
+            Some(text) if std::fs::read(&path).ok().as_deref() != Some(text.as_bytes()) => {
+                self.write(path, text).map(|()| true)
+            }
+            Some(_) | None => Ok(false),
+        }
     }
 
     /// Has the server read its files again, if it runs.

@@ -7,7 +7,8 @@ use crate::secret::Secret;
 use atoll_proto::WorkerId;
 use atoll_proto::agent::PostgresAddress;
 use atoll_proto::group::{Disk, Incarnation};
-use atoll_proto::issue::EXPECTED_STANDBYS_SETTING;
+use atoll_proto::issue::STANDBYS_CHECKSUM_SETTING;
+use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
@@ -57,6 +58,7 @@ impl Settings<'_> {
             }
             Self::Closed | Self::Following { .. } => (String::new(), NOBODY.to_owned()),
         };
+        let checksum: String = Sha256::digest(&waits_for).iter().map(|byte| format!("{byte:02x}")).collect();
         let waits_for = quoted(&waits_for);
         let read_only = matches!(self, Self::Retiring { .. });
         // A primary's is that of the workers which copy shards to it: they only look once a second, and sources may be busy for long.
@@ -72,7 +74,7 @@ impl Settings<'_> {
              primary_conninfo = {connection}\n\
              atoll.follows = '{follows}'\n\
              synchronous_standby_names = {waits_for}\n\
-             {EXPECTED_STANDBYS_SETTING} = {waits_for}\n\
+             {STANDBYS_CHECKSUM_SETTING} = '{checksum}'\n\
              atoll.listed = '{listed}'\n\
              default_transaction_read_only = {read_only}\n\
              hot_standby_feedback = on\n\

@@ -3,7 +3,7 @@
 use super::required::Required;
 use crate::pg::connect::PgError;
 use crate::pg::session::Session;
-use atoll_proto::issue::{EXPECTED_STANDBYS_SETTING, IssueKind};
+use atoll_proto::issue::{IssueKind, STANDBYS_CHECKSUM_SETTING, STANDBYS_CHECKSUM_SQL};
 
 /// A required setting whose effective value is not the agent's.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,18 +36,25 @@ pub(super) async fn load_time(session: &Session) -> Result<String, PgError> {
 
 pub(super) async fn overrides(session: &Session, required: &[Required]) -> Result<Vec<Override>, PgError> {
     let (names, values): (Vec<&str>, Vec<Option<&str>>) = required.iter().map(|one| (one.name, one.value)).unzip();
-    let statement = include_str!("overrides.sql");
-    let rows = session.query("list its settings", statement, &[&names, &values, &EXPECTED_STANDBYS_SETTING]).await?;
+    let statement = include_str!("overrides.sql").replace("STANDBYS_CHECKSUM", STANDBYS_CHECKSUM_SQL);
+    let rows = session.query("list its settings", &statement, &[&names, &values, &STANDBYS_CHECKSUM_SETTING]).await?;
     Ok(rows.iter().map(|row| Override { name: row.get(0), source: row.get(1), reset_statement: row.get(2) }).collect())
 }
 
-/// Returns the errors that make PostgreSQL ignore a whole reload. A value that needs a restart, or
-/// that is out of range, affects only its own setting.
+/// Returns the errors that make a reload or the next start fail.
 pub(super) async fn file_errors(session: &Session) -> Result<Vec<IssueKind>, PgError> {
-    let statement = "select concat_ws(', line ', coalesce(sourcefile, 'postgresql.conf'), sourceline), error from pg_file_settings
-                      where error <> 'setting could not be applied' and error not like '%without restarting the server'";
-    let rows = session.query("check its configuration files", statement, &[]).await?;
-    Ok(rows.iter().map(|row| IssueKind::ConfigFileError { source: row.get(0), error: row.get(1) }).collect())
+    let what = "check its configuration files";
+    let statement = "select concat_ws(', line ', coalesce(sourcefile, 'postgresql.conf'), sourceline),
+                            error || coalesce(' (`' || name || '`)', ''), coalesce(name, '')
+                       from pg_file_settings where error not like '%without restarting the server'";
+    let mut errors = session.query(what, statement, &[]).await?;
+    if !errors.is_empty() {
+        // A valid value that needs a restart has the same error. The first query sets its flag.
+        let pending = session.query(what, "select lower(name) from pg_settings where pending_restart", &[]).await?;
+        errors
+            .retain(|error| pending.iter().all(|row| row.get::<_, &str>(0) != error.get::<_, &str>(2).to_lowercase()));
+    }
+    Ok(errors.iter().map(|row| IssueKind::ConfigFileError { source: row.get(0), error: row.get(1) }).collect())
 }
 
 /// Returns `None` on a primary.

@@ -52,12 +52,21 @@ impl Enforcer {
         let source = path.display().to_string();
         let removed = names.into_iter().map(|name| IssueKind::SettingOverride { name, source: source.clone() });
 
-        let main = self.layout.data_dir().join("postgresql.conf");
-        if self.layout.replica_settings().exists() && !agent_settings_are_last(&read(&main).map_err(init::at(&main))?) {
-            init::append_line(&main, INCLUDE_REPLICA_CONF).map_err(init::at(&main))?;
-            changed = true;
+        match self.include_agent_settings_last() {
+            Ok(appended) => changed |= appended,
+            // An override that this leaves in effect is reported as uncorrected.
+            Err(error) => tracing::debug!(%error, "failed to correct postgresql.conf"),
         }
         Ok(Corrections { removed: removed.collect(), changed })
+    }
+
+    /// Returns true if `postgresql.conf` had to change.
+    fn include_agent_settings_last(&self) -> io::Result<bool> {
+        let path = self.layout.data_dir().join("postgresql.conf");
+        if !self.layout.replica_settings().exists() || agent_settings_are_last(&read(&path)?) {
+            return Ok(false);
+        }
+        init::append_line(&path, INCLUDE_REPLICA_CONF).map(|()| true)
     }
 }
 

@@ -110,10 +110,14 @@ impl Monitor<'_> {
     }
 
     fn correct_files(&self, overrides: &[Override]) {
-        let standbys_overridden = overrides.iter().any(|one| one.name == "synchronous_standby_names");
+        let restored = self.replica.restore_settings().unwrap_or_else(|error| {
+            tracing::debug!(error = chain(&error), "failed to restore atoll.replica.conf");
+            false
+        });
+        let standbys_overridden = restored || overrides.iter().any(|one| one.name == "synchronous_standby_names");
         match self.enforcer.correct_files(&self.enforcer.required(), Reload::Running { standbys_overridden }) {
             Ok(corrections) => {
-                if corrections.changed || !overrides.is_empty() {
+                if restored || corrections.changed || !overrides.is_empty() {
                     self.replica.reload();
                 }
                 // An effective override counts as corrected only when the next check confirms it.

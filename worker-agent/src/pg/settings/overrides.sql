@@ -1,6 +1,6 @@
 -- Lists the overrides of required settings. $1 has the names and $2 the values. A null value means
--- that the setting must come from atoll.replica.conf. $3 is the setting that repeats the agent's
--- synchronous_standby_names.
+-- that the setting must come from atoll.replica.conf. $3 is the setting that holds the checksum
+-- of the agent's synchronous_standby_names.
 select name,
        coalesce(s.sourcefile, 'the ' || s.source) as source,
        null as reset_statement
@@ -11,7 +11,7 @@ select name,
    and case when required.value is not null then s.setting <> required.value
             -- The server has just joined its group and has not loaded atoll.replica.conf yet.
             when current_setting($3, true) is null then false
-            when name = 'synchronous_standby_names' and s.setting <> current_setting($3) then true
+            when name = 'synchronous_standby_names' and STANDBYS_CHECKSUM <> current_setting($3) then true
             else coalesce(s.sourcefile, '') not like '%/atoll.replica.conf' end
 union all
 select name, scope, format('%s reset %I', scope, name)
