@@ -83,7 +83,7 @@ pub enum FindingCode {
     SchemaDrift,
     /// A worker holds rows of a shard where the catalog does not look for them.
     RowsUnplaced,
-    /// A worker did not have a shard that had moved to it, and serves an empty one in its place.
+    /// A worker lost a shard's schema or one of its tables, and serves empty tables instead.
     ShardEmptied,
     /// A worker's pgvector is not known to be safe.
     PgvectorOld,

@@ -5,13 +5,21 @@
 
 use cluster_tests::findings::{self, CORRECTION_LOGGED};
 use cluster_tests::{Client, Cluster, ClusterOptions, CommandLine, poll, sql};
+use http::Method;
 use serde_json::json;
 use std::time::Duration;
 
 const TABLE: &str = "s0000_g1.notes";
 const NAMESPACE: &str = "/v1/collections/notes/namespaces/ada";
 const ENTRY: &str = "/v1/collections/notes/namespaces/ada/entries/a";
-const EXPECTED_LOGS: [&str; 3] = [CORRECTION_LOGGED, "denied access to a table", "failed to repair schema drift"];
+const EXPECTED_LOGS: [&str; 6] = [
+    CORRECTION_LOGGED,
+    "denied access to a table",
+    "recreated empty",
+    "desired state not applied",
+    "could not apply the desired state",
+    r#""code":"shard-unavailable""#,
+];
 
 /// Starts one worker with one entry. Returns the superuser's DSN as well.
 async fn start(name: &'static str) -> (Cluster, Client, String) {
@@ -106,7 +114,7 @@ async fn other_drift_is_reported(client: &Client, dsn: &str) {
          alter table {TABLE} add column owner text, add constraint short check (length(value) < 9), replica identity nothing,
                              alter column value type varchar(8), alter column tags drop default;
          alter table {TABLE} rename column expires_at to expiry;
-         alter table s0000_g1.memory_entries rename to saved"
+         drop table s0000_g1.memory_entries"
     );
     sql::rows(dsn, &changes).await;
     for difference in [
@@ -124,4 +132,17 @@ async fn other_drift_is_reported(client: &Client, dsn: &str) {
         findings::wait_for(client, "schema-drift", &[TABLE, difference]).await;
     }
     findings::wait_for(client, "schema-drift", &["s0000_g1.memory_entries is missing"]).await;
+
+    // The next catalog change recreates the table, and the loss stays visible.
+    client.put("/v1/collections/other", &json!({"dimensions": 3})).await.expect(201);
+    findings::wait_for(client, "shard-emptied", &["s0000_g1"]).await;
+
+    // A changed comment blocks catalog changes, but not the drift check.
+    sql::rows(dsn, "comment on table s0000_g1.other is 'owned by the search team'").await;
+    findings::wait_for(client, "schema-drift", &["s0000_g1.other lacks the comment"]).await;
+    let blocked = client.request(Method::PUT, "/v1/collections/blocked").header("x-timeout-ms", "500");
+    blocked.json(&json!({"dimensions": 3})).send().await.expect(503);
+    findings::wait_for(client, "worker-refuses", &[]).await;
+    sql::rows(dsn, "alter table s0000_g1.memory_entries enable row level security").await;
+    findings::wait_for(client, "schema-drift", &["memory_entries has row-level security"]).await;
 }

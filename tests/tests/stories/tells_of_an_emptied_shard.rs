@@ -32,5 +32,5 @@ async fn until_an_operator_has_seen_to_it() {
     until_told(true).await;
     sql::rows(&target.owner_dsn(), &ending).await;
     until_told(false).await;
-    cluster.finish(&["was made anew, empty", "does not exist"]).await;
+    cluster.finish(&["recreated empty", "does not exist"]).await;
 }

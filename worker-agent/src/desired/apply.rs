@@ -171,11 +171,13 @@ impl Applier {
         tokio::time::timeout(STILL_WITHIN, holding).await.ok()
     }
 
-    /// Returns the desired state if the server matches it. Returns `None` while a state is pending.
-    pub async fn converged(&self) -> Option<Arc<DesiredState>> {
+    /// Returns the last desired state that was applied or attempted, and whether the server matched
+    /// it. Returns `None` while a state is being applied.
+    pub async fn last_attempt(&self) -> Option<(Arc<DesiredState>, bool)> {
         let progress = tokio::time::timeout(STILL_WITHIN, self.progress.lock()).await.ok()?;
-        let finished = progress.finished?.catalog_version;
-        self.current.borrow().clone().filter(|desired| desired.catalog_version == finished)
+        let desired = self.current.borrow().clone()?;
+        let converged = progress.finished.is_some_and(|finished| finished.catalog_version == desired.catalog_version);
+        Some((desired, converged))
     }
 
     /// Makes the next registration apply the desired state again, even if its version is unchanged.
@@ -264,7 +266,9 @@ impl Applier {
             return Err(ApplyError::Stale { given: desired.catalog_version, begun: asked });
         }
         let session = progress.spare.take(&self.worker, STATEMENT_LIMIT).await?;
+        let mut completed = None;
         if let Some(row) = applied::read(&session).await? {
+            completed = row.applied.filter(|applied| *applied == row.begun);
             if row.cluster_id != desired.cluster_id {
                 return Err(ApplyError::NotOurs {
                     ours: format!("cluster {}", row.cluster_id),
@@ -287,7 +291,7 @@ impl Applier {
         self.adopt(&session).await?;
         moving::copy::disown(&session, &desired.shard_schemas()).await?;
         moving::names::reclaim(&session, desired).await?;
-        let shaped = self.shape(&session, desired, progress).await;
+        let shaped = self.shape(&session, desired, completed, progress).await;
         // A step that fails again and again must not hold up what goes on beside this. The same state again is no news there.
         if shaped.is_ok() || self.current.borrow().as_deref() != Some(desired) {
             self.current.send_replace(Some(Arc::new(desired.clone())));
@@ -303,10 +307,12 @@ impl Applier {
     }
 
     /// Makes, changes and drops what can be. Tells how many schemas lacked something, or why one still does.
+    /// `completed` is the previous catalog version, if it was applied in full.
     async fn shape(
         &self,
         session: &Session,
         desired: &DesiredState,
+        completed: Option<CatalogVersion>,
         Progress { failed_rewrite, unconfirmed, .. }: &mut Progress,
     ) -> Result<usize, ApplyError> {
         shape::end_orphans(session).await?;
@@ -317,6 +323,9 @@ impl Applier {
         let retired = moving::retired(session).await?;
         wanted.shards.retain(|shard| !retired.contains(&shard_schema(shard.shard, shard.generation)));
         let mut plan = plan(&wanted, &existing);
+        if let Some(completed) = completed {
+            plan.mark_lost_tables(&wanted, &existing, completed);
+        }
         let begun = Instant::now();
         if let Some(failed) = failed_rewrite.as_ref().filter(|failed| begun < failed.again_from) {
             plan.put_off_rewrites(&failed.error);

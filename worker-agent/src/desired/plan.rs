@@ -4,7 +4,7 @@
 use crate::pg::ddl::{comment, is_logged};
 use crate::pg::existing::{Existing, ExistingTable};
 use atoll_proto::agent::{DesiredCollection, DesiredState, IDEMPOTENCY_TABLE, REFERENCE_SCHEMA, shard_schema};
-use atoll_proto::{CollectionId, CollectionName, Distribution, Generation};
+use atoll_proto::{CatalogVersion, CollectionId, CollectionName, Distribution, Generation};
 use std::collections::BTreeMap;
 
 /// What a server lacks, and what is in the way.
@@ -27,6 +27,25 @@ impl Plan {
     pub fn makes_durable(&self) -> bool {
         let mut steps = self.schemas.iter().flat_map(|schema| &schema.steps);
         steps.any(|step| matches!(step, Step::SetDurability { logged: true, .. }))
+    }
+
+    /// Marks each shard that gets an empty table in place of one that was dropped manually, so that
+    /// the loss remains a finding. `completed` is the last catalog version that was applied in full.
+    pub fn mark_lost_tables(&mut self, desired: &DesiredState, existing: &Existing, completed: CatalogVersion) {
+        // The initial placement creates all of a group's shards together.
+        if !desired.shard_schemas().iter().any(|schema| existing.schemas.contains_key(schema)) {
+            return;
+        }
+        for SchemaPlan { schema, steps } in &mut self.schemas {
+            // A collection's ID is the catalog version that created it.
+            let is_lost = |step: &Step| matches!(step, Step::CreateTable(collection) if collection.id.0 <= completed.0);
+            if let Some(first) = steps.iter().position(is_lost)
+                && schema != REFERENCE_SCHEMA
+                && !steps.contains(&Step::MarkEmptied)
+            {
+                steps.insert(first, Step::MarkEmptied);
+            }
+        }
     }
 
     /// Leaves such tables alone, because of what failed before.
@@ -57,7 +76,7 @@ pub struct SchemaPlan {
 pub enum Step {
     /// The schema, or its table of remembered outcomes, is missing.
     CreateSchema,
-    /// That schema should have been here, with its shard's rows. This comes right after it, so that both are one transaction.
+    /// The schema or one of its tables is lost, and is recreated empty in the same transaction.
     MarkEmptied,
     /// A collection has no table here.
     CreateTable(DesiredCollection),

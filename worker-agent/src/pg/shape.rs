@@ -37,10 +37,7 @@ pub async fn carry_out(session: &Session, plan: &SchemaPlan) -> Result<(), PgErr
         let who = send_away(&steps[0]).unwrap_or(SendAway::Nobody);
         match patience::run(session, &what, &statements, &table, who).await {
             Ok(()) if steps.contains(&Step::MarkEmptied) => {
-                tracing::error!(
-                    schema = plan.schema,
-                    "a shard that had moved here is missing, and was made anew, empty"
-                );
+                tracing::error!(schema = plan.schema, "a shard's tables were missing and were recreated empty");
             }
             Ok(()) => {}
             Err(error) if error.is_lost() => return Err(error),

@@ -2,7 +2,7 @@
 //!
 //! Vector indexes are not included, because they come and go with a table's size.
 
-use crate::pg::ddl::{index_name, is_logged, type_name};
+use crate::pg::ddl::{comment, index_name, is_logged, type_name};
 use atoll_proto::agent::{DesiredCollection, IDEMPOTENCY_TABLE};
 
 /// A table's definition.
@@ -10,6 +10,8 @@ use atoll_proto::agent::{DesiredCollection, IDEMPOTENCY_TABLE};
 pub struct TableSpec {
     /// The unqualified name.
     pub name: String,
+    /// The comment that ties the table to its collection. `None` if any comment is allowed.
+    pub comment: Option<String>,
     /// False for an `UNLOGGED` table.
     pub logged: bool,
     /// The columns, in order.
@@ -44,7 +46,7 @@ pub struct IndexSpec {
 
 impl TableSpec {
     /// Returns the table that stores a collection's entries.
-    pub fn of_collection(DesiredCollection { name, settings, .. }: &DesiredCollection) -> Self {
+    pub fn of_collection(DesiredCollection { id, name, settings }: &DesiredCollection) -> Self {
         let embedding = settings.dimensions.map(|dimensions| {
             column("embedding", &format!("{}({dimensions}) not null", type_name(settings.vector_type)))
         });
@@ -65,6 +67,7 @@ impl TableSpec {
         let index = |purpose, definition| index(name.as_str(), purpose, definition);
         Self {
             name: name.to_string(),
+            comment: Some(comment(*id)),
             logged: is_logged(settings.durability),
             columns,
             primary_key: index("pkey", "(namespace, key)"),
@@ -82,6 +85,7 @@ impl TableSpec {
     pub fn idempotency() -> Self {
         Self {
             name: IDEMPOTENCY_TABLE.to_owned(),
+            comment: None,
             logged: true,
             columns: vec![
                 column("key", "text collate \"C\" not null"),

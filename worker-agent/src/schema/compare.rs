@@ -16,7 +16,7 @@ pub(super) struct Drift {
     affects_results: bool,
 }
 
-/// How a difference is removed.
+/// The action that removes a difference.
 #[derive(Debug, Clone)]
 pub(super) enum Remedy {
     /// The drift monitor executes this repair.
@@ -42,15 +42,20 @@ impl Drift {
 /// Returns the differences of one table. `actual` is `None` if the table does not exist.
 pub(super) fn compare(schema: &str, spec: &TableSpec, actual: Option<&ActualTable>) -> Vec<Drift> {
     let mut comparison = Comparison { schema, spec, found: Vec::new() };
-    match actual {
-        Some(actual) => {
+    match (actual, &spec.comment) {
+        // The table may belong to another collection, so nothing in it is repaired.
+        (Some(actual), Some(comment)) if actual.comment.as_ref() != Some(comment) => comparison.report(
+            "lacks the comment that identifies its collection, which blocks all collection changes".to_owned(),
+            &format!("if it holds this collection's entries, run `comment on table {schema}.{} is '{comment}'`", spec.name),
+        ),
+        (Some(actual), _) => {
             comparison.table_properties(actual);
             comparison.columns(actual);
             comparison.indexes(actual);
         }
-        None => comparison.report(
+        (None, _) => comparison.report(
             "is missing".to_owned(),
-            "rename it back if it was renamed; otherwise restart the agent, which creates it empty, and run `atoll restore`",
+            "if it was renamed, rename it back; otherwise restart the agent, which recreates it empty, and run `atoll restore`",
         ),
     }
     comparison.found
@@ -65,7 +70,7 @@ struct Comparison<'a> {
 impl Comparison<'_> {
     fn table_properties(&mut self, actual: &ActualTable) {
         if !actual.accessible {
-            self.push("lacks privileges for `atoll_rw`".to_owned(), Remedy::Repair(Repair::Grant), true);
+            self.push("or its schema lacks privileges for `atoll_rw`".to_owned(), Remedy::Repair(Repair::Grant), true);
         }
         if actual.logged != self.spec.logged {
             let difference =
@@ -75,7 +80,7 @@ impl Comparison<'_> {
         if actual.row_security {
             self.report(
                 "has row-level security enabled, so Atoll's requests to it fail".to_owned(),
-                "revoke the access that the policies restrict, then run `alter table … disable row level security`",
+                "run `alter table … disable row level security`; first revoke the privileges of any role that must not see all rows",
             );
         }
         if !actual.default_replica_identity {
@@ -115,6 +120,8 @@ impl Comparison<'_> {
 
     fn indexes(&mut self, actual: &ActualTable) {
         let key = &self.spec.primary_key;
+        // After a column was renamed or dropped, a repair would drop an index and fail to rebuild it.
+        let repairable = self.spec.columns.iter().all(|column| actual.columns.contains_key(column.name));
         match actual.indexes.values().find(|index| index.primary) {
             Some(found) if is_equivalent(key, found) => {}
             Some(found) => self.report(
@@ -126,7 +133,7 @@ impl Comparison<'_> {
             }
         }
         for spec in &self.spec.indexes {
-            if !actual.indexes.get(&spec.name).is_some_and(|found| is_equivalent(spec, found)) {
+            if repairable && !actual.indexes.get(&spec.name).is_some_and(|found| is_equivalent(spec, found)) {
                 self.push(
                     format!("lacks the index `{}`", spec.name),
                     Remedy::Repair(Repair::Index(spec.clone())),

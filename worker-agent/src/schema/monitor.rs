@@ -23,7 +23,7 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE_PER_CHECK_TIME: u32 = 100;
 /// A request waits this long for a new check, and then gets the previous result.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// A failed index build is expensive, so it is not repeated sooner.
+/// A failed repair is retried after this delay, plus [`PAUSE_PER_CHECK_TIME`] times its duration.
 const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Checks a worker's tables for drift.
@@ -73,29 +73,29 @@ impl DriftMonitor {
         }
     }
 
-    /// Publishes and returns the drift. Keeps the previous result while a desired state is pending.
+    /// Publishes and returns the drift. Keeps the previous result while a desired state is being applied.
     async fn check(&self, spare: &mut Spare) -> Result<Vec<Drift>, PgError> {
         let issues = &self.worker.status.issues;
         if self.worker.server.ready().is_err() {
             issues.set(Check::Schema, Vec::new());
             return Ok(Vec::new());
         }
-        let Some(desired) = self.applier.converged().await else { return Ok(Vec::new()) };
+        let Some((desired, converged)) = self.applier.last_attempt().await else { return Ok(Vec::new()) };
         let session = spare.take(&self.worker, STATEMENT_TIMEOUT).await?;
         let schemas: Vec<String> = plan::schemas(&desired).into_iter().map(|(schema, _)| schema).collect();
         let tables = drift::read_tables(&session, &schemas).await?;
         spare.keep(session);
-        if self.applier.converged().await.is_none_or(|now| now.catalog_version != desired.catalog_version) {
+        if self.applier.last_attempt().await.is_none_or(|(now, _)| now.catalog_version != desired.catalog_version) {
             return Ok(Vec::new());
         }
-        let drift = find_drift(&desired, &tables);
+        let drift = find_drift(&desired, converged, &tables);
         issues.set(Check::Schema, drift.iter().map(Drift::issue).collect());
         Ok(drift)
     }
 
     /// Executes the safe repairs. Returns true if one succeeded.
     async fn repair(&self, drift: &[Drift], failed: &mut BTreeMap<IssueKind, Instant>) -> bool {
-        failed.retain(|_, at| at.elapsed() < REPAIR_RETRY_DELAY);
+        failed.retain(|_, retry_at| Instant::now() < *retry_at);
         let mut repaired = false;
         for one in drift {
             let repair = match &one.remedy {
@@ -106,6 +106,7 @@ impl DriftMonitor {
                 }
                 Remedy::Repair(_) | Remedy::Manual(_) => continue,
             };
+            let started = Instant::now();
             let result = async {
                 let session = self.worker.target().connect(Duration::ZERO).await?;
                 drift::repair(session, &one.schema, &one.table, repair).await
@@ -118,7 +119,8 @@ impl DriftMonitor {
                 }
                 Err(error) => {
                     tracing::warn!(error = chain(&error), "failed to repair schema drift");
-                    failed.insert(one.issue(), Instant::now());
+                    let delay = REPAIR_RETRY_DELAY + started.elapsed() * PAUSE_PER_CHECK_TIME;
+                    failed.insert(one.issue(), Instant::now() + delay);
                 }
             }
         }
@@ -126,7 +128,8 @@ impl DriftMonitor {
     }
 }
 
-fn find_drift(desired: &DesiredState, tables: &[ActualTable]) -> Vec<Drift> {
+/// Unless the server has `converged` on the desired state, a missing table may just not exist yet.
+fn find_drift(desired: &DesiredState, converged: bool, tables: &[ActualTable]) -> Vec<Drift> {
     let by_name: HashMap<(&str, &str), &ActualTable> =
         tables.iter().map(|table| ((table.schema.as_str(), table.name.as_str()), table)).collect();
     let specs = |distribution: Distribution| -> Vec<TableSpec> {
@@ -140,7 +143,10 @@ fn find_drift(desired: &DesiredState, tables: &[ActualTable]) -> Vec<Drift> {
             continue;
         }
         for spec in specs(distribution) {
-            drift.extend(compare(&schema, &spec, by_name.get(&(schema.as_str(), spec.name.as_str())).copied()));
+            let actual = by_name.get(&(schema.as_str(), spec.name.as_str())).copied();
+            if converged || actual.is_some() {
+                drift.extend(compare(&schema, &spec, actual));
+            }
         }
     }
     drift

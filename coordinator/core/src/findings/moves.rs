@@ -138,7 +138,7 @@ pub(super) fn of_emptied_shards(worker: &KnownWorker) -> Option<Finding> {
         code: FindingCode::ShardEmptied,
         subject: format!("worker {name}"),
         detail: format!(
-            "worker {name} lacked {}, which a move had brought: made anew, they answer without the entries from before",
+            "worker {name} lacked tables in {}: the agent recreated them empty, so requests miss their earlier entries",
             emptied.join(", ")
         ),
         action: format!(

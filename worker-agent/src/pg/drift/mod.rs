@@ -17,6 +17,8 @@ pub struct ActualTable {
     pub schema: String,
     /// The unqualified name.
     pub name: String,
+    /// The comment, which names a collection's ID.
+    pub comment: Option<String>,
     /// False for an `UNLOGGED` table.
     pub logged: bool,
     /// True if row-level security is enabled.

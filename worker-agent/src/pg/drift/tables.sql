@@ -3,6 +3,7 @@
 select json_build_object(
     'schema', n.nspname,
     'name', c.relname,
+    'comment', obj_description(c.oid, 'pg_class'),
     'logged', c.relpersistence = 'p',
     'row_security', c.relrowsecurity,
     'default_replica_identity', c.relreplident = 'd',
