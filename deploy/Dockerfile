@@ -14,6 +14,8 @@ COPY coordinator/Cargo.toml /coordinator/
 COPY coordinator/core/Cargo.toml /coordinator/core/
 COPY coordinator/core/benches /coordinator/core/benches
 COPY worker-agent/Cargo.toml /worker-agent/
+COPY worker-agent/index/Cargo.toml /worker-agent/index/
+COPY worker-agent/index/benches /worker-agent/index/benches
 COPY tests/Cargo.toml /tests/
 
 FROM scratch AS sources
@@ -29,7 +31,7 @@ ARG CARGO_PROFILE=fast
 WORKDIR /src
 # The dependencies by themselves, so that a change of our own compiles none of them again.
 COPY --from=manifests / .
-RUN for crate in proto trust coordinator coordinator/core worker-agent tests; do \
+RUN for crate in proto trust coordinator coordinator/core worker-agent worker-agent/index tests; do \
         mkdir -p "$crate/src" \
             && echo '//! Nothing yet.' > "$crate/src/lib.rs" \
             && printf '//! Nothing yet.\nfn main() {}\n' > "$crate/src/main.rs" || exit 1; \

@@ -111,6 +111,13 @@ fn crates_depend_one_way() {
     assert_eq!(ours("trust/Cargo.toml"), ["atoll-proto"]);
     assert_eq!(ours("coordinator/Cargo.toml"), ["atoll-core", "atoll-proto", "atoll-trust"]);
     assert_eq!(ours("worker-agent/Cargo.toml"), ["atoll-proto", "atoll-trust"]);
+    assert_eq!(ours("worker-agent/index/Cargo.toml"), ["atoll-proto"]);
+}
+
+#[test]
+fn index_library_does_no_io() {
+    let words = ["tokio", "std::fs", "std::net", "std::env", "std::thread", "Instant", "SystemTime"];
+    assert_eq!(uses_outside("worker-agent/index/src", &words, &[]), Vec::<String>::new());
 }
 
 #[test]
@@ -344,7 +351,14 @@ fn files_can_be_read_in_one_sitting() {
 #[test]
 fn what_ships_neither_unwraps_nor_postpones() {
     let mut found = Vec::new();
-    for under in ["proto/src", "trust/src", "coordinator/src", "coordinator/core/src", "worker-agent/src"] {
+    for under in [
+        "proto/src",
+        "trust/src",
+        "coordinator/src",
+        "coordinator/core/src",
+        "worker-agent/src",
+        "worker-agent/index/src",
+    ] {
         for source in sources(under) {
             if is_test(&source.path) || source.path.ends_with("/testing.rs") {
                 continue;
@@ -366,6 +380,7 @@ fn source_files_say_what_they_are_for() {
         "coordinator/src",
         "coordinator/core/src",
         "worker-agent/src",
+        "worker-agent/index/src",
         "tests/src",
         "tests/tests",
     ] {

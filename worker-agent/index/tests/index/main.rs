@@ -1,0 +1,7 @@
+//! Tests the index against brute force, through its public API.
+
+#![allow(clippy::unwrap_used)]
+
+mod brute_force;
+mod operations;
+mod recall;
