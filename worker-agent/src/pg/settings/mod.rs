@@ -1,6 +1,6 @@
 //! Enforces the PostgreSQL settings that durability, fencing and promotion depend on.
 //!
-//! [`required`] lists the settings. [`Enforcer::prepare_start`] pins them before each start, and
+//! `required.rs` lists the settings. [`Enforcer::prepare_start`] pins them before each start, and
 //! [`monitor()`] checks their effective values while the server runs. The protocol is described
 //! under "Required settings" in `docs/failover.md`.
 
