@@ -340,7 +340,7 @@ impl Asker {
         let absent = keys.iter().map(|key| (place(namespace, key), None));
         let seen: BTreeMap<_, _> = absent.chain(entries_seen(namespace, &answer.json()["entries"])).collect();
         self.update_etags(seen.keys(), &answer.json()["entries"]);
-        self.note(invoked, Deed::Read(Read { promise: Promise::Session, seen }));
+        self.note(invoked, Deed::Read(Read { promise: Promise::Primary, seen }));
     }
 
     /// Forgets the ETags of the entries `names`, then records those in a response's `entries`.

@@ -136,7 +136,8 @@ struct Known {
 /// primary shows what no other member may have.
 fn only_goes_forward(keys: &BTreeMap<&str, KeyWrites>, session: &[&Operation]) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut known = BTreeMap::<&str, Known>::new();
+    // Writes and session searches bind all later reads. Reads of the primary bind only each other.
+    let (mut known, mut known_on_primary) = (BTreeMap::<&str, Known>::new(), BTreeMap::<&str, Known>::new());
     for operation in session {
         match &operation.deed {
             Deed::Write(write) => {
@@ -151,25 +152,38 @@ fn only_goes_forward(keys: &BTreeMap<&str, KeyWrites>, session: &[&Operation]) -
                         is_done: true,
                     };
                     learn(&mut known, key, placed, true, version.unwrap_or_default());
+                    learn(&mut known_on_primary, key, placed, true, version.unwrap_or_default());
                 }
             }
             Deed::Read(read) => {
+                let is_on_primary = match read.promise {
+                    Promise::Everything | Promise::Primary => true,
+                    Promise::Session => false,
+                    Promise::Something => continue,
+                };
                 for (key, seen) in &read.seen {
                     let Some(writes) = keys.get(key.as_str()) else { continue };
                     let origin = seen.and_then(|seen| writes.origin(seen));
-                    if read.promise != Promise::Something
-                        && let Some(known) = known.get(key.as_str())
+                    let required = if is_on_primary { &known_on_primary } else { &known };
+                    if let Some(known) = required.get(key.as_str())
                         && is_older(writes, known, *seen, origin, operation)
                     {
                         let kind = if known.is_own { Kind::OwnWriteUnseen } else { Kind::WentBack };
-                        let told = format!("{} is known, {seen:?} is seen", shown(&known.write));
+                        let told = format!(
+                            "{} is known, but a {:?} read at {:.3?} returned {seen:?}",
+                            shown(&known.write),
+                            read.promise,
+                            operation.invoked
+                        );
                         found.push(violation(kind, key, told));
                     }
                     if let (Some(seen), Some(origin)) = (seen, origin)
-                        && read.promise != Promise::Something
                         && origin.is_done
                     {
-                        learn(&mut known, key, *origin, false, seen.version);
+                        learn(&mut known_on_primary, key, *origin, false, seen.version);
+                        if !is_on_primary {
+                            learn(&mut known, key, *origin, false, seen.version);
+                        }
                     }
                 }
             }
@@ -214,7 +228,7 @@ fn too_little(history: &[Operation], least: &Least) -> Vec<Violation> {
             Deed::Write(_) => happened.upserts += 1,
             Deed::Read(read) => match read.promise {
                 Promise::Everything => happened.seen_at_last += read.seen.values().flatten().count(),
-                Promise::Session => happened.session_reads += 1,
+                Promise::Session | Promise::Primary => happened.session_reads += 1,
                 Promise::Something => happened.other_reads += 1,
             },
         }

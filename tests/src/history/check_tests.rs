@@ -192,6 +192,19 @@ fn a_session_does_not_go_back() {
 }
 
 #[test]
+fn primary_reads_honour_the_session_but_do_not_advance_its_token() {
+    let newer_then_older = |first, second| {
+        let written = told().put(1, 1).put(2, 2);
+        written.reads(2, first, &[("k", Some((2, 2)))]).reads(2, second, &[("k", Some((1, 1)))]).kinds()
+    };
+    assert_eq!(newer_then_older(Promise::Primary, Promise::Session), []);
+    assert_eq!(newer_then_older(Promise::Primary, Promise::Primary), [Kind::WentBack]);
+    assert_eq!(newer_then_older(Promise::Session, Promise::Primary), [Kind::WentBack]);
+    let own_write_missed = told().put(1, 1).put(2, 2).reads(1, Promise::Primary, &[("k", Some((1, 1)))]);
+    assert_eq!(own_write_missed.kinds(), [Kind::OwnWriteUnseen]);
+}
+
+#[test]
 fn too_little_proves_nothing() {
     let least = Least { upserts: 1, deletes: 1, batches: 1, session_reads: 1, other_reads: 1, seen_at_last: 1 };
     let terms = Terms { late: LATE, least };

@@ -76,6 +76,9 @@ pub enum Promise {
     Everything,
     /// What its session wrote and saw before.
     Session,
+    /// A read of the primary, such as a get by ID. It shows what its session wrote and saw before, but
+    /// does not advance the session token, so a later read of a standby may show an older version.
+    Primary,
     /// What somebody wrote.
     Something,
 }
