@@ -1,16 +1,25 @@
-# The images of compose.yaml, one target each: coordinator (with all commands), worker (agent and PostgreSQL), balancer (HAProxy), prometheus.
-# Builds with BuildKit and without it, so there are no cache mounts here. The context is the root of the repository.
+# The images for compose.yaml, one target each:
+#   coordinator   the `atoll` binary, which is both the server and the CLI
+#   worker        the agent and PostgreSQL
+#   balancer      HAProxy
+#   prometheus    Prometheus with Atoll's rules
+#
+# The build context is the repository root. This file must also build without BuildKit, so it uses
+# no cache mounts.
 
 ARG RUST_IMAGE=rust:1.95-slim-bookworm
 ARG BASE_IMAGE=debian:forky-slim
 ARG POSTGRES_IMAGE=debian:forky-slim
 
-# What is compiled, gathered here: some engines take ten seconds for a COPY onto what a build has left.
+# Collect the build inputs in small stages, because some Docker engines take 10 seconds for each
+# COPY on top of a large build layer.
 FROM scratch AS manifests
 COPY Cargo.toml Cargo.lock /
 COPY proto/Cargo.toml /proto/
-COPY trust/Cargo.toml /trust/
+COPY common/Cargo.toml /common/
+COPY clients/rust/Cargo.toml /clients/rust/
 COPY coordinator/Cargo.toml /coordinator/
+COPY coordinator/cli/Cargo.toml /coordinator/cli/
 COPY coordinator/core/Cargo.toml /coordinator/core/
 COPY coordinator/core/benches /coordinator/core/benches
 COPY worker-agent/Cargo.toml /worker-agent/
@@ -20,40 +29,41 @@ COPY tests/Cargo.toml /tests/
 
 FROM scratch AS sources
 COPY proto /proto
-COPY trust /trust
-COPY sample /sample
+COPY common /common
+COPY clients/rust /clients/rust
 COPY coordinator /coordinator
 COPY worker-agent /worker-agent
 
-# An older Debian than those below: what is linked here runs there, never the other way round.
+# Build on an older Debian than the runtime images, because a binary runs on a newer glibc but not
+# on an older one.
 FROM ${RUST_IMAGE} AS build
 ARG CARGO_PROFILE=fast
 WORKDIR /src
-# The dependencies by themselves, so that a change of our own compiles none of them again.
+# Build the dependencies against stub crates first, so that a source change does not recompile them.
 COPY --from=manifests / .
-RUN for crate in proto trust coordinator coordinator/core worker-agent worker-agent/index tests; do \
+RUN for crate in proto common clients/rust coordinator coordinator/cli coordinator/core worker-agent worker-agent/index tests; do \
         mkdir -p "$crate/src" \
-            && echo '//! Nothing yet.' > "$crate/src/lib.rs" \
-            && printf '//! Nothing yet.\nfn main() {}\n' > "$crate/src/main.rs" || exit 1; \
+            && echo '//! Stub.' > "$crate/src/lib.rs" \
+            && printf '//! Stub.\nfn main() {}\n' > "$crate/src/main.rs" || exit 1; \
     done \
     && CARGO_INCREMENTAL=0 cargo build --locked --profile "$CARGO_PROFILE" --package atoll --package atoll-agent --bins
 COPY --from=sources / .
-# Cargo goes by times, and the files may be older than the empty ones that were just compiled. What it makes of them is not kept: each
-# build would leave a gigabyte behind.
-RUN find proto trust coordinator worker-agent -name '*.rs' -exec touch {} + \
+# Touch the sources, because Cargo compares modification times and they may be older than the stubs.
+# Delete the target directory, which would add about 1 GB to each build's layer.
+RUN find proto common clients coordinator worker-agent -name '*.rs' -exec touch {} + \
     && CARGO_INCREMENTAL=0 cargo build --locked --profile "$CARGO_PROFILE" --package atoll --package atoll-agent --bins \
-    && install -D -t /programs target/*/atoll target/*/atoll-agent \
+    && install -D -t /binaries target/*/atoll target/*/atoll-agent \
     && rm -rf target
 
 FROM ${BASE_IMAGE} AS coordinator
-# One id in both images: the secrets are in files that their owner alone may read, and both programs read them.
+# Both images use the same UID, because they share secret files that only the owner can read.
 RUN groupadd --gid 7700 atoll \
     && useradd --uid 7700 --gid 7700 --no-create-home --home-dir /var/lib/atoll --shell /usr/sbin/nologin atoll \
     && install -d -o atoll -g atoll -m 0700 /var/lib/atoll /run/atoll
-COPY --from=build /programs/atoll /usr/local/bin/
+COPY --from=build /binaries/atoll /usr/local/bin/
 COPY deploy/healthy deploy/make-secrets /usr/local/bin/
 COPY deploy/coordinator.toml /etc/atoll/
-# Whatever the umask was under which the files were checked out.
+# Set the modes explicitly, because they depend on the umask of the checkout.
 RUN chmod 0755 /usr/local/bin/healthy /usr/local/bin/make-secrets /etc/atoll && chmod 0644 /etc/atoll/*
 USER atoll
 EXPOSE 7700 7750
@@ -62,9 +72,11 @@ ENTRYPOINT ["atoll"]
 CMD ["serve", "--config", "/etc/atoll/coordinator.toml"]
 
 FROM ${POSTGRES_IMAGE} AS worker
-# Append versions to have just these: "postgresql-18=18.6-3 postgresql-18-pgvector=0.8.7-1", as long as the mirror has them.
+# To pin versions, use for example "postgresql-18=18.6-3 postgresql-18-pgvector=0.8.7-1". This works
+# only while the mirror has these versions.
 ARG POSTGRES_PACKAGES="postgresql-18 postgresql-18-pgvector"
-# An image that brings PostgreSQL keeps its own. The package would make a server of its own at once: ours is the agent's to make.
+# Install PostgreSQL unless the base image contains it. Disable Debian's default cluster, because
+# the agent runs initdb.
 RUN if [ ! -d /usr/lib/postgresql ]; then \
         mkdir -p /etc/postgresql-common/createcluster.d \
         && echo 'create_main_cluster = false' > /etc/postgresql-common/createcluster.d/none.conf \
@@ -75,12 +87,12 @@ RUN if [ ! -d /usr/lib/postgresql ]; then \
 RUN groupadd --gid 7700 atoll \
     && useradd --uid 7700 --gid 7700 --no-create-home --home-dir /var/lib/atoll --shell /usr/sbin/nologin atoll \
     && install -d -o atoll -g atoll -m 0700 /var/lib/atoll /run/atoll
-COPY --from=build /programs/atoll-agent /usr/local/bin/
+COPY --from=build /binaries/atoll-agent /usr/local/bin/
 COPY deploy/healthy /usr/local/bin/
 COPY deploy/agent.toml /etc/atoll/
 RUN chmod 0755 /usr/local/bin/healthy /etc/atoll && chmod 0644 /etc/atoll/*
 USER atoll
-# Fails here, and not in the cluster, where PostgreSQL is missing or its pgvector is one that damages indexes.
+# Fail at build time if PostgreSQL is missing, or if its pgvector version corrupts indexes.
 RUN atoll-agent pg --no-fetch
 EXPOSE 5432 7800
 HEALTHCHECK --interval=5s --timeout=5s --start-period=120s --retries=3 CMD ["healthy", "7800", "/healthz", "\"postgres_up\":true"]
@@ -98,14 +110,14 @@ RUN chmod 0755 /usr/local/bin/healthy && chmod 0644 /etc/haproxy/haproxy.cfg && 
 USER haproxy
 EXPOSE 7700
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["healthy", "7700", "/readyz", "\"ready\":true"]
-# On this one it serves what is under way and then ends; on SIGTERM it would cut it off.
+# On SIGUSR1, HAProxy finishes in-flight requests before it exits. SIGTERM would abort them.
 STOPSIGNAL SIGUSR1
 ENTRYPOINT ["haproxy"]
 CMD ["-db", "-f", "/etc/haproxy/haproxy.cfg"]
 
 FROM ${BASE_IMAGE} AS prometheus
 ARG PROMETHEUS_PACKAGE=prometheus
-# The package would start a server of its own.
+# policy-rc.d prevents the package from starting Prometheus during the build.
 RUN printf '#!/bin/sh\nexit 101\n' > /usr/sbin/policy-rc.d && chmod 0755 /usr/sbin/policy-rc.d \
     && apt-get update \
     && apt-get install --yes --no-install-recommends $PROMETHEUS_PACKAGE \

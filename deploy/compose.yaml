@@ -1,12 +1,14 @@
-# A cluster of separate hosts on one machine: three coordinators behind a load balancer, three workers, each a PostgreSQL server with its
-# agent. For Compose v2 and docker-compose 1.29. What can be set stands in .env beside this file.
+# A cluster with one container per node: 3 coordinators behind a load balancer, and 3 workers, each
+# a PostgreSQL server with its agent. The settings are in .env in this directory. Works with Compose
+# v2 and docker-compose 1.29.
 #
-#   docker compose -f deploy/compose.yaml up                              the cluster
-#   docker compose -f deploy/compose.yaml run --rm sample                 5,000 entries, and one search of them
-#   docker compose -f deploy/compose.yaml --profile more-workers up -d    workers 4 to 6
-#   docker compose -f deploy/compose.yaml --profile monitoring up -d      Prometheus and Grafana
+#   docker compose -f deploy/compose.yaml up                            start the cluster
+#   docker compose -f deploy/compose.yaml run --rm sample               load and search the sample
+#   docker compose -f deploy/compose.yaml --profile more-workers up -d  add workers 4 to 6
+#   docker compose -f deploy/compose.yaml --profile monitoring up -d    add Prometheus and Grafana
 #   docker compose -f deploy/compose.yaml exec coordinator-1 atoll status
-#   docker compose -f deploy/compose.yaml down                            stops it; its data stays in volumes, until down --volumes
+#   docker compose -f deploy/compose.yaml down                          stop, and keep the data
+#   docker compose -f deploy/compose.yaml down --volumes                stop, and delete the data
 
 x-build-arguments: &build-arguments
   RUST_IMAGE: ${RUST_IMAGE}
@@ -17,7 +19,7 @@ x-build-arguments: &build-arguments
   PROMETHEUS_PACKAGE: ${PROMETHEUS_PACKAGE}
   CARGO_PROFILE: ${ATOLL_CARGO_PROFILE}
 
-x-host: &host
+x-container-defaults: &container-defaults
   init: true
   restart: unless-stopped
   read_only: true
@@ -28,8 +30,8 @@ x-host: &host
     driver: json-file
     options: {max-size: 10m, max-file: "3"}
 
-x-program: &program
-  <<: *host
+x-atoll-image: &atoll-image
+  <<: *container-defaults
   image: atoll-coordinator:${ATOLL_TAG}
   build:
     context: ..
@@ -38,7 +40,7 @@ x-program: &program
     args: *build-arguments
 
 x-coordinator: &coordinator
-  <<: *program
+  <<: *atoll-image
   mem_limit: ${ATOLL_COORDINATOR_MEMORY}
   stop_grace_period: 30s
   networks: [clients, cluster]
@@ -47,11 +49,11 @@ x-coordinator: &coordinator
 
 x-coordinator-environment: &coordinator-environment
   RUST_LOG: ${ATOLL_LOG}
-  # Whom to join, where there is no data yet. With data it does not matter.
+  # The coordinators to contact on the first start. Ignored once the data directory is initialized.
   ATOLL__CLUSTER__JOIN: http://coordinator-1:7750,http://coordinator-2:7750,http://coordinator-3:7750
 
 x-worker: &worker
-  <<: *host
+  <<: *container-defaults
   image: atoll-worker:${ATOLL_TAG}
   build:
     context: ..
@@ -71,9 +73,9 @@ x-worker-environment: &worker-environment
   ATOLL_AGENT__COORDINATORS: http://coordinator-1:7750,http://coordinator-2:7750,http://coordinator-3:7750
 
 services:
-  # Makes the secrets into their volume at the first start, and does nothing later.
+  # Generates the secrets on the first start. Existing secrets are left unchanged.
   secrets:
-    <<: *program
+    <<: *atoll-image
     entrypoint: make-secrets
     command: []
     restart: "no"
@@ -81,8 +83,9 @@ services:
     healthcheck: {disable: true}
     volumes: ["secrets:/run/atoll"]
 
-  # Makes the cluster, where it has no data. If its volume alone is lost, replace BOOTSTRAP by the others' JOIN before it starts, or it makes
-  # a second one.
+  # Bootstraps a new cluster if its volume is empty. If only this volume is lost, replace
+  # ATOLL__CLUSTER__BOOTSTRAP with the other coordinators' ATOLL__CLUSTER__JOIN before you start it.
+  # Otherwise it creates a second cluster.
   coordinator-1:
     <<: *coordinator
     hostname: coordinator-1
@@ -183,7 +186,7 @@ services:
     volumes: ["secrets:/run/atoll:ro", "worker-6:/var/lib/atoll"]
 
   balancer:
-    <<: *host
+    <<: *container-defaults
     image: atoll-balancer:${ATOLL_TAG}
     build:
       context: ..
@@ -198,7 +201,7 @@ services:
     depends_on: [coordinator-1, coordinator-2, coordinator-3]
 
   sample:
-    <<: *program
+    <<: *atoll-image
     profiles: [sample]
     command: sample
     restart: "no"
@@ -209,7 +212,7 @@ services:
       balancer: {condition: service_healthy}
 
   prometheus:
-    <<: *host
+    <<: *container-defaults
     profiles: [monitoring]
     image: atoll-prometheus:${ATOLL_TAG}
     build:
@@ -221,14 +224,14 @@ services:
     mem_limit: ${ATOLL_PROMETHEUS_MEMORY}
     command: ["--storage.tsdb.retention.time=${ATOLL_PROMETHEUS_RETENTION}"]
     stop_grace_period: 30s
-    # Agents are on the one; a port can only be published from the other.
+    # Prometheus scrapes the agents on `cluster`, and needs `clients` to publish its port.
     networks: [clients, cluster]
     ports: ["${ATOLL_ADDRESS}:${ATOLL_PROMETHEUS_PORT}:9090"]
     volumes: ["prometheus:/var/lib/prometheus"]
 
-  # Everybody who reaches its port may look, and nobody may change anything.
+  # Grafana allows anonymous, read-only access. Login is disabled.
   grafana:
-    <<: *host
+    <<: *container-defaults
     profiles: [monitoring]
     image: ${GRAFANA_IMAGE}
     hostname: grafana
@@ -250,7 +253,7 @@ services:
 
 networks:
   clients: {}
-  # Coordinators and workers, and no way out.
+  # Connects coordinators and workers. It has no route to the outside.
   cluster: {internal: true}
 
 volumes:

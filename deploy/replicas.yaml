@@ -1,7 +1,9 @@
-# Groups of a primary and two standbys, in place of groups of one worker: of workers 1 to 3, and with the profile more-workers of 4 to 6. It is
-# decided when the cluster is made, so another project is another cluster:
+# Compose override for replicated groups of 1 primary and 2 standbys. Workers 1 to 3 form group g1.
+# With the `more-workers` profile, workers 4 to 6 form group g2. The replica count is fixed when a
+# cluster is created, so use a separate project:
 #
-#   COMPOSE_PROJECT_NAME=atoll-replicas ATOLL_PORT=8700 docker compose -f deploy/compose.yaml -f deploy/replicas.yaml up -d
+#   COMPOSE_PROJECT_NAME=atoll-replicas ATOLL_PORT=8700 \
+#     docker compose -f deploy/compose.yaml -f deploy/replicas.yaml up -d
 
 services:
   coordinator-1:

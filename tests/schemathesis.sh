@@ -1,67 +1,69 @@
 #!/usr/bin/env bash
-# Fuzzes a cluster of its own by its OpenAPI document, and fails on any answer of 5xx.
-# usage: tests/schemathesis.sh [SECONDS]       (120 unless told; needs python3, and the binaries: cargo build --workspace)
+# Starts a temporary cluster and fuzzes its API with Schemathesis, using the OpenAPI document. Fails
+# on any 5xx response. Requires python3 and the debug binaries (cargo build --workspace).
+#
+# usage: tests/schemathesis.sh [SECONDS]      SECONDS defaults to 120
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 seconds=${1:-120}
-programs=${CARGO_TARGET_DIR:-target}/debug
+bin_dir=${CARGO_TARGET_DIR:-target}/debug
 port=${PORT:-17700}
 url=http://127.0.0.1:$port
-# For the cluster to come up, in seconds.
-patience=240
-folder=$(mktemp -d /tmp/schemathesis.XXXXXX)
-# Passable, because PostgreSQL may run as another user.
-chmod 755 "$folder"
+startup_timeout_seconds=240
+work_dir=$(mktemp -d /tmp/schemathesis.XXXXXX)
+# PostgreSQL may run as another user, which must be able to enter this directory.
+chmod 755 "$work_dir"
 
-python3 -m venv "$folder/venv"
-# The first release known to have --max-time.
-"$folder/venv/bin/pip" --quiet install 'schemathesis>=4.32,<5'
+python3 -m venv "$work_dir/venv"
+# 4.32 is the oldest release known to support --max-time.
+"$work_dir/venv/bin/pip" --quiet install 'schemathesis>=4.32,<5'
 
-"$programs/atoll" dev --workers 2 --port "$port" --data-dir "$folder/cluster" >"$folder/dev.out" 2>"$folder/dev.err" &
-dev=$!
-refills=
+"$bin_dir/atoll" dev --workers 2 --port "$port" --data-dir "$work_dir/cluster" >"$work_dir/dev.out" 2>"$work_dir/dev.err" &
+dev_pid=$!
+importer_pid=
 stop() {
     status=$?
-    kill $refills "$dev" 2>/dev/null || true
-    wait "$dev" 2>/dev/null || true
-    if [ "$status" -eq 0 ]; then rm -rf "$folder"; else echo "logs stay in $folder" >&2; fi
+    kill $importer_pid "$dev_pid" 2>/dev/null || true
+    wait "$dev_pid" 2>/dev/null || true
+    if [ "$status" -eq 0 ]; then rm -rf "$work_dir"; else echo "the logs are in $work_dir" >&2; fi
 }
 trap stop EXIT
 SECONDS=0
-until grep -q '^ready: ' "$folder/dev.out"; do
-    if ! kill -0 "$dev" 2>/dev/null || [ "$SECONDS" -ge "$patience" ]; then
-        cat "$folder/dev.err" >&2
-        echo "the cluster did not come up" >&2
+until grep -q '^ready: ' "$work_dir/dev.out"; do
+    if ! kill -0 "$dev_pid" 2>/dev/null || [ "$SECONDS" -ge "$startup_timeout_seconds" ]; then
+        cat "$work_dir/dev.err" >&2
+        echo "the cluster failed to start" >&2
         exit 1
     fi
     sleep 0.2
 done
 
-# With a key of its own: fuzzing makes some, and from the first one on everything else would be denied.
+# Create an API key first. The fuzzer creates keys, and once any key exists, unauthenticated
+# requests are rejected.
 atoll() {
-    "$programs/atoll" --url "$url" "$@"
+    "$bin_dir/atoll" --url "$url" "$@"
 }
-atoll key create fuzzer --access admin --out "$folder/key"
-ATOLL_KEY=$(cat "$folder/key")
+atoll key create fuzzer --access admin --out "$work_dir/key"
+ATOLL_KEY=$(cat "$work_dir/key")
 export ATOLL_KEY
 
-# Something to find and to change, which is there again soon after fuzzing removed it.
-printf '{"namespace":"%s","key":"%s","value":"an entry","vector":[1]}\n' 0 0 0 1 0 2 1 0 1 1 2 0 3 0 >"$folder/entries"
+# Give the fuzzer entries to read and modify. Reimport them regularly, because it also deletes them.
+printf '{"namespace":"%s","key":"%s","value":"an entry","vector":[1]}\n' 0 0 0 1 0 2 1 0 1 1 2 0 3 0 >"$work_dir/entries"
 atoll collection create a --dimensions 1 --metric l2
-while sleep 2; do atoll import --collection a "$folder/entries" || true; done >"$folder/refills" 2>&1 &
-refills=$!
+while sleep 2; do atoll import --collection a "$work_dir/entries" || true; done >"$work_dir/import.log" 2>&1 &
+importer_pid=$!
 
-# Time is up by its own clock: a fuzzer that is broken off tells nothing of what it found.
-outcome=0
-PYTHONPATH=tests "$folder/venv/bin/schemathesis" --config-file tests/schemathesis.toml --no-color run "$url/openapi.json" \
-    --max-time "$seconds" || outcome=$?
+# Use --max-time instead of a signal, because an interrupted Schemathesis run prints no report.
+exit_code=0
+PYTHONPATH=tests "$work_dir/venv/bin/schemathesis" --config-file tests/schemathesis.toml --no-color run "$url/openapi.json" \
+    --max-time "$seconds" || exit_code=$?
 if ! atoll status | grep '^ready  *yes'; then
-    echo "the cluster is not ready any more" >&2
-    outcome=1
+    echo "the cluster is no longer ready" >&2
+    exit_code=1
 fi
-if grep -h '"level":"ERROR"\|panicked at' "$folder"/cluster/logs/*.log; then
-    echo "the logs tell of errors, see above" >&2
-    outcome=1
+if grep -h '"level":"ERROR"\|panicked at' "$work_dir"/cluster/logs/*.log; then
+    echo "the cluster logged errors; see above" >&2
+    exit_code=1
 fi
-exit "$outcome"
+exit "$exit_code"

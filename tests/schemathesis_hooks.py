@@ -1,13 +1,19 @@
-"""Mends what the fuzzer makes up where the OpenAPI document can't say what is allowed, so that the cluster does what it is asked and doesn't
-only refuse it: a search has one of several fields, a condition one operator and a field that is there. All else stays as wrong as it is."""
+"""Schemathesis hooks that enforce the constraints that the OpenAPI document cannot express.
+
+Without them, most generated searches and filters would be rejected by validation and never
+executed. The hooks make each search set exactly one of its mutually exclusive fields, and give each
+filter condition one operator and a valid field. Everything else is left as generated.
+"""
 
 import zlib
 
 import schemathesis
 
-EITHER_OR = [{"vector": [1], "like": None}, {"all": True, "namespaces": None, "prefix": None}]
-OPERATORS = ["eq", "ne", "in", "not_in", "range", "exists", "any", "all", "prefix"]
-FIELDS = ["metadata.a", "metadata.a.b", "tags", "key", "created_at", "updated_at"]
+# Each dict is a set of mutually exclusive search fields. The one with a value is the fallback.
+EXCLUSIVE_FIELDS = [{"vector": [1], "like": None}, {"all": True, "namespaces": None, "prefix": None}]
+OPERATORS = ["eq", "ne", "in", "not_in", "range", "exists", "any", "all", "prefix", "contains"]
+GROUP_BY = ["namespace", "metadata.a", "metadata.a.b"]
+FIELDS = ["metadata.a", "metadata.a.b", 'metadata.a[]."b.c"', "tags", "key", "created_at", "updated_at"]
 
 
 @schemathesis.hook
@@ -16,47 +22,55 @@ def map_body(context, body):
         searches = body.get("searches", [body])
         for search in searches if isinstance(searches, list) else []:
             if isinstance(search, dict):
-                mend_search(search)
-    mend_conditions(body)
+                fix_search(search)
+    fix_conditions(body)
     return body
 
 
-def mend_search(search):
-    for fields in EITHER_OR:
-        given = [field for field in fields if search.get(field)]
-        for field in given[1:]:
+def fix_search(search):
+    for fields in EXCLUSIVE_FIELDS:
+        present = [field for field in fields if search.get(field)]
+        for field in present[1:]:
             del search[field]
-        if not given:
+        if not present:
             search.update({field: value for field, value in fields.items() if value})
     if "namespaces" in search:
         search.pop("exclude", None)
-    # The collection's vectors have one number.
+    if isinstance(search.get("group_by"), str):
+        search["group_by"] = GROUP_BY[len(search["group_by"]) % len(GROUP_BY)] + search["group_by"][8:]
+    else:
+        search.pop("group_size", None)
+    # Most generated pairs would exceed the limit on offset + k.
+    if isinstance(search.get("offset"), int) and isinstance(search.get("k"), int) and search["k"] > 500:
+        del search["offset"]
+    # The test collection has 1 dimension.
     if isinstance(search.get("vector"), list):
         del search["vector"][1:]
 
 
-def mend_conditions(value, of_filter=False):
+def fix_conditions(value, is_clause=False):
+    """Recursively fixes every filter clause in a JSON value."""
     if isinstance(value, list):
-        for one in value:
-            mend_conditions(one, of_filter)
+        for item in value:
+            fix_conditions(item, is_clause)
     elif isinstance(value, dict):
-        if of_filter:
-            mend_condition(value)
-        for name, one in value.items():
-            mend_conditions(one, name in ("must", "should", "must_not"))
+        if is_clause:
+            fix_condition(value)
+        for name, item in value.items():
+            fix_conditions(item, name in ("must", "should", "must_not"))
 
 
-def mend_condition(clause):
+def fix_condition(clause):
     if clause.get("filter") is not None:
         for field in ["field", *OPERATORS]:
             clause.pop(field, None)
         return
-    # By chance, but the same whenever it is replayed.
-    chance = zlib.crc32(repr(clause).encode(errors="replace"))
-    given = [operator for operator in OPERATORS if clause.get(operator) is not None] or ["exists"]
-    kept = given[chance % len(given)]
+    # Choose by hash instead of at random, so that a replayed example yields the same request.
+    digest = zlib.crc32(repr(clause).encode(errors="replace"))
+    present = [operator for operator in OPERATORS if clause.get(operator) is not None] or ["exists"]
+    chosen = present[digest % len(present)]
     for operator in OPERATORS:
-        if operator != kept:
+        if operator != chosen:
             clause.pop(operator, None)
-    clause.setdefault(kept, True)
-    clause["field"] = FIELDS[chance // 16 % len(FIELDS)]
+    clause.setdefault(chosen, True)
+    clause["field"] = FIELDS[digest // 16 % len(FIELDS)]

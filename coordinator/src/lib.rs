@@ -1,31 +1,58 @@
-//! Atoll's coordinator: stateless front end and Raft member.
+//! The Atoll coordinator: the front end of a sharded vector search cluster on PostgreSQL.
 //!
-//! `http` → {`findings`, `rebalance`, `search`, `write`, `read`, `settle`, `moves`, `raft`} → {`workers` (SQL), `agents` (RPC)} →
-//! `atoll-core`. Nobody but `serve` imports `http`.
+//! A coordinator serves the HTTP API, routes each write to the shard that owns it, and fans
+//! searches out to the shards and merges their results. Entries are stored only on the workers,
+//! each of which is a PostgreSQL server with an agent. The coordinators replicate the catalog
+//! (collections, workers and shard placements) with Raft. Any coordinator can serve any data
+//! request, and the Raft leader also drives schema changes, shard moves and failovers.
+//!
+//! This crate does the I/O. The decision logic is in `atoll-core`, and the `atoll` binary is in
+//! `coordinator/cli`. See `docs/explanation/architecture.md` for the design.
+//!
+//! # Layers
+//!
+//! A module may import only the layers below its own. `tests/tests/tidy/layers.rs` enforces this.
+//!
+//! 1. [`server`]: startup, wiring and shutdown.
+//! 2. [`http`]: routes, extractors and middleware.
+//! 3. [`control`]: the leader's background tasks, and diagnostics.
+//! 4. [`recall`]: on-demand recall measurement, and estimates from sampled live searches.
+//! 5. [`search`], [`write`](mod@write), [`read`]: the request paths.
+//! 6. [`cache`]: the search result cache.
+//! 7. [`routing`]: validates requests, maps them to shards, and retries across moves and failovers.
+//! 8. [`raft`], [`agents`]: the replicated catalog; the agent client and status cache.
+//! 9. [`postgres::sql`]: the SQL statements.
+//! 10. [`postgres::pool`]: connections, pipelining and admission control.
+//! 11. [`consistency`], [`auth`]: tracks writes and LSNs to detect stale cached results; API keys.
+//! 12. [`config`], [`telemetry`]: settings and credentials; metrics.
+//!
+//! # Example
+//!
+//! Run a coordinator until it receives SIGTERM or SIGINT:
+//!
+//! ```no_run
+//! use atoll_coordinator::server::{self, ServeError, ServeOptions};
+//! use std::path::Path;
+//!
+//! # async fn example() -> Result<(), ServeError> {
+//! server::run(Path::new("coordinator.toml"), ServeOptions::default()).await?;
+//! # Ok(())
+//! # }
+//! ```
 
-pub mod access;
 pub mod agents;
+pub mod auth;
+pub mod cache;
 pub mod config;
-mod credentials;
-pub mod error;
-pub mod failover;
-pub mod findings;
-pub mod freshness;
+pub mod consistency;
+pub mod control;
 pub mod http;
-pub mod internal_client;
-pub mod moves;
-pub mod next_primary;
-mod parsed;
-mod pauses;
+pub mod postgres;
 pub mod raft;
 pub mod read;
-pub mod rebalance;
+pub mod recall;
+pub mod routing;
 pub mod search;
-pub mod serve;
-pub mod settle;
-pub mod shared_cache;
-pub mod targets;
+pub mod server;
 pub mod telemetry;
-mod vectors;
-pub mod workers;
 pub mod write;

@@ -1,19 +1,20 @@
-//! One coordinator as a whole, asked over plain sockets: what a slow, silent or odd client meets, and how it stops.
+//! Tests of a complete coordinator over raw sockets: slow, stalled and unusual clients, and
+//! shutdown.
 
 #![allow(clippy::unwrap_used)]
 
 mod support;
 
-use atoll::config::Config;
-use atoll::internal_client::{CallError, InternalClient};
-use atoll::raft::HEALTH_PATH;
-use atoll::serve::{Options, ServeError};
-use atoll_core::freshness::{Position, SessionToken};
-use atoll_proto::agent::{MoveFacts, REGISTER_PATH, Registered};
+use atoll_common::http::client::{CallError, InternalClient};
+use atoll_coordinator::config::Config;
+use atoll_coordinator::raft::HEALTH_PATH;
+use atoll_coordinator::server::{ServeError, ServeOptions};
+use atoll_core::consistency::{GroupPosition, SessionToken};
+use atoll_proto::internal::agent::{MoveCapabilities, REGISTER_PATH, RegistrationResponse};
 use atoll_proto::{CatalogVersion, Generation, GroupId, Lsn};
 use serde_json::Value;
 use support::agent::FakeAgent;
-use support::{PATIENCE, Port, deadline, eventually, secret, worker};
+use support::{ReservedPort, TEST_TIMEOUT, deadline, eventually, secret, worker};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -21,26 +22,28 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-struct Served {
-    public: Port,
-    internal: Port,
+struct TestServer {
+    public: ReservedPort,
+    internal: ReservedPort,
     stop: oneshot::Sender<()>,
-    ended: JoinHandle<Result<(), ServeError>>,
+    task: JoinHandle<Result<(), ServeError>>,
     _dir: TempDir,
 }
 
-impl Served {
+impl TestServer {
     async fn start(cluster: &str, limits: &str) -> Self {
-        Self::start_as("", cluster, limits).await
+        Self::start_with("", cluster, limits).await
     }
 
-    async fn start_as(server: &str, cluster: &str, limits: &str) -> Self {
+    /// Starts a coordinator. The arguments are TOML fields for the `server`, `cluster` and `limits`
+    /// tables. `server_settings` must be empty or start with a comma.
+    async fn start_with(server_settings: &str, cluster: &str, limits: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (public, internal) = (Port::take(), Port::take());
+        let (public, internal) = (ReservedPort::reserve(), ReservedPort::reserve());
         let path = dir.path();
         std::fs::write(path.join("secret"), "test secret").unwrap();
         let text = format!(
-            "server = {{ listen = \"{}\", internal_listen = \"{}\"{server} }}\n\
+            "server = {{ listen = \"{}\", internal_listen = \"{}\"{server_settings} }}\n\
              cluster = {{ data_dir = {path:?}, secret_file = \"{}/secret\", {cluster} }}\n\
              postgres = {{ password_file = \"{}/secret\" }}\n\
              limits = {{ {limits} }}\n",
@@ -53,52 +56,58 @@ impl Served {
         std::fs::write(&file, text).unwrap();
         let config = Config::load(&file).unwrap();
         let (stop, stopped) = oneshot::channel();
-        let ended = tokio::spawn(atoll::serve::serve(config, Options::default(), async { drop(stopped.await) }));
-        let served = Self { public, internal, stop, ended, _dir: dir };
-        eventually("it listens", async || match TcpStream::connect(served.public.address).await {
+        let task = tokio::spawn(atoll_coordinator::server::serve(
+            config,
+            ServeOptions::default(),
+            Box::pin(async { drop(stopped.await) }),
+        ));
+        let server = Self { public, internal, stop, task, _dir: dir };
+        eventually("the coordinator is listening", async || match TcpStream::connect(server.public.address).await {
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         })
         .await;
-        served
+        server
     }
 
     async fn bootstrap(limits: &str) -> Self {
-        let served = Self::start("bootstrap = true", limits).await;
-        eventually("it knows that no key is asked for", async || {
-            let answer = served.ask("GET", "/v1/collections", "", "").await;
-            if answer.text.contains("no-leader") { Err(answer.text) } else { Ok(()) }
+        let server = Self::start("bootstrap = true", limits).await;
+        eventually("the catalog has caught up, so no API key is required", async || {
+            let response = server.request("GET", "/v1/collections", "", "").await;
+            if response.text.contains("no-leader") { Err(response.text) } else { Ok(()) }
         })
         .await;
-        served
+        server
     }
 
-    /// With a worker that has no server, but an agent that says what it is told to say.
+    /// Starts a coordinator with one worker, which has a fake agent and no PostgreSQL server.
     async fn with_worker(limits: &str) -> (Self, FakeAgent) {
-        let served = Self::bootstrap(limits).await;
+        let server = Self::bootstrap(limits).await;
         let agent = FakeAgent::start().await;
-        served.register("w1", &agent).await;
+        server.register("w1", &agent).await;
         eventually("the first collection is active", async || {
-            let shown = served.ask("GET", "/v1/collections/memory_entries", "", "").await;
-            if shown.json()["state"] == "active" { Ok(()) } else { Err(shown.text) }
+            let response = server.request("GET", "/v1/collections/memory_entries", "", "").await;
+            if response.json()["state"] == "active" { Ok(()) } else { Err(response.text) }
         })
         .await;
-        eventually("it is ready", async || served.lacks_only_postgres().await).await;
-        (served, agent)
+        eventually("the coordinator is ready", async || server.is_ready_except_for_postgres().await).await;
+        (server, agent)
     }
 
-    /// As ready as it gets: agents here have no server.
-    async fn lacks_only_postgres(&self) -> Result<(), String> {
-        let ready = self.ask("GET", "/readyz", "", "").await;
-        if ready.text.contains("\"reasons\":[\"it gets no connection") { Ok(()) } else { Err(ready.text) }
+    /// Succeeds if the missing PostgreSQL connection is the first reason for not being ready. Fake
+    /// agents have no server, so full readiness is impossible.
+    async fn is_ready_except_for_postgres(&self) -> Result<(), String> {
+        let ready = self.request("GET", "/readyz", "", "").await;
+        if ready.text.contains("\"reasons\":[\"cannot connect to a worker") { Ok(()) } else { Err(ready.text) }
     }
 
     async fn register(&self, name: &str, agent: &FakeAgent) {
         let client = InternalClient::new(&secret(), None);
         let internal = format!("http://{}", self.internal.address);
-        let asked = worker(name, &agent.url);
+        let registration = worker(name, &agent.url);
         let registered = eventually("the worker is registered", async || {
-            let registered: Result<Registered, _> = client.post(&internal, REGISTER_PATH, &asked, deadline()).await;
+            let registered: Result<RegistrationResponse, _> =
+                client.post(&internal, REGISTER_PATH, &registration, deadline()).await;
             registered.map_err(|error| error.to_string())
         })
         .await;
@@ -111,41 +120,41 @@ impl Served {
         stream
     }
 
-    async fn ask(&self, method: &str, path: &str, headers: &str, body: &str) -> Answer {
+    async fn request(&self, method: &str, path: &str, headers: &str, body: &str) -> RawResponse {
         let length = body.len();
         let text = format!(
             "{method} {path} HTTP/1.1\r\nhost: h\r\nconnection: close\r\ncontent-type: application/json\r\n\
              content-length: {length}\r\n{headers}\r\n{body}"
         );
-        read(self.send(&text).await).await
+        read_response(self.send(&text).await).await
     }
 
     async fn stop(self) {
         self.stop.send(()).unwrap();
-        timeout(PATIENCE, self.ended).await.expect("it ends in time").unwrap().unwrap();
+        timeout(TEST_TIMEOUT, self.task).await.expect("the coordinator stops in time").unwrap().unwrap();
     }
 }
 
-/// Everything until the coordinator closes the connection.
-async fn read(mut stream: TcpStream) -> Answer {
+/// Reads until the coordinator closes the connection. The text is converted to lowercase.
+async fn read_response(mut stream: TcpStream) -> RawResponse {
     let mut bytes = Vec::new();
-    let ended = timeout(PATIENCE, stream.read_to_end(&mut bytes)).await.expect("the connection ends in time");
-    // One that is reset has said nothing, which is no answer to whoever looks for one.
-    if let Err(error) = ended {
+    let result = timeout(TEST_TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("the connection closes in time");
+    // Append the error of a reset connection, so that a failed assertion shows it.
+    if let Err(error) = result {
         bytes.extend(error.to_string().into_bytes());
     }
-    Answer { text: String::from_utf8(bytes).unwrap().to_ascii_lowercase() }
+    RawResponse { text: String::from_utf8(bytes).unwrap().to_ascii_lowercase() }
 }
 
-struct Answer {
+struct RawResponse {
     text: String,
 }
 
-impl Answer {
+impl RawResponse {
     #[track_caller]
-    fn expect(self, status: u16, part: &str) -> Self {
-        let begins = format!("http/1.1 {status} ");
-        assert!(self.text.starts_with(&begins) && self.text.contains(part), "{}", self.text);
+    fn expect(self, status: u16, expected_text: &str) -> Self {
+        let status_line = format!("http/1.1 {status} ");
+        assert!(self.text.starts_with(&status_line) && self.text.contains(expected_text), "{}", self.text);
         self
     }
 
@@ -155,114 +164,100 @@ impl Answer {
     }
 }
 
-#[test]
-fn a_list_can_be_given_by_the_environment() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("c.toml");
-    let text = "server = { listen = \"127.0.0.1:1\", internal_listen = \"127.0.0.1:2\" }\n\
-                cluster = { data_dir = \"d\", secret_file = \"s\" }\npostgres = { password_file = \"p\" }\n";
-    std::fs::write(&file, text).unwrap();
-    let config = |join: &str| {
-        let mut atoll = std::process::Command::new(env!("CARGO_BIN_EXE_atoll"));
-        let shown = atoll.arg("config").arg("--config").arg(&file).env("ATOLL__CLUSTER__JOIN", join).output().unwrap();
-        let text = String::from_utf8(shown.stdout).unwrap() + &String::from_utf8(shown.stderr).unwrap();
-        text.lines().filter(|line| line.contains("join")).collect::<String>()
-    };
-    assert_eq!(config("http://h:1"), "join = [\"http://h:1\"]");
-    assert_eq!(config("http://h:1,http://h:2"), "join = [\"http://h:1\", \"http://h:2\"]");
-    assert!(config("h:1").contains("cluster.join"), "{}", config("h:1"));
-}
-
-const ENTRIES: &str = "POST /v1/collections/c/entries HTTP/1.1\r\nhost: h\r\ncontent-type: application/json\r\n";
+const ENTRIES_REQUEST_HEAD: &str =
+    "POST /v1/collections/c/entries HTTP/1.1\r\nhost: h\r\ncontent-type: application/json\r\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_serves_on_until_a_load_balancer_has_noticed_that_it_leaves() {
-    let served = Served::start_as(", leave_ms = 2000", "bootstrap = true", "").await;
-    // Told before it serves it goes at once: nobody has been sent to it.
-    served.ask("GET", "/version", "", "").await.expect(200, "atoll");
-    let mut kept = served.send("GET /version HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    served.stop.send(()).unwrap();
-    let told = eventually("it says that it leaves", async || {
-        let mut stream = TcpStream::connect(served.public.address).await.map_err(|error| error.to_string())?;
+async fn shutdown_delay_keeps_serving_while_reporting_not_ready() {
+    let server = TestServer::start_with(", shutdown_delay_ms = 2000", "bootstrap = true", "").await;
+    // Wait until the coordinator is serving. Before that it stops immediately, because no load
+    // balancer uses it yet.
+    server.request("GET", "/version", "", "").await.expect(200, "atoll");
+    let mut open_connection = server.send("GET /version HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    server.stop.send(()).unwrap();
+    let unready = eventually("/readyz reports the shutdown", async || {
+        let mut stream = TcpStream::connect(server.public.address).await.map_err(|error| error.to_string())?;
         stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n").await.unwrap();
-        let answer = read(stream).await;
-        if answer.text.contains("told to stop") { Ok(answer) } else { Err(answer.text) }
+        let response = read_response(stream).await;
+        if response.text.contains("shutting down") { Ok(response) } else { Err(response.text) }
     });
-    told.await.expect(503, "it was told to stop");
-    // A connection that was there before is served still.
-    kept.write_all(b"GET /version HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n").await.unwrap();
-    let answers = read(kept).await.text;
-    assert_eq!(answers.matches("\"name\":\"atoll\"").count(), 2, "{answers}");
-    timeout(PATIENCE, served.ended).await.expect("it ends in time").unwrap().unwrap();
+    unready.await.expect(503, "the coordinator is shutting down");
+    // An existing connection is still served.
+    open_connection.write_all(b"GET /version HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n").await.unwrap();
+    let responses = read_response(open_connection).await.text;
+    assert_eq!(responses.matches("\"name\":\"atoll\"").count(), 2, "{responses}");
+    timeout(TEST_TIMEOUT, server.task).await.expect("the coordinator stops in time").unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_stops_while_it_waits_to_join() {
-    let nobody = Port::take();
-    let served = Served::start(&format!("join = [\"http://{}\"]", nobody.address), "").await;
-    let (client, internal) = (InternalClient::new(&secret(), None), format!("http://{}", served.internal.address));
-    eventually("others need not wait for its answer", async || {
+async fn coordinator_can_stop_while_waiting_to_join() {
+    let unused_port = ReservedPort::reserve();
+    let server = TestServer::start(&format!("join = [\"http://{}\"]", unused_port.address), "").await;
+    let (client, internal) = (InternalClient::new(&secret(), None), format!("http://{}", server.internal.address));
+    eventually("the internal listener responds during startup", async || {
         match client.get::<Value>(&internal, HEALTH_PATH, deadline()).await {
-            Err(CallError::Refused { .. }) => Ok(()),
-            answer => Err(format!("{answer:?}")),
+            Err(CallError::Rejected { .. }) => Ok(()),
+            response => Err(format!("{response:?}")),
         }
     })
     .await;
-    served.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_body_that_comes_slowly_holds_its_place_until_the_deadline_only() {
-    let served = Served::bootstrap("concurrency = 1").await;
-    // Whichever is read first takes the only place, so it may take a few tries until that is the slow one.
-    let answer = eventually("the slow one to hold the place", async || {
-        let head = format!("{ENTRIES}x-timeout-ms: 500\r\ncontent-length: 100\r\n\r\n{{\"entries\"");
-        let slow = served.send(&head).await;
-        let other = served.ask("GET", "/v1/collections", "", "").await;
-        let slow = read(slow).await;
-        let held = other.text.contains("overloaded") && slow.text.contains("deadline-exceeded");
-        if held { Ok(slow) } else { Err(format!("{} {}", slow.text, other.text)) }
+async fn slow_body_holds_its_permit_only_until_the_deadline() {
+    let server = TestServer::bootstrap("concurrency = 1").await;
+    // The request that is read first takes the only permit, so retry until that is the slow one.
+    let response = eventually("the slow request holds the permit", async || {
+        let head = format!("{ENTRIES_REQUEST_HEAD}x-timeout-ms: 500\r\ncontent-length: 100\r\n\r\n{{\"entries\"");
+        let slow = server.send(&head).await;
+        let other = server.request("GET", "/v1/collections", "", "").await;
+        let slow = read_response(slow).await;
+        let is_held = other.text.contains("overloaded") && slow.text.contains("deadline-exceeded");
+        if is_held { Ok(slow) } else { Err(format!("{} {}", slow.text, other.text)) }
     })
     .await
     .expect(504, "deadline-exceeded");
-    assert!(answer.text.contains("connection: close"), "{}", answer.text);
-    served.ask("GET", "/v1/collections", "", "").await.expect(200, "memory_entries");
-    served.stop().await;
+    assert!(response.text.contains("connection: close"), "{}", response.text);
+    server.request("GET", "/v1/collections", "", "").await.expect(200, "memory_entries");
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bodies_take_so_much_memory_together_and_no_more() {
-    let served = Served::bootstrap("body_bytes = 100000, bodies_bytes = 150000").await;
-    let part = format!("{{\"entries\":[],\"x\":\"{}", "x".repeat(90_000));
+async fn request_bodies_share_a_memory_limit() {
+    let server = TestServer::bootstrap("body_bytes = 100000, bodies_bytes = 150000").await;
+    let partial_body = format!("{{\"entries\":[],\"x\":\"{}", "x".repeat(90_000));
     let large = format!("{{\"entries\":[],\"x\":\"{}\"}}", "x".repeat(80_000));
     let entries = "/v1/collections/memory_entries/entries";
-    // Whichever is read first is let in, so it may take a few tries until that is the slow one.
-    let (slow, answer) = eventually("what came of the slow one to count", async || {
-        let slow = served.send(&format!("{ENTRIES}x-timeout-ms: 3000\r\ncontent-length: 95000\r\n\r\n{part}")).await;
-        let answer = served.ask("POST", entries, "", &large).await;
-        if answer.text.contains("overloaded") { Ok((slow, answer)) } else { Err(answer.text) }
+    // The request that is read first is admitted, so retry until that is the slow one.
+    let (slow, response) = eventually("the slow request's partial body counts toward the limit", async || {
+        let slow = server
+            .send(&format!("{ENTRIES_REQUEST_HEAD}x-timeout-ms: 3000\r\ncontent-length: 95000\r\n\r\n{partial_body}"))
+            .await;
+        let response = server.request("POST", entries, "", &large).await;
+        if response.text.contains("overloaded") { Ok((slow, response)) } else { Err(response.text) }
     })
     .await;
-    answer.expect(429, "retry-after");
-    let small = served.ask("POST", entries, "", "{\"entries\":[]}").await;
-    assert!(!small.text.contains("overloaded"), "there is room for a small one: {}", small.text);
-    read(slow).await.expect(504, "deadline-exceeded");
-    let answer = served.ask("POST", entries, "", &large).await;
-    assert!(!answer.text.contains("overloaded"), "what was held is given back: {}", answer.text);
-    served.stop().await;
+    response.expect(429, "retry-after");
+    let small = server.request("POST", entries, "", "{\"entries\":[]}").await;
+    assert!(!small.text.contains("overloaded"), "a small body still fits: {}", small.text);
+    read_response(slow).await.expect(504, "deadline-exceeded");
+    let response = server.request("POST", entries, "", &large).await;
+    assert!(!response.text.contains("overloaded"), "the slow request's memory was released: {}", response.text);
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn headers_that_do_not_end_are_not_waited_for() {
-    let served = Served::bootstrap("idle_ms = 300").await;
-    let answer = read(served.send("GET /healthz HTTP/1.1\r\nhost: ").await).await;
-    assert!(!answer.text.contains(" 200 "), "{}", answer.text);
-    served.stop().await;
+async fn incomplete_headers_time_out() {
+    let server = TestServer::bootstrap("idle_ms = 300").await;
+    let response = read_response(server.send("GET /healthz HTTP/1.1\r\nhost: ").await).await;
+    assert!(!response.text.contains(" 200 "), "{}", response.text);
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_early_refusal_reaches_a_client_that_still_sends() {
-    let served = Served::bootstrap("body_bytes = 100000").await;
+async fn early_rejection_reaches_a_client_that_is_still_sending() {
+    let server = TestServer::bootstrap("body_bytes = 100000").await;
     let large = "x".repeat(16 * 1024 * 1024);
     for (path, media_type, status, code) in [
         ("/nothing", "application/json", 404, "route-not-found"),
@@ -270,29 +265,31 @@ async fn an_early_refusal_reaches_a_client_that_still_sends() {
         ("/v1/collections/c/entries", "application/json", 413, "body-too-large"),
     ] {
         let head = format!("POST {path} HTTP/1.1\r\nhost: h\r\ncontent-type: {media_type}\r\n");
-        let answer = served.send(&format!("{head}content-length: {}\r\n\r\n{large}", large.len())).await;
-        let answer = read(answer).await.expect(status, code);
-        assert!(answer.text.contains("connection: close"), "{}", answer.text);
+        let response = server.send(&format!("{head}content-length: {}\r\n\r\n{large}", large.len())).await;
+        let response = read_response(response).await.expect(status, code);
+        assert!(response.text.contains("connection: close"), "{}", response.text);
     }
-    // A small one is no reason to end the connection.
-    let one = "POST /nothing HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n";
-    let answer = read(served.send(&format!("{one}\r\n{{}}{one}connection: close\r\n\r\n{{}}")).await).await;
-    assert_eq!(answer.text.matches("http/1.1 404 ").count(), 2, "{}", answer.text);
-    served.stop().await;
+    // A rejected request with a small body does not close the connection.
+    let request_head = "POST /nothing HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n";
+    let response =
+        read_response(server.send(&format!("{request_head}\r\n{{}}{request_head}connection: close\r\n\r\n{{}}")).await)
+            .await;
+    assert_eq!(response.text.matches("http/1.1 404 ").count(), 2, "{}", response.text);
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_clients_make_up_is_no_label() {
-    let served = Served::bootstrap("").await;
-    served.ask("BREW", "/healthz", "", "").await.expect(405, "method-not-allowed");
-    let metrics = served.ask("GET", "/metrics", "", "").await.expect(200, r#"method="other""#);
+async fn unknown_method_does_not_become_a_metric_label() {
+    let server = TestServer::bootstrap("").await;
+    server.request("BREW", "/healthz", "", "").await.expect(405, "method-not-allowed");
+    let metrics = server.request("GET", "/metrics", "", "").await.expect(200, r#"method="other""#);
     assert!(!metrics.text.contains("brew"), "{}", metrics.text);
-    served.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn headers_mean_what_they_say_or_are_refused() {
-    let served = Served::bootstrap("").await;
+async fn misplaced_preconditions_are_rejected_and_traceparent_is_echoed() {
+    let server = TestServer::bootstrap("").await;
     let collection = r#"{"dimensions":2}"#;
     for (method, path) in [
         ("PUT", "/v1/collections/c"),
@@ -302,103 +299,118 @@ async fn headers_mean_what_they_say_or_are_refused() {
     ] {
         for header in ["if-match: \"1\"\r\n", "if-none-match: *\r\n"] {
             let body = if method == "DELETE" { "" } else { collection };
-            served.ask(method, path, header, body).await.expect(422, "go with one entry");
+            server.request(method, path, header, body).await.expect(422, "delete of a single entry");
         }
     }
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    let refused = served.ask("GET", "/v1/collections/none", &format!("traceparent: {trace}\r\n"), "").await;
-    assert_eq!(refused.expect(404, "collection-not-found").json()["traceparent"], trace);
-    served.stop().await;
+    let rejected = server.request("GET", "/v1/collections/none", &format!("traceparent: {trace}\r\n"), "").await;
+    assert_eq!(rejected.expect(404, "collection-not-found").json()["traceparent"], trace);
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_collection_that_a_session_may_have_seen_elsewhere_is_not_denied() {
-    let served = Served::bootstrap("").await;
-    let cluster = served.ask("GET", "/v1/admin/cluster", "", "").await.json();
+async fn newer_session_token_prevents_collection_not_found() {
+    let server = TestServer::bootstrap("").await;
+    let cluster = server.request("GET", "/v1/admin/cluster", "", "").await.json();
     let version = cluster["catalog_version"].as_u64().unwrap();
-    let that_saw = |version| {
+    let session_headers = |version| {
         let mut session = SessionToken::default();
-        session.add(GroupId(1), Position { generation: Generation(1), lsn: Lsn(1) }, CatalogVersion(version));
+        session.add(GroupId(1), GroupPosition { generation: Generation(1), lsn: Lsn(1) }, CatalogVersion(version));
         format!("x-timeout-ms: 5000\r\nx-session-token: {session}\r\n")
     };
-    let (same, next) = (that_saw(version), that_saw(version + 1));
+    let (same, next) = (session_headers(version), session_headers(version + 1));
     for path in ["/v1/collections/c", "/v1/collections/c/namespaces/n"] {
-        served.ask("GET", path, &same, "").await.expect(404, "collection-not-found");
-        served.ask("GET", path, &next, "").await.expect(503, "may not have heard of it yet");
+        server.request("GET", path, &same, "").await.expect(404, "collection-not-found");
+        server.request("GET", path, &next, "").await.expect(503, "its catalog may be out of date");
     }
-    served.ask("GET", "/v1/collections/memory_entries", &next, "").await.expect(200, "memory_entries");
-    // No worker makes its tables, but it is known.
-    let make = served.ask("PUT", "/v1/collections/c", "x-timeout-ms: 100\r\n", "{\"dimensions\":2}");
-    let (shown, _) = tokio::join!(served.ask("GET", "/v1/collections/c", &next, ""), make);
-    shown.expect(200, "\"dimensions\":2");
-    served.stop().await;
+    server.request("GET", "/v1/collections/memory_entries", &next, "").await.expect(200, "memory_entries");
+    // No worker creates the tables, but the collection is added to the catalog.
+    let create = server.request("PUT", "/v1/collections/c", "x-timeout-ms: 100\r\n", "{\"dimensions\":2}");
+    let (response, _) = tokio::join!(server.request("GET", "/v1/collections/c", &next, ""), create);
+    response.expect(200, "\"dimensions\":2");
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_that_falls_silent_ends_and_says_so() {
-    let (served, _agent) = Served::with_worker("idle_ms = 300, streams = 1").await;
+async fn idle_import_ends_with_a_deadline_error() {
+    let (server, _agent) = TestServer::with_worker("idle_ms = 300, streams = 1").await;
     let head = "POST /v1/collections/memory_entries/import HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\
                 content-type: application/x-ndjson\r\ntransfer-encoding: chunked\r\n\r\n";
-    let answer = read(served.send(head).await).await.expect(200, "\"done\":true");
-    assert!(answer.text.contains("deadline-exceeded"), "{}", answer.text);
-    // Its place is free again.
-    let answer = read(served.send(&format!("{head}0\r\n\r\n")).await).await.expect(200, "\"done\":true");
-    assert!(!answer.text.contains("deadline-exceeded"), "{}", answer.text);
-    served.stop().await;
+    let response = read_response(server.send(head).await).await.expect(200, "\"done\":true");
+    assert!(response.text.contains("deadline-exceeded"), "{}", response.text);
+    // The import's stream permit was released.
+    let response = read_response(server.send(&format!("{head}0\r\n\r\n")).await).await.expect(200, "\"done\":true");
+    assert!(!response.text.contains("deadline-exceeded"), "{}", response.text);
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_collection_that_is_being_made_does_not_make_it_unready() {
-    let (served, agent) = Served::with_worker("").await;
+async fn pending_collection_does_not_affect_readiness() {
+    let (server, agent) = TestServer::with_worker("").await;
     agent.state.lock().unwrap().failing = true;
     let collection = r#"{"dimensions":2}"#;
-    let put = served.ask("PUT", "/v1/collections/c", "x-timeout-ms: 3000\r\n", collection).await;
-    put.expect(503, "will be carried out when these groups answer: w1");
-    served.lacks_only_postgres().await.unwrap();
+    let put = server.request("PUT", "/v1/collections/c", "x-timeout-ms: 3000\r\n", collection).await;
+    put.expect(503, "will be applied when these groups respond: w1");
+    server.is_ready_except_for_postgres().await.unwrap();
     agent.state.lock().unwrap().failing = false;
 
-    served.ask("PUT", "/v1/collections/c", "", collection).await.expect(200, "active");
-    served.ask("PUT", "/v1/collections/d", "", collection).await.expect(201, "active");
-    served.ask("PUT", "/v1/collections/d", "", collection).await.expect(200, "active");
-    served.ask("DELETE", "/v1/collections/d", "", "").await.expect(200, "\"dropped\":true");
-    served.ask("DELETE", "/v1/collections/d", "", "").await.expect(404, "collection-not-found");
-    served.ask("DELETE", "/v1/admin/coordinators/4711", "", "").await.expect(404, "operation-not-found");
-    served.stop().await;
+    server.request("PUT", "/v1/collections/c", "", collection).await.expect(200, "active");
+    server.request("PUT", "/v1/collections/d", "", collection).await.expect(201, "active");
+    server.request("PUT", "/v1/collections/d", "", collection).await.expect(200, "active");
+    server.request("DELETE", "/v1/collections/d", "", "").await.expect(200, "\"dropped\":true");
+    server.request("DELETE", "/v1/collections/d", "", "").await.expect(404, "collection-not-found");
+    server.request("DELETE", "/v1/admin/coordinators/4711", "", "").await.expect(404, "operation-not-found");
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_move_begins_from_or_to_a_server_that_lacks_what_it_needs() {
-    let (served, giver) = Served::with_worker("").await;
-    let taker = FakeAgent::start().await;
-    served.register("w2", &taker).await;
-    let able = MoveFacts { logical_log: true, role: true, slots: true, subscriptions: true, slots_unbounded: false };
-    for (agent, facts, told) in [
-        (&taker, MoveFacts { subscriptions: false, ..able }, "no shard can move to w2: the agent's user may not"),
-        (&giver, MoveFacts { logical_log: false, ..able }, "no shard can move from w1: wal_level is not logical; set"),
+async fn move_is_rejected_if_a_server_lacks_capabilities() {
+    let (server, source) = TestServer::with_worker("").await;
+    let target = FakeAgent::start().await;
+    server.register("w2", &target).await;
+    let capable = MoveCapabilities {
+        logical_wal: true,
+        has_move_role: true,
+        can_create_slots: true,
+        can_create_subscriptions: true,
+        slots_unbounded: false,
+    };
+    for (agent, capabilities, expected) in [
+        (
+            &target,
+            MoveCapabilities { can_create_subscriptions: false, ..capable },
+            "no shard can move to w2: the agent's user cannot create",
+        ),
+        (
+            &source,
+            MoveCapabilities { logical_wal: false, ..capable },
+            "no shard can move from w1: wal_level is not logical; set",
+        ),
     ] {
-        agent.state.lock().unwrap().move_facts = Some(facts);
-        eventually("the coordinator has heard of it", async || {
-            let findings = served.ask("GET", "/v1/admin/findings", "", "").await;
-            let heard = findings.text.contains(told.split(':').next().unwrap());
-            if heard { Ok(()) } else { Err(findings.text) }
+        agent.state.lock().unwrap().move_capabilities = Some(capabilities);
+        eventually("the coordinator reports the missing capability", async || {
+            let findings = server.request("GET", "/v1/admin/findings", "", "").await;
+            let is_reported = findings.text.contains(expected.split(':').next().unwrap());
+            if is_reported { Ok(()) } else { Err(findings.text) }
         })
         .await;
-        let asked = served.ask("POST", "/v1/admin/moves", "", r#"{"shard":0,"to":"w2"}"#).await;
-        asked.expect(422, told);
+        let response = server.request("POST", "/v1/admin/moves", "", r#"{"shard":0,"to":"w2"}"#).await;
+        response.expect(422, expected);
     }
-    served.stop().await;
+    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_new_worker_names_the_server_of_one_that_runs() {
-    let (served, first) = Served::with_worker("").await;
-    let mut asked = worker("w2", &FakeAgent::start().await.url);
-    asked.postgres = worker("w1", &first.url).postgres;
-    let (client, internal) = (InternalClient::new(&secret(), None), format!("http://{}", served.internal.address));
-    let refused = client.post::<Registered>(&internal, REGISTER_PATH, &asked, deadline()).await.unwrap_err();
-    assert!(format!("{refused:?}").contains("is the PostgreSQL of worker w1"), "{refused:?}");
-    // Whoever answers there now is another.
+async fn new_worker_cannot_claim_the_server_of_a_running_worker() {
+    let (server, first) = TestServer::with_worker("").await;
+    let mut registration = worker("w2", &FakeAgent::start().await.url);
+    registration.postgres = worker("w1", &first.url).postgres;
+    let (client, internal) = (InternalClient::new(&secret(), None), format!("http://{}", server.internal.address));
+    let rejected =
+        client.post::<RegistrationResponse>(&internal, REGISTER_PATH, &registration, deadline()).await.unwrap_err();
+    assert!(format!("{rejected:?}").contains("is the PostgreSQL address of worker w1"), "{rejected:?}");
+    // The agent at w1's address no longer identifies as w1.
     first.state.lock().unwrap().worker = None;
-    client.post::<Registered>(&internal, REGISTER_PATH, &asked, deadline()).await.unwrap();
-    served.stop().await;
+    client.post::<RegistrationResponse>(&internal, REGISTER_PATH, &registration, deadline()).await.unwrap();
+    server.stop().await;
 }

@@ -1,6 +1,12 @@
-"""Users of a cluster, for Locust: 71 % of what they ask is a search of one namespace, 21 % one of several, 7 % an entry by its key, 1 % a new
-entry. They check what they are answered, and come again after a refusal when they are told to. `run` beside this starts it; by itself:
-locust -f deploy/load/locustfile.py --host http://127.0.0.1:7700"""
+"""Locust workload for an Atoll cluster.
+
+The request mix is 71% single-namespace searches, 21% multi-namespace searches, 7% reads by key and
+1% inserts. Each user validates its responses, and waits for Retry-After when it receives a 429.
+
+Start it with deploy/load/run, or directly:
+
+    locust -f deploy/load/locustfile.py --host http://127.0.0.1:7700
+"""
 
 import json
 import random
@@ -13,213 +19,265 @@ from urllib.parse import quote
 
 import gevent
 import requests
-from bars import Bars, Figures, judge
-from builds import are_built
-from data import SAMPLE, Data
+from data import SAMPLE_DIR, Dataset
 from locust import FastHttpUser, events, task
 from locust.stats import calculate_response_time_percentile as percentile
+from thresholds import Results, Thresholds, evaluate
 
 K = 10
-SEVERAL = 5
-# Kinds of requests, with their methods.
-KINDS = {"own": "POST", "cross": "POST", "get": "GET", "insert": "PUT"}
-REFUSED = ("refused", "429")
-SLICE_SECONDS = 5
-# Most that a refusal is waited for.
-RETRY_SECONDS_MAX = 10
-KNOWN_SECONDS = 15
-GRAPHS_SECONDS = 900
-JSON = {"Content-Type": "application/json"}
+NAMESPACES_PER_SEARCH = 5
+# The HTTP method of each request kind. The kind is the request's name in Locust's statistics.
+METHODS = {"single": "POST", "multi": "POST", "get": "GET", "insert": "PUT"}
+# The name and method under which rejected requests are counted.
+REJECTED_STATS_KEY = ("rejected", "429")
+# Latencies are grouped into time buckets of this length to measure drift.
+BUCKET_SECONDS = 5
+MAX_RETRY_DELAY_SECONDS = 10
+PROPAGATION_TIMEOUT_SECONDS = 15
+INDEX_TIMEOUT_SECONDS = 900
+JSON_HEADERS = {"Content-Type": "application/json"}
 
 
 @events.init_command_line_parser.add_listener
-def options(parser):
-    data = parser.add_argument_group("Atoll", "what is asked, and what has to be reached; a bar that is 'none' is not asked for")
-    data.add_argument("--entries", default=str(SAMPLE / "wordnet.jsonl.gz"), help="entries, one JSON object a line")
-    data.add_argument("--vectors", default=str(SAMPLE / "wordnet.f16bin"), help="their vectors")
-    data.add_argument("--limit", type=int, default=1_000_000, help="most entries of the file to load")
-    data.add_argument("--collection", default="load", help="made, loaded and dropped again: it must not exist")
-    data.add_argument("--think-ms", type=float, default=75, help="how long a user waits between two requests, on average")
-    for name, default in vars(Bars()).items():
-        data.add_argument(f"--{name.replace('_', '-')}", type=lambda text: None if text == "none" else float(text), default=default)
+def add_options(parser):
+    group = parser.add_argument_group("Atoll", "workload and thresholds; set a threshold to 'none' to disable it")
+    group.add_argument("--entries", default=str(SAMPLE_DIR / "wordnet.jsonl.gz"), help="NDJSON file of entries")
+    group.add_argument(
+        "--vectors", default=str(SAMPLE_DIR / "wordnet.f16bin"), help="f16bin file with one vector per entry"
+    )
+    group.add_argument("--limit", type=int, default=1_000_000, help="maximum number of entries to import")
+    group.add_argument(
+        "--collection", default="load", help="collection to create and drop afterwards; it must not exist"
+    )
+    group.add_argument("--think-ms", type=float, default=75, help="average pause between a user's requests")
+    for name, default in vars(Thresholds()).items():
+        group.add_argument(
+            f"--{name.replace('_', '-')}", type=lambda text: None if text == "none" else float(text), default=default
+        )
 
 
-class Run:
-    """What all users share."""
+class LoadTest:
+    """The state that all users share: the data set, the collection and the measurements."""
 
     def __init__(self, environment):
-        chosen = environment.parsed_options
+        options = environment.parsed_options
         self.environment = environment
-        self.data = Data(chosen.entries, chosen.vectors, chosen.limit)
-        self.collection = chosen.collection
+        self.dataset = Dataset(options.entries, options.vectors, options.limit)
+        self.collection = options.collection
         self.path = f"/v1/collections/{self.collection}"
-        self.url = chosen.host.rstrip("/")
-        self.made = False
-        self.slices = {}
-        self.pools = []
+        self.url = options.host.rstrip("/")
+        self.owns_collection = False
+        # Maps a time bucket's index to a histogram of its latencies in milliseconds.
+        self.latency_buckets = {}
+        # Tuples of (time, utilization of the busiest pool, open connections).
+        self.pool_samples = []
         self.sampler = None
-        self.began = None
+        self.started_at = None
 
-    def prepare(self):
-        """A collection of this run's own, with its entries, and graphs that are built."""
-        exists = f"collection {self.collection} exists: name another, or drop it yourself"
-        found = requests.get(self.url + self.path, timeout=10)
-        if found.status_code != 404:
-            found.raise_for_status()
-            sys.exit(exists)
-        # It may be made even if no answer says so.
-        self.made = True
+    def set_up(self):
+        """Creates the collection, imports the entries and waits for the index."""
+        exists_message = (
+            f"collection {self.collection} already exists: drop it, or choose another name with --collection"
+        )
+        existing = requests.get(self.url + self.path, timeout=10)
+        if existing.status_code != 404:
+            existing.raise_for_status()
+            sys.exit(exists_message)
+        # The request may create the collection even if its response is lost.
+        self.owns_collection = True
         try:
-            made = requests.put(self.url + self.path, json={"dimensions": self.data.dimensions, "metric": "cosine"}, timeout=60)
-            # Somebody else may have made it in between.
-            self.made = made.status_code not in (200, 409)
-            made.raise_for_status()
-            if not self.made:
-                sys.exit(exists)
-            self.load()
+            response = requests.put(
+                self.url + self.path, json={"dimensions": self.dataset.dimensions, "metric": "cosine"}, timeout=60
+            )
+            # 200 and 409 mean that another client created the collection first.
+            self.owns_collection = response.status_code not in (200, 409)
+            response.raise_for_status()
+            if not self.owns_collection:
+                sys.exit(exists_message)
+            self.import_entries()
         except BaseException:
-            self.drop()
+            self.drop_collection()
             raise
 
-    def load(self):
-        deadline = time.monotonic() + KNOWN_SECONDS
-        # Coordinators are asked in turn; others than the one that made it may take a moment to know it.
+    def import_entries(self):
+        deadline = time.monotonic() + PROPAGATION_TIMEOUT_SECONDS
+        # A new collection takes a moment to reach every coordinator. The load balancer rotates
+        # between them, so require several successes in a row.
         while not all(requests.get(f"{self.url}{self.path}/namespaces/any", timeout=10).ok for _ in range(9)):
             if time.monotonic() > deadline:
-                raise RuntimeError(f"after {KNOWN_SECONDS} s not every coordinator knows the collection")
+                raise RuntimeError(
+                    f"the collection did not reach every coordinator within {PROPAGATION_TIMEOUT_SECONDS} s"
+                )
             time.sleep(0.2)
-        kind = {"Content-Type": "application/x-ndjson"}
-        loaded = requests.post(f"{self.url}{self.path}/import", data=self.data.lines(), headers=kind, timeout=600)
-        last = json.loads(loaded.text.strip().splitlines()[-1])
-        if not last["done"] or last["failed"] or last["written"] != len(self.data.entries):
-            raise RuntimeError(f"the entries were not loaded: {last}")
-        since = time.monotonic()
-        while not are_built(requests.get(f"{self.url}/v1/admin/builds", timeout=10).json(), 1000 * (time.monotonic() - since)):
-            if time.monotonic() > since + GRAPHS_SECONDS:
-                print(f"after {GRAPHS_SECONDS} s graphs may still be being built, which slows searches", file=sys.stderr)
+        headers = {"Content-Type": "application/x-ndjson"}
+        response = requests.post(
+            f"{self.url}{self.path}/import", data=self.dataset.import_chunks(), headers=headers, timeout=600
+        )
+        summary = json.loads(response.text.strip().splitlines()[-1])
+        if not summary["done"] or summary["failed"] or summary["written"] != len(self.dataset.entries):
+            raise RuntimeError(f"the import is incomplete: {summary}")
+        imported_at = time.monotonic()
+        while requests.get(self.url + self.path, timeout=10).json()["index_status"]["state"] != "ready":
+            if time.monotonic() > imported_at + INDEX_TIMEOUT_SECONDS:
+                print(
+                    f"the index is not ready after {INDEX_TIMEOUT_SECONDS} s, so searches will be slower",
+                    file=sys.stderr,
+                )
                 break
             time.sleep(1)
 
-    def drop(self):
-        """Only what this run has made."""
-        if not self.made:
+    def drop_collection(self):
+        """Drops the collection, but only if this run created it."""
+        if not self.owns_collection:
             return
         try:
-            dropped = requests.delete(self.url + self.path, timeout=60)
-            if dropped.status_code != 404:
-                dropped.raise_for_status()
+            response = requests.delete(self.url + self.path, timeout=60)
+            if response.status_code != 404:
+                response.raise_for_status()
         except requests.RequestException as error:
-            print(f"collection {self.collection} may be left: {error}", file=sys.stderr)
+            print(f"failed to drop collection {self.collection}: {error}", file=sys.stderr)
 
-    def sample(self):
-        """Connections, each second, of whichever coordinator answers."""
+    def sample_pools(self):
+        """Reads the connection pool metrics every second, from whichever coordinator responds."""
         while True:
             gevent.sleep(1)
             try:
                 text = requests.get(f"{self.url}/metrics", timeout=5).text
             except requests.RequestException:
                 continue
-            of = {name: dict(re.findall(rf'^db_connections_{name}{{worker="([^"]+)"}} (\S+)$', text, re.MULTILINE)) for name in ("active", "idle", "max")}
-            used = [float(of["active"].get(worker, 0)) / float(most) for worker, most in of["max"].items() if float(most)]
-            if used:
-                connections = sum(float(value) for name in ("active", "idle") for value in of[name].values())
-                self.pools.append((time.monotonic(), max(used), connections))
+            gauges = {
+                name: dict(re.findall(rf'^db_connections_{name}{{worker="([^"]+)"}} (\S+)$', text, re.MULTILINE))
+                for name in ("active", "idle", "max")
+            }
+            utilizations = [
+                float(gauges["active"].get(worker, 0)) / float(size)
+                for worker, size in gauges["max"].items()
+                if float(size)
+            ]
+            if utilizations:
+                connections = sum(float(value) for name in ("active", "idle") for value in gauges[name].values())
+                self.pool_samples.append((time.monotonic(), max(utilizations), connections))
 
-    def took(self, milliseconds):
-        number = int((time.monotonic() - self.began) / SLICE_SECONDS)
-        self.slices.setdefault(number, Counter())[round(milliseconds)] += 1
+    def record_latency(self, milliseconds):
+        bucket = int((time.monotonic() - self.started_at) / BUCKET_SECONDS)
+        self.latency_buckets.setdefault(bucket, Counter())[round(milliseconds)] += 1
 
-    def figures(self):
+    def results(self):
         stats = self.environment.stats
-        times, answered = Counter(), 0
-        for of_kind in (stats.get(*kind) for kind in KINDS.items()):
-            times.update(of_kind.response_times)
-            answered += of_kind.num_requests - of_kind.num_failures
+        latencies, succeeded = Counter(), 0
+        for kind_stats in (stats.get(*key) for key in METHODS.items()):
+            latencies.update(kind_stats.response_times)
+            succeeded += kind_stats.num_requests - kind_stats.num_failures
         failed = stats.total.num_failures
-        p95 = percentile(times, times.total(), 0.95)
-        pool = sum(used for _, used, _ in self.pools) / len(self.pools) if self.pools else None
-        seconds = max(stats.total.last_request_timestamp - stats.total.start_time, 1) if answered else 1
-        return Figures(answered, stats.get(*REFUSED).num_requests, failed, p95, answered / seconds, pool, *self.drift())
+        p95 = percentile(latencies, latencies.total(), 0.95)
+        pool = (
+            sum(utilization for _, utilization, _ in self.pool_samples) / len(self.pool_samples)
+            if self.pool_samples
+            else None
+        )
+        seconds = max(stats.total.last_request_timestamp - stats.total.start_time, 1) if succeeded else 1
+        return Results(
+            succeeded,
+            stats.get(*REJECTED_STATS_KEY).num_requests,
+            failed,
+            p95,
+            succeeded / seconds,
+            pool,
+            *self.drift(),
+        )
 
     def drift(self):
-        """Of the 95th percentile and of connections: the last fifth of the run by its first, once all users had come."""
-        chosen = self.environment.parsed_options
-        came = chosen.num_users / chosen.spawn_rate
-        numbers = sorted(number for number in self.slices if number * SLICE_SECONDS >= came)
-        fifth = len(numbers) // 5
-        if not fifth:
+        """Returns the drift of the p95 latency and of the connection count, or None if unknown.
+
+        Drift is the ratio of the run's last 20% to its first 20%, excluding the ramp-up.
+        """
+        options = self.environment.parsed_options
+        ramp_up_seconds = options.num_users / options.spawn_rate
+        buckets = sorted(bucket for bucket in self.latency_buckets if bucket * BUCKET_SECONDS >= ramp_up_seconds)
+        window_size = len(buckets) // 5
+        if not window_size:
             return None, None
-        sums = [sum((self.slices[number] for number in part), Counter()) for part in (numbers[:fifth], numbers[-fifth:])]
-        first, last = (percentile(counts, counts.total(), 0.95) for counts in sums)
+        histograms = [
+            sum((self.latency_buckets[bucket] for bucket in window), Counter())
+            for window in (buckets[:window_size], buckets[-window_size:])
+        ]
+        first, last = (percentile(histogram, histogram.total(), 0.95) for histogram in histograms)
         means = []
-        for part in (numbers[:fifth], numbers[-fifth:]):
-            begin, end = (self.began + SLICE_SECONDS * number for number in (part[0], part[-1] + 1))
-            seen = [connections for when, _, connections in self.pools if begin <= when < end]
-            means.append(sum(seen) / len(seen) if seen else None)
+        for window in (buckets[:window_size], buckets[-window_size:]):
+            start, end = (self.started_at + BUCKET_SECONDS * bucket for bucket in (window[0], window[-1] + 1))
+            samples = [connections for sampled_at, _, connections in self.pool_samples if start <= sampled_at < end]
+            means.append(sum(samples) / len(samples) if samples else None)
         return last / max(first, 1), means[1] / max(means[0], 1) if None not in means else None
 
 
-run = None
+load_test = None
 
 
 @events.init.add_listener
-def prepare(environment, **_):
-    """Before the time of the run begins. Of what a listener raises Locust goes on, but for this."""
-    global run
+def on_init(environment, **_):
+    """Imports the data before the timed run starts.
+
+    Errors become SystemExit, because Locust continues after any other exception in a listener.
+    """
+    global load_test
     try:
-        run = Run(environment)
-        run.prepare()
+        load_test = LoadTest(environment)
+        load_test.set_up()
     except (OSError, ValueError, LookupError, RuntimeError) as error:
-        sys.exit(f"the entries cannot be loaded: {error!r}")
+        sys.exit(f"failed to import the entries: {error!r}")
 
 
 @events.test_start.add_listener
-def begin(**_):
-    run.began = time.monotonic()
-    run.sampler = gevent.spawn(run.sample)
+def on_test_start(**_):
+    load_test.started_at = time.monotonic()
+    load_test.sampler = gevent.spawn(load_test.sample_pools)
 
 
 @events.request.add_listener
-def answered(name, response_time, **_):
-    if name in KINDS:
-        run.took(response_time)
+def on_request(name, response_time, **_):
+    if name in METHODS:
+        load_test.record_latency(response_time)
 
 
 @events.test_stop.add_listener
-def end(**_):
-    run.sampler.kill()
+def on_test_stop(**_):
+    load_test.sampler.kill()
 
 
 @events.quitting.add_listener
-def verdict(environment, **_):
-    """The table, and the exit code; then the collection goes, which may take long."""
-    # After a signal users are still asking.
+def on_quitting(environment, **_):
+    """Prints the report and sets the exit code first, because dropping the collection is slow."""
+    # If a signal ended the run, the users are still sending requests.
     environment.runner.stop()
     try:
-        environment.process_exit_code = 0 if show(environment) else 1
+        environment.process_exit_code = 0 if print_report(environment) else 1
     finally:
-        run.drop()
+        load_test.drop_collection()
 
 
-def show(environment):
-    """Prints what was reached; says whether it is what was asked for."""
-    stats, figures = environment.stats, run.figures()
+def print_report(environment):
+    """Prints the results, and returns whether they meet all thresholds."""
+    stats, results = environment.stats, load_test.results()
     print(f"\n{'kind':10}{'requests':>10}{'failed':>8}{'success':>10}{'p50 ms':>8}{'p95 ms':>8}{'p99 ms':>8}")
-    for kind, method in KINDS.items():
-        one = stats.get(kind, method)
-        share = 1 - one.num_failures / one.num_requests if one.num_requests else 0
-        tails = [one.get_response_time_percentile(share) for share in (0.5, 0.95, 0.99)]
-        print(f"{kind:10}{one.num_requests:>10}{one.num_failures:>8}{share:>10.3%}" + "".join(f"{tail:>8.0f}" for tail in tails))
-    print(f"{figures.rate:.0f} answered a second; {figures.refused} refused with 429 and Retry-After, which are not failures\n")
-    chosen = environment.parsed_options
-    judged = judge(figures, Bars(**{name: getattr(chosen, name) for name in vars(Bars())}))
-    for name, reached, bar, holds in judged:
-        print(f"{'ok' if holds else 'FAILED':8}{name:28}{'not known' if reached is None else format(reached, '.4g'):>12}   asked for: {bar}")
+    for kind, method in METHODS.items():
+        kind_stats = stats.get(kind, method)
+        success_rate = 1 - kind_stats.num_failures / kind_stats.num_requests if kind_stats.num_requests else 0
+        latencies = [kind_stats.get_response_time_percentile(quantile) for quantile in (0.5, 0.95, 0.99)]
+        print(
+            f"{kind:10}{kind_stats.num_requests:>10}{kind_stats.num_failures:>8}{success_rate:>10.3%}"
+            + "".join(f"{latency:>8.0f}" for latency in latencies)
+        )
+    print(f"{results.rate:.0f} successful requests/s; {results.rejected} rejected with 429 (not counted as failures)\n")
+    options = environment.parsed_options
+    rows = evaluate(results, Thresholds(**{name: getattr(options, name) for name in vars(Thresholds())}))
+    for name, value, requirement, passed in rows:
+        measured = "unknown" if value is None else format(value, ".4g")
+        print(f"{'ok' if passed else 'FAILED':8}{name:28}{measured:>12}   required: {requirement}")
     sys.stdout.flush()
-    return all(holds for *_, holds in judged)
+    return all(passed for *_, passed in rows)
 
 
-class Client(FastHttpUser):
+class AtollUser(FastHttpUser):
     connection_timeout = 10
     network_timeout = 10
 
@@ -227,61 +285,88 @@ class Client(FastHttpUser):
         return random.uniform(0.5, 1.5) * self.environment.parsed_options.think_ms / 1000
 
     @task(71)
-    def own(self):
-        entry = run.data.any_entry()
-        self.search("own", entry, {"namespaces": [entry["namespace"]]}, run.data.rows[entry["namespace"]])
+    def search_single_namespace(self):
+        entry = load_test.dataset.random_entry()
+        self.search(
+            "single", entry, {"namespaces": [entry["namespace"]]}, load_test.dataset.namespace_sizes[entry["namespace"]]
+        )
 
     @task(21)
-    def cross(self):
-        """Half of them over five namespaces, the others over all whose names begin alike, or simply all."""
-        data = run.data
-        several = random.sample(data.namespaces, min(SEVERAL, len(data.namespaces)))
-        prefix = random.choice(data.namespaces).split(".")[0]
-        where, rows = random.choice([
-            ({"namespaces": several}, sum(data.rows[one] for one in several)),
-            ({"namespaces": several}, sum(data.rows[one] for one in several)),
-            ({"prefix": prefix}, sum(count for one, count in data.rows.items() if one.startswith(prefix))),
-            ({"all": True}, len(data.entries)),
-        ])
-        self.search("cross", data.any_entry(), where, rows)
+    def search_multiple_namespaces(self):
+        """Searches 5 namespaces (50%), a namespace prefix (25%) or all namespaces (25%)."""
+        dataset = load_test.dataset
+        namespaces = random.sample(dataset.namespaces, min(NAMESPACES_PER_SEARCH, len(dataset.namespaces)))
+        prefix = random.choice(dataset.namespaces).split(".")[0]
+        scope, rows = random.choice(
+            [
+                ({"namespaces": namespaces}, sum(dataset.namespace_sizes[name] for name in namespaces)),
+                ({"namespaces": namespaces}, sum(dataset.namespace_sizes[name] for name in namespaces)),
+                (
+                    {"prefix": prefix},
+                    sum(size for name, size in dataset.namespace_sizes.items() if name.startswith(prefix)),
+                ),
+                ({"all": True}, len(dataset.entries)),
+            ]
+        )
+        self.search("multi", dataset.random_entry(), scope, rows)
 
-    def search(self, kind, entry, where, rows):
-        def wrong(answer):
-            # There may be more entries by now than were loaded.
-            hits, least = len(answer["hits"]), min(K, rows)
-            return None if answer["complete"] and least <= hits <= K else f"{hits} hits where there are {rows}, complete: {answer['complete']}"
+    def search(self, kind, entry, scope, rows):
+        """Searches `scope`, which contains `rows` imported entries, for the entry's vector."""
 
-        self.ask(kind, f"{run.path}/search", {"vector": entry["vector"], "k": K, "cache": "bypass", **where}, 200, wrong)
+        def validate(result):
+            # `rows` is only a lower bound, because users also insert entries.
+            hits, min_hits = len(result["hits"]), min(K, rows)
+            return (
+                None
+                if result["complete"] and min_hits <= hits <= K
+                else f"{hits} hits from {rows} entries, complete: {result['complete']}"
+            )
+
+        self.send(
+            kind,
+            f"{load_test.path}/search",
+            {"vector": entry["vector"], "k": K, "cache": "bypass", **scope},
+            200,
+            validate,
+        )
 
     @task(7)
     def get(self):
-        entry = run.data.any_entry()
-        path = f"{run.path}/namespaces/{entry['namespace']}/entries/{quote(entry['key'], safe='')}"
-        self.ask("get", path, None, 200, lambda found: None if found["value"] == entry["text"] else "another value than was loaded")
+        entry = load_test.dataset.random_entry()
+        path = f"{load_test.path}/namespaces/{entry['namespace']}/entries/{quote(entry['key'], safe='')}"
+        self.send(
+            "get",
+            path,
+            None,
+            200,
+            lambda stored: None if stored["value"] == entry["text"] else "the value differs from the imported one",
+        )
 
     @task(1)
     def insert(self):
-        entry = run.data.any_entry()
+        entry = load_test.dataset.random_entry()
         body = {"value": entry["text"], "vector": entry["vector"]}
-        path = f"{run.path}/namespaces/{entry['namespace']}/entries/new-{uuid.uuid4().hex}"
-        self.ask("insert", path, body, 201, lambda answer: None if answer["written"] == 1 else "not written")
+        path = f"{load_test.path}/namespaces/{entry['namespace']}/entries/new-{uuid.uuid4().hex}"
+        self.send("insert", path, body, 201, lambda result: None if result["written"] == 1 else "not written")
 
-    def ask(self, kind, path, body, status, wrong):
-        """`wrong` says what is wrong with an answer, None if nothing is."""
-        pause = 0
-        sent = {"data": json.dumps(body), "headers": JSON} if body else {}
-        with self.client.request(KINDS[kind], path, name=kind, catch_response=True, **sent) as response:
+    def send(self, kind, path, body, expected_status, validate):
+        """Sends a request. `validate` maps the response body to an error message, or to None."""
+        retry_delay = 0
+        payload = {"data": json.dumps(body), "headers": JSON_HEADERS} if body else {}
+        with self.client.request(METHODS[kind], path, name=kind, catch_response=True, **payload) as response:
             retry_after = response.headers and response.headers.get("Retry-After")
             if response.status_code == 429 and retry_after:
-                response.request_meta["name"], response.request_meta["request_type"] = REFUSED
+                response.request_meta["name"], response.request_meta["request_type"] = REJECTED_STATS_KEY
                 response.success()
-                pause = min(float(retry_after), RETRY_SECONDS_MAX)
-            elif response.status_code != status:
-                # Of its problem the code alone: failures are counted by what they say.
+                retry_delay = min(float(retry_after), MAX_RETRY_DELAY_SECONDS)
+            elif response.status_code != expected_status:
+                # Report only the problem code, because Locust groups failures by their message.
                 code = re.search(r'"code":\s*"([a-z-]+)"', response.text or "")
-                response.failure(f"{response.status_code} {code[1] if code else getattr(response, 'error', 'without a problem')}")
+                response.failure(
+                    f"{response.status_code} {code[1] if code else getattr(response, 'error', 'no problem code')}"
+                )
             else:
-                problem = wrong(response.json())
-                response.failure(problem) if problem else response.success()
-        if pause:
-            gevent.sleep(pause)
+                error = validate(response.json())
+                response.failure(error) if error else response.success()
+        if retry_delay:
+            gevent.sleep(retry_delay)

@@ -1,4 +1,4 @@
-# Prometheus of compose.yaml: scrapes coordinators and agents by their services' names.
+# Prometheus configuration for deploy/compose.yaml. Scrapes coordinators and agents by service name.
 
 global:
   scrape_interval: 15s
@@ -14,7 +14,8 @@ scrape_configs:
   - job_name: atoll-agent
     static_configs:
       - targets: [worker-1:7800, worker-2:7800, worker-3:7800]
-    # Those of the profile more-workers: where they are not started, their names lead nowhere, and there is nothing to scrape.
+    # The workers of the `more-workers` profile are optional. With DNS discovery, a worker that is
+    # not started is not a target, so it raises no alert.
     dns_sd_configs:
       - names: [worker-4, worker-5, worker-6]
         type: A

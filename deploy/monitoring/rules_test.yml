@@ -1,12 +1,13 @@
-# promtool test rules rules_test.yml. Every alert is shown once where it must fire, and once just below, or just too short, where it must not.
+# Unit tests for the rules: `promtool test rules rules_test.yml`. Each alert has a case that fires,
+# and a case that stays below the threshold or the `for` duration.
 
 rule_files: [rules/thresholds.yml, rules/records.yml, rules/alerts.yml]
 evaluation_interval: 15s
-# Else in no order: an alert would now and then see what was recorded before.
+# Without a fixed order, an alert could read the recorded values of the previous evaluation.
 group_eval_order: [atoll-thresholds, atoll-records, atoll-alerts]
 
 tests:
-  - name: a coordinator that is gone, and two that are not
+  - name: a coordinator outage alerts, and a short restart does not
     interval: 15s
     input_series:
       - {series: 'up{job="atoll-coordinator",instance="c1:7700"}', values: "1x4 0x20"}
@@ -20,9 +21,9 @@ tests:
           - exp_labels: {severity: critical, job: atoll-coordinator, instance: "c1:7700"}
             exp_annotations:
               summary: Coordinator c1:7700 cannot be scraped.
-              runbook: docs/operations.md#atollcoordinatordown
+              runbook: docs/how-to/runbooks/coordinators.md#atollcoordinatordown
 
-  - name: an agent that is gone for long, one that was started anew, and coordinators
+  - name: an agent outage alerts, and a short restart does not
     interval: 15s
     input_series:
       - {series: 'up{job="atoll-agent",instance="w1:7800"}', values: "1x4 0x40"}
@@ -35,11 +36,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: atoll-agent, instance: "w1:7800"}
             exp_annotations:
-              summary: Agent w1:7800 cannot be scraped. Nothing watches its disk and its PostgreSQL.
-              runbook: docs/operations.md#atollagentnotscraped
+              summary: Agent w1:7800 cannot be scraped. Its disk and PostgreSQL server are not monitored.
+              runbook: docs/how-to/runbooks/workers.md#atollagentnotscraped
 
-  # One that serves and is not read, one that is, and a standby.
-  - name: servers that are not read
+  # w1 is up without metrics, w2 is up with metrics, and w3 is a standby.
+  - name: missing PostgreSQL metrics alert only on a primary that is up
     interval: 15s
     input_series:
       - {series: 'postgres_up{job="atoll-agent",instance="w1"}', values: "1x40"}
@@ -48,16 +49,16 @@ tests:
       - {series: 'postgres_transaction_id_age{job="atoll-agent",instance="w2"}', values: "1e6x40"}
       - {series: 'postgres_up{job="atoll-agent",instance="w3"}', values: "0x40"}
     alert_rule_test:
-      - {eval_time: 6m, alertname: AtollServerNotRead, exp_alerts: []}
+      - {eval_time: 6m, alertname: AtollPostgresMetricsMissing, exp_alerts: []}
       - eval_time: 6m30s
-        alertname: AtollServerNotRead
+        alertname: AtollPostgresMetricsMissing
         exp_alerts:
           - exp_labels: {severity: warning, job: atoll-agent, instance: w1}
             exp_annotations:
-              summary: PostgreSQL on w1 serves, but does not tell its agent what it counts.
-              runbook: docs/operations.md#atollservernotread
+              summary: PostgreSQL on w1 is up, but its agent cannot collect metrics.
+              runbook: docs/how-to/runbooks/postgresql.md#atollpostgresmetricsmissing
 
-  - name: nobody leads, after an election that was quick enough
+  - name: a missing leader alerts, and a quick election does not
     interval: 15s
     input_series:
       - {series: 'atoll_raft_leader{instance="c1"}', values: "1x4 0x3 0x8 0x10"}
@@ -70,26 +71,26 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: No coordinator leads. Searches and writes of entries go on, the catalog cannot change.
-              runbook: docs/operations.md#atollnoleader
+              summary: The coordinators have no Raft leader. The catalog cannot change.
+              runbook: docs/how-to/runbooks/coordinators.md#atollnoleader
 
-  - name: one coordinator lags by seconds, one has heard nothing for minutes
+  - name: a catalog that is minutes stale alerts, and a lag of seconds does not
     interval: 15s
     input_series:
       - {series: 'atoll_catalog_version{instance="c1"}', values: "10+1x40"}
       - {series: 'atoll_catalog_version{instance="c2"}', values: "8+1x40"}
       - {series: 'atoll_catalog_version{instance="c3"}', values: "10x40"}
     alert_rule_test:
-      - {eval_time: 2m15s, alertname: AtollCoordinatorBehind, exp_alerts: []}
+      - {eval_time: 2m15s, alertname: AtollCatalogStale, exp_alerts: []}
       - eval_time: 5m
-        alertname: AtollCoordinatorBehind
+        alertname: AtollCatalogStale
         exp_alerts:
           - exp_labels: {severity: warning, instance: c3}
             exp_annotations:
-              summary: Coordinator c3 has not seen changes of the catalog that are minutes old.
-              runbook: docs/operations.md#atollcoordinatorbehind
+              summary: The catalog on coordinator c3 is more than 2 minutes out of date.
+              runbook: docs/how-to/runbooks/coordinators.md#atollcatalogstale
 
-  - name: a worker that nobody reaches, one that some do not reach, one that all reach
+  - name: a worker that is down is distinguished from a partitioned worker
     interval: 15s
     input_series:
       - {series: 'atoll_worker_up{instance="c1",worker="w1"}', values: "0x20"}
@@ -100,24 +101,24 @@ tests:
       - {series: 'atoll_worker_up{instance="c2",worker="w3"}', values: "1x20"}
     alert_rule_test:
       - {eval_time: 45s, alertname: AtollWorkerDown, exp_alerts: []}
-      - {eval_time: 1m45s, alertname: AtollWorkerCutOff, exp_alerts: []}
+      - {eval_time: 1m45s, alertname: AtollWorkerPartitioned, exp_alerts: []}
       - eval_time: 3m
         alertname: AtollWorkerDown
         exp_alerts:
           - exp_labels: {severity: critical, worker: w1}
             exp_annotations:
-              summary: No coordinator gets an answer of worker w1.
-              runbook: docs/operations.md#atollworkerdown
+              summary: Worker w1 is down or unreachable from all coordinators.
+              runbook: docs/how-to/runbooks/workers.md#atollworkerdown
       - eval_time: 3m
-        alertname: AtollWorkerCutOff
+        alertname: AtollWorkerPartitioned
         exp_alerts:
           - exp_labels: {severity: warning, worker: w2}
             exp_annotations:
-              summary: Some coordinators get no answer of worker w2, others do.
-              runbook: docs/operations.md#atollworkercutoff
+              summary: Worker w2 is unreachable from some coordinators.
+              runbook: docs/how-to/runbooks/workers.md#atollworkerpartitioned
 
-  # Over two coordinators, none of which knows the others' times: 96 of 100 searches within 50 ms.
-  - name: searches that are fast enough
+  # On each of 2 coordinators, 96 % of searches finish within 50 ms.
+  - name: fast searches do not alert
     interval: 15s
     input_series:
       - {series: 'vector_search_duration_seconds_bucket{instance="c1",scope="one",le="0.02"}', values: "0+90x80"}
@@ -137,7 +138,7 @@ tests:
       - {eval_time: 19m, alertname: AtollSearchVerySlow, exp_alerts: []}
       - {eval_time: 19m, alertname: AtollSearchTailSlow, exp_alerts: []}
 
-  - name: 5 % of searches take 75 ms, and none a second
+  - name: a p95 of 75 ms raises only the warning
     interval: 15s
     input_series:
       - {series: 'vector_search_duration_seconds_bucket{le="0.05"}', values: "0+90x80"}
@@ -151,10 +152,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: 5 % of searches take longer than 75ms.
-              runbook: docs/operations.md#atollsearchslow
+              summary: The p95 search latency is 75ms.
+              runbook: docs/how-to/runbooks/search.md#atollsearchslow
 
-  - name: 5 % of searches take 200 ms, 1 % up to a second
+  - name: a p95 of 190 ms and a p99 of 750 ms are critical
     interval: 15s
     input_series:
       - {series: 'vector_search_duration_seconds_bucket{le="0.1"}', values: "0+92x80"}
@@ -170,18 +171,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: 5 % of searches take longer than 190ms.
-              runbook: docs/operations.md#atollsearchslow
+              summary: The p95 search latency is 190ms.
+              runbook: docs/how-to/runbooks/search.md#atollsearchveryslow
       - eval_time: 8m
         alertname: AtollSearchTailSlow
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: 1 % of searches take longer than 750ms.
-              runbook: docs/operations.md#atollsearchslow
+              summary: The p99 search latency is 750ms.
+              runbook: docs/how-to/runbooks/search.md#atollsearchtailslow
 
-  # 12 and 8 slow parts a minute, of 200.
-  - name: one shard is slow, another hardly
+  # Of 200 queries per minute, 12 are slow on shard 1 and 8 on shard 2.
+  - name: only a shard above the slow query rate alerts
     interval: 15s
     input_series:
       - {series: 'shard_query_latency_seconds_bucket{shard_id="1",query_type="exact",le="0.1"}', values: "0+47x60"}
@@ -195,16 +196,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, shard_id: "1"}
             exp_annotations:
-              summary: Shard 1 took more than 100 ms for 12 parts of searches a minute.
-              runbook: docs/operations.md#atollshardslow
+              summary: Shard 1 has 12 queries per minute that take over 100 ms.
+              runbook: docs/how-to/runbooks/search.md#atollshardslow
 
-  # Where nothing was measured there is no such finding, whatever else is found.
-  - name: a promise that stays broken, one that is kept again, and a coordinator that has measured nothing
+  # c1 stays below target, c2 recovers, and c3 has only an unrelated finding.
+  - name: recall alerts only after an hour below target
     interval: 15s
     input_series:
-      - {series: 'atoll_findings{instance="c1",code="recall-below-promise",severity="warning"}', values: "2x280"}
-      - {series: 'atoll_findings{instance="c2",code="recall-below-promise",severity="warning"}', values: "1x200 stale"}
-      - {series: 'atoll_findings{instance="c3",code="graph-missing",severity="warning"}', values: "1x280"}
+      - {series: 'atoll_findings{instance="c1",code="recall-below-target",severity="warning"}', values: "2x280"}
+      - {series: 'atoll_findings{instance="c2",code="recall-below-target",severity="warning"}', values: "1x200 stale"}
+      - {series: 'atoll_findings{instance="c3",code="index-lag",severity="warning"}', values: "1x280"}
     alert_rule_test:
       - {eval_time: 59m, alertname: AtollRecallLow, exp_alerts: []}
       - eval_time: 62m
@@ -212,11 +213,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: c1}
             exp_annotations:
-              summary: Searches through c1 have found less than their profiles promise for an hour.
-              runbook: docs/operations.md#atollrecalllow
+              summary: The estimated recall on c1 has been below target for 1 hour.
+              runbook: docs/how-to/runbooks/search.md#atollrecalllow
 
-  # Probes, and what clients asked wrongly, are no failures: 4 of 100 are.
-  - name: requests that succeed often enough
+  # 4 % of client requests fail. Health probes and 404 responses are not failures.
+  - name: a success rate of 96 % does not alert
     interval: 15s
     input_series:
       - {series: 'atoll_http_requests_total{route="/readyz",status="503"}', values: "0+900x40"}
@@ -228,9 +229,9 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: "atoll:requests:success_ratio", value: 0.96}]
     alert_rule_test:
-      - {eval_time: 9m, alertname: AtollRequestsFail, exp_alerts: []}
+      - {eval_time: 9m, alertname: AtollRequestsFailing, exp_alerts: []}
 
-  - name: requests that never failed
+  - name: the success ratio is 1 without an error series
     interval: 15s
     input_series:
       - {series: 'atoll_http_requests_total{route="/v1/collections",status="200"}', values: "0+5x40"}
@@ -239,27 +240,27 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: "atoll:requests:success_ratio", value: 1}]
     alert_rule_test:
-      - {eval_time: 9m, alertname: AtollRequestsFail, exp_alerts: []}
+      - {eval_time: 9m, alertname: AtollRequestsFailing, exp_alerts: []}
 
-  - name: 3 % fail, and 4 % are refused because there are too many
+  - name: both 5xx and 429 responses count as failures
     interval: 15s
     input_series:
       - {series: 'atoll_http_requests_total{route="/v1/collections/{c}/search",status="200"}', values: "0+93x40"}
       - {series: 'atoll_http_requests_total{route="/v1/collections/{c}/search",status="503"}', values: "0+3x40"}
       - {series: 'atoll_http_requests_total{route="/v1/collections/{c}/search",status="429"}', values: "0+4x40"}
     alert_rule_test:
-      - {eval_time: 1m45s, alertname: AtollRequestsFail, exp_alerts: []}
+      - {eval_time: 1m45s, alertname: AtollRequestsFailing, exp_alerts: []}
       - eval_time: 5m
-        alertname: AtollRequestsFail
+        alertname: AtollRequestsFailing
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: Only 93% of requests are answered as they should be.
-              runbook: docs/operations.md#atollrequestsfail
+              summary: The request success rate is 93%.
+              runbook: docs/how-to/runbooks/search.md#atollrequestsfailing
 
-  # From the second minute on one coordinator uses all its connections to w1, although the other's are idle; to w2 80 %, to w3 70 %, to w4 all
-  # of them when a scrape looks now and then, and at last to w5 all but one.
-  - name: pools
+  # w1: c1's pool is full from the second minute, and c2's is idle. w2: 80 % used. w3: 70 % used.
+  # w4: full at occasional scrapes only. w5: 39 of 40 connections used after 5 minutes.
+  - name: sustained pool utilization alerts, and spikes do not
     interval: 15s
     input_series:
       - {series: 'db_connections_active{instance="c1",worker="w1"}', values: "0x4 20x40"}
@@ -282,39 +283,39 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, worker: w1}
             exp_annotations:
-              summary: A coordinator uses 100% of its connections to worker w1, on average.
-              runbook: docs/operations.md#atollpoolbusy
+              summary: A coordinator's connection pool for worker w1 is 100% utilized on average.
+              runbook: docs/how-to/runbooks/workers.md#atollpoolexhausted
       - eval_time: 3m
         alertname: AtollPoolBusy
         exp_alerts:
           - exp_labels: {severity: warning, worker: w2}
             exp_annotations:
-              summary: A coordinator uses 80% of its connections to worker w2, on average.
-              runbook: docs/operations.md#atollpoolbusy
+              summary: A coordinator's connection pool for worker w2 is 80% utilized on average.
+              runbook: docs/how-to/runbooks/workers.md#atollpoolbusy
       - eval_time: 8m15s
         alertname: AtollPoolExhausted
         exp_alerts:
           - exp_labels: {severity: critical, worker: w1}
             exp_annotations:
-              summary: A coordinator uses 100% of its connections to worker w1, on average.
-              runbook: docs/operations.md#atollpoolbusy
+              summary: A coordinator's connection pool for worker w1 is 100% utilized on average.
+              runbook: docs/how-to/runbooks/workers.md#atollpoolexhausted
           - exp_labels: {severity: critical, worker: w5}
             exp_annotations:
-              summary: A coordinator uses 97.5% of its connections to worker w5, on average.
-              runbook: docs/operations.md#atollpoolbusy
+              summary: A coordinator's connection pool for worker w5 is 97.5% utilized on average.
+              runbook: docs/how-to/runbooks/workers.md#atollpoolexhausted
 
-  # 10, 10 and 20 GB for each hundred of capacity, where the mean is 12.5 GB. g4 is being drained and no part of it.
-  # Two coordinators say it, and nothing is counted twice.
-  - name: a group that holds too much for its capacity
+  # The groups hold 10, 10 and 20 GB per 100 units of capacity, and the mean is 12.5 GB. g4 is
+  # draining and excluded. Two coordinators report the sizes, which must not be counted twice.
+  - name: a group that is too large for its capacity alerts
     interval: 15s
     input_series:
-      - {series: 'atoll_group_weighed_bytes{instance="c1",group="g1"}', values: "10e9x100"}
-      - {series: 'atoll_group_weighed_bytes{instance="c1",group="g2"}', values: "20e9x100"}
-      - {series: 'atoll_group_weighed_bytes{instance="c1",group="g3"}', values: "20e9x100"}
-      - {series: 'atoll_group_weighed_bytes{instance="c1",group="g4"}', values: "90e9x100"}
-      - {series: 'atoll_group_weighed_bytes{instance="c2",group="g1"}', values: "10e9x100"}
-      - {series: 'atoll_group_weighed_bytes{instance="c2",group="g2"}', values: "20e9x100"}
-      - {series: 'atoll_group_weighed_bytes{instance="c2",group="g3"}', values: "20e9x100"}
+      - {series: 'atoll_group_weighted_bytes{instance="c1",group="g1"}', values: "10e9x100"}
+      - {series: 'atoll_group_weighted_bytes{instance="c1",group="g2"}', values: "20e9x100"}
+      - {series: 'atoll_group_weighted_bytes{instance="c1",group="g3"}', values: "20e9x100"}
+      - {series: 'atoll_group_weighted_bytes{instance="c1",group="g4"}', values: "90e9x100"}
+      - {series: 'atoll_group_weighted_bytes{instance="c2",group="g1"}', values: "10e9x100"}
+      - {series: 'atoll_group_weighted_bytes{instance="c2",group="g2"}', values: "20e9x100"}
+      - {series: 'atoll_group_weighted_bytes{instance="c2",group="g3"}', values: "20e9x100"}
       - {series: 'atoll_group_capacity{instance="c1",group="g1"}', values: "100x100"}
       - {series: 'atoll_group_capacity{instance="c1",group="g2"}', values: "200x100"}
       - {series: 'atoll_group_capacity{instance="c1",group="g3"}', values: "100x100"}
@@ -334,25 +335,25 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, group: g3}
             exp_annotations:
-              summary: Group g3 is 60% away from the mean.
-              runbook: docs/operations.md#atollimbalance
+              summary: The utilization of group g3 differs from the mean by 60%.
+              runbook: docs/how-to/runbooks/moves.md#atollimbalance
 
-  - name: the same while a move is under way
+  - name: imbalance does not alert during a move
     interval: 15s
     input_series:
-      - {series: 'atoll_group_weighed_bytes{group="g1"}', values: "10e9x100"}
-      - {series: 'atoll_group_weighed_bytes{group="g2"}', values: "0x100"}
+      - {series: 'atoll_group_weighted_bytes{group="g1"}', values: "10e9x100"}
+      - {series: 'atoll_group_weighted_bytes{group="g2"}', values: "0x100"}
       - {series: 'atoll_group_capacity{group="g1"}', values: "100x100"}
       - {series: 'atoll_group_capacity{group="g2"}', values: "100x100"}
       - {series: 'atoll_moves_active', values: "0x20 1x80"}
     alert_rule_test:
       - {eval_time: 20m, alertname: AtollImbalance, exp_alerts: []}
 
-  - name: a group that has been down since the coordinators started, so that nobody knows what it holds, and two that are even
+  - name: a group of unknown size does not count as empty
     interval: 15s
     input_series:
-      - {series: 'atoll_group_weighed_bytes{group="g1"}', values: "10e9x100"}
-      - {series: 'atoll_group_weighed_bytes{group="g2"}', values: "10e9x100"}
+      - {series: 'atoll_group_weighted_bytes{group="g1"}', values: "10e9x100"}
+      - {series: 'atoll_group_weighted_bytes{group="g2"}', values: "10e9x100"}
       - {series: 'atoll_group_capacity{group="g1"}', values: "100x100"}
       - {series: 'atoll_group_capacity{group="g2"}', values: "100x100"}
       - {series: 'atoll_group_capacity{group="g3"}', values: "100x100"}
@@ -360,11 +361,11 @@ tests:
     alert_rule_test:
       - {eval_time: 20m, alertname: AtollImbalance, exp_alerts: []}
 
-  - name: groups within the threshold, and a cluster too small to speak of it
+  - name: a small deviation or a small cluster does not alert
     interval: 15s
     input_series:
-      - {series: 'atoll_group_weighed_bytes{group="g1"}', values: "12e9x70 6e8x70"}
-      - {series: 'atoll_group_weighed_bytes{group="g2"}', values: "8e9x70 0x70"}
+      - {series: 'atoll_group_weighted_bytes{group="g1"}', values: "12e9x70 6e8x70"}
+      - {series: 'atoll_group_weighted_bytes{group="g2"}', values: "8e9x70 0x70"}
       - {series: 'atoll_group_capacity{group="g1"}', values: "100x140"}
       - {series: 'atoll_group_capacity{group="g2"}', values: "100x140"}
       - {series: 'atoll_moves_active', values: "0x140"}
@@ -372,24 +373,73 @@ tests:
       - {eval_time: 17m, alertname: AtollImbalance, exp_alerts: []}
       - {eval_time: 34m, alertname: AtollImbalance, exp_alerts: []}
 
-  - name: an error that is over in time, one that stays, and a warning
+  - name: a persistent error finding alerts, and a brief error or a warning does not
     interval: 15s
     input_series:
       - {series: 'atoll_findings{instance="c1",code="not-placed",severity="error"}', values: "1x20 stale"}
       - {series: 'atoll_findings{instance="c1",code="pgvector-old",severity="error"}', values: "2x80"}
       - {series: 'atoll_findings{instance="c2",code="pgvector-old",severity="error"}', values: "2x80"}
-      - {series: 'atoll_findings{instance="c1",code="graph-missing",severity="warning"}', values: "1x80"}
+      - {series: 'atoll_findings{instance="c1",code="index-lag",severity="warning"}', values: "1x80"}
     alert_rule_test:
-      - {eval_time: 9m, alertname: AtollFinding, exp_alerts: []}
+      - {eval_time: 9m, alertname: AtollErrorFinding, exp_alerts: []}
       - eval_time: 11m
-        alertname: AtollFinding
+        alertname: AtollErrorFinding
         exp_alerts:
           - exp_labels: {severity: critical, code: pgvector-old}
             exp_annotations:
-              summary: atoll doctor has found pgvector-old for minutes.
-              runbook: docs/operations.md#atollfinding
+              summary: atoll doctor has reported the error pgvector-old for 10 minutes.
+              runbook: docs/how-to/runbooks/coordinators.md#atollerrorfinding
 
-  - name: graphs that wait for one that is built, and graphs that wait for nothing
+  - name: only an index that lags for minutes alerts
+    interval: 15s
+    input_series:
+      - {series: 'atoll_agent_index_lag_seconds{instance="w1",collection="a"}', values: "30x100"}
+      - {series: 'atoll_agent_index_lag_seconds{instance="w1",collection="b"}', values: "120x100"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AtollIndexLag, exp_alerts: []}
+      - eval_time: 7m
+        alertname: AtollIndexLag
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: w1, collection: b}
+            exp_annotations:
+              summary: The index of collection b on w1 lags by 2m 0s.
+              runbook: docs/how-to/runbooks/search.md#atollindexlag
+
+  - name: the indexes of all collections count toward the memory budget
+    interval: 15s
+    input_series:
+      - {series: 'atoll_agent_index_bytes{instance="w1",collection="a"}', values: "50x100"}
+      - {series: 'atoll_agent_index_bytes{instance="w1",collection="b"}', values: "45x100"}
+      - {series: 'atoll_agent_index_memory_limit_bytes{instance="w1"}', values: "100x100"}
+      - {series: 'atoll_agent_index_bytes{instance="w2",collection="a"}', values: "85x100"}
+      - {series: 'atoll_agent_index_memory_limit_bytes{instance="w2"}', values: "100x100"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AtollIndexMemoryHigh, exp_alerts: []}
+      - eval_time: 7m
+        alertname: AtollIndexMemoryHigh
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: w1}
+            exp_annotations:
+              summary: Indexes on w1 use 95% of their memory budget.
+              runbook: docs/how-to/runbooks/search.md#atollindexmemoryhigh
+
+  - name: an index over budget alerts, and one that is building does not
+    interval: 15s
+    input_series:
+      - {series: 'atoll_agent_index_tables{instance="w1",state="building"}', values: "3x100"}
+      - {series: 'atoll_agent_index_tables{instance="w1",state="unavailable"}', values: "0x100"}
+      - {series: 'atoll_agent_index_tables{instance="w1",state="over_budget"}', values: "2x100"}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: AtollIndexUnavailable, exp_alerts: []}
+      - eval_time: 3m
+        alertname: AtollIndexUnavailable
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: w1, state: over_budget}
+            exp_annotations:
+              summary: 2 indexes on w1 are in state over_budget.
+              runbook: docs/how-to/runbooks/search.md#atollindexunavailable
+
+  - name: queued HNSW builds alert only while none is running
     interval: 15s
     input_series:
       - {series: 'hnsw_index_builds_waiting{instance="w1:7800"}', values: "3x100"}
@@ -397,16 +447,16 @@ tests:
       - {series: 'hnsw_index_builds_waiting{instance="w2:7800"}', values: "3x100"}
       - {series: 'hnsw_index_builds_active{instance="w2:7800"}', values: "0x100"}
     alert_rule_test:
-      - {eval_time: 14m, alertname: AtollGraphsNotBuilt, exp_alerts: []}
+      - {eval_time: 14m, alertname: AtollIndexBuildFailing, exp_alerts: []}
       - eval_time: 16m
-        alertname: AtollGraphsNotBuilt
+        alertname: AtollIndexBuildFailing
         exp_alerts:
           - exp_labels: {severity: warning, instance: "w2:7800"}
             exp_annotations:
-              summary: Graphs wait to be built on w2:7800, and none is being built.
-              runbook: docs/operations.md#atollgraphsnotbuilt
+              summary: HNSW builds are queued on w2:7800, and none is running.
+              runbook: docs/how-to/runbooks/search.md#atollindexbuildfailing
 
-  - name: what the cache answers
+  - name: the cache hit ratio covers all coordinators
     interval: 15s
     input_series:
       - {series: 'cache_hits_total{instance="c1"}', values: "0+3x40"}
@@ -418,8 +468,9 @@ tests:
         eval_time: 8m
         exp_samples: [{labels: "atoll:cache:hit_ratio", value: 0.75}]
 
-  # 8 % and 12 % of servers' disks are free, 4 % of a coordinator's; ids are old of one kind, of the other, and of none.
-  - name: disks and ids of servers
+  # Free space: w1 8 %, w2 12 %, coordinator c1 4 %. w1 has old transaction IDs, w2 has old
+  # multixact IDs, and w3 has neither.
+  - name: low disk space and old transaction IDs alert
     interval: 15s
     input_series:
       - {series: 'postgres_disk_bytes{instance="w1"}', values: "100e9x80"}
@@ -436,33 +487,33 @@ tests:
       - {series: 'postgres_multixact_id_age{instance="w3"}', values: "2e8x80"}
     alert_rule_test:
       - {eval_time: 45s, alertname: AtollDiskFilling, exp_alerts: []}
-      - {eval_time: 9m, alertname: AtollWraparound, exp_alerts: []}
+      - {eval_time: 9m, alertname: AtollWraparoundRisk, exp_alerts: []}
       - eval_time: 1m30s
         alertname: AtollDiskFilling
         exp_alerts:
           - exp_labels: {severity: critical, instance: c1}
             exp_annotations:
-              summary: Only 4% of the disk of c1 is free.
-              runbook: docs/operations.md#atolldiskfilling
+              summary: The disk on c1 has 4% free space.
+              runbook: docs/how-to/runbooks/workers.md#atolldiskfilling
           - exp_labels: {severity: critical, instance: w1}
             exp_annotations:
-              summary: Only 8% of the disk of w1 is free.
-              runbook: docs/operations.md#atolldiskfilling
+              summary: The disk on w1 has 8% free space.
+              runbook: docs/how-to/runbooks/workers.md#atolldiskfilling
       - eval_time: 12m
-        alertname: AtollWraparound
+        alertname: AtollWraparoundRisk
         exp_alerts:
           - exp_labels: {severity: critical, instance: w1}
             exp_annotations:
-              summary: Ids on w1 are 600M transactions old and not frozen.
-              runbook: docs/operations.md#atollwraparound
+              summary: The oldest unfrozen transaction or multixact ID on w1 has an age of 600M.
+              runbook: docs/how-to/runbooks/postgresql.md#atollwraparoundrisk
           - exp_labels: {severity: critical, instance: w2}
             exp_annotations:
-              summary: Ids on w2 are 700M transactions old and not frozen.
-              runbook: docs/operations.md#atollwraparound
+              summary: The oldest unfrozen transaction or multixact ID on w2 has an age of 700M.
+              runbook: docs/how-to/runbooks/postgresql.md#atollwraparoundrisk
 
-  # One is filled by 100 MB a second and is full after ten minutes, one as quickly by an import of two minutes, one has much room, and one
-  # fills so slowly that it takes a day.
-  - name: disks that fill
+  # w1 grows by 100 MB/s and is full after 10 minutes. w2 grows as fast, but only for 2 minutes. w3
+  # is mostly empty. w4 would take a day to fill.
+  - name: the disk forecast alerts only on sustained growth with little free space
     interval: 15s
     input_series:
       - {series: 'postgres_disk_bytes{instance="w1"}', values: "100e9x60"}
@@ -480,35 +531,35 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: w1}
             exp_annotations:
-              summary: The disk of w1 is full within the hour if it fills on like this.
-              runbook: docs/operations.md#atolldiskfilling
-      # A gigabyte and a half is left.
+              summary: At the current rate, the disk on w1 will be full within 1 hour.
+              runbook: docs/how-to/runbooks/workers.md#atolldiskfullsoon
+      # 1.5 GB remain.
       - eval_time: 9m45s
         alertname: AtollDiskFilling
         exp_alerts:
           - exp_labels: {severity: critical, instance: w1}
             exp_annotations:
-              summary: Only 1.5% of the disk of w1 is free.
-              runbook: docs/operations.md#atolldiskfilling
+              summary: The disk on w1 has 1.5% free space.
+              runbook: docs/how-to/runbooks/workers.md#atolldiskfilling
 
-  # One that ends in a week, one in a month. Time begins at 0 here.
-  - name: certificates
+  # The certificates expire in 7 and 30 days. promtool's clock starts at 0.
+  - name: only a certificate that expires within 14 days alerts
     interval: 15s
     input_series:
-      - {series: 'atoll_certificate_ends_at_seconds{instance="w1",setting="tls"}', values: "604800x40"}
-      - {series: 'atoll_certificate_ends_at_seconds{instance="w1",setting="postgres"}', values: "2592000x40"}
+      - {series: 'atoll_certificate_expires_at_seconds{instance="w1",setting="tls"}', values: "604800x40"}
+      - {series: 'atoll_certificate_expires_at_seconds{instance="w1",setting="postgres"}', values: "2592000x40"}
     alert_rule_test:
-      - {eval_time: 4m, alertname: AtollCertificateEnds, exp_alerts: []}
+      - {eval_time: 4m, alertname: AtollCertificateExpiring, exp_alerts: []}
       - eval_time: 6m
-        alertname: AtollCertificateEnds
+        alertname: AtollCertificateExpiring
         exp_alerts:
           - exp_labels: {severity: critical, instance: w1, setting: tls}
             exp_annotations:
-              summary: The certificate of tls on w1 ends in 6d 23h 54m 0s.
-              runbook: docs/operations.md#atollcertificateends
+              summary: The tls certificate on w1 expires in 6d 23h 54m 0s.
+              runbook: docs/how-to/runbooks/coordinators.md#atollcertificateexpiring
 
-  # A move's slot that keeps 3 GB and is read, one that keeps little and is not.
-  - name: slots
+  # w1 has an active move slot that retains 3 GiB. w2 has an inactive slot that retains 1 GB.
+  - name: retained WAL and inactive slots alert separately
     interval: 15s
     input_series:
       - {series: 'postgres_slot_retained_bytes{instance="w1",purpose="move"}', values: "3221225472x160"}
@@ -516,25 +567,25 @@ tests:
       - {series: 'postgres_slot_retained_bytes{instance="w2",purpose="other"}', values: "1e9x160"}
       - {series: 'postgres_slots_inactive{instance="w2",purpose="other"}', values: "1x160"}
     alert_rule_test:
-      - {eval_time: 4m, alertname: AtollSlotKeepsLog, exp_alerts: []}
-      - {eval_time: 29m, alertname: AtollSlotUnread, exp_alerts: []}
+      - {eval_time: 4m, alertname: AtollSlotRetainsWal, exp_alerts: []}
+      - {eval_time: 29m, alertname: AtollSlotInactive, exp_alerts: []}
       - eval_time: 6m
-        alertname: AtollSlotKeepsLog
+        alertname: AtollSlotRetainsWal
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1, purpose: move}
             exp_annotations:
-              summary: A replication slot on w1 keeps 3GiB of the log.
-              runbook: docs/operations.md#atollslotkeepslog
+              summary: A replication slot on w1 retains 3GiB of WAL.
+              runbook: docs/how-to/runbooks/replication.md#atollslotretainswal
       - eval_time: 31m
-        alertname: AtollSlotUnread
+        alertname: AtollSlotInactive
         exp_alerts:
           - exp_labels: {severity: warning, instance: w2, purpose: other}
             exp_annotations:
-              summary: Nobody reads a replication slot on w2.
-              runbook: docs/operations.md#atollslotkeepslog
+              summary: A replication slot on w2 is inactive.
+              runbook: docs/how-to/runbooks/replication.md#atollslotinactive
 
-  # 95 of 100 connections, in all states together, and 85.
-  - name: connections of servers, and a transaction that was forgotten
+  # Summed over all states, w1 uses 95 of 100 connections and w2 uses 85.
+  - name: high connection usage and a long transaction alert
     interval: 15s
     input_series:
       - {series: 'postgres_connections{instance="w1",state="active"}', values: "35x40"}
@@ -545,45 +596,45 @@ tests:
       - {series: 'postgres_oldest_transaction_seconds{instance="w1"}', values: "7200x40"}
       - {series: 'postgres_oldest_transaction_seconds{instance="w2"}', values: "3000x40"}
     alert_rule_test:
-      - {eval_time: 4m, alertname: AtollConnectionsShort, exp_alerts: []}
-      - {eval_time: 4m, alertname: AtollTransactionOld, exp_alerts: []}
+      - {eval_time: 4m, alertname: AtollPostgresConnectionsHigh, exp_alerts: []}
+      - {eval_time: 4m, alertname: AtollLongTransaction, exp_alerts: []}
       - eval_time: 7m
-        alertname: AtollConnectionsShort
+        alertname: AtollPostgresConnectionsHigh
         exp_alerts:
           - exp_labels: {severity: critical, instance: w1}
             exp_annotations:
-              summary: 95% of all connections to PostgreSQL on w1 are taken.
-              runbook: docs/operations.md#atollconnectionsshort
+              summary: PostgreSQL on w1 uses 95% of max_connections.
+              runbook: docs/how-to/runbooks/postgresql.md#atollpostgresconnectionshigh
       - eval_time: 7m
-        alertname: AtollTransactionOld
+        alertname: AtollLongTransaction
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1}
             exp_annotations:
               summary: A transaction on w1 has been open for 2h 0m 0s.
-              runbook: docs/operations.md#atolltransactionold
+              runbook: docs/how-to/runbooks/postgresql.md#atolllongtransaction
 
-  # A quarter is dead of many rows, of few, and a tenth of many.
-  - name: dead rows
+  # Dead rows: 25 % of a large table, 25 % of a small table, and 10 % of a large table.
+  - name: dead rows alert only above both the ratio and the count
     interval: 15s
     input_series:
       - {series: 'postgres_live_rows{instance="w1",kind="entries"}', values: "3e6x280"}
       - {series: 'postgres_dead_rows{instance="w1",kind="entries"}', values: "1e6x280"}
-      - {series: 'postgres_live_rows{instance="w1",kind="tickets"}', values: "300x280"}
-      - {series: 'postgres_dead_rows{instance="w1",kind="tickets"}', values: "100x280"}
+      - {series: 'postgres_live_rows{instance="w1",kind="idempotency"}', values: "300x280"}
+      - {series: 'postgres_dead_rows{instance="w1",kind="idempotency"}', values: "100x280"}
       - {series: 'postgres_live_rows{instance="w2",kind="entries"}', values: "9e6x280"}
       - {series: 'postgres_dead_rows{instance="w2",kind="entries"}', values: "1e6x280"}
     alert_rule_test:
-      - {eval_time: 59m, alertname: AtollDeadRows, exp_alerts: []}
+      - {eval_time: 59m, alertname: AtollDeadRowsHigh, exp_alerts: []}
       - eval_time: 62m
-        alertname: AtollDeadRows
+        alertname: AtollDeadRowsHigh
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1, kind: entries}
             exp_annotations:
-              summary: 25% of the rows of entries on w1 are dead.
-              runbook: docs/operations.md#atolldeadrows
+              summary: 25% of the rows in entries tables on w1 are dead.
+              runbook: docs/how-to/runbooks/postgresql.md#atolldeadrowshigh
 
-  # 80 % of many blocks are found, over two databases; of few blocks; and 95 % of many.
-  - name: shared buffers
+  # Hit ratios: w1 80 % over 2 busy databases, w2 80 % with few reads, w3 95 % with many reads.
+  - name: a low buffer hit ratio alerts only with many reads
     interval: 15s
     input_series:
       - {series: 'postgres_blocks_hit_total{instance="w1",database="atoll"}', values: "0+70000x100"}
@@ -597,7 +648,7 @@ tests:
       - {series: 'postgres_scans_total{instance="w1",kind="entries",method="heap"}', values: "0+10x100"}
       - {series: 'postgres_scans_total{instance="w1",kind="entries",method="hnsw"}', values: "0+60x100"}
       - {series: 'postgres_scans_total{instance="w1",kind="entries",method="btree"}', values: "0+30x100"}
-      - {series: 'postgres_scans_total{instance="w1",kind="tickets",method="heap"}', values: "0+90x100"}
+      - {series: 'postgres_scans_total{instance="w1",kind="idempotency",method="heap"}', values: "0+90x100"}
     promql_expr_test:
       - expr: round(100 * atoll:postgres:cache_hit_ratio)
         eval_time: 10m
@@ -607,17 +658,18 @@ tests:
           - {labels: '{instance="w3"}', value: 95}
       - {expr: round(100 * atoll:postgres:index_scans_ratio), eval_time: 10m, exp_samples: [{labels: '{instance="w1"}', value: 90}]}
     alert_rule_test:
-      - {eval_time: 14m, alertname: AtollBuffersCold, exp_alerts: []}
+      - {eval_time: 14m, alertname: AtollBufferHitRatioLow, exp_alerts: []}
       - eval_time: 17m
-        alertname: AtollBuffersCold
+        alertname: AtollBufferHitRatioLow
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1}
             exp_annotations:
-              summary: Only 80% of blocks are found in shared buffers of w1.
-              runbook: docs/operations.md#atollbufferscold
+              summary: The shared buffer hit ratio on w1 is 80%.
+              runbook: docs/how-to/runbooks/postgresql.md#atollbufferhitratiolow
 
-  # What moves copy is behind until it has caught up: that is no alarm. Of standbys AtollStandbyLags tells.
-  - name: replication that lags
+  # A move's subscription is expected to lag until it catches up. AtollStandbyLagHigh covers a
+  # group's standbys.
+  - name: replication lag alerts only for external consumers
     interval: 15s
     input_series:
       - {series: 'postgres_replication_lag_seconds{instance="w1",purpose="other"}', values: "30x20 90x20"}
@@ -625,24 +677,24 @@ tests:
       - {series: 'postgres_replication_lag_seconds{instance="w3",purpose="move"}', values: "500x40"}
       - {series: 'postgres_replication_lag_seconds{instance="w3",purpose="standby"}', values: "500x40"}
     alert_rule_test:
-      - {eval_time: 1m45s, alertname: AtollReplicationLags, exp_alerts: []}
-      - {eval_time: 6m30s, alertname: AtollReplicationStuck, exp_alerts: []}
+      - {eval_time: 1m45s, alertname: AtollReplicationLagHigh, exp_alerts: []}
+      - {eval_time: 6m30s, alertname: AtollReplicationLagCritical, exp_alerts: []}
       - eval_time: 3m
-        alertname: AtollReplicationLags
+        alertname: AtollReplicationLagHigh
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1, purpose: other}
             exp_annotations:
-              summary: What replicates from w1 is 30s behind.
-              runbook: docs/operations.md#atollreplicationlags
+              summary: An external subscriber or standby of w1 lags by 30s.
+              runbook: docs/how-to/runbooks/replication.md#atollreplicationlaghigh
       - eval_time: 8m
-        alertname: AtollReplicationStuck
+        alertname: AtollReplicationLagCritical
         exp_alerts:
           - exp_labels: {severity: critical, instance: w1, purpose: other}
             exp_annotations:
-              summary: What replicates from w1 is 1m 30s behind.
-              runbook: docs/operations.md#atollreplicationlags
+              summary: An external subscriber or standby of w1 lags by 1m 30s.
+              runbook: docs/how-to/runbooks/replication.md#atollreplicationlagcritical
 
-  - name: a group that gets another primary in time, and one that does not
+  - name: a missing primary alerts, and a quick failover does not
     interval: 15s
     input_series:
       - {series: 'atoll_group_has_primary{instance="c1",group="g1"}', values: "1x4 0x1 1x20"}
@@ -657,31 +709,32 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, group: g2}
             exp_annotations:
-              summary: Group g2 has no primary. Nothing is written there.
-              runbook: docs/operations.md#atollgroupnoprimary
+              summary: Group g2 has no primary and accepts no writes.
+              runbook: docs/how-to/runbooks/replication.md#atollgroupnoprimary
 
-  # The last one is being put together: it owns no shard, so nothing is written there.
-  - name: a group that can lose one, one whose standbys are soon back, one whose standbys do not reach the new primary, and one of a single worker
+  # g1 has exactly a quorum. g2's standbys reconnect quickly, and g3's do not. g4 is still forming
+  # and owns no shards, so it has no write quorum.
+  - name: blocked writes alert only while a group stays below its write quorum
     interval: 15s
     input_series:
-      - {series: 'atoll_group_copies{instance="c1",group="g1"}', values: "2x20"}
+      - {series: 'atoll_group_write_quorum{instance="c1",group="g1"}', values: "2x20"}
       - {series: 'atoll_group_in_sync{instance="c1",group="g1"}', values: "2x20"}
-      - {series: 'atoll_group_copies{instance="c1",group="g2"}', values: "2x20"}
+      - {series: 'atoll_group_write_quorum{instance="c1",group="g2"}', values: "2x20"}
       - {series: 'atoll_group_in_sync{instance="c1",group="g2"}', values: "3x4 1 3x15"}
-      - {series: 'atoll_group_copies{instance="c1",group="g3"}', values: "2x20"}
+      - {series: 'atoll_group_write_quorum{instance="c1",group="g3"}', values: "2x20"}
       - {series: 'atoll_group_in_sync{instance="c1",group="g3"}', values: "3x4 1x15"}
       - {series: 'atoll_group_in_sync{instance="c1",group="g4"}', values: "1x20"}
     alert_rule_test:
-      - {eval_time: 1m30s, alertname: AtollWritesWait, exp_alerts: []}
+      - {eval_time: 1m30s, alertname: AtollWritesBlocked, exp_alerts: []}
       - eval_time: 2m15s
-        alertname: AtollWritesWait
+        alertname: AtollWritesBlocked
         exp_alerts:
           - exp_labels: {severity: critical, group: g3}
             exp_annotations:
-              summary: Writes to group g3 are not acknowledged. Too few of its workers can take them, 1.
-              runbook: docs/operations.md#atollwriteswait
+              summary: Quorum writes to group g3 are blocked. Its in-sync replica count is 1.
+              runbook: docs/how-to/runbooks/replication.md#atollwritesblocked
 
-  - name: a group that is whole, one that is soon again, and one that stays short
+  - name: a degraded group alerts unless it recovers within 5 minutes
     interval: 15s
     input_series:
       - {series: 'atoll_group_members{instance="c1",group="g1"}', values: "3x40"}
@@ -691,16 +744,16 @@ tests:
       - {series: 'atoll_group_members{instance="c1",group="g3"}', values: "3x40"}
       - {series: 'atoll_group_in_sync{instance="c1",group="g3"}', values: "3x4 2x36"}
     alert_rule_test:
-      - {eval_time: 5m45s, alertname: AtollGroupShort, exp_alerts: []}
+      - {eval_time: 5m45s, alertname: AtollGroupDegraded, exp_alerts: []}
       - eval_time: 6m30s
-        alertname: AtollGroupShort
+        alertname: AtollGroupDegraded
         exp_alerts:
           - exp_labels: {severity: warning, group: g3}
             exp_annotations:
-              summary: Only 2 workers of group g3 are up and in sync.
-              runbook: docs/operations.md#atollgroupshort
+              summary: Group g3 is degraded. Its in-sync replica count is 2.
+              runbook: docs/how-to/runbooks/replication.md#atollgroupdegraded
 
-  - name: a standby that keeps up, one that catches up, and one that stands still
+  - name: standby lag alerts only when it is sustained
     interval: 15s
     input_series:
       - {series: 'replication_lag_seconds{instance="c1",group="g1",worker="w2"}', values: "0x10 9x30"}
@@ -708,11 +761,11 @@ tests:
       - {series: 'replication_lag_seconds{instance="c1",group="g2",worker="w5"}', values: "0x10 12x30"}
       - {series: 'replication_lag_seconds{instance="c2",group="g2",worker="w5"}', values: "0x10 15x30"}
     alert_rule_test:
-      - {eval_time: 4m15s, alertname: AtollStandbyLags, exp_alerts: []}
+      - {eval_time: 4m15s, alertname: AtollStandbyLagHigh, exp_alerts: []}
       - eval_time: 5m
-        alertname: AtollStandbyLags
+        alertname: AtollStandbyLagHigh
         exp_alerts:
           - exp_labels: {severity: warning, group: g2, worker: w5}
             exp_annotations:
-              summary: Standby w5 of group g2 is 15s behind.
-              runbook: docs/operations.md#atollstandbylags
+              summary: Standby w5 of group g2 lags by 15s.
+              runbook: docs/how-to/runbooks/replication.md#atollstandbylaghigh

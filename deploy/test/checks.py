@@ -1,47 +1,50 @@
-"""What the tests of containers are told by: steps, checks, conditions that are waited for, signals. Nothing here knows of a cluster."""
+"""Generic helpers for the container tests: assertions, polling, progress output and signals."""
 
 import contextlib
 import signal
 import sys
 import time
 
-began = time.monotonic()
-held = []
+START_TIME = time.monotonic()
+passed_checks = []
 
 
-class Failed(Exception):
-    """A check that did not hold."""
+class CheckFailed(Exception):
+    """Raised when a check fails or a wait times out."""
 
 
-def check(holds, otherwise):
-    if not holds:
-        raise Failed(otherwise)
+def check(condition, message):
+    if not condition:
+        raise CheckFailed(message)
 
 
-def wait_until(holds, seconds, otherwise, every=0.5):
-    """Gives what `holds` gave, as soon as that is something. `otherwise` says what there was instead."""
-    deadline = time.monotonic() + seconds
+def wait_until(condition, timeout_seconds, describe_failure, interval_seconds=0.5):
+    """Polls `condition` and returns its first truthy result.
+
+    On timeout, raises CheckFailed with the message that `describe_failure` returns.
+    """
+    deadline = time.monotonic() + timeout_seconds
     while True:
-        found = holds()
-        if found:
-            return found
-        check(time.monotonic() < deadline, f"after {seconds} s {otherwise()}")
-        time.sleep(every)
+        result = condition()
+        if result:
+            return result
+        check(time.monotonic() < deadline, f"timed out after {timeout_seconds} s: {describe_failure()}")
+        time.sleep(interval_seconds)
 
 
-def say(text):
-    """Prints it if anybody still listens: what follows, such as taking everything down, is done all the same."""
+def log(text):
+    """Prints a line and ignores write errors, so that a closed terminal cannot abort cleanup."""
     with contextlib.suppress(OSError):
         print(text, flush=True)
 
 
 def step(text):
-    elapsed = int(time.monotonic() - began)
-    say(f"-- {text} (after {elapsed // 60}:{elapsed % 60:02})")
+    elapsed = int(time.monotonic() - START_TIME)
+    log(f"-- {text} (after {elapsed // 60}:{elapsed % 60:02})")
 
 
-def done(text):
-    held.append(text)
+def passed(text):
+    passed_checks.append(text)
     print(f"   ok: {text}", flush=True)
 
 
@@ -49,15 +52,15 @@ def skipped(text):
     print(f"   SKIPPED: {text}", flush=True)
 
 
-def end_in_order():
-    """From now on signals end this program so that everything is mended and taken down."""
-    signal.signal(signal.SIGTERM, end)
-    # Who was started by nohup ignores it, to outlive the terminal.
+def install_signal_handlers():
+    """Turns SIGTERM and SIGHUP into SystemExit, so that `finally` blocks can clean up."""
+    signal.signal(signal.SIGTERM, exit_on_signal)
+    # Under nohup, SIGHUP must stay ignored.
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
-        signal.signal(signal.SIGHUP, end)
+        signal.signal(signal.SIGHUP, exit_on_signal)
 
 
-def end(*_):
-    # A terminal that closes may send it twice, and to the commands that take everything down too.
+def exit_on_signal(*_):
+    # A closing terminal may send a second SIGHUP, which would also kill the cleanup commands.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     sys.exit(1)

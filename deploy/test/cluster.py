@@ -1,4 +1,4 @@
-"""A cluster of compose.yaml under test: one that a test makes for itself and takes down again, or one that runs already."""
+"""Controls a Docker Compose cluster under test: an existing one, or a temporary one."""
 
 import http.client
 import json
@@ -11,26 +11,28 @@ from pathlib import Path
 from checks import check, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
-EVERYTHING = ["--profile", "more-workers", "--profile", "sample", "--profile", "monitoring"]
-START_SECONDS = 240
-# Long after a coordinator's own deadline of 2 s.
-ANSWER_SECONDS = 15
-COMMAND_SECONDS = 120
+ALL_PROFILES = ["--profile", "more-workers", "--profile", "sample", "--profile", "monitoring"]
+STARTUP_TIMEOUT_SECONDS = 240
+# Much longer than the coordinator's default deadline of 2 s.
+REQUEST_TIMEOUT_SECONDS = 15
+COMMAND_TIMEOUT_SECONDS = 120
 
 
 def succeeds(*command):
     return shutil.which(command[0]) and subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
-def what_is_missing():
-    """Why there can be no cluster of containers here; None where there can."""
+def missing_prerequisite():
+    """Returns the reason why container tests cannot run on this machine, or None if they can."""
     if not succeeds("docker", "version"):
-        return "There is no Docker engine here."
-    return None if find_compose() else "There is no Compose here."
+        return "Docker is not available."
+    return None if find_compose() else "Docker Compose is not available."
 
 
 def find_compose():
-    return next((one for one in (["docker-compose"], ["docker", "compose"]) if succeeds(*one, "version")), None)
+    return next(
+        (command for command in (["docker-compose"], ["docker", "compose"]) if succeeds(*command, "version")), None
+    )
 
 
 def free_port():
@@ -39,27 +41,34 @@ def free_port():
         return listener.getsockname()[1]
 
 
-def docker(*arguments, wanted=True):
-    """What a command of Docker printed; with `wanted` false, whether it succeeded."""
-    ended = subprocess.run(["docker", *arguments], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                           timeout=COMMAND_SECONDS, check=False)
-    if not wanted:
-        return ended.returncode == 0
-    check(ended.returncode == 0, f"docker {' '.join(arguments)} ended with {ended.returncode}:\n{ended.stdout}")
-    return ended.stdout
+def docker(*arguments, must_succeed=True):
+    """Runs a Docker command. Returns its output, or if not `must_succeed`, whether it succeeded."""
+    result = subprocess.run(
+        ["docker", *arguments],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=COMMAND_TIMEOUT_SECONDS,
+        check=False,
+    )
+    if not must_succeed:
+        return result.returncode == 0
+    check(result.returncode == 0, f"docker {' '.join(arguments)} exited with {result.returncode}:\n{result.stdout}")
+    return result.stdout
 
 
 class Cluster:
-    """A project of Compose that runs, by its name, and its one port on loopback."""
+    """A running Compose project, accessed through its load balancer's port on loopback."""
 
     def __init__(self, project, port=None):
         self.project = project
-        self.port = port or self.port_of("balancer", "7700/tcp")
+        self.port = port or self.published_port("balancer", "7700/tcp")
 
-    def port_of(self, service, inner):
-        bound = self.container(service)["NetworkSettings"]["Ports"].get(inner)
-        check(bound, f"port {inner} of {service} is not published")
-        return int(bound[0]["HostPort"])
+    def published_port(self, service, container_port):
+        bindings = self.container(service)["NetworkSettings"]["Ports"].get(container_port)
+        check(bindings, f"port {container_port} of {service} is not published")
+        return int(bindings[0]["HostPort"])
 
     @property
     def url(self):
@@ -70,81 +79,111 @@ class Cluster:
         return json.loads(docker("inspect", *ids)) if ids else []
 
     def container(self, service):
-        """What Docker knows of the container of a service, running or not."""
+        """Returns the `docker inspect` data of a service's container, even if it is stopped."""
         found = self.containers("--all", "--filter", f"label=com.docker.compose.service={service}")
-        check(len(found) == 1, f"{len(found)} containers of {service} in project {self.project}")
+        check(len(found) == 1, f"expected 1 {service} container in project {self.project}, found {len(found)}")
         return found[0]
 
     def services(self, prefix):
-        names = [one["Config"]["Labels"]["com.docker.compose.service"] for one in self.containers()]
+        names = [container["Config"]["Labels"]["com.docker.compose.service"] for container in self.containers()]
         return sorted(name for name in names if name.startswith(prefix))
 
     def health(self):
-        of_service = [(one["Config"]["Labels"]["com.docker.compose.service"], one["State"]) for one in self.containers()]
-        return {service: state.get("Health", {}).get("Status") for service, state in of_service}
+        states = [
+            (container["Config"]["Labels"]["com.docker.compose.service"], container["State"])
+            for container in self.containers()
+        ]
+        return {service: state.get("Health", {}).get("Status") for service, state in states}
 
     def wait_until_healthy(self, count):
         healthy = ["healthy"] * count
-        wait_until(lambda: list(self.health().values()) == healthy, START_SECONDS, lambda: f"not {count} are healthy: {self.health()}")
+        wait_until(
+            lambda: list(self.health().values()) == healthy,
+            STARTUP_TIMEOUT_SECONDS,
+            lambda: f"expected {count} healthy containers: {self.health()}",
+        )
 
-    def ask(self, method, path, body=None):
-        """Status and answer of a request to the load balancer."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=ANSWER_SECONDS)
+    def request(self, method, path, body=None):
+        """Sends a request through the load balancer, and returns the status and the JSON body."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=REQUEST_TIMEOUT_SECONDS)
         try:
-            connection.request(method, path, body and json.dumps(body), {"Content-Type": "application/json"} if body else {})
-            answer = connection.getresponse()
-            return answer.status, json.loads(answer.read())
+            connection.request(
+                method, path, body and json.dumps(body), {"Content-Type": "application/json"} if body else {}
+            )
+            response = connection.getresponse()
+            return response.status, json.loads(response.read())
         finally:
             connection.close()
 
     def get(self, path):
-        status, answer = self.ask("GET", path)
-        check(status == 200, f"GET {path}: {status} {answer}")
-        return answer
+        status, response = self.request("GET", path)
+        check(status == 200, f"GET {path}: {status} {response}")
+        return response
 
-    def make_collection(self, name, dimensions):
-        """A new and empty one, which every coordinator knows: others than the one that made it may take a moment."""
+    def recreate_collection(self, name, dimensions):
+        """Creates an empty collection, dropping any old one, and waits for every coordinator."""
         path = f"/v1/collections/{name}"
-        status, answer = self.ask("DELETE", path)
-        check(status in (200, 404), f"the earlier {name} is not dropped: {status} {answer}")
-        status, answer = self.ask("PUT", path, {"dimensions": dimensions, "metric": "l2"})
-        check(status == 201, f"{name} was not made: {status} {answer}")
-        # The load balancer asks them in turn.
-        wait_until(lambda: all(self.ask("GET", f"{path}/namespaces/any")[0] == 200 for _ in range(9)), ANSWER_SECONDS,
-                   lambda: f"not every coordinator knows {name}")
+        status, response = self.request("DELETE", path)
+        check(status in (200, 404), f"failed to drop collection {name}: {status} {response}")
+        status, response = self.request("PUT", path, {"dimensions": dimensions, "metric": "l2"})
+        check(status == 201, f"failed to create collection {name}: {status} {response}")
+        # The load balancer rotates between the coordinators, so require several successes in a row.
+        wait_until(
+            lambda: all(self.request("GET", f"{path}/namespaces/any")[0] == 200 for _ in range(9)),
+            REQUEST_TIMEOUT_SECONDS,
+            lambda: f"collection {name} has not reached every coordinator",
+        )
 
-    def shards_of_groups(self):
+    def shard_counts_by_group(self):
         return {group["group"]: group["shards"] for group in self.get("/v1/admin/groups")["groups"]}
 
 
-class OwnCluster(Cluster):
-    """A project of the test's own. Nothing of a cluster that a user may have here is touched."""
+class TemporaryCluster(Cluster):
+    """A Compose project with a unique name and port, so that it cannot affect other clusters."""
 
-    def __init__(self, name, files=(), environment=None):
+    def __init__(self, name, extra_files=(), environment=None):
         super().__init__(f"atoll-{name}-{os.getpid()}", free_port())
-        self.logs = ROOT / "target" / f"{name}.log"
-        own = {"COMPOSE_PROJECT_NAME": self.project, "ATOLL_TAG": "test", "ATOLL_PORT": str(self.port), "ATOLL_ADDRESS": "127.0.0.1"}
-        self.environment = {**os.environ, **own, **(environment or {})}
-        self.compose = [*find_compose()]
-        for file in (ROOT / "deploy" / "compose.yaml", *files):
-            self.compose += ["-f", str(file)]
+        self.log_path = ROOT / "target" / f"{name}.log"
+        overrides = {
+            "COMPOSE_PROJECT_NAME": self.project,
+            "ATOLL_TAG": "test",
+            "ATOLL_PORT": str(self.port),
+            "ATOLL_ADDRESS": "127.0.0.1",
+        }
+        self.environment = {**os.environ, **overrides, **(environment or {})}
+        self.compose_command = [*find_compose()]
+        for file in (ROOT / "deploy" / "compose.yaml", *extra_files):
+            self.compose_command += ["-f", str(file)]
 
-    def run(self, *arguments):
-        """Runs a command of Compose and gives what it printed."""
-        ended = subprocess.run([*self.compose, *arguments], env=self.environment, stdin=subprocess.DEVNULL, text=True,
-                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
-        check(ended.returncode == 0, f"{' '.join(arguments)} ended with {ended.returncode}:\n{ended.stdout}")
-        return ended.stdout
+    def compose(self, *arguments):
+        """Runs a Compose command and returns its output."""
+        result = subprocess.run(
+            [*self.compose_command, *arguments],
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            check=False,
+        )
+        check(result.returncode == 0, f"{' '.join(arguments)} exited with {result.returncode}:\n{result.stdout}")
+        return result.stdout
 
     def build(self, *services):
         subprocess.run([ROOT / "deploy" / "test" / "base-images"], check=True)
-        self.run("build", *services)
+        self.compose("build", *services)
 
-    def keep_logs(self):
-        self.logs.parent.mkdir(exist_ok=True)
-        with self.logs.open("w", encoding="utf-8") as logs:
+    def save_logs(self):
+        self.log_path.parent.mkdir(exist_ok=True)
+        with self.log_path.open("w", encoding="utf-8") as logs:
             for command in (["ps"], ["logs", "--no-color", "--timestamps"]):
-                subprocess.run([*self.compose, *EVERYTHING, *command], env=self.environment, stdout=logs, stderr=logs, check=False)
+                subprocess.run(
+                    [*self.compose_command, *ALL_PROFILES, *command],
+                    env=self.environment,
+                    stdout=logs,
+                    stderr=logs,
+                    check=False,
+                )
 
-    def take_down(self):
-        self.run(*EVERYTHING, "down", "--volumes", "--remove-orphans", "--timeout", "20")
+    def tear_down(self):
+        self.compose(*ALL_PROFILES, "down", "--volumes", "--remove-orphans", "--timeout", "20")

@@ -1,106 +1,175 @@
-"""The faults of the chaos test: how each is made and mended, whose requests may fail by it and how, and how soon all must be well again."""
+"""The chaos test's faults, each with the errors that it may cause and its recovery time limit."""
 
 from dataclasses import dataclass
 from itertools import combinations
 from typing import Callable
 
-# A batch over several groups tells of each part.
-PARTS = ("deadline-exceeded", "shard-unavailable", "write-outcome-unknown")
-IN_PARTS = {f"207 {'+'.join(some)}" for count in (1, 2, 3) for some in combinations(PARTS, count)}
-# What a request to shards of a worker that is away may be answered.
-NO_WORKER = frozenset({"503 shard-unavailable", "504 deadline-exceeded", "504 write-outcome-unknown", *IN_PARTS})
-# What may become of requests that were with a coordinator when it died, and when it was paused.
-BROKEN = frozenset({"502 write-outcome-unknown", "broken"})
-HUNG = BROKEN | {"no answer"}
-COORDINATOR_SECONDS = 10
-WORKER_SECONDS = 5
-# A whole cluster from nothing: recovery of PostgreSQL, an election, agents that register.
-RESTART_SECONDS = 30
+# A batch that spans several groups returns 207 with any combination of these problem codes.
+PARTIAL_FAILURE_CODES = ("deadline-exceeded", "shard-unavailable", "write-outcome-unknown")
+PARTIAL_FAILURES = {
+    f"207 {'+'.join(codes)}" for count in (1, 2, 3) for codes in combinations(PARTIAL_FAILURE_CODES, count)
+}
+# Allowed results of a request that involves an unavailable worker.
+WORKER_DOWN_ERRORS = frozenset(
+    {"503 shard-unavailable", "504 deadline-exceeded", "504 write-outcome-unknown", *PARTIAL_FAILURES}
+)
+# Allowed results of a request that is in flight on a coordinator when it is killed or paused.
+COORDINATOR_KILLED_ERRORS = frozenset({"502 write-outcome-unknown", "connection-lost"})
+COORDINATOR_PAUSED_ERRORS = COORDINATOR_KILLED_ERRORS | {"timeout"}
+COORDINATOR_RECOVERY_SECONDS = 10
+WORKER_RECOVERY_SECONDS = 5
+# A full restart includes PostgreSQL's crash recovery, a Raft election and agent registration.
+CLUSTER_RECOVERY_SECONDS = 30
 
 
 @dataclass(frozen=True)
 class Fault:
     name: str
-    make: Callable[[], None]
-    mend: Callable[[], None]
-    # How long it lasts.
-    seconds: float
-    # Groups whose requests may fail, by which answers; None: all of them.
-    groups: frozenset | None = frozenset()
-    allowed: frozenset = frozenset()
-    # Most that may, where none may but those under way.
-    failed_max: int | None = None
-    # Some have to, or the fault was not there.
-    must_show: bool = False
-    # Answers of its groups have to take this long, likewise.
-    late_seconds: float = 0
-    # Workers that must serve by their own account before the time of recovery counts; none: it counts from the fault.
-    back: tuple = ()
-    recovery_seconds: float = COORDINATOR_SECONDS
+    inject: Callable[[], None]
+    heal: Callable[[], None]
+    duration_seconds: float
+    # The groups whose requests may fail. None means all groups.
+    affected_groups: frozenset | None = frozenset()
+    allowed_errors: frozenset = frozenset()
+    # Limit on failed requests, for faults that may affect only the requests in flight.
+    max_failures: int | None = None
+    # If true, at least one request must fail, to prove that the fault took effect.
+    expects_failures: bool = False
+    # If set, responses from the affected groups must be this slow, to prove the same.
+    expected_latency_seconds: float = 0
+    # Recovery time is measured from when these workers are ready again. If there are none, it is
+    # measured from the start of the fault.
+    recovering_workers: tuple = ()
+    max_recovery_seconds: float = COORDINATOR_RECOVERY_SECONDS
 
 
-def faults(hosts, clients, short, skipped):
-    """Each in its turn; `skipped` is told of those that cannot be made here. `clients` is how many requests are under way at once."""
-    yield from faults_of_coordinators(hosts, clients, short)
-    yield from faults_of_workers(hosts, short)
+def generate_faults(hosts, client_count, short, report_skipped):
+    """Yields the faults lazily, because the leader can change after each one.
+
+    `client_count` is the maximum number of requests in flight. `report_skipped` is called with a
+    message for the faults that this machine cannot inject.
+    """
+    yield from coordinator_faults(hosts, client_count, short)
+    yield from worker_faults(hosts, short)
     if not short:
-        yield from faults_of_links(hosts, "worker-3", skipped)
-        # Until it has heard of a leader, a coordinator that was started again can't know whether there are keys to ask for.
-        everything = [*hosts.coordinators, *hosts.workers]
-        yield Fault("all killed at once", lambda: hosts.do("kill", *everything), lambda: hosts.do("start", *everything), 3, groups=None,
-                    allowed=NO_WORKER | HUNG | {"503 no-leader"}, must_show=True, back=tuple(hosts.workers), recovery_seconds=RESTART_SECONDS)
+        yield from network_faults(hosts, "worker-3", report_skipped)
+        # `no-leader` is allowed because a restarted coordinator cannot determine whether API keys
+        # are required until it has contact with a leader.
+        services = [*hosts.coordinators, *hosts.workers]
+        yield Fault(
+            "all nodes killed",
+            lambda: hosts.control("kill", *services),
+            lambda: hosts.control("start", *services),
+            3,
+            affected_groups=None,
+            allowed_errors=WORKER_DOWN_ERRORS | COORDINATOR_PAUSED_ERRORS | {"503 no-leader"},
+            expects_failures=True,
+            recovering_workers=tuple(hosts.workers),
+            max_recovery_seconds=CLUSTER_RECOVERY_SECONDS,
+        )
 
 
-def faults_of_coordinators(hosts, clients, short):
+def coordinator_faults(hosts, client_count, short):
     leader = hosts.leader()
     if not short:
-        yield Fault("coordinator stopped", lambda: hosts.do("stop", leader), lambda: hosts.do("start", leader), 5)
+        yield Fault(
+            "coordinator stopped", lambda: hosts.control("stop", leader), lambda: hosts.control("start", leader), 5
+        )
     leader = hosts.leader()
-    yield Fault("coordinator killed", lambda: hosts.do("kill", leader), lambda: hosts.do("start", leader), 5, groups=None, allowed=BROKEN,
-                failed_max=clients)
+    yield Fault(
+        "coordinator killed",
+        lambda: hosts.control("kill", leader),
+        lambda: hosts.control("start", leader),
+        5,
+        affected_groups=None,
+        allowed_errors=COORDINATOR_KILLED_ERRORS,
+        max_failures=client_count,
+    )
     leader = hosts.leader()
-    yield Fault("coordinator paused", lambda: hosts.do("pause", leader), lambda: hosts.do("unpause", leader), 9, groups=None, allowed=HUNG,
-                failed_max=2 * clients, must_show=True)
+    yield Fault(
+        "coordinator paused",
+        lambda: hosts.control("pause", leader),
+        lambda: hosts.control("unpause", leader),
+        9,
+        affected_groups=None,
+        allowed_errors=COORDINATOR_PAUSED_ERRORS,
+        max_failures=2 * client_count,
+        expects_failures=True,
+    )
 
 
-def faults_of_workers(hosts, short):
-    def fault(name, number, make, mend, seconds):
+def worker_faults(hosts, short):
+    def fault(name, number, inject, heal, duration_seconds):
         worker = f"worker-{number}"
-        return Fault(name, lambda: make(worker), lambda: mend(worker), seconds, groups=frozenset({f"g{number}"}), allowed=NO_WORKER,
-                     must_show=True, back=(worker,), recovery_seconds=WORKER_SECONDS)
+        return Fault(
+            name,
+            lambda: inject(worker),
+            lambda: heal(worker),
+            duration_seconds,
+            affected_groups=frozenset({f"g{number}"}),
+            allowed_errors=WORKER_DOWN_ERRORS,
+            expects_failures=True,
+            recovering_workers=(worker,),
+            max_recovery_seconds=WORKER_RECOVERY_SECONDS,
+        )
 
-    def do(command):
-        return lambda worker: hosts.do(command, worker)
+    def control(command):
+        return lambda worker: hosts.control(command, worker)
 
-    yield fault("worker killed", 2, do("kill"), do("start"), 5)
-    yield fault("worker cut off from all", 1, hosts.leave_network, hosts.join_network, 8)
+    yield fault("worker killed", 2, control("kill"), control("start"), 5)
+    yield fault("worker isolated", 1, hosts.disconnect, hosts.reconnect, 8)
     if not short:
-        yield fault("worker stopped", 1, do("stop"), do("start"), 8)
-        yield fault("worker paused", 3, do("pause"), do("unpause"), 8)
+        yield fault("worker stopped", 1, control("stop"), control("start"), 8)
+        yield fault("worker paused", 3, control("pause"), control("unpause"), 8)
         yield fault("PostgreSQL killed", 2, hosts.kill_postgres, lambda _: None, 0.5)
 
 
-def faults_of_links(hosts, worker, skipped):
-    """Rules in the network of a worker's container."""
-    if not hosts.can(worker, "iptables", "--list"):
-        skipped("a worker cut off from one coordinator, and bad links: they take root, nsenter and iptables on the machine of the engine")
+def network_faults(hosts, worker, report_skipped):
+    """Yields the faults that use iptables rules in a worker's network namespace."""
+    if not hosts.succeeds_in_netns(worker, "iptables", "--list"):
+        report_skipped(
+            "partial partition, packet loss and delay: they require root, nsenter and iptables on the Docker host"
+        )
         return
 
-    def link(name, make, mend, seconds, **more):
-        group = frozenset({f"g{worker.removeprefix('worker-')}"})
-        return Fault(name, make, mend, seconds, groups=group, allowed=NO_WORKER, **more)
+    def fault(name, inject, heal, duration_seconds, **options):
+        groups = frozenset({f"g{worker.removeprefix('worker-')}"})
+        return Fault(
+            name, inject, heal, duration_seconds, affected_groups=groups, allowed_errors=WORKER_DOWN_ERRORS, **options
+        )
 
-    # That coordinator is ready no more, and the load balancer leads past it: all is well before it is mended.
+    # The partitioned coordinator reports that it is not ready, and the load balancer stops using
+    # it. Service must therefore recover before the partition heals.
     peer = hosts.address("coordinator-3")
-    yield link("worker cut off from one", lambda: hosts.drop(worker, ("INPUT", "--source", peer), ("OUTPUT", "--destination", peer)),
-               lambda: hosts.drop_nothing(worker), 15, must_show=True)
+    yield fault(
+        "worker partitioned from one coordinator",
+        lambda: hosts.drop_packets(worker, ("INPUT", "--source", peer), ("OUTPUT", "--destination", peer)),
+        lambda: hosts.clear_rules(worker),
+        15,
+        expects_failures=True,
+    )
 
-    lost = ("INPUT", "--match", "statistic", "--mode", "random", "--probability", "0.1")
-    yield link("link that loses a tenth", lambda: hosts.drop(worker, lost), lambda: hosts.drop_nothing(worker), 8, back=(worker,),
-               recovery_seconds=WORKER_SECONDS)
+    loss_rule = ("INPUT", "--match", "statistic", "--mode", "random", "--probability", "0.1")
+    yield fault(
+        "10% packet loss",
+        lambda: hosts.drop_packets(worker, loss_rule),
+        lambda: hosts.clear_rules(worker),
+        8,
+        recovering_workers=(worker,),
+        max_recovery_seconds=WORKER_RECOVERY_SECONDS,
+    )
 
-    if hosts.can(worker, "iptables", "--append", "OUTPUT", "--out-interface", "none", "--jump", "NFQUEUE"):
-        yield link("link slow by 200 ms", lambda: hosts.delay(worker, 200), lambda: hosts.delay_nothing(worker), 8,
-                   late_seconds=0.2, back=(worker,), recovery_seconds=WORKER_SECONDS)
+    if hosts.succeeds_in_netns(
+        worker, "iptables", "--append", "OUTPUT", "--out-interface", "none", "--jump", "NFQUEUE"
+    ):
+        yield fault(
+            "200 ms packet delay",
+            lambda: hosts.delay_packets(worker, 200),
+            lambda: hosts.clear_delay(worker),
+            8,
+            expected_latency_seconds=0.2,
+            recovering_workers=(worker,),
+            max_recovery_seconds=WORKER_RECOVERY_SECONDS,
+        )
     else:
-        skipped("a link slow by 200 ms: the kernel has no NFQUEUE")
+        report_skipped("200 ms packet delay: the kernel does not support NFQUEUE")

@@ -1,14 +1,16 @@
-"""What clients wrote and were told, and whether what is stored agrees with it.
+"""Records the outcome of every write, and checks the stored data against that history.
 
-Every write has a value that no other has, so a stored value tells which write it is of. The writes of one id are in one order, because one
-client alone writes it, one after the other. So all that may be stored follows from what the client was told:
+Each write has a unique value, so a stored value identifies its write. Each ID has a single writer,
+so its writes are totally ordered. A write's outcome determines which values may be stored:
 
-- acknowledged: this write's value, and nothing earlier;
-- refused: nothing happened, so its value may never be seen;
-- unknown (the connection broke, no answer came): either. Such a write may even happen much later, so its id is *open*: it is not written again
-  until the very same write, repeated under its idempotency key, was acknowledged.
+- acknowledged: only this write's value.
+- rejected: the write had no effect, so its value must never appear.
+- unknown (connection lost or timed out): the old or the new value. The write may still be applied
+  much later, so its ID is *in doubt*. The ID is not written again until a retry of the same
+  request, with the same idempotency key, is acknowledged.
 
-Writes that one request made on one shard happen together or not at all."""
+The writes of one request to one shard must be atomic.
+"""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -17,13 +19,13 @@ from enum import Enum
 
 class Outcome(Enum):
     ACKNOWLEDGED = "acknowledged"
-    REFUSED = "refused"
+    REJECTED = "rejected"
     UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True)
-class Finding:
-    """Something that is stored and must not be, or the other way round."""
+class Anomaly:
+    """A difference between the stored data and what the history allows."""
 
     kind: str
     id: object
@@ -31,96 +33,116 @@ class Finding:
 
 
 @dataclass
-class Writes:
-    """Of one id. None stands for its absence, as before all writes and after a delete."""
+class EntryHistory:
+    """The writes to one ID. A value of None means that the entry does not exist."""
 
-    may_be: set = field(default_factory=lambda: {None})
-    tried: dict = field(default_factory=dict)
-    open: tuple = None
+    possible_values: set = field(default_factory=lambda: {None})
+    # The outcome of every attempted put, by value.
+    attempts: dict = field(default_factory=dict)
+    # The value of the write in doubt. It is wrapped in a 1-tuple, because a delete writes None.
+    in_doubt: tuple = None
 
     @property
     def expected(self):
-        """The one thing that may be stored; asked of ids that are not open."""
-        (value,) = self.may_be
+        """The only value that may be stored. The ID must not be in doubt."""
+        (value,) = self.possible_values
         return value
 
 
 class History:
     def __init__(self):
-        self.of_id = {}
-        self.together = []
+        self.entries = {}
+        # Multi-entry writes with an unknown outcome, which are checked for atomicity.
+        self.unknown_batches = []
         self.acknowledged = Counter()
 
-    def writes(self, id):
-        return self.of_id.setdefault(id, Writes())
+    def entry(self, id):
+        return self.entries.setdefault(id, EntryHistory())
 
     def record(self, values, outcome):
-        """One request that was to be done as a whole: `values` by id, None to delete. Whoever writes to several shards at once records each
-        entry by itself."""
+        """Records one atomic write. `values` maps each ID to its value, or to None for a delete.
+
+        The caller must split a request that spans several shards into its atomic parts.
+        """
         for id, value in values.items():
-            writes = self.writes(id)
-            if writes.open is not None:
-                raise ValueError(f"{id} was written again although nobody knows what became of {writes.open[0]}")
+            entry = self.entry(id)
+            if entry.in_doubt is not None:
+                raise ValueError(f"{id} was written while the write of {entry.in_doubt[0]} is in doubt")
             if value is not None:
-                if value in writes.tried:
+                if value in entry.attempts:
                     raise ValueError(f"{value} was written twice")
-                writes.tried[value] = outcome
+                entry.attempts[value] = outcome
             if outcome is Outcome.ACKNOWLEDGED:
-                writes.may_be = {value}
+                entry.possible_values = {value}
                 self.acknowledged["deletes" if value is None else "puts"] += 1
             elif outcome is Outcome.UNKNOWN:
-                writes.may_be = writes.may_be | {value}
-                writes.open = (value,)
+                entry.possible_values = entry.possible_values | {value}
+                entry.in_doubt = (value,)
         if outcome is Outcome.UNKNOWN and len(values) > 1:
-            self.together.append(values)
+            self.unknown_batches.append(values)
 
     def acknowledge(self, values):
-        """A write of unknown outcome was repeated under its idempotency key, and now is acknowledged."""
+        """Records that a write in doubt succeeded when it was retried with its idempotency key."""
         for id, value in values.items():
-            writes = self.writes(id)
-            if writes.open != (value,):
-                raise ValueError(f"{id} waits for {writes.open}, not for {value}")
-            writes.open = None
-            writes.may_be = {value}
+            entry = self.entry(id)
+            if entry.in_doubt != (value,):
+                raise ValueError(f"the write in doubt for {id} is {entry.in_doubt}, not {value}")
+            entry.in_doubt = None
+            entry.possible_values = {value}
             if value is not None:
-                writes.tried[value] = Outcome.ACKNOWLEDGED
+                entry.attempts[value] = Outcome.ACKNOWLEDGED
             self.acknowledged["deletes" if value is None else "puts"] += 1
 
-    def is_open(self, id):
-        return id in self.of_id and self.of_id[id].open is not None
+    def is_in_doubt(self, id):
+        return id in self.entries and self.entries[id].in_doubt is not None
 
     def check(self, listed, counted):
-        """Findings in `listed`, all that is stored as (id, value), and in `counted`, how much is stored by the store's own account."""
-        findings = []
+        """Returns the anomalies in the stored data.
+
+        `listed` holds every stored (ID, value) pair. `counted` is the total from the count API.
+        """
+        anomalies = []
         stored = {}
         for id, value in listed:
             if id in stored:
-                findings.append(Finding("double", id, f"listed as {stored[id]} and as {value}"))
+                anomalies.append(Anomaly("duplicate", id, f"listed as {stored[id]} and as {value}"))
             stored[id] = value
         if not counted == len(listed) == len(stored):
-            findings.append(Finding("count", None, f"{counted} counted, {len(listed)} listed, {len(stored)} of them distinct"))
-        findings += [Finding("unwritten", id, f"{value} is stored") for id, value in stored.items() if id not in self.of_id]
-        for id, writes in self.of_id.items():
-            kind = wrong(writes, stored.get(id))
+            anomalies.append(Anomaly("count", None, f"{counted} counted, {len(listed)} listed, {len(stored)} distinct"))
+        anomalies += [
+            Anomaly("never-written", id, f"found {value}") for id, value in stored.items() if id not in self.entries
+        ]
+        for id, entry in self.entries.items():
+            kind = anomaly_kind(entry, stored.get(id))
             if kind:
-                findings.append(Finding(kind, id, f"{stored.get(id)} is stored, and may be: {sorted(map(str, writes.may_be))}"))
-        for values in self.together:
-            # Of a delete of what was not there nobody can tell.
-            told = {id: value for id, value in values.items() if self.writes(id).open == (value,) and len(self.writes(id).may_be) == 2}
-            happened = {id for id, value in told.items() if stored.get(id) == value}
-            if happened and len(happened) < len(told):
-                findings.append(Finding("torn", None, f"of one request on one shard, {told}, there happened only {sorted(happened)}"))
-        return findings
+                anomalies.append(
+                    Anomaly(
+                        kind, id, f"found {stored.get(id)}, expected one of {sorted(map(str, entry.possible_values))}"
+                    )
+                )
+        for values in self.unknown_batches:
+            # Skip writes that are no longer in doubt, and deletes of entries that did not exist.
+            observable = {
+                id: value
+                for id, value in values.items()
+                if self.entry(id).in_doubt == (value,) and len(self.entry(id).possible_values) == 2
+            }
+            applied = {id for id, value in observable.items() if stored.get(id) == value}
+            if applied and len(applied) < len(observable):
+                anomalies.append(
+                    Anomaly("torn", None, f"the atomic write {observable} was applied only to {sorted(applied)}")
+                )
+        return anomalies
 
 
-def wrong(writes, value):
-    """What is wrong with a stored value, None being absence; None if it may be."""
-    if value in writes.may_be:
+def anomaly_kind(entry, value):
+    """Classifies a stored value (None if absent). Returns None if the history allows the value."""
+    if value in entry.possible_values:
         return None
     if value is None:
         return "lost"
-    if value not in writes.tried:
-        return "unwritten"
-    if writes.tried[value] is Outcome.REFUSED:
-        return "refused-and-there"
-    return "resurrected" if writes.may_be == {None} else "stale"
+    if value not in entry.attempts:
+        return "never-written"
+    if entry.attempts[value] is Outcome.REJECTED:
+        return "rejected-but-stored"
+    return "resurrected" if entry.possible_values == {None} else "stale"

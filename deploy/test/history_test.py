@@ -1,114 +1,119 @@
-"""The checker of histories finds what is planted, and nothing else: python3 -m unittest discover --start-directory deploy/test --pattern '*_test.py'"""
+"""Unit tests for the history checker: it must report each injected anomaly, and nothing else.
+
+Run: python3 -m unittest discover --start-directory deploy/test --pattern '*_test.py'
+"""
 
 import unittest
 
 from history import History, Outcome
 
-ACKNOWLEDGED, REFUSED, UNKNOWN = Outcome.ACKNOWLEDGED, Outcome.REFUSED, Outcome.UNKNOWN
+ACKNOWLEDGED, REJECTED, UNKNOWN = Outcome.ACKNOWLEDGED, Outcome.REJECTED, Outcome.UNKNOWN
 
 
-def written(*requests):
+def history_of(*requests):
     history = History()
     for values, outcome in requests:
         history.record(values, outcome)
     return history
 
 
-class Checks(unittest.TestCase):
-    def kinds(self, history, stored, counted=None):
+class HistoryTest(unittest.TestCase):
+    def anomaly_kinds(self, history, stored, counted=None):
         listed = list(stored.items()) if isinstance(stored, dict) else stored
-        findings = history.check(listed, len(listed) if counted is None else counted)
-        return sorted(finding.kind for finding in findings)
+        anomalies = history.check(listed, len(listed) if counted is None else counted)
+        return sorted(anomaly.kind for anomaly in anomalies)
 
-    def test_what_was_acknowledged_is_there(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"a": "2", "b": "3"}, ACKNOWLEDGED), ({"b": None}, ACKNOWLEDGED))
-        self.assertEqual(self.kinds(history, {"a": "2"}), [])
+    def test_consistent_data_has_no_anomalies(self):
+        history = history_of(
+            ({"a": "1"}, ACKNOWLEDGED), ({"a": "2", "b": "3"}, ACKNOWLEDGED), ({"b": None}, ACKNOWLEDGED)
+        )
+        self.assertEqual(self.anomaly_kinds(history, {"a": "2"}), [])
         self.assertEqual(history.acknowledged, {"puts": 3, "deletes": 1})
 
-    def test_a_planted_loss(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"b": "2"}, ACKNOWLEDGED))
-        self.assertEqual(self.kinds(history, {"a": "1"}), ["lost"])
+    def test_missing_entry_is_lost(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED), ({"b": "2"}, ACKNOWLEDGED))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), ["lost"])
 
-    def test_an_earlier_value(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"a": "2"}, ACKNOWLEDGED))
-        self.assertEqual(self.kinds(history, {"a": "1"}), ["stale"])
+    def test_overwritten_value_is_stale(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED), ({"a": "2"}, ACKNOWLEDGED))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), ["stale"])
 
-    def test_a_resurrected_delete(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"a": None}, ACKNOWLEDGED))
-        self.assertEqual(self.kinds(history, {"a": "1"}), ["resurrected"])
+    def test_deleted_value_is_resurrected(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED), ({"a": None}, ACKNOWLEDGED))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), ["resurrected"])
 
-    def test_a_delete_that_is_written_again_is_there(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"a": None}, ACKNOWLEDGED), ({"a": "2"}, ACKNOWLEDGED))
-        self.assertEqual(self.kinds(history, {"a": "2"}), [])
-        self.assertEqual(self.kinds(history, {"a": "1"}), ["stale"])
+    def test_put_after_delete_expects_the_new_value(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED), ({"a": None}, ACKNOWLEDGED), ({"a": "2"}, ACKNOWLEDGED))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "2"}), [])
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), ["stale"])
 
-    def test_a_double(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED))
-        self.assertEqual(self.kinds(history, [("a", "1"), ("a", "1")]), ["count", "double"])
+    def test_entry_listed_twice_is_a_duplicate(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED))
+        self.assertEqual(self.anomaly_kinds(history, [("a", "1"), ("a", "1")]), ["count", "duplicate"])
 
-    def test_a_count_that_is_not_the_list(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED))
-        self.assertEqual(self.kinds(history, {"a": "1"}, counted=2), ["count"])
+    def test_count_must_match_the_listing(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}, counted=2), ["count"])
 
-    def test_what_nobody_wrote(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED))
-        self.assertEqual(self.kinds(history, {"a": "1", "b": "2"}), ["unwritten"])
-        self.assertEqual(self.kinds(history, {"a": "9"}), ["unwritten"])
+    def test_unknown_id_or_value_is_never_written(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1", "b": "2"}), ["never-written"])
+        self.assertEqual(self.anomaly_kinds(history, {"a": "9"}), ["never-written"])
 
-    def test_a_refused_write_did_not_happen(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"a": "2"}, REFUSED), ({"b": "3"}, REFUSED))
-        self.assertEqual(self.kinds(history, {"a": "1"}), [])
-        self.assertEqual(self.kinds(history, {"a": "2"}), ["refused-and-there"])
-        self.assertEqual(self.kinds(history, {"a": "1", "b": "3"}), ["refused-and-there"])
+    def test_rejected_put_must_have_no_effect(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED), ({"a": "2"}, REJECTED), ({"b": "3"}, REJECTED))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), [])
+        self.assertEqual(self.anomaly_kinds(history, {"a": "2"}), ["rejected-but-stored"])
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1", "b": "3"}), ["rejected-but-stored"])
 
-    def test_a_refused_delete_did_not_happen(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"a": None}, REFUSED))
-        self.assertEqual(self.kinds(history, {}), ["lost"])
+    def test_rejected_delete_must_have_no_effect(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED), ({"a": None}, REJECTED))
+        self.assertEqual(self.anomaly_kinds(history, {}), ["lost"])
 
-    def test_an_unknown_write_may_have_happened(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"a": "2"}, UNKNOWN))
-        self.assertEqual(self.kinds(history, {"a": "1"}), [])
-        self.assertEqual(self.kinds(history, {"a": "2"}), [])
-        self.assertEqual(self.kinds(history, {}), ["lost"])
+    def test_put_in_doubt_allows_the_old_or_new_value(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED), ({"a": "2"}, UNKNOWN))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), [])
+        self.assertEqual(self.anomaly_kinds(history, {"a": "2"}), [])
+        self.assertEqual(self.anomaly_kinds(history, {}), ["lost"])
 
-    def test_an_unknown_delete_may_have_happened(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"a": None}, UNKNOWN))
-        self.assertEqual(self.kinds(history, {"a": "1"}), [])
-        self.assertEqual(self.kinds(history, {}), [])
+    def test_delete_in_doubt_allows_presence_or_absence(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED), ({"a": None}, UNKNOWN))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), [])
+        self.assertEqual(self.anomaly_kinds(history, {}), [])
 
-    def test_an_unknown_write_that_is_acknowledged_when_repeated(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED), ({"a": "2"}, UNKNOWN))
-        self.assertTrue(history.is_open("a"))
+    def test_acknowledged_retry_resolves_a_write_in_doubt(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED), ({"a": "2"}, UNKNOWN))
+        self.assertTrue(history.is_in_doubt("a"))
         history.acknowledge({"a": "2"})
-        self.assertFalse(history.is_open("a"))
-        self.assertEqual(self.kinds(history, {"a": "1"}), ["stale"])
+        self.assertFalse(history.is_in_doubt("a"))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), ["stale"])
 
-    def test_a_torn_batch(self):
-        history = written(({"a": "1", "b": "2"}, UNKNOWN))
-        self.assertEqual(self.kinds(history, {}), [])
-        self.assertEqual(self.kinds(history, {"a": "1", "b": "2"}), [])
-        self.assertEqual(self.kinds(history, {"a": "1"}), ["torn"])
+    def test_partially_applied_batch_is_torn(self):
+        history = history_of(({"a": "1", "b": "2"}, UNKNOWN))
+        self.assertEqual(self.anomaly_kinds(history, {}), [])
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1", "b": "2"}), [])
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), ["torn"])
 
-    def test_a_torn_delete(self):
-        history = written(({"a": "1", "b": "2"}, ACKNOWLEDGED), ({"a": None, "b": None, "c": None}, UNKNOWN))
-        self.assertEqual(self.kinds(history, {"a": "1", "b": "2"}), [])
-        self.assertEqual(self.kinds(history, {}), [])
-        self.assertEqual(self.kinds(history, {"a": "1"}), ["torn"])
+    def test_partially_applied_delete_is_torn(self):
+        history = history_of(({"a": "1", "b": "2"}, ACKNOWLEDGED), ({"a": None, "b": None, "c": None}, UNKNOWN))
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1", "b": "2"}), [])
+        self.assertEqual(self.anomaly_kinds(history, {}), [])
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), ["torn"])
 
-    def test_a_batch_that_became_known_is_not_torn_but_lost(self):
-        history = written(({"a": "1", "b": "2"}, UNKNOWN))
+    def test_partial_batch_is_lost_once_acknowledged(self):
+        history = history_of(({"a": "1", "b": "2"}, UNKNOWN))
         history.acknowledge({"a": "1", "b": "2"})
-        self.assertEqual(self.kinds(history, {"a": "1"}), ["lost"])
+        self.assertEqual(self.anomaly_kinds(history, {"a": "1"}), ["lost"])
 
-    def test_open_ids_are_not_written(self):
-        history = written(({"a": "1"}, UNKNOWN))
+    def test_id_in_doubt_cannot_be_written(self):
+        history = history_of(({"a": "1"}, UNKNOWN))
         with self.assertRaises(ValueError):
             history.record({"a": "2"}, ACKNOWLEDGED)
         with self.assertRaises(ValueError):
             history.acknowledge({"a": "3"})
 
-    def test_values_are_written_once(self):
-        history = written(({"a": "1"}, ACKNOWLEDGED))
+    def test_value_cannot_be_written_twice(self):
+        history = history_of(({"a": "1"}, ACKNOWLEDGED))
         with self.assertRaises(ValueError):
             history.record({"a": "1"}, ACKNOWLEDGED)
 

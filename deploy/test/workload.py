@@ -1,15 +1,15 @@
-"""Clients that write, read and search all the time, keep a history of what they wrote, and a log of how every request was answered."""
+"""The chaos workload: concurrent clients that share a write history and a request log."""
 
 import threading
 from contextlib import contextmanager
 
 from checks import check
-from client import COLLECTION, DIMENSIONS, Client, Line
+from client import COLLECTION, DIMENSIONS, ApiConnection, Client
 from history import History
 
 NAMESPACES = [f"chaos-{number}" for number in range(48)]
-CLIENTS_OF_A_GROUP = 2
-PAGE = 1000
+CLIENTS_PER_GROUP = 2
+PAGE_SIZE = 1000
 
 
 class Workload:
@@ -18,74 +18,88 @@ class Workload:
         self.history = History()
         self.lock = threading.Lock()
         self.requests = []
-        self.wrong = []
-        self.repeats = []
-        self.group_of = {}
+        self.wrong_responses = []
+        self.retryable_writes = []
+        self.namespace_groups = {}
         self.clients = []
-        self.going = threading.Event()
-        self.ended = threading.Event()
+        self.running = threading.Event()
+        self.stopped = threading.Event()
 
-    def begin(self):
-        self.cluster.make_collection(COLLECTION, DIMENSIONS)
+    def start(self):
+        """Creates the collection and starts the clients, which stay idle outside `traffic`."""
+        self.cluster.recreate_collection(COLLECTION, DIMENSIONS)
         for namespace in NAMESPACES:
-            self.group_of[namespace] = self.cluster.get(f"/v1/collections/{COLLECTION}/namespaces/{namespace}")["group"]
+            self.namespace_groups[namespace] = self.cluster.get(f"/v1/collections/{COLLECTION}/namespaces/{namespace}")[
+                "group"
+            ]
         for group in self.groups:
-            of_group = [one for one in NAMESPACES if self.group_of[one] == group]
-            # One without idempotency keys asks this group alone, so that it never waits for another.
-            self.clients += [Client(self, f"{group}-{number}", of_group, keyed=number > 0) for number in range(CLIENTS_OF_A_GROUP)]
-        self.clients.append(Client(self, "all", NAMESPACES, keyed=True))
+            namespaces = [name for name in NAMESPACES if self.namespace_groups[name] == group]
+            # The group's first client uses no idempotency keys, so it depends on no other group.
+            self.clients += [
+                Client(self, f"{group}-{number}", namespaces, use_idempotency_keys=number > 0)
+                for number in range(CLIENTS_PER_GROUP)
+            ]
+        self.clients.append(Client(self, "all", NAMESPACES, use_idempotency_keys=True))
         for client in self.clients:
             client.start()
 
     @property
     def groups(self):
-        return frozenset(self.group_of.values())
+        return frozenset(self.namespace_groups.values())
 
-    def end(self):
-        self.ended.set()
-        self.going.set()
+    def stop(self):
+        self.stopped.set()
+        self.running.set()
         for client in self.clients:
             client.join()
 
     @contextmanager
     def traffic(self):
-        self.going.set()
+        """Runs the clients during the `with` block, then waits for their in-flight requests."""
+        self.running.set()
         try:
             yield
         finally:
-            self.going.clear()
+            self.running.clear()
             for client in self.clients:
-                with client.busy:
+                with client.request_lock:
                     pass
 
-    def logged(self, since):
+    def requests_since(self, since):
         with self.lock:
-            return [request for request in self.requests if request.ended >= since]
+            return [request for request in self.requests if request.ended_at >= since]
 
     def verify(self):
-        """Findings in all that is stored now. While it looks, no client writes; repeats half of the writes of unknown outcome before."""
+        """Returns the anomalies in the stored data. The clients must be idle.
+
+        Every second retryable write is retried first. The others stay in doubt.
+        """
         with self.lock:
-            repeats, self.repeats = self.repeats, []
-        for number, repeat in enumerate(repeats):
-            if number % 2 == 0:
-                status, answer = Line(self.cluster).send("POST", repeat.path, repeat.body, {"Idempotency-Key": repeat.key})
-                check(status == 200, f"a write of unknown outcome, repeated under its idempotency key, was answered {status}: {answer}")
-                self.history.acknowledge(repeat.values)
-        listed = [entry for namespace in NAMESPACES for entry in self.list(namespace)]
+            writes, self.retryable_writes = self.retryable_writes, []
+        for index, write in enumerate(writes):
+            if index % 2 == 0:
+                status, response = ApiConnection(self.cluster).send(
+                    "POST", write.path, write.body, {"Idempotency-Key": write.idempotency_key}
+                )
+                check(status == 200, f"the idempotent retry of a write in doubt returned {status}: {response}")
+                self.history.acknowledge(write.values)
+        listed = [entry for namespace in NAMESPACES for entry in self.list_entries(namespace)]
         counted = sum(self.post("entries/count", {"namespace": namespace})["count"] for namespace in NAMESPACES)
         return self.history.check(listed, counted)
 
-    def list(self, namespace):
-        cursor, found = None, []
+    def list_entries(self, namespace):
+        cursor, entries = None, []
         for _ in range(100):
-            page = self.post("entries/list", {"namespace": namespace, "limit": PAGE, "include": ["value"], "cursor": cursor})
-            found += [((namespace, entry["key"]), entry["value"]) for entry in page["entries"]]
+            page = self.post(
+                "entries/list", {"namespace": namespace, "limit": PAGE_SIZE, "include": ["value"], "cursor": cursor}
+            )
+            entries += [((namespace, entry["key"]), entry["value"]) for entry in page["entries"]]
             cursor = page["next_cursor"]
             if cursor is None:
-                return found
-        raise RuntimeError(f"{namespace} has no end")
+                return entries
+        raise RuntimeError(f"the listing of {namespace} did not end after 100 pages")
 
     def post(self, path, body):
-        status, answer = self.cluster.ask("POST", f"/v1/collections/{COLLECTION}/{path}", body)
-        check(status == 200, f"{path}: {status} {answer}")
-        return answer
+        status, response = self.cluster.request("POST", f"/v1/collections/{COLLECTION}/{path}", body)
+        check(status == 200, f"{path}: {status} {response}")
+        return response

@@ -1,44 +1,38 @@
-//! The words and wire shapes that coordinators, agents, tests and clients share.
+//! Data types and wire formats shared by Atoll's coordinators, worker agents, clients and tests.
+//! This crate performs no I/O.
 //!
-//! Names and vectors check themselves while they are parsed, so a value of one of these types is a valid one; what
-//! depends on a collection (dimensions, metric) is checked by the coordinator. Nothing here does I/O.
+//! - [`api`]: request and response types of the public HTTP API.
+//! - [`internal`]: the protocol between coordinators and agents.
+//! - [`types`]: IDs, names, vectors, LSNs and limits, used by both.
+//!
+//! Names and vectors are validated during parsing, so every value of these types is well-formed.
+//! The coordinator checks constraints that depend on a collection, such as its dimensions.
+//!
+//! The `openapi` feature derives OpenAPI schemas for the public types.
+//!
+//! # Examples
+//!
+//! ```
+//! use atoll_proto::Namespace;
+//! use atoll_proto::api::search::SearchRequest;
+//!
+//! let body = r#"{"vector": [0.1, 0.2], "namespaces": ["team-a"]}"#;
+//! let request: SearchRequest = serde_json::from_str(body)?;
+//! assert_eq!(request.k, 10);
+//!
+//! assert!(Namespace::parse("no\ncontrol characters").is_err());
+//! # Ok::<(), serde_json::Error>(())
+//! ```
 
-pub mod admin;
-pub mod agent;
-pub mod backup;
-pub mod build;
-mod causes;
-pub mod collection;
-pub mod entry;
-pub mod etag;
-pub mod explain;
-pub mod filter;
-pub mod finding;
-pub mod group;
-pub mod id;
-pub mod issue;
-pub mod join;
-pub mod json;
-pub mod key;
-pub mod key_namespaces;
-pub mod limits;
-pub mod load;
-pub mod lsn;
-pub mod metadata;
-pub mod moves;
-pub mod name;
-mod object;
-pub mod problem;
-pub mod rebalance;
-pub mod recall;
-pub mod search;
-pub mod vector;
+pub mod api;
+pub mod internal;
+pub mod types;
 
-pub use causes::chain;
-pub use collection::{CollectionSettings, Distribution, Durability, IndexProfile, IndexScope, IndexSettings};
-pub use etag::ETag;
-pub use id::{CatalogVersion, CollectionId, CoordinatorId, Generation, GroupId, MoveId, ShardId, WorkerId};
-pub use lsn::Lsn;
-pub use metadata::StoredMetadata;
-pub use name::{CollectionName, EntryKey, GroupName, NameError, Namespace, WorkerName};
-pub use vector::{Metric, Vector, VectorError, VectorType};
+pub use api::collection::{CollectionSettings, Distribution, Durability, IndexKind, IndexProfile, IndexSettings};
+pub use api::etag::ETag;
+pub use types::error_chain::error_chain;
+pub use types::id::{CatalogVersion, CollectionId, CoordinatorId, Generation, GroupId, MoveId, ShardId, WorkerId};
+pub use types::lsn::Lsn;
+pub use types::metadata::StoredMetadata;
+pub use types::name::{CollectionName, EntryKey, GroupName, NameError, Namespace, WorkerName};
+pub use types::vector::{Metric, Vector, VectorError, VectorType};

@@ -1,59 +1,65 @@
-//! What the stories in `tests/` share: a cluster of real processes on this machine, a client, data, and an oracle.
+//! Shared helpers for Atoll's integration tests, which run the real binaries and real PostgreSQL
+//! servers on the local machine.
 //!
-//! A failed story panics, as tests do: everything here says what it waited for and what it saw last.
+//! - `cluster` starts and controls a test cluster, and checks its logs.
+//! - `api` has clients for the HTTP API and the CLI.
+//! - `data` and `fixtures` provide test data, a brute-force search oracle and shared setups.
+//! - `workload` generates client traffic, and `history` checks recorded operations for consistency.
+//! - `faults` injects faults into moves and failovers.
+//! - `support` has low-level helpers for polling, ports, processes and certificates.
+//!
+//! Most helpers panic on failure. A wait that times out reports its condition and the last observed
+//! state.
+//!
+//! ```no_run
+//! use cluster_tests::{Cluster, ClusterOptions};
+//!
+//! # async fn example() {
+//! let cluster = Cluster::start(ClusterOptions::new("example")).await;
+//! cluster.client().get("/healthz").await.expect(200);
+//! cluster.finish(&[]).await;
+//! # }
+//! ```
 
 #![allow(clippy::missing_panics_doc)]
 
-pub mod balanced;
-pub mod bare_postgres;
-pub mod certificates;
-pub mod client;
+pub mod api;
 pub mod cluster;
-pub mod command_line;
-pub mod entries;
+pub mod data;
 pub mod faults;
-pub mod findings;
-pub mod fourth_worker;
-pub mod group_faults;
+pub mod fixtures;
 pub mod history;
-pub mod keys;
-pub mod layout;
-pub mod logs;
-pub mod moves;
-pub mod operations;
-pub mod oracle;
-pub mod poll;
-pub mod ports;
-pub mod postgres_front;
-pub mod processes;
-pub mod redis_server;
-pub mod seeded;
-pub mod slow_export;
-pub mod slow_import;
-pub mod small_disk;
-pub mod sql;
-pub mod standbys;
-pub mod traffic;
-pub mod wordnet;
+pub mod support;
+pub mod workload;
 
-pub use client::{Answer, Client};
+pub use api::client::{TestClient, TestResponse};
+pub use api::command_line::CommandLine;
 pub use cluster::{Cluster, ClusterOptions};
-pub use command_line::CommandLine;
 
 use std::fs::File;
 use std::io::Write;
 use std::panic::Location;
 
-/// Tells why something is not tried on this machine, also in the file that `ATOLL_NOT_TRIED` names: runners show nothing of a test that passes.
-/// Fails if `ATOLL_TRY_ALL` is set: where everything can be tried, nothing is to be left out unnoticed.
+/// Reports that a test, or part of one, is skipped on this machine.
+///
+/// Test runners hide the output of passing tests, so the reason is also appended to the file that
+/// `ATOLL_SKIPPED_TESTS_FILE` names.
+///
+/// # Panics
+///
+/// Panics if `ATOLL_REQUIRE_ALL_TESTS` is set, so that a fully equipped machine cannot skip tests
+/// unnoticed.
 #[track_caller]
-pub fn not_tried(why: &str) {
-    let told = format!("not tried: {why} ({})\n", Location::caller().file());
-    eprint!("{told}");
-    if let Some(path) = std::env::var_os("ATOLL_NOT_TRIED") {
+pub fn report_skipped(reason: &str) {
+    let message = format!("skipped: {reason} ({})\n", Location::caller().file());
+    eprint!("{message}");
+    if let Some(path) = std::env::var_os("ATOLL_SKIPPED_TESTS_FILE") {
         let file = File::options().create(true).append(true).open(&path);
-        let kept = file.and_then(|mut file| file.write_all(told.as_bytes()));
-        kept.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        let result = file.and_then(|mut file| file.write_all(message.as_bytes()));
+        result.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     }
-    assert!(std::env::var_os("ATOLL_TRY_ALL").is_none(), "ATOLL_TRY_ALL is set, and this was not tried: {why}");
+    assert!(
+        std::env::var_os("ATOLL_REQUIRE_ALL_TESTS").is_none(),
+        "ATOLL_REQUIRE_ALL_TESTS is set, but a test was skipped: {reason}"
+    );
 }

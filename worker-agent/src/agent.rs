@@ -1,36 +1,40 @@
-//! The agent as a whole: prepares its server, starts its parts, and stops them in order.
+//! The agent's startup and shutdown sequence.
+//!
+//! [`run`] prepares the PostgreSQL server, spawns all background tasks and the HTTP API, and stops
+//! them in order. A managed server is initialized and supervised by the agent. An external server
+//! is run by the operator, and the agent only connects to it.
 
-use crate::config::{Config, ConfigError, Endpoint, PostgresSection};
-use crate::credentials::{self, Credentials, CredentialsError};
-use crate::desired::apply::Applier;
-use crate::desired::{graphs, upkeep};
-use crate::failover::{Kept as KeptOfGroup, Member, Mendable};
-use crate::identity::{Identity, IdentityError};
-use crate::moves::Mover;
-use crate::pg::account::{Account, AccountError};
-use crate::pg::conf::ServerSettings;
-use crate::pg::connect::Target;
-use crate::pg::find::{FindError, Wanted};
-use crate::pg::health;
-use crate::pg::init::{InitError, OWNER_ROLE, claim, data_major, prepare};
-use crate::pg::layout::Layout;
-use crate::pg::machine::Machine;
-use crate::pg::process::Postmaster;
-use crate::pg::replica::{Replica, ReplicaError};
-use crate::pg::server_tls::{ServerTls, ServerTlsError};
-use crate::pg::settings::{self, Enforcer};
-use crate::pg::standby_password;
-use crate::pg::steer::Steering;
-use crate::pg::supervise::Supervised;
-use crate::pg::version::PgvectorVersion;
-use crate::pg::vitals;
-use crate::schema::DriftMonitor;
-use crate::secret::{Secret, SecretError};
-use crate::worker::Worker;
-use crate::{http, register, status, stop};
-use atoll_proto::agent::WorkerMode;
-use atoll_trust::{Kept, Names, PostgresTls};
-use std::future::Future;
+use crate::config::credentials::{AgentCredentials, CredentialsError};
+use crate::config::machine::MachineResources;
+use crate::config::secret::{Secret, SecretError};
+use crate::config::{AgentConfig, ConfigError, Endpoint, PostgresSection};
+use crate::indexes::hnsw;
+use crate::indexes::quantized::{self, Scanner};
+use crate::moves::MoveExecutor;
+use crate::postgres::connect::ConnectOptions;
+use crate::replication::replica::{ReplicaError, ReplicaServer};
+use crate::replication::{GroupMember, PersistedMemberState, RepairMethod, settings_monitor, standby_password};
+use crate::schema::apply::SchemaApplier;
+use crate::schema::{DriftMonitor, expiry};
+use crate::server::account::{AccountError, ServerAccount};
+use crate::server::init::{InitError, OWNER_ROLE, data_major, lock_data_dir, prepare_data_dir};
+use crate::server::install::find::{FindInstallError, InstallCriteria};
+use crate::server::install::version::PgvectorVersion;
+use crate::server::layout::ServerLayout;
+use crate::server::process::Postmaster;
+use crate::server::run_state::RunControl;
+use crate::server::settings::SettingsEnforcer;
+use crate::server::settings::conf::ServerSettings;
+use crate::server::supervisor::ServerSupervisor;
+use crate::server::tls::{ServerTls, ServerTlsError};
+use crate::server::{credential_reload, health};
+use crate::state::identity::{IdentityError, WorkerIdentity};
+use crate::state::worker::WorkerContext;
+use crate::stats::postgres_metrics;
+use crate::{http, registration, stats};
+use atoll_common::{DnsCache, PostgresTls, Reloadable};
+use atoll_proto::api::admin::WorkerMode;
+use futures::future::LocalBoxFuture;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -41,78 +45,64 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-/// Requests and rounds in progress may take this long to end.
-const PARTS_STOP_LIMIT: Duration = Duration::from_secs(5);
-/// How long the address may be taken by a predecessor.
-const ADDRESS_PATIENCE: Duration = Duration::from_secs(5);
+/// The time that in-flight requests and background tasks get to finish at shutdown.
+const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time to wait for a previous agent process to release the listen address.
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why the agent did not start.
+/// The agent failed to start, or one of its tasks exited unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The configuration lacks something.
-    #[error("the configuration is refused")]
+    #[error("invalid configuration")]
     Config(#[from] ConfigError),
-    /// A secret cannot be read.
-    #[error("a secret is missing")]
+    #[error("failed to read a secret")]
     Secret(#[from] SecretError),
-    /// Secrets or certificates cannot be read.
-    #[error("the agent cannot show who it is")]
+    #[error("failed to load the agent's secrets or certificates")]
     Credentials(#[from] CredentialsError),
-    /// The managed server gets no certificate.
-    #[error("the server cannot have TLS")]
+    #[error("failed to set up TLS for the managed PostgreSQL server")]
     ServerTls(#[from] ServerTlsError),
-    /// Nothing could tell it to read files anew.
-    #[error("signals cannot be listened to")]
+    #[error("failed to install the SIGHUP handler")]
     Signals(#[source] io::Error),
-    /// Somebody else listens there.
-    #[error("the agent cannot listen on {address}")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// There is no PostgreSQL to start.
-    #[error("no PostgreSQL can be used")]
-    Find(#[from] FindError),
-    /// Nobody to run PostgreSQL as.
-    #[error("no user can run PostgreSQL")]
+    #[error("failed to listen on {address}")]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error("failed to find a usable PostgreSQL installation")]
+    Find(#[from] FindInstallError),
+    #[error("failed to find an operating system user to run PostgreSQL as")]
     Account(#[from] AccountError),
-    /// The data directory cannot be used or made.
-    #[error("the data directory is not ready")]
+    #[error("failed to prepare the data directory")]
     Init(#[from] InitError),
-    /// The identity cannot be read or kept.
-    #[error("the worker has no identity")]
+    #[error("failed to load or save the worker's identity")]
     Identity(#[from] IdentityError),
-    /// Data of a group can't be started as what it may be.
-    #[error("the server can't be made a standby")]
+    #[error("failed to configure PostgreSQL as a standby")]
     Replica(#[from] ReplicaError),
-    /// A task of ours ended early.
-    #[error("preparing the server was cut off")]
-    CutOff,
-    /// A part that should run for ever does not.
-    #[error("a part of the agent ended early")]
-    PartEnded {
-        /// Its panic, if that was it.
+    #[error("the task that prepares PostgreSQL panicked or was cancelled")]
+    PreparationFailed,
+    /// A task that should run until shutdown has returned or panicked.
+    #[error("an agent task exited unexpectedly")]
+    TaskExited {
+        /// The task's panic, or `None` if the task returned.
         source: Option<tokio::task::JoinError>,
     },
 }
 
-struct Prepared {
-    target: Target,
-    supervised: Option<Supervised>,
-    member: Option<Arc<Member>>,
+/// The result of [`prepare_server`]. All optional fields are `None` for an external server.
+struct PreparedServer {
+    connect_options: ConnectOptions,
+    supervised: Option<ServerSupervisor>,
+    member: Option<Arc<GroupMember>>,
     server_tls: Option<ServerTls>,
 }
 
-/// Takes an address. A predecessor that was killed a moment ago may hold it until the system has cleared it away.
-async fn listen(address: SocketAddr) -> Result<TcpListener, AgentError> {
-    let patience = Instant::now() + ADDRESS_PATIENCE;
+/// Binds `address`, retrying while it is in use. An agent that was just killed holds the address
+/// until the kernel has cleaned up its process.
+async fn bind_with_retry(address: SocketAddr) -> Result<TcpListener, AgentError> {
+    let deadline = Instant::now() + BIND_TIMEOUT;
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return Ok(listener),
-            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < patience => {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             Err(source) => return Err(AgentError::Listen { address, source }),
@@ -120,243 +110,291 @@ async fn listen(address: SocketAddr) -> Result<TcpListener, AgentError> {
     }
 }
 
-/// Runs the agent until `stopped`; a managed server is stopped at the end.
-pub async fn run(config: Config, stopped: impl Future<Output = ()>) -> Result<(), AgentError> {
-    let credentials = Credentials::read(&config)?;
-    let mut hang_up = signal(SignalKind::hangup()).map_err(AgentError::Signals)?;
-    // Early, so that two agents of one address do not both touch a data directory.
-    let listener = listen(config.listen).await?;
-    let layout = config.data_dir().map(Layout::new);
-    // Held as long as the agent lives.
-    let claim = layout.as_ref().map(claim).transpose()?;
-    let identity_file = config.identity_file.clone().or_else(|| layout.as_ref().map(Layout::identity));
-    let identity_file = identity_file.ok_or_else(|| missing("identity_file"))?;
-    let _identity_claim = Identity::claim(&identity_file)?;
-    tokio::pin!(stopped);
-    let preparing = tokio::task::spawn_blocking({
-        let (config, identity_file, tls) = (config.clone(), identity_file.clone(), credentials.postgres.clone());
+/// Runs the agent until `shutdown` completes.
+///
+/// At shutdown, a managed primary first tries to hand over to a standby. The agent then stops its
+/// tasks, and finally a managed server.
+///
+/// # Errors
+///
+/// Fails if startup fails or a background task exits early. A managed server then keeps running,
+/// and the next agent process adopts it.
+// The boxed future is compiled in this crate. Otherwise the binary compiles most of the agent again.
+#[inline(never)]
+pub fn run(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()>) -> LocalBoxFuture<'_, Result<(), AgentError>> {
+    Box::pin(run_until_shutdown(config, shutdown))
+}
+
+async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()>) -> Result<(), AgentError> {
+    let credentials = AgentCredentials::read(&config)?;
+    let mut sighup = signal(SignalKind::hangup()).map_err(AgentError::Signals)?;
+    // Bind early, so that two agents with the same address do not both modify a data directory.
+    let listener = bind_with_retry(config.listen).await?;
+    let layout = config.data_dir().map(ServerLayout::new);
+    // The locks on the data directory and the identity file are held until the agent exits.
+    let data_dir_lock = layout.as_ref().map(lock_data_dir).transpose()?;
+    let identity_file = config.identity_file.clone().or_else(|| layout.as_ref().map(ServerLayout::identity_file));
+    let identity_file = identity_file.ok_or_else(|| missing_setting("identity_file"))?;
+    let _identity_lock = WorkerIdentity::lock(&identity_file)?;
+    tokio::pin!(shutdown);
+    let preparation = tokio::task::spawn_blocking({
+        let (config, identity_file, tls) = (config.clone(), identity_file.clone(), credentials.postgres_tls.clone());
         move || prepare_server(&config, &identity_file, tls)
     });
     let prepared = tokio::select! {
-        prepared = preparing => prepared.map_err(|_| AgentError::CutOff)??,
-        () = &mut stopped => {
-            tracing::info!("agent stops before its server is prepared");
-            // An agent before this one may have left it running.
+        prepared = preparation => prepared.map_err(|_| AgentError::PreparationFailed)??,
+        () = &mut shutdown => {
+            tracing::info!("agent is shutting down before PostgreSQL was prepared");
+            // A previous agent process may have left the server running.
             if let Some((postmaster, _)) = layout.as_ref().and_then(Postmaster::find_running) {
                 postmaster.stop().await;
             }
             return Ok(());
         }
     };
-    let Prepared { target, supervised, member, server_tls } = prepared;
-    let worker = Arc::new(Worker::new(config, credentials, target, server_tls, identity_file)?);
-    credentials::measure(&worker);
-    let applier = Arc::new(Applier::new(Arc::clone(&worker)));
-    worker.hold_still(member.as_ref().is_some_and(|member| member.has_record()));
+    let PreparedServer { connect_options, supervised, member, server_tls } = prepared;
+    let worker = Arc::new(WorkerContext::new(config, credentials, connect_options, identity_file)?);
+    credential_reload::update_expiry_metrics(&worker, server_tls.as_ref());
+    let ca_file = server_tls.as_ref().map(ServerTls::ca_copy_path).or_else(|| worker.config.postgres.ca_file.clone());
+    let applier = Arc::new(SchemaApplier::new(Arc::clone(&worker)));
+    // A passive worker leaves its server alone until it is the active primary of its group.
+    worker.set_passive(member.as_ref().is_some_and(|member| member.has_replication_state()));
 
-    let (stop_parts, stop) = stop::pair();
-    let (stop_server, server_stop) = stop::pair();
-    let mut parts = JoinSet::new();
+    let stop = CancellationToken::new();
+    // An early return must also close the HTTP connections, whose tasks are not in `tasks`.
+    let _stop_on_return = stop.clone().drop_guard();
+    // This token has no drop guard, because PostgreSQL keeps running if the agent fails.
+    let stop_server = CancellationToken::new();
+    let mut tasks = JoinSet::new();
     if let (Some(supervised), Some(member)) = (&supervised, member.clone()) {
         let (enforcer, worker, stop) = (supervised.enforcer.clone(), Arc::clone(&worker), stop.clone());
-        parts.spawn(async move { settings::monitor(&enforcer, &member.replica, &worker, stop).await });
+        tasks.spawn(async move { settings_monitor::monitor(&enforcer, &member.replica, &worker, stop).await });
     }
-    let server = supervised.map(|supervised| tokio::spawn(supervised.run(Arc::clone(&worker), server_stop)));
-    parts.spawn(health::watch(Arc::clone(&worker), stop.clone()));
-    parts.spawn(register::register_always(Arc::clone(&worker), Arc::clone(&applier), member.clone(), stop.clone()));
-    parts.spawn(status::count_always(Arc::clone(&worker), applier.current(), stop.clone()));
-    parts.spawn(vitals::read_always(Arc::clone(&worker), stop.clone()));
-    parts.spawn(graphs::keep_graphs(Arc::clone(&worker), Arc::clone(&applier), stop.clone()));
-    parts.spawn(upkeep::sweep_expired(Arc::clone(&worker), Arc::clone(&applier), stop.clone()));
-    parts.spawn({
-        let (worker, mut stop) = (Arc::clone(&worker), stop.clone());
+    let supervisor_task =
+        supervised.map(|supervised| tokio::spawn(supervised.run(Arc::clone(&worker), stop_server.clone())));
+    tasks.spawn(health::run(Arc::clone(&worker), stop.clone()));
+    tasks.spawn(registration::run_registration_loop(
+        Arc::clone(&worker),
+        Arc::clone(&applier),
+        member.clone(),
+        stop.clone(),
+    ));
+    tasks.spawn(stats::run(Arc::clone(&worker), applier.current(), stop.clone()));
+    tasks.spawn(postgres_metrics::run(Arc::clone(&worker), stop.clone()));
+    tasks.spawn(hnsw::run(Arc::clone(&worker), applier.current(), stop.clone()));
+    let socket = member.as_ref().and_then(|member| member.replica.owner_options().ok());
+    tasks.spawn(quantized::maintain(Arc::clone(&worker), socket, stop.clone()));
+    tasks.spawn(expiry::run_expiry_loop(Arc::clone(&worker), Arc::clone(&applier), stop.clone()));
+    tasks.spawn({
+        let (worker, stop) = (Arc::clone(&worker), stop.clone());
         async move {
             loop {
                 tokio::select! {
-                    Some(()) = hang_up.recv() => {
-                        tracing::info!("SIGHUP: certificates, keys and secrets are read anew");
-                        credentials::renew(&worker).await;
+                    Some(()) = sighup.recv() => {
+                        tracing::info!("SIGHUP received: reloading certificates, keys and secrets");
+                        credential_reload::reload_all(&worker, server_tls.as_ref()).await;
                     }
-                    () = stop.told() => return,
+                    () = stop.cancelled() => return,
                 }
             }
         }
     });
     if let Some(layout) = layout {
-        parts.spawn(standby_password::try_always(Arc::clone(&worker), layout, stop.clone()));
+        tasks.spawn(standby_password::monitor(Arc::clone(&worker), layout, stop.clone()));
     }
     if let Some(member) = member.clone() {
         let (worker, stop) = (Arc::clone(&worker), stop.clone());
-        parts.spawn(async move { member.run(&worker, stop).await });
+        tasks.spawn(async move { member.run(&worker, stop).await });
     }
     let drift = Arc::new(DriftMonitor::new(Arc::clone(&worker), Arc::clone(&applier)));
-    parts.spawn({
+    tasks.spawn({
         let (drift, stop) = (Arc::clone(&drift), stop.clone());
         async move { drift.run(stop).await }
     });
-    let leaves = member.clone();
-    let mover = Arc::new(Mover::new(Arc::clone(&worker), Arc::clone(&applier)));
-    parts.spawn({
-        let (worker, mut stop) = (Arc::clone(&worker), stop);
-        let until_stop = async move { stop.told().await };
+    let leaving_member = member.clone();
+    let mover = Arc::new(MoveExecutor::new(Arc::clone(&worker), Arc::clone(&applier), ca_file));
+    let scanner = Arc::new(Scanner::new(Arc::clone(&worker), MachineResources::cores() as usize));
+    tasks.spawn({
+        let (worker, stop_signal) = (Arc::clone(&worker), stop.clone().cancelled_owned());
         async move {
-            if let Err(error) =
-                http::serve(listener, http::Parts { worker, applier, mover, member, drift }, until_stop).await
+            if let Err(error) = http::serve(
+                listener,
+                http::AgentApiState { worker, applier, mover, member, drift, scanner },
+                stop_signal,
+            )
+            .await
             {
-                tracing::error!(%error, "the agent's HTTP ended");
+                tracing::error!(%error, "the agent's HTTP server failed");
             }
         }
     });
-    tracing::info!(name = %worker.config.name, listen = %worker.config.listen, "agent runs");
+    tracing::info!(name = %worker.config.name, listen = %worker.config.listen, "agent started");
 
     tokio::select! {
-        () = &mut stopped => tracing::info!("agent stops"),
-        // The server runs on: whoever starts the agent again has it adopt the server.
-        Some(ended) = parts.join_next() => return Err(AgentError::PartEnded { source: ended.err() }),
+        () = &mut shutdown => tracing::info!("agent is shutting down"),
+        // PostgreSQL keeps running, and the restarted agent adopts it.
+        Some(task_result) = tasks.join_next() => return Err(AgentError::TaskExited { source: task_result.err() }),
     }
-    if let (Some(member), Some(ours)) = (leaves, worker.membership()) {
-        member.leave(ours.worker).await;
+    // A switchover needs the tasks and the HTTP API, so it happens before they are stopped.
+    if let (Some(member), Some(membership)) = (leaving_member, worker.membership()) {
+        member.hand_over(membership.worker).await;
     }
-    stop_parts.stop();
-    let all_ended = async { while parts.join_next().await.is_some() {} };
-    if tokio::time::timeout(PARTS_STOP_LIMIT, all_ended).await.is_err() {
-        tracing::warn!("some work did not end in time and is cut off");
-        parts.abort_all();
+    stop.cancel();
+    let all_finished = async { while tasks.join_next().await.is_some() {} };
+    if tokio::time::timeout(TASK_SHUTDOWN_TIMEOUT, all_finished).await.is_err() {
+        tracing::warn!("aborting the tasks that did not stop in time");
+        tasks.abort_all();
     }
-    stop_server.stop();
-    if let Some(server) = server
-        && let Err(error) = server.await
+    stop_server.cancel();
+    if let Some(supervisor_task) = supervisor_task
+        && let Err(error) = supervisor_task.await
     {
-        tracing::error!(%error, "the supervisor ended early");
+        tracing::error!(%error, "the PostgreSQL supervisor task failed");
     }
-    drop(claim);
+    drop(data_dir_lock);
     Ok(())
 }
 
-/// Finds and prepares a managed server, or says how to reach an external one. Blocks.
-fn prepare_server(config: &Config, identity_file: &Path, tls: PostgresTls) -> Result<Prepared, AgentError> {
+/// Prepares a managed server, or builds the connection options of an external one. This function
+/// blocks.
+fn prepare_server(config: &AgentConfig, identity_file: &Path, tls: PostgresTls) -> Result<PreparedServer, AgentError> {
     match config.mode {
         WorkerMode::Managed => prepare_managed(config, identity_file, tls),
         WorkerMode::External => prepare_external(config, tls),
     }
 }
 
-fn prepare_managed(config: &Config, identity_file: &Path, tls: PostgresTls) -> Result<Prepared, AgentError> {
-    let data_dir = config.data_dir().ok_or_else(|| missing("postgres.data_dir"))?;
-    let host = config.postgres.host.parse().map_err(|_| missing("postgres.host"))?;
-    let layout = Layout::new(data_dir);
-    let account = Account::for_data(&layout)?;
-    let oldest = if config.allow_old_pgvector { PgvectorVersion::ANY } else { PgvectorVersion::OLDEST_SAFE };
-    let wanted = Wanted {
+/// Finds a PostgreSQL installation, initializes and configures the data directory, and loads the
+/// persisted replication state. The supervisor starts the server later.
+fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls) -> Result<PreparedServer, AgentError> {
+    let data_dir = config.data_dir().ok_or_else(|| missing_setting("postgres.data_dir"))?;
+    let host = config.postgres.host.parse().map_err(|_| missing_setting("postgres.host"))?;
+    let layout = ServerLayout::new(data_dir);
+    let account = ServerAccount::for_data_dir(&layout)?;
+    let min_pgvector = if config.allow_old_pgvector { PgvectorVersion::ANY } else { PgvectorVersion::MIN_SAFE };
+    let criteria = InstallCriteria {
         bin: config.postgres.bin.clone(),
-        pgvector_min: oldest,
+        min_pgvector,
         major: data_major(&layout)?,
-        ..Wanted::safe(account.clone())
+        ..InstallCriteria::new(account.clone())
     };
-    let unusable = KeptOfGroup::load(&layout.group())?.and_then(|kept| kept.unusable);
-    let install = match wanted.find() {
-        // What is to be copied anew will be of the primary's version, whatever is there now.
-        Err(_) if unusable == Some(Mendable::ByCopy) => Wanted { major: None, ..wanted }.find()?,
+    let pending_repair = PersistedMemberState::load(&layout.group_file())?.and_then(|persisted| persisted.unusable);
+    let install = match criteria.find() {
+        // A pending base backup brings the primary's major version, so the version of the current
+        // data directory does not matter.
+        Err(_) if pending_repair == Some(RepairMethod::BaseBackup) => {
+            InstallCriteria { major: None, ..criteria }.find()?
+        }
         found => found?,
     };
-    tracing::info!(bin = %install.bin.display(), major = install.major, pgvector = %install.pgvector, "PostgreSQL found");
+    tracing::info!(bin = %install.bin.display(), major = install.major, pgvector = %install.pgvector, "found PostgreSQL");
     let (port, fsync) = (config.postgres.port, config.postgres.fsync);
-    let machine = Machine::this().shared_by(config.postgres.servers_on_machine);
-    let (buffers_mb, builds) = (config.postgres.shared_buffers_mb, config.builds_at_once(machine.cores));
-    let server_tls = server_tls(config, &layout, account.as_ref());
+    let machine = MachineResources::detect().shared_by(config.postgres.servers_on_machine);
+    let server_tls = managed_server_tls(config, &layout, account.as_ref());
     let settings = ServerSettings {
-        tls: server_tls.as_ref().map(|_| layout.tls()),
-        ..ServerSettings::for_machine(host, port, buffers_mb, fsync, builds, machine)
+        tls_dir: server_tls.as_ref().map(|_| layout.tls_dir()),
+        ..ServerSettings::for_machine(host, port, config.postgres.shared_buffers_mb, fsync, machine)
     };
-    let reachable = settings.reachable_host();
+    let local_address = settings.local_connect_host();
     if let Some(server_tls) = &server_tls {
-        server_tls.hand_over()?;
+        server_tls.install_files()?;
     }
-    // Data that is half a copy gets its settings when it is whole; were it taken for none, the worker would lose its identity.
-    if unusable.is_none() {
-        prepare(&layout, identity_file, &install, account.as_ref(), &settings)?;
+    // A data directory under repair is configured when the repair finishes. Preparing it now could
+    // mistake a partial base backup for a missing data directory, and discard the worker's
+    // identity.
+    if pending_repair.is_none() {
+        prepare_data_dir(&layout, identity_file, &install, account.as_ref(), &settings)?;
         if let Some(server_tls) = &server_tls {
-            server_tls.check(&install)?;
+            server_tls.check_tls_support(&install)?;
         }
     }
-    let kept = KeptOfGroup::load_or_make(&layout.group())?;
-    let steering = Steering::new(kept.record.is_some());
-    // Data that was a group's, and of which nothing else is left, comes from a backup: it is no primary.
-    let is_left_over =
-        kept.record.is_none() && layout.stamp().exists() && Identity::load_or_make(identity_file)?.membership.is_some();
-    let replica = Replica {
+    let persisted = PersistedMemberState::load_or_create(&layout.group_file())?;
+    let run_control = RunControl::new(persisted.replication.is_some());
+    // If a registered worker's data directory has a restore nonce but no replication state, it was
+    // restored from a backup, and must not start as a primary. The nonce is a random value that
+    // each replica stores in order to detect restores.
+    let is_restored_backup = persisted.replication.is_none()
+        && layout.restore_nonce_file().exists()
+        && WorkerIdentity::load_or_create(identity_file)?.membership.is_some();
+    let replica = ReplicaServer {
         layout: layout.clone(),
         install: install.clone(),
         account: account.clone(),
         settings,
-        steering: steering.clone(),
+        run_control: run_control.clone(),
         database: config.postgres.database.clone(),
         password_file: config.postgres_password_file.clone(),
         tls: tls.clone(),
-        authorities: server_tls.as_ref().map(ServerTls::authorities),
-        names: Names::default(),
-        session: tokio::sync::Mutex::new(None),
-        ended_at: AtomicU64::new(0),
-        written_settings: std::sync::Mutex::default(),
+        ca_file: server_tls.as_ref().map(ServerTls::ca_copy_path),
+        dns: DnsCache::default(),
+        status_session: tokio::sync::Mutex::new(None),
+        terminated_generation: AtomicU64::new(0),
+        written_config: std::sync::Mutex::default(),
     };
-    if is_left_over {
+    if is_restored_backup {
         replica.start_detached()?;
     }
-    let member = Arc::new(Member::new(replica, layout.group(), kept));
-    let password_file = layout.secret();
-    // A certificate is for the host that the others dial.
-    let host = server_tls.as_ref().map_or_else(|| reachable.to_string(), |server_tls| server_tls.host.clone());
-    let target = Target {
+    let member = Arc::new(GroupMember::new(replica, layout.group_file(), persisted));
+    let password_file = layout.owner_password_file();
+    // Verify the certificate against the advertised host, for which it was issued.
+    let host = server_tls.as_ref().map_or_else(|| local_address.to_string(), |server_tls| server_tls.host.clone());
+    let connect_options = ConnectOptions {
         host,
-        address: Some(reachable),
+        address: Some(local_address),
         port,
         user: OWNER_ROLE.to_owned(),
-        password: Some(Kept::new(move || Secret::read(&password_file))?),
+        password: Some(Reloadable::new(move || Secret::read(&password_file))?),
         database: config.postgres.database.clone(),
-        first_database: Some("postgres".to_owned()),
+        maintenance_database: Some("postgres".to_owned()),
         tls,
     };
-    let enforcer = Enforcer { layout: layout.clone(), install: install.clone(), account: account.clone(), fsync };
-    Ok(Prepared {
-        target,
-        supervised: Some(Supervised { layout, install, account, port, steering, enforcer }),
+    let enforcer =
+        SettingsEnforcer { layout: layout.clone(), install: install.clone(), account: account.clone(), fsync };
+    Ok(PreparedServer {
+        connect_options,
+        supervised: Some(ServerSupervisor { layout, install, account, port, run_control, enforcer }),
         member: Some(member),
         server_tls,
     })
 }
 
-fn prepare_external(config: &Config, tls: PostgresTls) -> Result<Prepared, AgentError> {
+fn prepare_external(config: &AgentConfig, tls: PostgresTls) -> Result<PreparedServer, AgentError> {
     let password_file = config.postgres.password_file.clone();
-    let password = password_file.map(|file| Kept::new(move || Secret::read(&file))).transpose()?;
-    // Of several, the one that takes writes is looked for when the agent runs.
+    let password = password_file.map(|file| Reloadable::new(move || Secret::read(&file))).transpose()?;
+    // Start with the first endpoint. The running agent finds the one that accepts writes.
     let Endpoint { host, port } =
-        config.postgres.places().into_iter().next().ok_or_else(|| missing("postgres.host"))?;
-    let target = Target {
+        config.postgres.server_endpoints().into_iter().next().ok_or_else(|| missing_setting("postgres.host"))?;
+    let connect_options = ConnectOptions {
         host,
         address: None,
         port,
-        user: config.postgres.user.clone().ok_or_else(|| missing("postgres.user"))?,
+        user: config.postgres.user.clone().ok_or_else(|| missing_setting("postgres.user"))?,
         password,
         database: config.postgres.database.clone(),
-        first_database: None,
+        maintenance_database: None,
         tls,
     };
-    Ok(Prepared { target, supervised: None, member: None, server_tls: None })
+    Ok(PreparedServer { connect_options, supervised: None, member: None, server_tls: None })
 }
 
-/// What a managed server shows, if the configuration gives it something.
-fn server_tls(config: &Config, layout: &Layout, account: Option<&Account>) -> Option<ServerTls> {
+/// Returns a managed server's TLS files, or `None` unless the CA, certificate and key are all
+/// configured.
+fn managed_server_tls(
+    config: &AgentConfig,
+    layout: &ServerLayout,
+    account: Option<&ServerAccount>,
+) -> Option<ServerTls> {
     let PostgresSection { ca_file, cert_file, key_file, .. } = &config.postgres;
     Some(ServerTls {
         layout: layout.clone(),
         account: account.cloned(),
-        host: config.advertised(&config.postgres.host).to_owned(),
+        host: config.advertised_host(&config.postgres.host).to_owned(),
         ca_file: ca_file.clone()?,
         cert_file: cert_file.clone()?,
         key_file: key_file.clone()?,
     })
 }
 
-fn missing(key: &'static str) -> AgentError {
-    ConfigError::Setting { key, detail: "is missing or not usable".to_owned() }.into()
+fn missing_setting(key: &'static str) -> AgentError {
+    ConfigError::Setting { key, detail: "is missing or invalid".to_owned() }.into()
 }

@@ -1,27 +1,52 @@
-//! Atoll's agent: looks after one PostgreSQL server, joins it to a cluster as a worker, and makes it what the catalog
-//! says it should be.
+//! Atoll's worker agent: the process that runs alongside each PostgreSQL server of a cluster.
 //!
-//! [`agent`] starts everything. [`pg`] holds all that knows PostgreSQL, [`desired`] decides and carries out what the
-//! server should be, [`register`] talks to coordinators and [`http`] answers them.
+//! The agent registers its server with the coordinators as a worker. The coordinators send it the
+//! *desired state*, which lists the collections and shards that the server must hold, and the agent
+//! creates their tables and maintains their vector indexes. It also executes its steps of shard
+//! moves and failovers. A *managed* server is initialized and supervised by the agent, and an
+//! *external* server is run by the operator. See `docs/explanation/architecture.md`.
+//!
+//! # Modules
+//!
+//! The modules form layers, one per line. A module imports only from the layers below its own,
+//! which `tests/tests/tidy/layers.rs` enforces.
+//!
+//! - [`agent`] starts and stops all tasks.
+//! - [`http`] serves the agent's API, and [`registration`] registers with the coordinators.
+//! - [`moves`] executes the steps of shard moves, and [`replication`] those of failovers.
+//! - [`indexes`] maintains the vector indexes, and [`stats`] collects table and server statistics.
+//! - [`schema`] applies the desired state and deletes expired rows.
+//! - [`server`] installs, configures, supervises and health-checks PostgreSQL.
+//! - [`state`] holds the status and identity that the tasks share.
+//! - [`postgres`] provides connections, sessions and quoting.
+//! - [`config`] holds settings and credentials, and [`telemetry`] the metrics.
+//!
+//! # Example
+//!
+//! Runs an agent until Ctrl-C is pressed:
+//!
+//! ```no_run
+//! use atoll_agent::config::{AgentConfig, ConfigOverrides};
+//! use std::path::Path;
+//!
+//! # async fn example() -> anyhow::Result<()> {
+//! let config = AgentConfig::load(Path::new("agent.toml"), &ConfigOverrides::default())?;
+//! let shutdown = async { drop(tokio::signal::ctrl_c().await) };
+//! atoll_agent::agent::run(config, Box::pin(shutdown)).await?;
+//! # Ok(())
+//! # }
+//! ```
 
 pub mod agent;
 pub mod config;
-pub mod coordinators;
-pub mod credentials;
-pub mod desired;
-pub mod failover;
-mod files;
 pub mod http;
-pub mod identity;
-pub mod issues;
-pub mod logging;
+pub mod indexes;
 pub mod moves;
-pub mod pauses;
-pub mod pg;
-pub mod register;
+pub mod postgres;
+pub mod registration;
+pub mod replication;
 pub mod schema;
-pub mod secret;
-pub mod status;
-pub mod stop;
+pub mod server;
+pub mod state;
+pub mod stats;
 pub mod telemetry;
-pub mod worker;

@@ -1,8 +1,8 @@
-//! Many shards' candidates into one answer: 12 shards with 40 candidates each, the ten best of them.
+//! Benchmarks the top-k merge: 12 shards with 40 candidates each, reduced to the best 10.
 
-#![allow(missing_docs, reason = "criterion's macros make public items")]
+#![allow(missing_docs, reason = "criterion's macros generate undocumented public items")]
 
-use atoll_core::search::merge::{MergeLimits, Ranked, merge};
+use atoll_core::search::merge::{MergeCandidate, MergeLimits, merge};
 use atoll_proto::Metric;
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use std::hint::black_box;
@@ -17,7 +17,7 @@ struct Candidate {
     key: String,
 }
 
-impl Ranked for Candidate {
+impl MergeCandidate for Candidate {
     fn distance(&self) -> f64 {
         self.distance
     }
@@ -29,23 +29,24 @@ impl Ranked for Candidate {
     }
 }
 
-/// Distances that look random and are the same in every run; some are equal, so that ties are part of the work.
+/// Returns candidates with deterministic pseudo-random distances. Some distances are equal, so that
+/// tie-breaking is measured too.
 fn candidates() -> Vec<Candidate> {
-    let of_shard = |shard: u64| {
+    let shard_candidates = |shard: u64| {
         (0..CANDIDATES).map(move |i| Candidate {
             distance: ((shard * CANDIDATES + i) * 2_654_435_761 % 400) as f64 / 400.0,
             namespace: format!("namespace-{shard}"),
             key: format!("key-{i}"),
         })
     };
-    (0..SHARDS).flat_map(of_shard).collect()
+    (0..SHARDS).flat_map(shard_candidates).collect()
 }
 
 fn merge_candidates(c: &mut Criterion) {
     let candidates = candidates();
     let mut group = c.benchmark_group("merge 12 x 40 candidates");
-    for (name, per_namespace) in [("k 10", None), ("k 10, 2 of a namespace", Some(2))] {
-        let limits = MergeLimits { k: 10, metric: Metric::Cosine, min_score: None, per_namespace };
+    for (name, per_group) in [("k 10", None), ("k 10, 2 per namespace", Some(2))] {
+        let limits = MergeLimits { k: 10, metric: Metric::Cosine, min_score: None, per_group };
         group.bench_function(name, |b| {
             b.iter_batched(
                 || candidates.clone(),

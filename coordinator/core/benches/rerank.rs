@@ -1,8 +1,9 @@
-//! Exact cosine distances of 1,000 candidates with 384 dimensions: the kernel that re-ranks, against the loop one would write.
+//! Benchmarks the re-ranking kernel against a naive loop: exact cosine distances of 1,000
+//! candidates with 384 dimensions.
 
-#![allow(missing_docs, reason = "criterion's macros make public items")]
+#![allow(missing_docs, reason = "criterion's macros generate undocumented public items")]
 
-use atoll_core::search::distance::Query;
+use atoll_core::search::distance::QueryVector;
 use atoll_proto::Metric;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use std::hint::black_box;
@@ -10,7 +11,7 @@ use std::hint::black_box;
 const DIMENSIONS: usize = 384;
 const CANDIDATES: usize = 1_000;
 
-/// Numbers that look random and are the same in every run.
+/// Returns a deterministic pseudo-random vector (xorshift).
 fn vector(seed: u64) -> Vec<f32> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let next = || {
@@ -22,16 +23,16 @@ fn vector(seed: u64) -> Vec<f32> {
     std::iter::repeat_with(next).take(DIMENSIONS).collect()
 }
 
-/// Definition of cosine distance, as precise as the kernel.
-fn naive(a: &[f32], b: &[f32]) -> f64 {
-    let (mut product, mut of_a, mut of_b) = (0.0, 0.0, 0.0);
+/// Computes the cosine distance from its definition, with the same precision as the kernel.
+fn naive_cosine(a: &[f32], b: &[f32]) -> f64 {
+    let (mut product, mut a_squares, mut b_squares) = (0.0, 0.0, 0.0);
     for (x, y) in a.iter().zip(b) {
         let (x, y) = (f64::from(*x), f64::from(*y));
         product += x * y;
-        of_a += x * x;
-        of_b += y * y;
+        a_squares += x * x;
+        b_squares += y * y;
     }
-    1.0 - product / (of_a.sqrt() * of_b.sqrt())
+    1.0 - product / (a_squares.sqrt() * b_squares.sqrt())
 }
 
 fn rerank(c: &mut Criterion) {
@@ -41,12 +42,12 @@ fn rerank(c: &mut Criterion) {
     group.throughput(Throughput::Elements(CANDIDATES as u64));
     group.bench_function("kernel", |b| {
         b.iter(|| {
-            let query = Query::new(Metric::Cosine, black_box(&query));
+            let query = QueryVector::new(Metric::Cosine, black_box(&query));
             stored.iter().map(|stored| query.distance(black_box(stored))).sum::<f64>()
         });
     });
     group.bench_function("naive", |b| {
-        b.iter(|| stored.iter().map(|stored| naive(black_box(&query), black_box(stored))).sum::<f64>());
+        b.iter(|| stored.iter().map(|stored| naive_cosine(black_box(&query), black_box(stored))).sum::<f64>());
     });
     group.finish();
 }

@@ -1,68 +1,87 @@
-//! Questions to one agent.
+//! HTTP client for the worker agents' internal API.
 
-use crate::internal_client::{CallError, InternalClient};
-use atoll_proto::agent::{AgentStatus, Applied, DESIRED_PATH, DesiredState, STATUS_PATH};
-use atoll_proto::group::{GROUP_PATH, Report, ToldGroup};
-use atoll_proto::issue::{ISSUES_PATH, ServerIssue};
-use atoll_proto::load::{LOAD_PATH, LoadHeard, LoadReport};
-use atoll_proto::moves::{MOVE_PATH, MoveOrder, MoveReport};
+use atoll_common::http::client::{CallError, InternalClient};
+use atoll_proto::internal::agent::{
+    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
+};
+use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse};
+use atoll_proto::internal::quantized::{CANDIDATES_PATH, CandidateRequest, CandidateResponse};
+use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
+use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
 use tokio::time::Instant;
 
-/// Asks agents. A clone shares the connections.
+/// Sends requests to worker agents, addressed by base URL. Clones share a connection pool.
+///
+/// Every method returns a [`CallError`] if the request fails or its deadline passes.
 #[derive(Clone)]
 pub struct AgentClient {
     client: InternalClient,
 }
 
 impl AgentClient {
-    /// Asks through this client.
     pub fn new(client: InternalClient) -> Self {
         Self { client }
     }
 
-    /// What the agent at this base URL knows of its server.
+    /// Returns the agent's current status, including that of its PostgreSQL server.
     pub async fn status(&self, agent_url: &str, deadline: Instant) -> Result<AgentStatus, CallError> {
         self.client.get(agent_url, STATUS_PATH, deadline).await
     }
 
-    /// Makes the agent check its schema now, and returns all problems of its server.
+    /// Makes the agent recount the rows of its changed tables, and returns its status.
+    pub async fn fresh_status(&self, agent_url: &str, deadline: Instant) -> Result<AgentStatus, CallError> {
+        self.client.get(agent_url, FRESH_STATUS_PATH, deadline).await
+    }
+
+    /// Requests k-NN candidates from the agent's quantized indexes.
+    pub async fn candidates(
+        &self,
+        agent_url: &str,
+        request: &CandidateRequest,
+        deadline: Instant,
+    ) -> Result<CandidateResponse, CallError> {
+        self.client.post_binary(agent_url, CANDIDATES_PATH, request, deadline).await
+    }
+
+    /// Makes the agent check for schema drift, and returns all known problems of its server. The
+    /// agent waits up to 1 s for the check, so a slower check's findings are not included.
     pub async fn issues(&self, agent_url: &str, deadline: Instant) -> Result<Vec<ServerIssue>, CallError> {
         self.client.get(agent_url, ISSUES_PATH, deadline).await
     }
 
-    /// Tells the agent what its server should look like; answers when the server does. After an error or a cancelled call
-    /// the server may match or not: telling again does no harm.
-    pub async fn put_desired(
+    /// Sends the desired state and waits until the agent has applied it to its server.
+    ///
+    /// After an error or cancellation, the state may or may not have been applied. The request is
+    /// idempotent, so it is safe to retry.
+    pub async fn put_desired_state(
         &self,
         agent_url: &str,
         desired: &DesiredState,
         deadline: Instant,
-    ) -> Result<Applied, CallError> {
-        self.client.put(agent_url, DESIRED_PATH, desired, deadline).await
+    ) -> Result<DesiredStateAck, CallError> {
+        self.client.put(agent_url, DESIRED_STATE_PATH, desired, deadline).await
     }
 
-    /// Orders the agent to do its part of a move. After an error or a cancelled call it may be done or not: ordering again does no harm.
-    pub async fn put_move(
+    /// Sends the agent a command to execute one step of a shard move.
+    ///
+    /// After an error or cancellation, the step may or may not have run. The request is idempotent,
+    /// so it is safe to retry.
+    pub async fn send_move_command(
         &self,
         agent_url: &str,
-        order: &MoveOrder,
+        command: &MoveCommand,
         deadline: Instant,
-    ) -> Result<MoveReport, CallError> {
-        self.client.put(agent_url, MOVE_PATH, order, deadline).await
+    ) -> Result<MoveResponse, CallError> {
+        self.client.put(agent_url, MOVE_PATH, command, deadline).await
     }
 
-    /// Tells the agent the record of its group; answers with what it says of itself. Telling again does no harm.
-    pub async fn put_group(&self, agent_url: &str, told: &ToldGroup, deadline: Instant) -> Result<Report, CallError> {
-        self.client.put(agent_url, GROUP_PATH, told, deadline).await
-    }
-
-    /// Tells the agent what an import loads; answers when the graphs of that are gone, or do not go soon. Telling again does no harm.
-    pub async fn put_load(
+    /// Sends the agent its group's replication state and returns the member's report. Idempotent.
+    pub async fn send_state_update(
         &self,
         agent_url: &str,
-        report: &LoadReport,
+        update: &StateUpdate,
         deadline: Instant,
-    ) -> Result<LoadHeard, CallError> {
-        self.client.put(agent_url, LOAD_PATH, report, deadline).await
+    ) -> Result<MemberReport, CallError> {
+        self.client.put(agent_url, STATE_UPDATE_PATH, update, deadline).await
     }
 }

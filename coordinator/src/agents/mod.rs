@@ -1,10 +1,13 @@
-//! The agents beside the PostgreSQL servers, as a coordinator sees them.
+//! The coordinator's access to the worker agents, one of which runs next to each PostgreSQL server.
 //!
-//! - [`AgentClient`] asks one agent.
-//! - [`AgentBoard`] asks them all every second and remembers what they said.
+//! - [`AgentClient`] sends requests to a single agent.
+//! - [`AgentStatusCache`] polls all agents every second and caches their statuses.
+//! - [`cached_totals`] and [`fresh_totals`] aggregate those statuses for a collection.
 
-mod board;
 mod client;
+mod status_cache;
+mod totals;
 
-pub use board::{AgentBoard, AgentRecord};
 pub use client::AgentClient;
+pub use status_cache::{AgentStatusCache, AgentStatusEntry};
+pub use totals::{cached_totals, fresh_totals};

@@ -1,7 +1,7 @@
-//! Serving connections: with limits on how long a client may take for its headers, and take nothing of its answer, which axum's own `serve` has
-//! not.
+//! The accept loop for plain and TLS connections. It replaces `axum::serve`, which has no timeouts
+//! for clients that send their headers slowly or stop reading the response.
 
-use atoll_trust::{TlsListener, TlsStream};
+use atoll_common::{TlsListener, TlsStream};
 use axum::Router;
 use axum::serve::Listener;
 use hyper::server::conn::http1;
@@ -17,126 +17,140 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Sleep, sleep};
 
-/// How long clients are waited for.
+/// Connection-level timeouts of a server.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
-    /// For a request's headers to be whole; an idle connection is closed after the same time, one whose answer is not taken after twice that.
+pub struct ServeTimeouts {
+    /// Timeout for receiving a request's headers, and for idle connections. A connection whose
+    /// client stops reading the response is closed after twice this time.
     pub headers: Duration,
-    /// For what is under way, once serving is to end.
+    /// Time allowed for in-flight requests to finish during shutdown.
     pub drain: Duration,
 }
 
-/// Where clients come from.
-pub enum Door {
-    /// As they are.
-    Plain(Plain),
-    /// With their handshake behind them.
-    Tls(Tls),
+/// A bound listening socket, with or without TLS.
+pub enum HttpListener {
+    Plain(PlainAcceptor),
+    Tls(TlsAcceptor),
 }
 
-impl From<TcpListener> for Door {
+impl From<TcpListener> for HttpListener {
     fn from(listener: TcpListener) -> Self {
-        Self::Plain(Plain(listener))
+        Self::Plain(PlainAcceptor(listener))
     }
 }
 
-impl From<TlsListener> for Door {
+impl From<TlsListener> for HttpListener {
     fn from(listener: TlsListener) -> Self {
-        Self::Tls(Tls(listener))
+        Self::Tls(TlsAcceptor(listener))
     }
 }
 
-/// Serves until `stop` resolves, closes the door, then lets what is under way finish, within limits.
-pub async fn serve(mut door: Door, router: Router, stop: impl Future<Output = ()>, patience: Patience) {
-    let ((), connections) = let_in(&mut door, router, stop, patience).await;
-    drop(door);
-    finish(connections, patience).await;
+/// Serves until `stop` resolves, then closes the listener and waits up to `timeouts.drain` for
+/// in-flight requests.
+pub async fn serve(
+    mut listener: HttpListener,
+    router: Router,
+    stop: impl Future<Output = ()>,
+    timeouts: ServeTimeouts,
+) {
+    let ((), connections) = accept_until(&mut listener, router, stop, timeouts).await;
+    drop(listener);
+    drain_connections(connections, timeouts).await;
 }
 
-/// Serves until `work` is done. The door stays open for who serves next.
-pub async fn serve_while<T>(door: &mut Door, router: Router, work: impl Future<Output = T>, patience: Patience) -> T {
-    let (done, connections) = let_in(door, router, work, patience).await;
-    tokio::spawn(finish(connections, patience));
-    done
+/// Serves until `work` completes, and returns its output. The listener stays open for the next
+/// router, and existing connections drain in the background.
+pub async fn serve_while<T>(
+    listener: &mut HttpListener,
+    router: Router,
+    work: impl Future<Output = T>,
+    timeouts: ServeTimeouts,
+) -> T {
+    let (output, connections) = accept_until(listener, router, work, timeouts).await;
+    tokio::spawn(drain_connections(connections, timeouts));
+    output
 }
 
-async fn let_in<T>(
-    door: &mut Door,
+async fn accept_until<T>(
+    listener: &mut HttpListener,
     router: Router,
     until: impl Future<Output = T>,
-    patience: Patience,
+    timeouts: ServeTimeouts,
 ) -> (T, GracefulShutdown) {
-    match door {
-        Door::Plain(listener) => let_in_from(listener, router, until, patience).await,
-        Door::Tls(listener) => let_in_from(listener, router, until, patience).await,
+    match listener {
+        HttpListener::Plain(listener) => accept_loop(listener, router, until, timeouts).await,
+        HttpListener::Tls(listener) => accept_loop(listener, router, until, timeouts).await,
     }
 }
 
-async fn let_in_from<T>(
+async fn accept_loop<T>(
     listener: &mut impl Listener,
     router: Router,
     until: impl Future<Output = T>,
-    patience: Patience,
+    timeouts: ServeTimeouts,
 ) -> (T, GracefulShutdown) {
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(patience.headers);
+    http.timer(TokioTimer::new()).header_read_timeout(timeouts.headers);
     let connections = GracefulShutdown::new();
     let mut until = pin!(until);
     loop {
         let (stream, _) = tokio::select! {
             accepted = listener.accept() => accepted,
-            done = &mut until => return (done, connections),
+            output = &mut until => return (output, connections),
         };
-        // Exports give their clients up first, and tell them.
-        let stream = Impatient { stream, patience: 2 * patience.headers, gives_up: None };
+        // Twice the idle timeout, so that an export times out first and can report the reason to
+        // its client.
+        let stream = WriteTimeoutStream { stream, timeout: 2 * timeouts.headers, timer: None };
         let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
-        // Who breaks off, or speaks another protocol, is its own client's to tell of.
+        // Connection errors (disconnects, wrong protocol) are the client's problem, and are not
+        // logged.
         let connection = connections.watch(connection);
         tokio::spawn(async move { drop(connection.await) });
     }
 }
 
-async fn finish(connections: GracefulShutdown, patience: Patience) {
-    if tokio::time::timeout(patience.drain, connections.shutdown()).await.is_err() {
-        tracing::warn!("requests under way did not finish in time and are cut off");
+async fn drain_connections(connections: GracefulShutdown, timeouts: ServeTimeouts) {
+    if tokio::time::timeout(timeouts.drain, connections.shutdown()).await.is_err() {
+        tracing::warn!("in-flight requests did not finish within the drain timeout and are aborted");
     }
 }
 
-/// A connection that breaks when its client neither takes more of an answer nor sends anything for too long: else the answer would be kept for
-/// ever. TCP's own limit would also end imports whose clients send all before they read.
-struct Impatient<S> {
+/// A stream whose blocked writes fail once the client has neither read nor sent anything for
+/// `timeout`. Otherwise the response would stay in memory indefinitely. A TCP-level timeout would
+/// also abort imports whose client sends the entire body before it reads.
+struct WriteTimeoutStream<S> {
     stream: S,
-    patience: Duration,
-    /// Runs while an answer can't go on.
-    gives_up: Option<Pin<Box<Sleep>>>,
+    timeout: Duration,
+    /// Running while a write is blocked. Any completed read or write resets it.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Impatient<S> {
-    fn or_give_up<T>(&mut self, cx: &mut Context<'_>, sent: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if sent.is_ready() {
-            self.gives_up = None;
-            return sent;
+impl<S> WriteTimeoutStream<S> {
+    fn check_timeout<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if result.is_ready() {
+            self.timer = None;
+            return result;
         }
-        let patience = self.patience;
-        let gives_up = self.gives_up.get_or_insert_with(|| Box::pin(sleep(patience)));
-        gives_up.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        let timeout = self.timeout;
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
+        timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Impatient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if read.is_ready() {
-            self.gives_up = None;
+            self.timer = None;
         }
         read
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let sent = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.or_give_up(cx, sent)
+        let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.check_timeout(cx, result)
     }
 
     fn poll_write_vectored(
@@ -144,8 +158,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let sent = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
-        self.or_give_up(cx, sent)
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        self.check_timeout(cx, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -153,26 +167,26 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let sent = Pin::new(&mut self.stream).poll_flush(cx);
-        self.or_give_up(cx, sent)
+        let result = Pin::new(&mut self.stream).poll_flush(cx);
+        self.check_timeout(cx, result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let sent = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.or_give_up(cx, sent)
+        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.check_timeout(cx, result)
     }
 }
 
-/// Clients as they come.
-pub struct Plain(TcpListener);
+/// Accepts plain TCP connections.
+pub struct PlainAcceptor(TcpListener);
 
-impl Listener for Plain {
+impl Listener for PlainAcceptor {
     type Io = TcpStream;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (TcpStream, SocketAddr) {
         let (stream, peer) = Listener::accept(&mut self.0).await;
-        // Answers are small and whole: waiting to fill a packet only delays them.
+        // Responses are small and written at once, so Nagle's algorithm would only delay them.
         drop(stream.set_nodelay(true));
         (stream, peer)
     }
@@ -182,10 +196,10 @@ impl Listener for Plain {
     }
 }
 
-/// Clients whose handshake is done.
-pub struct Tls(TlsListener);
+/// Yields connections that have completed the TLS handshake.
+pub struct TlsAcceptor(TlsListener);
 
-impl Listener for Tls {
+impl Listener for TlsAcceptor {
     type Io = TlsStream<TcpStream>;
     type Addr = SocketAddr;
 
@@ -204,23 +218,23 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, split};
 
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_waits_for_who_still_sends_and_else_not_for_long() {
+    async fn blocked_write_times_out_only_after_client_stops_sending() {
         let (mut client, stream) = duplex(16);
-        let (mut requests, mut answers) = split(Impatient { stream, patience: PATIENCE, gives_up: None });
+        let (mut requests, mut responses) = split(WriteTimeoutStream { stream, timeout: WRITE_TIMEOUT, timer: None });
         let sends_then_reads = async {
             for _ in 0..10 {
-                sleep(PATIENCE * 3 / 4).await;
+                sleep(WRITE_TIMEOUT * 3 / 4).await;
                 client.write_all(b"x").await.unwrap();
             }
             client.read_exact(&mut [0; 17]).await.unwrap();
         };
-        let mut sent = [0; 10];
-        let (read, answered, ()) =
-            tokio::join!(requests.read_exact(&mut sent), answers.write_all(&[0; 17]), sends_then_reads);
-        assert!(read.is_ok() && answered.is_ok());
-        assert_eq!(answers.write_all(&[0; 17]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        let mut received = [0; 10];
+        let (read, written, ()) =
+            tokio::join!(requests.read_exact(&mut received), responses.write_all(&[0; 17]), sends_then_reads);
+        assert!(read.is_ok() && written.is_ok());
+        assert_eq!(responses.write_all(&[0; 17]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

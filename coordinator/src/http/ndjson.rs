@@ -1,5 +1,6 @@
-//! An answer of lines of JSON, sent while it is made. It ends as whole only where its maker says so: a maker that is gone
-//! without a word, by a panic for example, breaks the answer off.
+//! Streaming NDJSON responses. A response ends cleanly only if its producer finishes it explicitly.
+//! If the producer is dropped, for example by a panic, the response is aborted so that the client
+//! cannot mistake it for a complete one.
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, header};
@@ -10,77 +11,76 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// Lines that may wait for the client.
-const AHEAD: usize = 64;
+const MAX_BUFFERED_LINES: usize = 64;
 
-/// The maker's end. Dropped without [`Lines::end`] or [`Lines::end_with`] it breaks the answer off.
-pub(super) struct Lines {
+/// The producer's side of a streaming response. Dropping it without calling [`Self::finish`] or
+/// [`Self::finish_with`] aborts the response.
+pub(super) struct NdjsonSender {
     lines: mpsc::Sender<Bytes>,
-    end: oneshot::Sender<Bytes>,
-    idle: Duration,
+    last_line: oneshot::Sender<Bytes>,
+    idle_timeout: Duration,
 }
 
-/// Why a line was not taken.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum NotTaken {
-    /// The client is gone.
-    Gone,
-    /// The client has read nothing for too long.
-    Idle,
+pub(super) enum NdjsonSendError {
+    Disconnected,
+    /// The client read nothing within the idle timeout.
+    IdleTimeout,
 }
 
-/// Lines and the answer that they make. A client that reads nothing for `idle` is given up.
-pub(super) fn lines(idle: Duration) -> (Lines, Response) {
-    let (lines, waiting) = mpsc::channel(AHEAD);
-    let (end, ended) = oneshot::channel();
-    let body = stream::unfold((waiting, Some(ended)), |(mut waiting, ended)| async {
-        if let Some(line) = waiting.recv().await {
-            return Some((Ok(line), (waiting, ended)));
+/// Creates a streaming response and its sender. A send fails if the client reads nothing for
+/// `idle_timeout`.
+pub(super) fn ndjson_channel(idle_timeout: Duration) -> (NdjsonSender, Response) {
+    let (lines, lines_rx) = mpsc::channel(MAX_BUFFERED_LINES);
+    let (last_line, last_line_rx) = oneshot::channel();
+    let body = stream::unfold((lines_rx, Some(last_line_rx)), |(mut lines_rx, last_line_rx)| async {
+        if let Some(line) = lines_rx.recv().await {
+            return Some((Ok(line), (lines_rx, last_line_rx)));
         }
-        match ended?.await {
-            Ok(last) => Some((Ok(last), (waiting, None))),
-            Err(_) => Some((Err(std::io::Error::other("the answer is not whole")), (waiting, None))),
+        match last_line_rx?.await {
+            Ok(last) => Some((Ok(last), (lines_rx, None))),
+            Err(_) => Some((Err(std::io::Error::other("the response stream was truncated")), (lines_rx, None))),
         }
     });
-    // Who packs an answer asks once more after its end.
+    // The compression layer polls the stream once more after it has ended.
     let body = body.fuse();
     let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
-    (Lines { lines, end, idle }, ([content_type], Body::from_stream(body)).into_response())
+    (NdjsonSender { lines, last_line, idle_timeout }, ([content_type], Body::from_stream(body)).into_response())
 }
 
-impl Lines {
-    /// Sends a line, when there is room for it.
-    pub(super) async fn send(&self, value: &impl Serialize) -> Result<(), NotTaken> {
-        match timeout(self.idle, self.lines.send(line(value))).await {
+impl NdjsonSender {
+    /// Sends a line, waiting for buffer space if necessary.
+    pub(super) async fn send(&self, value: &impl Serialize) -> Result<(), NdjsonSendError> {
+        match timeout(self.idle_timeout, self.lines.send(encode_line(value))).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(NotTaken::Gone),
-            Err(_) => Err(NotTaken::Idle),
+            Ok(Err(_)) => Err(NdjsonSendError::Disconnected),
+            Err(_) => Err(NdjsonSendError::IdleTimeout),
         }
     }
 
-    /// Waits until the client is gone.
-    pub(super) async fn gone(&self) {
+    /// Waits until the client disconnects.
+    pub(super) async fn closed(&self) {
         self.lines.closed().await;
     }
 
-    /// Sends a line if there is room for it now: who reads slowly misses it.
-    pub(super) fn offer(&self, value: &impl Serialize) {
-        let _ = self.lines.try_send(line(value));
+    /// Sends a line, or drops it if the buffer is full.
+    pub(super) fn try_send(&self, value: &impl Serialize) {
+        let _ = self.lines.try_send(encode_line(value));
     }
 
-    /// The answer is whole.
-    pub(super) fn end(self) {
-        let _ = self.end.send(Bytes::new());
+    /// Ends the response cleanly.
+    pub(super) fn finish(self) {
+        let _ = self.last_line.send(Bytes::new());
     }
 
-    /// The answer ends with this line, which needs no room.
-    pub(super) fn end_with(self, value: &impl Serialize) {
-        let _ = self.end.send(line(value));
+    /// Ends the response with `value` as its last line. This works even if the buffer is full.
+    pub(super) fn finish_with(self, value: &impl Serialize) {
+        let _ = self.last_line.send(encode_line(value));
     }
 }
 
-fn line(value: &impl Serialize) -> Bytes {
-    let mut line = serde_json::to_vec(value).expect("wire shapes are plain structs with string keys, which serialise");
+fn encode_line(value: &impl Serialize) -> Bytes {
+    let mut line = serde_json::to_vec(value).expect("API types have only string keys, so they serialize to JSON");
     line.push(b'\n');
     line.into()
 }
@@ -90,40 +90,40 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const SOON: Duration = Duration::from_millis(20);
+    const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
-    async fn read(answer: Response) -> Result<Bytes, axum::Error> {
-        axum::body::to_bytes(answer.into_body(), usize::MAX).await
+    async fn read(response: Response) -> Result<Bytes, axum::Error> {
+        axum::body::to_bytes(response.into_body(), usize::MAX).await
     }
 
     #[tokio::test]
-    async fn only_what_was_ended_is_whole() {
-        let (one, answer) = lines(SOON);
-        one.send(&1).await.unwrap();
-        one.end_with(&2);
-        assert_eq!(read(answer).await.unwrap(), "1\n2\n");
-        let (one, answer) = lines(SOON);
-        one.send(&1).await.unwrap();
-        one.end();
-        assert_eq!(read(answer).await.unwrap(), "1\n");
-        let (one, answer) = lines(SOON);
-        one.send(&1).await.unwrap();
-        drop(one);
-        assert!(read(answer).await.is_err());
+    async fn unfinished_stream_is_reported_as_truncated() {
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
+        sender.send(&1).await.unwrap();
+        sender.finish_with(&2);
+        assert_eq!(read(response).await.unwrap(), "1\n2\n");
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
+        sender.send(&1).await.unwrap();
+        sender.finish();
+        assert_eq!(read(response).await.unwrap(), "1\n");
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
+        sender.send(&1).await.unwrap();
+        drop(sender);
+        assert!(read(response).await.is_err());
     }
 
     #[tokio::test]
-    async fn one_that_reads_nothing_is_given_up_and_told_so_later() {
-        let (one, answer) = lines(SOON);
-        for number in 0..AHEAD {
-            one.send(&number).await.unwrap();
+    async fn idle_client_times_out_and_still_gets_the_last_line() {
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
+        for number in 0..MAX_BUFFERED_LINES {
+            sender.send(&number).await.unwrap();
         }
-        assert_eq!(one.send(&AHEAD).await, Err(NotTaken::Idle));
-        one.end_with(&"not whole");
-        let text = String::from_utf8(read(answer).await.unwrap().into()).unwrap();
-        assert_eq!((text.lines().count(), text.lines().last()), (AHEAD + 1, Some("\"not whole\"")));
-        let (one, answer) = lines(SOON);
-        drop(answer);
-        assert_eq!(one.send(&1).await, Err(NotTaken::Gone));
+        assert_eq!(sender.send(&MAX_BUFFERED_LINES).await, Err(NdjsonSendError::IdleTimeout));
+        sender.finish_with(&"truncated");
+        let text = String::from_utf8(read(response).await.unwrap().into()).unwrap();
+        assert_eq!((text.lines().count(), text.lines().last()), (MAX_BUFFERED_LINES + 1, Some("\"truncated\"")));
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
+        drop(response);
+        assert_eq!(sender.send(&1).await, Err(NdjsonSendError::Disconnected));
     }
 }

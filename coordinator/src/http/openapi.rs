@@ -1,11 +1,13 @@
-//! The routes and their description, made from one list, so that neither is without the other. Only what is no JSON has its
-//! routes elsewhere, undescribed ([`service::untyped_routes`]).
+//! Builds the router and the OpenAPI document from a single route list, so that they cannot
+//! diverge. Only `/metrics` and `/openapi.json` are routed elsewhere and left undocumented
+//! ([`service::undocumented_routes`]).
 
-use super::state::App;
-use super::{
-    admin, backup, builds, collections, entries, failover, groups, keys, moves, namespaces, rebalance,
-    rebalance_policy, rebalance_run, recall, search, service, streams,
+use super::routes::admin::{
+    cluster, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy, rebalance_run,
 };
+use super::routes::data::{aliases, backup, collections, entries, import_export, namespaces, recall, search};
+use super::routes::service;
+use super::state::AppState;
 use std::collections::BTreeMap;
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::{
@@ -14,26 +16,30 @@ use utoipa::openapi::{
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-/// Every described route.
-pub(super) fn routes() -> OpenApiRouter<App> {
-    let about = OpenApiBuilder::new().info(
+/// Returns all documented routes.
+pub(super) fn routes() -> OpenApiRouter<AppState> {
+    let document = OpenApiBuilder::new().info(
         InfoBuilder::new()
             .title("Atoll")
             .version(env!("CARGO_PKG_VERSION"))
-            .description(Some("Vector search and storage over many PostgreSQL servers."))
+            .description(Some("Vector search and storage, sharded across PostgreSQL servers."))
             .build(),
     );
-    OpenApiRouter::with_openapi(about.build())
+    OpenApiRouter::with_openapi(document.build())
         .routes(routes!(collections::list))
         .routes(routes!(collections::show, collections::put, collections::delete))
+        .routes(routes!(collections::reindex))
+        .routes(routes!(aliases::list))
+        .routes(routes!(aliases::show, aliases::put, aliases::delete))
         .routes(routes!(entries::write))
         .routes(routes!(entries::get_one, entries::put, entries::patch, entries::delete_one))
         .routes(routes!(entries::get_many))
+        .routes(routes!(entries::update_many))
         .routes(routes!(entries::delete_many))
         .routes(routes!(entries::list))
         .routes(routes!(entries::count))
-        .routes(routes!(streams::import))
-        .routes(routes!(streams::export))
+        .routes(routes!(import_export::import))
+        .routes(routes!(import_export::export))
         .routes(routes!(backup::backup))
         .routes(routes!(backup::restore))
         .routes(routes!(namespaces::list))
@@ -42,22 +48,22 @@ pub(super) fn routes() -> OpenApiRouter<App> {
         .routes(routes!(search::batch))
         .routes(routes!(search::explain))
         .routes(routes!(recall::show, recall::measure))
-        .routes(routes!(admin::cluster))
-        .routes(routes!(admin::add_coordinator))
-        .routes(routes!(admin::remove_coordinator))
-        .routes(routes!(admin::workers))
+        .routes(routes!(cluster::cluster))
+        .routes(routes!(cluster::add_coordinator))
+        .routes(routes!(cluster::remove_coordinator))
+        .routes(routes!(cluster::workers))
         .routes(routes!(groups::groups))
         .routes(routes!(groups::drain))
         .routes(routes!(groups::activate))
         .routes(routes!(groups::remove))
         .routes(routes!(failover::failover))
         .routes(routes!(failover::accept_loss))
-        .routes(routes!(admin::shards))
-        .routes(routes!(admin::findings))
+        .routes(routes!(cluster::shards))
+        .routes(routes!(cluster::findings))
         .routes(routes!(moves::list, moves::start))
         .routes(routes!(moves::show))
         .routes(routes!(moves::cancel))
-        .routes(routes!(builds::builds))
+        .routes(routes!(index_builds::builds))
         .routes(routes!(rebalance::plan))
         .routes(routes!(rebalance::show_plan))
         .routes(routes!(rebalance_run::apply))
@@ -73,13 +79,13 @@ pub(super) fn routes() -> OpenApiRouter<App> {
         .routes(routes!(service::version))
 }
 
-/// The API's description (OpenAPI 3.1).
+/// Returns the OpenAPI 3.1 document of the public API.
 pub fn openapi() -> OpenApi {
     let mut api = routes().into_openapi();
     for (path, item) in &mut api.paths.paths {
         let operations = [&mut item.get, &mut item.put, &mut item.post, &mut item.patch, &mut item.delete];
         for operation in operations.into_iter().flatten() {
-            name_within_tag(operation);
+            prefix_operation_id(operation);
             if path.starts_with("/v1/") {
                 operation.responses.responses.insert("default".to_owned(), problem_response().into());
             }
@@ -91,36 +97,41 @@ pub fn openapi() -> OpenApi {
     api
 }
 
-/// A type that holds another's fields as its own (`#[serde(flatten)]`) becomes one object with all fields. Both at once (`allOf`) can't be
-/// had where the other takes no fields but its own.
+/// Replaces each `allOf` schema, which utoipa generates for `#[serde(flatten)]`, with a single
+/// object that has all the fields. No value can satisfy the `allOf` if one of its parts forbids
+/// additional properties.
 fn merge_flattened(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
-    let named = schemas.clone();
+    let originals = schemas.clone();
     for schema in schemas.values_mut() {
         let RefOr::T(Schema::AllOf(parts)) = schema else { continue };
-        let mut whole = Object::with_type(Type::Object);
-        whole.description.clone_from(&parts.description);
+        let mut merged = Object::with_type(Type::Object);
+        merged.description.clone_from(&parts.description);
         for part in &parts.items {
             let part = match part {
-                RefOr::Ref(reference) => reference.ref_location.rsplit('/').next().and_then(|name| named.get(name)),
+                RefOr::Ref(reference) => reference.ref_location.rsplit('/').next().and_then(|name| originals.get(name)),
                 RefOr::T(_) => Some(part),
             };
             if let Some(RefOr::T(Schema::Object(part))) = part {
-                whole.properties.extend(part.properties.clone());
-                whole.required.extend(part.required.clone());
+                merged.properties.extend(part.properties.clone());
+                merged.required.extend(part.required.clone());
             }
         }
-        *schema = RefOr::T(Schema::Object(whole));
+        *schema = RefOr::T(Schema::Object(merged));
     }
 }
 
-/// How every operation fails.
+/// Returns the default (error) response that all API operations share.
 fn problem_response() -> utoipa::openapi::Response {
     let problem = Content::new(Some(Ref::from_schema_name("Problem")));
-    ResponseBuilder::new().description("A problem document").content("application/problem+json", problem).build()
+    ResponseBuilder::new()
+        .description("An error, as a problem document")
+        .content("application/problem+json", problem)
+        .build()
 }
 
-/// Functions of several modules share a name; names of operations must be unique, for generated clients too.
-fn name_within_tag(operation: &mut Operation) {
+/// Prefixes the operation ID with the operation's tag. Handlers in different modules share names
+/// such as `list`, but operation IDs must be unique.
+fn prefix_operation_id(operation: &mut Operation) {
     let tag = operation.tags.as_ref().and_then(|tags| tags.first());
     if let (Some(tag), Some(function)) = (tag, &operation.operation_id) {
         operation.operation_id = Some(format!("{tag}_{function}"));
@@ -131,8 +142,8 @@ fn name_within_tag(operation: &mut Operation) {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use atoll_proto::collection::{CollectionInfo, CollectionSettings, CollectionState};
-    use atoll_proto::problem::ProblemCode;
+    use atoll_proto::api::collection::{CollectionInfo, CollectionSettings, CollectionState, IndexStatus};
+    use atoll_proto::api::problem::ProblemCode;
     use serde_json::{Value, json};
 
     fn schema(name: &str) -> Value {
@@ -140,21 +151,24 @@ mod tests {
     }
 
     #[test]
-    fn codes_of_problems_are_described_as_they_are_sent() {
+    fn problem_code_schema_matches_the_serialized_codes() {
         assert_eq!(schema("ProblemCode")["enum"], json!(ProblemCode::ALL));
     }
 
     #[test]
-    fn what_holds_the_fields_of_another_is_described_with_all_of_them() {
-        let described = schema("CollectionInfo");
-        let sent = CollectionInfo {
+    fn flattened_type_is_described_as_a_single_object() {
+        let schema_json = schema("CollectionInfo");
+        let info = CollectionInfo {
             name: "docs".parse().unwrap(),
             state: CollectionState::Active,
             settings: CollectionSettings::memory_entries(),
+            entries: None,
+            bytes: None,
+            index_status: IndexStatus::default(),
         };
         let fields = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
-        assert_eq!(fields(&described["properties"]), fields(&serde_json::to_value(sent).unwrap()), "{described}");
-        assert!(described.get("additionalProperties").is_none(), "{described}");
+        assert_eq!(fields(&schema_json["properties"]), fields(&serde_json::to_value(info).unwrap()), "{schema_json}");
+        assert!(schema_json.get("additionalProperties").is_none(), "{schema_json}");
         assert!(!serde_json::to_string(&openapi()).unwrap().contains("allOf"));
     }
 }

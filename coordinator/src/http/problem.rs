@@ -1,34 +1,34 @@
-//! Where errors become HTTP answers: a request's by its own mapping ([`RequestError::problem`]), the catalog's by those below.
-//! A handler's error travels as a response extension to the middleware
-//! around it, which adds path and request id, logs the chain of causes once, and writes the document. A 5xx never shows SQL,
-//! PostgreSQL's text or host names: causes go to the log alone.
+//! Converts errors to problem documents (RFC 9457). Request errors map themselves
+//! ([`RequestError::to_problem`]), and catalog errors are mapped here.
+//!
+//! A handler's error travels as a response extension to the middleware, which adds the path and
+//! request ID, logs the causes once, and writes the document. Causes go only to the log, so a 5xx
+//! response never exposes their SQL, PostgreSQL messages or host names.
 
-use crate::error::RequestError;
 use crate::raft::{MembershipError, ProposeError};
-use atoll_core::catalog::Refusal;
-use atoll_proto::problem::{Problem, ProblemCode};
+use crate::routing::error::RequestError;
+use atoll_core::catalog::CommandRejection;
+use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use std::any::Any;
 use std::error::Error;
 use std::sync::Arc;
 
-/// What a handler fails with.
+/// The error type of handlers: a problem for the client, and an optional cause for the log.
 #[derive(Debug, Clone)]
-pub(super) struct ApiError {
+pub(crate) struct ApiError {
     pub(super) problem: Box<Problem>,
     pub(super) cause: Option<Arc<dyn Error + Send + Sync>>,
 }
 
 impl ApiError {
-    /// The status that it is answered with.
     pub(super) fn status(&self) -> StatusCode {
-        status_of(&self.problem)
+        status_code(&self.problem)
     }
 }
 
-/// Answer of a handler.
-pub(super) type Answer<T> = Result<T, ApiError>;
+pub(super) type ApiResult<T> = Result<T, ApiError>;
 
 impl From<Problem> for ApiError {
     fn from(problem: Problem) -> Self {
@@ -44,7 +44,7 @@ impl From<Box<Problem>> for ApiError {
 
 impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> Self {
-        let problem = Box::new(error.problem());
+        let problem = Box::new(error.to_problem());
         Self { problem, cause: Some(Arc::new(error)) }
     }
 }
@@ -61,101 +61,108 @@ impl From<MembershipError> for ApiError {
     }
 }
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
-        refusal_problem(&refusal).into()
+impl From<CommandRejection> for ApiError {
+    fn from(rejection: CommandRejection) -> Self {
+        rejection_problem(&rejection).into()
     }
 }
 
 fn propose_problem(error: &ProposeError) -> Problem {
     match error {
-        ProposeError::NoLeader => {
-            Problem::new(ProblemCode::NoLeader, "the catalog has no leader just now; try again in a moment")
+        ProposeError::NoLeader => Problem::new(ProblemCode::NoLeader, "the catalog has no leader; retry shortly"),
+        ProposeError::Stopped => {
+            Problem::new(ProblemCode::NoLeader, "this coordinator is shutting down; use another one")
         }
-        ProposeError::Stopped => Problem::new(ProblemCode::NoLeader, "this coordinator is stopping; ask another one"),
-        ProposeError::Deadline => Problem::new(
+        ProposeError::OutcomeUnknown => Problem::new(
             ProblemCode::WriteOutcomeUnknown,
-            "the catalog did not confirm the change in time; it may still happen: look, or send it again",
+            "the catalog did not confirm the change in time, but it may still be applied: check the current \
+             state, or resend the request",
         ),
-        ProposeError::Refused(problem) => problem.as_ref().clone(),
+        ProposeError::Rejected(problem) => problem.as_ref().clone(),
     }
 }
 
 fn membership_problem(error: &MembershipError) -> Problem {
     let code = match error {
         MembershipError::NoLeader | MembershipError::Stopped => ProblemCode::NoLeader,
-        MembershipError::Deadline => ProblemCode::WriteOutcomeUnknown,
+        MembershipError::Timeout => ProblemCode::WriteOutcomeUnknown,
         MembershipError::NotFound { .. } => ProblemCode::OperationNotFound,
         MembershipError::Unreachable { .. } => ProblemCode::DeadlineExceeded,
         MembershipError::LastVoter { .. } => ProblemCode::ValidationFailed,
         MembershipError::AlreadyMember { .. } => ProblemCode::AlreadyExists,
-        MembershipError::Refused(refusal) => return refusal_problem(refusal),
-        MembershipError::Leader(problem) => return problem.as_ref().clone(),
+        MembershipError::CatalogRejected(rejection) => return rejection_problem(rejection),
+        MembershipError::LeaderRejected(problem) => return problem.as_ref().clone(),
     };
     Problem::new(code, error.to_string())
 }
 
-/// A refusal of the catalog.
-pub(super) fn refusal_problem(refusal: &Refusal) -> Problem {
-    let code = match refusal {
-        Refusal::SettingsConflict { .. } => ProblemCode::CollectionSettingsConflict,
-        // Its name will be free: try again.
-        Refusal::BeingDropped { .. } => ProblemCode::ShardUnavailable,
-        Refusal::MoveInProgress { .. } | Refusal::MoveLeftThings { .. } | Refusal::RebalanceInProgress { .. } => {
-            ProblemCode::MoveInProgress
-        }
-        Refusal::StalePlan { .. } => ProblemCode::StalePlan,
-        Refusal::NoRebalance => ProblemCode::OperationNotFound,
-        Refusal::NoSuchKey { .. } => ProblemCode::KeyNotFound,
-        Refusal::KeyNotValid => ProblemCode::Unauthenticated,
-        Refusal::FirstKeyNotAdmin | Refusal::TooManyKeys => ProblemCode::ValidationFailed,
-        Refusal::LastAdminKey { .. } | Refusal::LastKey { .. } => ProblemCode::KeyInUse,
-        Refusal::NoSuchMove { .. } => ProblemCode::MoveNotFound,
-        Refusal::NoSuchGroup { .. } => ProblemCode::GroupNotFound,
-        Refusal::LastActiveGroup { .. }
-        | Refusal::GroupNotDraining { .. }
-        | Refusal::GroupHoldsShards { .. }
-        | Refusal::GroupHasMove { .. }
-        | Refusal::OnlyWholeCopy { .. }
-        | Refusal::WholeCopyLater { .. }
-        | Refusal::LastWholeCopy { .. }
-        | Refusal::CopyIsRead { .. } => ProblemCode::GroupInUse,
-        Refusal::WorkerRemoved { .. } => ProblemCode::WorkerRemoved,
-        Refusal::NoSuchShard { .. }
-        | Refusal::OwnsAlready { .. }
-        | Refusal::GroupDraining { .. }
-        | Refusal::Ephemeral { .. }
-        | Refusal::KnowsNoGroups { .. }
-        | Refusal::TooLateToCancel { .. } => ProblemCode::ValidationFailed,
-        // Init is under way: try again.
-        Refusal::NotInitialised => ProblemCode::NoLeader,
-        Refusal::AlreadyInitialised { .. }
-        | Refusal::NameTaken { .. }
-        | Refusal::Replaced { .. }
-        | Refusal::GroupTaken { .. }
-        | Refusal::GroupFull { .. }
-        | Refusal::OtherData { .. }
-        | Refusal::OtherGroup { .. }
-        | Refusal::KeyTaken { .. } => ProblemCode::AlreadyExists,
+/// Maps a rejected catalog command to a problem.
+pub(super) fn rejection_problem(rejection: &CommandRejection) -> Problem {
+    let code = match rejection {
+        CommandRejection::SettingsConflict { .. } => ProblemCode::CollectionSettingsConflict,
+        CommandRejection::NoSuchCollection { .. } => ProblemCode::CollectionNotFound,
+        CommandRejection::CollectionHasAlias { .. } => ProblemCode::CollectionInUse,
+        // Retryable: the name becomes available once the drop completes.
+        CommandRejection::BeingDropped { .. } => ProblemCode::ShardUnavailable,
+        CommandRejection::MoveInProgress { .. }
+        | CommandRejection::MoveCleanupPending { .. }
+        | CommandRejection::RebalanceInProgress { .. } => ProblemCode::MoveInProgress,
+        CommandRejection::StalePlan { .. } => ProblemCode::StalePlan,
+        CommandRejection::NoRebalance => ProblemCode::OperationNotFound,
+        CommandRejection::NoSuchKey { .. } => ProblemCode::KeyNotFound,
+        CommandRejection::KeyNotValid => ProblemCode::Unauthenticated,
+        CommandRejection::FirstKeyNotAdmin | CommandRejection::TooManyKeys => ProblemCode::ValidationFailed,
+        CommandRejection::LastAdminKey { .. } | CommandRejection::LastKey { .. } => ProblemCode::KeyInUse,
+        CommandRejection::NoSuchMove { .. } => ProblemCode::MoveNotFound,
+        CommandRejection::NoSuchGroup { .. } => ProblemCode::GroupNotFound,
+        CommandRejection::LastActiveGroup { .. }
+        | CommandRejection::GroupNotDraining { .. }
+        | CommandRejection::GroupHoldsShards { .. }
+        | CommandRejection::GroupHasMove { .. }
+        | CommandRejection::NextCopyStale { .. }
+        | CommandRejection::LaterCopyInSync { .. }
+        | CommandRejection::LastInSyncCopy { .. }
+        | CommandRejection::CopyIsAuthoritative { .. } => ProblemCode::GroupInUse,
+        CommandRejection::WorkerRemoved { .. } => ProblemCode::WorkerRemoved,
+        CommandRejection::NoSuchShard { .. }
+        | CommandRejection::AliasOfAlias { .. }
+        | CommandRejection::AlreadyOwner { .. }
+        | CommandRejection::GroupDraining { .. }
+        | CommandRejection::EphemeralCollection { .. }
+        | CommandRejection::ReplicationUnsupported { .. }
+        | CommandRejection::TooLateToCancel { .. } => ProblemCode::ValidationFailed,
+        // Retryable: the cluster is still being initialized.
+        CommandRejection::NotInitialized => ProblemCode::NoLeader,
+        CommandRejection::AlreadyInitialized { .. }
+        | CommandRejection::NameTaken { .. }
+        | CommandRejection::NameIsCollection { .. }
+        | CommandRejection::NameIsAlias { .. }
+        | CommandRejection::WorkerReplaced { .. }
+        | CommandRejection::GroupTaken { .. }
+        | CommandRejection::GroupFull { .. }
+        | CommandRejection::DataDirectoryChanged { .. }
+        | CommandRejection::GroupMismatch { .. }
+        | CommandRejection::KeyTaken { .. } => ProblemCode::AlreadyExists,
     };
-    Problem::new(code, refusal.to_string())
+    Problem::new(code, rejection.to_string())
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
+        // This is a placeholder. The middleware replaces it with the problem document.
         let mut response = StatusCode::INTERNAL_SERVER_ERROR.into_response();
         response.extensions_mut().insert(self);
         response
     }
 }
 
-fn status_of(problem: &Problem) -> StatusCode {
+fn status_code(problem: &Problem) -> StatusCode {
     StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
-/// Writes the document.
-pub(super) fn respond(problem: &Problem) -> Response {
-    let status = status_of(problem);
+/// Renders `problem` as an `application/problem+json` response.
+pub(super) fn to_response(problem: &Problem) -> Response {
+    let status = status_code(problem);
     let body = serde_json::to_vec(problem).unwrap_or_default();
     let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
     let mut response = (status, [content_type], body).into_response();
@@ -165,8 +172,8 @@ pub(super) fn respond(problem: &Problem) -> Response {
     response
 }
 
-/// A problem for an answer that some layer made without one.
-pub(super) fn problem_of_status(status: StatusCode) -> Problem {
+/// Returns a generic problem for an error response that a layer produced without an `ApiError`.
+pub(super) fn problem_for_status(status: StatusCode) -> Problem {
     let code = match status {
         StatusCode::NOT_FOUND => ProblemCode::RouteNotFound,
         StatusCode::METHOD_NOT_ALLOWED => ProblemCode::MethodNotAllowed,
@@ -180,20 +187,20 @@ pub(super) fn problem_of_status(status: StatusCode) -> Problem {
 }
 
 pub(super) async fn route_not_found() -> ApiError {
-    Problem::new(ProblemCode::RouteNotFound, "there is no such path; GET /openapi.json lists them").into()
+    Problem::new(ProblemCode::RouteNotFound, "no such path; GET /openapi.json lists the available paths").into()
 }
 
 pub(super) async fn method_not_allowed() -> ApiError {
-    Problem::new(ProblemCode::MethodNotAllowed, "the path does not take this method; see the Allow header").into()
+    Problem::new(ProblemCode::MethodNotAllowed, "this path does not support the method; see the Allow header").into()
 }
 
-/// A handler's panic: our bug, told as such.
-pub(super) fn panicked(panic: Box<dyn Any + Send>) -> Response {
-    let text = match (panic.downcast_ref::<&str>(), panic.downcast_ref::<String>()) {
-        (Some(text), _) => (*text).to_owned(),
-        (None, Some(text)) => text.clone(),
-        (None, None) => "a panic without text".to_owned(),
+/// Converts a handler's panic to a 500 response. The panic message goes only to the log.
+pub(super) fn panic_response(panic: Box<dyn Any + Send>) -> Response {
+    let message = match (panic.downcast_ref::<&str>(), panic.downcast_ref::<String>()) {
+        (Some(message), _) => (*message).to_owned(),
+        (None, Some(message)) => message.clone(),
+        (None, None) => "panic without a message".to_owned(),
     };
-    let problem = Problem::new(ProblemCode::Internal, "the request met a bug; the log has it under the request id");
-    ApiError { problem: Box::new(problem), cause: Some(Arc::new(std::io::Error::other(text))) }.into_response()
+    let problem = Problem::new(ProblemCode::Internal, "internal error; search the log for the request ID");
+    ApiError { problem: Box::new(problem), cause: Some(Arc::new(std::io::Error::other(message))) }.into_response()
 }

@@ -1,15 +1,16 @@
-//! What handlers share.
+//! The state that all handlers of the public API share.
 
-use super::bodies::Bodies;
-use crate::agents::AgentBoard;
-use crate::config::Limits;
-use crate::findings::Findings;
+use super::middleware::body_budget::BodyBudget;
+use crate::agents::AgentStatusCache;
+use crate::config::RequestLimits;
+use crate::control::diagnostics::Diagnostics;
+use crate::control::rebalance::Rebalancer;
+use crate::postgres::pool::WorkerPools;
 use crate::raft::CatalogNode;
-use crate::read::Reader;
-use crate::rebalance::Rebalancer;
+use crate::read::EntryReader;
+use crate::recall::RecallMonitor;
 use crate::search::Searcher;
 use crate::telemetry::Metrics;
-use crate::workers::Workers;
 use crate::write::Writer;
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -17,57 +18,54 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use tokio::sync::Semaphore;
 
-/// What handlers share; one pointer to clone, as every layer around a request does.
+/// A handle to the shared state. It is a single `Arc`, because every layer clones it for each
+/// request.
 #[derive(Clone)]
-pub struct App(Arc<Parts>);
+pub struct AppState(Arc<AppComponents>);
 
-/// What handlers work with.
-pub struct Parts {
-    /// The catalog.
+/// The services and limits that handlers use.
+pub struct AppComponents {
+    /// This coordinator's Raft node, which holds the catalog.
     pub node: CatalogNode,
-    /// What agents last said.
-    pub board: AgentBoard,
-    /// Connections to workers.
-    pub workers: Arc<Workers>,
-    /// Says what is wrong or unwise.
-    pub findings: Findings,
-    /// Plans moves of shards.
+    /// The latest status of each agent.
+    pub status_cache: AgentStatusCache,
+    /// The connection pools to the workers' PostgreSQL servers.
+    pub pools: Arc<WorkerPools>,
+    /// Diagnoses problems and risks in the cluster.
+    pub findings: Diagnostics,
     pub rebalancer: Rebalancer,
-    /// Answers searches.
     pub searcher: Searcher,
-    /// Carries out writes.
+    /// Measures and estimates recall.
+    pub recall: Arc<RecallMonitor>,
     pub writer: Writer,
-    /// Answers reads.
-    pub reader: Reader,
-    /// Every metric.
+    pub reader: EntryReader,
     pub metrics: Metrics,
-    /// Folder of the catalog.
+    /// The directory that stores the catalog.
     pub data_dir: PathBuf,
-    /// How much a request may do.
-    pub limits: Limits,
-    /// Whether keys alone keep strangers out: then nobody is let in while there is none.
-    pub strangers_reach_it: bool,
-    /// Requests under way.
-    pub requests: Semaphore,
-    /// Memory for the bodies of requests.
-    pub bodies: Bodies,
-    /// Whether it was told to stop, and serves only until load balancers have noticed.
-    pub leaving: AtomicBool,
-    /// Imports and exports under way.
-    pub streams: Arc<Semaphore>,
+    pub limits: RequestLimits,
+    /// Whether the API listens beyond loopback without `server.insecure`. If so, all `/v1/`
+    /// requests are rejected until the first key exists.
+    pub requires_api_keys: bool,
+    /// Limits the number of concurrent non-streaming requests.
+    pub request_permits: Semaphore,
+    pub body_budget: BodyBudget,
+    /// Set when shutdown begins. `/readyz` then fails, and requests are still served until load
+    /// balancers have had time to notice.
+    pub shutting_down: AtomicBool,
+    /// Limits the number of concurrent imports, exports, backups and restores.
+    pub stream_permits: Arc<Semaphore>,
 }
 
-impl App {
-    /// Shares the parts.
-    pub fn new(parts: Parts) -> Self {
-        Self(Arc::new(parts))
+impl AppState {
+    pub fn new(components: AppComponents) -> Self {
+        Self(Arc::new(components))
     }
 }
 
-impl Deref for App {
-    type Target = Parts;
+impl Deref for AppState {
+    type Target = AppComponents;
 
-    fn deref(&self) -> &Parts {
+    fn deref(&self) -> &AppComponents {
         &self.0
     }
 }

@@ -1,22 +1,30 @@
-//! Coordinators come and go. Done by the leader, one change at a time; a follower that is asked passes the request on, once.
+//! Adds coordinators to the Raft group and removes them. The leader makes one change at a time. A
+//! follower forwards the request to the leader, at most one hop.
 //!
-//! A newcomer first gets an id (`join`), and when its Raft listens (`ready`) it becomes a learner, and a voter once it has
-//! caught up, up to five voters: more would make every change slower and protect against nothing likely. The rest stay
-//! learners until a voter has left, and serve requests all the same. So does one that the leader can't reach: of two voters both are needed for
-//! every change. One that leaves is first made a learner, so that it does not campaign for a cluster it no longer belongs
-//! to, then forgotten by the catalog, then by Raft: the other way round from how it came. So an id in the catalog that Raft
-//! does not know was never a member, and may be given out again; any other never is. Before all that it is marked as
-//! leaving among Raft's members: once it has no vote, whoever leads next finishes its removal instead of giving it one.
+//! **Joining.** A new coordinator first obtains an ID (`join`). Once its Raft is listening
+//! (`ready`), it becomes a learner, and after catching up, a voter. It stays a learner, and still
+//! serves requests, if there are already [`MAX_VOTERS`]. It also stays one if the leader cannot
+//! reach it: going from 1 voter to 2 would make every change depend on it.
+//!
+//! **Leaving.** Removal reverses those steps:
+//!
+//! 1. Mark the member as `leaving`, so that a new leader finishes the removal of a demoted member
+//!    instead of promoting it again.
+//! 2. Demote it to learner, so that it does not campaign in a cluster that it has left.
+//! 3. Remove it from the catalog, and then from Raft.
+//!
+//! Because of this order, an ID that is in the catalog but not in Raft's membership was never a
+//! member, and may be assigned again. No other ID is ever reused.
 
-use super::contacts::who_answers;
-use super::node::{CatalogNode, Leader};
+use super::node::{CatalogNode, LeaderLocation};
+use super::peer_health::probe_peers;
 use super::propose::ProposeError;
 use super::types::{LogId, RaftMember, RaftMetrics};
-use crate::internal_client::CallError;
-use atoll_core::catalog::{Command, Outcome, Refusal};
+use atoll_common::http::client::CallError;
+use atoll_core::catalog::{CatalogCommand, CommandOutcome, CommandRejection};
 use atoll_proto::CoordinatorId;
-use atoll_proto::join::{JOIN_PATH, JoinCluster, JoinReady, Joined, READY_PATH};
-use atoll_proto::problem::{Problem, ProblemCode};
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, JoinResponse, READY_PATH};
 use openraft::ChangeMembers;
 use openraft::error::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
@@ -26,337 +34,373 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{Instrument, Span};
 
-/// Path on the internal listener: `POST` [`RemoveCoordinator`].
+/// Internal endpoint that takes a `POST` of [`RemoveCoordinatorRequest`].
 pub const REMOVE_PATH: &str = "/internal/v1/coordinators/remove";
 
-/// Coordinators that vote, at most.
-const VOTERS_MAX: usize = 5;
-/// For a newcomer to take over the catalog. Less than a follower waits that passed the request on, so that it hears why not.
-const LEARNS_WITHIN: Duration = Duration::from_secs(20);
-/// How often the leader looks for a change that was left half done, and for finishing one.
-const FINISH_EVERY: Duration = Duration::from_secs(5);
-const FINISH_WITHIN: Duration = Duration::from_secs(5);
-/// Between two tries while another change is not committed yet.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+/// More voters would slow down every commit without protecting against any likely failure.
+const MAX_VOTERS: usize = 5;
+/// Time for a new learner to replicate the catalog. Shorter than a forwarding follower's timeout,
+/// so that the follower receives the actual error.
+const LEARNER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval at which the leader checks for interrupted membership changes.
+const RESUME_INTERVAL: Duration = Duration::from_secs(5);
+/// Time allowed to complete one interrupted change.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between attempts while an earlier membership change is still uncommitted.
+const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A coordinator should be forgotten.
+/// A request to remove a coordinator from the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemoveCoordinator {
-    /// Which.
+pub struct RemoveCoordinatorRequest {
     pub id: CoordinatorId,
 }
 
-/// How a request came here.
+/// The origin of a membership request, which determines whether it may be forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hop {
-    /// From the one who wants it: pass it on to the leader if need be.
-    First,
-    /// From a follower: answer, or say that this is not the leader.
+pub enum RequestOrigin {
+    /// Sent by the original requester. Forwarded to the leader if necessary.
+    Direct,
+    /// Forwarded by a follower. Fails if this coordinator is not the leader.
     Forwarded,
 }
 
-/// Why the coordinators were not changed.
+/// The reason why a membership change failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// No leader until the deadline. Try again.
-    #[error("the catalog has no leader just now; try again in a moment")]
+    /// No leader was available before the deadline. The request can be retried.
+    #[error("the catalog has no leader; retry shortly")]
     NoLeader,
-    /// It may be half done, or still go on; asking again finishes it.
-    #[error("the coordinators did not agree in time; it may be half done, or still go on: ask again to finish it")]
-    Deadline,
-    /// Nobody of that id has ever joined, or it is gone already.
-    #[error("there is no coordinator {id}; GET /v1/admin/cluster lists them")]
-    NotFound {
-        /// The id asked for.
-        id: CoordinatorId,
-    },
-    /// The leader does not reach the newcomer, or it is slow. It has no vote, so nothing waits for it.
+    /// The change may be partly applied or still in progress. Retrying completes it.
+    #[error("the membership change timed out and may be incomplete or still in progress; retry to finish it")]
+    Timeout,
+    /// No coordinator with this ID has joined, or it has already been removed.
+    #[error("coordinator {id} does not exist; GET /v1/admin/cluster lists the coordinators")]
+    NotFound { id: CoordinatorId },
+    /// The new coordinator is unreachable or slow to catch up. It is only a learner, so it does not
+    /// block commits.
     #[error(
-        "coordinator {id} has not taken over the catalog, so it does not vote yet: the leader looks for it at {internal}; \
-         if it is not there, remove coordinator {id}, correct its server.internal_advertise, empty its data directory and \
-         let it join again"
+        "coordinator {id} has not replicated the catalog, so it is not a voter yet: the leader connects to \
+         it at {internal}; if that address is wrong, remove coordinator {id}, correct its \
+         server.internal_advertise, empty its data directory and join it again"
     )]
     Unreachable {
-        /// Who it is.
         id: CoordinatorId,
-        /// The address that it joined with.
+        /// The internal URL that the coordinator joined with.
         internal: String,
     },
-    /// Without a voter nothing can ever be decided again.
-    #[error("coordinator {id} is the last voter, and nothing could be decided without it; let another one join first")]
-    LastVoter {
-        /// The id asked for.
-        id: CoordinatorId,
-    },
-    /// A member has lost its data, or two are configured alike.
+    /// Removing the last voter would make it impossible to commit anything again.
+    #[error("cannot remove coordinator {id}, because it is the last voter; add another coordinator first")]
+    LastVoter { id: CoordinatorId },
+    /// The address belongs to a member. Either that member lost its data, or two coordinators are
+    /// configured with the same address.
     #[error(
-        "{internal} belongs to coordinator {id}, which is a member already; if its data is lost, remove it first: an id \
-         must not vote again without its log"
+        "{internal} belongs to coordinator {id}, which is already a member; if its data is lost, remove it \
+         first, because a coordinator must not vote again without its Raft log"
     )]
-    AlreadyMember {
-        /// Who it is.
-        id: CoordinatorId,
-        /// The address asked for.
-        internal: String,
-    },
-    /// The catalog says no.
-    #[error("the catalog refused")]
-    Refused(#[source] Refusal),
-    /// This coordinator is going down.
-    #[error("this coordinator is stopping; ask another one")]
+    AlreadyMember { id: CoordinatorId, internal: String },
+    #[error("the catalog rejected the change")]
+    CatalogRejected(#[source] CommandRejection),
+    #[error("this coordinator is shutting down; use another one")]
     Stopped,
-    /// The leader's own answer.
-    #[error("the leader refused")]
-    Leader(#[source] Box<Problem>),
+    #[error("the leader rejected the change")]
+    LeaderRejected(#[source] Box<Problem>),
 }
 
 impl CatalogNode {
-    /// A newcomer asks for its id.
-    pub async fn join(&self, asked: JoinCluster, hop: Hop, deadline: Instant) -> Result<Joined, MembershipError> {
-        match self.leader_for(hop, deadline).await? {
-            Leader::There(leader) => self.pass_on(&leader, JOIN_PATH, &asked, deadline).await,
-            Leader::Here => self.join_here(asked, deadline).await,
+    /// Assigns an ID to a new coordinator and records it in the catalog.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MembershipError::AlreadyMember`] if a Raft member has the same internal URL.
+    pub async fn join(
+        &self,
+        request: JoinRequest,
+        origin: RequestOrigin,
+        deadline: Instant,
+    ) -> Result<JoinResponse, MembershipError> {
+        match self.leader_for(origin, deadline).await? {
+            LeaderLocation::Remote(leader) => self.forward_to_leader(&leader, JOIN_PATH, &request, deadline).await,
+            LeaderLocation::Local => self.join_as_leader(request, deadline).await,
         }
     }
 
-    /// Makes a coordinator that joined a learner, and a voter while there are fewer than five.
-    pub async fn add_coordinator(&self, id: CoordinatorId, hop: Hop, deadline: Instant) -> Result<(), MembershipError> {
-        match self.leader_for(hop, deadline).await? {
-            Leader::There(leader) => self.pass_on(&leader, READY_PATH, &JoinReady { id }, deadline).await,
-            Leader::Here => self.add_here(id, deadline).await,
+    /// Adds a coordinator that has joined as a learner, waits for it to catch up, and promotes it
+    /// if there are fewer than 5 voters.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MembershipError::NotFound`] if the coordinator is unknown or being removed, and
+    /// [`MembershipError::Unreachable`] if it does not catch up in time.
+    pub async fn add_coordinator(
+        &self,
+        id: CoordinatorId,
+        origin: RequestOrigin,
+        deadline: Instant,
+    ) -> Result<(), MembershipError> {
+        match self.leader_for(origin, deadline).await? {
+            LeaderLocation::Remote(leader) => {
+                self.forward_to_leader(&leader, READY_PATH, &JoinReady { id }, deadline).await
+            }
+            LeaderLocation::Local => self.add_as_leader(id, deadline).await,
         }
     }
 
-    /// Forgets a coordinator, running or not. The leader can remove itself. Once begun it goes on, whether or not anybody waits for it.
+    /// Removes a coordinator, whether or not it is running. The leader can remove itself.
+    ///
+    /// Cancel safe: once started, the removal continues in its own task.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the coordinator is unknown or the last voter, or if the remaining voters would lack
+    /// a quorum.
     pub async fn remove_coordinator(
         &self,
         id: CoordinatorId,
-        hop: Hop,
+        origin: RequestOrigin,
         deadline: Instant,
     ) -> Result<(), MembershipError> {
-        match self.leader_for(hop, deadline).await? {
-            Leader::There(leader) => self.pass_on(&leader, REMOVE_PATH, &RemoveCoordinator { id }, deadline).await,
-            Leader::Here => {
-                // Cut off in the middle it would be half done until the leader looks for such changes.
-                let removing = tokio::spawn(self.clone().remove_here(id, deadline).instrument(Span::current()));
-                match timeout_at(deadline, removing).await {
-                    Ok(Ok(removed)) => removed,
-                    Ok(Err(_)) | Err(_) => Err(MembershipError::Deadline),
+        match self.leader_for(origin, deadline).await? {
+            LeaderLocation::Remote(leader) => {
+                self.forward_to_leader(&leader, REMOVE_PATH, &RemoveCoordinatorRequest { id }, deadline).await
+            }
+            LeaderLocation::Local => {
+                // Spawn the removal. If it were cancelled midway, it would stay incomplete until
+                // the next maintenance pass.
+                let removal = tokio::spawn(self.clone().remove_as_leader(id, deadline).instrument(Span::current()));
+                match timeout_at(deadline, removal).await {
+                    Ok(Ok(result)) => result,
+                    Ok(Err(_)) | Err(_) => Err(MembershipError::Timeout),
                 }
             }
         }
     }
 
-    /// Finishes, while this coordinator leads, what a leader that died, or a request that was given up, has left half done,
-    /// and lets those vote that learn, where voters have left. Ends with the node.
-    pub async fn finish_changes(self) {
-        self.while_leading(|| self.keep_finishing()).await;
+    /// While this coordinator is the leader, completes membership changes that were interrupted by
+    /// a leader failure or an abandoned request, and promotes learners to replace voters that have
+    /// left. Runs until the node stops.
+    pub async fn run_membership_maintenance(self) {
+        self.while_leading(|| self.maintenance_loop()).await;
     }
 
-    async fn join_here(&self, asked: JoinCluster, deadline: Instant) -> Result<Joined, MembershipError> {
-        let _one_at_a_time = self.shared().membership_change.lock().await;
-        let view = self.view();
-        let known = view.catalog.coordinators.iter().find(|(_, known)| known.internal == asked.internal);
-        if let Some((id, _)) = known
+    async fn join_as_leader(&self, request: JoinRequest, deadline: Instant) -> Result<JoinResponse, MembershipError> {
+        let _change_guard = self.shared().membership_change.lock().await;
+        let routing = self.routing_table();
+        let existing = routing.catalog.coordinators.iter().find(|(_, existing)| existing.internal == request.internal);
+        if let Some((id, _)) = existing
             && self.members().contains_key(&id.0)
         {
-            return Err(MembershipError::AlreadyMember { id: *id, internal: asked.internal });
+            return Err(MembershipError::AlreadyMember { id: *id, internal: request.internal });
         }
-        let command = Command::AddCoordinator { http: asked.http, internal: asked.internal };
+        let command = CatalogCommand::AddCoordinator { http: request.http, internal: request.internal };
         match self.propose(command, deadline).await?.outcome {
-            Outcome::CoordinatorAdded { id } => Ok(Joined { cluster_id: self.cluster_id().to_owned(), id }),
-            Outcome::Refused(refusal) => Err(MembershipError::Refused(refusal)),
-            outcome @ (Outcome::Done
-            | Outcome::Unchanged
-            | Outcome::WorkerRegistered { .. }
-            | Outcome::MoveStarted { .. }
-            | Outcome::CollectionPut { .. }) => {
-                unreachable!("adding a coordinator gives an id or a refusal, not {outcome:?}")
+            CommandOutcome::CoordinatorAdded { id } => {
+                Ok(JoinResponse { cluster_id: self.cluster_id().to_owned(), id })
+            }
+            CommandOutcome::Rejected(rejection) => Err(MembershipError::CatalogRejected(rejection)),
+            outcome @ (CommandOutcome::Done
+            | CommandOutcome::Unchanged
+            | CommandOutcome::WorkerRegistered { .. }
+            | CommandOutcome::MoveStarted { .. }
+            | CommandOutcome::CollectionPut { .. }) => {
+                unreachable!("AddCoordinator returns an ID or a rejection, not {outcome:?}")
             }
         }
     }
 
-    async fn add_here(&self, id: CoordinatorId, deadline: Instant) -> Result<(), MembershipError> {
-        let one_at_a_time = self.shared().membership_change.lock().await;
-        let known = || self.view().catalog.coordinators.get(&id).filter(|_| !self.has_lost_vote(id)).cloned();
-        let coordinator = match known() {
+    async fn add_as_leader(&self, id: CoordinatorId, deadline: Instant) -> Result<(), MembershipError> {
+        let change_guard = self.shared().membership_change.lock().await;
+        let lookup =
+            || self.routing_table().catalog.coordinators.get(&id).filter(|_| !self.is_demoted_for_removal(id)).cloned();
+        let coordinator = match lookup() {
             Some(coordinator) => coordinator,
             None => {
-                // Who hears that nobody knows it ends for good; and a leader that is new, or cut off, may have an old view.
+                // A coordinator that receives `NotFound` shuts down permanently. A new or
+                // partitioned leader may have a stale catalog, so catch up before returning that
+                // error.
                 self.catch_up(deadline).await?;
-                known().ok_or(MembershipError::NotFound { id })?
+                lookup().ok_or(MembershipError::NotFound { id })?
             }
         };
-        self.finish_joint(deadline).await?;
+        self.finish_joint_consensus(deadline).await?;
         if self.voters().contains(&id.0) {
             return Ok(());
         }
         let internal = coordinator.internal.clone();
         let member = RaftMember { http: coordinator.http, internal: coordinator.internal, leaving: false };
-        let added = within(deadline, || self.raft().add_learner(id.0, member.clone(), false)).await?.log_id;
-        // One that can't be reached can be removed meanwhile.
-        drop(one_at_a_time);
-        if !self.has_learned(id, added, deadline.min(Instant::now() + LEARNS_WITHIN)).await {
+        let learner_log_id =
+            change_with_retry(deadline, || self.raft().add_learner(id.0, member.clone(), false)).await?.log_id;
+        // Release the lock while waiting, so that an unreachable learner can be removed.
+        drop(change_guard);
+        if !self.wait_for_learner(id, learner_log_id, deadline.min(Instant::now() + LEARNER_CATCH_UP_TIMEOUT)).await {
             return Err(MembershipError::Unreachable { id, internal });
         }
-        let _one_at_a_time = self.shared().membership_change.lock().await;
-        if known().is_none() {
+        let _change_guard = self.shared().membership_change.lock().await;
+        if lookup().is_none() {
             return Err(MembershipError::NotFound { id });
         }
         let voters = self.voters();
-        if voters.len() < VOTERS_MAX {
-            let voter = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
-            within(deadline, || self.raft().change_membership(voter.clone(), true)).await?;
-            tracing::info!(%id, "the coordinator votes");
+        if voters.len() < MAX_VOTERS {
+            let promotion = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
+            change_with_retry(deadline, || self.raft().change_membership(promotion.clone(), true)).await?;
+            tracing::info!(%id, "promoted the coordinator to voter");
         } else {
-            tracing::info!(%id, voters = voters.len(), "the coordinator learns; there are voters enough");
+            tracing::info!(%id, voters = voters.len(), "the coordinator stays a learner: the voter limit is reached");
         }
         Ok(())
     }
 
-    /// Begins by the deadline, and takes a little longer if need be.
-    async fn remove_here(self, id: CoordinatorId, deadline: Instant) -> Result<(), MembershipError> {
-        let Ok(one_at_a_time) = timeout_at(deadline, self.shared().membership_change.lock()).await else {
-            return Err(MembershipError::Deadline);
+    /// Performs a removal. It must start by `deadline`, but may run up to [`RESUME_TIMEOUT`]
+    /// longer.
+    async fn remove_as_leader(self, id: CoordinatorId, deadline: Instant) -> Result<(), MembershipError> {
+        let Ok(change_guard) = timeout_at(deadline, self.shared().membership_change.lock()).await else {
+            return Err(MembershipError::Timeout);
         };
-        let deadline = deadline + FINISH_WITHIN;
+        let deadline = deadline + RESUME_TIMEOUT;
         let is_member = self.members().contains_key(&id.0);
-        if !is_member && !self.view().catalog.coordinators.contains_key(&id) {
+        if !is_member && !self.routing_table().catalog.coordinators.contains_key(&id) {
             return Err(MembershipError::NotFound { id });
         }
         let voters = self.voters();
         if voters == BTreeSet::from([id.0]) {
             return Err(MembershipError::LastVoter { id });
         }
-        let votes = voters.contains(&id.0);
-        if votes {
-            self.refuse_if_needed(id, &voters).await?;
+        let is_voter = voters.contains(&id.0);
+        if is_voter {
+            self.check_remaining_quorum(id, &voters).await?;
         }
-        self.note_leaving(id, deadline).await?;
-        if votes {
-            let demoted = ChangeMembers::RemoveVoters(BTreeSet::from([id.0]));
-            within(deadline, || self.raft().change_membership(demoted.clone(), true)).await?;
+        self.mark_leaving(id, deadline).await?;
+        if is_voter {
+            let demotion = ChangeMembers::RemoveVoters(BTreeSet::from([id.0]));
+            change_with_retry(deadline, || self.raft().change_membership(demotion.clone(), true)).await?;
         }
         if id == self.id() {
-            // A leader that is no voter leads on until somebody else wants to. Silent, it makes the voters want to; and as
-            // a learner it hears who leads then. That one does the rest.
-            drop(one_at_a_time);
-            let _silence = Silence::begin(&self);
-            let elsewhere = |leader: &Leader| matches!(leader, Leader::There(_));
-            while let Some(Leader::There(leader)) = self.leader_by(deadline, elsewhere).await {
-                match self.pass_on(&leader, REMOVE_PATH, &RemoveCoordinator { id }, deadline).await {
-                    // It has just been elected, and takes nothing before most have answered it.
-                    Err(MembershipError::NoLeader) if Instant::now() < deadline => sleep(AGAIN_AFTER).await,
-                    // It also finishes by itself what it finds half done.
-                    Err(MembershipError::Leader(problem)) if problem.code == ProblemCode::OperationNotFound => {
+            // A demoted leader keeps leading until a voter starts an election. Pausing heartbeats
+            // triggers one. As a learner, this node then discovers the new leader, which completes
+            // the removal.
+            drop(change_guard);
+            let _heartbeat_pause = HeartbeatPause::begin(&self);
+            let is_remote = |leader: &LeaderLocation| matches!(leader, LeaderLocation::Remote(_));
+            while let Some(LeaderLocation::Remote(leader)) = self.wait_for_leader(deadline, is_remote).await {
+                match self.forward_to_leader(&leader, REMOVE_PATH, &RemoveCoordinatorRequest { id }, deadline).await {
+                    // A newly elected leader accepts nothing until a quorum has acknowledged it.
+                    Err(MembershipError::NoLeader) if Instant::now() < deadline => sleep(CHANGE_RETRY_DELAY).await,
+                    // The new leader's maintenance loop has already finished the removal.
+                    Err(MembershipError::LeaderRejected(problem)) if problem.code == ProblemCode::OperationNotFound => {
                         return Ok(());
                     }
-                    answer => return answer,
+                    response => return response,
                 }
             }
             return Err(MembershipError::NoLeader);
         }
-        self.propose(Command::RemoveCoordinator { id }, deadline).await?;
+        self.propose(CatalogCommand::RemoveCoordinator { id }, deadline).await?;
         if is_member {
-            let forgotten = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
-            within(deadline, || self.raft().change_membership(forgotten.clone(), false)).await?;
+            let node_removal = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
+            change_with_retry(deadline, || self.raft().change_membership(node_removal.clone(), false)).await?;
         }
-        tracing::info!(%id, "the coordinator was removed");
+        tracing::info!(%id, "removed the coordinator");
         Ok(())
     }
 
-    /// Notes among Raft's members that one leaves.
-    async fn note_leaving(&self, id: CoordinatorId, deadline: Instant) -> Result<(), MembershipError> {
+    /// Sets the member's `leaving` flag in the Raft membership.
+    async fn mark_leaving(&self, id: CoordinatorId, deadline: Instant) -> Result<(), MembershipError> {
         let Some(member) = self.members().remove(&id.0).filter(|member| !member.leaving) else { return Ok(()) };
-        let noted = ChangeMembers::SetNodes(BTreeMap::from([(id.0, RaftMember { leaving: true, ..member })]));
-        within(deadline, || self.raft().change_membership(noted.clone(), true)).await?;
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(id.0, RaftMember { leaving: true, ..member })]));
+        change_with_retry(deadline, || self.raft().change_membership(change.clone(), true)).await?;
         Ok(())
     }
 
-    /// Refuses if most of the voters that would be left don't answer: nothing could be decided any more, not even to undo it.
-    async fn refuse_if_needed(&self, id: CoordinatorId, voters: &BTreeSet<u64>) -> Result<(), MembershipError> {
-        let left = self.members().into_iter().filter(|(voter, _)| voters.contains(voter) && *voter != id.0);
-        let left: Vec<_> = left.map(|(voter, member)| (CoordinatorId(voter), member.internal)).collect();
-        // Asked now: one that has just begun to vote may not have been in the last round.
-        let there = who_answers(self.client(), &self.alive(), left.clone()).await;
-        let is_missing = |voter: CoordinatorId| voter != self.id() && there.iter().all(|other| other.id != voter);
-        let missing = left.iter().filter(|(voter, _)| is_missing(*voter)).map(|(voter, _)| voter.to_string());
+    /// Fails unless a majority of the voters that would remain is responding. Without that quorum
+    /// nothing could be committed, not even a change that undoes the removal.
+    async fn check_remaining_quorum(&self, id: CoordinatorId, voters: &BTreeSet<u64>) -> Result<(), MembershipError> {
+        let remaining = self.members().into_iter().filter(|(voter, _)| voters.contains(voter) && *voter != id.0);
+        let remaining: Vec<_> = remaining.map(|(voter, member)| (CoordinatorId(voter), member.internal)).collect();
+        // Probe now, because the last health check may not have included a newly promoted voter.
+        let responsive = probe_peers(self.client(), &self.health(), remaining.clone()).await;
+        let is_missing = |voter: CoordinatorId| voter != self.id() && responsive.iter().all(|peer| peer.id != voter);
+        let missing = remaining.iter().filter(|(voter, _)| is_missing(*voter)).map(|(voter, _)| voter.to_string());
         let missing: Vec<String> = missing.collect();
-        if missing.len() * 2 < left.len() {
+        if missing.len() * 2 < remaining.len() {
             return Ok(());
         }
         let detail = format!(
-            "without coordinator {id} too few would be left to decide anything, for these do not answer: {}; bring them back, \
-             or remove them first",
+            "removing coordinator {id} would leave no quorum, because these voters are not responding: {}; \
+             restart them or remove them first",
             missing.join(", ")
         );
-        Err(MembershipError::Leader(Problem::new(ProblemCode::NotEnoughReplicas, detail).into()))
+        Err(MembershipError::LeaderRejected(Problem::new(ProblemCode::NotEnoughReplicas, detail).into()))
     }
 
-    /// Whether, by the deadline, a newcomer has the entry that made it a learner, and with it all before. Raft's own wait takes
-    /// one that it has never reached for one that lies a few entries behind.
-    async fn has_learned(&self, id: CoordinatorId, added: LogId, deadline: Instant) -> bool {
-        let has_it = |metrics: &RaftMetrics| match &metrics.replication {
-            Some(replication) => replication.get(&id.0).is_some_and(|matched| *matched >= Some(added)),
-            // Somebody else leads: the next change is refused.
+    /// Waits until a learner has replicated the log up to the entry that added it. Returns false at
+    /// the deadline. openraft's own wait is unsuitable, because it treats a learner that was never
+    /// reached as only a few entries behind.
+    async fn wait_for_learner(&self, id: CoordinatorId, learner_log_id: LogId, deadline: Instant) -> bool {
+        let is_caught_up = |metrics: &RaftMetrics| match &metrics.replication {
+            Some(replication) => replication.get(&id.0).is_some_and(|matched| *matched >= Some(learner_log_id)),
+            // Leadership was lost. Stop waiting; the next membership change will fail.
             None => true,
         };
-        timeout_at(deadline, self.raft().metrics().wait_for(has_it)).await.is_ok()
+        timeout_at(deadline, self.raft().metrics().wait_for(is_caught_up)).await.is_ok()
     }
 
-    async fn keep_finishing(&self) {
+    async fn maintenance_loop(&self) {
         loop {
-            sleep(FINISH_EVERY).await;
-            let one_at_a_time = self.shared().membership_change.lock().await;
-            if let Err(error) = self.finish_joint(Instant::now() + FINISH_WITHIN).await {
-                tracing::debug!(%error, "a change of voters is half done; will retry");
+            sleep(RESUME_INTERVAL).await;
+            let change_guard = self.shared().membership_change.lock().await;
+            if let Err(error) = self.finish_joint_consensus(Instant::now() + RESUME_TIMEOUT).await {
+                tracing::debug!(%error, "failed to finish an interrupted voter change; will retry");
             }
-            drop(one_at_a_time);
-            if let Some(id) = self.next_leaving()
-                && let Err(error) = Box::pin(self.clone().remove_here(id, Instant::now() + FINISH_WITHIN)).await
+            drop(change_guard);
+            if let Some(id) = self.next_unfinished_removal()
+                && let Err(error) = Box::pin(self.clone().remove_as_leader(id, Instant::now() + RESUME_TIMEOUT)).await
             {
-                tracing::debug!(%error, %id, "a coordinator's removal is half done; will retry");
+                tracing::debug!(%error, %id, "failed to finish an interrupted coordinator removal; will retry");
             }
-            if let Some(id) = self.next_voter()
-                && let Err(error) = Box::pin(self.add_here(id, Instant::now() + FINISH_WITHIN)).await
+            if let Some(id) = self.next_learner_to_promote()
+                && let Err(error) = Box::pin(self.add_as_leader(id, Instant::now() + RESUME_TIMEOUT)).await
             {
-                tracing::debug!(%error, %id, "a coordinator that learns can't vote yet; will retry");
+                tracing::debug!(%error, %id, "failed to promote a learner to voter; will retry");
             }
         }
     }
 
-    /// One whose removal was left half done, by a leader before this one. A removal that has not taken its vote yet is as if nobody had asked.
-    fn next_leaving(&self) -> Option<CoordinatorId> {
+    /// Returns a coordinator whose removal a previous leader left incomplete. A removal that was
+    /// interrupted before the demotion is treated as if it had never been requested.
+    fn next_unfinished_removal(&self) -> Option<CoordinatorId> {
         let mut others = self.members().into_keys().map(CoordinatorId).filter(|id| *id != self.id());
-        others.find(|id| self.has_lost_vote(*id))
+        others.find(|id| self.is_demoted_for_removal(*id))
     }
 
-    /// Whether a removal has taken this one's vote away. While it votes it is a member like any other: told that it is none it would end,
-    /// and be missed.
-    fn has_lost_vote(&self, id: CoordinatorId) -> bool {
+    /// Returns true if the member is marked as leaving and no longer votes. Until it is demoted it
+    /// must be treated as a full member: otherwise it would shut down while its vote is still
+    /// needed.
+    fn is_demoted_for_removal(&self, id: CoordinatorId) -> bool {
         !self.voters().contains(&id.0) && self.members().get(&id.0).is_some_and(|member| member.leaving)
     }
 
-    /// One that learns and is there, if there is room for a voter. It does not ask by itself while it hears a leader.
-    fn next_voter(&self) -> Option<CoordinatorId> {
+    /// Returns a responsive learner if there is room for another voter. The leader has to initiate
+    /// this, because a learner that is in contact with a leader does not repeat its `ready`
+    /// request.
+    fn next_learner_to_promote(&self) -> Option<CoordinatorId> {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
-        if membership.voter_ids().count() >= VOTERS_MAX {
+        if membership.voter_ids().count() >= MAX_VOTERS {
             return None;
         }
         let mut learners = membership.learner_ids().map(CoordinatorId);
-        learners.find(|id| self.shared().contacts.is_up(*id) && !self.has_lost_vote(*id))
+        learners.find(|id| self.shared().peers.is_up(*id) && !self.is_demoted_for_removal(*id))
     }
 
-    /// Voters change in two steps, and between them a majority of the old and one of the new ones is needed for everything.
-    /// Adding nobody is the second step alone.
-    async fn finish_joint(&self, deadline: Instant) -> Result<(), MembershipError> {
+    /// Leaves joint consensus, the intermediate step of a voter change in which every commit needs
+    /// a majority of both the old and the new voters. Adding an empty set of voters performs only
+    /// the second step.
+    async fn finish_joint_consensus(&self, deadline: Instant) -> Result<(), MembershipError> {
         if self.metrics().membership_config.membership().get_joint_config().len() < 2 {
             return Ok(());
         }
-        let nobody = ChangeMembers::AddVoterIds(BTreeSet::new());
-        within(deadline, || self.raft().change_membership(nobody.clone(), true)).await?;
-        tracing::info!("finished a change of voters that was half done");
+        let no_op = ChangeMembers::AddVoterIds(BTreeSet::new());
+        change_with_retry(deadline, || self.raft().change_membership(no_op.clone(), true)).await?;
+        tracing::info!("finished an interrupted voter change");
         Ok(())
     }
 
@@ -369,14 +413,15 @@ impl CatalogNode {
         metrics.membership_config.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
     }
 
-    async fn leader_for(&self, hop: Hop, deadline: Instant) -> Result<Leader, MembershipError> {
-        let acceptable = |leader: &Leader| hop == Hop::First || *leader == Leader::Here;
-        // A forwarded request is answered at once: who sent it knows better than this coordinator what to try next.
-        let deadline = if hop == Hop::First { deadline } else { Instant::now() };
-        self.leader_by(deadline, acceptable).await.ok_or(MembershipError::NoLeader)
+    async fn leader_for(&self, origin: RequestOrigin, deadline: Instant) -> Result<LeaderLocation, MembershipError> {
+        let acceptable = |leader: &LeaderLocation| origin == RequestOrigin::Direct || *leader == LeaderLocation::Local;
+        // Do not wait for a leader on a forwarded request. The sender is better placed to decide
+        // where to retry.
+        let deadline = if origin == RequestOrigin::Direct { deadline } else { Instant::now() };
+        self.wait_for_leader(deadline, acceptable).await.ok_or(MembershipError::NoLeader)
     }
 
-    async fn pass_on<T: serde::de::DeserializeOwned>(
+    async fn forward_to_leader<T: serde::de::DeserializeOwned>(
         &self,
         leader: &RaftMember,
         path: &str,
@@ -384,28 +429,28 @@ impl CatalogNode {
         deadline: Instant,
     ) -> Result<T, MembershipError> {
         match self.client().forward(&leader.internal, path, body, deadline).await {
-            Ok(answer) => Ok(answer),
-            Err(CallError::Refused { problem, .. }) if problem.code == ProblemCode::NoLeader => {
+            Ok(response) => Ok(response),
+            Err(CallError::Rejected { problem, .. }) if problem.code == ProblemCode::NoLeader => {
                 Err(MembershipError::NoLeader)
             }
-            Err(CallError::Refused { problem, .. }) => Err(MembershipError::Leader(problem)),
-            Err(error) if error.may_have_arrived() => Err(MembershipError::Deadline),
+            Err(CallError::Rejected { problem, .. }) => Err(MembershipError::LeaderRejected(problem)),
+            Err(error) if error.may_have_taken_effect() => Err(MembershipError::Timeout),
             Err(_) => Err(MembershipError::NoLeader),
         }
     }
 }
 
-/// While it lives, this coordinator sends no heartbeats.
-struct Silence<'a>(&'a CatalogNode);
+/// A guard that disables this coordinator's Raft heartbeats until it is dropped.
+struct HeartbeatPause<'a>(&'a CatalogNode);
 
-impl<'a> Silence<'a> {
+impl<'a> HeartbeatPause<'a> {
     fn begin(node: &'a CatalogNode) -> Self {
         node.raft().runtime_config().heartbeat(false);
         Self(node)
     }
 }
 
-impl Drop for Silence<'_> {
+impl Drop for HeartbeatPause<'_> {
     fn drop(&mut self) {
         self.0.raft().runtime_config().heartbeat(true);
     }
@@ -415,35 +460,36 @@ impl From<ProposeError> for MembershipError {
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::NoLeader => Self::NoLeader,
-            ProposeError::Deadline => Self::Deadline,
+            ProposeError::OutcomeUnknown => Self::Timeout,
             ProposeError::Stopped => Self::Stopped,
-            ProposeError::Refused(problem) => Self::Leader(problem),
+            ProposeError::Rejected(problem) => Self::LeaderRejected(problem),
         }
     }
 }
 
-type Changed<T> = Result<T, RaftError<u64, ClientWriteError<u64, RaftMember>>>;
+type ChangeResult<T> = Result<T, RaftError<u64, ClientWriteError<u64, RaftMember>>>;
 
-/// Changes the members, once the change before is committed: of a leader that has just gone, perhaps, or of a request that was dropped.
-async fn within<T, F: Future<Output = Changed<T>>>(
+/// Applies a membership change, retrying until the previous change has committed. That change may
+/// stem from a former leader or from a cancelled request.
+async fn change_with_retry<T, F: Future<Output = ChangeResult<T>>>(
     deadline: Instant,
     change: impl Fn() -> F,
 ) -> Result<T, MembershipError> {
-    let changing = async {
+    let retry_loop = async {
         loop {
             match change().await {
-                Ok(done) => return Ok(done),
+                Ok(response) => return Ok(response),
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                     return Err(MembershipError::NoLeader);
                 }
                 Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) => {
-                    tracing::debug!(%error, "the coordinators can't be changed just now; will retry");
-                    sleep(AGAIN_AFTER).await;
+                    tracing::debug!(%error, "the membership cannot be changed yet; will retry");
+                    sleep(CHANGE_RETRY_DELAY).await;
                 }
-                // Raft stopped, perhaps after the entry was on its way.
-                Err(RaftError::Fatal(_)) => return Err(MembershipError::Deadline),
+                // Raft stopped, possibly after the entry was sent, so the outcome is unknown.
+                Err(RaftError::Fatal(_)) => return Err(MembershipError::Timeout),
             }
         }
     };
-    timeout_at(deadline, changing).await.unwrap_or(Err(MembershipError::Deadline))
+    timeout_at(deadline, retry_loop).await.unwrap_or(Err(MembershipError::Timeout))
 }

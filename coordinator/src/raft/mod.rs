@@ -1,45 +1,40 @@
-//! The replicated catalog: one Raft group of the coordinators (openraft), with a log and snapshots of its own. No name of
-//! openraft leaves this module.
+//! The replicated catalog. All coordinators form one Raft group, built on openraft. No openraft
+//! type is exposed outside this module.
 //!
-//! - [`CatalogNode`] is the handle: view, propose, lead, join, leave.
-//! - `start` opens the data directory and finds out who this coordinator is; `identity` keeps it; `comeback` asks the others whether it may go on.
-//! - [`Drivers`] are tasks of the leader, one for each of many things.
-//! - `propose` carries a command to the leader; `membership` lets coordinators come and go; `standing` finds out whether this
-//!   one is a member; `contacts` sees who answers.
-//! - `log_store`, `log_writer`, `state_machine` and `snapshot_file` are what is kept; `network` and `receive` are Raft's
-//!   messages, out and in.
+//! - [`CatalogNode`] is the handle for reading the routing table, proposing commands and changing
+//!   the membership. [`LeaderTasks`] runs background tasks on the leader.
+//! - `start` opens the data directory and starts Raft.
+//! - `rejoin` has the safety checks for a restart, and `--force-new-cluster`.
+//! - `propose` sends commands to the leader. `membership` adds and removes coordinators.
+//! - `membership_status` detects this coordinator's removal. `peer_health` polls the others.
+//! - `network` sends Raft RPCs, and `receive` handles them.
+//! - [`storage`] has the log, the snapshot, the state machine and the identity file.
 
-mod comeback;
-mod contacts;
-mod drivers;
-mod identity;
-mod log_store;
-mod log_writer;
+mod leader_tasks;
 mod membership;
+mod membership_status;
 mod network;
 mod node;
+mod peer_health;
 mod propose;
 mod receive;
-mod snapshot_file;
-mod standing;
+mod rejoin;
 mod start;
-mod state_machine;
+pub mod storage;
 mod types;
 
 #[cfg(test)]
 mod node_tests;
-#[cfg(test)]
-mod storage_tests;
 
-pub use comeback::UNHEARD_MAX;
-pub use contacts::{Alive, HEALTH_PATH};
-pub use drivers::Drivers;
-pub use identity::IdentityError;
-pub use log_store::OpenLogError;
-pub use membership::{Hop, MembershipError, REMOVE_PATH, RemoveCoordinator};
+pub use leader_tasks::LeaderTasks;
+pub use membership::{MembershipError, REMOVE_PATH, RemoveCoordinatorRequest, RequestOrigin};
 pub(crate) use network::{APPEND_PATH, SNAPSHOT_PATH, VOTE_PATH};
-pub use node::{CatalogNode, Ended};
-pub use propose::{ForwardedCommand, PROPOSE_PATH, ProposeError, Proposed};
-pub use snapshot_file::ReadSnapshotError;
-pub(crate) use start::AS_NEW;
-pub use start::{FirstStart, RaftSettings, StartError};
+pub use node::{CatalogNode, NodeStopReason};
+pub use peer_health::{HEALTH_PATH, PeerHealth};
+pub use propose::{CommittedCommand, ForwardedCommand, PROPOSE_PATH, ProposeError};
+pub use rejoin::RECOVERY_VERSION_GAP;
+pub(crate) use start::REJOIN_HINT;
+pub use start::{FirstStart, RaftSettings, RaftStartError};
+pub use storage::identity::IdentityFileError;
+pub use storage::log_store::OpenLogError;
+pub use storage::snapshot_file::ReadSnapshotError;

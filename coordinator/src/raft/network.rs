@@ -1,8 +1,10 @@
-//! Raft's messages to the other coordinators: HTTP with JSON bodies. Each says which cluster and which member it is meant
-//! for; one that arrives at the wrong address is refused there, for Raft itself would take it as its own.
+//! Sends Raft RPCs to the other coordinators, as JSON over HTTP.
+//!
+//! Every message names its target cluster and member, so that the receiver can reject a misdirected
+//! one. Raft itself would accept it.
 
 use super::types::{RaftMember, SnapshotMeta, TypeConfig, Vote};
-use crate::internal_client::{CallError, InternalClient};
+use atoll_common::http::client::{CallError, InternalClient};
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, RemoteError, ReplicationClosed, StreamingError, Unreachable,
 };
@@ -16,90 +18,91 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Paths of Raft's messages on the internal listener.
+/// Path of the `AppendEntries` RPC on the internal listener.
 pub(crate) const APPEND_PATH: &str = "/raft/v1/append";
-/// See [`APPEND_PATH`].
+/// Path of the `RequestVote` RPC.
 pub(crate) const VOTE_PATH: &str = "/raft/v1/vote";
-/// See [`APPEND_PATH`].
+/// Path of the `InstallSnapshot` RPC.
 pub(crate) const SNAPSHOT_PATH: &str = "/raft/v1/snapshot";
 
-/// How long to leave a member alone that can't be reached. Well below the election timeout: one that comes back must hear
-/// of its leader before it loses patience.
-const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
+/// Delay before retrying an unreachable member. Well below the election timeout, so that a member
+/// that recovers is contacted by the leader before it starts an election.
+const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A message, and whom it is meant for.
+/// A Raft message with its target cluster and member.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Addressed<T> {
+pub(super) struct RpcEnvelope<T> {
     pub(super) cluster_id: String,
     pub(super) target: u64,
     pub(super) message: T,
 }
 
-/// A whole snapshot.
+/// A complete snapshot, sent in a single request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotMessage {
     pub(super) vote: Vote,
     pub(super) meta: SnapshotMeta,
-    /// The snapshot file's text.
+    /// The JSON contents of the snapshot file.
     pub(super) content: String,
 }
 
-type Failure<E> = RPCError<u64, RaftMember, E>;
+type RpcFailure<E> = RPCError<u64, RaftMember, E>;
 
-/// Makes a [`MemberClient`] for each member.
-pub(super) struct RaftHttp {
+/// Creates a [`RaftPeerClient`] for each member.
+pub(super) struct HttpNetworkFactory {
     pub(super) client: InternalClient,
     pub(super) cluster_id: Arc<str>,
 }
 
-/// Speaks to one member.
-pub(super) struct MemberClient {
+/// Sends Raft RPCs to one member.
+pub(super) struct RaftPeerClient {
     client: InternalClient,
     cluster_id: Arc<str>,
     target: u64,
-    internal: String,
+    internal_url: String,
 }
 
-impl RaftNetworkFactory<TypeConfig> for RaftHttp {
-    type Network = MemberClient;
+impl RaftNetworkFactory<TypeConfig> for HttpNetworkFactory {
+    type Network = RaftPeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &RaftMember) -> MemberClient {
-        MemberClient {
+    async fn new_client(&mut self, target: u64, node: &RaftMember) -> RaftPeerClient {
+        RaftPeerClient {
             client: self.client.clone(),
             cluster_id: self.cluster_id.clone(),
             target,
-            internal: node.internal.clone(),
+            internal_url: node.internal.clone(),
         }
     }
 }
 
-impl MemberClient {
+impl RaftPeerClient {
     async fn send<M: Serialize, A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
         &self,
         path: &str,
         message: M,
-        ttl: Duration,
-    ) -> Result<A, Failure<E>> {
-        let message = Addressed { cluster_id: self.cluster_id.to_string(), target: self.target, message };
-        let answer: Result<Result<A, E>, CallError> =
-            self.client.post(&self.internal, path, &message, Instant::now() + ttl).await;
-        match answer {
-            Ok(Ok(answer)) => Ok(answer),
+        timeout: Duration,
+    ) -> Result<A, RpcFailure<E>> {
+        let message = RpcEnvelope { cluster_id: self.cluster_id.to_string(), target: self.target, message };
+        let response: Result<Result<A, E>, CallError> =
+            self.client.post(&self.internal_url, path, &message, Instant::now() + timeout).await;
+        match response {
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(RemoteError::new(self.target, error).into()),
-            // The wait is over already: ask again at once.
-            Err(error @ CallError::Deadline { .. }) => Err(NetworkError::new(&error).into()),
-            // Anything else fails fast; asking again at once would be a busy loop while a member is away.
+            // The timeout has already caused a delay. `NetworkError` makes Raft retry immediately.
+            Err(error @ CallError::Timeout { .. }) => Err(NetworkError::new(&error).into()),
+            // Other errors occur quickly. `Unreachable` makes Raft back off, which avoids a busy
+            // loop while a member is down.
             Err(error) => Err(Unreachable::new(&error).into()),
         }
     }
 }
 
-impl RaftNetwork<TypeConfig> for MemberClient {
+impl RaftNetwork<TypeConfig> for RaftPeerClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, Failure<RaftError<u64>>> {
+    ) -> Result<AppendEntriesResponse<u64>, RpcFailure<RaftError<u64>>> {
         self.send(APPEND_PATH, request, option.hard_ttl()).await
     }
 
@@ -107,7 +110,7 @@ impl RaftNetwork<TypeConfig> for MemberClient {
         &mut self,
         request: VoteRequest<u64>,
         option: RPCOption,
-    ) -> Result<VoteResponse<u64>, Failure<RaftError<u64>>> {
+    ) -> Result<VoteResponse<u64>, RpcFailure<RaftError<u64>>> {
         self.send(VOTE_PATH, request, option.hard_ttl()).await
     }
 
@@ -123,19 +126,19 @@ impl RaftNetwork<TypeConfig> for MemberClient {
             Err(error) => return Err(Unreachable::new(&error).into()),
         };
         let message = SnapshotMessage { vote, meta: snapshot.meta, content };
-        let sent = self.send::<_, _, Fatal<u64>>(SNAPSHOT_PATH, message, option.hard_ttl());
+        let request = self.send::<_, _, Fatal<u64>>(SNAPSHOT_PATH, message, option.hard_ttl());
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            answer = sent => answer.map_err(streaming_error),
+            response = request => response.map_err(streaming_error),
         }
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(UNREACHABLE_PAUSE))
+        Backoff::new(std::iter::repeat(UNREACHABLE_RETRY_DELAY))
     }
 }
 
-fn streaming_error(error: Failure<Fatal<u64>>) -> StreamingError<TypeConfig, Fatal<u64>> {
+fn streaming_error(error: RpcFailure<Fatal<u64>>) -> StreamingError<TypeConfig, Fatal<u64>> {
     match error {
         RPCError::Timeout(error) => error.into(),
         RPCError::Unreachable(error) => error.into(),

@@ -1,12 +1,13 @@
-//! The catalog's handle, for all of the coordinator: read the current view, propose a change, ask who leads.
+//! [`CatalogNode`], the handle through which the rest of the coordinator reads the routing table,
+//! proposes changes and checks leadership.
 
-use super::contacts::Contacts;
-use super::state_machine::AppliedView;
+use super::peer_health::PeerMonitor;
+use super::storage::state_machine::AppliedWatch;
 use super::types::{LogId, Raft, RaftMember, RaftMetrics};
-use crate::internal_client::InternalClient;
+use atoll_common::http::client::InternalClient;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::CoordinatorId;
-use atoll_proto::admin::{ClusterInfo, CoordinatorInfo};
+use atoll_proto::api::admin::{ClusterInfo, CoordinatorInfo};
 use openraft::ServerState;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -14,224 +15,243 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-/// This coordinator's part in the replicated catalog. A clone is the same coordinator; Raft stops when the last clone is
-/// dropped, or at [`CatalogNode::shutdown`].
+/// This coordinator's node in the Raft group that replicates the catalog. Clones share the node.
+/// Raft stops on [`CatalogNode::shutdown`] or when the last clone is dropped.
 #[derive(Clone)]
 pub struct CatalogNode {
-    shared: Arc<Shared>,
+    shared: Arc<NodeState>,
 }
 
-pub(super) struct Shared {
+pub(super) struct NodeState {
     pub(super) id: CoordinatorId,
     pub(super) cluster_id: Arc<str>,
     pub(super) raft: Raft,
-    pub(super) applied: AppliedView,
+    pub(super) applied: AppliedWatch,
     pub(super) client: InternalClient,
+    /// True while this node is the leader and a quorum has acknowledged that at least once.
     pub(super) leadership: watch::Receiver<bool>,
-    /// When most coordinators last confirmed that this one leads. Raft's own figure is an age, and stands still while Raft waits for the disk.
-    pub(super) acknowledged: watch::Receiver<Option<Instant>>,
-    pub(super) contacts: Contacts,
-    /// Set when a leader speaks to this coordinator.
-    pub(super) heard: Arc<AtomicBool>,
-    /// Whether it is clear that this coordinator was removed.
-    pub(super) removed: watch::Receiver<bool>,
-    /// Whether the view has had everything that was confirmed before, once since the start.
+    /// The time at which a quorum last acknowledged this node as leader. openraft reports only an
+    /// age, which stops advancing while Raft is blocked on disk I/O.
+    pub(super) last_quorum_ack: watch::Receiver<Option<Instant>>,
+    pub(super) peers: PeerMonitor,
+    /// Set whenever an `AppendEntries` request arrives from a leader.
+    pub(super) leader_contact: Arc<AtomicBool>,
+    /// Cancelled once this coordinator's removal from the cluster is confirmed.
+    pub(super) removed: CancellationToken,
+    /// Whether [`CatalogNode::catch_up`] has succeeded since startup.
     pub(super) caught_up: AtomicBool,
-    /// Held by the leader while it changes the membership: two changes at once can end half done, and both say success.
+    /// Serializes membership changes on the leader. Two concurrent changes can both report success
+    /// and still leave the membership partly changed.
     pub(super) membership_change: tokio::sync::Mutex<()>,
-    /// What runs beside Raft. None of it holds a [`CatalogNode`], so dropping the last handle ends everything.
+    /// Background tasks. None of them holds a [`CatalogNode`], so dropping the last handle aborts
+    /// them all.
     pub(super) tasks: Mutex<JoinSet<()>>,
     pub(super) log_writer: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
-/// Why a coordinator must not go on.
+/// The reason why the coordinator must shut down.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ended {
-    /// Raft has stopped, for this reason.
+pub enum NodeStopReason {
+    /// Raft stopped with this error message.
     Raft(String),
-    /// The cluster has removed it.
+    /// The coordinator was removed from the cluster.
     Removed,
 }
 
-/// Where the leader is.
+/// The location of the Raft leader, relative to this coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Leader {
-    /// It is this coordinator.
-    Here,
-    /// It is another one.
-    There(RaftMember),
+pub(super) enum LeaderLocation {
+    Local,
+    Remote(RaftMember),
 }
 
-/// A leader that has not heard from most coordinators for so long is not sure that it still is.
-const CONFIRMED_WITHIN: Duration = Duration::from_secs(1);
-/// After so long it is more than a busy moment.
-const FORSAKEN_AFTER: Duration = Duration::from_secs(5);
+/// Maximum age of the last quorum acknowledgement for leadership to count as confirmed.
+const LEADER_CONFIRMATION_WINDOW: Duration = Duration::from_secs(1);
+/// A leader without a quorum acknowledgement for this long has lost its quorum, and is not merely
+/// under load.
+const QUORUM_LOSS_THRESHOLD: Duration = Duration::from_secs(5);
 
-const UNPOISONED: &str = "no holder of this lock panics";
+const UNPOISONED: &str = "no code panics while holding this lock";
 
 impl CatalogNode {
-    pub(super) fn new(shared: Shared) -> Self {
+    pub(super) fn new(shared: NodeState) -> Self {
         Self { shared: Arc::new(shared) }
     }
 
-    /// This coordinator.
     pub fn id(&self) -> CoordinatorId {
         self.shared.id
     }
 
-    /// The cluster it belongs to.
     pub fn cluster_id(&self) -> &str {
         &self.shared.cluster_id
     }
 
-    /// The client for the other coordinators and the agents.
+    /// Returns the HTTP client for calls to other coordinators and to agents.
     pub fn client(&self) -> &InternalClient {
         &self.shared.client
     }
 
-    /// The current view. A request takes one and keeps it to its end.
-    pub fn view(&self) -> Arc<RoutingTable> {
-        self.shared.applied.view.borrow().clone()
+    /// Returns the current routing table, an immutable snapshot that includes the catalog. Two
+    /// calls may return different snapshots.
+    pub fn routing_table(&self) -> Arc<RoutingTable> {
+        self.shared.applied.routing.borrow().clone()
     }
 
-    /// The view as it changes.
-    pub fn watch(&self) -> watch::Receiver<Arc<RoutingTable>> {
-        self.shared.applied.view.clone()
+    /// Subscribes to changes of the routing table.
+    pub fn watch_routing(&self) -> watch::Receiver<Arc<RoutingTable>> {
+        self.shared.applied.routing.clone()
     }
 
-    /// Whether this coordinator leads, as far as it knows.
+    /// Returns true if this coordinator is the leader according to its local state, which is stale
+    /// during a partition.
     pub fn is_leader(&self) -> bool {
         *self.shared.leadership.borrow()
     }
 
-    /// Whether this coordinator leads, and has just heard so from most: one that was cut off may not know yet that another leads.
+    /// Returns true if this coordinator is the leader, and is the only voter or was acknowledged by
+    /// a quorum within the last second. A partitioned leader may already have been replaced.
     pub fn is_confirmed_leader(&self) -> bool {
-        self.leads_and_heard(CONFIRMED_WITHIN)
+        self.is_leader_with_quorum(LEADER_CONFIRMATION_WINDOW)
     }
 
-    /// Whether it leads, as people are told. A leader that has lost its majority does not step down, though it can do nothing.
-    pub fn is_able_leader(&self) -> bool {
-        self.leads_and_heard(FORSAKEN_AFTER)
+    /// Returns true if this coordinator should be reported to users as the leader. A leader that
+    /// has lost its quorum does not step down, although it cannot commit anything.
+    pub fn is_effective_leader(&self) -> bool {
+        self.is_leader_with_quorum(QUORUM_LOSS_THRESHOLD)
     }
 
-    fn leads_and_heard(&self, within: Duration) -> bool {
+    fn is_leader_with_quorum(&self, max_ack_age: Duration) -> bool {
         let metrics = self.metrics();
-        let is_alone = metrics.membership_config.membership().voter_ids().all(|voter| voter == self.id().0);
-        let heard = self.shared.acknowledged.borrow().is_some_and(|at| at.elapsed() < within);
-        metrics.state == ServerState::Leader && (is_alone || heard)
+        let is_only_voter = metrics.membership_config.membership().voter_ids().all(|voter| voter == self.id().0);
+        let has_recent_ack = self.shared.last_quorum_ack.borrow().is_some_and(|at| at.elapsed() < max_ack_age);
+        metrics.state == ServerState::Leader && (is_only_voter || has_recent_ack)
     }
 
-    /// Does `work` while this coordinator leads: from the beginning each time that it comes to lead, cancelled when it no longer
-    /// does. Ends with the work, or with the node.
+    /// Runs `work` while this coordinator is the leader. The future is cancelled when leadership is
+    /// lost, and a new one is started when it is regained. Returns when the work completes or the
+    /// node stops.
     pub async fn while_leading<F: Future<Output = ()>>(&self, work: impl Fn() -> F) {
         let mut leadership = self.shared.leadership.clone();
-        while leadership.wait_for(|leads| *leads).await.is_ok() {
+        while leadership.wait_for(|is_leader| *is_leader).await.is_ok() {
             tokio::select! {
                 () = work() => return,
-                lost = leadership.wait_for(|leads| !*leads) => if lost.is_err() { return },
+                lost = leadership.wait_for(|is_leader| !*is_leader) => if lost.is_err() { return },
             }
         }
     }
 
-    /// Coordinators, leader and versions, as this coordinator knows them.
+    /// Returns the coordinators, the leader and the versions, according to this node's local state.
     pub fn cluster_info(&self) -> ClusterInfo {
         let metrics = self.metrics();
-        let view = self.view();
-        let cluster = view.catalog.cluster.as_ref();
-        // While voters change, most of the earlier ones are still needed: who counted a newcomer already might stop one too many.
+        let routing = self.routing_table();
+        let cluster = routing.catalog.cluster.as_ref();
+        // During joint consensus, report the old voters, because a majority of them is still
+        // required. An operator who already counted the new voter might stop one coordinator too
+        // many.
         let voters = metrics.membership_config.membership().get_joint_config().first();
-        let coordinators = view.catalog.coordinators.iter().map(|(id, coordinator)| CoordinatorInfo {
+        let coordinators = routing.catalog.coordinators.iter().map(|(id, coordinator)| CoordinatorInfo {
             id: *id,
             http: coordinator.http.clone(),
             internal: coordinator.internal.clone(),
             role: if voters.is_some_and(|voters| voters.contains(&id.0)) { "voter" } else { "learner" }.to_owned(),
-            up: *id == self.id() || self.shared.contacts.is_up(*id),
+            up: *id == self.id() || self.shared.peers.is_up(*id),
         });
         ClusterInfo {
             cluster_id: cluster.map(|cluster| cluster.id.clone()),
-            leader: metrics.current_leader.map(CoordinatorId).filter(|id| *id != self.id() || self.is_able_leader()),
+            leader: metrics
+                .current_leader
+                .map(CoordinatorId)
+                .filter(|id| *id != self.id() || self.is_effective_leader()),
             term: metrics.current_term,
             applied_index: *self.shared.applied.index.borrow(),
-            catalog_version: view.version,
+            catalog_version: routing.version,
             shard_count: cluster.map_or(0, |cluster| cluster.shard_count),
             initial_groups: cluster.map_or(0, |cluster| cluster.initial_groups),
-            answered_by: self.id(),
+            served_by: self.id(),
             build: env!("CARGO_PKG_VERSION").to_owned(),
             coordinators: coordinators.collect(),
         }
     }
 
-    /// Returns when this coordinator must not go on, with the reason.
-    pub async fn stopped(&self) -> Ended {
+    /// Waits until Raft stops or this coordinator is removed from the cluster.
+    pub async fn wait_until_stopped(&self) -> NodeStopReason {
         let mut metrics = self.shared.raft.metrics();
-        let mut removed = self.shared.removed.clone();
         loop {
             let state = metrics.borrow_and_update().running_state.clone();
             if let Err(reason) = state {
-                return Ended::Raft(reason.to_string());
+                return NodeStopReason::Raft(reason.to_string());
             }
             tokio::select! {
-                changed = metrics.changed() => if changed.is_err() { return Ended::Raft("raft stopped".to_owned()) },
-                Ok(_) = removed.wait_for(|removed| *removed) => return Ended::Removed,
+                changed = metrics.changed() => if changed.is_err() {
+                    return NodeStopReason::Raft("Raft stopped".to_owned())
+                },
+                () = self.shared.removed.cancelled() => return NodeStopReason::Removed,
             }
         }
     }
 
-    /// Stops Raft and lets go of the data directory.
+    /// Stops Raft and releases the lock on the data directory.
     pub async fn shutdown(&self) {
         if let Err(error) = self.shared.raft.shutdown().await {
-            tracing::error!(%error, "raft did not stop cleanly");
+            tracing::error!(%error, "Raft did not shut down cleanly");
         }
         self.shared.tasks.lock().expect(UNPOISONED).abort_all();
         let writer = self.shared.log_writer.lock().expect(UNPOISONED).take();
         let Some(writer) = writer else { return };
         if let Ok(Err(_)) = tokio::task::spawn_blocking(move || writer.join()).await {
-            tracing::error!("the raft log's writer panicked");
+            tracing::error!("the Raft log writer panicked");
         }
     }
 
-    /// Writes a snapshot of the catalog now and drops the part of the log that it contains. Raft does so by itself every
-    /// thousand entries; gives whether it was done by the deadline.
+    /// Writes a snapshot now and purges the log entries that it covers. Returns true if that
+    /// completed by the deadline. Raft also takes a snapshot automatically every 1,000 entries.
     pub async fn compact(&self, deadline: Instant) -> bool {
         let Some(applied) = self.metrics().last_applied else { return true };
         let mut metrics = self.shared.raft.metrics();
         let until = |reached: fn(&RaftMetrics) -> Option<LogId>| {
             move |metrics: &RaftMetrics| reached(metrics).is_some_and(|reached| reached >= applied)
         };
-        let compacting = async {
+        let compaction = async {
             self.shared.raft.trigger().snapshot().await.ok()?;
             metrics.wait_for(until(|metrics| metrics.snapshot)).await.ok()?;
             self.shared.raft.trigger().purge_log(applied.index).await.ok()?;
             metrics.wait_for(until(|metrics| metrics.purged)).await.ok().map(drop)
         };
-        matches!(tokio::time::timeout_at(deadline, compacting).await, Ok(Some(())))
+        matches!(tokio::time::timeout_at(deadline, compaction).await, Ok(Some(())))
     }
 
     pub(super) fn raft(&self) -> &Raft {
         &self.shared.raft
     }
 
-    pub(super) fn shared(&self) -> &Shared {
+    pub(super) fn shared(&self) -> &NodeState {
         &self.shared
     }
 
-    /// A copy: whoever holds Raft's own while waiting stops Raft.
+    /// Returns a copy of the metrics. Holding a borrow of the watch channel across a wait would
+    /// block Raft.
     pub(super) fn metrics(&self) -> RaftMetrics {
         self.shared.raft.metrics().borrow().clone()
     }
 
-    /// The leader, if there is one now.
-    pub(super) fn leader(&self) -> Option<Leader> {
-        leader_in(&self.shared.raft.metrics().borrow(), self.id())
+    /// Returns the current leader, if any.
+    pub(super) fn leader(&self) -> Option<LeaderLocation> {
+        leader_from_metrics(&self.shared.raft.metrics().borrow(), self.id())
     }
 
-    /// The leader, once there is one that `accepted` takes; none at the deadline.
-    pub(super) async fn leader_by(&self, deadline: Instant, accepted: impl Fn(&Leader) -> bool) -> Option<Leader> {
+    /// Waits for a leader that satisfies `predicate`. Returns `None` at the deadline or if Raft
+    /// stops.
+    pub(super) async fn wait_for_leader(
+        &self,
+        deadline: Instant,
+        predicate: impl Fn(&LeaderLocation) -> bool,
+    ) -> Option<LeaderLocation> {
         let mut metrics = self.shared.raft.metrics();
         loop {
-            let leader = leader_in(&metrics.borrow_and_update(), self.id());
-            if let Some(leader) = leader.filter(&accepted) {
+            let leader = leader_from_metrics(&metrics.borrow_and_update(), self.id());
+            if let Some(leader) = leader.filter(&predicate) {
                 return Some(leader);
             }
             match tokio::time::timeout_at(deadline, metrics.changed()).await {
@@ -242,12 +262,13 @@ impl CatalogNode {
     }
 }
 
-fn leader_in(metrics: &RaftMetrics, this: CoordinatorId) -> Option<Leader> {
+fn leader_from_metrics(metrics: &RaftMetrics, own_id: CoordinatorId) -> Option<LeaderLocation> {
     let leader = metrics.current_leader?;
-    if leader == this.0 {
-        // What it takes before most have answered it may come to nothing, and who asked would only hear that the outcome is unknown.
-        let is_answered = metrics.millis_since_quorum_ack.is_some();
-        return (metrics.state == ServerState::Leader && is_answered).then_some(Leader::Here);
+    if leader == own_id.0 {
+        // Wait for a quorum acknowledgement. A proposal accepted before then might never commit,
+        // and its client would only get an unknown outcome.
+        let has_quorum_ack = metrics.millis_since_quorum_ack.is_some();
+        return (metrics.state == ServerState::Leader && has_quorum_ack).then_some(LeaderLocation::Local);
     }
-    metrics.membership_config.membership().get_node(&leader).cloned().map(Leader::There)
+    metrics.membership_config.membership().get_node(&leader).cloned().map(LeaderLocation::Remote)
 }

@@ -1,195 +1,234 @@
-//! Proposing a change: to this coordinator's own Raft if it leads, else once removed to the leader. While there is no
-//! leader the proposal waits for one until its deadline.
+//! Proposes catalog commands: directly if this coordinator is the leader, and otherwise by
+//! forwarding them to the leader, at most one hop. If there is no leader, a proposal waits for one
+//! until its deadline.
 
-use super::node::{CatalogNode, Leader};
+use super::node::{CatalogNode, LeaderLocation};
 use super::types::Raft;
-use crate::internal_client::CallError;
-use atoll_core::catalog::{Command, CommandEnvelope, FORMAT, Outcome};
-use atoll_proto::problem::{Problem, ProblemCode};
+use atoll_common::http::client::CallError;
+use atoll_core::catalog::{CatalogCommand, CommandEnvelope, CommandOutcome, FORMAT};
+use atoll_proto::api::problem::{Problem, ProblemCode};
 use openraft::error::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// Path on the internal listener: `POST` [`ForwardedCommand`] gives [`Proposed`].
+/// Internal endpoint that takes a `POST` of [`ForwardedCommand`] and returns [`CommittedCommand`].
 pub const PROPOSE_PATH: &str = "/internal/v1/catalog/propose";
 
-/// Between two attempts, when the leader that was asked is not one any more.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Delay before retrying a proposal after a leader change.
+const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A command on its way from a follower to the leader.
+/// A command that a follower forwards to the leader.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ForwardedCommand {
-    /// The command.
     pub envelope: CommandEnvelope,
-    /// How long the follower waits for the answer.
+    /// The time left until the follower's deadline.
     pub timeout_ms: u64,
 }
 
-/// A command that went through the log.
+/// The result of a command that was committed and applied.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Proposed {
-    /// What became of it.
-    pub outcome: Outcome,
-    /// Its log entry.
+pub struct CommittedCommand {
+    /// The state machine's result, which may be a rejection.
+    pub outcome: CommandOutcome,
+    /// The index of the command's log entry.
     pub index: u64,
 }
 
-/// Why it is not known that a command went through.
+/// The reason why a command is not known to have been committed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// No leader until the deadline: it was not done. Try again.
+    /// No leader was available before the deadline. The command was not applied and can be retried.
     #[error("the catalog has no leader")]
     NoLeader,
-    /// The deadline passed, or a leader was lost, after the command was sent: it may have been done, or be done later.
-    #[error("the outcome is unknown: the leader did not answer in time")]
-    Deadline,
-    /// This coordinator is going down: it was not done.
-    #[error("this coordinator is stopping")]
+    /// The deadline passed or the leader was lost after the command was sent. The command may have
+    /// been committed, or may still be.
+    #[error("the outcome is unknown: the leader did not respond in time")]
+    OutcomeUnknown,
+    /// This coordinator is shutting down. The command was not applied.
+    #[error("this coordinator is shutting down")]
     Stopped,
-    /// The leader does not take it, for example because it is of an older version; or it is of a newer one, and not understood.
-    #[error("the leader refused the command")]
-    Refused(#[source] Box<Problem>),
+    /// The leader rejected the command, for example because it runs an older version. Also returned
+    /// if it runs a newer version and its response cannot be parsed.
+    #[error("the leader rejected the command")]
+    Rejected(#[source] Box<Problem>),
 }
 
-/// What one attempt came to.
-enum Attempt {
-    Done(Proposed),
-    /// Not done; somebody else leads, or nobody.
+/// The result of one attempt to propose a command.
+enum AttemptOutcome {
+    Committed(CommittedCommand),
+    /// The command was not committed, because the target is unreachable or no longer the leader.
     NotLeader,
-    /// Nobody knows.
+    /// The command may or may not have been committed.
     Unknown,
     Failed(ProposeError),
 }
 
 impl CatalogNode {
-    /// Proposes a change and waits until this coordinator's view contains it, so that who asked reads it back.
+    /// Proposes a command. Once it is committed, waits up to the deadline for it to be applied
+    /// locally, so that the caller can read its own write.
     ///
-    /// A command is asked for again if its leader was lost on the way: commands say what should be, so doing one twice is
-    /// the same as doing it once; those for which that would not do name the very thing they mean. After a cancelled call, as after [`ProposeError::Deadline`], it may be done or not.
-    pub async fn propose(&self, command: Command, deadline: Instant) -> Result<Proposed, ProposeError> {
+    /// The command is retried if the leader changes. That is safe because commands are idempotent:
+    /// they declare a desired state, or identify exactly the object that they apply to.
+    ///
+    /// # Errors
+    ///
+    /// See [`ProposeError`]. After [`ProposeError::OutcomeUnknown`], or if the future is cancelled,
+    /// the command may or may not take effect.
+    pub async fn propose(&self, command: CatalogCommand, deadline: Instant) -> Result<CommittedCommand, ProposeError> {
         let envelope = CommandEnvelope::new(command);
-        let mut unknown = false;
+        let mut may_have_committed = false;
         loop {
             if self.metrics().running_state.is_err() {
-                return Err(if unknown { ProposeError::Deadline } else { ProposeError::Stopped });
+                return Err(if may_have_committed { ProposeError::OutcomeUnknown } else { ProposeError::Stopped });
             }
-            let Some(leader) = self.leader_by(deadline, |_| true).await else {
-                return Err(if unknown { ProposeError::Deadline } else { ProposeError::NoLeader });
+            let Some(leader) = self.wait_for_leader(deadline, |_| true).await else {
+                return Err(if may_have_committed { ProposeError::OutcomeUnknown } else { ProposeError::NoLeader });
             };
             let attempt = tokio::select! {
                 biased;
-                attempt = self.attempt(&leader, &envelope, deadline) => attempt,
-                // One that hangs, or was cut off, may never answer; the others have chosen anew.
-                Some(_) = self.leader_by(deadline, |now| *now != leader) => Attempt::Unknown,
+                attempt = self.propose_once(&leader, &envelope, deadline) => attempt,
+                // A hung or partitioned leader may never respond, so give up on it once another is
+                // elected.
+                Some(_) = self.wait_for_leader(deadline, |current| *current != leader) => AttemptOutcome::Unknown,
             };
             match attempt {
-                Attempt::Done(proposed) => {
-                    self.reach(proposed.index, deadline).await;
-                    return Ok(proposed);
+                AttemptOutcome::Committed(committed) => {
+                    self.wait_for_applied(committed.index, deadline).await;
+                    return Ok(committed);
                 }
-                Attempt::Failed(error) => return Err(error),
-                Attempt::NotLeader => {}
-                Attempt::Unknown => unknown = true,
+                AttemptOutcome::Failed(error) => return Err(error),
+                AttemptOutcome::NotLeader => {}
+                AttemptOutcome::Unknown => may_have_committed = true,
             }
-            let again = Instant::now() + RETRY_PAUSE;
-            if again >= deadline {
-                return Err(if unknown { ProposeError::Deadline } else { ProposeError::NoLeader });
+            let retry_at = Instant::now() + PROPOSE_RETRY_DELAY;
+            if retry_at >= deadline {
+                return Err(if may_have_committed { ProposeError::OutcomeUnknown } else { ProposeError::NoLeader });
             }
-            sleep_until(again).await;
+            sleep_until(retry_at).await;
         }
     }
 
-    /// Waits until this coordinator has seen every change that was confirmed before: its view may lag behind what a client
-    /// was told elsewhere.
+    /// Waits until this coordinator has applied every command that was committed before the call.
+    /// Acts as a read barrier, since the local catalog may lag behind what a client has seen on
+    /// another coordinator.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a no-op command cannot be committed and applied by the deadline.
     pub async fn catch_up(&self, deadline: Instant) -> Result<(), ProposeError> {
-        let index = self.propose(Command::CatchUp, deadline).await?.index;
+        let index = self.propose(CatalogCommand::CatchUp, deadline).await?.index;
         if *self.shared().applied.index.borrow() < index {
-            return Err(ProposeError::Deadline);
+            return Err(ProposeError::OutcomeUnknown);
         }
         self.shared().caught_up.store(true, Ordering::Release);
         Ok(())
     }
 
-    /// Whether that has succeeded since this coordinator started. Before, it may know nothing of what the others agreed on while it was
-    /// away.
+    /// Returns true if [`Self::catch_up`] has succeeded since startup. Until then, the local
+    /// catalog may lack changes that were committed while this coordinator was down.
     pub fn has_caught_up(&self) -> bool {
         self.shared().caught_up.load(Ordering::Acquire)
     }
 
-    /// A follower's proposal. Not passed on: if this coordinator does not lead, the follower asks again where it should.
-    pub async fn propose_forwarded(&self, forwarded: ForwardedCommand) -> Result<Proposed, ProposeError> {
+    /// Proposes a command that a follower forwarded.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NoLeader`] if this coordinator is not the leader. The command is not
+    /// forwarded again; the follower retries instead.
+    pub async fn propose_forwarded(&self, forwarded: ForwardedCommand) -> Result<CommittedCommand, ProposeError> {
         if forwarded.envelope.format > FORMAT {
-            // It may parse all the same, and in the log it would stop every coordinator of this version.
-            let detail = "the leader is of an earlier version, and does not know this command: upgrade it first";
-            return Err(ProposeError::Refused(Problem::new(ProblemCode::MalformedJson, detail).into()));
+            // The command might parse, but once in the log it would abort every coordinator that
+            // runs this version.
+            let detail = "the leader runs an older version that does not support this command: upgrade it first";
+            return Err(ProposeError::Rejected(Problem::new(ProblemCode::MalformedJson, detail).into()));
         }
-        if self.leader() != Some(Leader::Here) {
+        if self.leader() != Some(LeaderLocation::Local) {
             return Err(ProposeError::NoLeader);
         }
         let deadline = Instant::now() + Duration::from_millis(forwarded.timeout_ms);
-        match propose_to(self.raft(), forwarded.envelope, deadline).await {
-            Attempt::Done(proposed) => Ok(proposed),
-            Attempt::NotLeader => Err(ProposeError::NoLeader),
-            Attempt::Unknown => Err(ProposeError::Deadline),
-            Attempt::Failed(error) => Err(error),
+        match propose_local(self.raft(), forwarded.envelope, deadline).await {
+            AttemptOutcome::Committed(committed) => Ok(committed),
+            AttemptOutcome::NotLeader => Err(ProposeError::NoLeader),
+            AttemptOutcome::Unknown => Err(ProposeError::OutcomeUnknown),
+            AttemptOutcome::Failed(error) => Err(error),
         }
     }
 
-    /// Waits until the view contains a log entry. Gives up silently at the deadline: the entry is in the log all the same.
-    pub async fn reach(&self, index: u64, deadline: Instant) {
+    /// Waits until the log entry at `index` has been applied locally. Returns without an error at
+    /// the deadline, because the entry is committed regardless.
+    pub async fn wait_for_applied(&self, index: u64, deadline: Instant) {
         let mut applied = self.shared().applied.index.clone();
-        // An error means that the deadline passed or Raft stopped; either way there is nothing to wait for.
+        // An error means that the deadline passed or Raft stopped. Either way, stop waiting.
         let _ = timeout_at(deadline, applied.wait_for(|applied| *applied >= index)).await;
     }
 
-    async fn attempt(&self, leader: &Leader, envelope: &CommandEnvelope, deadline: Instant) -> Attempt {
+    async fn propose_once(
+        &self,
+        leader: &LeaderLocation,
+        envelope: &CommandEnvelope,
+        deadline: Instant,
+    ) -> AttemptOutcome {
         match leader {
-            Leader::Here => propose_to(self.raft(), envelope.clone(), deadline).await,
-            Leader::There(member) => self.propose_there(&member.internal, envelope, deadline).await,
+            LeaderLocation::Local => propose_local(self.raft(), envelope.clone(), deadline).await,
+            LeaderLocation::Remote(member) => self.propose_remote(&member.internal, envelope, deadline).await,
         }
     }
 
-    async fn propose_there(&self, internal: &str, envelope: &CommandEnvelope, deadline: Instant) -> Attempt {
+    async fn propose_remote(
+        &self,
+        internal_url: &str,
+        envelope: &CommandEnvelope,
+        deadline: Instant,
+    ) -> AttemptOutcome {
         let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
         let forwarded = ForwardedCommand { envelope: envelope.clone(), timeout_ms };
-        match self.client().forward(internal, PROPOSE_PATH, &forwarded, deadline).await {
-            Ok(proposed) => Attempt::Done(proposed),
-            Err(CallError::Refused { problem, .. }) if problem.code == ProblemCode::NoLeader => Attempt::NotLeader,
-            Err(CallError::Refused { problem, .. }) if problem.code == ProblemCode::WriteOutcomeUnknown => {
-                Attempt::Unknown
+        match self.client().forward(internal_url, PROPOSE_PATH, &forwarded, deadline).await {
+            Ok(committed) => AttemptOutcome::Committed(committed),
+            Err(CallError::Rejected { problem, .. }) if problem.code == ProblemCode::NoLeader => {
+                AttemptOutcome::NotLeader
             }
-            // What this program sends is well-formed, so the leader's has no word for it yet.
-            Err(CallError::Refused { problem, .. }) if problem.code == ProblemCode::MalformedJson => {
-                let detail = "the leader is of an earlier version, and does not know this change yet: upgrade it first";
-                Attempt::Failed(ProposeError::Refused(Problem::new(ProblemCode::NoLeader, detail).into()))
+            Err(CallError::Rejected { problem, .. }) if problem.code == ProblemCode::WriteOutcomeUnknown => {
+                AttemptOutcome::Unknown
             }
-            Err(CallError::Refused { problem, .. }) => Attempt::Failed(ProposeError::Refused(problem)),
-            // It went through the log, and says what this program has no word for. Asked again it would say the same.
-            Err(CallError::Unexpected { status: 200, url }) => {
+            // The request is well-formed, so the leader's version must predate this command.
+            Err(CallError::Rejected { problem, .. }) if problem.code == ProblemCode::MalformedJson => {
+                let detail = "the leader runs an older version that does not support this change: upgrade it first";
+                AttemptOutcome::Failed(ProposeError::Rejected(Problem::new(ProblemCode::NoLeader, detail).into()))
+            }
+            Err(CallError::Rejected { problem, .. }) => AttemptOutcome::Failed(ProposeError::Rejected(problem)),
+            // The command was committed, but this version cannot parse the outcome. A retry would
+            // get the same response.
+            Err(CallError::UnexpectedResponse { status: 200, url }) => {
                 let detail = format!(
-                    "the leader runs another version, and its answer can't be read here, so the change may have been made: \
-                     upgrade this coordinator ({url} answered)"
+                    "the leader runs a different version and its response could not be parsed, so the \
+                     change may have been applied: upgrade this coordinator (response from {url})"
                 );
-                Attempt::Failed(ProposeError::Refused(Problem::new(ProblemCode::WriteOutcomeUnknown, detail).into()))
+                AttemptOutcome::Failed(ProposeError::Rejected(
+                    Problem::new(ProblemCode::WriteOutcomeUnknown, detail).into(),
+                ))
             }
-            Err(error) if error.may_have_arrived() => Attempt::Unknown,
-            Err(_) => Attempt::NotLeader,
+            Err(error) if error.may_have_taken_effect() => AttemptOutcome::Unknown,
+            Err(_) => AttemptOutcome::NotLeader,
         }
     }
 }
 
-async fn propose_to(raft: &Raft, envelope: CommandEnvelope, deadline: Instant) -> Attempt {
+async fn propose_local(raft: &Raft, envelope: CommandEnvelope, deadline: Instant) -> AttemptOutcome {
     match timeout_at(deadline, raft.client_write(envelope)).await {
-        Err(_) => Attempt::Unknown,
-        Ok(Ok(written)) => Attempt::Done(Proposed { outcome: written.data, index: written.log_id.index }),
-        // Also given for an entry that a new leader has overwritten: either way it is not in the log.
-        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => Attempt::NotLeader,
-        Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error)))) => {
-            unreachable!("a command is no change of membership: {error}")
+        Err(_) => AttemptOutcome::Unknown,
+        Ok(Ok(response)) => {
+            AttemptOutcome::Committed(CommittedCommand { outcome: response.data, index: response.log_id.index })
         }
-        // Raft stopped, perhaps after the entry was on its way.
-        Ok(Err(RaftError::Fatal(_))) => Attempt::Unknown,
+        // Also returned if a new leader overwrote the entry. Either way, it is not in this node's
+        // log.
+        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => AttemptOutcome::NotLeader,
+        Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error)))) => {
+            unreachable!("a catalog command cannot cause a membership error: {error}")
+        }
+        // Raft stopped, possibly after the entry was sent.
+        Ok(Err(RaftError::Fatal(_))) => AttemptOutcome::Unknown,
     }
 }

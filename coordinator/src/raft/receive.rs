@@ -1,9 +1,12 @@
-//! Raft's messages from the other coordinators, as they arrive on the internal listener.
+//! Handles Raft RPCs from the other coordinators.
+//!
+//! Each handler takes and returns JSON. It fails if the body is malformed, or is addressed to a
+//! different cluster or member.
 
-use super::network::{Addressed, SnapshotMessage};
+use super::network::{RpcEnvelope, SnapshotMessage};
 use super::node::CatalogNode;
-use super::types::{newer_format, stop_process};
-use atoll_proto::problem::{Problem, ProblemCode};
+use super::types::{abort_process, newer_format};
+use atoll_proto::api::problem::{Problem, ProblemCode};
 use openraft::Snapshot;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::Serialize;
@@ -11,40 +14,41 @@ use serde::de::DeserializeOwned;
 use std::sync::atomic::Ordering;
 
 impl CatalogNode {
-    /// Entries, or a sign of life, of the leader. Takes and gives JSON.
+    /// Handles an `AppendEntries` RPC, which carries log entries or is a heartbeat.
     pub async fn receive_append(&self, body: &[u8]) -> Result<Vec<u8>, Box<Problem>> {
-        let request: AppendEntriesRequest<super::types::TypeConfig> = match self.opened(body) {
+        let request: AppendEntriesRequest<super::types::TypeConfig> = match self.decode_message(body) {
             Ok(request) => request,
             Err(problem) => {
-                // Only what is meant for this coordinator can stop it.
-                if let Ok(message) = self.opened::<serde_json::Value>(body) {
-                    stop_if_newer(&message);
+                // Check the target first: a misdirected message must not abort this process.
+                if let Ok(message) = self.decode_message::<serde_json::Value>(body) {
+                    abort_if_newer_format(&message);
                 }
                 return Err(problem);
             }
         };
-        self.shared().heard.store(true, Ordering::Relaxed);
-        Ok(answer(&self.raft().append_entries(request).await))
+        self.shared().leader_contact.store(true, Ordering::Relaxed);
+        Ok(encode_response(&self.raft().append_entries(request).await))
     }
 
-    /// A candidate asks for a vote. Takes and gives JSON.
+    /// Handles a `RequestVote` RPC.
     pub async fn receive_vote(&self, body: &[u8]) -> Result<Vec<u8>, Box<Problem>> {
-        let request: VoteRequest<u64> = self.opened(body)?;
-        Ok(answer(&self.raft().vote(request).await))
+        let request: VoteRequest<u64> = self.decode_message(body)?;
+        Ok(encode_response(&self.raft().vote(request).await))
     }
 
-    /// The leader's whole state, for a member that lies too far behind. Takes and gives JSON.
+    /// Handles an `InstallSnapshot` RPC, which the leader sends to a member that lags too far
+    /// behind.
     pub async fn receive_snapshot(&self, body: &[u8]) -> Result<Vec<u8>, Box<Problem>> {
-        let SnapshotMessage { vote, meta, content } = self.opened(body)?;
+        let SnapshotMessage { vote, meta, content } = self.decode_message(body)?;
         let snapshot = Snapshot { meta, snapshot: Box::new(content.into_bytes()) };
-        Ok(answer(&self.raft().install_full_snapshot(vote, snapshot).await))
+        Ok(encode_response(&self.raft().install_full_snapshot(vote, snapshot).await))
     }
 
-    fn opened<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, Box<Problem>> {
-        let Addressed { cluster_id, target, message } = serde_json::from_slice::<Addressed<T>>(body)
+    fn decode_message<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, Box<Problem>> {
+        let RpcEnvelope { cluster_id, target, message } = serde_json::from_slice::<RpcEnvelope<T>>(body)
             .map_err(|error| Problem::new(ProblemCode::MalformedJson, error.to_string()))?;
         if cluster_id != self.cluster_id() {
-            let detail = "this coordinator belongs to another cluster";
+            let detail = "this coordinator belongs to a different cluster";
             return Err(Problem::new(ProblemCode::Forbidden, detail).into());
         }
         if target != self.id().0 {
@@ -55,15 +59,18 @@ impl CatalogNode {
     }
 }
 
-/// A leader of a newer program may send what does not parse here. Skipping it is not possible, and answering with an error
-/// for ever would hide why.
-fn stop_if_newer(message: &serde_json::Value) {
+/// Aborts the process if `message` contains a command in a newer format. A log entry cannot be
+/// skipped, and rejecting it indefinitely would hide the cause.
+fn abort_if_newer_format(message: &serde_json::Value) {
     let entries = message.get("entries").and_then(serde_json::Value::as_array);
     if let Some(found) = entries.into_iter().flatten().find_map(newer_format) {
-        stop_process("the leader sent a command of a newer program; upgrade this one", &format!("format {found}"));
+        abort_process(
+            "the leader sent a command from a newer version of Atoll; upgrade this coordinator",
+            &format!("format {found}"),
+        );
     }
 }
 
-fn answer(answer: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(answer).expect("raft's answers are plain structs, which serialise")
+fn encode_response(response: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(response).expect("Raft responses are plain structs and always serialize")
 }

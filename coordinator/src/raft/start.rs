@@ -1,26 +1,27 @@
-//! Starting: open the data directory, find out who this coordinator is, start Raft.
+//! Node startup: opens the data directory, establishes the coordinator's identity and starts Raft.
 //!
-//! The first coordinator makes the cluster; every other asks one that is there for an id, writes it down, and only then
-//! starts Raft. The order on disk is log file, identity, Raft: whoever has an identity has had a log, so an identity
-//! without its log means that a vote may have been forgotten, and such a coordinator must not vote again.
+//! The first coordinator bootstraps the cluster. Every other one obtains an ID from a member and
+//! persists it before starting Raft. The log file is always created before the identity file. An
+//! identity without a log therefore means that a vote may have been lost, and such a coordinator
+//! must not vote again.
 
-use super::comeback::{OnDisk, go_on_alone};
-use super::contacts::{Alive, Contacts, first_there, who_answers};
-use super::identity::{Identity, IdentityError};
-use super::log_store::{LogStore, OpenLogError};
-use super::network::RaftHttp;
-use super::node::{CatalogNode, Shared};
+use super::membership_status::RemovalDetector;
+use super::network::HttpNetworkFactory;
+use super::node::{CatalogNode, NodeState};
+use super::peer_health::{PeerHealth, PeerMonitor, probe_peers, wait_for_any_peer};
 use super::propose::ProposeError;
-use super::snapshot_file::ReadSnapshotError;
-use super::standing::Standing;
-use super::state_machine::StateMachine;
+use super::rejoin::{PersistedState, force_new_cluster};
+use super::storage::identity::{CoordinatorIdentity, IdentityFileError};
+use super::storage::log_store::{LogStore, OpenLogError};
+use super::storage::snapshot_file::ReadSnapshotError;
+use super::storage::state_machine::CatalogStateMachine;
 use super::types::{Raft, RaftMember, RaftMetrics, StorageError};
-use crate::internal_client::{CallError, InternalClient};
-use atoll_core::catalog::{Command, Outcome, Refusal};
-use atoll_proto::join::{JOIN_PATH, JoinCluster, Joined};
-use atoll_proto::problem::ProblemCode;
-use atoll_proto::{CoordinatorId, chain};
-use atoll_trust::{ClusterSecret, Kept, PeerTls};
+use atoll_common::http::client::{CallError, InternalClient};
+use atoll_common::{ClusterSecret, PeerTls, Reloadable};
+use atoll_core::catalog::{CatalogCommand, CommandOutcome, CommandRejection};
+use atoll_proto::api::problem::ProblemCode;
+use atoll_proto::internal::join::{JOIN_PATH, JoinRequest, JoinResponse};
+use atoll_proto::{CoordinatorId, error_chain};
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Config, ServerState, SnapshotPolicy};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,389 +32,381 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
-/// Between two attempts to join.
-const JOIN_AGAIN_AFTER: Duration = Duration::from_millis(500);
-/// For one answer of a coordinator that is asked to let this one join.
-const JOIN_ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// For the first entry of a new cluster, which needs nobody else.
-const INIT_WITHIN: Duration = Duration::from_secs(30);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Timeout for one join request.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for committing a new cluster's first command, which involves no other node.
+const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who this coordinator is, and where its data lies.
+/// Settings for starting a [`CatalogNode`].
 #[derive(Debug, Clone)]
 pub struct RaftSettings {
-    /// Its data; locked while it runs.
+    /// The data directory, which is locked while the node runs.
     pub data_dir: PathBuf,
-    /// What to do on an empty data directory.
     pub first_start: FirstStart,
-    /// Go on without the other coordinators, which are lost for good, when none has answered for so long.
-    pub alone_after: Option<Duration>,
-    /// What coordinators know each other by.
+    /// Set by `--force-new-cluster`: if no peer responds within this time, remove all peers and
+    /// continue as the only member.
+    pub force_new_cluster_after: Option<Duration>,
+    /// The shared secret that authenticates internal requests.
     pub secret: ClusterSecret,
-    /// What coordinators and agents show each other; none where nothing is encrypted.
-    pub tls: Option<Kept<PeerTls>>,
-    /// Base URL for clients, as others reach it.
+    /// TLS configuration for traffic between coordinators and agents. `None` disables encryption.
+    pub tls: Option<Reloadable<PeerTls>>,
+    /// The advertised base URL for clients.
     pub http: String,
-    /// Base URL for coordinators and agents, as others reach it.
+    /// The advertised base URL for coordinators and agents.
     pub internal: String,
 }
 
-/// What to do on an empty data directory. Ignored when there is an identity already.
+/// The action to take if the data directory is empty. On later starts, `Bootstrap` only resumes an
+/// interrupted initialization, and `Join` only supplies peers for detecting a removal.
 #[derive(Debug, Clone)]
 pub enum FirstStart {
-    /// Make a new cluster. Exactly one coordinator of a cluster is told so.
+    /// Creates a new cluster. Exactly one coordinator per cluster is configured this way.
     Bootstrap {
-        /// Slots of the ring.
+        /// Number of shards in the hash ring.
         shard_count: u32,
-        /// Groups to wait for before the first placement.
+        /// Number of groups to wait for before the initial shard placement.
         initial_groups: u32,
-        /// Workers that a group has.
+        /// Number of workers per group.
         replicas: u32,
     },
-    /// Join the cluster that one of these belongs to (internal base URLs).
+    /// Joins an existing cluster through any of these internal base URLs.
     Join(Vec<String>),
 }
 
-/// How a coordinator comes back whose data must not be used again.
-pub(crate) const AS_NEW: &str =
-    "let it join as a new one, by cluster.join (never by cluster.bootstrap: that makes another cluster)";
+/// The end of the error messages for a coordinator whose data directory must not be reused.
+pub(crate) const REJOIN_HINT: &str =
+    "join it as a new coordinator with cluster.join (not cluster.bootstrap, which creates a separate cluster)";
 
-/// Why a coordinator can't start.
+/// The reason why a node failed to start. In each variant, `path` is the data directory.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The data directory can't be made.
-    #[error("the data directory {} can't be used", path.display())]
-    DataDir {
-        /// The directory.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// It may have voted and would not remember.
+pub enum RaftStartError {
+    #[error("failed to create the data directory {}", path.display())]
+    DataDir { path: PathBuf, source: std::io::Error },
+    /// The identity exists but the log does not, so a vote may have been lost.
     #[error(
-        "{} names coordinator {id}, but its raft log is gone; it must not vote again: remove coordinator {id} from the \
-         cluster, empty the directory and {}", path.display(), AS_NEW
+        "{} belongs to coordinator {id}, but its Raft log is missing, so it must not vote again: remove \
+         coordinator {id} from the cluster, empty the directory and {}", path.display(), REJOIN_HINT
     )]
-    LogMissing {
-        /// The directory.
-        path: PathBuf,
-        /// Who it was.
-        id: CoordinatorId,
-    },
-    /// There is a log or a snapshot, and nothing says whose.
+    LogMissing { path: PathBuf, id: CoordinatorId },
+    /// A log or snapshot exists, but no identity.
     #[error(
-        "{} holds a raft log or a snapshot but no identity; remove its coordinator from the cluster, empty the directory and {}",
-        path.display(), AS_NEW
+        "{} contains a Raft log or snapshot but no identity file: remove its coordinator from the cluster, \
+         empty the directory and {}",
+        path.display(), REJOIN_HINT
     )]
-    IdentityMissing {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// The log goes on from a snapshot that is not there.
+    IdentityMissing { path: PathBuf },
+    /// The log was purged beyond the snapshot on disk, or the snapshot is missing.
     #[error(
-        "{} has lost its snapshot, which the raft log builds on; remove coordinator {id} from the cluster, empty the \
-         directory and {}", path.display(), AS_NEW
+        "{} is missing the snapshot that its Raft log depends on: remove coordinator {id} from the cluster, \
+         empty the directory and {}", path.display(), REJOIN_HINT
     )]
-    SnapshotMissing {
-        /// The directory.
-        path: PathBuf,
-        /// Who it was.
-        id: CoordinatorId,
-    },
-    /// The others have gone on without it, or count on entries and votes that its disk has forgotten.
+    SnapshotMissing { path: PathBuf, id: CoordinatorId },
+    /// The coordinator was removed, or has lost entries and votes that it had acknowledged.
     #[error(
-        "{} is not what the leader knows of coordinator {id}: it was removed, or its disk was put back to an earlier state; it must not vote \
-         again: remove coordinator {id} from the cluster, empty the directory and {}", path.display(), AS_NEW
+        "{} does not match the leader's state for coordinator {id}: the coordinator was removed, or its \
+         data was restored from an older backup; it must not vote again: remove coordinator {id} from the \
+         cluster, empty the directory and {}", path.display(), REJOIN_HINT
     )]
-    Outdated {
-        /// The directory.
-        path: PathBuf,
-        /// Who it was.
-        id: CoordinatorId,
-    },
-    /// Told to go on alone, with no catalog to go on from, or one that it was removed from.
+    Outdated { path: PathBuf, id: CoordinatorId },
+    /// `--force-new-cluster` was given, but there is no catalog, or this coordinator was removed
+    /// from it.
     #[error(
-        "{} holds no catalog that its coordinator is part of, so there is nothing to go on from: --go-on-alone is for the data of a \
-         coordinator that belonged to the cluster to the end", path.display()
+        "{} contains no catalog that lists this coordinator: --force-new-cluster requires the data \
+         directory of a coordinator that was still a member of the cluster", path.display()
     )]
-    NothingToGoOnFrom {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// Told to go on alone, while another one is there.
+    NoRecoverableCatalog { path: PathBuf },
+    /// `--force-new-cluster` was given, but another coordinator is running.
     #[error(
-        "coordinator {other} answers, so this one does not go on alone. If most of the coordinators can be started with their disks, start them \
-         without --go-on-alone; if not, stop coordinator {other} for good: it can join again with an empty directory"
+        "cannot force a new cluster, because coordinator {peer} is responding. If a majority of the \
+         coordinators can be started with their data, start them without --force-new-cluster. Otherwise, \
+         stop coordinator {peer} permanently; it can join again with an empty data directory"
     )]
-    NotAlone {
-        /// Who answers.
-        other: CoordinatorId,
-    },
-    /// The identity can't be read or written.
-    #[error("the identity of this coordinator can't be had")]
-    Identity(#[from] IdentityError),
-    /// The log can't be opened.
-    #[error("the raft log can't be had")]
+    PeerStillRunning { peer: CoordinatorId },
+    #[error("failed to load or save the coordinator's identity")]
+    Identity(#[from] IdentityFileError),
+    #[error("failed to open the Raft log")]
     Log(#[from] OpenLogError),
-    /// The snapshot can't be read.
-    #[error("the catalog's snapshot can't be had")]
+    #[error("failed to load the catalog snapshot")]
     Snapshot(#[from] ReadSnapshotError),
-    /// Raft does not start.
-    #[error("raft did not start: {reason}")]
-    Raft {
-        /// Why not.
-        reason: String,
-    },
-    /// The first entry of a new cluster did not go through.
-    #[error("the new cluster could not be initialised")]
+    #[error("failed to start Raft: {reason}")]
+    Raft { reason: String },
+    /// The first command of a new cluster was not committed.
+    #[error("failed to initialize the new cluster")]
     Init(#[source] ProposeError),
 }
 
 impl CatalogNode {
-    /// Starts this coordinator. On a first start that joins, waits for a coordinator that lets it in, without end. The
-    /// view of an earlier run is there when this returns, whether or not anybody else is.
+    /// Starts the node. When joining for the first time, waits indefinitely for a coordinator to
+    /// admit it. On return, the previous run's catalog is available even if no peer is reachable.
     ///
-    /// The internal listener must be served soon after, for only then can the others reach this one. Cancelled before it
-    /// returns, nothing is lost: the next start goes on from what is on disk.
-    pub async fn start(settings: RaftSettings) -> Result<Self, StartError> {
-        let RaftSettings { data_dir, mut first_start, alone_after, secret, tls, http, internal } = settings;
-        if let FirstStart::Join(others) = &mut first_start {
-            // All may have the same configuration. Asked, this one would only wait for a leader.
-            others.retain(|other| *other != internal);
+    /// The caller must start the internal listener promptly, because peers cannot reach this node
+    /// until then. Cancel safe: the next start resumes from the state on disk.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the data directory is unusable, incomplete or outdated. See [`RaftStartError`].
+    pub async fn start(settings: RaftSettings) -> Result<Self, RaftStartError> {
+        let RaftSettings { data_dir, mut first_start, force_new_cluster_after, secret, tls, http, internal } = settings;
+        if let FirstStart::Join(seed_urls) = &mut first_start {
+            // All coordinators may share one configuration. A join request to itself would only
+            // wait for a leader.
+            seed_urls.retain(|url| *url != internal);
         }
-        std::fs::create_dir_all(&data_dir).map_err(|source| StartError::DataDir { path: data_dir.clone(), source })?;
+        std::fs::create_dir_all(&data_dir)
+            .map_err(|source| RaftStartError::DataDir { path: data_dir.clone(), source })?;
         let identity_path = data_dir.join("identity.json");
         let log_path = data_dir.join("raft.redb");
-        let known = Identity::read(&identity_path)?;
-        if let Some(identity) = &known
+        let stored_identity = CoordinatorIdentity::read(&identity_path)?;
+        if let Some(identity) = &stored_identity
             && !log_path.exists()
         {
-            return Err(StartError::LogMissing { path: data_dir, id: identity.id });
+            return Err(RaftStartError::LogMissing { path: data_dir, id: identity.id });
         }
         let (mut log, log_writer) = LogStore::open(&log_path)?;
-        let (mut state_machine, applied) = StateMachine::open(data_dir.join("catalog.json"))?;
-        log.purge_after(state_machine.in_snapshot());
-        let unreadable = |error: StorageError| StartError::Raft { reason: error.to_string() };
-        let on_disk = OnDisk::read(&mut log, &mut state_machine).await.map_err(unreadable)?;
-        if alone_after.is_some() && on_disk.members.is_empty() {
-            return Err(StartError::NothingToGoOnFrom { path: data_dir });
+        let (mut state_machine, applied) = CatalogStateMachine::open(data_dir.join("catalog.json"))?;
+        log.defer_purges_to_snapshot(state_machine.watch_snapshot_log_id());
+        let storage_error = |error: StorageError| RaftStartError::Raft { reason: error.to_string() };
+        let persisted = PersistedState::read(&mut log, &mut state_machine).await.map_err(storage_error)?;
+        if force_new_cluster_after.is_some() && persisted.members.is_empty() {
+            return Err(RaftStartError::NoRecoverableCatalog { path: data_dir });
         }
 
         let client = InternalClient::new(&secret, tls);
-        let here = RaftMember { http, internal, leaving: false };
-        let identity = match known {
-            // A snapshot without as much as a vote: the log file is another one than the one that belongs to it.
+        let local_member = RaftMember { http, internal, leaving: false };
+        let identity = match stored_identity {
+            // A snapshot exists but the log is empty, so this is not the original log file.
             Some(identity) if log.is_pristine() && state_machine.last_applied().is_some() => {
-                return Err(StartError::LogMissing { path: data_dir, id: identity.id });
+                return Err(RaftStartError::LogMissing { path: data_dir, id: identity.id });
             }
             Some(identity) if log.purged() > state_machine.last_applied() => {
-                return Err(StartError::SnapshotMissing { path: data_dir, id: identity.id });
+                return Err(RaftStartError::SnapshotMissing { path: data_dir, id: identity.id });
             }
             Some(identity) => identity,
             None if !log.is_pristine() || state_machine.last_applied().is_some() => {
-                return Err(StartError::IdentityMissing { path: data_dir });
+                return Err(RaftStartError::IdentityMissing { path: data_dir });
             }
             None => {
-                let identity = new_identity(&first_start, &client, &here).await;
+                let identity = new_identity(&first_start, &client, &local_member).await;
                 identity.write(&identity_path)?;
                 identity
             }
         };
         let id = identity.id;
-        let this = Alive::bare(&identity.cluster_id, id);
-        if let Some(patience) = alone_after {
-            tracing::info!(seconds = patience.as_secs(), "looking for the other coordinators before going on alone");
-            if let Some(other) = first_there(&client, id, on_disk.members, patience).await {
-                return Err(StartError::NotAlone { other });
+        let local_health = PeerHealth::new(&identity.cluster_id, id);
+        if let Some(timeout) = force_new_cluster_after {
+            tracing::info!(
+                seconds = timeout.as_secs(),
+                "checking for running coordinators before forcing a new cluster"
+            );
+            if let Some(peer) = wait_for_any_peer(&client, id, persisted.members, timeout).await {
+                return Err(RaftStartError::PeerStillRunning { peer });
             }
-            let went_on = go_on_alone(&mut log, &mut state_machine, &applied, id, here.clone()).await;
-            if !went_on.map_err(unreadable)? {
-                return Err(StartError::NothingToGoOnFrom { path: data_dir });
+            let recovered = force_new_cluster(&mut log, &mut state_machine, &applied, id, local_member.clone()).await;
+            if !recovered.map_err(storage_error)? {
+                return Err(RaftStartError::NoRecoverableCatalog { path: data_dir });
             }
-        } else if on_disk.is_outdated(id, &who_answers(&client, &this, on_disk.members.clone()).await) {
-            return Err(StartError::Outdated { path: data_dir, id });
+        } else if persisted.is_outdated(id, &probe_peers(&client, &local_health, persisted.members.clone()).await) {
+            return Err(RaftStartError::Outdated { path: data_dir, id });
         } else {
-            on_disk.resign(&mut log, id).await.map_err(unreadable)?;
+            persisted.step_down(&mut log, id).await.map_err(storage_error)?;
         }
-        tracing::info!(%id, cluster_id = identity.cluster_id, "starting raft");
+        tracing::info!(%id, cluster_id = identity.cluster_id, "starting Raft");
 
         let cluster_id: Arc<str> = identity.cluster_id.into();
-        let network = RaftHttp { client: client.clone(), cluster_id: cluster_id.clone() };
+        let network = HttpNetworkFactory { client: client.clone(), cluster_id: cluster_id.clone() };
         let raft = Raft::new(id.0, Arc::new(raft_config(id)), network, log, state_machine)
             .await
-            .map_err(|error| StartError::Raft { reason: error.to_string() })?;
+            .map_err(|error| RaftStartError::Raft { reason: error.to_string() })?;
 
         let mut tasks = JoinSet::new();
-        let (leads, leadership) = watch::channel(false);
-        let (acknowledge, acknowledged) = watch::channel(None);
-        tasks.spawn(follow_leadership(raft.metrics(), leads, acknowledge));
-        let contacts = Contacts::default();
-        tasks.spawn(contacts.clone().keep_asking(this.clone(), client.clone(), applied.view.clone()));
-        let heard = Arc::new(AtomicBool::new(false));
-        let standing = Standing {
-            this,
-            join: if let FirstStart::Join(others) = &first_start { others.clone() } else { Vec::new() },
+        let (leadership_tx, leadership) = watch::channel(false);
+        let (quorum_ack_tx, last_quorum_ack) = watch::channel(None);
+        tasks.spawn(track_leadership(raft.metrics(), leadership_tx, quorum_ack_tx));
+        let peers = PeerMonitor::default();
+        tasks.spawn(peers.clone().run(local_health.clone(), client.clone(), applied.routing.clone()));
+        let leader_contact = Arc::new(AtomicBool::new(false));
+        let removal_detector = RemovalDetector {
+            local: local_health,
+            seed_urls: if let FirstStart::Join(seed_urls) = &first_start { seed_urls.clone() } else { Vec::new() },
             client: client.clone(),
-            view: applied.view.clone(),
+            routing: applied.routing.clone(),
             metrics: raft.metrics(),
-            heard: heard.clone(),
+            leader_contact: leader_contact.clone(),
         };
-        let (tell, removed) = watch::channel(false);
+        let removed = CancellationToken::new();
+        let on_removal = removed.clone();
         tasks.spawn(async move {
-            standing.until_removed().await;
-            tell.send_replace(true);
+            removal_detector.wait_until_removed().await;
+            on_removal.cancel();
         });
-        let node = Self::new(Shared {
+        let node = Self::new(NodeState {
             id,
             cluster_id,
             raft,
             applied,
             client,
             leadership,
-            acknowledged,
-            contacts,
-            heard,
+            last_quorum_ack,
+            peers,
+            leader_contact,
             removed,
             caught_up: AtomicBool::new(false),
             membership_change: tokio::sync::Mutex::new(()),
             tasks: Mutex::new(tasks),
             log_writer: Mutex::new(Some(log_writer)),
         });
-        node.warn_if_moved(&here);
+        node.warn_if_address_changed(&local_member);
         if let FirstStart::Bootstrap { shard_count, initial_groups, replicas } = first_start
             && id == FIRST_ID
         {
-            let command = Command::InitCluster {
+            let command = CatalogCommand::InitCluster {
                 cluster_id: node.cluster_id().to_owned(),
                 shard_count,
                 initial_groups,
                 replicas,
                 coordinator: id,
-                http: here.http.clone(),
-                internal: here.internal.clone(),
+                http: local_member.http.clone(),
+                internal: local_member.internal.clone(),
             };
-            node.init_cluster(here, command).await?;
+            node.init_cluster(local_member, command).await?;
         }
         Ok(node)
     }
 
-    /// The others know this coordinator by the addresses it joined with.
-    fn warn_if_moved(&self, here: &RaftMember) {
-        let view = self.view();
-        let Some(known) = view.catalog.coordinators.get(&self.id()) else { return };
-        if place(&known.internal) != place(&here.internal) || place(&known.http) != place(&here.http) {
+    /// Warns if the configured addresses differ from those in the catalog, which the peers keep
+    /// using.
+    fn warn_if_address_changed(&self, local_member: &RaftMember) {
+        let routing = self.routing_table();
+        let Some(recorded) = routing.catalog.coordinators.get(&self.id()) else { return };
+        if strip_scheme(&recorded.internal) != strip_scheme(&local_member.internal)
+            || strip_scheme(&recorded.http) != strip_scheme(&local_member.http)
+        {
             tracing::warn!(
-                known_internal = known.internal,
-                internal = here.internal,
-                known_http = known.http,
-                http = here.http,
-                "the configured addresses are not those that the other coordinators know; to change them, remove this \
-                 coordinator and let it join again with an empty data directory"
+                known_internal = recorded.internal,
+                internal = local_member.internal,
+                known_http = recorded.http,
+                http = local_member.http,
+                "the configured addresses differ from those in the catalog; to change them, remove this \
+                 coordinator and join it again with an empty data directory"
             );
         }
     }
 
-    /// Makes this coordinator the only voter of a new cluster; goes on where an earlier start was interrupted.
-    async fn init_cluster(&self, here: RaftMember, command: Command) -> Result<(), StartError> {
-        let raft_failed = |reason: String| StartError::Raft { reason };
-        let initialised = self.raft().is_initialized().await.map_err(|error| raft_failed(error.to_string()))?;
-        if !initialised {
-            let members = BTreeMap::from([(self.id().0, here)]);
+    /// Initializes a new cluster with this coordinator as its only voter. Resumes an interrupted
+    /// initialization.
+    async fn init_cluster(&self, local_member: RaftMember, command: CatalogCommand) -> Result<(), RaftStartError> {
+        let raft_failed = |reason: String| RaftStartError::Raft { reason };
+        let initialized = self.raft().is_initialized().await.map_err(|error| raft_failed(error.to_string()))?;
+        if !initialized {
+            let members = BTreeMap::from([(self.id().0, local_member)]);
             match self.raft().initialize(members).await {
                 Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
                 Err(error) => return Err(raft_failed(error.to_string())),
             }
         }
-        if self.view().catalog.cluster.is_some() {
+        if self.routing_table().catalog.cluster.is_some() {
             return Ok(());
         }
-        // Nobody can have joined a cluster that has no first entry yet, so this waits for nobody else.
-        let proposed = self.propose(command, Instant::now() + INIT_WITHIN).await.map_err(StartError::Init)?;
-        if let Outcome::Refused(Refusal::AlreadyInitialised { cluster_id }) = &proposed.outcome {
-            tracing::info!(cluster_id, "the cluster was initialised by an earlier start");
+        // No coordinator can join before this command commits, so it depends on no other node.
+        let committed = self.propose(command, Instant::now() + INIT_TIMEOUT).await.map_err(RaftStartError::Init)?;
+        if let CommandOutcome::Rejected(CommandRejection::AlreadyInitialized { cluster_id }) = &committed.outcome {
+            tracing::info!(cluster_id, "the cluster was already initialized by an earlier start");
         }
         Ok(())
     }
 }
 
-/// The coordinator that makes the cluster.
+/// The ID of the coordinator that bootstraps the cluster.
 const FIRST_ID: CoordinatorId = CoordinatorId(1);
 
-async fn new_identity(first_start: &FirstStart, client: &InternalClient, here: &RaftMember) -> Identity {
+/// Creates a new cluster's ID, or obtains the cluster and coordinator IDs from a member.
+async fn new_identity(
+    first_start: &FirstStart,
+    client: &InternalClient,
+    local_member: &RaftMember,
+) -> CoordinatorIdentity {
     match first_start {
         FirstStart::Bootstrap { .. } => {
             let cluster_id = format!("{:032x}", rand::random::<u128>());
-            tracing::info!(cluster_id, "making a new cluster");
-            Identity::new(cluster_id, FIRST_ID)
+            tracing::info!(cluster_id, "creating a new cluster");
+            CoordinatorIdentity::new(cluster_id, FIRST_ID)
         }
-        FirstStart::Join(others) => {
-            if others.is_empty() {
-                tracing::warn!("cluster.join names no other coordinator, so there is none to let this one join");
+        FirstStart::Join(seed_urls) => {
+            if seed_urls.is_empty() {
+                tracing::warn!("cannot join a cluster: cluster.join lists no other coordinator");
             }
-            let asked = JoinCluster { http: here.http.clone(), internal: here.internal.clone() };
-            let joined = join(client, others, &asked).await;
-            Identity::new(joined.cluster_id, joined.id)
+            let request = JoinRequest { http: local_member.http.clone(), internal: local_member.internal.clone() };
+            let response = join(client, seed_urls, &request).await;
+            CoordinatorIdentity::new(response.cluster_id, response.id)
         }
     }
 }
 
-/// Asks each of the others until one lets this coordinator join. Says why not, once for each new reason.
-async fn join(client: &InternalClient, others: &[String], asked: &JoinCluster) -> Joined {
-    let mut said = BTreeSet::new();
+/// Sends `request` to each seed in turn until one accepts it. Logs each distinct error once.
+async fn join(client: &InternalClient, seed_urls: &[String], request: &JoinRequest) -> JoinResponse {
+    let mut logged_errors = BTreeSet::new();
     loop {
-        for other in others {
-            let error = match client.post(other, JOIN_PATH, asked, Instant::now() + JOIN_ANSWER_WITHIN).await {
-                Ok(joined) => return joined,
+        for url in seed_urls {
+            let error = match client.post(url, JOIN_PATH, request, Instant::now() + JOIN_TIMEOUT).await {
+                Ok(response) => return response,
                 Err(error) => error,
             };
-            let reason = chain(&error);
-            if said.insert(reason.clone()) {
-                // It is starting too, or a leader is being elected: no news.
-                match matches!(&error, CallError::Refused { problem, .. } if problem.code == ProblemCode::NoLeader) {
-                    true => tracing::info!(reason, "can't join yet"),
-                    false => tracing::warn!(error = reason, "can't join yet"),
+            let reason = error_chain(&error);
+            if logged_errors.insert(reason.clone()) {
+                // `NoLeader` is expected while the peer is starting or an election is in progress.
+                match matches!(&error, CallError::Rejected { problem, .. } if problem.code == ProblemCode::NoLeader) {
+                    true => tracing::info!(reason, "cannot join the cluster yet"),
+                    false => tracing::warn!(error = reason, "cannot join the cluster yet"),
                 }
             }
         }
-        sleep(JOIN_AGAIN_AFTER).await;
+        sleep(JOIN_RETRY_DELAY).await;
     }
 }
 
-async fn follow_leadership(
+/// Publishes the leadership flag and the time of the last quorum acknowledgement from Raft's
+/// metrics.
+async fn track_leadership(
     mut metrics: watch::Receiver<RaftMetrics>,
-    leads: watch::Sender<bool>,
-    acknowledge: watch::Sender<Option<Instant>>,
+    leadership_tx: watch::Sender<bool>,
+    quorum_ack_tx: watch::Sender<Option<Instant>>,
 ) {
     loop {
-        let now = {
+        let is_leader = {
             let metrics = metrics.borrow_and_update();
-            // It leads once a majority has answered it as its leader: until then its view may be old, and others may have a leader.
-            let heard = metrics.millis_since_quorum_ack.map(|ms| Instant::now() - Duration::from_millis(ms));
-            acknowledge.send_replace(heard);
-            metrics.state == ServerState::Leader && heard.is_some() && metrics.running_state.is_ok()
+            // Leadership counts only after a quorum has acknowledged it. Until then, the local
+            // catalog may be stale and the peers may have a different leader.
+            let acked_at = metrics.millis_since_quorum_ack.map(|ms| Instant::now() - Duration::from_millis(ms));
+            quorum_ack_tx.send_replace(acked_at);
+            metrics.state == ServerState::Leader && acked_at.is_some() && metrics.running_state.is_ok()
         };
-        leads.send_if_modified(|before| std::mem::replace(before, now) != now);
+        leadership_tx.send_if_modified(|previous| std::mem::replace(previous, is_leader) != is_leader);
         if metrics.changed().await.is_err() {
-            leads.send_replace(false);
+            leadership_tx.send_replace(false);
             return;
         }
     }
 }
 
-/// Where a URL leads, however it is spoken there: the certificates of a cluster may come after its catalog.
-fn place(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, place)| place)
+/// Returns `url` without its scheme. Addresses are compared this way because TLS may be enabled
+/// after they were recorded in the catalog.
+fn strip_scheme(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, address)| address)
 }
 
-/// Timings for machines that are loaded and disks that sync: failover takes one to two seconds.
+/// Returns the Raft configuration. The timeouts, in milliseconds, allow for loaded machines and
+/// fsync latency. Electing a new leader takes 1 to 2 seconds.
 fn raft_config(id: CoordinatorId) -> Config {
-    // Most ids wait differently long, so that two survivors campaign at once less often.
-    let patience_ms = 100 * (id.0.saturating_sub(FIRST_ID.0) % 5);
+    // Stagger the election timeouts by ID to make split votes less likely.
+    let stagger_ms = 100 * (id.0.saturating_sub(FIRST_ID.0) % 5);
     Config {
         cluster_name: "atoll".to_owned(),
         heartbeat_interval: 150,
-        election_timeout_min: 600 + patience_ms,
-        election_timeout_max: 900 + patience_ms,
+        election_timeout_min: 600 + stagger_ms,
+        election_timeout_max: 900 + stagger_ms,
         install_snapshot_timeout: 10_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(1_000),
         max_in_snapshot_log_to_keep: 1_000,

@@ -1,13 +1,14 @@
-//! The types that Raft is instantiated with, and the check of formats on what it carries.
+//! The openraft type configuration, and the format version check for log entries.
 
-use atoll_core::catalog::{CommandEnvelope, FORMAT, Outcome};
+use atoll_core::catalog::{CommandEnvelope, CommandOutcome, FORMAT};
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
-    /// Atoll's Raft: commands of the catalog in, their outcomes out. A snapshot travels as the bytes of its file.
+    /// Raft's input is catalog commands and its output is their outcomes. A snapshot is transferred
+    /// as the bytes of its file.
     pub(crate) TypeConfig:
         D = CommandEnvelope,
-        R = Outcome,
+        R = CommandOutcome,
         NodeId = u64,
         Node = RaftMember,
         Entry = openraft::Entry<TypeConfig>,
@@ -23,28 +24,29 @@ pub(crate) type StorageError = openraft::StorageError<u64>;
 pub(crate) type Raft = openraft::Raft<TypeConfig>;
 pub(crate) type RaftMetrics = openraft::RaftMetrics<u64, RaftMember>;
 
-/// Where a Raft member listens, and whether it is to stay.
+/// The per-node data in Raft's membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RaftMember {
     /// Base URL for clients.
     pub(crate) http: String,
     /// Base URL for coordinators and agents.
     pub(crate) internal: String,
-    /// Whether its removal has begun. Without a vote it would look like one that waits for one.
+    /// Whether the member's removal has begun. Distinguishes a demoted member from a learner that
+    /// awaits promotion.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) leaving: bool,
 }
 
-/// The format of a log entry's command, if it is higher than this program knows. Looks at nothing else: the rest of such
-/// an entry may not parse.
+/// Returns the format of a log entry's command if it is newer than this version supports. Reads
+/// only the format field, because the rest of such an entry may not parse.
 pub(crate) fn newer_format(entry: &serde_json::Value) -> Option<u64> {
     let format = entry.get("payload")?.get("Normal")?.get("format")?.as_u64()?;
     (format > u64::from(FORMAT)).then_some(format)
 }
 
-/// Ends the process: going on could lose what was promised, or act on what was not understood. Never returns, so that no
-/// caller can forget to stop.
-pub(crate) fn stop_process(reason: &str, error: &dyn std::fmt::Display) -> ! {
+/// Logs the error and aborts the process. Used where continuing could lose acknowledged data or
+/// misinterpret a command. Never returns, so that a caller cannot continue by mistake.
+pub(crate) fn abort_process(reason: &str, error: &dyn std::fmt::Display) -> ! {
     tracing::error!(%error, "{reason}");
     std::process::abort()
 }
@@ -56,7 +58,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_newer_command_is_recognised_even_if_it_does_not_parse() {
+    fn newer_format_is_detected_in_unparsable_command() {
         let entry =
             json!({"log_id": 1, "payload": {"Normal": {"format": FORMAT + 1, "command": {"do": "unheard_of"}}}});
         assert_eq!(newer_format(&entry), Some(u64::from(FORMAT) + 1));

@@ -1,20 +1,24 @@
-//! A backup: every entry of every collection. Each server is read as of one moment, and all moments are taken at once.
+//! Streams a backup of every unexpired entry in every active collection. Each server is read from
+//! one transaction snapshot, and all snapshots are taken concurrently.
 //!
-//! Nobody waits for it: writes go on while the moments are taken, which is a matter of milliseconds. What was acknowledged before is in it. Of two
-//! writes to two servers that fall into that time, the later one may be in it without the earlier.
+//! A backup does not block writes, and contains every write that was acknowledged before it
+//! started. Taking the snapshots usually lasts milliseconds, and is not atomic across servers: of
+//! two writes to different servers within that window, the backup may contain only the later one.
 
-use super::Reader;
-use super::export::{AHEAD, Streamed};
-use crate::error::RequestError;
-use crate::targets::{HAND_OVER_WAIT, Place, Target};
-use crate::workers::ShardError;
-use crate::workers::snapshot::Snapshot;
-use atoll_core::access::{Grant, Touched};
+use super::EntryReader;
+use super::export::{ReadStream, STREAM_BUFFER_ITEMS};
+use crate::postgres::pool::ShardError;
+use crate::postgres::sql::snapshot::BackupSnapshot;
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, ShardTarget};
 use atoll_core::catalog::Catalog;
-use atoll_proto::backup::{BackupEnd, BackupHead, BackupMark, FORMAT, SavedCollection};
-use atoll_proto::collection::CollectionState;
-use atoll_proto::entry::Entry;
-use atoll_proto::{CollectionId, CollectionName, WorkerId, chain};
+use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
+use atoll_proto::api::backup::{
+    BACKUP_FORMAT_VERSION, BackupCollection, BackupControlLine, BackupHeader, BackupTrailer,
+};
+use atoll_proto::api::collection::CollectionState;
+use atoll_proto::api::entry::Entry;
+use atoll_proto::{CollectionId, CollectionName, WorkerId, error_chain};
 use futures::future::try_join_all;
 use jiff::Timestamp;
 use std::collections::BTreeMap;
@@ -22,129 +26,146 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-/// Until the moments are taken anew, where a table was not where the view had it: its shard has moved.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// Delay before the snapshots are retaken because a shard has moved since it was routed.
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A piece of a backup.
+/// One item of a backup stream.
 #[derive(Debug)]
-pub enum Saved {
-    /// What is no entry.
-    Mark(BackupMark),
-    /// An entry, and when it expires.
-    Entry(Box<Entry>, Option<String>),
+pub enum BackupItem {
+    /// The header, the start of a collection, or the trailer.
+    Control(BackupControlLine),
+    /// An entry with all its fields.
+    Entry(Box<Entry>),
 }
 
-/// All moments, and what is to be read of them.
-struct Moments {
-    snapshots: BTreeMap<WorkerId, Snapshot>,
-    collections: Vec<Part>,
+/// The open snapshots, one per server, and the collections to read from them.
+struct BackupSnapshots {
+    snapshots: BTreeMap<WorkerId, BackupSnapshot>,
+    collections: Vec<CollectionTables>,
 }
 
-/// A collection, and where its tables are: the server, and the table's number there.
-struct Part {
+/// A collection and the locations of its tables.
+struct CollectionTables {
     id: CollectionId,
-    collection: SavedCollection,
-    tables: Vec<(WorkerId, usize, Place)>,
+    collection: BackupCollection,
+    /// For each table: its server, its index among the tables of that server's snapshot, and its
+    /// shard target.
+    tables: Vec<(WorkerId, usize, ShardTarget)>,
 }
 
-impl Reader {
-    /// Takes the moments, then reads. The stream ends with an error if a server fails: a backup is never silently partial.
-    pub async fn backup(&self, grant: &Grant) -> Result<Streamed<Saved>, RequestError> {
-        let (taken_at, began) = (Timestamp::now(), Instant::now());
-        let moments = loop {
-            match self.moments(grant).await? {
-                Ok(moments) => break moments,
-                Err((_, ShardError::Stale { .. })) if began.elapsed() < HAND_OVER_WAIT => sleep(AGAIN_AFTER).await,
-                Err((place, error)) => return Err(place.read_error(error)),
+impl EntryReader {
+    /// Takes the snapshots and starts streaming. If a server fails later, the stream ends with an
+    /// error, so a backup is never silently partial.
+    ///
+    /// # Errors
+    /// Fails if `grant` does not cover all namespaces, or if a snapshot cannot be taken.
+    pub async fn backup(&self, grant: &NamespaceGrant) -> Result<ReadStream<BackupItem>, RequestError> {
+        let (taken_at, started_at) = (Timestamp::now(), Instant::now());
+        let snapshots = loop {
+            match self.take_snapshots(grant).await? {
+                Ok(snapshots) => break snapshots,
+                Err((_, ShardError::Stale { .. })) if started_at.elapsed() < CUTOVER_WAIT_TIMEOUT => {
+                    sleep(SNAPSHOT_RETRY_DELAY).await
+                }
+                Err((target, error)) => return Err(target.read_error(error)),
             }
         };
-        let catalog = self.views.borrow().catalog.clone();
-        let head = BackupHead {
-            format: FORMAT,
+        let catalog = self.routing_watch.borrow().catalog.clone();
+        let header = BackupHeader {
+            format: BACKUP_FORMAT_VERSION,
             cluster: catalog.cluster.as_ref().map_or_else(String::new, |cluster| cluster.id.clone()),
             catalog_version: catalog.version,
             taken_at: format!("{taken_at:.6}"),
-            within_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+            within_ms: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
         };
-        let (out, items) = mpsc::channel(AHEAD);
-        let held: Vec<_> = moments.collections.iter().map(|part| (part.id, part.collection.name.clone())).collect();
-        let views = self.views.clone();
+        let (sender, items) = mpsc::channel(STREAM_BUFFER_ITEMS);
+        let backed_up: Vec<_> =
+            snapshots.collections.iter().map(|included| (included.id, included.collection.name.clone())).collect();
+        let routing_watch = self.routing_watch.clone();
         let producer = tokio::spawn(async move {
-            if let Err(error) = moments.read(head, &out).await {
-                // A drop ends the sessions that hold its tables, whichever collection they read just then.
-                let dropped = first_dropped(&views.borrow().catalog, &held);
+            if let Err(error) = snapshots.stream(header, &sender).await {
+                // Dropping a collection terminates the sessions that lock its tables, even if they
+                // are reading another collection. Report the drop as the cause.
+                let dropped = first_dropped(&routing_watch.borrow().catalog, &backed_up);
                 let error = dropped.map_or(error, RequestError::DroppedDuringBackup);
-                // Nobody listens any more, or is told why the stream ends.
-                let _ = out.send(Err(error)).await;
+                // Sending fails only if the client is gone.
+                let _ = sender.send(Err(error)).await;
             }
         });
-        Ok(Streamed { items, producer })
+        Ok(ReadStream { items, producer })
     }
 
-    /// Takes a moment of each server that holds entries, or says which one gave none.
-    async fn moments(&self, grant: &Grant) -> Result<Result<Moments, (Place, ShardError)>, RequestError> {
-        let view = self.views.borrow().clone();
-        let active = |state| matches!(state, CollectionState::Active);
-        let names = view.catalog.collections.iter().filter(|(_, collection)| active(collection.state));
+    /// Takes a snapshot on each server that stores entries. The inner error identifies the server
+    /// that failed.
+    async fn take_snapshots(
+        &self,
+        grant: &NamespaceGrant,
+    ) -> Result<Result<BackupSnapshots, (ShardTarget, ShardError)>, RequestError> {
+        let routing = self.routing_watch.borrow().clone();
+        let is_active = |state| matches!(state, CollectionState::Active);
+        let names = routing.catalog.collections.iter().filter(|(_, collection)| is_active(collection.state));
         let (mut collections, mut servers) = (Vec::new(), BTreeMap::new());
         for (id, name) in names.map(|(id, collection)| (*id, &collection.name)) {
-            let target = match Target::find(&self.views, name, grant) {
-                Ok(target) => target,
-                // It is being dropped since.
+            let scope = match CollectionScope::resolve(&self.routing_watch, name, grant) {
+                Ok(scope) => scope,
+                // The collection was dropped after it was listed.
                 Err(RequestError::CollectionNotFound(_)) => continue,
                 Err(error) => return Err(error),
             };
             let mut tables = Vec::new();
-            for route in target.routes(Touched::All)? {
-                let place = target.place(&self.workers, route);
-                let (_, there) = servers.entry(place.pool.worker_id()).or_insert_with(|| (place.clone(), Vec::new()));
-                tables.push((place.pool.worker_id(), there.len(), place.clone()));
-                there.push(place.table);
+            for route in scope.routes(AccessScope::All)? {
+                let target = scope.shard_target(&self.workers, route);
+                let (_, server_tables) =
+                    servers.entry(target.pool.worker_id()).or_insert_with(|| (target.clone(), Vec::new()));
+                tables.push((target.pool.worker_id(), server_tables.len(), target.clone()));
+                server_tables.push(target.table);
             }
-            let collection = SavedCollection { name: name.clone(), settings: target.collection.settings.clone() };
-            collections.push(Part { id, collection, tables });
+            let collection = BackupCollection { name: name.clone(), settings: scope.collection.settings.clone() };
+            collections.push(CollectionTables { id, collection, tables });
         }
-        let taking = servers.into_iter().map(|(worker, (place, tables))| async move {
-            match Snapshot::take(place.pool.clone(), tables).await {
+        let pending = servers.into_iter().map(|(worker, (target, tables))| async move {
+            match BackupSnapshot::take(target.pool.clone(), tables).await {
                 Ok(snapshot) => Ok((worker, snapshot)),
-                Err(error) => Err((place, error)),
+                Err(error) => Err((target, error)),
             }
         });
-        let snapshots = try_join_all(taking).await;
-        Ok(snapshots.map(|snapshots| Moments { snapshots: snapshots.into_iter().collect(), collections }))
+        let snapshots = try_join_all(pending).await;
+        Ok(snapshots.map(|snapshots| BackupSnapshots { snapshots: snapshots.into_iter().collect(), collections }))
     }
 }
 
-/// The first of these collections that is gone or going, also if another one has its name by now.
-fn first_dropped(catalog: &Catalog, held: &[(CollectionId, CollectionName)]) -> Option<CollectionName> {
-    let stays = |id| catalog.collections.get(id).is_some_and(|now| now.state != CollectionState::Dropping);
-    held.iter().find(|(id, _)| !stays(id)).map(|(_, name)| name.clone())
+/// Returns the first of the collections that is dropped or being dropped. Compares IDs, because a
+/// name may have been reused.
+fn first_dropped(catalog: &Catalog, backed_up: &[(CollectionId, CollectionName)]) -> Option<CollectionName> {
+    let exists = |id| catalog.collections.get(id).is_some_and(|current| current.state != CollectionState::Dropping);
+    backed_up.iter().find(|(id, _)| !exists(id)).map(|(_, name)| name.clone())
 }
 
-impl Moments {
-    async fn read(
+impl BackupSnapshots {
+    async fn stream(
         mut self,
-        head: BackupHead,
-        out: &mpsc::Sender<Result<Saved, RequestError>>,
+        header: BackupHeader,
+        sender: &mpsc::Sender<Result<BackupItem, RequestError>>,
     ) -> Result<(), RequestError> {
-        let tell = async |mark| out.send(Ok(Saved::Mark(mark))).await.map_err(|_| RequestError::Deadline);
-        tell(BackupMark::Backup(head)).await?;
+        let send_control =
+            async |line| sender.send(Ok(BackupItem::Control(line))).await.map_err(|_| RequestError::DeadlineExceeded);
+        send_control(BackupControlLine::Backup(header)).await?;
         let mut entries = 0;
-        for Part { collection, tables, .. } in self.collections {
-            tell(BackupMark::Collection(collection)).await?;
-            for (worker, number, place) in tables {
-                let snapshot = self.snapshots.get_mut(&worker).expect("each server of a table has its moment");
-                let item = |entry, expires_at| Saved::Entry(Box::new(entry), expires_at);
-                let read = snapshot.read(number, out, item).await;
-                entries += read.map_err(|error| place.read_error(error))?.ok_or(RequestError::Deadline)?;
+        for CollectionTables { collection, tables, .. } in self.collections {
+            send_control(BackupControlLine::Collection(collection)).await?;
+            for (worker, table_index, target) in tables {
+                let snapshot = self.snapshots.get_mut(&worker).expect("every table's server has a snapshot");
+                let item = |entry| BackupItem::Entry(Box::new(entry));
+                let result = snapshot.read(table_index, sender, item).await;
+                entries += result.map_err(|error| target.read_error(error))?.ok_or(RequestError::DeadlineExceeded)?;
             }
         }
         for snapshot in self.snapshots.into_values() {
             if let Err(error) = snapshot.end().await {
-                // All of it was read.
-                tracing::warn!(error = chain(&error), "the moment of a backup was not let go");
+                // All data has been read, so the backup is still valid.
+                tracing::warn!(error = error_chain(&error), "failed to release a backup snapshot");
             }
         }
-        tell(BackupMark::End(BackupEnd { entries })).await
+        send_control(BackupControlLine::End(BackupTrailer { entries })).await
     }
 }

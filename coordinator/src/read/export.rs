@@ -1,73 +1,83 @@
-//! Export: every entry as a stream, shard after shard, each as of one moment.
+//! Streams the entries of a collection or namespace, one shard after another. Each shard is read
+//! from its own snapshot.
 
-use super::Reader;
-use crate::error::RequestError;
-use crate::targets::{HAND_OVER_WAIT, Place, Target, read_where_it_went};
-use crate::workers::export;
-use atoll_core::access::{Grant, Touched};
-use atoll_core::freshness::SessionToken;
-use atoll_proto::entry::Entry;
+use super::EntryReader;
+use crate::postgres::sql::export;
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, ShardTarget, retry_across_move};
+use atoll_core::consistency::SessionToken;
+use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
+use atoll_proto::api::entry::Entry;
 use atoll_proto::{CollectionName, Namespace};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// What may wait for the client.
-pub(super) const AHEAD: usize = 64;
+/// Number of items that are buffered for a slow client.
+pub(super) const STREAM_BUFFER_ITEMS: usize = 64;
 
-/// A long read under way.
-pub struct Streamed<T> {
-    /// What is read, or why it ends early.
+/// A running export or backup.
+pub struct ReadStream<T> {
+    /// The items. An error ends the stream early.
     pub items: mpsc::Receiver<Result<T, RequestError>>,
-    /// Who reads them. Only one that ended without a panic has read them all.
+    /// The task that produces the items. If it panicked, the stream is incomplete even though it
+    /// contains no error.
     pub producer: JoinHandle<()>,
 }
 
-impl Reader {
-    /// Starts an export. The stream ends with an error if a shard fails: an export is never silently partial.
+impl EntryReader {
+    /// Starts an export. If a shard fails, the stream ends with an error, so an export is never
+    /// silently partial.
+    ///
+    /// # Errors
+    /// Fails if the collection is missing or not ready, or if `grant` does not cover the export.
     pub fn export(
         &self,
         collection: &CollectionName,
         namespace: Option<&Namespace>,
         session: SessionToken,
-        grant: &Grant,
-    ) -> Result<Streamed<Entry>, RequestError> {
-        let target = Target::find(&self.views, collection, grant)?;
+        grant: &NamespaceGrant,
+    ) -> Result<ReadStream<Entry>, RequestError> {
+        let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         let routes = match namespace {
-            Some(namespace) => vec![target.route(namespace)?.clone()],
-            None => target.routes(Touched::All)?.to_vec(),
+            Some(namespace) => vec![scope.route(namespace)?.clone()],
+            None => scope.routes(AccessScope::All)?.to_vec(),
         };
-        let (namespace, view) = (namespace.cloned(), target.view.version);
-        let (out, items) = mpsc::channel(AHEAD);
-        let (views, workers) = (self.views.clone(), self.workers.clone());
+        let (namespace, catalog_version) = (namespace.cloned(), scope.routing.version);
+        let (sender, items) = mpsc::channel(STREAM_BUFFER_ITEMS);
+        let (routing_watch, workers) = (self.routing_watch.clone(), self.workers.clone());
         let producer = tokio::spawn(async move {
-            let (namespace, session, out) = (namespace.as_ref().map(Namespace::as_str), &session, &out);
-            let export = |place: Place| async move {
-                place.not_followed(session, view)?;
-                export::export(&place.pool, &place.table, namespace, out).await
+            let (namespace, session, sender) = (namespace.as_ref().map(Namespace::as_str), &session, &sender);
+            let export = |target: ShardTarget| async move {
+                target.check_not_superseded(session, catalog_version)?;
+                export::export(&target.pool, &target.table, namespace, sender).await
             };
             for route in routes {
-                let place = target.place(&workers, &route);
-                // Others may have been read for hours: meanwhile it may have moved, or its group have got another primary.
-                let place = place.latest(&views, &workers).unwrap_or(place);
-                let exported = export(place.clone()).await;
-                // That view may be late too. Where there is no table, or no primary, nothing was sent.
-                let until = Instant::now() + HAND_OVER_WAIT;
-                let (place, exported) = read_where_it_went(&views, &workers, place, until, export, exported).await;
-                let error = match exported {
-                    // Tables are found by their names, which a collection that was made anew has too.
-                    Ok(Some(_)) => match target.still(&views) {
+                let target = scope.shard_target(&workers, &route);
+                // Earlier shards may have taken hours, during which this one may have moved or
+                // failed over.
+                let target = target.refresh(&routing_watch, &workers).unwrap_or(target);
+                let result = export(target.clone()).await;
+                // The latest routing table may be stale too. Retrying is safe, because no rows were
+                // sent if the table or the primary was missing.
+                let deadline = Instant::now() + CUTOVER_WAIT_TIMEOUT;
+                let (target, result) =
+                    retry_across_move(&routing_watch, &workers, target, deadline, export, result).await;
+                let error = match result {
+                    // Tables are addressed by name, so check that the collection was not dropped
+                    // and recreated.
+                    Ok(Some(_)) => match scope.refresh(&routing_watch) {
                         Ok(_) => continue,
                         Err(error) => error,
                     },
-                    Ok(None) => RequestError::Deadline,
-                    Err(error) => place.read_error(error),
+                    Ok(None) => RequestError::DeadlineExceeded,
+                    Err(error) => target.read_error(error),
                 };
-                // Nobody listens any more, or is told why the stream ends.
-                let _ = out.send(Err(error)).await;
+                // Sending fails only if the client is gone.
+                let _ = sender.send(Err(error)).await;
                 return;
             }
         });
-        Ok(Streamed { items, producer })
+        Ok(ReadStream { items, producer })
     }
 }

@@ -1,256 +1,160 @@
-//! Reading entries: by id, listed, counted, exported, backed up, and the namespaces there are.
+//! The read path: gets entries by ID, lists, counts, exports and backs them up, and lists
+//! namespaces. All reads go to primaries.
 
 mod backup;
 mod cursor;
 mod export;
+mod list;
 mod namespaces;
 
-use crate::error::RequestError;
-use crate::next_primary::{NextPrimary, Turn};
-use crate::targets::{Place, Target, Views};
-use crate::workers::read::{self, After, ListPage};
-use crate::workers::{ShardError, Workers};
-use atoll_core::access::Grant;
-use atoll_core::filter;
-use atoll_core::freshness::SessionToken;
+use crate::postgres::pool::{ShardError, WorkerPools};
+use crate::postgres::sql::knn::SearchScope;
+use crate::postgres::sql::read;
+use crate::routing::error::RequestError;
+use crate::routing::failover_retry::{FailoverWaiter, WaitPermit};
+use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
+use atoll_core::consistency::SessionToken;
 use atoll_core::routing::ShardRoute;
-use atoll_proto::entry::{CountEntries, Entry, EntryId, EntryPage, GetEntries, ListEntries, ListOrder};
-use atoll_proto::{CollectionName, Namespace, ShardId, chain, limits};
-pub use backup::Saved;
-pub use cursor::CursorKey;
-pub use export::Streamed;
+use atoll_core::routing::grants::NamespaceGrant;
+use atoll_proto::api::entry::{Entry, EntryId, GetEntriesRequest};
+use atoll_proto::types::limits;
+use atoll_proto::{CollectionName, Namespace, ShardId, error_chain};
+pub use backup::BackupItem;
+pub use cursor::CursorSigner;
+pub use export::ReadStream;
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Answers reads.
+/// Serves all reads other than searches.
 #[derive(Clone)]
-pub struct Reader {
-    views: Views,
-    workers: Arc<Workers>,
-    cursors: CursorKey,
-    next_primary: NextPrimary,
+pub struct EntryReader {
+    routing_watch: RoutingWatch,
+    workers: Arc<WorkerPools>,
+    cursor_signer: CursorSigner,
+    failover_waiter: FailoverWaiter,
 }
 
-/// How a client wants to read.
+/// Per-request state of a read.
 #[derive(Debug)]
-pub struct ReadTerms {
+pub struct ReadOptions {
     session: SessionToken,
-    grant: Grant,
+    grant: NamespaceGrant,
     deadline: Instant,
-    /// Leave to wait for primaries, for all its parts.
-    turn: Turn,
+    /// Permit to wait for a failover, shared by all shard reads of the request.
+    wait_permit: WaitPermit,
 }
 
-impl ReadTerms {
-    /// For a request of this session, which may touch what `grant` says, and is to be answered by the `deadline`.
-    pub fn new(session: SessionToken, grant: Grant, deadline: Instant) -> Self {
-        Self { session, grant, deadline, turn: Turn::default() }
+impl ReadOptions {
+    /// Creates the options for a request with this session token and deadline. `grant` holds the
+    /// namespaces that the request's API key may access.
+    pub fn new(session: SessionToken, grant: NamespaceGrant, deadline: Instant) -> Self {
+        Self { session, grant, deadline, wait_permit: WaitPermit::default() }
     }
 }
 
-/// Where a namespace lies, and how many entries it holds, as far as that can be told.
+/// The location and size of a namespace.
 #[derive(Debug, Clone)]
-pub struct Located {
-    /// The way to its shard.
+pub struct NamespaceLocation {
     pub route: ShardRoute,
-    /// The shard that its table belongs to; none for a reference collection.
-    pub table: Option<ShardId>,
-    /// Its entries; none if its server did not count them in time.
+    /// The shard that owns the table. `None` for a reference collection, of which every group has a
+    /// full copy.
+    pub table_shard: Option<ShardId>,
+    /// Number of entries. `None` if counting failed or timed out.
     pub count: Option<u64>,
 }
 
-impl Reader {
-    /// Reads by the latest of `views`; signs cursors with a key that all coordinators share.
-    pub fn new(views: Views, workers: Arc<Workers>, cursors: CursorKey, next_primary: NextPrimary) -> Self {
-        Self { views, workers, cursors, next_primary }
+impl EntryReader {
+    pub fn new(
+        routing_watch: RoutingWatch,
+        workers: Arc<WorkerPools>,
+        cursor_signer: CursorSigner,
+        failover_waiter: FailoverWaiter,
+    ) -> Self {
+        Self { routing_watch, workers, cursor_signer, failover_waiter }
     }
 
-    /// The entries of the ids that exist, in the order asked.
+    /// Returns the requested entries in request order, omitting those that do not exist.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid or unauthorized, or if any shard fails.
     pub async fn get(
         &self,
         collection: &CollectionName,
-        request: &GetEntries,
-        terms: &ReadTerms,
+        request: &GetEntriesRequest,
+        options: &ReadOptions,
     ) -> Result<Vec<Entry>, RequestError> {
         let count = request.ids.len();
-        if count == 0 || count > limits::BATCH_ENTRIES {
-            let detail = format!("1 to {} ids, {count} given", limits::BATCH_ENTRIES);
+        if count > limits::MAX_BATCH_ENTRIES {
+            let detail = format!("expected at most {} IDs, got {count}", limits::MAX_BATCH_ENTRIES);
             return Err(RequestError::invalid("/ids", detail));
         }
-        let target = &Target::find(&self.views, collection, &terms.grant)?;
-        let mut by_shard: BTreeMap<ShardId, (Place, Vec<EntryId>)> = BTreeMap::new();
+        let scope = &CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let mut by_shard: BTreeMap<ShardId, (ShardTarget, Vec<EntryId>)> = BTreeMap::new();
         for id in &request.ids {
-            let route = target.route(&id.namespace)?;
-            let part = by_shard.entry(route.shard).or_insert_with(|| (target.place(&self.workers, route), Vec::new()));
-            part.1.push(id.clone());
+            let route = scope.route(&id.namespace)?;
+            let shard_request =
+                by_shard.entry(route.shard).or_insert_with(|| (scope.shard_target(&self.workers, route), Vec::new()));
+            shard_request.1.push(id.clone());
         }
-        let gets = by_shard.into_values().map(|(place, ids)| async move {
+        let gets = by_shard.into_values().map(|(target, ids)| async move {
             let ids = &ids;
-            self.read(target, &place, terms, |place: Place| async move {
-                read::get(&place.pool, &place.table, ids, None, &request.include, terms.deadline).await
+            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
+                read::get(&target.pool, &target.table, ids, None, &request.include, options.deadline).await
             })
             .await
         });
         let entries = try_join_all(gets).await?.into_iter().flatten();
         let mut found: HashMap<(String, String), Entry> =
             entries.map(|entry| ((entry.namespace.clone(), entry.key.clone()), entry)).collect();
-        let asked = request.ids.iter().map(|id| (id.namespace.to_string(), id.key.to_string()));
-        Ok(asked.filter_map(|id| found.remove(&id)).collect())
+        let requested_ids = request.ids.iter().map(|id| (id.namespace.to_string(), id.key.to_string()));
+        Ok(requested_ids.filter_map(|id| found.remove(&id)).collect())
     }
 
-    /// A page of a namespace.
-    pub async fn list(
-        &self,
-        collection: &CollectionName,
-        request: &ListEntries,
-        terms: &ReadTerms,
-    ) -> Result<EntryPage, RequestError> {
-        if !(1..=limits::LIST_PAGE).contains(&request.limit) {
-            let detail = format!("limit must be 1 to {}, {} given", limits::LIST_PAGE, request.limit);
-            return Err(RequestError::invalid("/limit", detail));
-        }
-        let target = Target::find(&self.views, collection, &terms.grant)?;
-        target.permit_each(std::iter::once(&request.namespace))?;
-        let filter = check_filter(request.filter.as_ref())?;
-        // A cursor belongs to one list: collection, namespace, filter and order.
-        let list = serde_json::json!([collection, request.namespace, request.filter, request.order]).to_string();
-        let after: Option<After> = match &request.cursor {
-            Some(cursor) => Some(self.cursors.open(&list, cursor).ok_or(RequestError::BadCursor)?),
-            None => None,
-        };
-        let place = target.place(&self.workers, target.route(&request.namespace)?);
-        let page = &ListPage {
-            namespace: request.namespace.as_str(),
-            filter: filter.as_ref(),
-            order: request.order,
-            after: after.as_ref(),
-            // One more than asked tells whether there is a next page.
-            limit: request.limit + 1,
-            include: &request.include,
-        };
-        let mut entries = self
-            .read(&target, &place, terms, |place: Place| async move {
-                read::list(&place.pool, &place.table, page, terms.deadline).await
-            })
-            .await?;
-        let lengths = entries.iter().map(|entry| entry.value.as_ref().map_or(0, String::len));
-        let taken = fitting(lengths.take(request.limit as usize));
-        let more = entries.len() > taken;
-        entries.truncate(taken);
-        let next_cursor = match entries.last() {
-            Some(last) if more => Some(self.cursors.seal(&list, &after_of(last, request.order))),
-            Some(_) | None => None,
-        };
-        Ok(EntryPage { entries, next_cursor })
-    }
-
-    /// How many entries of a namespace match.
-    pub async fn count(
-        &self,
-        collection: &CollectionName,
-        request: &CountEntries,
-        terms: &ReadTerms,
-    ) -> Result<u64, RequestError> {
-        let target = Target::find(&self.views, collection, &terms.grant)?;
-        target.permit_each(std::iter::once(&request.namespace))?;
-        let filter = check_filter(request.filter.as_ref())?;
-        self.count_in(&target, &request.namespace, filter.as_ref(), terms).await
-    }
-
-    async fn count_in(
-        &self,
-        target: &Target,
-        namespace: &Namespace,
-        filter: Option<&filter::Expr>,
-        terms: &ReadTerms,
-    ) -> Result<u64, RequestError> {
-        let place = target.place(&self.workers, target.route(namespace)?);
-        self.read(target, &place, terms, |place: Place| async move {
-            read::count(&place.pool, &place.table, namespace.as_str(), filter, terms.deadline).await
-        })
-        .await
-    }
-
-    /// Where a namespace lies and how many entries it holds. Its place is known without its server, and asked for most when that is down: so
-    /// counting may fail, and leaves some of the time.
-    pub async fn namespace(
+    /// Returns a namespace's location and entry count.
+    ///
+    /// The location comes from the catalog and is needed most when the server is down. Counting is
+    /// therefore best-effort, and gets only 75% of the remaining time.
+    ///
+    /// # Errors
+    /// Fails if the collection is missing or not ready, or if the namespace is not authorized.
+    pub async fn locate_namespace(
         &self,
         collection: &CollectionName,
         namespace: &Namespace,
-        mut terms: ReadTerms,
-    ) -> Result<Located, RequestError> {
-        let target = Target::find(&self.views, collection, &terms.grant)?;
-        let route = target.route(namespace)?.clone();
+        mut options: ReadOptions,
+    ) -> Result<NamespaceLocation, RequestError> {
+        let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let route = scope.route(namespace)?.clone();
         let now = Instant::now();
-        terms.deadline = now + terms.deadline.saturating_duration_since(now) * 3 / 4;
-        let count = match self.count_in(&target, namespace, None, &terms).await {
+        options.deadline = now + options.deadline.saturating_duration_since(now) * 3 / 4;
+        let selected = SearchScope::Namespaces(vec![namespace.clone()]);
+        let count = match self.count_entries(&scope, selected, None, &options).await {
             Ok(count) => Some(count),
             Err(error) => {
-                tracing::debug!(error = chain(&error), "a namespace was not counted");
+                tracing::debug!(error = error_chain(&error), "failed to count the namespace's entries");
                 None
             }
         };
-        Ok(Located { table: target.table_of(&route), route, count })
+        Ok(NamespaceLocation { table_shard: scope.table_shard(&route), route, count })
     }
 
-    /// Reads at a place of the target.
-    async fn read<T, F: Future<Output = Result<T, ShardError>>>(
+    /// Runs `read` on the target's primary, and retries it across moves and failovers.
+    async fn read_shard<T, F: Future<Output = Result<T, ShardError>>>(
         &self,
-        target: &Target,
-        place: &Place,
-        terms: &ReadTerms,
-        read: impl Fn(Place) -> F,
+        scope: &CollectionScope,
+        target: &ShardTarget,
+        options: &ReadOptions,
+        read: impl Fn(ShardTarget) -> F,
     ) -> Result<T, RequestError> {
-        let (read, view) = (&read, target.view.version);
-        let read = |place: Place| async move {
-            place.not_followed(&terms.session, view)?;
-            read(place).await
+        let (read, catalog_version) = (&read, scope.routing.version);
+        let read = |target: ShardTarget| async move {
+            target.check_not_superseded(&options.session, catalog_version)?;
+            read(target).await
         };
-        let (place, done) = self.next_primary.read_at(place, terms.deadline, &terms.turn, read).await;
-        done.map_err(|error| place.read_error(error))
-    }
-}
-
-fn check_filter(filter: Option<&atoll_proto::filter::Filter>) -> Result<Option<filter::Expr>, RequestError> {
-    match filter {
-        Some(filter) => filter::check(filter, "/filter").map(Some).map_err(RequestError::Invalid),
-        None => Ok(None),
-    }
-}
-
-/// How many entries with values of these lengths a page takes: until they have [`limits::LIST_VALUES_BYTES`]. The server
-/// gives one more, if there is one.
-fn fitting(lengths: impl Iterator<Item = usize>) -> usize {
-    let ahead = lengths.scan(0, |sum: &mut usize, length| {
-        let ahead = *sum;
-        *sum += length;
-        Some(ahead)
-    });
-    ahead.take_while(|ahead| *ahead < limits::LIST_VALUES_BYTES).count()
-}
-
-fn after_of(entry: &Entry, order: ListOrder) -> After {
-    let micros = |time: &str| time.parse::<jiff::Timestamp>().map_or(0, |time| time.as_microsecond());
-    let micros = match order {
-        ListOrder::KeyAsc | ListOrder::KeyDesc => 0,
-        ListOrder::CreatedAsc | ListOrder::CreatedDesc => micros(&entry.created_at),
-        ListOrder::UpdatedAsc | ListOrder::UpdatedDesc => micros(&entry.updated_at),
-    };
-    After { key: entry.key.clone(), micros }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_page_ends_when_its_values_are_many_bytes() {
-        let most = limits::LIST_VALUES_BYTES;
-        assert_eq!(fitting([0; 1_000].into_iter()), 1_000);
-        assert_eq!(fitting([most, 0].into_iter()), 1);
-        assert_eq!(fitting([most - 1, 1, 0].into_iter()), 2);
-        assert_eq!(fitting(std::iter::empty()), 0);
+        let (target, result) =
+            self.failover_waiter.read_with_failover(target, options.deadline, &options.wait_permit, read).await;
+        result.map_err(|error| target.read_error(error))
     }
 }

@@ -1,68 +1,79 @@
-//! The namespaces that there are.
+//! Lists a collection's namespaces across all shards.
 
-use super::{ReadTerms, Reader};
-use crate::error::RequestError;
-use crate::targets::{Place, Target};
-use crate::workers::read::{self, After};
-use atoll_core::access::Touched;
-use atoll_proto::entry::NamespacePage;
-use atoll_proto::{CollectionName, Namespace, limits};
+use super::{EntryReader, ReadOptions};
+use crate::postgres::sql::list::PageCursor;
+use crate::postgres::sql::read;
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CollectionScope, ShardTarget};
+use atoll_core::routing::grants::AccessScope;
+use atoll_proto::api::entry::NamespacePage;
+use atoll_proto::types::limits;
+use atoll_proto::{CollectionName, Namespace};
 use futures::future::try_join_all;
 
-impl Reader {
-    /// A page of the namespaces that hold entries, of all shards, in byte order: of those alone that the request may touch.
-    pub async fn namespaces(
+impl EntryReader {
+    /// Returns one page of the non-empty namespaces that the request may access, in byte order.
+    ///
+    /// # Errors
+    /// Fails if an argument is invalid, the collection is missing or not ready, or any shard fails.
+    pub async fn list_namespaces(
         &self,
         collection: &CollectionName,
         prefix: &str,
         limit: u32,
         cursor: Option<&str>,
-        terms: &ReadTerms,
+        options: &ReadOptions,
     ) -> Result<NamespacePage, RequestError> {
-        if !(1..=limits::LIST_PAGE).contains(&limit) {
-            return Err(RequestError::invalid("/limit", format!("limit must be 1 to {}", limits::LIST_PAGE)));
+        if !(1..=limits::MAX_PAGE_ENTRIES).contains(&limit) {
+            return Err(RequestError::invalid("/limit", format!("limit must be 1 to {}", limits::MAX_PAGE_ENTRIES)));
         }
         if !prefix.is_empty() && Namespace::parse(prefix).is_err() {
-            return Err(RequestError::invalid("/prefix", "a prefix is up to 128 of A-Z a-z 0-9 _ . : -"));
+            return Err(RequestError::invalid(
+                "/prefix",
+                "prefix must be at most 256 bytes without control characters",
+            ));
         }
-        let target = Target::find(&self.views, collection, &terms.grant)?;
-        let list = serde_json::json!([collection, "namespaces", prefix]).to_string();
-        let after: Option<After> = match cursor {
-            Some(cursor) => Some(self.cursors.open(&list, cursor).ok_or(RequestError::BadCursor)?),
+        let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let list_id = serde_json::json!([scope.name, "namespaces", prefix]).to_string();
+        let after: Option<PageCursor> = match cursor {
+            Some(cursor) => Some(self.cursor_signer.verify(&list_id, cursor).ok_or(RequestError::BadCursor)?),
             None => None,
         };
-        let after = after.map(|after| after.key);
-        // One more than asked tells whether there is a next page.
-        let wanted = limit + 1;
+        let after = after.map(|after| after.namespace);
+        // The extra row shows whether there is a next page.
+        let fetch_limit = limit + 1;
         let mut namespaces: Vec<String> = Vec::new();
-        for touched in terms.grant.within(prefix) {
-            namespaces.extend(self.namespaces_in(&target, touched, after.as_deref(), wanted, terms).await?);
-            if namespaces.len() >= wanted as usize {
+        for access in options.grant.scopes_with_prefix(prefix) {
+            namespaces.extend(self.query_namespaces(&scope, access, after.as_deref(), fetch_limit, options).await?);
+            if namespaces.len() >= fetch_limit as usize {
                 break;
             }
         }
-        let more = namespaces.len() > limit as usize;
+        let has_more = namespaces.len() > limit as usize;
         namespaces.truncate(limit as usize);
         let next_cursor = match namespaces.last() {
-            Some(last) if more => Some(self.cursors.seal(&list, &After { key: last.clone(), micros: 0 })),
+            Some(last) if has_more => Some(
+                self.cursor_signer.sign(&list_id, &PageCursor { namespace: last.clone(), ..PageCursor::default() }),
+            ),
             Some(_) | None => None,
         };
         Ok(NamespacePage { namespaces, next_cursor })
     }
 
-    /// The first of them after `after`, sorted.
-    async fn namespaces_in(
+    /// Fetches up to `limit` namespaces after `after` from each shard that `access` covers, and
+    /// sorts them.
+    async fn query_namespaces(
         &self,
-        target: &Target,
-        touched: Touched<'_>,
+        scope: &CollectionScope,
+        access: AccessScope<'_>,
         after: Option<&str>,
         limit: u32,
-        terms: &ReadTerms,
+        options: &ReadOptions,
     ) -> Result<Vec<String>, RequestError> {
-        let reads = target.routes(touched)?.iter().map(|route| async move {
-            let place = target.place(&self.workers, route);
-            self.read(target, &place, terms, |place: Place| async move {
-                read::namespaces(&place.pool, &place.table, touched, after, limit, terms.deadline).await
+        let reads = scope.routes(access)?.iter().map(|route| async move {
+            let target = scope.shard_target(&self.workers, route);
+            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
+                read::list_namespaces(&target.pool, &target.table, access, after, limit, options.deadline).await
             })
             .await
         });

@@ -1,262 +1,207 @@
-//! Explains a search: how each shard was planned and why, what became of it and when, PostgreSQL's own plans, and what looks
-//! wrong. The search itself runs as any other; PostgreSQL's plans are asked for after it, so its times stay true.
+//! Explains a search: each shard's plan and run, the phases, PostgreSQL's plans, and warnings.
 
-use super::fanout::{Ask, FanOut};
-use super::members::Members;
-use super::request::{self, CheckedSearch};
-use super::{Ran, Searcher, ShardPart, Summary, TableFacts, Times};
-use crate::error::RequestError;
-use crate::targets::{Place, Target, read_at};
-use crate::workers::ShardError;
-use crate::workers::knn::Scope;
-use crate::workers::pg_plan::pg_plan;
-use atoll_core::access::{Grant, Touched};
-use atoll_core::freshness::SessionToken;
-use atoll_core::search::alternatives::weighed;
-use atoll_core::search::pg_plan as plans;
-use atoll_core::search::plan::{ShardPlan, ShardSize, Strategy, plan_shard};
-use atoll_core::search::warnings::{Evidence, ShardEvidence, TableKnown, warnings};
-use atoll_proto::explain::{
-    ExplainAnswer, ExplainRequest, Explanation, FetchExplain, MergeExplain, SearchWarning, ShardExplain, ShardRun,
+use super::Searcher;
+use super::execute::{self, RowRef, SearchContext, SearchPlan, ShardBatch, ShardSearch};
+use super::replicas::ReplicaReader;
+use crate::postgres::sql::knn;
+use crate::postgres::sql::knn::SearchScope;
+use crate::routing::error::RequestError;
+use crate::routing::scope::CollectionScope;
+use crate::routing::search_request;
+use crate::telemetry::{millis, millis_since};
+use atoll_core::consistency::SessionToken;
+use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
+use atoll_core::search::pg_plan::{self, ExpectedPlan};
+use atoll_core::search::plan::{SearchStrategy, UsableIndex};
+use atoll_core::search::warnings::{SearchEvidence, ShardEvidence, warnings};
+use atoll_proto::api::explain::{
+    ExplainRequest, ExplainResponse, PhaseExplain, SearchExplanation, SearchWarning, ShardExplain, ShardRunStats,
     WarningCode,
 };
-use atoll_proto::search::SearchAnswer;
-use atoll_proto::{CollectionName, IndexScope, Namespace, chain};
+use atoll_proto::api::search::SearchResponse;
+use atoll_proto::{CollectionName, IndexKind, error_chain};
 use futures::future::join_all;
-use serde_json::Value;
 use tokio::time::Instant;
 
-/// A search that was planned, and what is needed to tell of it.
-pub(super) struct Explained<'a> {
-    pub(super) target: &'a Target,
-    pub(super) search: &'a CheckedSearch,
-    pub(super) fan_out: &'a FanOut,
-    pub(super) facts: &'a dyn TableFacts,
-    pub(super) started: Instant,
-    pub(super) deadline: Instant,
-}
-
 impl Searcher {
-    /// Plans a search, runs it if that is asked for, and tells how.
+    /// Plans a search and explains it. Also runs it if the request sets `analyze`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is invalid or not authorized, or if the search fails. A worker that
+    /// returns no PostgreSQL plan only causes a warning.
     pub async fn explain(
         &self,
         collection: &CollectionName,
         request: &ExplainRequest,
         session: &SessionToken,
-        grant: &Grant,
+        grant: &NamespaceGrant,
         deadline: Instant,
-    ) -> Result<ExplainAnswer, RequestError> {
+    ) -> Result<ExplainResponse, RequestError> {
         let started = Instant::now();
-        let target = Target::find(&self.views, collection, grant)?;
+        let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         if request.pg_plan {
-            // It counts what a condition finds in whole tables, whoever's rows they are.
-            target.permit(Touched::All)?;
+            // PostgreSQL's plans count rows of all namespaces.
+            scope.authorize(AccessScope::All)?;
         }
-        let mut search = request::check(&request.search, &target)?;
+        let mut search = search_request::validate(&request.search, &scope)?;
         search.explain = request.analyze;
-        let members = Members::new(self, &search, target.view.version, session.clone());
-        let vector = self.vector(&target, &search, &members, deadline).await?;
-        let (plan, mut answer, fan_out) = match request.analyze {
+        let reader = ReplicaReader::new(self, &search, scope.routing.version, session.clone());
+        let vector = self.query_vector(&scope, &search, &reader, deadline).await?;
+        let context = SearchContext {
+            searcher: self,
+            scope: &scope,
+            search: &search,
+            reader: &reader,
+            vector: &vector,
+            started,
+            deadline,
+        };
+        let (plan, mut response) = match request.analyze {
             true => {
-                let Ran { answer, fan_out, .. } =
-                    self.run(&target, &search, &vector, &members, started, deadline).await?;
-                let answer = SearchAnswer { session: members.token().text(), ..answer };
-                (answer.plan.clone(), Some(answer), fan_out)
+                let outcome = execute::search(&context).await?;
+                (outcome.plan, Some(SearchResponse { session: reader.session_token().encode(), ..outcome.response }))
             }
-            false => {
-                let fan_out = self.planned(&target, &search, &vector)?;
-                let mut summary = Summary::default();
-                fan_out.asks.iter().for_each(|ask| summary.count(ask.query.plan, false));
-                (summary.plan(&fan_out.wish), None, fan_out)
-            }
+            false => (execute::plan(&context)?, None),
         };
-        let facts = self.facts.as_ref();
-        let explained = Explained { target: &target, search: &search, fan_out: &fan_out, facts, started, deadline };
-        let mut explanation = match answer.as_mut().and_then(|answer| answer.explain.take()) {
-            Some(explanation) => explanation,
-            None => explained.planned(),
-        };
+        let analyzed = response.as_mut().and_then(|response| response.explain.take());
+        let mut explanation = analyzed.unwrap_or_else(|| explain_plan(&context, &plan, &[], Vec::new()));
         if request.pg_plan {
-            self.add_pg_plans(&explained, &mut explanation, request.analyze).await;
+            add_pg_plans(&context, &plan, &mut explanation, request.analyze).await;
         }
-        Ok(ExplainAnswer { plan, catalog_version: target.view.version, explanation, answer })
-    }
-
-    /// Asks every server for its plan. One that gives none is a warning: what is known without it is worth telling.
-    async fn add_pg_plans(&self, explained: &Explained<'_>, explanation: &mut Explanation, analyze: bool) {
-        let asks = &explained.fan_out.asks;
-        // What there was no time for is not run once more.
-        let runs = |shard: &ShardExplain| analyze && !shard.run.is_some_and(|run| run.fallback_timed_out);
-        let asked = asks.iter().zip(&explanation.shards);
-        let plans = join_all(asked.map(|(ask, shard)| self.pg_plan(ask, runs(shard), explained.deadline))).await;
-        for ((shard, ask), plan) in explanation.shards.iter_mut().zip(asks).zip(plans) {
-            match plan {
-                Ok(plan) => {
-                    explanation.warnings.extend(plans::warnings(explained.meant(ask), &plan));
-                    shard.pg_plan = Some(plan);
-                }
-                Err(error) => {
-                    tracing::warn!(error = chain(&error), shard = %shard.shard, "no plan of a server");
-                    let detail = format!("worker {} gave no plan: {}", shard.worker, error.reason());
-                    let (code, shards) = (WarningCode::PlanMissing, vec![shard.shard]);
-                    explanation.warnings.push(SearchWarning { code, shards, detail });
-                }
-            }
-        }
-    }
-
-    async fn pg_plan(&self, ask: &Ask, analyze: bool, deadline: Instant) -> Result<Value, ShardError> {
-        let plan_of =
-            |place: Place| async move { pg_plan(&place.pool, &place.table, ask.last(), analyze, deadline).await };
-        read_at(&self.views, &self.workers, &ask.place, deadline, plan_of).await.1
-    }
-}
-
-/// How a scan gets at its rows; none of a walk.
-fn rows_by(plan: ShardPlan) -> Option<String> {
-    match plan.strategy {
-        Strategy::Exact(path) => Some(path.word().to_owned()),
-        Strategy::OwnGraphs | Strategy::Hnsw => None,
-    }
-}
-
-impl Explained<'_> {
-    /// How it would be searched.
-    pub(super) fn planned(&self) -> Explanation {
-        let shards = self.shards(|_| None);
-        let warnings = self.warnings(&shards, None);
-        Explanation { shards, merge: None, fetch: None, warnings }
-    }
-
-    /// How it was searched.
-    pub(super) fn ran(&self, summary: &Summary, hits: usize) -> Explanation {
-        let part = |place: usize| summary.parts.iter().find(|(of, _)| *of == place).map(|(_, part)| part);
-        let shards = self.shards(|place| part(place).map(|part| self.run_of(part)));
-        let (mut merge, mut fetch) = (None, None);
-        if let Some(Times { merging, merge_ms, fetched }) = summary.times {
-            let sum = |of: fn(&ShardRun) -> u32| shards.iter().filter_map(|shard| shard.run.as_ref()).map(of).sum();
-            let started_ms = self.offset(merging);
-            merge = Some(MergeExplain {
-                started_ms,
-                ms: merge_ms,
-                candidates: summary.candidates,
-                hits: sum(|run| run.hits),
-                moved: sum(|run| run.moved),
-                overfetch: self.search.overfetch,
-                added_by_fallback: sum(|run| run.added_by_fallback.unwrap_or(0)),
-            });
-            let started_ms = started_ms + merge_ms;
-            let ms = self.offset(fetched) - started_ms;
-            fetch = self.fan_out.fetches.then_some(FetchExplain { started_ms, ms, hits: hits as u32 });
-        }
-        let warnings = self.warnings(&shards, Some(self.offset(Instant::now())));
-        Explanation { shards, merge, fetch, warnings }
-    }
-
-    /// Every shard, in the order of asks, which is that of their numbers; `run` gives what became of the one at a place.
-    fn shards(&self, run: impl Fn(usize) -> Option<ShardRun>) -> Vec<ShardExplain> {
-        self.fan_out.asks.iter().enumerate().map(|(place, ask)| self.shard(ask, run(place))).collect()
-    }
-
-    fn shard(&self, ask: &Ask, run: Option<ShardRun>) -> ShardExplain {
-        let Ask { place, query, again, size, .. } = ask;
-        let plan = query.plan;
-        let strategy = if again.is_some() { "exact_fallback" } else { plan.strategy.word() };
-        let answered = ask.last();
-        let weighed = weighed(&self.fan_out.wish, &self.fan_out.reach, *size, &plan);
-        ShardExplain {
-            shard: place.route.shard,
-            group: place.route.group_name.to_string(),
-            worker: place.pool.worker().to_owned(),
-            role: if place.is_primary() { "primary" } else { "standby" }.to_owned(),
-            generation: place.route.generation,
-            strategy: strategy.to_owned(),
-            why: answered.plan.why.to_owned(),
-            ef: plan.strategy.walks().then_some(plan.ef),
-            rows_by: rows_by(answered.plan),
-            candidates_wanted: answered.plan.candidates,
-            graphs: if answered.plan.strategy == Strategy::OwnGraphs { answered.graphs.clone() } else { Vec::new() },
-            rows: size.rows,
-            cost_us: weighed.cost_us,
-            rejected: weighed.rejected,
-            run,
-            pg_plan: None,
-        }
-    }
-
-    fn run_of(&self, part: &ShardPart) -> ShardRun {
-        ShardRun {
-            started_ms: self.offset(part.started),
-            queued_ms: part.queued.as_secs_f64() * 1_000.0,
-            ms: part.ms,
-            candidates: part.candidates,
-            hits: part.hits,
-            moved: part.moved,
-            added_by_fallback: part.added,
-            fallback_timed_out: part.ran_out_of_time,
-        }
-    }
-
-    fn warnings(&self, shards: &[ShardExplain], total_ms: Option<f64>) -> Vec<SearchWarning> {
-        let asks = &self.fan_out.asks;
-        let known: Vec<Option<TableKnown>> = asks.iter().map(|ask| self.known(ask)).collect();
-        let evidence = shards.iter().zip(asks).zip(&known).map(|((explained, ask), known)| ShardEvidence {
-            explained,
-            known: known.as_ref(),
-            without_graph: known.as_ref().map(|known| self.without_graph(ask, known)).unwrap_or_default(),
-            without_shard_graph: self.without_shard_graph(ask),
-        });
-        let scope = self.target.collection.settings.index.scope;
-        warnings(&Evidence {
-            shards: &evidence.collect::<Vec<_>>(),
-            filtered: self.search.filter.is_some(),
-            exact: self.search.exact,
-            whole_by_namespaces: self.search.is_of_everything() && scope == IndexScope::Namespace,
-            overfetch: self.search.overfetch,
-            deadline_ms: self.deadline.saturating_duration_since(self.started).as_secs_f64() * 1_000.0,
-            total_ms,
+        Ok(ExplainResponse {
+            plan: execute::summarize(&plan),
+            catalog_version: scope.routing.version,
+            explanation,
+            answer: response,
         })
     }
+}
 
-    /// Large namespaces asked for that have no graph of their own, where the collection wants such graphs.
-    fn without_graph(&self, ask: &Ask, known: &TableKnown) -> Vec<(Namespace, u64)> {
-        if self.target.collection.settings.index.scope == IndexScope::Shard {
-            return Vec::new();
+/// Explains a plan. `hits` and `phases` are empty if the search did not run.
+pub(super) fn explain_plan(
+    context: &SearchContext<'_>,
+    plan: &SearchPlan,
+    hits: &[RowRef],
+    phases: Vec<PhaseExplain>,
+) -> SearchExplanation {
+    let mut explained: Vec<(&ShardSearch, ShardExplain)> = Vec::new();
+    for (batch_index, batch) in plan.batches.iter().enumerate() {
+        let hit_rows: Vec<usize> = hits.iter().filter(|hit| hit.batch == batch_index).map(|hit| hit.row).collect();
+        for (table, shard) in batch.shards.iter().enumerate() {
+            explained.push((shard, explain_shard(plan, shard, shard_run_stats(context, batch, table, &hit_rows))));
         }
-        let query = &ask.query;
-        let asked = |namespace: &Namespace| query.scope.holds(namespace.as_str()) && !query.exclude.contains(namespace);
-        let large = known.large.iter();
-        let (graphs, _) = self.facts.graphs(self.target.table_of(&ask.place.route), &self.target.name);
-        let has_graph = |namespace: &Namespace| graphs.iter().any(|(with_graph, _)| with_graph == namespace);
-        large.filter(|(name, _)| asked(name) && !has_graph(name)).cloned().collect()
     }
+    explained.sort_by_key(|(_, shard)| shard.shard);
+    let wants_hnsw = context.scope.collection.settings.index.kind == IndexKind::Hnsw && !context.search.exact;
+    let evidence = explained.iter().map(|(shard, explained)| ShardEvidence {
+        explained,
+        statistics_age_seconds: context.searcher.statistics.statistics_age_seconds(shard.target.route.primary.worker),
+        lacks_hnsw_index: wants_hnsw && shard.input.index == UsableIndex::None,
+    });
+    let warnings = warnings(&SearchEvidence {
+        shards: evidence.collect(),
+        // In a grouped search, few fetched rows do not imply a selective filter.
+        filtered: context.search.filter.is_some() && context.search.group_by.is_none(),
+        deadline_ms: millis(context.deadline.saturating_duration_since(context.started)),
+        total_ms: (!phases.is_empty()).then(|| millis_since(context.started)),
+    });
+    SearchExplanation { shards: explained.into_iter().map(|(_, shard)| shard).collect(), phases, warnings }
+}
 
-    fn without_shard_graph(&self, ask: &Ask) -> bool {
-        let FanOut { wish, reach, .. } = self.fan_out;
-        self.target.collection.settings.index.scope.has_shard_graph()
-            && !ask.size.shard_graph
-            && plan_shard(wish, reach, ShardSize { shard_graph: true, ..ask.size }).strategy == Strategy::Hnsw
+fn explain_shard(plan: &SearchPlan, shard: &ShardSearch, run: Option<ShardRunStats>) -> ShardExplain {
+    let target = &shard.target;
+    ShardExplain {
+        shard: target.route.shard,
+        group: target.route.group_name.to_string(),
+        worker: target.pool.worker().to_owned(),
+        role: if target.is_primary() { "primary" } else { "standby" }.to_owned(),
+        generation: target.route.generation,
+        strategy: if shard.fallback.is_some() { "exact_fallback" } else { shard.plan.strategy.as_str() }.to_owned(),
+        why: shard.plan.reason.to_owned(),
+        ef: match shard.plan.strategy {
+            SearchStrategy::Hnsw { ef } => Some(ef),
+            SearchStrategy::Exact | SearchStrategy::Quantized { .. } => None,
+        },
+        rows_by: (shard.strategy() == SearchStrategy::Exact).then(|| shard.plan.row_path.as_str().to_owned()),
+        candidates_wanted: match shard.strategy() {
+            SearchStrategy::Quantized { .. } => plan.neighbours,
+            SearchStrategy::Exact | SearchStrategy::Hnsw { .. } => plan.params.row_limit(shard.strategy()),
+        },
+        rows: shard.input.rows,
+        exact_cost_us: shard.plan.exact_cost_us,
+        index_cost_us: shard.plan.index_cost_us,
+        run,
+        pg_plan: None,
     }
+}
 
-    /// What the server is meant to do.
-    fn meant(&self, ask: &Ask) -> plans::Meant {
-        let walks = match ask.last().plan.strategy {
-            Strategy::Exact(_) => 0,
-            Strategy::OwnGraphs => ask.last().graphs.len(),
-            Strategy::Hnsw => 1,
-        };
-        let table_rows = self.known(ask).map(|known| known.rows);
-        let whole_table = matches!(ask.query.scope, Scope::All);
-        plans::Meant { shard: ask.place.route.shard, walks, whole_table, table_rows }
-    }
+/// Returns a shard's execution statistics, or `None` if it was not fetched. `table` is the shard's
+/// index in its batch, and `hit_rows` are the batch's rows that became hits.
+fn shard_run_stats(
+    context: &SearchContext<'_>,
+    batch: &ShardBatch,
+    table: usize,
+    hit_rows: &[usize],
+) -> Option<ShardRunStats> {
+    let (fetched, shard) = (batch.fetched()?, &batch.shards[table]);
+    let (nearest, scan) = (&fetched.nearest, fetched.scans[table].as_ref().and_then(|scan| scan.as_ref().ok()));
+    // The tail (rows too new for the quantized index) includes other tenants' writes, which must be
+    // hidden from an API key that is restricted to some namespaces.
+    let tail_size =
+        nearest.tail_sizes.iter().find(|(index, _)| *index == table && context.scope.grant.namespaces().is_none());
+    Some(ShardRunStats {
+        started_ms: millis(fetched.started.saturating_duration_since(context.started)),
+        queued_ms: millis(nearest.queue_time),
+        ms: millis(fetched.duration),
+        scanned: scan.map(|scan| scan.scanned),
+        refined: scan.map(|scan| scan.refined),
+        tail_rows: tail_size.map(|(_, rows)| *rows),
+        fetched: nearest.rows.iter().filter(|row| row.table == table).count() as u32,
+        hits: hit_rows.iter().filter(|row| nearest.rows[**row].table == table).count() as u32,
+        fallback: shard.fallback,
+        fallback_timed_out: shard.fallback_timed_out,
+    })
+}
 
-    fn known(&self, ask: &Ask) -> Option<TableKnown> {
-        let route = &ask.place.route;
-        self.facts.known(self.target.table_of(route), &self.target.name, route.primary.worker)
-    }
-
-    /// Milliseconds from the start of the search.
-    fn offset(&self, at: Instant) -> f64 {
-        at.saturating_duration_since(self.started).as_secs_f64() * 1_000.0
+/// Adds PostgreSQL's plan for each shard's statement. This runs after the search, so that it does
+/// not distort the timings.
+async fn add_pg_plans(
+    context: &SearchContext<'_>,
+    plan: &SearchPlan,
+    explanation: &mut SearchExplanation,
+    analyze: bool,
+) {
+    let shards = plan
+        .batches
+        .iter()
+        .flat_map(|batch| batch.shards.iter().enumerate().map(move |(table, shard)| (batch, table, shard)));
+    let requests = shards.map(|(batch, table, shard)| async move {
+        let candidates = batch.fetched().and_then(|fetched| fetched.candidates.as_ref());
+        let (mut knn_batch, _) = execute::build_knn_batch(context, plan, batch, batch.lead_target(), candidates);
+        knn_batch.tables = vec![knn_batch.tables.swap_remove(table)];
+        let analyze = analyze && batch.fetched().is_some() && !shard.fallback_timed_out;
+        (shard, knn::pg_plan(&shard.target.pool, &knn_batch, analyze, context.deadline).await)
+    });
+    for (shard, result) in join_all(requests.collect::<Vec<_>>()).await {
+        let id = shard.target.route.shard;
+        let Some(explained) = explanation.shards.iter_mut().find(|explained| explained.shard == id) else { continue };
+        match result {
+            Ok(pg_plan) => {
+                let expected = ExpectedPlan {
+                    shard: id,
+                    uses_hnsw: matches!(shard.strategy(), SearchStrategy::Hnsw { .. }),
+                    all_namespaces: matches!(shard.search_scope, SearchScope::All),
+                    table_rows: shard.input.rows.map(|_| shard.input.table_rows),
+                };
+                explanation.warnings.extend(pg_plan::warnings(expected, &pg_plan));
+                explained.pg_plan = Some(pg_plan);
+            }
+            Err(error) => {
+                tracing::warn!(error = error_chain(&error), shard = %id, "failed to get PostgreSQL's plan");
+                let detail = format!("worker {} returned no plan: {}", explained.worker, error.reason());
+                explanation.warnings.push(SearchWarning { code: WarningCode::PlanMissing, shards: vec![id], detail });
+            }
+        }
     }
 }

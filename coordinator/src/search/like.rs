@@ -1,28 +1,31 @@
-//! The vector of a stored entry, to search by.
+//! Looks up the query vector for a `like` search, which finds the neighbours of a stored entry.
 
-use super::members::{First, Members};
-use crate::error::RequestError;
-use crate::targets::{Place, Target};
-use crate::workers::{Workers, read};
+use super::replicas::{ReplicaPreference, ReplicaReader};
+use crate::postgres::pool::WorkerPools;
+use crate::postgres::sql::read;
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_proto::Vector;
-use atoll_proto::entry::{EntryId, Include};
+use atoll_proto::api::entry::{EntryId, IncludeField};
 use tokio::time::Instant;
 
-/// Looks the entry up.
-pub(super) async fn vector_of(
-    members: &Members<'_>,
-    workers: &Workers,
-    target: &Target,
+/// Reads an entry's vector at the search's consistency level. Fails with `EntryNotFound` if the
+/// entry is missing, and with `Invalid` if it has no vector.
+pub(super) async fn fetch_entry_vector(
+    reader: &ReplicaReader<'_>,
+    workers: &WorkerPools,
+    scope: &CollectionScope,
     id: &EntryId,
     deadline: Instant,
 ) -> Result<Vector, RequestError> {
-    let place = target.place(workers, target.route(&id.namespace)?);
+    let target = scope.shard_target(workers, scope.route(&id.namespace)?);
     let ids = std::slice::from_ref(id);
-    let look_up = |place: Place, watch| async move {
-        read::get_logged(&place.pool, &place.table, ids, None, &[Include::Vector], watch, deadline).await
+    let look_up = |target: ShardTarget, lsn_tracking| async move {
+        read::get_with_lsn(&target.pool, &target.table, ids, None, &[IncludeField::Vector], lsn_tracking, deadline)
+            .await
     };
-    let (place, found) = members.read(&place, First::Anyone, deadline, look_up).await;
-    let entries = found.map_err(|error| place.read_error(error))?;
-    let vector = entries.into_iter().next().and_then(|entry| entry.vector);
-    vector.ok_or(RequestError::EntryNotFound)
+    let (target, result) = reader.read(&target, ReplicaPreference::Any, deadline, look_up).await;
+    let entries = result.map_err(|error| target.read_error(error))?;
+    let entry = entries.into_iter().next().ok_or(RequestError::EntryNotFound)?;
+    entry.vector.ok_or_else(|| RequestError::invalid("/like", "the entry has no vector to search with"))
 }

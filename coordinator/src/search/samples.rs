@@ -1,12 +1,13 @@
-//! Samples of tables' rows: what filtered searches are planned by, and searches of part of a table.
+//! Estimates selectivity from random samples of table rows. The planner uses the estimates for
+//! filtered searches and for searches of part of a table.
 
-use super::kept::{Kept, Rule};
-use crate::targets::{Place, Target};
-use crate::workers::sample;
+use super::sample_cache::{SampleCache, SampleCacheConfig};
+use crate::postgres::sql::sample;
+use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::filter::Expr;
-use atoll_core::search::sample::Sample;
-use atoll_core::search::tried::Tried;
-use atoll_proto::key_namespaces::KeyNamespaces;
+use atoll_core::search::sample::TableSample;
+use atoll_core::search::selectivity::SelectivityEstimate;
+use atoll_proto::api::key_scope::KeyNamespaces;
 use lru::LruCache;
 use std::cell::OnceCell;
 use std::hash::{BuildHasher, RandomState};
@@ -14,79 +15,96 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// What is held of a table says less the older it is; drawing takes milliseconds.
-const RULE: Rule = Rule {
+/// The TTLs are short because a sample loses accuracy with age, and sampling takes only
+/// milliseconds.
+const CACHE_CONFIG: SampleCacheConfig = SampleCacheConfig {
     name: "sample",
-    fresh: Duration::from_secs(60),
-    fresh_while_changing: Duration::from_secs(2),
-    bytes_max: 128 << 20,
-    making_max: 2,
+    ttl: Duration::from_secs(60),
+    short_ttl: Duration::from_secs(2),
+    max_bytes: 128 << 20,
+    max_concurrent_loads: 2,
 };
-/// Filters of which a sample remembers what came of them.
-const FILTERS_MAX: NonZeroUsize = NonZeroUsize::new(32).expect("it is not 0");
+/// The number of filters whose estimates are cached per sample.
+const MAX_CACHED_FILTERS: NonZeroUsize = NonZeroUsize::new(32).expect("32 is not zero");
 
-/// The samples.
+/// This coordinator's samples of all tables.
 #[derive(Debug)]
-pub(super) struct Samples {
-    kept: Arc<Kept<Drawn>>,
-    hashes: RandomState,
+pub(crate) struct TableSamples {
+    cache: Arc<SampleCache<CachedSample>>,
+    hasher: RandomState,
 }
 
-/// One search's filter, or none, on its way through the samples of its shards.
-pub(super) struct Trial<'a> {
-    samples: &'a Samples,
+/// Evaluates one search's filter, if it has one, against the samples of its shards.
+pub(crate) struct SelectivityEstimator<'a> {
+    samples: &'a TableSamples,
     filter: Option<&'a Expr>,
-    /// None of who sees all namespaces.
-    own: Option<&'a KeyNamespaces>,
+    /// The namespaces that the API key may access. `None` if it may access all.
+    visible_namespaces: Option<&'a KeyNamespaces>,
+    /// The key into `CachedSample::estimates`, computed on first use.
     hash: OnceCell<u64>,
 }
 
-/// A sample, and what came of the last filters: applications have few, and to try one takes longer than all else that planning does.
+/// A sample and the estimates for its most recent filters. Applications use few distinct filters,
+/// and evaluating one is the most expensive step of planning.
 #[derive(Debug)]
-struct Drawn {
-    sample: Sample,
-    /// By a hash of filter and asker, for a filter may have a megabyte. Two that met in it would cost time alone, as an old sample does.
-    tried: Mutex<LruCache<u64, Arc<Tried>>>,
+struct CachedSample {
+    sample: TableSample,
+    /// Keyed by a hash of the filter and the visible namespaces, because a filter can be 1 MB. Like
+    /// a stale sample, a collision costs only time.
+    estimates: Mutex<LruCache<u64, Arc<SelectivityEstimate>>>,
 }
 
-impl Samples {
-    /// None yet.
-    pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { kept: Kept::new(RULE), hashes: RandomState::new() })
+impl TableSamples {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(Self { cache: SampleCache::new(CACHE_CONFIG), hasher: RandomState::new() })
     }
 
-    /// For a search by who sees all namespaces, or only their `own`.
-    pub(super) fn trial<'a>(&'a self, filter: Option<&'a Expr>, own: Option<&'a KeyNamespaces>) -> Trial<'a> {
-        Trial { samples: self, filter, own, hash: OnceCell::new() }
+    /// Returns an estimator for one search. It considers only rows in `visible_namespaces`, or all
+    /// rows if `None`.
+    pub(super) fn estimator<'a>(
+        &'a self,
+        filter: Option<&'a Expr>,
+        visible_namespaces: Option<&'a KeyNamespaces>,
+    ) -> SelectivityEstimator<'a> {
+        SelectivityEstimator { samples: self, filter, visible_namespaces, hash: OnceCell::new() }
     }
 }
 
-impl Trial<'_> {
-    /// What comes of it in a table of so many rows, if that has a sample by now.
-    pub(super) fn at(&self, target: &Target, place: &Place, table_rows: u64) -> Option<Arc<Tried>> {
-        let drawn = self.samples.kept.of(target, place, table_rows, |place, deadline| async move {
-            let drawn = sample::draw(&place.pool, &place.table, table_rows, deadline).await?;
-            let bytes = drawn.bytes(FILTERS_MAX.get());
-            Ok(Some((Drawn::new(drawn), bytes)))
+impl SelectivityEstimator<'_> {
+    /// Returns the estimate for a table, or `None` if the table has no sample yet.
+    pub(crate) fn estimate(
+        &self,
+        scope: &CollectionScope,
+        target: &ShardTarget,
+        table_rows: u64,
+    ) -> Option<Arc<SelectivityEstimate>> {
+        let cached = self.samples.cache.get_or_refresh(scope, target, table_rows, |target, deadline| async move {
+            let table_sample = sample::sample_table(&target.pool, &target.table, table_rows, deadline).await?;
+            let bytes = table_sample.bytes(MAX_CACHED_FILTERS.get());
+            Ok(Some((CachedSample::new(table_sample), bytes)))
         })?;
-        Some(self.on(&drawn))
+        Some(self.evaluate(&cached))
     }
 
-    fn on(&self, drawn: &Drawn) -> Arc<Tried> {
-        let hash = *self.hash.get_or_init(|| self.samples.hashes.hash_one((self.filter, self.own)));
-        let known = || drawn.tried.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(tried) = known().get(&hash) {
-            return tried.clone();
+    fn evaluate(&self, cached: &CachedSample) -> Arc<SelectivityEstimate> {
+        let hash = *self.hash.get_or_init(|| self.samples.hasher.hash_one((self.filter, self.visible_namespaces)));
+        let estimates = || cached.estimates.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(estimate) = estimates().get(&hash) {
+            return estimate.clone();
         }
-        let tried = Arc::new(drawn.sample.tried(self.filter, |name| self.own.is_none_or(|own| own.hold(name))));
-        known().put(hash, tried.clone());
-        tried
+        let estimate = Arc::new(
+            cached
+                .sample
+                .evaluate(self.filter, |name| self.visible_namespaces.is_none_or(|visible| visible.contains(name))),
+        );
+        estimates().put(hash, estimate.clone());
+        estimate
     }
 }
 
-impl Drawn {
-    fn new(sample: Sample) -> Self {
-        Self { sample, tried: Mutex::new(LruCache::new(FILTERS_MAX)) }
+impl CachedSample {
+    fn new(sample: TableSample) -> Self {
+        Self { sample, estimates: Mutex::new(LruCache::new(MAX_CACHED_FILTERS)) }
     }
 }
 
@@ -94,11 +112,11 @@ impl Drawn {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use atoll_core::filter::Test;
+    use atoll_core::filter::Predicate;
     use atoll_core::search::sample::SampledRow;
 
     #[test]
-    fn a_filter_is_tried_once_for_each_asker() {
+    fn estimate_is_cached_per_filter_and_grant() {
         let row = |name: &str| SampledRow {
             namespace: name.to_owned(),
             key: name.to_owned(),
@@ -107,13 +125,21 @@ mod tests {
             created_micros: 0,
             updated_micros: 0,
         };
-        let drawn = Drawn::new(Sample::new(vec![row("a"), row("a"), row("b")], Vec::new()));
-        let samples = Samples::new();
-        let tried = |key: &str, own| samples.trial(Some(&Expr::Test(Test::KeyPrefix(key.to_owned()))), own).on(&drawn);
-        let first = tried("a", None);
-        assert!(Arc::ptr_eq(&first, &tried("a", None)));
-        assert!(tried("b", None).matching(|_| true) < first.matching(|_| true));
-        let own: KeyNamespaces = serde_json::from_str(r#"["b"]"#).unwrap();
-        assert_eq!((first.rows(), tried("a", Some(&own)).rows()), (3, 1), "nothing is told of others' rows");
+        let cached = CachedSample::new(TableSample::new(vec![row("a"), row("a"), row("b")], Vec::new()));
+        let samples = TableSamples::new();
+        let estimate_for = |key: &str, visible_namespaces| {
+            samples
+                .estimator(Some(&Expr::Predicate(Predicate::KeyPrefix(key.to_owned()))), visible_namespaces)
+                .evaluate(&cached)
+        };
+        let first = estimate_for("a", None);
+        assert!(Arc::ptr_eq(&first, &estimate_for("a", None)));
+        assert!(estimate_for("b", None).matching_share(|_| true) < first.matching_share(|_| true));
+        let visible_namespaces: KeyNamespaces = serde_json::from_str(r#"["b"]"#).unwrap();
+        assert_eq!(
+            (first.evaluated_rows(), estimate_for("a", Some(&visible_namespaces)).evaluated_rows()),
+            (3, 1),
+            "other tenants' rows must not affect the estimate"
+        );
     }
 }

@@ -1,17 +1,17 @@
-//! What Linux says of this process.
+//! Reads this process's resource usage from Linux's `/proc`.
 
-/// Bytes of memory that it has; none elsewhere.
+/// Returns the resident set size in bytes, or `None` if `/proc` is unavailable.
 pub(super) fn resident_bytes() -> Option<u64> {
-    resident(&std::fs::read_to_string("/proc/self/status").ok()?)
+    parse_resident_bytes(&std::fs::read_to_string("/proc/self/status").ok()?)
 }
 
-/// Files and connections that it has open; none elsewhere.
+/// Returns the number of open file descriptors, or `None` if `/proc` is unavailable.
 pub(super) fn open_fds() -> Option<u64> {
-    // To look takes one too.
+    // Exclude the descriptor that reads the directory.
     Some(std::fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1) as u64)
 }
 
-fn resident(status: &str) -> Option<u64> {
+fn parse_resident_bytes(status: &str) -> Option<u64> {
     let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
     Some(kilobytes.trim().parse::<u64>().ok()? * 1_024)
 }
@@ -21,9 +21,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_what_the_status_says() {
+    fn resident_bytes_are_parsed_from_vm_rss() {
         let status = "Name:\tatoll\nVmHWM:\t   99999 kB\nVmRSS:\t   51204 kB\nThreads:\t4\n";
-        assert_eq!(resident(status), Some(51_204 * 1_024));
-        assert_eq!(resident("Name:\tatoll\n"), None);
+        assert_eq!(parse_resident_bytes(status), Some(51_204 * 1_024));
+        assert_eq!(parse_resident_bytes("Name:\tatoll\n"), None);
     }
 }

@@ -1,75 +1,86 @@
-//! Batches: grouped by shard, each shard's part one transaction, all parts side by side.
+//! Batch writes. Entries are grouped by shard, and each shard is written concurrently in its own
+//! transaction.
 
-use super::check::{self, Parts};
-use super::{WriteTerms, Writer, joined, outcome};
-use crate::error::RequestError;
-use crate::targets::{Place, Target};
-use crate::workers::write::{self, RowOutcome, WriteRow, WriteRule};
-use atoll_core::freshness::MarkSet;
-use atoll_proto::entry::{EntryId, NewEntry, WriteAnswer, WriteBatch, WriteMode, WriteResult, WriteStatus};
-use atoll_proto::problem::{FieldError, Problem, ProblemCode};
-use atoll_proto::{CollectionName, ShardId, chain, limits};
+use super::validate::EntryFields;
+use super::{WriteOptions, Writer, merge_errors, unwrap_idempotent, validate};
+use crate::postgres::sql::write;
+use crate::postgres::sql::write::{RowOutcome, WriteRow, WriteRule};
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CollectionScope, ShardTarget};
+use atoll_core::consistency::CounterSet;
+use atoll_proto::api::entry::{
+    EntryId, NewEntry, WriteBatchRequest, WriteMode, WriteResponse, WriteResult, WriteStatus,
+};
+use atoll_proto::api::problem::{FieldError, Problem, ProblemCode};
+use atoll_proto::types::limits;
+use atoll_proto::{CollectionName, ShardId, error_chain};
 use futures::future::join_all;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
-/// An entry of a batch, as its result needs it.
-struct Asked {
+/// The data about an entry that is needed to build its result.
+struct RequestedEntry {
     id: EntryId,
-    /// Whether it can't be written as a new one.
+    /// True if the entry cannot be inserted because it omits `vector`.
     lacks_vector: bool,
 }
 
-/// One shard's part of a batch: positions of its entries, and what became of them.
-struct Part {
+/// The outcomes of one shard's entries, and their indexes in the request.
+struct ShardWriteResult {
     indexes: Vec<usize>,
     outcomes: Result<Vec<RowOutcome>, RequestError>,
 }
 
 impl Writer {
-    /// Writes a batch. Refused whole if any entry is not valid; otherwise each entry has a result of its own.
-    pub async fn batch(
+    /// Writes a batch and returns one result per entry.
+    ///
+    /// # Errors
+    ///
+    /// Rejects the whole batch if any entry is invalid or not authorized. Also fails if no entry
+    /// was written. For a reference collection, of which every group has a full copy, fails if a
+    /// copy could be neither updated nor marked stale.
+    pub async fn write_batch(
         &self,
         collection: &CollectionName,
-        batch: WriteBatch,
-        terms: &WriteTerms,
-    ) -> Result<WriteAnswer, RequestError> {
+        batch: WriteBatchRequest,
+        options: &WriteOptions,
+    ) -> Result<WriteResponse, RequestError> {
         let started = Instant::now();
-        let mut target = Target::find(&self.views, collection, &terms.grant)?;
-        target.permit_each(batch.entries.iter().map(|entry| &entry.namespace))?;
-        check_batch(&batch, &target)?;
-        self.claim(&target, terms).await?;
+        let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        scope.authorize_namespaces(batch.entries.iter().map(|entry| &entry.namespace))?;
+        validate_batch(&batch, &scope)?;
+        self.claim_idempotency_key(&scope, options).await?;
 
         let rule = match batch.mode {
             WriteMode::Upsert => WriteRule::Upsert,
             WriteMode::InsertOnly => WriteRule::InsertOnly,
             WriteMode::UpdateOnly => WriteRule::UpdateOnly,
         };
-        let needs_vector = target.collection.settings.dimensions.is_some() && batch.mode != WriteMode::UpdateOnly;
-        let asked: Vec<Asked> = batch
+        let needs_vector = scope.collection.settings.dimensions.is_some() && batch.mode != WriteMode::UpdateOnly;
+        let requested: Vec<RequestedEntry> = batch
             .entries
             .iter()
-            .map(|entry| Asked {
+            .map(|entry| RequestedEntry {
                 id: EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() },
                 lacks_vector: needs_vector && entry.vector.is_none(),
             })
             .collect();
-        let copies = self.copies(&mut target, terms.deadline).await?;
-        let parts = self.write_parts(&target, batch.entries, rule, terms).await?;
-        let shards = parts.len();
-        let mut results: Vec<Option<WriteResult>> = vec![None; asked.len()];
+        let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
+        let shard_results = self.write_shards(&scope, batch.entries, rule, options).await?;
+        let shard_count = shard_results.len();
+        let mut results: Vec<Option<WriteResult>> = vec![None; requested.len()];
         let mut errors = Vec::new();
-        for Part { indexes, outcomes } in parts {
+        for ShardWriteResult { indexes, outcomes } in shard_results {
             match outcomes {
                 Ok(outcomes) => {
                     for (index, outcome) in indexes.into_iter().zip(outcomes) {
-                        results[index] = Some(result(index, &asked[index], outcome));
+                        results[index] = Some(entry_result(index, &requested[index], outcome));
                     }
                 }
                 Err(error) => {
-                    let problem = error.problem();
+                    let problem = error.to_problem();
                     for index in indexes {
-                        results[index] = Some(failed(&asked[index], problem.clone()));
+                        results[index] = Some(failed_result(&requested[index], problem.clone()));
                     }
                     errors.push(error);
                 }
@@ -79,115 +90,134 @@ impl Writer {
         let failed = results.iter().filter(|result| result.status == WriteStatus::Failed).count() as u64;
         let written = results.len() as u64 - failed;
         if written == 0 && !errors.is_empty() {
-            return Err(joined(errors, shards).unwrap_or_else(|| none_written(&results)));
+            return Err(merge_errors(errors, shard_count).unwrap_or_else(|| no_entries_written_error(&results)));
         }
         for error in &errors {
-            tracing::warn!(error = chain(error), "a shard's part of a batch was not written");
+            tracing::warn!(error = error_chain(error), "failed to write a batch to a shard");
         }
         if let Some(copies) = copies {
-            let ids: Vec<EntryId> = asked.into_iter().map(|asked| asked.id).collect();
-            // Also where every entry was refused: the same batch may have left a copy behind before.
-            copies.spread(&ids, terms.deadline).await?;
+            let ids: Vec<EntryId> = requested.into_iter().map(|entry| entry.id).collect();
+            // Propagate even if every entry was rejected: an earlier attempt at the same batch may
+            // have missed a copy.
+            copies.propagate(&ids, options.deadline).await?;
         }
-        if written == 0 {
-            return Err(none_written(&results));
+        if written == 0 && failed > 0 {
+            return Err(no_entries_written_error(&results));
         }
-        let session = terms.session.token().text();
-        Ok(WriteAnswer { written, failed, results, session, took_ms: started.elapsed().as_secs_f64() * 1_000.0 })
+        let session = options.session.token().encode();
+        Ok(WriteResponse { written, failed, results, session, took_ms: started.elapsed().as_secs_f64() * 1_000.0 })
     }
 
-    async fn write_parts(
+    /// Writes each shard's entries concurrently. A shard's failure is returned in its own result.
+    async fn write_shards(
         &self,
-        target: &Target,
+        scope: &CollectionScope,
         entries: Vec<NewEntry>,
         rule: WriteRule,
-        terms: &WriteTerms,
-    ) -> Result<Vec<Part>, RequestError> {
-        let mut by_shard: BTreeMap<ShardId, (Place, Vec<usize>, Vec<WriteRow>)> = BTreeMap::new();
+        options: &WriteOptions,
+    ) -> Result<Vec<ShardWriteResult>, RequestError> {
+        let mut by_shard: BTreeMap<ShardId, (ShardTarget, Vec<usize>, Vec<WriteRow>)> = BTreeMap::new();
         for (index, entry) in entries.into_iter().enumerate() {
-            let route = target.route(&entry.namespace)?;
+            let route = scope.route(&entry.namespace)?;
             let (_, indexes, rows) = by_shard
                 .entry(route.shard)
-                .or_insert_with(|| (target.place(&self.workers, route), Vec::new(), Vec::new()));
+                .or_insert_with(|| (scope.shard_target(&self.workers, route), Vec::new(), Vec::new()));
             indexes.push(index);
-            rows.push(row(entry));
+            rows.push(to_write_row(entry));
         }
-        let writes = by_shard.into_values().map(|(place, indexes, rows)| async move {
+        let writes = by_shard.into_values().map(|(target, indexes, rows)| async move {
             let rows = &rows;
-            let touched = MarkSet::of_write(&target.name, rows.iter().map(|row| row.namespace.as_str()));
-            let write = |place: Place| async move {
-                write::write(&place.pool, &place.table, rows, rule, terms.ticket(), terms.deadline).await
+            let counters = CounterSet::for_write(&scope.name, rows.iter().map(|row| row.namespace.as_str()));
+            let write = |target: ShardTarget| async move {
+                write::write(&target.pool, &target.table, rows, rule, options.idempotency(), options.deadline).await
             };
-            let replay = self.carry_out(terms, touched, &place, write).await;
-            Part { indexes, outcomes: replay.and_then(outcome) }
+            let result = self.write_shard(options, counters, &target, write).await;
+            ShardWriteResult { indexes, outcomes: result.and_then(unwrap_idempotent) }
         });
         Ok(join_all(writes).await)
     }
 }
 
-pub(super) fn row(entry: NewEntry) -> WriteRow {
-    let NewEntry { namespace, key, value, vector, metadata, tags } = entry;
-    WriteRow { namespace: namespace.into(), key: key.into(), value, metadata, tags, vector, past: None }
+pub(super) fn to_write_row(entry: NewEntry) -> WriteRow {
+    let NewEntry { namespace, key, value, vector, metadata, tags, ttl_seconds, created_at: _ } = entry;
+    WriteRow {
+        namespace: namespace.into(),
+        key: key.into(),
+        value,
+        metadata,
+        tags,
+        vector,
+        ttl_seconds,
+        created_at: None,
+        restored: None,
+    }
 }
 
-fn check_batch(batch: &WriteBatch, target: &Target) -> Result<(), RequestError> {
+fn validate_batch(batch: &WriteBatchRequest, scope: &CollectionScope) -> Result<(), RequestError> {
     let count = batch.entries.len();
-    if count == 0 || count > limits::BATCH_ENTRIES {
-        let detail = format!("1 to {} entries, {count} given", limits::BATCH_ENTRIES);
+    if count > limits::MAX_BATCH_ENTRIES {
+        let detail = format!("expected at most {} entries, got {count}", limits::MAX_BATCH_ENTRIES);
         return Err(RequestError::invalid("/entries", detail));
     }
     let mut errors: Vec<FieldError> = Vec::new();
-    let mut seen: HashMap<(&str, &str), usize> = HashMap::with_capacity(count);
+    let mut first_indexes: HashMap<(&str, &str), usize> = HashMap::with_capacity(count);
     for (i, entry) in batch.entries.iter().enumerate() {
         let pointer = format!("/entries/{i}");
-        let parts = Parts {
+        let fields = EntryFields {
             value: entry.value.as_deref(),
             metadata: Some(&entry.metadata),
             tags: Some(&entry.tags),
-            vector: entry.vector.as_ref(),
+            vector: entry.vector.as_ref().and_then(Option::as_ref),
         };
-        check::names(&entry.namespace, &entry.key, &pointer, &mut errors);
-        check::entry(&parts, &target.collection.settings, &pointer, &mut errors);
-        if let Some(first) = seen.insert((entry.namespace.as_str(), entry.key.as_str()), i) {
-            let detail = format!("the same namespace and key as /entries/{first}");
+        validate::check_names(&entry.namespace, &entry.key, &pointer, &mut errors);
+        validate::check_fields(&fields, &scope.collection.settings, &pointer, &mut errors);
+        if entry.created_at.is_some() {
+            let detail = "only an import accepts created_at".to_owned();
+            errors.push(FieldError { pointer: format!("{pointer}/created_at"), detail });
+        }
+        if let Some(first) = first_indexes.insert((entry.namespace.as_str(), entry.key.as_str()), i) {
+            let detail = format!("duplicates the namespace and key of /entries/{first}");
             errors.push(FieldError { pointer, detail });
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(RequestError::Invalid(errors)) }
 }
 
-fn result(index: usize, asked: &Asked, outcome: RowOutcome) -> WriteResult {
+fn entry_result(index: usize, requested: &RequestedEntry, outcome: RowOutcome) -> WriteResult {
     let (status, etag) = match outcome {
         RowOutcome::Created(etag) => (WriteStatus::Created, etag),
         RowOutcome::Updated(etag) => (WriteStatus::Updated, etag),
         RowOutcome::Unchanged(etag) => (WriteStatus::Unchanged, etag),
         RowOutcome::Exists(_) => {
-            return failed(asked, Problem::new(ProblemCode::AlreadyExists, "the entry exists already"));
+            return failed_result(requested, Problem::new(ProblemCode::AlreadyExists, "the entry already exists"));
         }
-        RowOutcome::Missing if asked.lacks_vector => {
-            let detail = "a new entry of this collection needs its vector";
-            return failed(asked, Problem::invalid(format!("/entries/{index}/vector"), detail));
+        RowOutcome::Missing if requested.lacks_vector => {
+            let detail = validate::VECTOR_REQUIRED;
+            return failed_result(requested, Problem::invalid(format!("/entries/{index}/vector"), detail));
         }
         RowOutcome::Missing => {
-            return failed(asked, Problem::new(ProblemCode::EntryNotFound, "there is no such entry to update"));
+            return failed_result(
+                requested,
+                Problem::new(ProblemCode::EntryNotFound, "the entry to update does not exist"),
+            );
         }
     };
-    let EntryId { namespace, key } = asked.id.clone();
+    let EntryId { namespace, key } = requested.id.clone();
     WriteResult { namespace, key, status, version: Some(etag.version), etag: Some(etag), problem: None }
 }
 
-fn failed(asked: &Asked, problem: Problem) -> WriteResult {
-    let EntryId { namespace, key } = asked.id.clone();
+fn failed_result(requested: &RequestedEntry, problem: Problem) -> WriteResult {
+    let EntryId { namespace, key } = requested.id.clone();
     WriteResult { namespace, key, status: WriteStatus::Failed, version: None, etag: None, problem: Some(problem) }
 }
 
-/// Every shard answered, and each entry was refused.
-fn none_written(results: &[WriteResult]) -> RequestError {
+/// Returns the error for a batch in which every entry failed, with the first entry's problem code.
+fn no_entries_written_error(results: &[WriteResult]) -> RequestError {
     let problems = results.iter().enumerate().filter_map(|(i, result)| Some((i, result.problem.as_ref()?)));
     let code = problems.clone().next().map_or(ProblemCode::Internal, |(_, problem)| problem.code);
     let error = |(i, problem): (usize, &Problem)| match problem.errors.first() {
         Some(error) => error.clone(),
         None => FieldError { pointer: format!("/entries/{i}"), detail: problem.detail.clone() },
     };
-    RequestError::NoneWritten { code, errors: problems.map(error).collect() }
+    RequestError::NoEntriesWritten { code, errors: problems.map(error).collect() }
 }

@@ -1,27 +1,30 @@
-//! Streaming import: NDJSON in, progress out, bounded memory.
+//! Streaming NDJSON import in bounded memory.
 //!
-//! Lines are checked one by one; a line that is not valid, or of a namespace that the key is not for, is counted and left out.
-//! Good rows gather for their shard until a batch
-//! is full, then go there by COPY while reading continues, a few batches at a time: when all hands are busy, reading waits, and
-//! with it the client. Only committed rows are counted as written, so an import that was cut off may be sent again as a whole.
+//! Invalid or unauthorized lines are counted and skipped. Valid rows are buffered per shard, and
+//! each full batch is written with `COPY` while reading continues. When too many batches are in
+//! flight, reading pauses, which applies backpressure to the client. Only committed rows count as
+//! written, and an interrupted import can be resent in full.
 
-use super::batch::row;
-use super::check::{self, Parts};
-use super::commits::{Commits, Committed, Ids};
-use super::lines::{Line, Lines};
-use super::loading::Loading;
-use super::{PartTerms, SessionLog, Writer, with_retries};
-use crate::error::{RequestError, fault_in_short};
-use crate::next_primary::Turn;
-use crate::parsed::parsed_bytes;
-use crate::targets::{Place, Target};
-use crate::workers::write::{Past, WriteRow};
-use crate::workers::{ShardError, copy};
-use atoll_core::access::Grant;
-use atoll_core::freshness::{MarkSet, SessionToken};
-use atoll_proto::backup::{SavedEntry, Written};
-use atoll_proto::entry::{EntryId, ImportFailure, NewEntry};
-use atoll_proto::problem::{FieldError, Problem, ProblemCode};
+use super::batch::to_write_row;
+use super::commit_pipeline::{CommitOutcome, CommitPipeline, IdHashes};
+use super::import_line;
+use super::lines::{InputLine, LineSplitter};
+use super::validate::EntryFields;
+use super::{ShardWriteOptions, WriteSession, Writer, validate, write_with_retry};
+use crate::postgres::pool::ShardError;
+use crate::postgres::sql::copy;
+use crate::postgres::sql::write::{RestoredFields, WriteRow};
+use crate::routing::error::{RequestError, abbreviate_error};
+use crate::routing::failover_retry::WaitPermit;
+use crate::routing::json_input;
+use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::write::json_size::estimate_parsed_bytes;
+use atoll_core::consistency::{CounterSet, SessionToken};
+use atoll_core::routing::grants::NamespaceGrant;
+use atoll_core::routing::retry::WriteKind;
+use atoll_proto::api::backup::{BackupEntry, EntrySystemFields};
+use atoll_proto::api::entry::{EntryId, ImportFailure, NewEntry};
+use atoll_proto::api::problem::{FieldError, Problem};
 use atoll_proto::{CollectionName, ShardId};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -34,326 +37,368 @@ use std::time::{Duration, SystemTime};
 use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
-/// Most failures that the last line of the answer names.
-const FAILURES_NAMED: usize = 20;
-/// Characters that are told of why a line can't be read.
-const REASON_CHARS: usize = 200;
-/// Longest that one batch may take; a worker that restarts in the meantime is tried again.
-pub(super) const BATCH_TIME: Duration = Duration::from_secs(300);
-/// Longest to wait for a worker that can't be reached, from the first failure on.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// A batch whose rows take so many times `batch_bytes` is full, whatever their text.
-const ORDINARY_GROWTH: usize = 4;
-/// Bytes that wait in batches which are not full yet, as lines take them once they are parsed. Beyond that the largest goes as it is: shards may
-/// be many. A line that would take more by itself is refused.
-const OPEN_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Maximum number of rejected lines that the import's final report describes.
+const MAX_REPORTED_FAILURES: usize = 20;
+/// Maximum length of a parse error message.
+const MAX_REASON_CHARS: usize = 200;
+/// The earliest time that RFC 3339 can express. The parser also accepts times that PostgreSQL rejects.
+const YEAR_ZERO_UNIX_SECONDS: i64 = -62_167_219_200;
+/// Timeout for one attempt to write a batch.
+pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
+/// A batch is retried for this long after its first transient failure, which covers a worker
+/// restart.
+const WORKER_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A batch is also full once its parsed size reaches this multiple of `batch_bytes`, however short
+/// its text is.
+const TYPICAL_PARSE_EXPANSION: usize = 4;
+/// The limit on the parsed size of all open batches, of which there is one per shard. Above it, the
+/// largest batch is flushed early. A single line that exceeds it is rejected.
+const MAX_BUFFERED_BYTES: usize = 64 * 1024 * 1024;
 
-/// What the lines of an import are.
+/// The type of an import's lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LinesOf {
+pub enum ImportFormat {
     /// Entries to write ([`NewEntry`]).
-    Now,
-    /// Entries to restore ([`SavedEntry`]).
-    ABackup,
+    Entries,
+    /// Entries to restore with their versions and timestamps (`BackupEntry`).
+    Backup,
 }
 
-/// How much an import may do at once.
+/// The size and concurrency limits of an import.
 #[derive(Debug, Clone, Copy)]
 pub struct ImportSettings {
-    /// Rows of a batch.
+    /// The number of rows at which a batch is full.
     pub batch_rows: usize,
-    /// Bytes of NDJSON of a batch.
+    /// The NDJSON size at which a batch is full.
     pub batch_bytes: usize,
-    /// Batches under way at once.
+    /// Maximum number of batches in flight.
     pub parallel: usize,
-    /// Longest line, in bytes.
-    pub line_bytes: usize,
+    pub max_line_bytes: usize,
 }
 
-/// How far an import is.
+/// The progress of an import.
 #[derive(Debug, Clone, Default)]
 pub struct ImportState {
-    /// Rows committed.
+    /// The number of committed rows.
     pub written: u64,
-    /// Lines refused.
+    /// The number of rejected lines.
     pub failed: u64,
-    /// The first of them.
+    /// Details of the first rejected lines.
     pub first_failures: Vec<ImportFailure>,
-    /// Names what was committed, when the import has ended.
+    /// The read-your-writes token for all committed rows. Set when the import ends.
     pub session: SessionToken,
 }
 
-struct Batch {
-    place: Place,
+struct ImportBatch {
+    target: ShardTarget,
     rows: Vec<WriteRow>,
-    ids: Ids,
-    /// Of its lines.
+    /// The hashes of the rows' entry IDs. Batches that share an ID never commit concurrently.
+    ids: IdHashes,
+    /// The size of the batch's NDJSON lines.
     text_bytes: usize,
-    /// What they take now that they are parsed.
-    bytes: usize,
+    /// The estimated size of the parsed rows.
+    memory_bytes: usize,
 }
 
-impl Batch {
-    fn new(place: Place) -> Self {
-        Self { place, rows: Vec::new(), ids: Ids::default(), text_bytes: 0, bytes: 0 }
+impl ImportBatch {
+    fn new(target: ShardTarget) -> Self {
+        Self { target, rows: Vec::new(), ids: IdHashes::default(), text_bytes: 0, memory_bytes: 0 }
     }
 }
 
 impl Writer {
-    /// Imports lines until the stream ends, within the client's `session` and `grant`. Calls `progress` whenever a batch was committed. An error
-    /// ends the import; the state then says what had been committed before.
+    /// Imports lines until the stream ends, and calls `on_progress` after each committed batch.
+    ///
+    /// An error other than an invalid line ends the import. The returned state then reports what
+    /// was committed.
     pub async fn import<E: std::error::Error + Send + Sync + 'static>(
         &self,
         collection: &CollectionName,
         session: SessionToken,
-        grant: &Grant,
-        lines_of: LinesOf,
+        grant: &NamespaceGrant,
+        format: ImportFormat,
         body: impl Stream<Item = Result<Bytes, E>> + Send,
-        mut progress: impl FnMut(&ImportState) + Send,
+        mut on_progress: impl FnMut(&ImportState) + Send,
     ) -> (ImportState, Result<(), RequestError>) {
         let mut state = ImportState::default();
-        let session = SessionLog::new(session);
-        let done = match Target::find(&self.views, collection, grant) {
-            Ok(target) => self.import_lines(&target, &session, lines_of, body, &mut state, &mut progress).await,
+        let session = WriteSession::new(session);
+        let result = match CollectionScope::resolve(&self.routing_watch, collection, grant) {
+            Ok(scope) => self.import_lines(&scope, &session, format, body, &mut state, &mut on_progress).await,
             Err(error) => Err(error),
         };
         state.session = session.token();
-        (state, done)
+        (state, result)
     }
 
     async fn import_lines<E: std::error::Error + Send + Sync + 'static>(
         &self,
-        target: &Target,
-        session: &SessionLog,
-        lines_of: LinesOf,
+        scope: &CollectionScope,
+        session: &WriteSession,
+        format: ImportFormat,
         body: impl Stream<Item = Result<Bytes, E>> + Send,
         state: &mut ImportState,
-        progress: &mut (impl FnMut(&ImportState) + Send),
+        on_progress: &mut (impl FnMut(&ImportState) + Send),
     ) -> Result<(), RequestError> {
-        let loading = Loading::begin(&self.load_agents, &self.views, target);
-        let mut commits = Commits::new(self.import.parallel, state, progress);
-        let read = self.read_lines(target, session, lines_of, loading.as_ref(), body, &mut commits).await;
-        let committed = commits.end().await;
-        read.and(committed)?;
-        if let Some(loading) = loading {
-            loading.end().await;
-        }
-        Ok(())
+        let mut pipeline = CommitPipeline::new(self.import_settings.parallel, state, on_progress);
+        let read = self.read_lines(scope, session, format, body, &mut pipeline).await;
+        let committed = pipeline.drain().await;
+        read.and(committed)
     }
 
-    /// Reads lines until the stream ends, and lets a batch go whenever one is full.
+    /// Reads lines until the stream ends, and submits each batch when it is full.
     async fn read_lines<'a, E: std::error::Error + Send + Sync + 'static>(
         &'a self,
-        target: &'a Target,
-        session: &'a SessionLog,
-        lines_of: LinesOf,
-        loading: Option<&'a Loading>,
+        scope: &'a CollectionScope,
+        session: &'a WriteSession,
+        format: ImportFormat,
         body: impl Stream<Item = Result<Bytes, E>> + Send,
-        commits: &mut Commits<'a, impl FnMut(&ImportState) + Send>,
+        pipeline: &mut CommitPipeline<'a, impl FnMut(&ImportState) + Send>,
     ) -> Result<(), RequestError> {
         let mut body = pin!(body);
-        let line_bytes = self.import.line_bytes;
-        let mut lines = Lines::new(line_bytes);
+        let max_line_bytes = self.import_settings.max_line_bytes;
+        let mut lines = LineSplitter::new(max_line_bytes);
         let mut line_number = 0;
-        let mut open: BTreeMap<ShardId, Batch> = BTreeMap::new();
-        let mut open_bytes = 0;
-        let mut ended = false;
-        while !ended {
-            let more = loop {
-                // What is being committed goes on while the sender thinks: else its deadline would pass meanwhile.
+        let mut open_batches: BTreeMap<ShardId, ImportBatch> = BTreeMap::new();
+        let mut buffered_bytes = 0;
+        let mut is_eof = false;
+        while !is_eof {
+            let chunk = loop {
+                // Keep driving the commits while waiting for the client, or they would miss their
+                // deadlines.
                 tokio::select! {
-                    more = body.next() => break more,
-                    committed = commits.next() => committed?,
+                    chunk = body.next() => break chunk,
+                    committed = pipeline.wait_for_commit() => committed?,
                 }
             };
-            match more {
+            match chunk {
                 Some(Ok(bytes)) => lines.push(&bytes),
-                Some(Err(_)) => return Err(RequestError::invalid("", "the body broke off, or can't be decompressed")),
-                None => ended = true,
+                Some(Err(_)) => {
+                    return Err(RequestError::invalid("", "the request body is truncated or cannot be decompressed"));
+                }
+                None => is_eof = true,
             }
-            // A few kilobytes may unpack to millions of lines, or to one without end, of which nothing is waited for: others have their turn.
+            // Yield to other tasks. A few kilobytes can decompress to millions of lines, or to one
+            // endless line, without any await that blocks.
             consume_budget().await;
-            while let Some(line) = lines.next(ended) {
+            while let Some(line) = lines.next_line(is_eof) {
                 consume_budget().await;
                 line_number += 1;
-                let Line::Whole(line) = line else {
-                    let detail = format!("the line is longer than {line_bytes} bytes");
-                    note(commits.state, line_number, Problem::invalid("", detail));
+                let InputLine::Complete(line) = line else {
+                    let detail = format!("the line is longer than {max_line_bytes} bytes");
+                    record_failure(pipeline.state, line_number, Problem::invalid("", detail));
                     continue;
                 };
+                let line = json_input::strip_bom(&line);
                 if line.iter().all(u8::is_ascii_whitespace) {
                     continue;
                 }
-                let bytes = parsed_bytes(&line);
-                if bytes > OPEN_BYTES_MAX {
+                let memory_bytes = estimate_parsed_bytes(line);
+                if memory_bytes > MAX_BUFFERED_BYTES {
                     let detail = "the line has too many values";
-                    note(commits.state, line_number, Problem::invalid("", detail));
+                    record_failure(pipeline.state, line_number, Problem::invalid("", detail));
                     continue;
                 }
-                let (entry, past) = match parse(target, lines_of, &line) {
+                let ParsedLine { entry, created_at, restored } = match parse_line(scope, format, line) {
                     Ok(parsed) => parsed,
                     Err(problem) => {
-                        note(commits.state, line_number, *problem);
+                        record_failure(pipeline.state, line_number, *problem);
                         continue;
                     }
                 };
-                let route = target.route(&entry.namespace)?;
+                let route = scope.route(&entry.namespace)?;
                 let shard = route.shard;
-                let batch = open.entry(shard).or_insert_with(|| Batch::new(target.place(&self.workers, route)));
-                commits.note(&mut batch.ids, &entry);
+                let batch = open_batches
+                    .entry(shard)
+                    .or_insert_with(|| ImportBatch::new(scope.shard_target(&self.workers, route)));
+                pipeline.add_entry_id(&mut batch.ids, &entry);
                 batch.text_bytes += line.len();
-                batch.bytes += bytes;
-                open_bytes += bytes;
-                batch.rows.push(WriteRow { past, ..row(entry) });
-                let full = batch.rows.len() >= self.import.batch_rows
-                    || batch.text_bytes.max(batch.bytes / ORDINARY_GROWTH) >= self.import.batch_bytes;
-                let due = match open_bytes > OPEN_BYTES_MAX {
-                    true => open.iter().max_by_key(|(_, batch)| batch.bytes).map(|(largest, _)| *largest),
-                    false => full.then_some(shard),
+                batch.memory_bytes += memory_bytes;
+                buffered_bytes += memory_bytes;
+                batch.rows.push(WriteRow { created_at, restored, ..to_write_row(entry) });
+                let is_full = batch.rows.len() >= self.import_settings.batch_rows
+                    || batch.text_bytes.max(batch.memory_bytes / TYPICAL_PARSE_EXPANSION)
+                        >= self.import_settings.batch_bytes;
+                let shard_to_flush = match buffered_bytes > MAX_BUFFERED_BYTES {
+                    true => {
+                        open_batches.iter().max_by_key(|(_, batch)| batch.memory_bytes).map(|(largest, _)| *largest)
+                    }
+                    false => is_full.then_some(shard),
                 };
-                if let Some(batch) = due.and_then(|shard| open.remove(&shard)) {
-                    open_bytes -= batch.bytes;
-                    let Batch { place, rows, ids, .. } = batch;
-                    commits.begin(ids, self.commit(target, session, loading, place, rows)).await?;
+                if let Some(batch) = shard_to_flush.and_then(|shard| open_batches.remove(&shard)) {
+                    buffered_bytes -= batch.memory_bytes;
+                    let ImportBatch { target, rows, ids, .. } = batch;
+                    pipeline.submit(ids, Box::pin(self.commit_batch(scope, session, target, rows))).await?;
                 }
             }
         }
-        for Batch { place, rows, ids, .. } in open.into_values() {
-            commits.begin(ids, self.commit(target, session, loading, place, rows)).await?;
+        for ImportBatch { target, rows, ids, .. } in open_batches.into_values() {
+            pipeline.submit(ids, Box::pin(self.commit_batch(scope, session, target, rows))).await?;
         }
         Ok(())
     }
 
-    /// Writes a batch, again while its worker can't be reached. It has a name, under which it is written once however often it is sent.
-    async fn commit(
+    /// Writes a batch, retrying transient failures. A random batch ID ensures that it is applied
+    /// only once.
+    ///
+    /// A reference collection has a full copy in every group. Its batch is written to the
+    /// authoritative copy under the collection's writer lock, and then propagated to the other
+    /// copies. Returns the number of committed rows and the result of that propagation.
+    async fn commit_batch(
         &self,
-        target: &Target,
-        session: &SessionLog,
-        loading: Option<&Loading>,
-        mut place: Place,
+        scope: &CollectionScope,
+        session: &WriteSession,
+        mut target: ShardTarget,
         rows: Vec<WriteRow>,
-    ) -> Result<Committed, RequestError> {
-        if let Some(loading) = loading {
-            loading.may_go_on(target.table_of(&place.route)).await;
-        }
-        // The import may have outlasted the view that it began with, and the collection's settings of then.
-        let before = target;
-        let target = &mut before.still(&self.views)?;
-        let copies = self.take_turn(target, Instant::now() + BATCH_TIME).await?;
-        // Others may have had the turn for long.
-        before.still(&self.views)?;
-        place = match &copies {
-            Some(copies) => copies.first().clone(),
-            None => self.latest(place),
+    ) -> Result<CommitOutcome, RequestError> {
+        // The import may have outlived its routing snapshot and the collection's settings.
+        // `refresh` also fails if the collection was dropped or recreated.
+        let original = scope;
+        let scope = &mut original.refresh(&self.routing_watch)?;
+        // `None` for a sharded collection, which takes no lock.
+        let copies = self.lock_reference_collection(scope, Instant::now() + BATCH_TIMEOUT).await?;
+        // Check that the collection still exists, because the wait for the lock may have been long.
+        original.refresh(&self.routing_watch)?;
+        target = match &copies {
+            Some(copies) => copies.authoritative().clone(),
+            None => self.refresh_target(target),
         };
-        let batch = format!("{:032x}", rand::random::<u128>());
-        let (mut gives_up_at, mut doubt) = (None, None);
-        let changed = loop {
-            let (rows, batch) = (&rows, &batch);
-            let touched = MarkSet::of_write(&target.name, rows.iter().map(|row| row.namespace.as_str()));
-            let write = |place: Place| async move {
-                copy::import(&place.pool, &place.table, rows, batch, Instant::now() + BATCH_TIME).await
+        let batch_id = format!("{:032x}", rand::random::<u128>());
+        let (mut retry_deadline, mut in_doubt_error) = (None, None);
+        loop {
+            let (rows, batch_id) = (&rows, &batch_id);
+            // The write increments these counters, which invalidates cached search results.
+            let counters = CounterSet::for_write(&scope.name, rows.iter().map(|row| row.namespace.as_str()));
+            let write = |target: ShardTarget| async move {
+                copy::import(&target.pool, &target.table, rows, batch_id, Instant::now() + BATCH_TIMEOUT).await
             };
-            let turn = &Turn::default();
-            let terms = PartTerms { session, turn, deadline: Instant::now() + BATCH_TIME, once: true };
-            match with_retries(self, terms, touched, &place, write).await {
-                Ok(changed) => break changed,
+            let wait_permit = &WaitPermit::default();
+            let options = ShardWriteOptions {
+                session,
+                wait_permit,
+                deadline: Instant::now() + BATCH_TIMEOUT,
+                kind: WriteKind::Idempotent,
+            };
+            match write_with_retry(self, options, counters, &target, write).await {
+                Ok(()) => break,
                 Err(
                     error @ (ShardError::Unreachable { .. }
-                    | ShardError::Broken { .. }
+                    | ShardError::ConnectionLost { .. }
                     | ShardError::InDoubt { .. }
                     | ShardError::Superseded { .. }
                     | ShardError::Overloaded { .. }
                     | ShardError::Fenced { .. }
                     | ShardError::Stale { .. }),
-                ) if Instant::now() < *gives_up_at.get_or_insert_with(|| Instant::now() + PATIENCE) => {
-                    doubt = doubt.or_else(|| error.outcome_unknown().then_some(error));
+                ) if Instant::now() < *retry_deadline.get_or_insert_with(|| Instant::now() + WORKER_RETRY_TIMEOUT) => {
+                    in_doubt_error = in_doubt_error.or_else(|| error.outcome_unknown().then_some(error));
                     tokio::time::sleep(Duration::from_millis(250)).await;
-                    before.still(&self.views)?;
-                    place = self.latest(place);
+                    original.refresh(&self.routing_watch)?;
+                    target = self.refresh_target(target);
                 }
-                // What was sent before may have happened, whatever has become of it since.
-                Err(error) => return Err(place.write_error(doubt.unwrap_or(error))),
+                // If an earlier attempt's outcome is unknown, report that: it may have committed.
+                Err(error) => return Err(target.write_error(in_doubt_error.unwrap_or(error))),
             }
-        };
-        if let Some(loading) = loading {
-            loading.committed(target.table_of(&place.route), &rows, changed);
         }
-        let spread = match copies {
+        let propagation = match copies {
             Some(copies) => {
                 let ids: Vec<EntryId> = rows.iter().filter_map(WriteRow::id).collect();
-                copies.spread(&ids, Instant::now() + BATCH_TIME).await
+                copies.propagate(&ids, Instant::now() + BATCH_TIMEOUT).await
             }
             None => Ok(()),
         };
-        Ok((rows.len() as u64, spread))
+        Ok((rows.len() as u64, propagation))
     }
 }
 
-/// Checks a line. What is restored brings its past.
-fn parse(target: &Target, lines_of: LinesOf, line: &[u8]) -> Result<(NewEntry, Option<Past>), Box<Problem>> {
-    let (entry, past) = match lines_of {
-        LinesOf::Now => (object::<NewEntry>(line)?, None),
-        LinesOf::ABackup => {
-            let SavedEntry { entry, written } = object(line)?;
-            (entry, Some(past(&written)?))
+/// A valid line of an import or a restore.
+struct ParsedLine {
+    entry: NewEntry,
+    /// The entry's `created_at`, if the line states it.
+    created_at: Option<SystemTime>,
+    /// The version and timestamps of a backup line.
+    restored: Option<RestoredFields>,
+}
+
+/// Parses and validates a line.
+fn parse_line(scope: &CollectionScope, format: ImportFormat, line: &[u8]) -> Result<ParsedLine, Box<Problem>> {
+    let (entry, restored) = match format {
+        ImportFormat::Entries => (parse_entry(line)?, None),
+        ImportFormat::Backup => {
+            let BackupEntry { entry, written } = parse_json(line)?;
+            (entry, Some(parse_system_fields(&written)?))
         }
     };
-    target.permit_each(std::iter::once(&entry.namespace)).map_err(|error| Box::new(error.problem()))?;
+    scope.authorize_namespaces(std::iter::once(&entry.namespace)).map_err(|error| Box::new(error.to_problem()))?;
     let mut errors: Vec<FieldError> = Vec::new();
-    let parts = Parts {
+    let fields = EntryFields {
         value: entry.value.as_deref(),
-        metadata: past.is_none().then_some(&entry.metadata),
+        metadata: restored.is_none().then_some(&entry.metadata),
         tags: Some(&entry.tags),
-        vector: entry.vector.as_ref(),
+        vector: entry.vector.as_ref().and_then(Option::as_ref),
     };
-    // What is restored had its names before, and a backup has to come back whole. The server may write stored numbers with more digits than
-    // they came with.
-    match &past {
-        None => check::names(&entry.namespace, &entry.key, "", &mut errors),
-        Some(_) => check::texts(&entry.metadata, "", &mut errors),
+    // A backup must restore completely, so skip the checks of names and metadata size. The names
+    // were accepted before, and PostgreSQL may print stored numbers with more digits than the
+    // client sent.
+    match &restored {
+        None => validate::check_names(&entry.namespace, &entry.key, "", &mut errors),
+        Some(_) => validate::check_metadata_text(&entry.metadata, "", &mut errors),
     }
-    check::entry(&parts, &target.collection.settings, "", &mut errors);
-    if target.collection.settings.dimensions.is_some() && entry.vector.is_none() {
-        let detail = "an imported entry needs its vector".to_owned();
+    validate::check_fields(&fields, &scope.collection.settings, "", &mut errors);
+    if scope.collection.settings.dimensions.is_some() && entry.vector.is_none() {
+        let detail = "an imported entry requires a vector; send `\"vector\": null` to store it without one".to_owned();
         errors.push(FieldError { pointer: "/vector".to_owned(), detail });
     }
+    let created_at = entry.created_at.as_deref().map(|text| parse_time("/created_at", text)).transpose()?;
     match errors.into_iter().next() {
         Some(FieldError { pointer, detail }) => Err(Box::new(Problem::invalid(pointer, detail))),
-        None => Ok((entry, past)),
+        None => Ok(ParsedLine { entry, created_at, restored }),
     }
 }
 
-fn object<T: DeserializeOwned>(line: &[u8]) -> Result<T, Box<Problem>> {
-    serde_json::from_slice(line).map_err(|error| match error.is_data() {
-        true => Box::new(Problem::invalid("", reason(&error))),
-        false => Box::new(Problem::new(ProblemCode::MalformedJson, reason(&error))),
-    })
+/// Parses an entry. A line is normalized only if it is not valid as it stands.
+fn parse_entry(line: &[u8]) -> Result<NewEntry, Box<Problem>> {
+    if let Ok(entry) = serde_json::from_slice(line) {
+        return json_input::check_numbers::<NewEntry>(line).map(|()| entry);
+    }
+    let normalized = import_line::normalize(line);
+    let line = normalized.as_deref().unwrap_or(line);
+    let entry = parse_json(line)?;
+    json_input::check_numbers::<NewEntry>(line).map(|()| entry)
 }
 
-fn reason(error: &impl Display) -> String {
-    fault_in_short(error, REASON_CHARS / 2, REASON_CHARS / 2)
+fn parse_json<T: DeserializeOwned>(line: &[u8]) -> Result<T, Box<Problem>> {
+    let describe = |error| Box::new(json_input::describe_error::<T>(line, &error, MAX_REASON_CHARS / 2));
+    serde_json::from_slice(line).map_err(describe)
 }
 
-fn past(written: &Written) -> Result<Past, Box<Problem>> {
-    let time = |field: &str, text: &str| match text.parse::<Timestamp>() {
-        Ok(time) => Ok(SystemTime::from(time)),
-        Err(error) => Err(Box::new(Problem::invalid(format!("/written/{field}"), reason(&error)))),
+fn format_reason(error: &impl Display) -> String {
+    abbreviate_error(error, MAX_REASON_CHARS / 2, MAX_REASON_CHARS / 2)
+}
+
+/// Parses an RFC 3339 time. `pointer` locates it in the line.
+fn parse_time(pointer: &str, text: &str) -> Result<SystemTime, Box<Problem>> {
+    let detail = match text.parse::<Timestamp>() {
+        Ok(time) if time.as_second() >= YEAR_ZERO_UNIX_SECONDS => return Ok(SystemTime::from(time)),
+        Ok(_) => "the time must not be before the year 0".to_owned(),
+        Err(error) => format!("expected an RFC 3339 time: {}", format_reason(&error)),
     };
+    Err(Box::new(Problem::invalid(pointer, detail)))
+}
+
+fn parse_system_fields(written: &EntrySystemFields) -> Result<RestoredFields, Box<Problem>> {
     if written.version < 1 {
-        return Err(Box::new(Problem::invalid("/written/version", "versions begin with 1")));
+        return Err(Box::new(Problem::invalid("/written/version", "version must be at least 1")));
     }
-    Ok(Past {
+    Ok(RestoredFields {
         version: written.version,
-        created_at: time("created_at", &written.created_at)?,
-        updated_at: time("updated_at", &written.updated_at)?,
-        expires_at: written.expires_at.as_deref().map(|text| time("expires_at", text)).transpose()?,
+        created_at: parse_time("/written/created_at", &written.created_at)?,
+        updated_at: parse_time("/written/updated_at", &written.updated_at)?,
+        expires_at: written.expires_at.as_deref().map(|text| parse_time("/written/expires_at", text)).transpose()?,
     })
 }
 
-fn note(state: &mut ImportState, line: u64, problem: Problem) {
+fn record_failure(state: &mut ImportState, line: u64, problem: Problem) {
     state.failed += 1;
-    if state.first_failures.len() < FAILURES_NAMED {
+    if state.first_failures.len() < MAX_REPORTED_FAILURES {
         state.first_failures.push(ImportFailure { line, problem });
     }
 }
@@ -367,30 +412,31 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn metadata_that_grew_when_it_was_stored_is_restored() {
+    fn restore_accepts_metadata_that_grew_in_storage() {
         let catalog = testing::two_groups(&["w1", "w2"]);
         let mut collection = catalog.collections.values().next().unwrap().clone();
         collection.settings.dimensions = None;
-        let view = Arc::new(RoutingTable::new(Arc::new(catalog), None));
+        let routing = Arc::new(RoutingTable::new(Arc::new(catalog), None));
         let name = collection.name.clone();
-        let target = Target { view, name, collection: Arc::new(collection), grant: Grant::everything() };
+        let scope =
+            CollectionScope { routing, name, collection: Arc::new(collection), grant: NamespaceGrant::unrestricted() };
         let entry = |number: &str| {
             let numbers = [number].repeat(10_000).join(",");
             format!(r#"{{"namespace":"n","key":"k","metadata":{{"a":[{numbers}]}}}}"#)
         };
-        assert!(parse(&target, LinesOf::Now, entry("1e18").as_bytes()).is_ok());
+        assert!(parse_line(&scope, ImportFormat::Entries, entry("1e18").as_bytes()).is_ok());
         let stored = entry("1000000000000000000");
-        assert!(parse(&target, LinesOf::Now, stored.as_bytes()).is_err());
+        assert!(parse_line(&scope, ImportFormat::Entries, stored.as_bytes()).is_err());
         let written = r#"{"version":1,"created_at":"2026-01-02T03:04:05Z","updated_at":"2026-01-02T03:04:05Z"}"#;
         let line = format!(r#"{{"entry":{stored},"written":{written}}}"#);
-        assert!(parse(&target, LinesOf::ABackup, line.as_bytes()).is_ok());
+        assert!(parse_line(&scope, ImportFormat::Backup, line.as_bytes()).is_ok());
     }
 
     #[test]
-    fn a_failure_does_not_repeat_all_that_was_sent() {
+    fn parse_error_is_abbreviated() {
         let line = format!(r#"{{"namespace":"n","key":"k","tags":"{}"}}"#, "ä".repeat(35_000));
-        let detail = object::<NewEntry>(line.as_bytes()).unwrap_err().detail;
-        assert_eq!(detail.chars().count(), REASON_CHARS + 1, "{detail}");
+        let detail = parse_json::<NewEntry>(line.as_bytes()).unwrap_err().detail;
+        assert_eq!(detail.chars().count(), MAX_REASON_CHARS + 1, "{detail}");
         assert!(detail.starts_with("invalid type: string \"ä"), "{detail}");
         assert!(detail.contains("ä\", expected a sequence"), "{detail}");
     }

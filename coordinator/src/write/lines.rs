@@ -1,58 +1,58 @@
-//! Lines out of a stream of bytes, in bounded memory: of a line that is too long nothing is kept.
+//! Splits a byte stream into lines in bounded memory, by discarding the content of overlong lines.
 
 use bytes::{Buf, BytesMut};
 
-/// Gathers bytes and gives whole lines.
+/// Buffers chunks of input and yields complete lines.
 #[derive(Debug)]
-pub(super) struct Lines {
+pub(super) struct LineSplitter {
     buffer: BytesMut,
-    /// So much of it has no line break: a long line comes in many pieces, and is looked through once.
-    searched: usize,
-    /// Longest line, in bytes.
-    most: usize,
-    /// Whether the rest of a line that is too long is still to come.
-    skipping: bool,
+    /// The length of the buffer's prefix that is known to have no newline. Avoids rescanning a long
+    /// line for each chunk.
+    scanned_bytes: usize,
+    max_line_bytes: usize,
+    /// True while the remainder of an overlong line is being discarded.
+    is_skipping: bool,
 }
 
-/// A line without its line break.
+/// A line without its newline.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Line {
-    /// As it came.
-    Whole(BytesMut),
-    /// Longer than allowed.
+pub(super) enum InputLine {
+    Complete(BytesMut),
+    /// The line exceeded the limit, and its content was discarded.
     TooLong,
 }
 
-impl Lines {
-    pub(super) fn new(most: usize) -> Self {
-        Self { buffer: BytesMut::new(), searched: 0, most, skipping: false }
+impl LineSplitter {
+    pub(super) fn new(max_line_bytes: usize) -> Self {
+        Self { buffer: BytesMut::new(), scanned_bytes: 0, max_line_bytes, is_skipping: false }
     }
 
     pub(super) fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Takes the next line; at the end of the input also one without a line break.
-    pub(super) fn next(&mut self, ended: bool) -> Option<Line> {
-        let line = match self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
+    /// Returns the next line, or `None` if no complete line is buffered. If `is_eof`, the last line
+    /// needs no newline.
+    pub(super) fn next_line(&mut self, is_eof: bool) -> Option<InputLine> {
+        let line = match self.buffer[self.scanned_bytes..].iter().position(|byte| *byte == b'\n') {
             Some(end) => {
-                let line = self.buffer.split_to(self.searched + end);
+                let line = self.buffer.split_to(self.scanned_bytes + end);
                 self.buffer.advance(1);
                 line
             }
-            None if ended && (self.skipping || !self.buffer.is_empty()) => self.buffer.split(),
+            None if is_eof && (self.is_skipping || !self.buffer.is_empty()) => self.buffer.split(),
             None => {
-                if self.buffer.len() > self.most {
+                if self.buffer.len() > self.max_line_bytes {
                     self.buffer.clear();
-                    self.skipping = true;
+                    self.is_skipping = true;
                 }
-                self.searched = self.buffer.len();
+                self.scanned_bytes = self.buffer.len();
                 return None;
             }
         };
-        self.searched = 0;
-        let too_long = std::mem::take(&mut self.skipping) || line.len() > self.most;
-        Some(if too_long { Line::TooLong } else { Line::Whole(line) })
+        self.scanned_bytes = 0;
+        let too_long = std::mem::take(&mut self.is_skipping) || line.len() > self.max_line_bytes;
+        Some(if too_long { InputLine::TooLong } else { InputLine::Complete(line) })
     }
 }
 
@@ -60,34 +60,34 @@ impl Lines {
 mod tests {
     use super::*;
 
-    fn whole(text: &str) -> Line {
-        Line::Whole(BytesMut::from(text))
+    fn complete(text: &str) -> InputLine {
+        InputLine::Complete(BytesMut::from(text))
     }
 
     #[test]
-    fn lines_come_whole_and_the_last_needs_no_break() {
-        let mut lines = Lines::new(10);
+    fn last_line_needs_no_newline() {
+        let mut lines = LineSplitter::new(10);
         lines.push(b"ab\nc");
-        assert_eq!(lines.next(false), Some(whole("ab")));
-        assert_eq!(lines.next(false), None);
-        assert_eq!(lines.next(true), Some(whole("c")));
-        assert_eq!(lines.next(true), None);
+        assert_eq!(lines.next_line(false), Some(complete("ab")));
+        assert_eq!(lines.next_line(false), None);
+        assert_eq!(lines.next_line(true), Some(complete("c")));
+        assert_eq!(lines.next_line(true), None);
     }
 
     #[test]
-    fn a_line_that_is_too_long_is_left_out_however_it_comes() {
+    fn overlong_line_is_skipped_for_any_chunk_size() {
         for chunk in [1, 2, 3, 7, 100] {
-            let mut lines = Lines::new(3);
+            let mut lines = LineSplitter::new(3);
             let mut found = Vec::new();
             for bytes in b"abc\nabcd\nabcdefgh\nx\n\nabcd".chunks(chunk) {
                 lines.push(bytes);
-                found.extend(std::iter::from_fn(|| lines.next(false)));
-                assert!(lines.buffer.len() <= 3 + chunk, "what is left out is not kept");
+                found.extend(std::iter::from_fn(|| lines.next_line(false)));
+                assert!(lines.buffer.len() <= 3 + chunk, "an overlong line must not be buffered");
             }
-            found.extend(std::iter::from_fn(|| lines.next(true)));
-            let text = |line: Line| match line {
-                Line::Whole(line) => String::from_utf8_lossy(&line).into_owned(),
-                Line::TooLong => "too long".to_owned(),
+            found.extend(std::iter::from_fn(|| lines.next_line(true)));
+            let text = |line: InputLine| match line {
+                InputLine::Complete(line) => String::from_utf8_lossy(&line).into_owned(),
+                InputLine::TooLong => "too long".to_owned(),
             };
             let found: Vec<String> = found.into_iter().map(text).collect();
             assert_eq!(found, ["abc", "too long", "too long", "x", "", "too long"], "in chunks of {chunk}");

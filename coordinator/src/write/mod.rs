@@ -1,279 +1,318 @@
-//! Writing: batches, single entries, deletes and imports. Each shard's part is one transaction on its primary; shards go side by
-//! side, and the answer says what became of each entry.
+//! The write path: batches, single entries, updates, deletes and imports.
+//!
+//! Each shard's part of a write is one transaction on its primary. Shards are written concurrently,
+//! and there is no atomicity across them. This module holds the steps that all writes share:
+//! claiming the idempotency key, and retrying across shard moves and failovers.
+//!
+//! A *cutover* is the end of a move, during which the shard rejects writes (it is *fenced*). A
+//! *reference* collection has a full copy on every group. Its writes are serialized by the *writer
+//! lock*, a PostgreSQL advisory lock.
 
 mod batch;
-mod check;
-mod commits;
+mod commit_pipeline;
 mod delete;
-mod hold;
 mod import;
-mod in_vain;
+mod import_line;
+pub(crate) mod json_size;
 mod lines;
-mod loading;
+mod options;
+mod quorum_check;
 mod reference;
+mod retry;
 mod single;
-mod terms;
+mod update;
+mod validate;
 
-use crate::error::RequestError;
-use crate::freshness::Freshness;
-use crate::next_primary::{NEW_PRIMARY_WAIT, NextPrimary, Turn, no_primary};
+use crate::agents::AgentStatusCache;
+use crate::consistency::FreshnessTracker;
+use crate::postgres::pool::{ShardError, TCP_USER_TIMEOUT, WorkerPools, WriteOutput};
+use crate::postgres::sql::idempotency;
+use crate::postgres::sql::idempotency::IdempotentOutcome;
 use crate::raft::CatalogNode;
-use crate::targets::{Followed, HAND_OVER_WAIT, Place, Target, Views};
-use crate::workers::idempotency::{self, Replay};
-use crate::workers::{ShardError, UNSENT_TIME, Workers, Written};
-use atoll_core::freshness::{MarkSet, Position};
+use crate::routing::error::RequestError;
+use crate::routing::failover_retry::{FAILOVER_WAIT_TIMEOUT, FailoverWaiter, WaitPermit, no_primary_error};
+use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, Relocation, RoutingWatch, ShardTarget};
+use atoll_core::consistency::{CounterSet, GroupPosition};
+use atoll_core::routing::retry::{RetryAction, WriteKind};
 use atoll_proto::Durability;
-use hold::can_be_sent_again;
-pub use import::{ImportSettings, ImportState, LinesOf};
-pub use loading::LoadAgents;
+pub use import::{ImportFormat, ImportSettings, ImportState};
+pub use options::{WriteOptions, WriteSession};
+use retry::into_fenced;
 pub use single::Precondition;
 use std::sync::Arc;
 use std::time::Duration;
-pub use terms::{SessionLog, WriteTerms};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
-/// Tries of a write that another transaction was in the way of.
-const TRIES: usize = 4;
+/// Delay before an idempotency key is claimed again on a moving shard, unless the routing table
+/// changes first.
+const CLAIM_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Between two tries to claim a key on a shard that is being moved, if no new view comes before.
-const CLAIM_AGAIN_AFTER: Duration = Duration::from_millis(250);
-
-/// Longest that a write whose end nobody knows may still be carried out, where a request's deadline is no further off than
-/// `deadline_max`: it lies in the socket for a while, and then the server gives it its time.
-pub fn late_by(deadline_max: Duration) -> Duration {
-    const SPARE: Duration = Duration::from_secs(10);
-    // Both statements of a flight; of an import, which sends one after the other, the one that was under way.
-    let statements = deadline_max.saturating_mul(2).max(import::BATCH_TIME);
-    statements.saturating_add(UNSENT_TIME + SPARE)
+/// Returns an upper bound on how long a write with an unknown outcome may still take effect, given
+/// the longest request timeout. The write can sit in a socket buffer first, and then run for its
+/// full statement timeout.
+pub fn max_write_lifetime(max_timeout: Duration) -> Duration {
+    const SAFETY_MARGIN: Duration = Duration::from_secs(10);
+    // A pipelined write has two statements. An import sends its statements one by one, so only one
+    // can be outstanding.
+    let statements = max_timeout.saturating_mul(2).max(import::BATCH_TIMEOUT);
+    statements.saturating_add(TCP_USER_TIMEOUT + SAFETY_MARGIN)
 }
 
-/// Carries out writes.
+/// Executes writes.
 #[derive(Clone)]
 pub struct Writer {
     node: CatalogNode,
-    views: Views,
-    workers: Arc<Workers>,
-    freshness: Freshness,
-    import: ImportSettings,
-    load_agents: LoadAgents,
-    /// Writers to reference collections wait for each other here first, so that of those who wait for the same turn on a
-    /// server only one holds a connection.
-    reference_writers: Arc<Mutex<()>>,
-    failed_copies: Arc<reference::Failed>,
-    /// Writes that may wait for shards that are being handed over, or for a primary.
-    held: Arc<Semaphore>,
-    next_primary: NextPrimary,
+    routing_watch: RoutingWatch,
+    workers: Arc<WorkerPools>,
+    freshness: FreshnessTracker,
+    import_settings: ImportSettings,
+    status_cache: AgentStatusCache,
+    /// Writers to reference collections queue here first, so that only one of them occupies a
+    /// connection while waiting for the writer lock.
+    reference_mutex: Arc<Mutex<()>>,
+    copy_failures: Arc<reference::CopyFailures>,
+    /// Limits the number of writes that wait for a cutover or a failover.
+    wait_permits: Arc<Semaphore>,
+    failover: FailoverWaiter,
 }
 
 impl Writer {
-    /// Writes by the latest view of `node`, and tells `freshness` so; imports tell agents what they load. At most `held` writes wait at a time for
-    /// shards that are being handed over, or for a primary; further ones are told to come again.
+    /// Creates a writer that routes by the latest catalog of `node` and reports its writes to
+    /// `freshness`.
+    ///
+    /// At most `max_waiting` writes wait for a cutover or a failover at a time. Further ones fail
+    /// with a retryable error.
     pub fn new(
         node: CatalogNode,
-        workers: Arc<Workers>,
-        freshness: Freshness,
-        import: ImportSettings,
-        load_agents: LoadAgents,
-        held: usize,
+        workers: Arc<WorkerPools>,
+        freshness: FreshnessTracker,
+        import_settings: ImportSettings,
+        status_cache: AgentStatusCache,
+        max_waiting: usize,
     ) -> Self {
-        let (views, held) = (node.watch(), Arc::new(Semaphore::new(held)));
-        let next_primary = NextPrimary::new(views.clone(), workers.clone(), held.clone());
-        let (reference_writers, failed_copies) = (Arc::default(), Arc::default());
+        let (routing_watch, wait_permits) = (node.watch_routing(), Arc::new(Semaphore::new(max_waiting)));
+        let failover = FailoverWaiter::new(routing_watch.clone(), workers.clone(), wait_permits.clone());
+        let (reference_mutex, copy_failures) = (Arc::default(), Arc::default());
         Self {
             node,
-            views,
+            routing_watch,
             workers,
             freshness,
-            import,
-            load_agents,
-            reference_writers,
-            failed_copies,
-            held,
-            next_primary,
+            import_settings,
+            status_cache,
+            reference_mutex,
+            copy_failures,
+            wait_permits,
+            failover,
         }
     }
 
-    /// The same place by the latest view, if that knows it.
-    fn latest(&self, place: Place) -> Place {
-        place.latest(&self.views, &self.workers).unwrap_or(place)
+    /// Resolves `target` again in the latest routing table. Returns it unchanged if that fails.
+    fn refresh_target(&self, target: ShardTarget) -> ShardTarget {
+        target.refresh(&self.routing_watch, &self.workers).unwrap_or(target)
     }
 
-    /// Remembers a request that may come again; refuses a key that belongs to another one.
-    async fn claim(&self, target: &Target, terms: &WriteTerms) -> Result<(), RequestError> {
-        let Some(ticket) = terms.ticket() else { return Ok(()) };
-        let until = terms.deadline.min(Instant::now() + HAND_OVER_WAIT);
-        let held_until = terms.deadline.min(Instant::now() + NEW_PRIMARY_WAIT);
-        let mut target = target.clone();
-        let durability = target.collection.settings.durability;
+    /// Records the request's fingerprint under its idempotency key, on the shard that the key
+    /// hashes to. Fails if a different request has used the key. Does nothing for a request without
+    /// a key.
+    async fn claim_idempotency_key(&self, scope: &CollectionScope, options: &WriteOptions) -> Result<(), RequestError> {
+        let Some(request) = options.idempotency() else { return Ok(()) };
+        let cutover_deadline = options.deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
+        let failover_deadline = options.deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT);
+        let mut scope = scope.clone();
+        let durability = scope.collection.settings.durability;
+        let mut attempts = 0;
         loop {
-            let Some(route) = target.view.route_of_key(&ticket.key) else { return Ok(()) };
-            let place = target.place(&self.workers, route);
-            self.refuse_in_vain(&place)?;
-            match idempotency::claim(&place.pool, route, durability, ticket, terms.deadline).await {
+            attempts += 1;
+            let Some(route) = scope.routing.route_idempotency_key(&request.key) else { return Ok(()) };
+            let target = scope.shard_target(&self.workers, route);
+            self.check_quorum(&target)?;
+            let error = match idempotency::claim(&target.pool, route, durability, request, options.deadline).await {
                 Ok(true) => {
-                    self.next_primary.served(&place);
+                    self.failover.record_success(&target);
                     return Ok(());
                 }
-                Ok(false) => return Err(RequestError::KeyReused),
-                // It may have been remembered, and then is once more.
-                Err(error) if can_be_sent_again(&error, true) && self.next_primary.may_help(&place, &error) => {
-                    match self.next_primary.wait(&place, held_until, &terms.turn).await {
-                        Some(_) => target.view = self.views.borrow().clone(),
-                        None => return Err(place.read_error(error)),
+                Ok(false) => return Err(RequestError::IdempotencyKeyReused),
+                Err(error) => error,
+            };
+            match self.retry_action(WriteKind::KeyClaim, &target, &error, attempts) {
+                RetryAction::AwaitPrimary => {
+                    match self.failover.wait_for_primary(&target, failover_deadline, &options.wait_permit).await {
+                        Some(_) => scope.routing = self.routing_watch.borrow().clone(),
+                        None => return Err(target.read_error(error)),
                     }
                 }
-                // The shard of the key is being moved, or was.
-                Err(error @ ShardError::Stale { .. }) if Instant::now() < until && terms.turn.may_wait(&self.held) => {
-                    let latest = self.views.borrow().clone();
-                    // By a newer view it may be there again, also where it was: a move was turned round.
-                    if latest.version == target.view.version && !latest.is_moving(route.shard) {
-                        return Err(place.read_error(error));
+                // The key's shard is moving or has moved.
+                RetryAction::FollowShard
+                    if Instant::now() < cutover_deadline && options.wait_permit.try_acquire(&self.wait_permits) =>
+                {
+                    let latest = self.routing_watch.borrow().clone();
+                    // With a newer routing table a retry may succeed, even on the same group if the
+                    // move was rolled back.
+                    if latest.version == scope.routing.version && !latest.is_moving(route.shard) {
+                        return Err(target.read_error(error));
                     }
-                    let mut views = self.views.clone();
-                    let newer = views.wait_for(|view| view.version != target.view.version);
-                    let seen = tokio::time::timeout(CLAIM_AGAIN_AFTER, newer).await.map(|view| view.is_ok());
-                    if seen == Ok(false) {
-                        // There will be no new view: the coordinator is going down.
-                        tokio::time::sleep(CLAIM_AGAIN_AFTER).await;
+                    let mut routing_watch = self.routing_watch.clone();
+                    let newer = routing_watch.wait_for(|routing| routing.version != scope.routing.version);
+                    let changed = tokio::time::timeout(CLAIM_RETRY_DELAY, newer).await.map(|routing| routing.is_ok());
+                    if changed == Ok(false) {
+                        // The channel is closed because the coordinator is shutting down.
+                        tokio::time::sleep(CLAIM_RETRY_DELAY).await;
                     }
-                    target.view = self.views.borrow().clone();
+                    scope.routing = self.routing_watch.borrow().clone();
                 }
-                Err(ShardError::Stale { worker }) if target.view.is_moving(route.shard) => {
-                    return Err(place.read_error(ShardError::Fenced { worker }));
+                RetryAction::FollowShard if scope.routing.is_moving(route.shard) => {
+                    return Err(target.read_error(into_fenced(error)));
                 }
-                Err(error) => return Err(place.read_error(error)),
+                RetryAction::FollowShard | RetryAction::Resend | RetryAction::RefreshRoute | RetryAction::Fail => {
+                    return Err(target.read_error(error));
+                }
             }
         }
     }
 
-    /// Has one shard carry out its part of a client's write, unless that would wait in vain. Two go by `with_retries` alone: an import, which
-    /// waits, and a delete by ids, which asks about all its shards before any loses something.
-    async fn carry_out<T, F: Future<Output = Result<Written<T>, ShardError>>>(
+    /// Executes one shard's part of a write, after checking that enough replicas are available to
+    /// acknowledge it.
+    ///
+    /// Imports call `write_with_retry` directly because they wait for the quorum. So do deletes by
+    /// ID, which check all shards before deleting from any.
+    async fn write_shard<T, F: Future<Output = Result<WriteOutput<T>, ShardError>>>(
         &self,
-        terms: &WriteTerms,
-        touched: MarkSet,
-        place: &Place,
-        write: impl Fn(Place) -> F,
+        options: &WriteOptions,
+        counters: CounterSet,
+        target: &ShardTarget,
+        write: impl Fn(ShardTarget) -> F,
     ) -> Result<T, RequestError> {
-        self.refuse_in_vain(place)?;
-        let done = with_retries(self, terms.of_part(), touched, place, write).await;
-        done.map_err(|error| place.write_error(error))
+        self.check_quorum(target)?;
+        let result = write_with_retry(self, options.for_shard(), counters, target, write).await;
+        result.map_err(|error| target.write_error(error))
     }
 }
 
-/// How one shard's part of a write is to be carried out.
-struct PartTerms<'a> {
-    session: &'a SessionLog,
-    turn: &'a Turn,
+/// The options for one shard's part of a write.
+struct ShardWriteOptions<'a> {
+    session: &'a WriteSession,
+    wait_permit: &'a WaitPermit,
     deadline: Instant,
-    /// Whether it happens once, however often it is sent.
-    once: bool,
+    kind: WriteKind,
 }
 
-/// Runs one shard's write, again where nothing happened and a retry may succeed: after a deadlock, once when nothing could be sent,
-/// when the shard is not where the view says, and when its group gets another primary. The marks that it touches tell of it from before it is
-/// sent until its outcome is known, and the session then names what was written.
-async fn with_retries<T, F: Future<Output = Result<Written<T>, ShardError>>>(
+/// Runs one shard's write, and retries it where that is safe and may succeed: after a deadlock,
+/// once after a connection failure, after a shard move and after a failover.
+///
+/// The write counters in `counters` let the result cache detect the write. They show it as in
+/// progress from before it is sent until its outcome is known. On success, its LSN is added to the
+/// session.
+async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardError>>>(
     writer: &Writer,
-    terms: PartTerms<'_>,
-    touched: MarkSet,
-    place: &Place,
-    write: impl Fn(Place) -> F,
+    options: ShardWriteOptions<'_>,
+    counters: CounterSet,
+    target: &ShardTarget,
+    write: impl Fn(ShardTarget) -> F,
 ) -> Result<T, ShardError> {
-    let writing = writer.freshness.writing(touched);
-    let mut place = place.clone();
-    let PartTerms { session, turn, deadline, once } = terms;
-    let until = deadline.min(Instant::now() + HAND_OVER_WAIT);
-    let held_until = deadline.min(Instant::now() + NEW_PRIMARY_WAIT);
-    let (mut doubt, mut tries) = (None, 0);
-    // It may have been looked up a while ago: a key was claimed first.
-    if writer.next_primary.came(&place) {
-        place = writer.latest(place);
+    let write_guard = writer.freshness.begin_write(counters);
+    let mut target = target.clone();
+    let ShardWriteOptions { session, wait_permit, deadline, kind } = options;
+    let cutover_deadline = deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
+    let failover_deadline = deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT);
+    let (mut in_doubt_error, mut attempts) = (None, 0);
+    // The target may be stale, because claiming the idempotency key took time.
+    if writer.failover.has_route_changed(&target) {
+        target = writer.refresh_target(target);
     }
-    // Sent at once it would be refused, or cut off in the middle.
-    if writer.next_primary.is_looked_for(&place) {
-        match writer.next_primary.wait(&place, held_until, turn).await {
-            Some(found) => place = found,
+    // During a failover, the old primary would reject the write or drop the connection partway.
+    if writer.failover.is_failing_over(&target) {
+        match writer.failover.wait_for_primary(&target, failover_deadline, wait_permit).await {
+            Some(new_target) => target = new_target,
             None => {
-                writing.known();
-                return Err(no_primary(&place));
+                write_guard.mark_outcome_known();
+                return Err(no_primary_error(&target));
             }
         }
     }
-    let done = loop {
-        tries += 1;
-        match write(place.clone()).await {
-            Err(ShardError::Conflict { .. }) if tries < TRIES => {}
-            Err(error) if can_be_sent_again(&error, once) && writer.next_primary.may_help(&place, &error) => {
-                match writer.next_primary.wait(&place, held_until, turn).await {
-                    // Waiting has a bound of its own, and leaves the tries for what comes at the next primary.
-                    Some(found) => (place, tries) = (found, tries - 1),
+    let result = loop {
+        attempts += 1;
+        let error = match write(target.clone()).await {
+            Ok(output) => break Ok(output),
+            Err(error) => error,
+        };
+        match writer.retry_action(kind, &target, &error, attempts) {
+            RetryAction::Resend => {}
+            RetryAction::AwaitPrimary => {
+                match writer.failover.wait_for_primary(&target, failover_deadline, wait_permit).await {
+                    // The wait has its own deadline, so it does not count as an attempt.
+                    Some(new_target) => (target, attempts) = (new_target, attempts - 1),
                     None => break Err(error),
                 }
-                doubt = doubt.or_else(|| error.outcome_unknown().then_some(error));
+                in_doubt_error = in_doubt_error.or_else(|| error.outcome_unknown().then_some(error));
             }
-            Err(ShardError::Unreachable { .. }) if tries == 1 => place = writer.latest(place),
-            Err(ShardError::Stale { worker }) if tries < TRIES => {
-                if !turn.may_wait(&writer.held) {
-                    break Err(ShardError::Fenced { worker });
+            RetryAction::RefreshRoute => target = writer.refresh_target(target),
+            RetryAction::FollowShard => {
+                if !wait_permit.try_acquire(&writer.wait_permits) {
+                    break Err(into_fenced(error));
                 }
-                match place.followed(&writer.views, &writer.workers, until).await {
-                    Followed::Found(found) => place = found,
-                    Followed::Waiting(same) => (place, tries) = (same, tries - 1),
-                    Followed::Lost => break Err(ShardError::Stale { worker }),
-                    Followed::TimeUp => break Err(ShardError::Fenced { worker }),
+                match target.follow_move(&writer.routing_watch, &writer.workers, cutover_deadline).await {
+                    Relocation::Found(new_target) => target = new_target,
+                    Relocation::MoveInProgress(same) => (target, attempts) = (same, attempts - 1),
+                    Relocation::NotFound => break Err(error),
+                    Relocation::TimedOut => break Err(into_fenced(error)),
                 }
             }
-            done => break done,
+            RetryAction::Fail => break Err(error),
         }
     };
-    // What was sent before may have happened, whatever has become of it since.
-    let done = match (done, doubt) {
-        (Err(_), Some(doubt)) => Err(doubt),
-        (done, _) => done,
+    // If an earlier attempt's outcome is unknown, report that: it may have committed.
+    let result = match (result, in_doubt_error) {
+        (Err(_), Some(in_doubt_error)) => Err(in_doubt_error),
+        (result, _) => result,
     };
-    if !done.as_ref().is_err_and(ShardError::outcome_unknown) {
-        writing.known();
+    if !result.as_ref().is_err_and(ShardError::outcome_unknown) {
+        write_guard.mark_outcome_known();
     }
-    let Written { value, position } = done?;
-    writer.next_primary.served(&place);
+    let WriteOutput { value, lsn: position } = result?;
+    writer.failover.record_success(&target);
     if let Some(lsn) = position {
-        let (group, position) = (place.route.group, Position { generation: place.route.group_generation, lsn });
-        // No older than the view that the place is of.
-        session.add(group, position, writer.views.borrow().version);
-        // What is not flushed runs ahead of commits that are not visible yet: see `KnownPositions`.
-        if place.table.settings.durability != Durability::Ephemeral {
-            writer.freshness.learn(group, position);
+        let (group, position) = (target.route.group, GroupPosition { generation: target.route.group_generation, lsn });
+        // The current version is at least as new as the one that resolved `target`.
+        session.record_write(group, position, writer.routing_watch.borrow().version);
+        // An unflushed write's LSN can be ahead of commits that are not visible yet. See
+        // `VisibleLsnTracker`.
+        if target.table.settings.durability != Durability::Ephemeral {
+            writer.freshness.record_visible_lsn(group, position);
         }
     }
     Ok(value)
 }
 
-/// Joins the failures of several shards' parts of one write to `asked` shards: an outcome that nobody knows outweighs the rest.
-fn joined(errors: Vec<RequestError>, asked: usize) -> Option<RequestError> {
-    let worse = |before, error| match (before, error) {
+/// Merges the per-shard errors of a write to `shard_count` shards. An unknown outcome takes
+/// precedence over all others. Returns `None` if there are no errors.
+fn merge_errors(errors: Vec<RequestError>, shard_count: usize) -> Option<RequestError> {
+    let more_severe = |previous, error| match (previous, error) {
         (unknown @ RequestError::OutcomeUnknown { .. }, _) | (_, unknown @ RequestError::OutcomeUnknown { .. }) => {
             unknown
         }
-        (RequestError::Shards { mut failures, total, cause }, RequestError::Shards { failures: more, .. }) => {
+        (
+            RequestError::ShardsFailed { mut failures, total, cause },
+            RequestError::ShardsFailed { failures: more, .. },
+        ) => {
             failures.extend(more);
-            RequestError::Shards { failures, total, cause }
+            RequestError::ShardsFailed { failures, total, cause }
         }
-        (RequestError::Shards { .. }, error) | (error, _) => error,
+        (RequestError::ShardsFailed { .. }, error) | (error, _) => error,
     };
-    let mut error = errors.into_iter().reduce(worse)?;
-    if let RequestError::Shards { total, .. } = &mut error {
-        *total = asked;
+    let mut error = errors.into_iter().reduce(more_severe)?;
+    if let RequestError::ShardsFailed { total, .. } = &mut error {
+        *total = shard_count;
     }
     Some(error)
 }
 
-/// The outcome of a write under a ticket, fresh or repeated.
-fn outcome<T>(replay: Replay<T>) -> Result<T, RequestError> {
-    match replay {
-        Replay::Fresh(value) | Replay::Again(value) => Ok(value),
-        Replay::OtherRequest => Err(RequestError::KeyReused),
+/// Returns the result of an idempotent write, whether it was executed or replayed.
+fn unwrap_idempotent<T>(outcome: IdempotentOutcome<T>) -> Result<T, RequestError> {
+    match outcome {
+        IdempotentOutcome::Executed(value) | IdempotentOutcome::Replayed(value) => Ok(value),
+        IdempotentOutcome::KeyReused => Err(RequestError::IdempotencyKeyReused),
     }
 }
 
@@ -282,43 +321,48 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use atoll_proto::ShardId;
-    use atoll_proto::problem::{ProblemCode, ShardFailure};
+    use atoll_proto::api::problem::{ProblemCode, ShardFailure};
 
     fn unavailable(shard: u32) -> RequestError {
         let failure = ShardFailure { shard: ShardId(shard), group: "g".to_owned(), reason: "overloaded".to_owned() };
         let cause = Box::new(ShardError::Overloaded { worker: "w".to_owned() });
-        RequestError::Shards { failures: vec![failure], total: 1, cause }
+        RequestError::ShardsFailed { failures: vec![failure], total: 1, cause }
     }
 
     fn unknown() -> RequestError {
-        RequestError::OutcomeUnknown { cause: Box::new(ShardError::Deadline { worker: "w".to_owned() }) }
+        RequestError::OutcomeUnknown { cause: Box::new(ShardError::DeadlineExceeded { worker: "w".to_owned() }) }
     }
 
     #[test]
-    fn no_write_is_later_than_it_is_waited_for() {
-        let late_by = |seconds| late_by(Duration::from_secs(seconds)).as_secs();
-        assert_eq!((late_by(60), late_by(200)), (330, 430), "an import's batch, and two statements");
-        assert_eq!(super::late_by(Duration::MAX), Duration::MAX);
+    fn write_lifetime_covers_imports_and_two_statements() {
+        // 300 s (import batch) or 2 × 200 s, plus 20 s of TCP timeout and a 10 s margin.
+        let lifetime_s = |seconds| max_write_lifetime(Duration::from_secs(seconds)).as_secs();
+        assert_eq!(
+            (lifetime_s(60), lifetime_s(200)),
+            (330, 430),
+            "expected the import batch timeout, then two statement timeouts"
+        );
+        assert_eq!(super::max_write_lifetime(Duration::MAX), Duration::MAX);
     }
 
     #[test]
-    fn an_unknown_outcome_outweighs_whatever_came_before_or_after() {
+    fn unknown_outcome_takes_precedence_in_any_order() {
         for errors in [
             vec![unavailable(1), unknown()],
             vec![unknown(), unavailable(1)],
-            vec![unavailable(1), RequestError::KeyReused, unknown(), unavailable(2)],
+            vec![unavailable(1), RequestError::IdempotencyKeyReused, unknown(), unavailable(2)],
         ] {
-            assert!(matches!(joined(errors, 4), Some(RequestError::OutcomeUnknown { .. })));
+            assert!(matches!(merge_errors(errors, 4), Some(RequestError::OutcomeUnknown { .. })));
         }
-        let refused = joined(vec![unavailable(1), RequestError::KeyReused, unavailable(2)], 3);
-        assert!(matches!(refused, Some(RequestError::KeyReused)));
-        assert!(joined(Vec::new(), 3).is_none());
+        let rejected = merge_errors(vec![unavailable(1), RequestError::IdempotencyKeyReused, unavailable(2)], 3);
+        assert!(matches!(rejected, Some(RequestError::IdempotencyKeyReused)));
+        assert!(merge_errors(Vec::new(), 3).is_none());
     }
 
     #[test]
-    fn failures_add_up_and_the_total_is_what_was_asked() {
+    fn merged_error_lists_all_failures_and_the_shard_count() {
         for (errors, failed) in [(vec![unavailable(1)], 1), (vec![unavailable(1), unavailable(5)], 2)] {
-            let problem = joined(errors, 3).unwrap().problem();
+            let problem = merge_errors(errors, 3).unwrap().to_problem();
             assert_eq!((problem.code, problem.failures.len()), (ProblemCode::Overloaded, failed));
             assert!(problem.detail.starts_with(&format!("{failed} of 3 shards")), "{}", problem.detail);
         }

@@ -1,116 +1,148 @@
-//! One entry at a time: put, patch and delete, each under a condition if the client names one.
+//! Single-entry writes: put, patch and delete, each with an optional HTTP precondition.
 
-use super::check::{self, Parts};
-use super::{WriteTerms, Writer, outcome};
-use crate::error::RequestError;
-use crate::targets::{Place, Target};
-use crate::workers::delete::{self, DeleteOutcome};
-use crate::workers::patch::{self, Stored};
-use crate::workers::write::{self, RowOutcome, WriteRow, WriteRule};
-use atoll_core::freshness::MarkSet;
-use atoll_proto::entry::{EntryBody, EntryId, EntryPatch, Metadata, WriteStatus};
+use super::validate::EntryFields;
+use super::{WriteOptions, Writer, unwrap_idempotent, validate};
+use crate::postgres::sql::delete::DeleteOutcome;
+use crate::postgres::sql::patch::StoredFields;
+use crate::postgres::sql::write::{RowOutcome, WriteRow, WriteRule};
+use crate::postgres::sql::{delete, patch, write};
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CollectionScope, ShardTarget};
+use atoll_core::consistency::CounterSet;
+use atoll_proto::api::entry::{EntryBody, EntryId, EntryPatch, Metadata, WriteStatus};
 use atoll_proto::{CollectionName, ETag};
 use serde_json::Value;
 
-/// When a write may happen.
+/// The condition under which a write is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Precondition {
-    /// Always.
+    /// The write is unconditional.
     None,
     /// `If-Match: "<etag>"`: only if the entry has this ETag.
     IfMatch(ETag),
-    /// `If-Match: *`: only if it exists.
+    /// `If-Match: *`: only if the entry exists.
     Exists,
-    /// `If-None-Match: *`: only if it does not.
+    /// `If-None-Match: *`: only if the entry does not exist.
     Absent,
 }
 
 impl Writer {
-    /// Writes one entry and returns the outcome and the new ETag.
+    /// Creates or replaces one entry, and returns the outcome and the new ETag.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entry is invalid or not authorized, the precondition does not hold, or the
+    /// shard fails.
     pub async fn put(
         &self,
         collection: &CollectionName,
         id: &EntryId,
         body: EntryBody,
         precondition: Precondition,
-        terms: &WriteTerms,
+        options: &WriteOptions,
     ) -> Result<(WriteStatus, ETag), RequestError> {
-        let mut target = self.target_of_one(collection, id, terms)?;
-        let EntryBody { value, vector, metadata, tags } = body;
+        let mut scope = self.authorized_scope(collection, id, options)?;
+        let EntryBody { value, vector, metadata, tags, ttl_seconds } = body;
         let mut errors = Vec::new();
-        let parts =
-            Parts { value: value.as_deref(), metadata: Some(&metadata), tags: Some(&tags), vector: vector.as_ref() };
-        check::names(&id.namespace, &id.key, "", &mut errors);
-        check::entry(&parts, &target.collection.settings, "", &mut errors);
+        let fields = EntryFields {
+            value: value.as_deref(),
+            metadata: Some(&metadata),
+            tags: Some(&tags),
+            vector: vector.as_ref().and_then(Option::as_ref),
+        };
+        validate::check_names(&id.namespace, &id.key, "", &mut errors);
+        validate::check_fields(&fields, &scope.collection.settings, "", &mut errors);
         if !errors.is_empty() {
             return Err(RequestError::Invalid(errors));
         }
-        self.claim(&target, terms).await?;
+        self.claim_idempotency_key(&scope, options).await?;
         let (namespace, key) = (id.namespace.to_string(), id.key.to_string());
-        let row = WriteRow { namespace, key, value, metadata, tags, vector, past: None };
+        let row =
+            WriteRow { namespace, key, value, metadata, tags, vector, ttl_seconds, created_at: None, restored: None };
         let rule = match precondition {
             Precondition::None => WriteRule::Upsert,
             Precondition::IfMatch(etag) => WriteRule::IfMatch(etag),
             Precondition::Exists => WriteRule::UpdateOnly,
             Precondition::Absent => WriteRule::InsertOnly,
         };
-        match self.write_one(&mut target, id, row, rule, terms).await? {
+        match self.write_one(&mut scope, id, row, rule, options).await? {
             RowOutcome::Created(etag) => Ok((WriteStatus::Created, etag)),
             RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
             RowOutcome::Unchanged(etag) => Ok((WriteStatus::Unchanged, etag)),
             RowOutcome::Exists(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
             RowOutcome::Missing => match precondition {
                 Precondition::None | Precondition::Absent => {
-                    Err(RequestError::invalid("/vector", "a new entry of this collection needs its vector"))
+                    Err(RequestError::invalid("/vector", validate::VECTOR_REQUIRED))
                 }
                 Precondition::IfMatch(_) | Precondition::Exists => Err(RequestError::VersionMismatch { current: None }),
             },
         }
     }
 
-    /// Changes parts of one entry and returns the outcome and the new ETag.
+    /// Updates some fields of one entry, and returns the outcome and the new ETag.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `put`, and also if the entry does not exist.
     pub async fn patch(
         &self,
         collection: &CollectionName,
         id: &EntryId,
         patch: EntryPatch,
         precondition: Precondition,
-        terms: &WriteTerms,
+        options: &WriteOptions,
     ) -> Result<(WriteStatus, ETag), RequestError> {
-        let mut target = self.target_of_one(collection, id, terms)?;
-        let known = target.collection.clone();
-        let settings = &known.settings;
+        let mut scope = self.authorized_scope(collection, id, options)?;
+        let collection_info = scope.collection.clone();
+        let settings = &collection_info.settings;
         let mut errors = Vec::new();
         let value = patch.value.as_ref().and_then(|value| value.as_deref());
-        let parts = Parts { value, metadata: None, tags: patch.tags.as_deref(), vector: patch.vector.as_ref() };
-        check::entry(&parts, settings, "", &mut errors);
+        let fields = EntryFields {
+            value,
+            metadata: None,
+            tags: patch.tags.as_deref(),
+            vector: patch.vector.as_ref().and_then(Option::as_ref),
+        };
+        validate::check_fields(&fields, settings, "", &mut errors);
         if !errors.is_empty() {
             return Err(RequestError::Invalid(errors));
         }
         let if_match = match precondition {
             Precondition::IfMatch(etag) => Some(etag),
             Precondition::None | Precondition::Exists => None,
-            Precondition::Absent => return Err(RequestError::invalid("", "If-None-Match makes no sense for a patch")),
+            Precondition::Absent => {
+                return Err(RequestError::invalid("", "If-None-Match is not supported for a patch"));
+            }
         };
-        self.claim(&target, terms).await?;
-        let change = &|stored: Stored| {
-            let row = patched(id, stored, &patch);
+        self.claim_idempotency_key(&scope, options).await?;
+        let apply_patch = &|stored: StoredFields| {
+            let row = build_patched_row(id, stored, &patch);
             let mut errors = Vec::new();
-            // What is stored may be longer than it was when it was accepted: numbers come back with all their digits.
+            // Validate the metadata only if the patch changes it. Stored metadata can exceed the
+            // limit, because PostgreSQL prints numbers without exponents.
             let metadata = patch.metadata.is_some().then_some(&row.metadata);
-            let parts = Parts { value: None, metadata, tags: None, vector: None };
-            check::entry(&parts, settings, "", &mut errors);
+            let fields = EntryFields { value: None, metadata, tags: None, vector: None };
+            validate::check_fields(&fields, settings, "", &mut errors);
             if errors.is_empty() { Ok(row) } else { Err(errors) }
         };
-        let copies = self.copies(&mut target, terms.deadline).await?;
-        let place = target.place(&self.workers, target.route(&id.namespace)?);
-        let write = |place: Place| async move {
-            patch::patch(&place.pool, &place.table, id, if_match, change, terms.ticket(), terms.deadline).await
+        let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
+        let target = scope.shard_target(&self.workers, scope.route(&id.namespace)?);
+        let write = |target: ShardTarget| async move {
+            patch::patch(
+                &target.pool,
+                &target.table,
+                id,
+                if_match,
+                apply_patch,
+                options.idempotency(),
+                options.deadline,
+            )
+            .await
         };
-        let patched = self.carry_out(terms, touched(&target, id), &place, write).await?;
-        let outcome = outcome(patched.map_err(RequestError::Invalid)?)?;
+        let result = self.write_shard(options, counters_for(&scope, id), &target, write).await?;
+        let outcome = unwrap_idempotent(result.map_err(RequestError::Invalid)?)?;
         if let Some(copies) = copies {
-            copies.spread(std::slice::from_ref(id), terms.deadline).await?;
+            copies.propagate(std::slice::from_ref(id), options.deadline).await?;
         }
         match outcome {
             RowOutcome::Created(etag) | RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
@@ -123,83 +155,92 @@ impl Writer {
         }
     }
 
-    /// Removes one entry.
+    /// Deletes one entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entry is missing or not authorized, the precondition does not hold, or the
+    /// shard fails.
     pub async fn delete(
         &self,
         collection: &CollectionName,
         id: &EntryId,
         precondition: Precondition,
-        terms: &WriteTerms,
+        options: &WriteOptions,
     ) -> Result<(), RequestError> {
-        let mut target = self.target_of_one(collection, id, terms)?;
+        let mut scope = self.authorized_scope(collection, id, options)?;
         let if_match = match precondition {
             Precondition::IfMatch(etag) => Some(etag),
             Precondition::None | Precondition::Exists => None,
-            Precondition::Absent => return Err(RequestError::invalid("", "If-None-Match makes no sense for a delete")),
+            Precondition::Absent => {
+                return Err(RequestError::invalid("", "If-None-Match is not supported for a delete"));
+            }
         };
-        self.claim(&target, terms).await?;
-        let copies = self.copies(&mut target, terms.deadline).await?;
-        let place = target.place(&self.workers, target.route(&id.namespace)?);
-        let write = |place: Place| async move {
-            delete::one(&place.pool, &place.table, id, if_match, terms.ticket(), terms.deadline).await
+        self.claim_idempotency_key(&scope, options).await?;
+        let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
+        let target = scope.shard_target(&self.workers, scope.route(&id.namespace)?);
+        let write = |target: ShardTarget| async move {
+            delete::one(&target.pool, &target.table, id, if_match, options.idempotency(), options.deadline).await
         };
-        let replay = self.carry_out(terms, touched(&target, id), &place, write).await?;
-        let outcome = outcome(replay)?;
+        let result = self.write_shard(options, counters_for(&scope, id), &target, write).await?;
+        let outcome = unwrap_idempotent(result)?;
         if let Some(copies) = copies {
-            copies.spread(std::slice::from_ref(id), terms.deadline).await?;
+            copies.propagate(std::slice::from_ref(id), options.deadline).await?;
         }
         match outcome {
-            DeleteOutcome::Gone => Ok(()),
+            DeleteOutcome::Deleted => Ok(()),
             DeleteOutcome::Missing if precondition != Precondition::None => {
                 Err(RequestError::VersionMismatch { current: None })
             }
             DeleteOutcome::Missing => Err(RequestError::EntryNotFound),
-            DeleteOutcome::OtherVersion(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
+            DeleteOutcome::EtagMismatch(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
         }
     }
 
-    fn target_of_one(
+    fn authorized_scope(
         &self,
         collection: &CollectionName,
         id: &EntryId,
-        terms: &WriteTerms,
-    ) -> Result<Target, RequestError> {
-        let target = Target::find(&self.views, collection, &terms.grant)?;
-        target.permit_each(std::iter::once(&id.namespace))?;
-        Ok(target)
+        options: &WriteOptions,
+    ) -> Result<CollectionScope, RequestError> {
+        let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        scope.authorize_namespaces(std::iter::once(&id.namespace))?;
+        Ok(scope)
     }
 
+    /// Writes one row. For a reference collection, also propagates it to the other groups' copies.
     async fn write_one(
         &self,
-        target: &mut Target,
+        scope: &mut CollectionScope,
         id: &EntryId,
         row: WriteRow,
         rule: WriteRule,
-        terms: &WriteTerms,
+        options: &WriteOptions,
     ) -> Result<RowOutcome, RequestError> {
-        let copies = self.copies(target, terms.deadline).await?;
-        let place = target.place(&self.workers, target.route(&id.namespace)?);
+        let copies = self.begin_reference_write(scope, options.deadline).await?;
+        let target = scope.shard_target(&self.workers, scope.route(&id.namespace)?);
         let rows = &[row];
-        let write = |place: Place| async move {
-            write::write(&place.pool, &place.table, rows, rule, terms.ticket(), terms.deadline).await
+        let write = |target: ShardTarget| async move {
+            write::write(&target.pool, &target.table, rows, rule, options.idempotency(), options.deadline).await
         };
-        let replay = self.carry_out(terms, touched(target, id), &place, write).await?;
-        let outcomes = outcome(replay)?;
+        let result = self.write_shard(options, counters_for(scope, id), &target, write).await?;
+        let outcomes = unwrap_idempotent(result)?;
         if let Some(copies) = copies {
-            copies.spread(std::slice::from_ref(id), terms.deadline).await?;
+            copies.propagate(std::slice::from_ref(id), options.deadline).await?;
         }
         Ok(outcomes.first().copied().unwrap_or(RowOutcome::Missing))
     }
 }
 
-fn touched(target: &Target, id: &EntryId) -> MarkSet {
-    MarkSet::of_write(&target.name, [id.namespace.as_str()])
+/// Returns the write counters through which a write to `id` invalidates cached search results.
+fn counters_for(scope: &CollectionScope, id: &EntryId) -> CounterSet {
+    CounterSet::for_write(&scope.name, [id.namespace.as_str()])
 }
 
-fn patched(id: &EntryId, stored: Stored, patch: &EntryPatch) -> WriteRow {
-    let Stored { value, mut metadata, tags } = stored;
+fn build_patched_row(id: &EntryId, stored: StoredFields, patch: &EntryPatch) -> WriteRow {
+    let StoredFields { value, mut metadata, tags, ttl_seconds } = stored;
     if let Some(changes) = &patch.metadata {
-        merge(&mut metadata, changes);
+        merge_patch(&mut metadata, changes);
     }
     WriteRow {
         namespace: id.namespace.to_string(),
@@ -208,28 +249,31 @@ fn patched(id: &EntryId, stored: Stored, patch: &EntryPatch) -> WriteRow {
         metadata,
         tags: patch.tags.clone().unwrap_or(tags),
         vector: patch.vector.clone(),
-        past: None,
+        ttl_seconds: patch.ttl_seconds.unwrap_or(ttl_seconds),
+        created_at: None,
+        restored: None,
     }
 }
 
-/// RFC 7396: null removes a member, an object is merged, anything else replaces.
-fn merge(target: &mut Metadata, changes: &Metadata) {
+/// Applies a JSON Merge Patch (RFC 7396): null removes a member, an object is merged, and any other
+/// value replaces the member.
+pub(super) fn merge_patch(metadata: &mut Metadata, changes: &Metadata) {
     for (name, change) in changes {
         match change {
             Value::Null => {
-                target.remove(name);
+                metadata.remove(name);
             }
             Value::Object(changes) => {
-                let member = target.entry(name.clone()).or_insert(Value::Null);
+                let member = metadata.entry(name.clone()).or_insert(Value::Null);
                 if !member.is_object() {
                     *member = Value::Object(Metadata::new());
                 }
                 if let Value::Object(member) = member {
-                    merge(member, changes);
+                    merge_patch(member, changes);
                 }
             }
             Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => {
-                target.insert(name.clone(), change.clone());
+                metadata.insert(name.clone(), change.clone());
             }
         }
     }
@@ -243,7 +287,7 @@ mod tests {
 
     /// The examples of RFC 7396, appendix A, whose target and patch are objects.
     #[test]
-    fn merges_as_the_rfc_says() {
+    fn merge_patch_matches_rfc_7396_examples() {
         let cases = [
             (json!({"a":"b"}), json!({"a":"c"}), json!({"a":"c"})),
             (json!({"a":"b"}), json!({"b":"c"}), json!({"a":"b","b":"c"})),
@@ -256,10 +300,10 @@ mod tests {
             (json!({"e":null}), json!({"a":1}), json!({"e":null,"a":1})),
             (json!({}), json!({"a":{"bb":{"ccc":null}}}), json!({"a":{"bb":{}}})),
         ];
-        for (target, patch, result) in cases {
-            let mut merged = target.as_object().unwrap().clone();
-            merge(&mut merged, patch.as_object().unwrap());
-            assert_eq!(Value::Object(merged), result, "{target} {patch}");
+        for (original, patch, result) in cases {
+            let mut merged = original.as_object().unwrap().clone();
+            merge_patch(&mut merged, patch.as_object().unwrap());
+            assert_eq!(Value::Object(merged), result, "{original} {patch}");
         }
     }
 }

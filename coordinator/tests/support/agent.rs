@@ -1,7 +1,10 @@
-//! An agent without a server: it takes every desired state, unless told to fail, and says so.
+//! A fake agent without a PostgreSQL server. It accepts desired states (the shards and collections
+//! that should exist), unless `failing` is set, and reports them as applied.
 
-use atoll_proto::agent::{AgentStatus, Applied, DESIRED_PATH, DesiredState, MoveFacts, STATUS_PATH};
-use atoll_proto::problem::{Problem, ProblemCode};
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::internal::agent::{
+    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, MoveCapabilities, STATUS_PATH,
+};
 use atoll_proto::{CatalogVersion, WorkerId};
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -13,81 +16,89 @@ use tokio::net::TcpListener;
 #[derive(Clone)]
 pub struct FakeAgent {
     pub url: String,
-    pub state: Arc<Mutex<Received>>,
+    pub state: Arc<Mutex<FakeAgentState>>,
 }
 
 #[derive(Default)]
-pub struct Received {
+pub struct FakeAgentState {
     pub failing: bool,
-    pub last: Option<DesiredState>,
-    /// What its server was shaped by before: a catalog that is lost.
-    pub shaped_by: Option<CatalogVersion>,
-    pub move_facts: Option<MoveFacts>,
-    /// The worker that it takes itself for, and its process.
+    pub last_applied: Option<DesiredState>,
+    /// A version that the server applied under a catalog history that has since been lost. Older
+    /// desired states are rejected.
+    pub preexisting_version: Option<CatalogVersion>,
+    pub move_capabilities: Option<MoveCapabilities>,
+    /// The worker ID that the agent reports as its own.
     pub worker: Option<WorkerId>,
-    pub process: Option<String>,
-    pub count: usize,
-    /// How often its status was asked for.
-    pub asked: usize,
+    pub instance_id: Option<String>,
+    pub update_requests: usize,
+    pub status_requests: usize,
 }
 
 impl FakeAgent {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let state = Arc::new(Mutex::new(Received::default()));
-        let router =
-            Router::new().route(STATUS_PATH, get(status)).route(DESIRED_PATH, put(desired)).with_state(state.clone());
+        let state = Arc::new(Mutex::new(FakeAgentState::default()));
+        let router = Router::new()
+            .route(STATUS_PATH, get(get_status))
+            .route(DESIRED_STATE_PATH, put(put_desired_state))
+            .with_state(state.clone());
         tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         Self { url, state }
     }
 }
 
-async fn status(State(state): State<Arc<Mutex<Received>>>) -> Json<AgentStatus> {
+async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<AgentStatus> {
     let mut state = state.lock().unwrap();
-    state.asked += 1;
+    state.status_requests += 1;
     Json(AgentStatus {
         name: "fake".parse().unwrap(),
         worker: state.worker,
-        process: state.process.clone(),
+        instance_id: state.instance_id.clone(),
         postgres_up: true,
-        facts: None,
-        move_facts: state.move_facts,
+        server_info: None,
+        move_capabilities: state.move_capabilities,
         postgres_pid: None,
-        standby_refusal: None,
+        standby_problem: None,
         issues: Vec::new(),
-        unplaced: Vec::new(),
-        emptied: Vec::new(),
+        unplaced_schemas: Vec::new(),
+        emptied_schemas: Vec::new(),
         data_dir: None,
-        applied: state.last.as_ref().map(|desired| desired.catalog_version).max(state.shaped_by),
+        applied_version: state
+            .last_applied
+            .as_ref()
+            .map(|desired| desired.catalog_version)
+            .max(state.preexisting_version),
         apply_error: None,
         bytes: 0,
         tables: Vec::new(),
         stats_age_seconds: None,
+        quantized_indexes: Vec::new(),
+        index_memory_limit_bytes: 0,
         builds: Vec::new(),
-        counting: false,
-        settled: None,
+        stats_pending: false,
+        visible_lsn: None,
         moves: Vec::new(),
         member: None,
         disk: None,
     })
 }
 
-async fn desired(
-    State(state): State<Arc<Mutex<Received>>>,
+async fn put_desired_state(
+    State(state): State<Arc<Mutex<FakeAgentState>>>,
     Json(desired): Json<DesiredState>,
-) -> Result<Json<Applied>, (StatusCode, Json<Problem>)> {
+) -> Result<Json<DesiredStateAck>, (StatusCode, Json<Problem>)> {
     let mut state = state.lock().unwrap();
-    state.count += 1;
+    state.update_requests += 1;
     if state.failing {
-        let problem = Problem::new(ProblemCode::Internal, "told to fail");
+        let problem = Problem::new(ProblemCode::Internal, "injected failure");
         return Err((StatusCode::INTERNAL_SERVER_ERROR, Json(problem)));
     }
     let catalog_version = desired.catalog_version;
-    if Some(catalog_version) < state.shaped_by {
-        let problem = Problem::new(ProblemCode::StalePlan, "an older desired state");
+    if Some(catalog_version) < state.preexisting_version {
+        let problem = Problem::new(ProblemCode::StalePlan, "stale desired state");
         return Err((StatusCode::CONFLICT, Json(problem)));
     }
-    state.last = Some(desired);
-    Ok(Json(Applied { catalog_version }))
+    state.last_applied = Some(desired);
+    Ok(Json(DesiredStateAck { catalog_version }))
 }

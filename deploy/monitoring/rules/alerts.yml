@@ -1,4 +1,5 @@
-# Alerts. Thresholds stand in thresholds.yml, what they are compared with in records.yml, what to do in the runbook of each.
+# Alerting rules. Thresholds are in thresholds.yml and recording rules in records.yml. Each
+# `runbook` annotation is a path in this repository.
 
 groups:
   - name: atoll-alerts
@@ -9,289 +10,316 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Coordinator {{ $labels.instance }} cannot be scraped.
-          runbook: docs/operations.md#atollcoordinatordown
+          runbook: docs/how-to/runbooks/coordinators.md#atollcoordinatordown
 
-      # Most alerts below are silent where nothing is scraped, or PostgreSQL was not read.
+      # Most PostgreSQL and index alerts cannot fire without the agent's metrics, so the next two
+      # rules alert on missing data.
       - alert: AtollAgentNotScraped
         expr: up{job="atoll-agent"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Agent {{ $labels.instance }} cannot be scraped. Nothing watches its disk and its PostgreSQL.
-          runbook: docs/operations.md#atollagentnotscraped
+          summary: Agent {{ $labels.instance }} cannot be scraped. Its disk and PostgreSQL server are not monitored.
+          runbook: docs/how-to/runbooks/workers.md#atollagentnotscraped
 
-      - alert: AtollServerNotRead
+      - alert: AtollPostgresMetricsMissing
         expr: postgres_up == 1 unless on (instance) postgres_transaction_id_age
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: PostgreSQL on {{ $labels.instance }} serves, but does not tell its agent what it counts.
-          runbook: docs/operations.md#atollservernotread
+          summary: PostgreSQL on {{ $labels.instance }} is up, but its agent cannot collect metrics.
+          runbook: docs/how-to/runbooks/postgresql.md#atollpostgresmetricsmissing
 
       - alert: AtollNoLeader
         expr: sum(atoll_raft_leader) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No coordinator leads. Searches and writes of entries go on, the catalog cannot change.
-          runbook: docs/operations.md#atollnoleader
+          summary: The coordinators have no Raft leader. The catalog cannot change.
+          runbook: docs/how-to/runbooks/coordinators.md#atollnoleader
 
-      - alert: AtollCoordinatorBehind
+      - alert: AtollCatalogStale
         expr: atoll_catalog_version < on () group_left () max(atoll_catalog_version offset 2m)
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Coordinator {{ $labels.instance }} has not seen changes of the catalog that are minutes old.
-          runbook: docs/operations.md#atollcoordinatorbehind
+          summary: The catalog on coordinator {{ $labels.instance }} is more than 2 minutes out of date.
+          runbook: docs/how-to/runbooks/coordinators.md#atollcatalogstale
 
       - alert: AtollWorkerDown
         expr: max by (worker) (atoll_worker_up) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No coordinator gets an answer of worker {{ $labels.worker }}.
-          runbook: docs/operations.md#atollworkerdown
+          summary: Worker {{ $labels.worker }} is down or unreachable from all coordinators.
+          runbook: docs/how-to/runbooks/workers.md#atollworkerdown
 
-      - alert: AtollWorkerCutOff
+      - alert: AtollWorkerPartitioned
         expr: min by (worker) (atoll_worker_up) == 0 and max by (worker) (atoll_worker_up) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Some coordinators get no answer of worker {{ $labels.worker }}, others do.
-          runbook: docs/operations.md#atollworkercutoff
+          summary: Worker {{ $labels.worker }} is unreachable from some coordinators.
+          runbook: docs/how-to/runbooks/workers.md#atollworkerpartitioned
 
       - alert: AtollSearchSlow
         expr: atoll:search_seconds:p95 > scalar(atoll:threshold{of="search_p95_warning"})
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 5 % of searches take longer than {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#atollsearchslow
+          summary: The p95 search latency is {{ $value | humanizeDuration }}.
+          runbook: docs/how-to/runbooks/search.md#atollsearchslow
 
       - alert: AtollSearchVerySlow
         expr: atoll:search_seconds:p95 > scalar(atoll:threshold{of="search_p95_critical"})
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: 5 % of searches take longer than {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#atollsearchslow
+          summary: The p95 search latency is {{ $value | humanizeDuration }}.
+          runbook: docs/how-to/runbooks/search.md#atollsearchveryslow
 
       - alert: AtollSearchTailSlow
         expr: atoll:search_seconds:p99 > scalar(atoll:threshold{of="search_p99_critical"})
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: 1 % of searches take longer than {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#atollsearchslow
+          summary: The p99 search latency is {{ $value | humanizeDuration }}.
+          runbook: docs/how-to/runbooks/search.md#atollsearchtailslow
 
       - alert: AtollShardSlow
-        expr: atoll:slow_parts:per_minute > scalar(atoll:threshold{of="slow_parts_per_minute"})
+        expr: atoll:slow_shard_queries:per_minute > scalar(atoll:threshold{of="slow_shard_queries_per_minute"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Shard {{ $labels.shard_id }} took more than 100 ms for {{ $value | humanize }} parts of searches a minute.
-          runbook: docs/operations.md#atollshardslow
+          summary: Shard {{ $labels.shard_id }} has {{ $value | humanize }} queries per minute that take over 100 ms.
+          runbook: docs/how-to/runbooks/search.md#atollshardslow
 
-      # By the estimates of live searches, as far as they prove it. What was calibrated is trusted less first, and an estimate that nothing is
-      # added to is forgotten: both within the hour.
+      # The finding is based on sampled live searches. An estimate expires after 1 hour without new
+      # samples.
       - alert: AtollRecallLow
-        expr: max by (instance) (atoll_findings{code="recall-below-promise"}) > 0
+        expr: max by (instance) (atoll_findings{code="recall-below-target"}) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: Searches through {{ $labels.instance }} have found less than their profiles promise for an hour.
-          runbook: docs/operations.md#atollrecalllow
+          summary: The estimated recall on {{ $labels.instance }} has been below target for 1 hour.
+          runbook: docs/how-to/runbooks/search.md#atollrecalllow
 
-      - alert: AtollRequestsFail
-        expr: atoll:requests:success_ratio < scalar(atoll:threshold{of="success"})
+      - alert: AtollRequestsFailing
+        expr: atoll:requests:success_ratio < scalar(atoll:threshold{of="success_ratio"})
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Only {{ $value | humanizePercentage }} of requests are answered as they should be.
-          runbook: docs/operations.md#atollrequestsfail
+          summary: The request success rate is {{ $value | humanizePercentage }}.
+          runbook: docs/how-to/runbooks/search.md#atollrequestsfailing
 
-      # Connections are lent for milliseconds and looked at now and then, so it is means that tell; not of the first look alone.
+      # Connections are checked out for milliseconds, so a single scrape is noisy. Both pool alerts
+      # use an average, and `for` keeps the first sample from firing them.
       - alert: AtollPoolBusy
         expr: avg_over_time(atoll:pool:used_ratio[5m]) > scalar(atoll:threshold{of="pool_used_warning"})
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A coordinator uses {{ $value | humanizePercentage }} of its connections to worker {{ $labels.worker }}, on average.
-          runbook: docs/operations.md#atollpoolbusy
+          summary: A coordinator's connection pool for worker {{ $labels.worker }} is {{ $value | humanizePercentage }} utilized on average.
+          runbook: docs/how-to/runbooks/workers.md#atollpoolbusy
 
       - alert: AtollPoolExhausted
         expr: avg_over_time(atoll:pool:used_ratio[1m]) > scalar(atoll:threshold{of="pool_used_critical"})
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: A coordinator uses {{ $value | humanizePercentage }} of its connections to worker {{ $labels.worker }}, on average.
-          runbook: docs/operations.md#atollpoolbusy
+          summary: A coordinator's connection pool for worker {{ $labels.worker }} is {{ $value | humanizePercentage }} utilized on average.
+          runbook: docs/how-to/runbooks/workers.md#atollpoolexhausted
 
-      # Evening out takes moves, and they take time.
+      # Suppressed while a move is active, because rebalancing takes time.
       - alert: AtollImbalance
         expr: >-
           abs(atoll:group:imbalance) > scalar(atoll:threshold{of="imbalance"})
-          and on () sum(max by (group) (atoll_group_weighed_bytes)) > scalar(atoll:threshold{of="imbalance_from_bytes"})
+          and on () sum(max by (group) (atoll_group_weighted_bytes)) > scalar(atoll:threshold{of="imbalance_min_bytes"})
           and on () max(atoll_moves_active) == 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Group {{ $labels.group }} is {{ $value | humanizePercentage }} away from the mean.
-          runbook: docs/operations.md#atollimbalance
+          summary: The utilization of group {{ $labels.group }} differs from the mean by {{ $value | humanizePercentage }}.
+          runbook: docs/how-to/runbooks/moves.md#atollimbalance
 
-      # Most errors have an alert of their own, which comes sooner.
-      - alert: AtollFinding
+      # A catch-all. Most error findings also have a dedicated alert that fires sooner.
+      - alert: AtollErrorFinding
         expr: max by (code) (atoll_findings{severity="error"}) > 0
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: atoll doctor has found {{ $labels.code }} for minutes.
-          runbook: docs/operations.md#atollfinding
+          summary: atoll doctor has reported the error {{ $labels.code }} for 10 minutes.
+          runbook: docs/how-to/runbooks/coordinators.md#atollerrorfinding
 
-      - alert: AtollGraphsNotBuilt
+      - alert: AtollIndexLag
+        expr: atoll_agent_index_lag_seconds > scalar(atoll:threshold{of="index_lag"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The index of collection {{ $labels.collection }} on {{ $labels.instance }} lags by {{ $value | humanizeDuration }}.
+          runbook: docs/how-to/runbooks/search.md#atollindexlag
+
+      - alert: AtollIndexMemoryHigh
+        expr: sum by (instance) (atoll_agent_index_bytes) / max by (instance) (atoll_agent_index_memory_limit_bytes > 0) > scalar(atoll:threshold{of="index_memory_used"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Indexes on {{ $labels.instance }} use {{ $value | humanizePercentage }} of their memory budget.
+          runbook: docs/how-to/runbooks/search.md#atollindexmemoryhigh
+
+      - alert: AtollIndexUnavailable
+        expr: atoll_agent_index_tables{state=~"over_budget|unavailable"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} indexes on {{ $labels.instance }} are in state {{ $labels.state }}."
+          runbook: docs/how-to/runbooks/search.md#atollindexunavailable
+
+      - alert: AtollIndexBuildFailing
         expr: hnsw_index_builds_waiting > 0 and hnsw_index_builds_active == 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Graphs wait to be built on {{ $labels.instance }}, and none is being built.
-          runbook: docs/operations.md#atollgraphsnotbuilt
+          summary: HNSW builds are queued on {{ $labels.instance }}, and none is running.
+          runbook: docs/how-to/runbooks/search.md#atollindexbuildfailing
 
-      - alert: AtollCertificateEnds
-        expr: atoll_certificate_ends_at_seconds - time() < scalar(atoll:threshold{of="certificate_left"})
+      - alert: AtollCertificateExpiring
+        expr: atoll_certificate_expires_at_seconds - time() < scalar(atoll:threshold{of="certificate_remaining_seconds"})
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The certificate of {{ $labels.setting }} on {{ $labels.instance }} ends in {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#atollcertificateends
+          summary: The {{ $labels.setting }} certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          runbook: docs/how-to/runbooks/coordinators.md#atollcertificateexpiring
 
-      # What is left may be written in minutes.
+      # `for` is short, because the remaining space can fill in minutes.
       - alert: AtollDiskFilling
         expr: (atoll:postgres:disk_free_ratio or atoll:coordinator:disk_free_ratio) < scalar(atoll:threshold{of="disk_free"})
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Only {{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free.
-          runbook: docs/operations.md#atolldiskfilling
+          summary: The disk on {{ $labels.instance }} has {{ $value | humanizePercentage }} free space.
+          runbook: docs/how-to/runbooks/workers.md#atolldiskfilling
 
-      # If it goes on as in the last minutes. On a disk with much room an import has time to end.
+      # Extrapolates the last 5 minutes. Ignores mostly empty disks, where an import usually
+      # finishes before the disk is full.
       - alert: AtollDiskFullSoon
         expr: >-
-          predict_linear(postgres_disk_free_bytes[5m], scalar(atoll:threshold{of="disk_full_within"})) < 0
-          and atoll:postgres:disk_free_ratio < scalar(atoll:threshold{of="disk_free_forecast"})
+          predict_linear(postgres_disk_free_bytes[5m], scalar(atoll:threshold{of="disk_forecast_seconds"})) < 0
+          and atoll:postgres:disk_free_ratio < scalar(atoll:threshold{of="disk_forecast_max_free"})
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The disk of {{ $labels.instance }} is full within the hour if it fills on like this.
-          runbook: docs/operations.md#atolldiskfilling
+          summary: At the current rate, the disk on {{ $labels.instance }} will be full within 1 hour.
+          runbook: docs/how-to/runbooks/workers.md#atolldiskfullsoon
 
-      - alert: AtollWraparound
+      - alert: AtollWraparoundRisk
         expr: >-
-          postgres_transaction_id_age > scalar(atoll:threshold{of="id_age"})
-          or postgres_multixact_id_age > scalar(atoll:threshold{of="id_age"})
+          postgres_transaction_id_age > scalar(atoll:threshold{of="transaction_id_age"})
+          or postgres_multixact_id_age > scalar(atoll:threshold{of="transaction_id_age"})
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: Ids on {{ $labels.instance }} are {{ $value | humanize }} transactions old and not frozen.
-          runbook: docs/operations.md#atollwraparound
+          summary: The oldest unfrozen transaction or multixact ID on {{ $labels.instance }} has an age of {{ $value | humanize }}.
+          runbook: docs/how-to/runbooks/postgresql.md#atollwraparoundrisk
 
-      - alert: AtollSlotKeepsLog
+      - alert: AtollSlotRetainsWal
         expr: postgres_slot_retained_bytes > scalar(atoll:threshold{of="slot_retained_bytes"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A replication slot on {{ $labels.instance }} keeps {{ $value | humanize1024 }}B of the log.
-          runbook: docs/operations.md#atollslotkeepslog
+          summary: A replication slot on {{ $labels.instance }} retains {{ $value | humanize1024 }}B of WAL.
+          runbook: docs/how-to/runbooks/replication.md#atollslotretainswal
 
-      - alert: AtollSlotUnread
+      - alert: AtollSlotInactive
         expr: postgres_slots_inactive > 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Nobody reads a replication slot on {{ $labels.instance }}.
-          runbook: docs/operations.md#atollslotkeepslog
+          summary: A replication slot on {{ $labels.instance }} is inactive.
+          runbook: docs/how-to/runbooks/replication.md#atollslotinactive
 
-      - alert: AtollConnectionsShort
+      - alert: AtollPostgresConnectionsHigh
         expr: atoll:postgres:connections_used_ratio > scalar(atoll:threshold{of="connections_used"})
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of all connections to PostgreSQL on {{ $labels.instance }} are taken."
-          runbook: docs/operations.md#atollconnectionsshort
+          summary: PostgreSQL on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of max_connections.
+          runbook: docs/how-to/runbooks/postgresql.md#atollpostgresconnectionshigh
 
-      - alert: AtollDeadRows
+      - alert: AtollDeadRowsHigh
         expr: >-
-          atoll:postgres:dead_ratio > scalar(atoll:threshold{of="dead_rows"})
-          and postgres_dead_rows > scalar(atoll:threshold{of="dead_rows_from"})
+          atoll:postgres:dead_rows_ratio > scalar(atoll:threshold{of="dead_rows_ratio"})
+          and postgres_dead_rows > scalar(atoll:threshold{of="dead_rows_min_count"})
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the rows of {{ $labels.kind }} on {{ $labels.instance }} are dead."
-          runbook: docs/operations.md#atolldeadrows
+          summary: "{{ $value | humanizePercentage }} of the rows in {{ $labels.kind }} tables on {{ $labels.instance }} are dead."
+          runbook: docs/how-to/runbooks/postgresql.md#atolldeadrowshigh
 
-      - alert: AtollTransactionOld
+      - alert: AtollLongTransaction
         expr: postgres_oldest_transaction_seconds > scalar(atoll:threshold{of="transaction_seconds"})
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: A transaction on {{ $labels.instance }} has been open for {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#atolltransactionold
+          runbook: docs/how-to/runbooks/postgresql.md#atolllongtransaction
 
-      - alert: AtollBuffersCold
+      - alert: AtollBufferHitRatioLow
         expr: >-
-          atoll:postgres:cache_hit_ratio < scalar(atoll:threshold{of="blocks_hit"})
-          and atoll:postgres:blocks_read_per_second > scalar(atoll:threshold{of="blocks_hit_from_reads"})
+          atoll:postgres:cache_hit_ratio < scalar(atoll:threshold{of="buffer_hit_ratio"})
+          and atoll:postgres:blocks_read_per_second > scalar(atoll:threshold{of="buffer_hit_min_reads"})
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Only {{ $value | humanizePercentage }} of blocks are found in shared buffers of {{ $labels.instance }}.
-          runbook: docs/operations.md#atollbufferscold
+          summary: The shared buffer hit ratio on {{ $labels.instance }} is {{ $value | humanizePercentage }}.
+          runbook: docs/how-to/runbooks/postgresql.md#atollbufferhitratiolow
 
-      - alert: AtollReplicationLags
+      - alert: AtollReplicationLagHigh
         expr: postgres_replication_lag_seconds{purpose="other"} > scalar(atoll:threshold{of="replication_lag_warning"})
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: What replicates from {{ $labels.instance }} is {{ $value | humanizeDuration }} behind.
-          runbook: docs/operations.md#atollreplicationlags
+          summary: An external subscriber or standby of {{ $labels.instance }} lags by {{ $value | humanizeDuration }}.
+          runbook: docs/how-to/runbooks/replication.md#atollreplicationlaghigh
 
-      - alert: AtollReplicationStuck
+      - alert: AtollReplicationLagCritical
         expr: postgres_replication_lag_seconds{purpose="other"} > scalar(atoll:threshold{of="replication_lag_critical"})
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: What replicates from {{ $labels.instance }} is {{ $value | humanizeDuration }} behind.
-          runbook: docs/operations.md#atollreplicationlags
+          summary: An external subscriber or standby of {{ $labels.instance }} lags by {{ $value | humanizeDuration }}.
+          runbook: docs/how-to/runbooks/replication.md#atollreplicationlagcritical
 
-      # Another primary is found within seconds.
+      # A normal failover takes seconds.
       - alert: AtollGroupNoPrimary
         expr: max by (group) (atoll_group_has_primary) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Group {{ $labels.group }} has no primary. Nothing is written there.
-          runbook: docs/operations.md#atollgroupnoprimary
+          summary: Group {{ $labels.group }} has no primary and accepts no writes.
+          runbook: docs/how-to/runbooks/replication.md#atollgroupnoprimary
 
-      # After a change of primary the standbys are back within seconds.
-      - alert: AtollWritesWait
-        expr: max by (group) (atoll_group_in_sync) < max by (group) (atoll_group_copies)
+      # After a failover, the standbys normally reconnect within seconds.
+      - alert: AtollWritesBlocked
+        expr: max by (group) (atoll_group_in_sync) < max by (group) (atoll_group_write_quorum)
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Writes to group {{ $labels.group }} are not acknowledged. Too few of its workers can take them, {{ $value }}.
-          runbook: docs/operations.md#atollwriteswait
+          summary: Quorum writes to group {{ $labels.group }} are blocked. Its in-sync replica count is {{ $value }}.
+          runbook: docs/how-to/runbooks/replication.md#atollwritesblocked
 
-      - alert: AtollGroupShort
+      - alert: AtollGroupDegraded
         expr: max by (group) (atoll_group_in_sync) < max by (group) (atoll_group_members)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Only {{ $value }} workers of group {{ $labels.group }} are up and in sync.
-          runbook: docs/operations.md#atollgroupshort
+          summary: Group {{ $labels.group }} is degraded. Its in-sync replica count is {{ $value }}.
+          runbook: docs/how-to/runbooks/replication.md#atollgroupdegraded
 
-      - alert: AtollStandbyLags
+      - alert: AtollStandbyLagHigh
         expr: max by (group, worker) (replication_lag_seconds) > scalar(atoll:threshold{of="standby_lag"})
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Standby {{ $labels.worker }} of group {{ $labels.group }} is {{ $value | humanizeDuration }} behind.
-          runbook: docs/operations.md#atollstandbylags
+          summary: Standby {{ $labels.worker }} of group {{ $labels.group }} lags by {{ $value | humanizeDuration }}.
+          runbook: docs/how-to/runbooks/replication.md#atollstandbylaghigh

@@ -1,16 +1,16 @@
-//! Faults in the middle of moves. A [`Cell`] is a moment of a move and what happens in it; a [`Range`] is a cluster in which one cell
-//! after the other is tried, under a writer and a searcher, and looked over afterwards.
+//! The fault harness behind the `faults` binary.
+//!
+//! A *fault case* starts a workload, injects a fault, waits for the cluster to recover, reads all
+//! data back, and passes the recorded history to [`crate::history::check`]. Consecutive cases share
+//! a cluster until one fails.
+//!
+//! [`moves`] and [`failover`] define the cases and their expectations. They share the
+//! [`injectors`], the workload, the runner and the report.
 
-mod anyone;
-mod cell;
-mod expected;
-mod ledger;
-mod once;
-mod range;
-mod slow_copy;
-mod traffic;
-
-pub use anyone::Anyone;
-pub use cell::{Cell, Deed, Fault, Moment, Victim};
-pub use ledger::Ledger;
-pub use range::{Range, Told};
+pub mod failover;
+mod harness;
+pub mod injectors;
+pub mod moves;
+mod report;
+mod runner;
+mod summary;

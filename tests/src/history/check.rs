@@ -1,262 +1,306 @@
-//! The judgement: every operation against all the others. What cannot be told for certain is not held against anybody.
+//! Checks a history for consistency violations.
+//!
+//! The checker reports only definite violations. If overlapping operations or unknown outcomes
+//! allow a valid explanation, the history passes.
 
-use super::key::{KeyWrites, Placed};
-use super::violation::{Kind, Violation};
-use super::{Deed, Operation, Outcome, Promise, Read, Seen};
+use super::key::{KeyHistory, KeyWrite};
+use super::violation::{Violation, ViolationKind};
+use super::{ObservedValue, Operation, OperationKind, ReadGuarantee, ReadOperation, WriteOutcome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// By which a history is judged.
+/// The parameters of [`check()`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Terms {
-    /// A write whose outcome is unknown may be done so long after it was given up, and not later: coordinators end what nobody waits for.
-    pub late: Duration,
-    /// What there has to be in it.
-    pub least: Least,
+pub struct CheckOptions {
+    /// The time for which a write with an unknown outcome may still commit after the client gave
+    /// up. It is bounded because coordinators cancel abandoned requests.
+    pub grace_period: Duration,
+    /// The minimum counts that the history must reach, so that it cannot pass vacuously.
+    pub min_counts: OperationCounts,
 }
 
-/// How much has to happen for a history to mean anything.
+/// Counts of the successful operations in a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Least {
-    /// Entries written one by one, acknowledged.
+pub struct OperationCounts {
+    /// Acknowledged upserts of a single entry.
     pub upserts: usize,
-    /// Deletes, acknowledged.
+    /// Acknowledged deletes, including batch deletes.
     pub deletes: usize,
-    /// Batches, acknowledged.
+    /// Acknowledged batch upserts.
     pub batches: usize,
-    /// Reads within a session.
+    /// Reads with the `Session` or `Primary` guarantee.
     pub session_reads: usize,
-    /// Reads that promise least.
-    pub other_reads: usize,
-    /// Entries seen when nothing was broken any more.
-    pub seen_at_last: usize,
+    pub eventual_reads: usize,
+    /// Entries returned by reads with the `Latest` guarantee.
+    pub final_entries: usize,
 }
 
-/// Everything in a history that must not be.
-pub fn check(history: &[Operation], terms: &Terms) -> Vec<Violation> {
-    let keys = keys(history, terms.late);
-    let batches = batches(history);
-    let mut found = Vec::new();
+/// Returns all violations in `history`. Each session's operations must be in execution order.
+pub fn check(history: &[Operation], options: &CheckOptions) -> Vec<Violation> {
+    let keys = group_by_key(history, options.grace_period);
+    let batches = batch_key_sets(history);
+    let mut violations = Vec::new();
     for (key, writes) in &keys {
-        let pairs = writes.out_of_order().into_iter();
-        found.extend(pairs.map(|(a, b)| violation(Kind::Order, key, format!("{} then {}", shown(&a), shown(&b)))));
-        let pairs = writes.doubled().into_iter();
-        found.extend(pairs.map(|(a, b)| violation(Kind::Doubled, key, format!("{} then {}", shown(&a), shown(&b)))));
+        let pairs = writes.out_of_order_pairs().into_iter();
+        violations.extend(pairs.map(|(a, b)| {
+            violation(ViolationKind::VersionOrder, key, format!("{} then {}", describe(&a), describe(&b)))
+        }));
+        let pairs = writes.duplicate_write_pairs().into_iter();
+        violations.extend(pairs.map(|(a, b)| {
+            violation(ViolationKind::DuplicateWrite, key, format!("{} then {}", describe(&a), describe(&b)))
+        }));
     }
     for operation in history {
-        let Deed::Read(read) = &operation.deed else { continue };
-        for (key, seen) in &read.seen {
-            found.extend(has_origin(&keys, key, *seen));
-            if read.promise == Promise::Everything {
-                found.extend(is_newest(&keys, key, *seen, operation));
+        let OperationKind::Read(read) = &operation.kind else { continue };
+        for (key, observed) in &read.observed {
+            violations.extend(check_value_was_written(&keys, key, *observed));
+            if read.guarantee == ReadGuarantee::Latest {
+                violations.extend(check_read_is_latest(&keys, key, *observed, operation));
             }
         }
-        found.extend(batches.iter().filter_map(|batch| is_whole(batch, read)));
+        violations.extend(batches.iter().filter_map(|batch| check_batch_is_atomic(batch, read)));
     }
     let sessions: BTreeSet<u64> = history.iter().map(|operation| operation.session).collect();
     for session in sessions {
-        let own: Vec<&Operation> = history.iter().filter(|operation| operation.session == session).collect();
-        found.extend(only_goes_forward(&keys, &own));
+        let operations: Vec<&Operation> = history.iter().filter(|operation| operation.session == session).collect();
+        violations.extend(check_session(&keys, &operations));
     }
-    found.extend(too_little(history, &terms.least));
-    found
+    violations.extend(check_counts(history, &options.min_counts));
+    violations
 }
 
-fn keys(history: &[Operation], late: Duration) -> BTreeMap<&str, KeyWrites> {
-    let mut keys = BTreeMap::<&str, KeyWrites>::new();
-    for Operation { invoked, ended, deed, .. } in history {
-        let Deed::Write(write) = deed else { continue };
-        for (place, key) in write.keys.iter().enumerate() {
-            keys.entry(key).or_default().note(write, place, *invoked, *ended, late);
+fn group_by_key(history: &[Operation], grace_period: Duration) -> BTreeMap<&str, KeyHistory> {
+    let mut keys = BTreeMap::<&str, KeyHistory>::new();
+    for Operation { invoked, ended, kind, .. } in history {
+        let OperationKind::Write(write) = kind else { continue };
+        for (key_index, key) in write.keys.iter().enumerate() {
+            keys.entry(key).or_default().record(write, key_index, *invoked, *ended, grace_period);
         }
     }
     keys
 }
 
-/// The entries of each batch.
-fn batches(history: &[Operation]) -> BTreeSet<&[String]> {
-    let writes = history.iter().filter_map(|operation| match &operation.deed {
-        Deed::Write(write) => Some(write.keys.as_slice()),
-        Deed::Read(_) => None,
+/// Returns the distinct key lists of all batch writes.
+fn batch_key_sets(history: &[Operation]) -> BTreeSet<&[String]> {
+    let writes = history.iter().filter_map(|operation| match &operation.kind {
+        OperationKind::Write(write) => Some(write.keys.as_slice()),
+        OperationKind::Read(_) => None,
     });
     writes.filter(|keys| keys.len() > 1).collect()
 }
 
-/// What is seen was written, and has the version that its writer was told.
-fn has_origin(keys: &BTreeMap<&str, KeyWrites>, key: &str, seen: Option<Seen>) -> Option<Violation> {
-    let seen = seen?;
+/// Checks that a write stored the observed value, and that the write's response reported the same
+/// version.
+fn check_value_was_written(
+    keys: &BTreeMap<&str, KeyHistory>,
+    key: &str,
+    observed: Option<ObservedValue>,
+) -> Option<Violation> {
+    let observed = observed?;
     let writes = keys.get(key);
-    let Some(write) = writes.and_then(|writes| writes.origin(seen)) else {
-        let is_refused = writes.is_some_and(|writes| writes.is_refused(seen));
-        let kind = if is_refused { Kind::RefusedYetDone } else { Kind::Phantom };
-        return Some(violation(kind, key, format!("{seen:?}")));
+    let Some(write) = writes.and_then(|writes| writes.find_write(observed)) else {
+        let is_rejected = writes.is_some_and(|writes| writes.is_rejected(observed));
+        let kind = if is_rejected { ViolationKind::RejectedWriteVisible } else { ViolationKind::Phantom };
+        return Some(violation(kind, key, format!("{observed:?}")));
     };
-    let is_other = write.version.is_some_and(|version| version != seen.version);
-    is_other.then(|| violation(Kind::Order, key, format!("{seen:?} of {}", shown(write))))
+    let version_differs = write.version.is_some_and(|version| version != observed.version);
+    version_differs.then(|| {
+        violation(
+            ViolationKind::VersionOrder,
+            key,
+            format!("{observed:?} has a different version than its write: {}", describe(write)),
+        )
+    })
 }
 
-/// What is seen is what was acknowledged last, or came after it, or may have.
-fn is_newest(
-    keys: &BTreeMap<&str, KeyWrites>,
+/// Checks that no write that was acknowledged before the read definitely overwrote the observed
+/// state. `observed` is `None` if the entry was absent.
+fn check_read_is_latest(
+    keys: &BTreeMap<&str, KeyHistory>,
     key: &str,
-    seen: Option<Seen>,
+    observed: Option<ObservedValue>,
     operation: &Operation,
 ) -> Option<Violation> {
     let writes = keys.get(key)?;
-    let told = |kind, write: &Placed| Some(violation(kind, key, format!("{} but {seen:?} is seen", shown(write))));
-    match seen {
-        Some(seen) => {
-            let write = writes.acknowledged_between(writes.origin(seen)?.over, operation.invoked).last()?;
-            told(if write.content.is_some() { Kind::Lost } else { Kind::Undeleted }, write)
+    let report = |kind, write: &KeyWrite| {
+        Some(violation(kind, key, format!("{}, but the read returned {observed:?}", describe(write))))
+    };
+    match observed {
+        Some(observed) => {
+            let write =
+                writes.acknowledged_between(writes.find_write(observed)?.applied_by, operation.invoked).last()?;
+            report(if write.content.is_some() { ViolationKind::LostWrite } else { ViolationKind::LostDelete }, write)
         }
         None => {
-            let mut newer = writes.acknowledged_between(writes.absent_by(operation.ended), operation.invoked);
-            told(Kind::Lost, newer.find(|write| write.content.is_some())?)
+            let mut newer = writes.acknowledged_between(writes.latest_absence(operation.ended), operation.invoked);
+            report(ViolationKind::LostWrite, newer.find(|write| write.content.is_some())?)
         }
     }
 }
 
-/// Of a batch that is seen whole, all entries hold the same.
-fn is_whole(batch: &[String], read: &Read) -> Option<Violation> {
-    let seen: Option<Vec<Option<Seen>>> = batch.iter().map(|key| read.seen.get(key).copied()).collect();
-    let contents: BTreeSet<Option<u64>> = seen?.into_iter().map(|seen| seen.map(|seen| seen.content)).collect();
-    (contents.len() > 1).then(|| violation(Kind::HalfBatch, &batch[0], format!("its entries hold {contents:?}")))
+/// Checks that all entries of a batch have the same content or are all absent. Reads that do not
+/// cover the entire batch pass.
+fn check_batch_is_atomic(batch: &[String], read: &ReadOperation) -> Option<Violation> {
+    let values: Option<Vec<Option<ObservedValue>>> = batch.iter().map(|key| read.observed.get(key).copied()).collect();
+    let contents: BTreeSet<Option<u64>> = values?.into_iter().map(|value| value.map(|value| value.content)).collect();
+    (contents.len() > 1).then(|| {
+        violation(ViolationKind::PartialBatch, &batch[0], format!("the batch's entries have the contents {contents:?}"))
+    })
 }
 
-/// The newest that a session knows of an entry.
+/// A lower bound on the state of one key that a session may read.
 #[derive(Debug, Clone, Copy)]
-struct Known {
-    write: Placed,
+struct SessionBound {
+    /// The most recently invoked write that the session has performed or observed.
+    write: KeyWrite,
+    /// True if the session performed `write` itself.
     is_own: bool,
-    /// The highest version that it wrote or saw.
+    /// The highest version that the session wrote or read.
     version: i64,
 }
 
-/// A session sees what it wrote, and nothing older than it saw before. What it saw of a write that was never acknowledged does not count: a
-/// primary shows what no other member may have.
-fn only_goes_forward(keys: &BTreeMap<&str, KeyWrites>, session: &[&Operation]) -> Vec<Violation> {
-    let mut found = Vec::new();
-    // Writes and session searches bind all later reads. Reads of the primary bind only each other.
-    let (mut known, mut known_on_primary) = (BTreeMap::<&str, Known>::new(), BTreeMap::<&str, Known>::new());
+/// Checks read-your-writes and monotonic reads for one session's operations.
+///
+/// Reading an unacknowledged write sets no bound, because a primary can expose a write that no
+/// standby has and that a failover then discards.
+fn check_session(keys: &BTreeMap<&str, KeyHistory>, session: &[&Operation]) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    // Writes and session reads constrain all later reads. Reads from the primary constrain only
+    // later reads from the primary.
+    let (mut session_bounds, mut primary_bounds) =
+        (BTreeMap::<&str, SessionBound>::new(), BTreeMap::<&str, SessionBound>::new());
     for operation in session {
-        match &operation.deed {
-            Deed::Write(write) => {
-                let Outcome::Done(versions) = &write.outcome else { continue };
-                for (place, key) in write.keys.iter().enumerate() {
-                    let version = versions.get(place).copied();
-                    let placed = Placed {
+        match &operation.kind {
+            OperationKind::Write(write) => {
+                let WriteOutcome::Acknowledged(versions) = &write.outcome else { continue };
+                for (key_index, key) in write.keys.iter().enumerate() {
+                    let version = versions.get(key_index).copied();
+                    let key_write = KeyWrite {
                         content: write.content,
                         version,
                         invoked: operation.invoked,
-                        over: operation.ended,
-                        is_done: true,
+                        applied_by: operation.ended,
+                        is_acknowledged: true,
                     };
-                    learn(&mut known, key, placed, true, version.unwrap_or_default());
-                    learn(&mut known_on_primary, key, placed, true, version.unwrap_or_default());
+                    raise_bound(&mut session_bounds, key, key_write, true, version.unwrap_or_default());
+                    raise_bound(&mut primary_bounds, key, key_write, true, version.unwrap_or_default());
                 }
             }
-            Deed::Read(read) => {
-                let is_on_primary = match read.promise {
-                    Promise::Everything | Promise::Primary => true,
-                    Promise::Session => false,
-                    Promise::Something => continue,
+            OperationKind::Read(read) => {
+                let is_on_primary = match read.guarantee {
+                    ReadGuarantee::Latest | ReadGuarantee::Primary => true,
+                    ReadGuarantee::Session => false,
+                    ReadGuarantee::Eventual => continue,
                 };
-                for (key, seen) in &read.seen {
+                for (key, observed) in &read.observed {
                     let Some(writes) = keys.get(key.as_str()) else { continue };
-                    let origin = seen.and_then(|seen| writes.origin(seen));
-                    let required = if is_on_primary { &known_on_primary } else { &known };
-                    if let Some(known) = required.get(key.as_str())
-                        && is_older(writes, known, *seen, origin, operation)
+                    let source = observed.and_then(|observed| writes.find_write(observed));
+                    let required = if is_on_primary { &primary_bounds } else { &session_bounds };
+                    if let Some(bound) = required.get(key.as_str())
+                        && is_stale(writes, bound, *observed, source, operation)
                     {
-                        let kind = if known.is_own { Kind::OwnWriteUnseen } else { Kind::WentBack };
-                        let told = format!(
-                            "{} is known, but a {:?} read at {:.3?} returned {seen:?}",
-                            shown(&known.write),
-                            read.promise,
+                        let kind =
+                            if bound.is_own { ViolationKind::ReadYourWrites } else { ViolationKind::NonMonotonicRead };
+                        let detail = format!(
+                            "{} was already observed, but a {:?} read at {:.3?} returned {observed:?}",
+                            describe(&bound.write),
+                            read.guarantee,
                             operation.invoked
                         );
-                        found.push(violation(kind, key, told));
+                        violations.push(violation(kind, key, detail));
                     }
-                    if let (Some(seen), Some(origin)) = (seen, origin)
-                        && origin.is_done
+                    if let (Some(observed), Some(source)) = (observed, source)
+                        && source.is_acknowledged
                     {
-                        learn(&mut known_on_primary, key, *origin, false, seen.version);
+                        raise_bound(&mut primary_bounds, key, *source, false, observed.version);
                         if !is_on_primary {
-                            learn(&mut known, key, *origin, false, seen.version);
+                            raise_bound(&mut session_bounds, key, *source, false, observed.version);
                         }
                     }
                 }
             }
         }
     }
-    found
+    violations
 }
 
-fn learn<'a>(known: &mut BTreeMap<&'a str, Known>, key: &'a str, write: Placed, is_own: bool, version: i64) {
-    let before = known.entry(key).or_insert(Known { write, is_own, version });
-    before.version = before.version.max(version);
-    if write.invoked > before.write.invoked {
-        (before.write, before.is_own) = (write, is_own);
+/// Advances the key's bound to `write` if that was invoked later, and to `version` if it is higher.
+fn raise_bound<'a>(
+    bounds: &mut BTreeMap<&'a str, SessionBound>,
+    key: &'a str,
+    write: KeyWrite,
+    is_own: bool,
+    version: i64,
+) {
+    let bound = bounds.entry(key).or_insert(SessionBound { write, is_own, version });
+    bound.version = bound.version.max(version);
+    if write.invoked > bound.write.invoked {
+        (bound.write, bound.is_own) = (write, is_own);
     }
 }
 
-fn is_older(
-    writes: &KeyWrites,
-    known: &Known,
-    seen: Option<Seen>,
-    origin: Option<&Placed>,
+/// Returns true if the observed state is definitely older than `bound`.
+fn is_stale(
+    writes: &KeyHistory,
+    bound: &SessionBound,
+    observed: Option<ObservedValue>,
+    source: Option<&KeyWrite>,
     operation: &Operation,
 ) -> bool {
-    match (seen, origin) {
-        (Some(seen), Some(origin)) => {
-            let is_behind = !writes.is_ever_deleted() && seen.version < known.version;
-            is_behind || origin.over < known.write.invoked
+    match (observed, source) {
+        (Some(observed), Some(source)) => {
+            let has_older_version = !writes.has_deletes() && observed.version < bound.version;
+            has_older_version || source.applied_by < bound.write.invoked
         }
-        // A phantom, which is told elsewhere.
+        // `check_value_was_written` reports this case.
         (Some(_), None) => false,
-        (None, _) => known.write.content.is_some() && writes.absent_by(operation.ended) < known.write.invoked,
+        (None, _) => bound.write.content.is_some() && writes.latest_absence(operation.ended) < bound.write.invoked,
     }
 }
 
-fn too_little(history: &[Operation], least: &Least) -> Vec<Violation> {
-    let mut happened = Least::default();
+fn check_counts(history: &[Operation], min_counts: &OperationCounts) -> Vec<Violation> {
+    let mut counts = OperationCounts::default();
     for operation in history {
-        match &operation.deed {
-            Deed::Write(write) if !matches!(write.outcome, Outcome::Done(_)) => {}
-            Deed::Write(write) if write.content.is_none() => happened.deletes += 1,
-            Deed::Write(write) if write.keys.len() > 1 => happened.batches += 1,
-            Deed::Write(_) => happened.upserts += 1,
-            Deed::Read(read) => match read.promise {
-                Promise::Everything => happened.seen_at_last += read.seen.values().flatten().count(),
-                Promise::Session | Promise::Primary => happened.session_reads += 1,
-                Promise::Something => happened.other_reads += 1,
+        match &operation.kind {
+            OperationKind::Write(write) if !matches!(write.outcome, WriteOutcome::Acknowledged(_)) => {}
+            OperationKind::Write(write) if write.content.is_none() => counts.deletes += 1,
+            OperationKind::Write(write) if write.keys.len() > 1 => counts.batches += 1,
+            OperationKind::Write(_) => counts.upserts += 1,
+            OperationKind::Read(read) => match read.guarantee {
+                ReadGuarantee::Latest => counts.final_entries += read.observed.values().flatten().count(),
+                ReadGuarantee::Session | ReadGuarantee::Primary => counts.session_reads += 1,
+                ReadGuarantee::Eventual => counts.eventual_reads += 1,
             },
         }
     }
-    let Least { upserts, deletes, batches, session_reads, other_reads, seen_at_last } = happened;
+    let OperationCounts { upserts, deletes, batches, session_reads, eventual_reads, final_entries } = counts;
     let all = [
-        ("upserts", upserts, least.upserts),
-        ("deletes", deletes, least.deletes),
-        ("batches", batches, least.batches),
-        ("session reads", session_reads, least.session_reads),
-        ("other reads", other_reads, least.other_reads),
-        ("entries seen at last", seen_at_last, least.seen_at_last),
+        ("upserts", upserts, min_counts.upserts),
+        ("deletes", deletes, min_counts.deletes),
+        ("batches", batches, min_counts.batches),
+        ("session reads", session_reads, min_counts.session_reads),
+        ("eventual reads", eventual_reads, min_counts.eventual_reads),
+        ("entries in final reads", final_entries, min_counts.final_entries),
     ];
-    let few = all.into_iter().filter(|(_, happened, least)| happened < least);
-    few.map(|(what, happened, least)| violation(Kind::TooLittle, what, format!("{happened} of {least}"))).collect()
+    let too_low = all.into_iter().filter(|(_, actual, minimum)| actual < minimum);
+    too_low
+        .map(|(name, actual, minimum)| {
+            violation(ViolationKind::TooFewOperations, name, format!("{actual}, but at least {minimum} are required"))
+        })
+        .collect()
 }
 
-fn violation(kind: Kind, subject: &str, told: String) -> Violation {
-    Violation { kind, subject: subject.to_owned(), told }
+fn violation(kind: ViolationKind, subject: &str, detail: String) -> Violation {
+    Violation { kind, subject: subject.to_owned(), detail }
 }
 
-fn shown(write: &Placed) -> String {
-    let Placed { content, version, invoked, over, is_done } = write;
-    let what = content.map_or("a delete".to_owned(), |content| format!("{content}"));
-    let when = format!("{:.3} to {:.3} s", invoked.as_secs_f64(), over.as_secs_f64());
-    let told = if *is_done { "acknowledged" } else { "in doubt" };
+fn describe(write: &KeyWrite) -> String {
+    let KeyWrite { content, version, invoked, applied_by, is_acknowledged } = write;
+    let value = content.map_or("a delete".to_owned(), |content| format!("{content}"));
+    let interval = format!("{:.3} to {:.3} s", invoked.as_secs_f64(), applied_by.as_secs_f64());
+    let outcome = if *is_acknowledged { "acknowledged" } else { "outcome unknown" };
     match version {
-        Some(version) => format!("{what} at version {version}, {when}, {told}"),
-        None => format!("{what}, {when}, {told}"),
+        Some(version) => format!("{value} at version {version}, {interval}, {outcome}"),
+        None => format!("{value}, {interval}, {outcome}"),
     }
 }

@@ -1,217 +1,299 @@
-//! Each kind of violation is found, and what is right is not taken for one.
+//! Verifies that the checker detects each kind of violation and accepts valid histories.
 
 use super::*;
 
-const LATE: Duration = Duration::from_secs(10);
+const GRACE_WINDOW: Duration = Duration::from_secs(10);
 
-/// A history that is written down operation by operation, each a second after the other; those of one line overlap.
+/// Builds a history of sequential operations, each of which lasts 1 s. Writes belong to session 1.
 #[derive(Default)]
-struct Told {
-    history: Vec<Operation>,
-    second: u64,
+struct HistoryBuilder {
+    operations: Vec<Operation>,
+    clock_s: u64,
 }
 
-impl Told {
-    fn add(mut self, session: u64, deed: Deed) -> Self {
-        self.second += 2;
-        let (invoked, ended) = (Duration::from_secs(self.second), Duration::from_secs(self.second + 1));
-        self.history.push(Operation { session, invoked, ended, deed });
+impl HistoryBuilder {
+    fn add(mut self, session: u64, kind: OperationKind) -> Self {
+        self.clock_s += 2;
+        let (invoked, ended) = (Duration::from_secs(self.clock_s), Duration::from_secs(self.clock_s + 1));
+        self.operations.push(Operation { session, invoked, ended, kind });
         self
     }
 
-    fn later(mut self, by: Duration) -> Self {
-        self.second += by.as_secs();
+    fn wait(mut self, duration: Duration) -> Self {
+        self.clock_s += duration.as_secs();
         self
     }
 
-    /// The last operation began when the one before it did.
+    /// Makes the last operation concurrent with the previous one, by giving both the same start
+    /// time.
     fn overlapping(mut self) -> Self {
-        let at = self.history.len() - 1;
-        self.history[at].invoked = self.history[at - 1].invoked;
+        let index = self.operations.len() - 1;
+        self.operations[index].invoked = self.operations[index - 1].invoked;
         self
     }
 
-    fn writes(self, keys: &[&str], content: Option<u64>, outcome: Outcome) -> Self {
+    fn write(self, keys: &[&str], content: Option<u64>, outcome: WriteOutcome) -> Self {
         let keys = keys.iter().map(|key| (*key).to_owned()).collect();
-        self.add(1, Deed::Write(Write { keys, content, outcome }))
+        self.add(1, OperationKind::Write(WriteOperation { keys, content, outcome }))
     }
 
+    /// Adds an acknowledged write of `content` to the key `k`, whose response reported `version`.
     fn put(self, content: u64, version: i64) -> Self {
-        self.writes(&["k"], Some(content), Outcome::Done(vec![version]))
+        self.write(&["k"], Some(content), WriteOutcome::Acknowledged(vec![version]))
     }
 
-    fn doubtful_put(self, content: u64) -> Self {
-        self.writes(&["k"], Some(content), Outcome::Unknown)
+    fn unknown_put(self, content: u64) -> Self {
+        self.write(&["k"], Some(content), WriteOutcome::Unknown)
     }
 
     fn delete(self) -> Self {
-        self.writes(&["k"], None, Outcome::Done(Vec::new()))
+        self.write(&["k"], None, WriteOutcome::Acknowledged(Vec::new()))
     }
 
     fn batch(self, content: u64) -> Self {
-        self.writes(&["a", "b"], Some(content), Outcome::Done(vec![1, 1]))
+        self.write(&["a", "b"], Some(content), WriteOutcome::Acknowledged(vec![1, 1]))
     }
 
-    fn reads(self, session: u64, promise: Promise, seen: &[(&str, Option<(u64, i64)>)]) -> Self {
-        let seen = seen.iter().map(|(key, seen)| {
-            let seen = seen.map(|(content, version)| Seen { content, version });
-            ((*key).to_owned(), seen)
+    /// Adds a read. Each key maps to its content and version, or to `None` if it is absent.
+    fn read(self, session: u64, guarantee: ReadGuarantee, observed: &[(&str, Option<(u64, i64)>)]) -> Self {
+        let observed = observed.iter().map(|(key, observed)| {
+            let observed = observed.map(|(content, version)| ObservedValue { content, version });
+            ((*key).to_owned(), observed)
         });
-        self.add(session, Deed::Read(Read { promise, seen: seen.collect() }))
+        self.add(session, OperationKind::Read(ReadOperation { guarantee, observed: observed.collect() }))
     }
 
-    fn ends_with(self, seen: Option<(u64, i64)>) -> Self {
-        self.reads(9, Promise::Everything, &[("k", seen)])
+    /// Adds a `Latest` read of `k` that returns this content and version, or no entry.
+    fn final_read(self, observed: Option<(u64, i64)>) -> Self {
+        self.read(9, ReadGuarantee::Latest, &[("k", observed)])
     }
 
-    fn kinds(self) -> Vec<Kind> {
-        let terms = Terms { late: LATE, least: Least::default() };
-        check(&self.history, &terms).into_iter().map(|found| found.kind).collect()
+    fn kinds(self) -> Vec<ViolationKind> {
+        let options = CheckOptions { grace_period: GRACE_WINDOW, min_counts: OperationCounts::default() };
+        check(&self.operations, &options).into_iter().map(|violation| violation.kind).collect()
     }
 
     #[track_caller]
-    fn passes(self) {
+    fn assert_valid(self) {
         assert_eq!(self.kinds(), []);
     }
 }
 
-fn told() -> Told {
-    Told::default()
+fn history() -> HistoryBuilder {
+    HistoryBuilder::default()
 }
 
 #[test]
-fn an_acknowledged_write_that_is_gone_is_lost() {
-    told().put(1, 1).ends_with(Some((1, 1))).passes();
-    assert_eq!(told().put(1, 1).ends_with(None).kinds(), [Kind::Lost]);
-    assert_eq!(told().put(1, 1).put(2, 2).ends_with(Some((1, 1))).kinds(), [Kind::Lost]);
-    told().delete().put(1, 1).delete().ends_with(None).passes();
-    assert_eq!(told().delete().put(1, 1).ends_with(None).kinds(), [Kind::Lost]);
+fn missing_acknowledged_write_is_reported_as_lost() {
+    history().put(1, 1).final_read(Some((1, 1))).assert_valid();
+    assert_eq!(history().put(1, 1).final_read(None).kinds(), [ViolationKind::LostWrite]);
+    assert_eq!(history().put(1, 1).put(2, 2).final_read(Some((1, 1))).kinds(), [ViolationKind::LostWrite]);
+    history().delete().put(1, 1).delete().final_read(None).assert_valid();
+    assert_eq!(history().delete().put(1, 1).final_read(None).kinds(), [ViolationKind::LostWrite]);
 }
 
 #[test]
-fn writes_at_the_same_time_may_end_either_way() {
-    told().put(1, 2).put(2, 1).overlapping().ends_with(Some((1, 2))).passes();
-    told().put(1, 1).put(2, 2).overlapping().ends_with(Some((2, 2))).passes();
-    told().put(1, 1).delete().overlapping().ends_with(Some((1, 1))).passes();
-    told().put(1, 1).ends_with(None).overlapping().passes();
+fn concurrent_operations_may_apply_in_either_order() {
+    history().put(1, 2).put(2, 1).overlapping().final_read(Some((1, 2))).assert_valid();
+    history().put(1, 1).put(2, 2).overlapping().final_read(Some((2, 2))).assert_valid();
+    history().put(1, 1).delete().overlapping().final_read(Some((1, 1))).assert_valid();
+    history().put(1, 1).final_read(None).overlapping().assert_valid();
 }
 
 #[test]
-fn what_is_in_doubt_may_be_done_or_not_and_late_but_not_for_ever() {
-    told().put(1, 1).doubtful_put(2).ends_with(Some((1, 1))).passes();
-    told().put(1, 1).doubtful_put(2).ends_with(Some((2, 2))).passes();
-    told().put(1, 1).doubtful_put(2).later(LATE).ends_with(Some((1, 1))).passes();
-    told().doubtful_put(1).put(2, 2).ends_with(Some((1, 1))).passes();
-    assert_eq!(told().doubtful_put(1).later(LATE).put(2, 2).ends_with(Some((1, 1))).kinds(), [Kind::Lost]);
-    let deleted = |told: Told| told.writes(&["k"], None, Outcome::Unknown);
-    deleted(told().put(1, 1)).ends_with(None).passes();
-    assert_eq!(deleted(told()).later(LATE).put(1, 1).ends_with(None).kinds(), [Kind::Lost]);
+fn unknown_write_may_commit_only_within_the_grace_period() {
+    history().put(1, 1).unknown_put(2).final_read(Some((1, 1))).assert_valid();
+    history().put(1, 1).unknown_put(2).final_read(Some((2, 2))).assert_valid();
+    history().put(1, 1).unknown_put(2).wait(GRACE_WINDOW).final_read(Some((1, 1))).assert_valid();
+    history().unknown_put(1).put(2, 2).final_read(Some((1, 1))).assert_valid();
+    assert_eq!(
+        history().unknown_put(1).wait(GRACE_WINDOW).put(2, 2).final_read(Some((1, 1))).kinds(),
+        [ViolationKind::LostWrite]
+    );
+    let unknown_delete = |builder: HistoryBuilder| builder.write(&["k"], None, WriteOutcome::Unknown);
+    unknown_delete(history().put(1, 1)).final_read(None).assert_valid();
+    assert_eq!(
+        unknown_delete(history()).wait(GRACE_WINDOW).put(1, 1).final_read(None).kinds(),
+        [ViolationKind::LostWrite]
+    );
 }
 
 #[test]
-fn what_was_deleted_stays_deleted() {
-    told().put(1, 1).delete().ends_with(None).passes();
-    assert_eq!(told().put(1, 1).delete().ends_with(Some((1, 1))).kinds(), [Kind::Undeleted]);
-    told().put(1, 1).delete().put(2, 1).ends_with(Some((2, 1))).passes();
+fn reappearing_entry_is_reported_as_a_lost_delete() {
+    history().put(1, 1).delete().final_read(None).assert_valid();
+    assert_eq!(history().put(1, 1).delete().final_read(Some((1, 1))).kinds(), [ViolationKind::LostDelete]);
+    history().put(1, 1).delete().put(2, 1).final_read(Some((2, 1))).assert_valid();
 }
 
 #[test]
-fn what_nobody_wrote_or_was_refused_is_seen_nowhere() {
-    let something = |told: Told, seen| told.reads(2, Promise::Something, &[("k", Some(seen))]).kinds();
-    assert_eq!(something(told().put(1, 1), (7, 1)), [Kind::Phantom]);
-    assert_eq!(something(told(), (1, 1)), [Kind::Phantom]);
-    let refused = told().writes(&["k"], Some(3), Outcome::Refused);
-    assert_eq!(something(refused, (3, 1)), [Kind::RefusedYetDone]);
-    assert_eq!(something(told().put(1, 1).put(2, 2), (1, 1)), [], "it promises nothing");
+fn unwritten_or_rejected_value_is_reported() {
+    let eventual_read =
+        |builder: HistoryBuilder, observed| builder.read(2, ReadGuarantee::Eventual, &[("k", Some(observed))]).kinds();
+    assert_eq!(eventual_read(history().put(1, 1), (7, 1)), [ViolationKind::Phantom]);
+    assert_eq!(eventual_read(history(), (1, 1)), [ViolationKind::Phantom]);
+    let rejected = history().write(&["k"], Some(3), WriteOutcome::Rejected);
+    assert_eq!(eventual_read(rejected, (3, 1)), [ViolationKind::RejectedWriteVisible]);
+    assert_eq!(eventual_read(history().put(1, 1).put(2, 2), (1, 1)), [], "an eventual read may be stale");
 }
 
 #[test]
-fn a_batch_is_there_as_a_whole_or_not_at_all() {
-    let sees = |told: Told, a, b| told.reads(2, Promise::Something, &[("a", a), ("b", b)]).kinds();
-    assert_eq!(sees(told().batch(1), Some((1, 1)), Some((1, 1))), []);
-    assert_eq!(sees(told().batch(1), None, None), []);
-    assert_eq!(sees(told().batch(1), Some((1, 1)), None), [Kind::HalfBatch]);
-    assert_eq!(sees(told().batch(1).batch(2), Some((1, 1)), Some((2, 1))), [Kind::Order, Kind::Order, Kind::HalfBatch]);
-    let in_doubt = told().writes(&["a", "b"], Some(1), Outcome::Unknown);
-    assert_eq!(sees(in_doubt, None, Some((1, 1))), [Kind::HalfBatch]);
-    let alone = told().batch(1).reads(2, Promise::Something, &[("a", Some((1, 1)))]);
-    alone.passes();
+fn partially_visible_batch_is_reported() {
+    let read_batch =
+        |builder: HistoryBuilder, a, b| builder.read(2, ReadGuarantee::Eventual, &[("a", a), ("b", b)]).kinds();
+    assert_eq!(read_batch(history().batch(1), Some((1, 1)), Some((1, 1))), []);
+    assert_eq!(read_batch(history().batch(1), None, None), []);
+    assert_eq!(read_batch(history().batch(1), Some((1, 1)), None), [ViolationKind::PartialBatch]);
+    assert_eq!(
+        read_batch(history().batch(1).batch(2), Some((1, 1)), Some((2, 1))),
+        [ViolationKind::VersionOrder, ViolationKind::VersionOrder, ViolationKind::PartialBatch]
+    );
+    let unknown_batch = history().write(&["a", "b"], Some(1), WriteOutcome::Unknown);
+    assert_eq!(read_batch(unknown_batch, None, Some((1, 1))), [ViolationKind::PartialBatch]);
+    let single_key_read = history().batch(1).read(2, ReadGuarantee::Eventual, &[("a", Some((1, 1)))]);
+    single_key_read.assert_valid();
 }
 
 #[test]
-fn versions_follow_the_order_of_writes() {
-    assert_eq!(told().put(1, 1).put(2, 1).kinds(), [Kind::Order], "two primaries");
-    assert_eq!(told().put(1, 2).put(2, 1).kinds(), [Kind::Order]);
-    assert_eq!(told().put(1, 1).put(2, 1).overlapping().kinds(), [Kind::Order], "at the same time too");
-    told().put(1, 2).put(2, 1).overlapping().passes();
-    told().put(1, 4).delete().put(2, 1).passes();
-    told().put(1, 4).writes(&["k"], None, Outcome::Unknown).put(2, 1).passes();
-    assert_eq!(told().delete().put(1, 4).put(2, 1).kinds(), [Kind::Order]);
-    let seen = told().put(1, 1).reads(2, Promise::Something, &[("k", Some((1, 2)))]);
-    assert_eq!(seen.kinds(), [Kind::Order], "another version than was told");
+fn versions_that_contradict_the_write_order_are_reported() {
+    assert_eq!(history().put(1, 1).put(2, 1).kinds(), [ViolationKind::VersionOrder], "two primaries");
+    assert_eq!(history().put(1, 2).put(2, 1).kinds(), [ViolationKind::VersionOrder]);
+    assert_eq!(
+        history().put(1, 1).put(2, 1).overlapping().kinds(),
+        [ViolationKind::VersionOrder],
+        "concurrent writes also need distinct versions"
+    );
+    history().put(1, 2).put(2, 1).overlapping().assert_valid();
+    history().put(1, 4).delete().put(2, 1).assert_valid();
+    history().put(1, 4).write(&["k"], None, WriteOutcome::Unknown).put(2, 1).assert_valid();
+    assert_eq!(history().delete().put(1, 4).put(2, 1).kinds(), [ViolationKind::VersionOrder]);
+    let wrong_version = history().put(1, 1).read(2, ReadGuarantee::Eventual, &[("k", Some((1, 2)))]);
+    assert_eq!(wrong_version.kinds(), [ViolationKind::VersionOrder], "the read's version differs from the write's");
 }
 
 #[test]
-fn a_write_makes_one_version() {
-    assert_eq!(told().put(1, 1).put(2, 3).kinds(), [Kind::Doubled]);
-    assert_eq!(told().put(1, 1).doubtful_put(2).put(3, 4).kinds(), [Kind::Doubled], "a doubtful one counts once");
-    told().put(1, 1).doubtful_put(2).put(3, 3).passes();
-    told().put(1, 1).doubtful_put(2).put(3, 2).passes();
-    told().doubtful_put(1).put(2, 2).put(3, 3).passes();
-    told().put(1, 1).put(2, 3).put(3, 2).overlapping().passes();
-    told().put(1, 1).delete().put(2, 3).passes();
-    assert_eq!(told().put(1, 9).delete().put(2, 1).put(3, 3).kinds(), [Kind::Doubled], "in its second life");
-    assert_eq!(told().put(1, 1).put(2, 2).put(3, 4).kinds(), [Kind::Doubled]);
+fn skipped_version_is_reported_as_a_duplicate_write() {
+    assert_eq!(history().put(1, 1).put(2, 3).kinds(), [ViolationKind::DuplicateWrite]);
+    assert_eq!(
+        history().put(1, 1).unknown_put(2).put(3, 4).kinds(),
+        [ViolationKind::DuplicateWrite],
+        "an unknown write explains only one version"
+    );
+    history().put(1, 1).unknown_put(2).put(3, 3).assert_valid();
+    history().put(1, 1).unknown_put(2).put(3, 2).assert_valid();
+    history().unknown_put(1).put(2, 2).put(3, 3).assert_valid();
+    history().put(1, 1).put(2, 3).put(3, 2).overlapping().assert_valid();
+    history().put(1, 1).delete().put(2, 3).assert_valid();
+    assert_eq!(
+        history().put(1, 9).delete().put(2, 1).put(3, 3).kinds(),
+        [ViolationKind::DuplicateWrite],
+        "after the entry was recreated"
+    );
+    assert_eq!(history().put(1, 1).put(2, 2).put(3, 4).kinds(), [ViolationKind::DuplicateWrite]);
 }
 
 #[test]
-fn a_session_sees_what_it_wrote() {
-    let own = |told: Told, seen| told.reads(1, Promise::Session, &[("k", seen)]).kinds();
-    assert_eq!(own(told().put(1, 1).put(2, 2), Some((2, 2))), []);
-    assert_eq!(own(told().put(1, 1).put(2, 2), Some((1, 1))), [Kind::OwnWriteUnseen]);
-    assert_eq!(own(told().put(1, 1), None), [Kind::OwnWriteUnseen]);
-    assert_eq!(own(told().put(1, 1).delete(), Some((1, 1))), [Kind::OwnWriteUnseen]);
-    assert_eq!(own(told().put(1, 1).doubtful_put(2), Some((1, 1))), []);
-    assert_eq!(own(told().doubtful_put(1).put(2, 2), Some((1, 3))), [], "it may have come late");
-    let others = told().put(1, 1).put(2, 2).reads(2, Promise::Session, &[("k", Some((1, 1)))]);
-    others.passes();
+fn session_must_read_its_own_writes() {
+    let own_read =
+        |builder: HistoryBuilder, observed| builder.read(1, ReadGuarantee::Session, &[("k", observed)]).kinds();
+    assert_eq!(own_read(history().put(1, 1).put(2, 2), Some((2, 2))), []);
+    assert_eq!(own_read(history().put(1, 1).put(2, 2), Some((1, 1))), [ViolationKind::ReadYourWrites]);
+    assert_eq!(own_read(history().put(1, 1), None), [ViolationKind::ReadYourWrites]);
+    assert_eq!(own_read(history().put(1, 1).delete(), Some((1, 1))), [ViolationKind::ReadYourWrites]);
+    assert_eq!(own_read(history().put(1, 1).unknown_put(2), Some((1, 1))), []);
+    assert_eq!(
+        own_read(history().unknown_put(1).put(2, 2), Some((1, 3))),
+        [],
+        "the unknown write may have committed late"
+    );
+    let other_session = history().put(1, 1).put(2, 2).read(2, ReadGuarantee::Session, &[("k", Some((1, 1)))]);
+    other_session.assert_valid();
 }
 
 #[test]
-fn a_session_does_not_go_back() {
-    let twice = |told: Told, first, second| {
-        told.reads(2, Promise::Session, &[("k", first)]).reads(2, Promise::Session, &[("k", second)]).kinds()
+fn session_reads_must_be_monotonic() {
+    let read_twice = |builder: HistoryBuilder, first, second| {
+        builder
+            .read(2, ReadGuarantee::Session, &[("k", first)])
+            .read(2, ReadGuarantee::Session, &[("k", second)])
+            .kinds()
     };
-    assert_eq!(twice(told().put(1, 1).put(2, 2), Some((1, 1)), Some((2, 2))), []);
-    assert_eq!(twice(told().put(1, 1).put(2, 2), Some((2, 2)), Some((1, 1))), [Kind::WentBack]);
-    assert_eq!(twice(told().put(1, 1), Some((1, 1)), None), [Kind::WentBack]);
-    assert_eq!(twice(told().put(1, 1).delete(), Some((1, 1)), None), []);
-    assert_eq!(twice(told().put(1, 1).doubtful_put(2), Some((2, 2)), Some((1, 1))), [], "it was never acknowledged");
-    let at_once = told().put(1, 2).put(2, 1).overlapping();
-    assert_eq!(twice(at_once, Some((1, 2)), Some((2, 1))), [Kind::WentBack], "by version");
+    assert_eq!(read_twice(history().put(1, 1).put(2, 2), Some((1, 1)), Some((2, 2))), []);
+    assert_eq!(
+        read_twice(history().put(1, 1).put(2, 2), Some((2, 2)), Some((1, 1))),
+        [ViolationKind::NonMonotonicRead]
+    );
+    assert_eq!(read_twice(history().put(1, 1), Some((1, 1)), None), [ViolationKind::NonMonotonicRead]);
+    assert_eq!(read_twice(history().put(1, 1).delete(), Some((1, 1)), None), []);
+    assert_eq!(
+        read_twice(history().put(1, 1).unknown_put(2), Some((2, 2)), Some((1, 1))),
+        [],
+        "the newer write was never acknowledged"
+    );
+    let concurrent = history().put(1, 2).put(2, 1).overlapping();
+    assert_eq!(
+        read_twice(concurrent, Some((1, 2)), Some((2, 1))),
+        [ViolationKind::NonMonotonicRead],
+        "versions order concurrent writes"
+    );
 }
 
 #[test]
 fn primary_reads_honour_the_session_but_do_not_advance_its_token() {
     let newer_then_older = |first, second| {
-        let written = told().put(1, 1).put(2, 2);
-        written.reads(2, first, &[("k", Some((2, 2)))]).reads(2, second, &[("k", Some((1, 1)))]).kinds()
+        let written = history().put(1, 1).put(2, 2);
+        written.read(2, first, &[("k", Some((2, 2)))]).read(2, second, &[("k", Some((1, 1)))]).kinds()
     };
-    assert_eq!(newer_then_older(Promise::Primary, Promise::Session), []);
-    assert_eq!(newer_then_older(Promise::Primary, Promise::Primary), [Kind::WentBack]);
-    assert_eq!(newer_then_older(Promise::Session, Promise::Primary), [Kind::WentBack]);
-    let own_write_missed = told().put(1, 1).put(2, 2).reads(1, Promise::Primary, &[("k", Some((1, 1)))]);
-    assert_eq!(own_write_missed.kinds(), [Kind::OwnWriteUnseen]);
+    assert_eq!(newer_then_older(ReadGuarantee::Primary, ReadGuarantee::Session), []);
+    assert_eq!(newer_then_older(ReadGuarantee::Primary, ReadGuarantee::Primary), [ViolationKind::NonMonotonicRead]);
+    assert_eq!(newer_then_older(ReadGuarantee::Session, ReadGuarantee::Primary), [ViolationKind::NonMonotonicRead]);
+    let own_write_missed = history().put(1, 1).put(2, 2).read(1, ReadGuarantee::Primary, &[("k", Some((1, 1)))]);
+    assert_eq!(own_write_missed.kinds(), [ViolationKind::ReadYourWrites]);
 }
 
 #[test]
-fn too_little_proves_nothing() {
-    let least = Least { upserts: 1, deletes: 1, batches: 1, session_reads: 1, other_reads: 1, seen_at_last: 1 };
-    let terms = Terms { late: LATE, least };
-    let kinds = |told: Told| check(&told.history, &terms).into_iter().map(|found| found.kind).collect::<Vec<_>>();
-    assert_eq!(kinds(told()), [Kind::TooLittle; 6]);
-    let doubtful = told().doubtful_put(1).reads(2, Promise::Everything, &[("k", None)]);
-    assert_eq!(kinds(doubtful), [Kind::TooLittle; 6], "nothing of it was acknowledged");
-    let enough = told().put(1, 1).delete().batch(2).reads(2, Promise::Session, &[]).reads(2, Promise::Something, &[]);
-    assert_eq!(kinds(enough.reads(2, Promise::Everything, &[("a", Some((2, 1))), ("b", Some((2, 1)))])), []);
+fn history_with_too_few_operations_is_reported() {
+    let min_counts =
+        OperationCounts { upserts: 1, deletes: 1, batches: 1, session_reads: 1, eventual_reads: 1, final_entries: 1 };
+    let options = CheckOptions { grace_period: GRACE_WINDOW, min_counts };
+    let kinds = |builder: HistoryBuilder| {
+        check(&builder.operations, &options).into_iter().map(|violation| violation.kind).collect::<Vec<_>>()
+    };
+    assert_eq!(kinds(history()), [ViolationKind::TooFewOperations; 6]);
+    let unacknowledged = history().unknown_put(1).read(2, ReadGuarantee::Latest, &[("k", None)]);
+    assert_eq!(kinds(unacknowledged), [ViolationKind::TooFewOperations; 6], "no write was acknowledged");
+    let enough = history().put(1, 1).delete().batch(2).read(2, ReadGuarantee::Session, &[]).read(
+        2,
+        ReadGuarantee::Eventual,
+        &[],
+    );
+    assert_eq!(kinds(enough.read(2, ReadGuarantee::Latest, &[("a", Some((2, 1))), ("b", Some((2, 1)))])), []);
+}
+
+#[test]
+fn compaction_preserves_the_allowed_final_states() {
+    let allows = |build: fn() -> HistoryBuilder, content: Option<u64>| {
+        let options = CheckOptions { grace_period: Duration::ZERO, min_counts: OperationCounts::default() };
+        let passes = |builder: HistoryBuilder| {
+            check(&builder.final_read(content.map(|content| (content, 0))).operations, &options).is_empty()
+        };
+        let mut compacted = build();
+        compact(&mut compacted.operations);
+        let allowed = passes(build());
+        assert_eq!(passes(compacted), allowed, "{content:?}");
+        allowed
+    };
+    fn acknowledged() -> HistoryBuilder {
+        history().unknown_put(9).write(&["k"], Some(1), WriteOutcome::Acknowledged(Vec::new()))
+    }
+    fn with_unknown_writes() -> HistoryBuilder {
+        acknowledged().write(&["k"], None, WriteOutcome::Unknown).unknown_put(3)
+    }
+    let contents = [None, Some(1), Some(2), Some(3), Some(9)];
+    assert_eq!(contents.map(|content| allows(history, content)), [true, false, false, false, false]);
+    assert_eq!(contents.map(|content| allows(acknowledged, content)), [false, true, false, false, false]);
+    assert_eq!(contents.map(|content| allows(with_unknown_writes, content)), [true, true, false, true, false]);
+    assert_eq!(
+        contents.map(|content| allows(|| with_unknown_writes().delete(), content)),
+        [true, false, false, false, false]
+    );
 }

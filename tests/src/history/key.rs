@@ -1,111 +1,132 @@
-//! One entry's writes, and what they say about a sight of it.
+//! The write history of one key, and the ordering queries that the checker runs on it.
 
-use super::{Outcome, Seen, Write};
+use super::{ObservedValue, WriteOperation, WriteOutcome};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// All writes of an entry that were not refused, by the time they were sent; and the numbers of those that were.
+/// All writes to one key.
 #[derive(Debug, Default)]
-pub(super) struct KeyWrites {
-    writes: Vec<Placed>,
-    refused: BTreeSet<u64>,
+pub(super) struct KeyHistory {
+    /// The writes that were not rejected, sorted by invocation time.
+    writes: Vec<KeyWrite>,
+    /// The contents of the rejected writes.
+    rejected: BTreeSet<u64>,
 }
 
-/// A write of one entry that was done, or may have been.
+/// A write to one key that committed or may have committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Placed {
-    /// What the entry holds by it; nothing where it deletes.
+pub(super) struct KeyWrite {
+    /// The stored value, or `None` for a delete.
     pub(super) content: Option<u64>,
-    /// The version that it was told to have made.
+    /// The version that the response reported, if one was recorded.
     pub(super) version: Option<i64>,
     pub(super) invoked: Duration,
-    /// When it was done at the latest, if at all.
-    pub(super) over: Duration,
-    /// Whether it was told to be done.
-    pub(super) is_done: bool,
+    /// The latest time at which the write can have taken effect: the time of the acknowledgement,
+    /// or the end of the grace period if the outcome is unknown.
+    pub(super) applied_by: Duration,
+    pub(super) is_acknowledged: bool,
 }
 
-impl KeyWrites {
-    /// Takes in what a write did to its entry at this place.
-    pub(super) fn note(&mut self, write: &Write, place: usize, invoked: Duration, ended: Duration, late: Duration) {
-        let (version, over, is_done) = match &write.outcome {
-            Outcome::Done(versions) => (versions.get(place).copied(), ended, true),
-            Outcome::Unknown => (None, ended + late, false),
-            Outcome::Refused => {
-                self.refused.extend(write.content);
+impl KeyHistory {
+    /// Records the effect of `write` on this key, which is `write.keys[key_index]`.
+    pub(super) fn record(
+        &mut self,
+        write: &WriteOperation,
+        key_index: usize,
+        invoked: Duration,
+        ended: Duration,
+        grace_period: Duration,
+    ) {
+        let (version, applied_by, is_acknowledged) = match &write.outcome {
+            WriteOutcome::Acknowledged(versions) => (versions.get(key_index).copied(), ended, true),
+            WriteOutcome::Unknown => (None, ended + grace_period, false),
+            WriteOutcome::Rejected => {
+                self.rejected.extend(write.content);
                 return;
             }
         };
-        let placed = Placed { content: write.content, version, invoked, over, is_done };
-        let at = self.writes.partition_point(|other| other.invoked <= invoked);
-        self.writes.insert(at, placed);
+        let key_write = KeyWrite { content: write.content, version, invoked, applied_by, is_acknowledged };
+        let index = self.writes.partition_point(|other| other.invoked <= invoked);
+        self.writes.insert(index, key_write);
     }
 
-    /// The write that left what was seen, if there is one.
-    pub(super) fn origin(&self, seen: Seen) -> Option<&Placed> {
-        self.writes.iter().find(|write| write.content == Some(seen.content))
+    /// Returns the write that stored the observed value, unless there is none or it was rejected.
+    pub(super) fn find_write(&self, observed: ObservedValue) -> Option<&KeyWrite> {
+        self.writes.iter().find(|write| write.content == Some(observed.content))
     }
 
-    /// Whether what was seen was told not to have been written.
-    pub(super) fn is_refused(&self, seen: Seen) -> bool {
-        self.refused.contains(&seen.content)
+    /// Returns true if the observed value belongs to a rejected write.
+    pub(super) fn is_rejected(&self, observed: ObservedValue) -> bool {
+        self.rejected.contains(&observed.content)
     }
 
-    /// Whether an entry was deleted ever, or may have been. If not, its versions only grow.
-    pub(super) fn is_ever_deleted(&self) -> bool {
+    /// Returns true if the key was or may have been deleted. Without deletes, versions only
+    /// increase.
+    pub(super) fn has_deletes(&self) -> bool {
         self.writes.iter().any(|write| write.content.is_none())
     }
 
-    /// When at the latest an entry became what it is where it is not there, as far as was sent before `until`: at the beginning, or by being
-    /// deleted.
-    pub(super) fn absent_by(&self, until: Duration) -> Duration {
+    /// Returns the latest time at which the entry can have become absent, considering the deletes
+    /// that were invoked before `until`. Without any, that is the start of the history (zero).
+    pub(super) fn latest_absence(&self, until: Duration) -> Duration {
         let deletes = self.writes.iter().filter(|write| write.content.is_none() && write.invoked < until);
-        deletes.map(|write| write.over).max().unwrap_or_default()
+        deletes.map(|write| write.applied_by).max().unwrap_or_default()
     }
 
-    /// An acknowledged write that was sent after `over` and was done before `until`: what was done up to `over` is not there any more.
-    pub(super) fn acknowledged_between(&self, over: Duration, until: Duration) -> impl Iterator<Item = &Placed> {
-        self.writes.iter().filter(move |write| write.is_done && write.invoked > over && write.over < until)
+    /// Returns the acknowledged writes that were invoked after `after` and completed before
+    /// `until`. Each of them overwrites any state that was established by `after`.
+    pub(super) fn acknowledged_between(&self, after: Duration, until: Duration) -> impl Iterator<Item = &KeyWrite> {
+        self.writes
+            .iter()
+            .filter(move |write| write.is_acknowledged && write.invoked > after && write.applied_by < until)
     }
 
-    /// Pairs of acknowledged writes whose versions contradict their order: the same version twice, or a lower one later. Writes of other
-    /// lives of the entry, before it was deleted and after, have nothing to do with each other.
-    pub(super) fn out_of_order(&self) -> Vec<(Placed, Placed)> {
-        let told: Vec<&Placed> = self.writes.iter().filter(|write| write.version.is_some()).collect();
-        let mut found = Vec::new();
-        for (at, later) in told.iter().enumerate() {
-            for earlier in &told[..at] {
-                let is_wrong = later.version == earlier.version
-                    || (earlier.over < later.invoked && later.version < earlier.version);
-                if is_wrong && !self.may_be_deleted_between(earlier.invoked, later.over.max(earlier.over)) {
-                    found.push((**earlier, **later));
+    /// Returns the pairs of acknowledged writes whose versions contradict their order: both have
+    /// the same version, or the later write has the lower one.
+    ///
+    /// A delete resets the version, so pairs that a delete may separate are skipped.
+    pub(super) fn out_of_order_pairs(&self) -> Vec<(KeyWrite, KeyWrite)> {
+        let versioned: Vec<&KeyWrite> = self.writes.iter().filter(|write| write.version.is_some()).collect();
+        let mut pairs = Vec::new();
+        for (index, later) in versioned.iter().enumerate() {
+            for earlier in &versioned[..index] {
+                let is_out_of_order = later.version == earlier.version
+                    || (earlier.applied_by < later.invoked && later.version < earlier.version);
+                if is_out_of_order
+                    && !self.may_be_deleted_between(earlier.invoked, later.applied_by.max(earlier.applied_by))
+                {
+                    pairs.push((**earlier, **later));
                 }
             }
         }
-        found
+        pairs
     }
 
-    /// Pairs of acknowledged writes, one over before the other began, whose versions are further apart than there were writes that may have
-    /// come between: each write makes one version, however often it was sent.
-    pub(super) fn doubled(&self) -> Vec<(Placed, Placed)> {
-        let told = || self.writes.iter().filter(|write| write.version.is_some());
-        let is_same_life = |other: &Placed, later: &Placed| !self.may_be_deleted_between(other.invoked, later.over);
-        let before = |later: &Placed| {
-            let earlier = told().filter(|other| other.over < later.invoked && is_same_life(other, later));
+    /// Returns the pairs of non-overlapping acknowledged writes whose versions differ by more than
+    /// the writes in between can explain. A write increments the version at most once, however
+    /// often it was sent.
+    pub(super) fn duplicate_write_pairs(&self) -> Vec<(KeyWrite, KeyWrite)> {
+        let versioned = || self.writes.iter().filter(|write| write.version.is_some());
+        let no_delete_between =
+            |other: &KeyWrite, later: &KeyWrite| !self.may_be_deleted_between(other.invoked, later.applied_by);
+        let predecessor = |later: &KeyWrite| {
+            let earlier =
+                versioned().filter(|other| other.applied_by < later.invoked && no_delete_between(other, later));
             earlier.max_by_key(|other| other.version)
         };
-        let pairs = told().filter_map(|later| Some((before(later)?, later)));
-        let is_doubled = |(earlier, later): &(&Placed, &Placed)| {
-            let may_count =
-                |other: &&Placed| *other != *earlier && other.invoked <= later.over && other.over >= earlier.invoked;
-            let most = self.writes.iter().filter(may_count).count() as i64;
-            let leap = later.version.unwrap_or_default() - earlier.version.unwrap_or_default();
-            leap > most
+        let pairs = versioned().filter_map(|later| Some((predecessor(later)?, later)));
+        let has_excess_versions = |(earlier, later): &(&KeyWrite, &KeyWrite)| {
+            let may_be_between = |other: &&KeyWrite| {
+                *other != *earlier && other.invoked <= later.applied_by && other.applied_by >= earlier.invoked
+            };
+            let max_increase = self.writes.iter().filter(may_be_between).count() as i64;
+            let increase = later.version.unwrap_or_default() - earlier.version.unwrap_or_default();
+            increase > max_increase
         };
-        pairs.filter(is_doubled).map(|(earlier, later)| (*earlier, *later)).collect()
+        pairs.filter(has_excess_versions).map(|(earlier, later)| (*earlier, *later)).collect()
     }
 
     fn may_be_deleted_between(&self, from: Duration, to: Duration) -> bool {
-        self.writes.iter().any(|write| write.content.is_none() && write.invoked <= to && write.over >= from)
+        self.writes.iter().any(|write| write.content.is_none() && write.invoked <= to && write.applied_by >= from)
     }
 }

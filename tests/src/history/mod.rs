@@ -1,93 +1,94 @@
-//! What clients asked for and were told, when, and whether servers that keep their promises can have answered so. Pure: who asks and who
-//! breaks things is elsewhere.
+//! A Jepsen-style consistency checker. A *history* records each client operation with its start
+//! time, end time and result, and [`check()`] reports the results that a correct cluster could not
+//! have returned. The module does no I/O.
 //!
-//! Each write has a number of its own, which is what it leaves in its entries. So whatever is read names the write that it is of, and
-//! there is no doubt about what came first where one write was over before the other began.
+//! Every write stores a number that is unique for its key, so each value that is read identifies
+//! its write. Two operations are ordered in real time if one ended before the other was invoked.
 
 mod check;
 #[cfg(test)]
 mod check_tests;
+mod compact;
 mod key;
 mod violation;
 
-pub use check::{Least, Terms, check};
-pub use violation::{Kind, Violation};
+pub use check::{CheckOptions, OperationCounts, check};
+pub use compact::compact;
+pub use violation::{Violation, ViolationKind};
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// One operation of a client.
+/// One client operation, including any retries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
-    /// The session that it belongs to: one client, one operation after the other, with the token of the one before.
+    /// The client's session ID. A session's operations are sequential, and share a session token.
     pub session: u64,
-    /// When it was sent, since the history began.
+    /// The time at which the request was sent, relative to the start of the history.
     pub invoked: Duration,
-    /// When the answer came, or was given up.
+    /// The time at which the response arrived or the client gave up.
     pub ended: Duration,
-    /// What it was.
-    pub deed: Deed,
+    pub kind: OperationKind,
 }
 
-/// What an operation did.
+/// The type of an operation, with its arguments and result.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Deed {
-    /// It changed entries: one, or those of a batch, which all get the same content.
-    Write(Write),
-    /// It looked at entries.
-    Read(Read),
+pub enum OperationKind {
+    Write(WriteOperation),
+    Read(ReadOperation),
 }
 
-/// A write.
+/// An upsert or delete of one entry, or of a batch of entries that all get the same content.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Write {
-    /// The entries. Entries of a batch are written by batches of the same entries only.
+pub struct WriteOperation {
+    /// The written keys. A key that belongs to a batch must always be written with that entire
+    /// batch.
     pub keys: Vec<String>,
-    /// What they shall hold: the write's number; or nothing, they are deleted.
+    /// The write's unique number, which it stores in each entry. `None` for a delete.
     pub content: Option<u64>,
-    /// What the client was told.
-    pub outcome: Outcome,
+    pub outcome: WriteOutcome,
 }
 
-/// What a writer was told.
+/// The result of a write, from the client's point of view.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
-    /// It is done; the versions of its entries, where they have one, in the order of its keys.
-    Done(Vec<i64>),
-    /// It was not done, and will not be.
-    Refused,
-    /// Nobody knows. It may be done later, but not for ever: see [`Terms::late`].
+pub enum WriteOutcome {
+    /// The write committed. Holds the entries' new versions in the order of the keys, or is empty
+    /// if no versions were recorded.
+    Acknowledged(Vec<i64>),
+    /// The write did not commit, and never will.
+    Rejected,
+    /// The write may have committed, or may still commit within [`CheckOptions::grace_period`].
     Unknown,
 }
 
-/// A look at some entries, all at one moment.
+/// A read of several entries from one snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Read {
-    /// What it promises to show.
-    pub promise: Promise,
-    /// What it showed; none for an entry that was looked for and not there.
-    pub seen: BTreeMap<String, Option<Seen>>,
+pub struct ReadOperation {
+    pub guarantee: ReadGuarantee,
+    /// The result for each key that the read covered. `None` means that the entry did not exist.
+    pub observed: BTreeMap<String, Option<ObservedValue>>,
 }
 
-/// What a read promises to show.
+/// The consistency guarantee that a read is checked against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Promise {
-    /// Everything that was acknowledged before it: nothing is broken any more.
-    Everything,
-    /// What its session wrote and saw before.
+pub enum ReadGuarantee {
+    /// The read reflects every write that was acknowledged before it started. Used for the final
+    /// reads, after the cluster has recovered.
+    Latest,
+    /// Read-your-writes and monotonic reads within the session.
     Session,
-    /// A read of the primary, such as a get by ID. It shows what its session wrote and saw before, but
-    /// does not advance the session token, so a later read of a standby may show an older version.
+    /// A read from the primary, such as a get by ID. It reflects the session's earlier writes and
+    /// reads, but does not advance the session token, so a later read from a standby may return an
+    /// older version.
     Primary,
-    /// What somebody wrote.
-    Something,
+    /// The read may be arbitrarily stale, but returns only values that were written.
+    Eventual,
 }
 
-/// What an entry was seen to hold.
+/// The state of an entry that a read returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
-    /// The number of the write that it is of.
+pub struct ObservedValue {
+    /// The unique number of the write that stored this value.
     pub content: u64,
-    /// Its version.
     pub version: i64,
 }

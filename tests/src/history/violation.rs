@@ -1,62 +1,63 @@
-//! What a history shows that must not be.
+//! The consistency violations that the history checker reports.
 
 use std::fmt;
 
-/// A promise that was not kept.
+/// A violation of a consistency guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Which.
-    pub kind: Kind,
-    /// Of which entry, or of what there was too little.
+    pub kind: ViolationKind,
+    /// The affected key or, for [`ViolationKind::TooFewOperations`], the name of the count that is
+    /// too low.
     pub subject: String,
-    /// What was seen.
-    pub told: String,
+    /// A description of the conflicting operations or values.
+    pub detail: String,
 }
 
-/// Promises that can be broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// An acknowledged write is not there, and nothing came after it.
-    Lost,
-    /// An entry that was deleted is back.
-    Undeleted,
-    /// An entry holds what nobody wrote.
+pub enum ViolationKind {
+    /// An acknowledged write is missing, and no later write explains that.
+    LostWrite,
+    /// A deleted entry reappeared.
+    LostDelete,
+    /// An entry has a value that no client wrote.
     Phantom,
-    /// An entry holds what was told not to have been written.
-    RefusedYetDone,
-    /// A batch is there in part.
-    HalfBatch,
-    /// A write was done more than once: the versions of an entry grew by more than there were writes.
-    Doubled,
-    /// Versions of an entry do not follow the order of its writes.
-    Order,
-    /// A session does not see what it wrote.
-    OwnWriteUnseen,
-    /// A session sees an entry older than it saw it before.
-    WentBack,
-    /// So little happened that nothing follows from it.
-    TooLittle,
+    /// An entry has the value of a rejected write.
+    RejectedWriteVisible,
+    /// A read saw only part of a batch.
+    PartialBatch,
+    /// A write was applied more than once: an entry's version grew by more than the number of
+    /// writes.
+    DuplicateWrite,
+    /// An entry's versions contradict the order of its writes, or a read returned a different
+    /// version than the write did.
+    VersionOrder,
+    /// A session's read does not reflect the session's own earlier write.
+    ReadYourWrites,
+    /// A session read an older state of an entry than it had read before.
+    NonMonotonicRead,
+    /// The history has too few operations for the check to be meaningful.
+    TooFewOperations,
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for ViolationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Lost => "lost",
-            Self::Undeleted => "deleted and back",
-            Self::Phantom => "never written",
-            Self::RefusedYetDone => "refused and done",
-            Self::HalfBatch => "half a batch",
-            Self::Doubled => "done more than once",
-            Self::Order => "versions out of order",
-            Self::OwnWriteUnseen => "own write unseen",
-            Self::WentBack => "session went back",
-            Self::TooLittle => "too little happened",
+            Self::LostWrite => "lost write",
+            Self::LostDelete => "lost delete",
+            Self::Phantom => "phantom value",
+            Self::RejectedWriteVisible => "rejected write is visible",
+            Self::PartialBatch => "partial batch",
+            Self::DuplicateWrite => "duplicate write",
+            Self::VersionOrder => "versions out of order",
+            Self::ReadYourWrites => "read-your-writes violation",
+            Self::NonMonotonicRead => "non-monotonic read",
+            Self::TooFewOperations => "too few operations",
         })
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}: {}", self.kind, self.subject, self.told)
+        write!(f, "{}: {}: {}", self.kind, self.subject, self.detail)
     }
 }

@@ -6,6 +6,7 @@
 
 use atoll_index::{Index, Quantizer, Scope, Search, SearchParams};
 use atoll_proto::Metric;
+use atoll_proto::internal::quantized::Signature;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -36,7 +37,7 @@ fn build(rows: &[Row]) -> Index {
     let mut index = Index::new(Quantizer::train(Metric::Dot, DIMENSIONS, sample).unwrap());
     for batch in rows.chunks(10_000) {
         let mut writer = index.writer();
-        batch.iter().for_each(|row| writer.insert(&row.namespace, &row.key, &row.vector).unwrap());
+        batch.iter().for_each(|row| writer.upsert(&row.namespace, &row.key, &row.vector, Signature::FULL).unwrap());
         writer.commit();
     }
     index
@@ -88,7 +89,7 @@ fn benchmarks(criterion: &mut Criterion) {
                 .next()
                 .unwrap()
                 .iter()
-                .for_each(|row| writer.upsert(&row.namespace, &row.key, &row.vector).unwrap());
+                .for_each(|row| writer.upsert(&row.namespace, &row.key, &row.vector, Signature::FULL).unwrap());
             writer.commit();
             black_box(snapshot);
         });

@@ -9,6 +9,7 @@
 
 use atoll_index::{Index, Quantizer, Scope, Search, SearchParams};
 use atoll_proto::Metric;
+use atoll_proto::internal::quantized::Signature;
 use half::f16;
 use std::error::Error;
 use std::time::{Duration, Instant};
@@ -45,7 +46,7 @@ fn build(rows: &[Vec<f32>]) -> Result<Index, Box<dyn Error>> {
     for batch in numbered.chunks(10_000) {
         let mut writer = index.writer();
         for (number, row) in batch {
-            writer.insert("namespace", &format!("{number:010}"), row)?;
+            writer.upsert("namespace", &format!("{number:010}"), row, Signature::FULL)?;
         }
         writer.commit();
     }

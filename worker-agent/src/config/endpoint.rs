@@ -1,39 +1,38 @@
-//! One of several servers of which one takes writes, in an agent's configuration: `db1.example.com:5432`.
+//! The `host:port` address of a PostgreSQL server, as listed in `postgres.endpoints`.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Where a server listens.
+/// A server's address, written as `db1.example.com:5432` or `[::1]:5432`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Endpoint {
-    /// Its host; an IPv6 address without brackets.
+    /// A host name or IP address. An IPv6 address is stored without brackets.
     pub host: String,
-    /// Its TCP port.
     pub port: u16,
 }
 
-/// Why a text is no endpoint.
+/// The error for text that is not a valid `host:port` pair.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no endpoint like db1.example.com:5432")]
-pub struct NoEndpoint(String);
+#[error("invalid endpoint {0:?}: expected a host and port like db1.example.com:5432")]
+pub struct ParseEndpointError(String);
 
 impl FromStr for Endpoint {
-    type Err = NoEndpoint;
+    type Err = ParseEndpointError;
 
-    fn from_str(text: &str) -> Result<Self, NoEndpoint> {
-        let no_endpoint = || NoEndpoint(text.to_owned());
-        let (host, port) = text.rsplit_once(':').ok_or_else(no_endpoint)?;
-        let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(no_endpoint)?;
-        let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-        let is_name = |host: &str| !host.is_empty() && !host.contains([':', '/', '@', '[', ']', ' ']);
-        match bare {
+    fn from_str(text: &str) -> Result<Self, ParseEndpointError> {
+        let invalid = || ParseEndpointError(text.to_owned());
+        let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
+        let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(invalid)?;
+        let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let is_hostname = |host: &str| !host.is_empty() && !host.contains([':', '/', '@', '[', ']', ' ']);
+        match bracketed {
             Some(address) if address.parse::<std::net::Ipv6Addr>().is_ok() => {
                 Ok(Self { host: address.to_owned(), port })
             }
-            None if is_name(host) => Ok(Self { host: host.to_owned(), port }),
-            Some(_) | None => Err(no_endpoint()),
+            None if is_hostname(host) => Ok(Self { host: host.to_owned(), port }),
+            Some(_) | None => Err(invalid()),
         }
     }
 }
@@ -48,9 +47,9 @@ impl fmt::Display for Endpoint {
 }
 
 impl TryFrom<String> for Endpoint {
-    type Error = NoEndpoint;
+    type Error = ParseEndpointError;
 
-    fn try_from(text: String) -> Result<Self, NoEndpoint> {
+    fn try_from(text: String) -> Result<Self, ParseEndpointError> {
         text.parse()
     }
 }
@@ -67,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_comes_back_as_it_was_written() {
+    fn endpoint_round_trips_through_text() {
         for (text, host, port) in [
             ("db1.example.com:5432", "db1.example.com", 5432),
             ("10.0.0.7:1", "10.0.0.7", 1),
@@ -80,10 +79,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_endpoint_is_told() {
+    fn invalid_endpoint_is_rejected_with_example() {
         for text in ["", "db1", "db1:", "db1:0", "db1:65536", ":5432", "::1:5432", "[db1]:1", "/run/pg:1", "a@b:1"] {
-            let told = text.parse::<Endpoint>().unwrap_err().to_string();
-            assert!(told.contains("like db1.example.com:5432"), "{told}");
+            let message = text.parse::<Endpoint>().unwrap_err().to_string();
+            assert!(message.contains("like db1.example.com:5432"), "{message}");
         }
     }
 }

@@ -1,119 +1,129 @@
-//! The PostgreSQL server, in an agent's configuration.
+//! The `[postgres]` section of the agent's configuration, and its validation.
 
-use super::{ConfigError, Endpoint, refuse};
-use atoll_trust::PostgresTlsMode;
+use super::{ConfigError, Endpoint, reject};
+use atoll_common::PostgresTlsMode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::path::PathBuf;
 
-/// `[postgres]`.
+/// The `[postgres]` section.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PostgresSection {
-    /// Data directory, absolute. Managed only.
+    /// Absolute path of the data directory. Managed only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_dir: Option<PathBuf>,
-    /// TCP port. Needed, but where `endpoints` say it.
+    /// TCP port. Required unless `endpoints` is set.
     #[serde(default)]
     pub port: u16,
-    /// Address to listen on (managed), host to connect to (external).
+    /// Address to listen on (managed), or host to connect to (external).
     #[serde(default = "default_host")]
     pub host: String,
-    /// Host under which coordinators reach the server; by default `host`. Needed when it listens on every address.
+    /// Host that coordinators use to reach the server. Defaults to `host`. Required if `host` is a
+    /// wildcard address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise_host: Option<String>,
-    /// Instead of `host` and `port`: servers such as `db1.example.com:5432` that hold the same data by replication which is looked after
-    /// elsewhere. The agent finds the one that takes writes, and follows it when it changes; coordinators connect where it listens. External only.
+    /// Servers of an externally managed replication cluster, each like `db1.example.com:5432`.
+    /// Replaces `host` and `port`. The agent finds the primary and follows it across failovers, and
+    /// coordinators connect to the same address. External only.
     #[schemars(with = "Vec<String>")]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<Endpoint>,
-    /// Folder of PostgreSQL's programs; without it one is looked for, or fetched. Managed only.
+    /// Directory of the PostgreSQL binaries. If unset, the agent searches for an installation or
+    /// downloads one. Managed only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bin: Option<PathBuf>,
-    /// Shared buffers in MiB; 0 for a quarter of the server's share of memory, 128 MiB to 8 GiB. Managed only.
+    /// `shared_buffers` in MiB. 0 means a quarter of the server's share of memory, between 128 MiB
+    /// and 8 GiB. Managed only.
     #[serde(default)]
     pub shared_buffers_mb: u32,
-    /// Managed servers that share the machine's memory, this one included. Managed only.
+    /// Number of managed servers that share this machine's memory, including this one. Managed
+    /// only.
     #[serde(default = "default_servers_on_machine")]
     pub servers_on_machine: u32,
-    /// False only for tests: such a server is refused as a worker. Managed only.
+    /// PostgreSQL's `fsync` setting. Disable it only in tests: such a server is rejected as a
+    /// worker. Managed only.
     #[serde(default = "default_true")]
     pub fsync: bool,
-    /// Database of the worker.
+    /// Name of the worker's database.
     #[serde(default = "default_database")]
     pub database: String,
     /// User to connect as. External only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// File with that user's password. External only.
+    /// File with the password of `user`. External only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password_file: Option<PathBuf>,
-    /// Whether connections to the server are encrypted, and those to the servers that shards move here from: `off` or `verify-full`. A
-    /// managed server then takes no others.
+    /// TLS mode for connections to the server, and to the source servers of shard moves: `off` or
+    /// `verify-full`. With `verify-full`, a managed server rejects unencrypted connections.
     #[serde(default)]
     pub tls: PostgresTlsMode,
-    /// File of the authorities of the servers' certificates. An external server has to find it under the same path.
+    /// File with the CA certificates that verify the servers' certificates. An external server must
+    /// have the same file at the same path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
-    /// File of the server's certificate, for the host that coordinators are told. Managed only.
+    /// File with the server's certificate, which must be valid for the host advertised to
+    /// coordinators. Managed only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cert_file: Option<PathBuf>,
-    /// File of the certificate's key. Managed only.
+    /// File with the private key for `cert_file`. Managed only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
 }
 
 impl PostgresSection {
-    /// Where the server is, or one of several is.
-    pub fn places(&self) -> Vec<Endpoint> {
+    /// Returns `endpoints` if it is set, or else `host` and `port` as a single endpoint.
+    pub fn server_endpoints(&self) -> Vec<Endpoint> {
         match self.endpoints.is_empty() {
             true => vec![Endpoint { host: self.host.clone(), port: self.port }],
             false => self.endpoints.clone(),
         }
     }
 
-    /// One way or the other says where the server is.
-    pub(super) fn check_place(&self) -> Result<(), ConfigError> {
+    /// Checks that either `host` and `port` or `endpoints` is set, and that no endpoint is
+    /// repeated.
+    pub(super) fn check_endpoints(&self) -> Result<(), ConfigError> {
         if self.endpoints.is_empty() {
             return match self.port {
-                0 => refuse("postgres.port", "must be a fixed port, because coordinators keep it"),
+                0 => reject("postgres.port", "must be a fixed port, because coordinators store it"),
                 _ => Ok(()),
             };
         }
-        for (key, given) in [
+        for (key, is_set) in [
             ("postgres.host", self.host != default_host()),
             ("postgres.port", self.port != 0),
             ("postgres.advertise_host", self.advertise_host.is_some()),
         ] {
-            if given {
-                return refuse(key, "postgres.endpoints say where servers are, to coordinators too; leave it out");
+            if is_set {
+                return reject(key, "conflicts with postgres.endpoints, which coordinators also use; remove it");
             }
         }
-        let mut seen = HashSet::new();
-        match self.endpoints.iter().find(|endpoint| !seen.insert(*endpoint)) {
-            Some(twice) => refuse("postgres.endpoints", &format!("{twice} is there twice")),
+        let mut unique = HashSet::new();
+        match self.endpoints.iter().find(|endpoint| !unique.insert(*endpoint)) {
+            Some(duplicate) => reject("postgres.endpoints", &format!("{duplicate} is listed twice")),
             None => Ok(()),
         }
     }
 
-    /// Which files go with `postgres.tls`: a managed server needs its own certificate too.
+    /// Checks that the certificate files match `postgres.tls`. Only a managed server needs a
+    /// certificate and key.
     pub(super) fn check_tls(&self, managed: bool) -> Result<(), ConfigError> {
         let PostgresSection { tls, ca_file, cert_file, key_file, .. } = self;
-        for (key, given, of_server) in [
+        for (key, is_set, is_server_file) in [
             ("postgres.ca_file", ca_file.is_some(), false),
             ("postgres.cert_file", cert_file.is_some(), true),
             ("postgres.key_file", key_file.is_some(), true),
         ] {
-            match (tls, given) {
+            match (tls, is_set) {
                 (PostgresTlsMode::Off, true) => {
-                    return refuse(key, "is of no use without postgres.tls = \"verify-full\"");
+                    return reject(key, "has no effect without postgres.tls = \"verify-full\"");
                 }
-                (PostgresTlsMode::VerifyFull, true) if of_server && !managed => {
-                    return refuse(key, "an external server has its certificate already; leave it out");
+                (PostgresTlsMode::VerifyFull, true) if is_server_file && !managed => {
+                    return reject(key, "is only for managed servers; remove it");
                 }
-                (PostgresTlsMode::VerifyFull, false) if managed || !of_server => {
-                    return refuse(key, "is needed for postgres.tls = \"verify-full\"");
+                (PostgresTlsMode::VerifyFull, false) if managed || !is_server_file => {
+                    return reject(key, "is required for postgres.tls = \"verify-full\"");
                 }
                 (PostgresTlsMode::VerifyFull | PostgresTlsMode::Off, _) => {}
             }

@@ -1,10 +1,8 @@
-//! What is a configuration, and what is not.
+//! Tests for loading and validating the agent's configuration.
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::pg::connect::Target;
-use atoll_trust::PostgresTls;
 
-pub(crate) const GOOD: &str = r#"
+const MINIMAL_CONFIG: &str = r#"
 name = "w1"
 mode = "managed"
 listen = "127.0.0.1:7801"
@@ -16,30 +14,16 @@ data_dir = "/x/w1"
 port = 7900
 "#;
 
-/// Where no server is.
-pub(crate) fn nowhere() -> Target {
-    Target {
-        host: "127.0.0.1".to_owned(),
-        address: None,
-        port: 1,
-        user: "u".to_owned(),
-        password: None,
-        database: "atoll".to_owned(),
-        first_database: None,
-        tls: PostgresTls::off(),
-    }
-}
-
-fn load(text: &str) -> Result<Config, ConfigError> {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("agent.toml");
+fn load(text: &str) -> Result<AgentConfig, ConfigError> {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("agent.toml");
     std::fs::write(&path, text).unwrap();
-    Config::load(&path, &Overrides::default())
+    AgentConfig::load(&path, &ConfigOverrides::default())
 }
 
 #[test]
-fn defaults_fill_a_short_file() {
-    let config = load(GOOD).unwrap();
+fn minimal_config_gets_defaults() {
+    let config = load(MINIMAL_CONFIG).unwrap();
     assert_eq!(config.capacity, 100);
     assert_eq!(config.agent_url(), "http://127.0.0.1:7801");
     assert_eq!(config.postgres.database, "atoll");
@@ -51,41 +35,41 @@ fn defaults_fill_a_short_file() {
 
 #[test]
 fn unknown_keys_are_errors() {
-    assert!(load(&format!("{GOOD}colour = 1\n")).is_err());
-    assert!(load(&format!("colour = 1\n{GOOD}")).is_err());
+    assert!(load(&format!("{MINIMAL_CONFIG}colour = 1\n")).is_err());
+    assert!(load(&format!("colour = 1\n{MINIMAL_CONFIG}")).is_err());
 }
 
 #[test]
-fn open_addresses_need_insecure() {
-    let external = GOOD.replace("managed", "external").replace("data_dir = \"/x/w1\"", "user = \"app\"");
-    for open in [
-        GOOD.replace("127.0.0.1:7801", "10.0.0.1:7801"),
-        GOOD.replace("http://127.0.0.1:7750", "http://10.0.0.1:7750"),
-        format!("{GOOD}host = \"10.0.0.1\"\n"),
+fn remote_address_without_tls_requires_insecure() {
+    let external = MINIMAL_CONFIG.replace("managed", "external").replace("data_dir = \"/x/w1\"", "user = \"app\"");
+    for remote in [
+        MINIMAL_CONFIG.replace("127.0.0.1:7801", "10.0.0.1:7801"),
+        MINIMAL_CONFIG.replace("http://127.0.0.1:7750", "http://10.0.0.1:7750"),
+        format!("{MINIMAL_CONFIG}host = \"10.0.0.1\"\n"),
         format!("{external}host = \"db.example.com\"\n"),
         format!("{external}advertise_host = \"10.0.0.5\"\n"),
     ] {
-        assert!(load(&open).unwrap_err().to_string().contains("insecure = true"), "{open}");
-        load(&format!("insecure = true\n{open}")).unwrap();
+        assert!(load(&remote).unwrap_err().to_string().contains("insecure = true"), "{remote}");
+        load(&format!("insecure = true\n{remote}")).unwrap();
     }
-    for near in ["localhost", "127.0.0.2", "::1", "/run/postgresql"] {
-        load(&format!("{external}host = \"{near}\"\n")).unwrap();
+    for local in ["localhost", "127.0.0.2", "::1", "/run/postgresql"] {
+        load(&format!("{external}host = \"{local}\"\n")).unwrap();
     }
-    load(&GOOD.replace("http://127.0.0.1:7750", "http://[::1]:7750")).unwrap();
+    load(&MINIMAL_CONFIG.replace("http://127.0.0.1:7750", "http://[::1]:7750")).unwrap();
 }
 
 #[test]
-fn who_listens_everywhere_says_where_he_is_reached() {
-    let open = format!("insecure = true\n{}", GOOD.replace("127.0.0.1:7801", "0.0.0.0:7801"));
-    assert!(load(&open).unwrap_err().to_string().starts_with("advertise"));
-    load(&format!("advertise = \"http://10.0.0.1:7801\"\n{open}")).unwrap();
-    assert!(load(&format!("insecure = true\n{GOOD}host = \"::\"\n")).is_err());
+fn wildcard_address_requires_advertised_address() {
+    let remote = format!("insecure = true\n{}", MINIMAL_CONFIG.replace("127.0.0.1:7801", "0.0.0.0:7801"));
+    assert!(load(&remote).unwrap_err().to_string().starts_with("advertise"));
+    load(&format!("advertise = \"http://10.0.0.1:7801\"\n{remote}")).unwrap();
+    assert!(load(&format!("insecure = true\n{MINIMAL_CONFIG}host = \"::\"\n")).is_err());
 }
 
 #[test]
 fn each_mode_needs_its_own_settings() {
-    assert!(load(&GOOD.replace("data_dir = \"/x/w1\"", "")).is_err());
-    let external = GOOD.replace("managed", "external");
+    assert!(load(&MINIMAL_CONFIG.replace("data_dir = \"/x/w1\"", "")).is_err());
+    let external = MINIMAL_CONFIG.replace("managed", "external");
     assert!(load(&external).is_err());
     let external = external.replace("data_dir = \"/x/w1\"", "user = \"app\"");
     let config = load(&external).unwrap();
@@ -93,83 +77,84 @@ fn each_mode_needs_its_own_settings() {
 }
 
 #[test]
-fn several_endpoints_stand_for_host_and_port() {
-    let external = GOOD.replace("managed", "external").replace("data_dir = \"/x/w1\"", "user = \"app\"");
-    let several = |more: &str| external.replace("port = 7900", more);
-    let near = several("endpoints = [\"127.0.0.1:7900\", \"[::1]:7901\"]");
-    let config = load(&near).unwrap();
-    assert_eq!(config.postgres.places().len(), 2);
+fn endpoints_replace_host_and_port() {
+    let external = MINIMAL_CONFIG.replace("managed", "external").replace("data_dir = \"/x/w1\"", "user = \"app\"");
+    let with_endpoints = |setting: &str| external.replace("port = 7900", setting);
+    let local = with_endpoints("endpoints = [\"127.0.0.1:7900\", \"[::1]:7901\"]");
+    let config = load(&local).unwrap();
+    assert_eq!(config.postgres.server_endpoints().len(), 2);
     assert_eq!(load(&toml::to_string(&config).unwrap()).unwrap().postgres.endpoints, config.postgres.endpoints);
-    let far = several("endpoints = [\"127.0.0.1:7900\", \"db2.example.com:5432\"]");
-    load(&format!("insecure = true\n{far}")).unwrap();
-    load(&format!("{far}tls = \"verify-full\"\nca_file = \"/x/ca\"\n")).unwrap();
-    for (text, said) in [
-        (far, "postgres.endpoints: only a loopback address"),
-        (format!("{near}host = \"localhost\"\n"), "postgres.host: postgres.endpoints say"),
-        (format!("{near}port = 7900\n"), "postgres.port: postgres.endpoints say"),
-        (format!("{near}advertise_host = \"a\"\n"), "postgres.advertise_host: postgres.endpoints say"),
-        (several("endpoints = [\"localhost:1\", \"localhost:1\"]"), "localhost:1 is there twice"),
-        (several("endpoints = []"), "postgres.port: must be a fixed port"),
-        (GOOD.replace("port = 7900", "endpoints = [\"localhost:1\"]"), "a managed server is one"),
+    let remote = with_endpoints("endpoints = [\"127.0.0.1:7900\", \"db2.example.com:5432\"]");
+    load(&format!("insecure = true\n{remote}")).unwrap();
+    load(&format!("{remote}tls = \"verify-full\"\nca_file = \"/x/ca\"\n")).unwrap();
+    for (text, expected) in [
+        (remote, "postgres.endpoints: must be a loopback address"),
+        (format!("{local}host = \"localhost\"\n"), "postgres.host: conflicts with postgres.endpoints"),
+        (format!("{local}port = 7900\n"), "postgres.port: conflicts with postgres.endpoints"),
+        (format!("{local}advertise_host = \"a\"\n"), "postgres.advertise_host: conflicts with postgres.endpoints"),
+        (with_endpoints("endpoints = [\"localhost:1\", \"localhost:1\"]"), "localhost:1 is listed twice"),
+        (with_endpoints("endpoints = []"), "postgres.port: must be a fixed port"),
+        (MINIMAL_CONFIG.replace("port = 7900", "endpoints = [\"localhost:1\"]"), "is only for external servers"),
     ] {
-        let told = load(&text).unwrap_err().to_string();
-        assert!(told.contains(said), "{told}");
+        let message = load(&text).unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
     }
-    assert!(load(&several("endpoints = [\"localhost\"]")).is_err());
+    assert!(load(&with_endpoints("endpoints = [\"localhost\"]")).is_err());
 }
 
 #[test]
-fn relative_paths_are_meant_from_here() {
-    let here = std::env::current_dir().unwrap();
-    let folder = tempfile::tempdir_in(&here).unwrap();
-    let path = folder.path().join("agent.toml");
-    let external = GOOD.replace("managed", "external").replace("data_dir = \"/x/w1\"", "user = \"app\"");
+fn relative_paths_resolve_against_working_directory() {
+    let working_dir = std::env::current_dir().unwrap();
+    let directory = tempfile::tempdir_in(&working_dir).unwrap();
+    let path = directory.path().join("agent.toml");
+    let external = MINIMAL_CONFIG.replace("managed", "external").replace("data_dir = \"/x/w1\"", "user = \"app\"");
     std::fs::write(&path, external.replace("/x/cluster.secret", "cluster.secret")).unwrap();
-    let config = Config::load(path.strip_prefix(&here).unwrap(), &Overrides::default()).unwrap();
-    assert_eq!(config.identity_file.unwrap(), folder.path().join("agent.identity"));
-    assert_eq!(config.cluster_secret_file, here.join("cluster.secret"));
+    let config = AgentConfig::load(path.strip_prefix(&working_dir).unwrap(), &ConfigOverrides::default()).unwrap();
+    assert_eq!(config.identity_file.unwrap(), directory.path().join("agent.identity"));
+    assert_eq!(config.cluster_secret_file, working_dir.join("cluster.secret"));
 }
 
 #[test]
-fn flags_win_over_the_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("agent.toml");
-    std::fs::write(&path, GOOD).unwrap();
-    let overrides = Overrides { bin: Some("/opt/pg/bin".into()), stop_on_stdin_eof: true };
-    let config = Config::load(&path, &overrides).unwrap();
+fn flags_override_the_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("agent.toml");
+    std::fs::write(&path, MINIMAL_CONFIG).unwrap();
+    let overrides = ConfigOverrides { bin: Some("/opt/pg/bin".into()), stop_on_stdin_eof: true };
+    let config = AgentConfig::load(&path, &overrides).unwrap();
     assert_eq!(config.postgres.bin.as_deref(), Some(Path::new("/opt/pg/bin")));
     assert!(config.stop_on_stdin_eof);
 }
 
 #[test]
-fn with_certificates_everything_is_https_and_any_address_will_do() {
+fn tls_requires_https_and_allows_remote_addresses() {
     let tls = "[tls]\nca_file = \"/x/ca\"\ncert_file = \"/x/c\"\nkey_file = \"/x/k\"\n";
-    let far = GOOD.replace("127.0.0.1:7801", "10.0.0.1:7801").replace("http://127.0.0.1", "https://10.0.0.2");
-    let config = load(&format!("{far}{tls}")).unwrap();
+    let remote =
+        MINIMAL_CONFIG.replace("127.0.0.1:7801", "10.0.0.1:7801").replace("http://127.0.0.1", "https://10.0.0.2");
+    let config = load(&format!("{remote}{tls}")).unwrap();
     assert_eq!((config.agent_url().as_str(), config.agent_host().as_str()), ("https://10.0.0.1:7801", "10.0.0.1"));
-    let plain = load(&format!("{GOOD}{tls}")).unwrap_err().to_string();
-    assert!(plain.starts_with("coordinators") && plain.contains("write https://"), "{plain}");
-    let encrypted = load(&GOOD.replace("http://", "https://")).unwrap_err().to_string();
-    assert!(encrypted.contains("set up [tls]"), "{encrypted}");
-    let advertised = format!("advertise = \"http://a:1\"\n{far}{tls}");
+    let http_error = load(&format!("{MINIMAL_CONFIG}{tls}")).unwrap_err().to_string();
+    assert!(http_error.starts_with("coordinators") && http_error.contains("use https://"), "{http_error}");
+    let https_error = load(&MINIMAL_CONFIG.replace("http://", "https://")).unwrap_err().to_string();
+    assert!(https_error.contains("set up [tls]"), "{https_error}");
+    let advertised = format!("advertise = \"http://a:1\"\n{remote}{tls}");
     assert!(load(&advertised).unwrap_err().to_string().starts_with("advertise"));
 }
 
 #[test]
-fn a_server_with_tls_needs_its_files_and_may_be_anywhere() {
-    let files = "tls = \"verify-full\"\nca_file = \"/x/ca\"\n";
-    let own = "cert_file = \"/x/c\"\nkey_file = \"/x/k\"\n";
-    let external = GOOD.replace("managed", "external").replace("data_dir = \"/x/w1\"", "user = \"app\"");
-    load(&format!("{GOOD}host = \"10.0.0.1\"\n{files}{own}")).unwrap();
-    load(&format!("{external}host = \"db.example.com\"\n{files}")).unwrap();
+fn postgres_tls_requires_its_files_and_allows_remote_hosts() {
+    let ca_settings = "tls = \"verify-full\"\nca_file = \"/x/ca\"\n";
+    let server_files = "cert_file = \"/x/c\"\nkey_file = \"/x/k\"\n";
+    let external = MINIMAL_CONFIG.replace("managed", "external").replace("data_dir = \"/x/w1\"", "user = \"app\"");
+    load(&format!("{MINIMAL_CONFIG}host = \"10.0.0.1\"\n{ca_settings}{server_files}")).unwrap();
+    load(&format!("{external}host = \"db.example.com\"\n{ca_settings}")).unwrap();
     for (text, key) in [
-        (format!("{GOOD}{files}"), "postgres.cert_file"),
-        (format!("{GOOD}{own}"), "postgres.cert_file"),
-        (format!("{GOOD}tls = \"verify-full\"\n{own}"), "postgres.ca_file"),
-        (format!("{external}{files}{own}"), "postgres.cert_file"),
-        (format!("{external}host = \"/run/postgresql\"\n{files}"), "postgres.host"),
+        (format!("{MINIMAL_CONFIG}{ca_settings}"), "postgres.cert_file"),
+        (format!("{MINIMAL_CONFIG}{server_files}"), "postgres.cert_file"),
+        (format!("{MINIMAL_CONFIG}tls = \"verify-full\"\n{server_files}"), "postgres.ca_file"),
+        (format!("{external}{ca_settings}{server_files}"), "postgres.cert_file"),
+        (format!("{external}host = \"/run/postgresql\"\n{ca_settings}"), "postgres.host"),
     ] {
-        let said = load(&text).unwrap_err().to_string();
-        assert!(said.starts_with(key), "{said}");
+        let message = load(&text).unwrap_err().to_string();
+        assert!(message.starts_with(key), "{message}");
     }
 }

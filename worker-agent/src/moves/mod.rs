@@ -1,9 +1,14 @@
-//! The agent's part in moves of shards: orders of the leader come in, and are carried out one after the other for each move. What is
-//! held between two orders (a lock, a snapshot) is held here, and let go when this agent dies or it takes too long.
+//! The agent's side of a shard move, which copies a shard to another group by logical replication.
+//!
+//! The leader drives the move, and sends one command per step. `executor` rejects a stale command
+//! by its fencing token, and passes any other to `source` or `target`, which run the statements in
+//! [`sql`]. Locks and snapshots that span two commands are released when a timeout expires or the
+//! agent exits. See `docs/explanation/moves.md` for the protocol.
 
-mod mover;
+mod executor;
 mod source;
+pub mod sql;
+mod subscription_health;
 mod target;
-mod troubles;
 
-pub use mover::{MoveError, Mover};
+pub use executor::{MoveCommandError, MoveExecutor};

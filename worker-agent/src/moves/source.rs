@@ -1,120 +1,165 @@
-//! Orders to the group that gives a shard away.
+//! Executes move commands on the source, the group that owns the shard until the cutover.
+//!
+//! A move copies the shard by logical replication. A *marker* is a numbered row in a replicated
+//! table: once it reaches the target, so have all earlier changes. In the cutover, the source takes
+//! the *fence*, a transaction whose table locks block writes, and writes a final marker. It then
+//! *retires* the shard's schema by renaming it, so that writers with a stale route fail.
 
-use super::mover::{Hands, HeldFence, MoveError, Mover};
-use crate::pg::connect::PgError;
-use crate::pg::moving::fence::Fence;
-use crate::pg::moving::{self, copy, feed, names, sums};
-use crate::pg::session::Session;
-use atoll_proto::moves::{MoveOrder, MoveReport, MoveWork};
+use super::executor::{HeldFence, MoveCommandError, MoveExecutor, MoveResources};
+use crate::moves::sql;
+use crate::moves::sql::fence::WriteFence;
+use crate::moves::sql::{checksum, publication, schemas, subscription};
+use crate::postgres::connect::PgError;
+use crate::postgres::move_slots;
+use crate::postgres::session::PgSession;
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse};
 use std::time::Duration;
 
-/// Does the source's part.
-pub(super) async fn carry_out(
-    mover: &Mover,
-    hands: &mut Hands,
-    session: &Session,
-    order: &MoveOrder,
-) -> Result<MoveReport, MoveError> {
-    let subject = &order.subject;
-    match order.work {
-        MoveWork::Feed => {
-            let foreign = feed::left_behind(session, subject).await?;
-            if !foreign.is_empty() {
+/// Executes a source-side command. Rejects any other command.
+pub(super) async fn execute(
+    executor: &MoveExecutor,
+    resources: &mut MoveResources,
+    session: &PgSession,
+    command: &MoveCommand,
+) -> Result<MoveResponse, MoveCommandError> {
+    let spec = &command.spec;
+    match command.operation {
+        MoveOperation::CreatePublication => {
+            let unmanaged = publication::unmanaged_objects(session, spec).await?;
+            if !unmanaged.is_empty() {
                 let reason = format!(
-                    "the source has what the catalog knows nothing of, and would lose it: {}. Take such tables to another schema; drop \
-                     the rest, and make it anew on the target afterwards",
-                    foreign.join(", ")
+                    "the move would lose objects on the source that the catalog does not manage: {}. Move \
+                     such tables to another schema. Drop the other objects, and recreate them on the target \
+                     afterwards",
+                    unmanaged.join(", ")
                 );
-                return Err(MoveError::NotReady { reason });
+                return Err(MoveCommandError::NotReady { reason });
             }
-            // A slot waits for every transaction that writes on this server, and the copy of another shard to here is one.
-            let (made, ()) = tokio::join!(feed::make(session, subject), hands.pair.make_ready(&mover.worker, subject));
-            unless_locked(made, "transactions on the source that began earlier have to end")
+            // Creating a slot waits for all write transactions on this server, including the
+            // initial copy of an incoming shard. A lock timeout is therefore not a failure.
+            let (created, ()) = tokio::join!(
+                publication::create(session, spec),
+                resources.connections.preconnect(&executor.worker, spec)
+            );
+            pending_if_locked(created, "older transactions on the source must finish")
         }
-        MoveWork::Mark => {
-            let marker = moving::mark(session, subject).await?;
-            mover.worker.status.move_lags(subject.id, feed::lag_bytes(session, subject.id).await?);
-            Ok(MoveReport { marker: Some(marker), ..MoveReport::done() })
+        MoveOperation::WriteMarker => {
+            let marker = sql::write_marker(session, spec).await?;
+            executor.worker.status.set_move_lag(spec.id, move_slots::lag_bytes(session, spec.id).await?);
+            Ok(MoveResponse { marker: Some(marker), ..MoveResponse::done() })
         }
-        MoveWork::Sum { pause_ms } => {
-            let pause = Duration::from_millis(u64::from(pause_ms));
-            let (marker, sums) = sums::of_source(session, &mut hands.pair, &mover.worker, subject, pause).await?;
-            Ok(MoveReport { marker: Some(marker), sums: Some(sums), ..MoveReport::done() })
+        MoveOperation::Checksum { max_pause_ms } => {
+            let max_pause = Duration::from_millis(u64::from(max_pause_ms));
+            let (marker, checksums) =
+                checksum::checksum_source(session, &mut resources.connections, &executor.worker, spec, max_pause)
+                    .await?;
+            Ok(MoveResponse { marker: Some(marker), checksums: Some(checksums), ..MoveResponse::done() })
         }
-        MoveWork::Fence { pause_ms } => fence(mover, hands, session, order, pause_ms).await,
-        MoveWork::Retire => retire(hands, session, order).await,
-        MoveWork::RemoveFeed => {
-            *hands = Hands::default();
-            feed::remove(session, subject, mover.is_alone(subject.id)).await?;
-            Ok(MoveReport::done())
+        MoveOperation::Fence { max_pause_ms } => {
+            acquire_fence(executor, resources, session, command, max_pause_ms).await
         }
-        MoveWork::DropRetired => {
-            let dropped = copy::drop_retired(session, subject).await;
-            unless_locked(dropped, "exports that still read the old copy have to end")
+        MoveOperation::RetireSchema => retire_schema(resources, session, command).await,
+        MoveOperation::DropPublication => {
+            // Release the fence, if it is still held, and close the move's idle connections.
+            *resources = MoveResources::default();
+            publication::drop_all(session, spec, executor.is_only_move(spec.id)).await?;
+            Ok(MoveResponse::done())
         }
-        MoveWork::Receive
-        | MoveWork::Copied
-        | MoveWork::Index
-        | MoveWork::Await { .. }
-        | MoveWork::Hold
-        | MoveWork::SumAt { .. }
-        | MoveWork::TakeOver { .. }
-        | MoveWork::Restore
-        | MoveWork::StepBack
-        | MoveWork::RemoveSubscription
-        | MoveWork::DropCopy => Err(MoveError::NotReady { reason: "not the source's to do".to_owned() }),
+        MoveOperation::DropRetiredSchema => {
+            let dropped = subscription::drop_retired(session, spec).await;
+            pending_if_locked(dropped, "exports that still read the retired schema must finish")
+        }
+        MoveOperation::CreateSubscription
+        | MoveOperation::WaitForCopy
+        | MoveOperation::BuildIndexes
+        | MoveOperation::WaitForMarker { .. }
+        | MoveOperation::PauseAtMarker
+        | MoveOperation::ChecksumAt { .. }
+        | MoveOperation::TakeOver { .. }
+        | MoveOperation::UndoRetire
+        | MoveOperation::UndoTakeOver
+        | MoveOperation::DropSubscription
+        | MoveOperation::DropCopy => {
+            Err(MoveCommandError::NotReady { reason: "the command is not a source operation".to_owned() })
+        }
     }
 }
 
-/// What was to be done, or what it waits for where something is locked.
-fn unless_locked(done: Result<(), PgError>, others: &str) -> Result<MoveReport, MoveError> {
-    match done {
-        Ok(()) => Ok(MoveReport::done()),
-        Err(error) if error.is_locked() => Ok(MoveReport::not_yet(Some(others.to_owned()))),
+/// Converts a lock timeout into a pending response with `wait_reason`, so that the leader retries.
+fn pending_if_locked(result: Result<(), PgError>, wait_reason: &str) -> Result<MoveResponse, MoveCommandError> {
+    match result {
+        Ok(()) => Ok(MoveResponse::done()),
+        Err(error) if error.is_lock_timeout() => Ok(MoveResponse::pending(Some(wait_reason.to_owned()))),
         Err(error) => Err(error.into()),
     }
 }
 
-async fn fence(
-    mover: &Mover,
-    hands: &mut Hands,
-    session: &Session,
-    order: &MoveOrder,
-    pause_ms: u32,
-) -> Result<MoveReport, MoveError> {
-    if let Some(retired) = names::retired(session, &order.subject).await? {
-        // By a leader before this one.
-        return Ok(MoveReport { marker: Some(retired.marker), held_ms: Some(retired.held_ms), ..MoveReport::done() });
+/// Blocks writes to the shard and returns the final marker.
+///
+/// The lock must be granted within a quarter of `max_pause_ms`, and is then held for at most
+/// `max_pause_ms`. A repeated command returns the existing marker if the schema is already retired,
+/// or if a fence with the same `phase_version` is still held.
+async fn acquire_fence(
+    executor: &MoveExecutor,
+    resources: &mut MoveResources,
+    session: &PgSession,
+    command: &MoveCommand,
+    max_pause_ms: u32,
+) -> Result<MoveResponse, MoveCommandError> {
+    if let Some(retired) = schemas::retirement(session, &command.spec).await? {
+        // The schema is already retired, typically by a previous leader's command.
+        return Ok(MoveResponse {
+            marker: Some(retired.marker),
+            lock_held_ms: Some(retired.lock_held_ms),
+            ..MoveResponse::done()
+        });
     }
-    if let Some(held) = &hands.fence
-        && held.ordered_at == order.ordered_at
-        && !held.retired.is_finished()
+    if let Some(held) = &resources.fence
+        && held.phase_version == command.phase_version
+        && !held.task.is_finished()
     {
-        let held_ms = u64::try_from(held.since.elapsed().as_millis()).ok();
-        return Ok(MoveReport { marker: Some(held.marker), held_ms, ..MoveReport::done() });
+        let lock_held_ms = u64::try_from(held.requested_at.elapsed().as_millis()).ok();
+        return Ok(MoveResponse { marker: Some(held.marker), lock_held_ms, ..MoveResponse::done() });
     }
-    hands.fence = None;
-    let still = mover.still().await?;
-    let pause = Duration::from_millis(u64::from(pause_ms));
-    let fence = Fence::take(&mut hands.pair, &mover.worker, &order.subject, order.ordered_at, pause / 4).await?;
-    let held = HeldFence::new(fence, still, order.ordered_at, pause);
-    let report = MoveReport {
+    // Dropping an outdated fence releases its locks.
+    resources.fence = None;
+    // Suspend the agent's own schema changes while the fence is held. Replication continues.
+    let apply_guard = executor.pause_schema_applier().await?;
+    let max_pause = Duration::from_millis(u64::from(max_pause_ms));
+    let fence = WriteFence::acquire(
+        &mut resources.connections,
+        &executor.worker,
+        &command.spec,
+        command.phase_version,
+        max_pause / 4,
+    )
+    .await?;
+    let held = HeldFence::new(fence, apply_guard, command.phase_version, max_pause);
+    let response = MoveResponse {
         marker: Some(held.marker),
-        held_ms: u64::try_from(held.since.elapsed().as_millis()).ok(),
-        ..MoveReport::done()
+        lock_held_ms: u64::try_from(held.requested_at.elapsed().as_millis()).ok(),
+        ..MoveResponse::done()
     };
-    hands.fence = Some(held);
-    Ok(report)
+    resources.fence = Some(held);
+    Ok(response)
 }
 
-async fn retire(hands: &mut Hands, session: &Session, order: &MoveOrder) -> Result<MoveReport, MoveError> {
-    if names::retired(session, &order.subject).await?.is_some() {
-        return Ok(MoveReport::done());
+/// Retires the schema in the fence's transaction. Unless the schema is already retired, a fence
+/// with the command's `phase_version` must still be held: otherwise a write could follow the final
+/// marker.
+async fn retire_schema(
+    resources: &mut MoveResources,
+    session: &PgSession,
+    command: &MoveCommand,
+) -> Result<MoveResponse, MoveCommandError> {
+    if schemas::retirement(session, &command.spec).await?.is_some() {
+        return Ok(MoveResponse::done());
     }
-    let let_go = || MoveError::NotReady { reason: "the lock was let go".to_owned() };
-    let held = hands.fence.take().filter(|held| held.ordered_at == order.ordered_at).ok_or_else(let_go)?;
-    // An error means that it was let go at this very moment; the task tells.
-    let _ = held.retire.send(());
-    held.retired.await.unwrap_or_else(|_| Err(let_go()))?;
-    Ok(MoveReport::done())
+    let lock_released = || MoveCommandError::NotReady { reason: "the write lock was released".to_owned() };
+    let held =
+        resources.fence.take().filter(|held| held.phase_version == command.phase_version).ok_or_else(lock_released)?;
+    // The send fails only if the task has just released the lock, which the task's result reports.
+    let _ = held.retire_tx.send(());
+    held.task.await.unwrap_or_else(|_| Err(lock_released()))?;
+    Ok(MoveResponse::done())
 }

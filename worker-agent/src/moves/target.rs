@@ -1,202 +1,209 @@
-//! Orders to the group that takes a shard over.
+//! Executes move commands on the target, the group that receives the shard.
+//!
+//! A *marker* is a numbered row that the source writes to a replicated table. Its arrival on the
+//! target proves that all earlier changes have arrived. The source's *retired* schema is its old
+//! copy of the shard, renamed during the cutover.
 
-use super::mover::{Hands, MoveError, Mover};
-use crate::pauses;
-use crate::pg::connect::{PgError, Target};
-use crate::pg::existing::Existing;
-use crate::pg::index;
-use crate::pg::moving::copy::Standing;
-use crate::pg::moving::indexes::Indexes;
-use crate::pg::moving::pair::Pair;
-use crate::pg::moving::sums::Stopper;
-use crate::pg::moving::{self, ANY_TIME, STATEMENT_LIMIT, copy, names, warm};
-use crate::pg::session::Session;
-use atoll_proto::agent::MOVE_ROLE;
-use atoll_proto::chain;
-use atoll_proto::moves::{MoveOrder, MoveReport, MoveSeen, MoveSubject, MoveWork};
+use super::executor::{MoveCommandError, MoveExecutor, MoveResources};
+use crate::moves::sql;
+use crate::moves::sql::checksum::PausedTarget;
+use crate::moves::sql::connection_pair::ConnectionPair;
+use crate::moves::sql::indexes::CopyIndexPlan;
+use crate::moves::sql::subscription::SubscriptionStatus;
+use crate::moves::sql::{NO_TIMEOUT, STATEMENT_TIMEOUT, prewarm, schemas, subscription};
+use crate::postgres::connect::PgError;
+use crate::postgres::session::PgSession;
+use crate::schema::sql::build_session;
+use atoll_common::failpoint;
+use atoll_proto::error_chain;
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveProgress, MoveResponse, MoveSpec};
 use std::time::{Duration, Instant};
 
-/// How long one order waits for a copy to be whole, or for a marker; the leader asks again.
-const AWAIT_FOR: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(2);
-/// Between the first looks at a copy.
-const LOOK_AT_COPY_EVERY: Duration = Duration::from_millis(10);
-/// Between two looks how far builds are.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+/// Time that one command waits for the initial copy or a marker before it responds as pending. The
+/// leader then repeats the command.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+const MARKER_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MIN_COPY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval between progress reports during index builds.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Does the target's part.
-pub(super) async fn carry_out(
-    mover: &Mover,
-    hands: &mut Hands,
-    session: &Session,
-    order: &MoveOrder,
-) -> Result<MoveReport, MoveError> {
-    let subject = &order.subject;
-    match order.work {
-        MoveWork::Receive => {
-            let (password, authorities) = (mover.password()?, mover.authorities());
-            let rate = mover.worker.config.moves.copy_bytes_per_second();
-            let subscription = copy::make(session, subject, &password, authorities.as_deref(), rate).await?;
-            Ok(MoveReport { subscription, ..MoveReport::done() })
+/// Executes a target-side command. Rejects any other command.
+pub(super) async fn execute(
+    executor: &MoveExecutor,
+    resources: &mut MoveResources,
+    session: &PgSession,
+    command: &MoveCommand,
+) -> Result<MoveResponse, MoveCommandError> {
+    let spec = &command.spec;
+    match command.operation {
+        MoveOperation::CreateSubscription => {
+            let (password, ca_file) = (executor.read_password()?, &executor.ca_file);
+            let rate = executor.worker.config.moves.copy_bytes_per_second();
+            let subscription_oid = subscription::create(session, spec, &password, ca_file.as_deref(), rate).await?;
+            Ok(MoveResponse { subscription_oid, ..MoveResponse::done() })
         }
-        MoveWork::Copied => {
+        MoveOperation::WaitForCopy => {
             let (waited, ()) =
-                tokio::join!(wait_for_copy(session, subject), hands.pair.make_ready(&mover.worker, subject));
+                tokio::join!(wait_for_copy(session, spec), resources.connections.preconnect(&executor.worker, spec));
             waited?;
-            let standing = standing(session, subject).await?;
-            mover.worker.status.move_seen(copy::progress(session, subject).await?);
-            if standing.tables_left == 0 {
-                return Ok(MoveReport::done());
+            let status = subscription_status(session, spec).await?;
+            executor.worker.status.set_move_progress(subscription::progress(session, spec).await?);
+            if status.tables_left == 0 {
+                return Ok(MoveResponse::done());
             }
-            Ok(MoveReport::not_yet(hands.troubles.judge(&standing, 0, Instant::now())?))
+            Ok(MoveResponse::pending(resources.health.check(&status, 0, Instant::now())?))
         }
-        MoveWork::Index => {
-            build_indexes(mover, &mut hands.pair, session, subject).await?;
-            Ok(MoveReport::done())
+        MoveOperation::BuildIndexes => {
+            build_indexes(executor, &mut resources.connections, session, spec).await?;
+            if let Some(schema) = subscription::find_copy_schema(session, spec).await? {
+                executor.worker.indexes.wait_until_built(&schema, spec.collections.iter()).await;
+            }
+            Ok(MoveResponse::done())
         }
-        MoveWork::Await { marker } => {
-            let began = Instant::now();
+        MoveOperation::WaitForMarker { marker } => {
+            let started_at = Instant::now();
             loop {
-                let arrived = moving::last_marker(session, subject).await?;
+                let arrived = sql::last_marker(session, spec).await?;
                 if arrived >= marker {
-                    return Ok(MoveReport::done());
+                    return Ok(MoveResponse::done());
                 }
-                if began.elapsed() >= AWAIT_FOR {
-                    let standing = standing(session, subject).await?;
-                    let told = hands.troubles.judge(&standing, arrived, Instant::now())?;
-                    return Ok(MoveReport::not_yet(Some(told.unwrap_or_else(|| "the copy is behind".to_owned()))));
+                if started_at.elapsed() >= WAIT_TIMEOUT {
+                    let status = subscription_status(session, spec).await?;
+                    let wait_reason = resources.health.check(&status, arrived, Instant::now())?;
+                    return Ok(MoveResponse::pending(Some(
+                        wait_reason.unwrap_or_else(|| "the copy has not caught up".to_owned()),
+                    )));
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(MARKER_POLL_INTERVAL).await;
             }
         }
-        MoveWork::Hold => {
-            if let Some(before) = hands.sums.take() {
-                before.abort();
+        MoveOperation::PauseAtMarker => {
+            if let Some(previous_task) = resources.checksum_task.take() {
+                previous_task.abort();
             }
-            let stopper = Stopper::ready(&mut hands.pair, &mover.worker, subject).await?;
-            hands.sums = Some(tokio::spawn(stopper.sums()));
-            Ok(MoveReport::done())
+            let paused = PausedTarget::pause(&mut resources.connections, &executor.worker, spec).await?;
+            resources.checksum_task = Some(tokio::spawn(paused.checksum()));
+            Ok(MoveResponse::done())
         }
-        MoveWork::SumAt { marker } => {
-            let not_there = |reason: &str| MoveError::NotReady { reason: reason.to_owned() };
-            let summing = hands.sums.take().ok_or_else(|| not_there("no sum was begun"))?;
-            let (before, sums) = summing.await.unwrap_or_else(|_| Ok((0, Vec::new())))?;
-            if before + 1 != marker {
-                return Err(not_there("the copy stopped at another marker"));
+        MoveOperation::ChecksumAt { marker } => {
+            let not_ready = |reason: &str| MoveCommandError::NotReady { reason: reason.to_owned() };
+            let task =
+                resources.checksum_task.take().ok_or_else(|| not_ready("no checksum computation was started"))?;
+            let (previous_marker, checksums) = task.await.unwrap_or_else(|_| Ok((0, Vec::new())))?;
+            // The snapshots match only if the apply worker was blocked on exactly this marker.
+            if previous_marker + 1 != marker {
+                return Err(not_ready("the copy paused at a different marker"));
             }
-            Ok(MoveReport { marker: Some(marker), sums: Some(sums), ..MoveReport::done() })
+            Ok(MoveResponse { marker: Some(marker), checksums: Some(checksums), ..MoveResponse::done() })
         }
-        MoveWork::TakeOver { marker, pause_ms } => {
-            let pause = Duration::from_millis(u64::from(pause_ms));
-            match names::take_over(session, subject, order.ordered_at, marker, pause).await? {
-                true => Ok(MoveReport::done()),
-                false => Ok(MoveReport::not_yet(Some("the last changes are not there".to_owned()))),
+        MoveOperation::TakeOver { marker, max_pause_ms } => {
+            let max_pause = Duration::from_millis(u64::from(max_pause_ms));
+            match schemas::take_over(session, spec, command.phase_version, marker, max_pause).await? {
+                true => {
+                    // The schema has a new name, under which searches will request its index.
+                    executor.worker.indexes.request_refresh();
+                    Ok(MoveResponse::done())
+                }
+                false => Ok(MoveResponse::pending(Some("the last changes have not arrived".to_owned()))),
             }
         }
-        MoveWork::RemoveSubscription => {
-            *hands = Hands::default();
-            copy::remove_subscription(session, subject).await?;
-            // On this answer the source drops what it has kept. A server that was put back, or a standby that lagged, has an empty shard.
-            let owns = subject.has_switched || mover.is_placed_here(subject);
-            if owns && !names::has_taken_over(session, subject).await? {
+        MoveOperation::DropSubscription => {
+            *resources = MoveResources::default();
+            subscription::drop_subscription(session, spec).await?;
+            // Success lets the source drop its retired schema, so require proof of the takeover. A
+            // server restored from a backup, or a lagging standby that was promoted, has an empty
+            // shard.
+            let is_owner = spec.has_switched || executor.is_placed_here(spec);
+            if is_owner && !schemas::has_taken_over(session, spec).await? {
                 let reason = format!(
-                    "this server has no record of having taken shard {} over and may lack its rows, so the source keeps its schema {}. When \
-                     these are saved, `update atoll.moves set marker = 0 where move_id = {}` on this server lets it go",
-                    subject.shard,
-                    subject.retired_schema(),
-                    subject.id
+                    "this server has no record of taking over shard {} and may lack its rows, so the source \
+                     keeps schema {}. Save those rows, then run `update atoll.moves set marker = 0 where \
+                     move_id = {}` on this server to let the source drop it",
+                    spec.shard,
+                    spec.retired_schema(),
+                    spec.id
                 );
-                return Err(MoveError::NotReady { reason });
+                return Err(MoveCommandError::NotReady { reason });
             }
-            Ok(MoveReport::done())
+            Ok(MoveResponse::done())
         }
-        MoveWork::DropCopy => {
-            copy::drop(session, subject).await?;
-            Ok(MoveReport::done())
+        MoveOperation::DropCopy => {
+            subscription::drop_copy(session, spec).await?;
+            Ok(MoveResponse::done())
         }
-        MoveWork::Feed
-        | MoveWork::Mark
-        | MoveWork::Sum { .. }
-        | MoveWork::Fence { .. }
-        | MoveWork::Retire
-        | MoveWork::Restore
-        | MoveWork::StepBack
-        | MoveWork::RemoveFeed
-        | MoveWork::DropRetired => Err(MoveError::NotReady { reason: "not the target's to do".to_owned() }),
+        MoveOperation::CreatePublication
+        | MoveOperation::WriteMarker
+        | MoveOperation::Checksum { .. }
+        | MoveOperation::Fence { .. }
+        | MoveOperation::RetireSchema
+        | MoveOperation::UndoRetire
+        | MoveOperation::UndoTakeOver
+        | MoveOperation::DropPublication
+        | MoveOperation::DropRetiredSchema => {
+            Err(MoveCommandError::NotReady { reason: "the command is not a target operation".to_owned() })
+        }
     }
 }
 
-/// Until the copy is whole, or the order's time is up.
-async fn wait_for_copy(session: &Session, subject: &MoveSubject) -> Result<(), PgError> {
-    let began = Instant::now();
-    while copy::is_partial(session, subject).await? && began.elapsed() < AWAIT_FOR {
-        // A small shard is copied in less time than it takes to look at a large one.
-        tokio::time::sleep((began.elapsed() / 16).max(LOOK_AT_COPY_EVERY)).await;
+/// Waits until the initial copy is complete or `WAIT_TIMEOUT` expires.
+async fn wait_for_copy(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
+    let started_at = Instant::now();
+    while subscription::is_synchronizing(session, spec).await? && started_at.elapsed() < WAIT_TIMEOUT {
+        // Poll often at first, because a small shard is copied quickly, and then back off.
+        tokio::time::sleep((started_at.elapsed() / 16).max(MIN_COPY_POLL_INTERVAL)).await;
     }
     Ok(())
 }
 
-/// Builds the copy's indexes, tells how far that is, and brings the graphs into memory.
+/// Builds the copy's indexes, reports the progress, and warms up the HNSW indexes.
 async fn build_indexes(
-    mover: &Mover,
-    pair: &mut Pair,
-    session: &Session,
-    subject: &MoveSubject,
-) -> Result<(), MoveError> {
-    let source = Target {
-        host: subject.source.host.clone(),
-        address: None,
-        port: subject.source.port,
-        user: MOVE_ROLE.to_owned(),
-        password: Some(mover.kept_password()?),
-        database: subject.source.database.clone(),
-        first_database: None,
-        tls: mover.worker.credentials.postgres.clone(),
+    executor: &MoveExecutor,
+    connections: &mut ConnectionPair,
+    session: &PgSession,
+    spec: &MoveSpec,
+) -> Result<(), MoveCommandError> {
+    let [for_hnsw, for_secondary] = connections.take(&executor.worker, spec, [NO_TIMEOUT; 2]).await?;
+    // Builds use all parallel workers, because the source retains WAL until the move ends.
+    let (hnsw_pid, _) = tokio::try_join!(
+        build_session::prepare(&for_hnsw, u32::MAX),
+        build_session::prepare(&for_secondary, u32::MAX)
+    )?;
+    subscription::finish_initial_copy(&for_hnsw, spec).await?;
+    let Some(indexes) = CopyIndexPlan::plan(&for_hnsw, spec).await? else { return Ok(()) };
+    let read_progress = async || {
+        let progress = subscription::progress(session, spec).await?;
+        Ok::<_, PgError>(MoveProgress { indexes: Some(indexes.progress(session, hnsw_pid).await?), ..progress })
     };
-    let there = async { Existing::read(&source.connect(STATEMENT_LIMIT).await?).await };
-    let building = async {
-        let [for_graphs, for_trees] = pair.take(&mover.worker, subject, [ANY_TIME; 2]).await?;
-        // As many helpers as the server allows (`ServerSettings::for_machine`): the sooner it is over, the better for all, for until then
-        // writes are done twice and kept in the source's log.
-        let (builder, _) =
-            tokio::try_join!(index::prepare(&for_graphs, u32::MAX), index::prepare(&for_trees, u32::MAX))?;
-        copy::is_complete(&for_graphs, subject).await?;
-        Ok((for_graphs, for_trees, builder))
+    // A failed progress query must not abort a build that can take hours.
+    let report_progress = async || match read_progress().await {
+        Ok(progress) => executor.worker.status.set_move_progress(progress),
+        Err(error) => {
+            tracing::debug!(id = %spec.id, error = error_chain(&error), "failed to read the index build's progress")
+        }
     };
-    let (there, (for_graphs, for_trees, builder)) = tokio::try_join!(there, building)?;
-    let Some(indexes) = Indexes::as_on(&there, &for_graphs, subject).await? else { return Ok(()) };
-    let look = async || {
-        let progress = copy::progress(session, subject).await?;
-        Ok::<_, PgError>(MoveSeen { indexes: Some(indexes.progress(session, builder).await?), ..progress })
-    };
-    // What cannot be told is no reason to give up a build of hours.
-    let tell = async || match look().await {
-        Ok(seen) => mover.worker.status.move_seen(seen),
-        Err(error) => tracing::debug!(id = %subject.id, error = chain(&error), "how far a build is cannot be told"),
-    };
-    let tell_on = async {
+    let report_periodically = async {
         loop {
-            tokio::time::sleep(TELL_EVERY).await;
-            tell().await;
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            report_progress().await;
         }
     };
     tokio::select! {
-        built = indexes.build(&for_graphs, &for_trees) => built?,
-        () = tell_on => {}
+        built = indexes.build(&for_hnsw, &for_secondary) => built?,
+        () = report_periodically => {}
     }
     let warm = async {
-        pauses::let_through("warm").await;
-        warm::warm(&for_graphs, subject, &indexes).await;
+        failpoint::pause_at(|| "warm".to_owned()).await;
+        prewarm::warm(&for_hnsw, spec, &indexes).await;
     };
-    tokio::join!(warm, tell());
-    // The last walk may have had a millisecond: then this may fail too, and the next step connects anew.
-    if let Ok(for_graphs) = for_graphs.anew(STATEMENT_LIMIT).await {
-        pair.keep([for_graphs, for_trees]);
+    tokio::join!(warm, report_progress());
+    // The warm-up may leave a very short statement timeout. If this fails, the next step reconnects.
+    if let Ok(for_hnsw) = for_hnsw.reset(STATEMENT_TIMEOUT).await {
+        connections.store([for_hnsw, for_secondary]);
     }
     Ok(())
 }
 
-async fn standing(session: &Session, subject: &MoveSubject) -> Result<Standing, MoveError> {
-    let standing = copy::standing(session, subject).await?;
-    standing.ok_or_else(|| MoveError::NotReady { reason: "there is no subscription".to_owned() })
+async fn subscription_status(session: &PgSession, spec: &MoveSpec) -> Result<SubscriptionStatus, MoveCommandError> {
+    let status = subscription::status(session, spec).await?;
+    status.ok_or_else(|| MoveCommandError::NotReady { reason: "the move's subscription does not exist".to_owned() })
 }

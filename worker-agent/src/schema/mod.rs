@@ -1,6 +1,12 @@
-//! Detects manual changes to Atoll's tables, repairs the safe ones, and reports the rest.
+//! Keeps Atoll's schemas and tables in the desired state.
+//!
+//! [`plan`] computes the missing steps and [`apply`] executes them. [`drift`] detects manual
+//! changes, and [`expiry`] deletes expired rows.
 
-mod compare;
-mod monitor;
+pub mod apply;
+pub mod drift;
+pub mod expiry;
+pub mod plan;
+pub mod sql;
 
-pub use monitor::DriftMonitor;
+pub use drift::monitor::DriftMonitor;

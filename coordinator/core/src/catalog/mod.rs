@@ -1,33 +1,30 @@
-//! The catalog: what all coordinators agree on. Raft replicates [`Command`]s; [`Catalog::apply`] turns each into a new state
-//! and an [`Outcome`]. `apply` never fails (a refusal is an outcome), never asks the time and holds ordered maps only, so
-//! that every coordinator that applied the same log holds the same bytes.
+//! The catalog: the cluster metadata that coordinators replicate with Raft.
+//!
+//! [`Catalog::apply`] is the state machine. It applies a [`CatalogCommand`] and returns a
+//! [`CommandOutcome`]. It never fails (a rejection is an outcome), never reads the clock and uses
+//! only ordered maps, so coordinators that apply the same log hold byte-identical catalogs.
 
 mod apply;
 mod command;
-mod copies;
-mod group_record;
-mod groups;
-mod keys;
-mod member;
-mod moves;
-mod rebalance;
-mod refusal;
-mod schedule;
+mod members;
+pub(crate) mod name_list;
+mod queries;
+mod rejection;
+mod shard_size;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-mod view;
 
-pub use command::{Command, CommandEnvelope, Outcome};
-pub use copies::CopyState;
-pub use keys::{ApiKey, KeyDigest};
-pub use member::{Coordinator, Group, RemovedGroup, RemovedWorker, Worker};
-pub use refusal::Refusal;
-pub use schedule::{KeptSchedule, ScheduledPlan};
+pub use apply::keys::{ApiKey, KeyDigest};
+pub use apply::reference_copies::ReferenceCopyState;
+pub use apply::schedule::ScheduledPlan;
+pub use command::{CatalogCommand, CommandEnvelope, CommandOutcome};
+pub use members::{Coordinator, Group, RemovedGroup, RemovedWorker, Worker};
+pub use rejection::CommandRejection;
 
 use crate::moves::MoveJob;
-use crate::rebalance::RebalanceRun;
-use atoll_proto::collection::CollectionState;
-use atoll_proto::key::KeyId;
+use crate::rebalance::{RebalanceRun, ScheduleState};
+use atoll_proto::api::api_key::KeyId;
+use atoll_proto::api::collection::CollectionState;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, Generation, GroupId, MoveId,
     ShardId, WorkerId,
@@ -35,99 +32,88 @@ use atoll_proto::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The highest format of snapshots and commands that this program knows. A coordinator that reads a higher one stops: it can't
-/// know what the newer program meant. Each is written in the least format that has all of it.
-/// 4 knows moves, plans that are carried out, also by a schedule, and groups that drain and go; 2 and 3 knew some of it, otherwise. 5 knows
-/// API keys, 6 keys for some namespaces, 8 groups with standbys; 7 knew these, and let moves go on over a change of primary. 9 knows
-/// workers that follow a primary which others choose, 10 stamps of groups, 11 planned moves that lack room and schedules that are rewound, 12
-/// moves that leave behind what ephemeral collections hold, versions that are passed over, stamps that keep the version, and copies of
-/// reference collections that are behind, 13 moves that begin while a reference collection is not settled, and cut-overs that are
-/// tried again under another name.
-pub const FORMAT: u32 = 13;
+/// The newest format of snapshots and commands that this binary can read. A coordinator that finds a
+/// newer one stops. Each command and snapshot is written in the oldest format that can express it.
+pub const FORMAT: u32 = 1;
 
-/// Everything that the cluster agrees on.
+/// The replicated cluster metadata.
+///
+/// Each Raft log entry has a *version*, which is its index plus `version_offset`. The ID of a
+/// group, worker, collection or move is the version that created it, so these IDs are never reused
+/// and sort by age.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Catalog {
-    /// [`FORMAT`] of the program that wrote this.
+    /// The [`FORMAT`] of the binary that created this catalog. Commands do not update it.
     pub format: u32,
-    /// Number of the log entry that last changed anything but stamps of groups, and which one noted a copy as behind last; 0 before the first.
+    /// The version of the last change, or 0 before the first. Recording restore nonces (which
+    /// detect restored data directories) and renewing a reference copy's stale mark do not advance
+    /// it.
     pub version: CatalogVersion,
-    /// How many versions were passed over: what the numbers of log entries are ahead of their indexes.
-    #[serde(default)]
-    pub passed_versions: u64,
-    /// What was chosen at init; none before.
-    pub cluster: Option<Cluster>,
-    /// Everyone who may vote or learn.
+    /// The number of versions skipped by [`CatalogCommand::SkipVersions`].
+    pub version_offset: u64,
+    /// `None` until the cluster is initialized.
+    pub cluster: Option<ClusterParameters>,
+    /// The Raft voters and learners.
     pub coordinators: BTreeMap<CoordinatorId, Coordinator>,
-    /// Every PostgreSQL server.
     pub workers: BTreeMap<WorkerId, Worker>,
-    /// Workers that hold the same data.
     pub groups: BTreeMap<GroupId, Group>,
-    /// Every collection, dropped ones until their tables are gone.
+    /// All collections. A dropped collection stays until every server has dropped its tables.
     pub collections: BTreeMap<CollectionId, Collection>,
-    /// Owner of each shard; empty until the first groups have registered.
+    /// The collection that each alias points to.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub aliases: BTreeMap<CollectionName, CollectionName>,
+    /// The owner of each shard. Empty until the initial groups have registered.
     pub placements: BTreeMap<ShardId, Placement>,
-    /// Moves under way, those that left something, and the last ones that are over.
-    #[serde(default)]
+    /// Moves that are in progress or have pending cleanup, and the most recent finished ones.
     pub moves: BTreeMap<MoveId, MoveJob>,
-    /// The plan that is being carried out, or was last.
-    #[serde(default)]
+    /// The current or most recent rebalance run.
     pub rebalance: Option<RebalanceRun>,
-    /// When plans are made and carried out by themselves; none before that was ever set.
-    #[serde(default)]
-    pub schedule: Option<KeptSchedule>,
-    /// Groups that are gone. They are kept: an agent may come back after any time.
-    #[serde(default)]
+    /// The automatic rebalancing policy and its progress. `None` until a policy is set.
+    pub schedule: Option<ScheduleState>,
+    /// Tombstones of removed groups. They never expire, because an agent can return at any time.
     pub removed_groups: BTreeMap<GroupId, RemovedGroup>,
-    /// API keys; while there is none, nobody is asked for one.
-    #[serde(default)]
+    /// The API keys. Authentication is off while there are none.
     pub keys: BTreeMap<KeyId, ApiKey>,
 }
 
-/// What was chosen at init and never changes.
+/// The parameters that are fixed when the cluster is initialized.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cluster {
-    /// Random, tells this cluster from any other.
+pub struct ClusterParameters {
+    /// A random ID that distinguishes this cluster from others.
     pub id: String,
-    /// How namespaces are hashed onto shards, see [`crate::routing::HASH_FUNCTION`].
+    /// The function that maps namespaces to shards. See [`crate::ring::HASH_FUNCTION`].
     pub hash: String,
-    /// Slots of the ring.
     pub shard_count: u32,
-    /// Groups to wait for before shards are placed for the first time.
+    /// The number of groups to wait for before shards are first placed.
     pub initial_groups: u32,
-    /// Workers that a group has.
-    #[serde(default = "one")]
+    /// The number of workers in each group.
     pub replicas: u32,
-}
-
-fn one() -> u32 {
-    1
 }
 
 /// A distributed table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collection {
-    /// Its name.
     pub name: CollectionName,
-    /// Its settings.
     pub settings: CollectionSettings,
-    /// Where it stands.
     pub state: CollectionState,
-    /// The version that last changed it: once every group's servers match a catalog at least this new, it is settled.
+    /// The version of the collection's last change.
     pub changed_at: CatalogVersion,
-    /// Whether every server matches it.
-    pub settled: bool,
-    /// What was noted of copies, if it is a reference collection.
+    /// Whether every group has applied a catalog at least as new as `changed_at`.
+    pub converged: bool,
+    /// The number of reindex commands so far.
+    pub reindex_epoch: u64,
+    /// The recorded state of each group's copy. Used only by reference collections, which have a
+    /// full copy in every group.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub copies: BTreeMap<GroupId, CopyState>,
+    pub copies: BTreeMap<GroupId, ReferenceCopyState>,
 }
 
-/// Owner of a shard.
+/// The current owner of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// The group that owns it.
     pub group: GroupId,
-    /// Grows with each change of owner; part of the schema's name.
+    /// A fencing token that increases with each change of owner. It is part of the name of the
+    /// shard's PostgreSQL schema.
     pub generation: Generation,
 }
 
@@ -136,12 +122,13 @@ impl Default for Catalog {
         Self {
             format: FORMAT,
             version: CatalogVersion(0),
-            passed_versions: 0,
+            version_offset: 0,
             cluster: None,
             coordinators: BTreeMap::new(),
             workers: BTreeMap::new(),
             groups: BTreeMap::new(),
             collections: BTreeMap::new(),
+            aliases: BTreeMap::new(),
             placements: BTreeMap::new(),
             moves: BTreeMap::new(),
             rebalance: None,

@@ -1,62 +1,84 @@
-//! How the in-sync set grows and shrinks: what the primary says of its standbys, against the record.
+//! Decides when standbys join and leave the in-sync set.
 //!
-//! PostgreSQL never counts whom the catalog does not. So a member joins in the catalog first, and leaves PostgreSQL first; and before one
-//! leaves the catalog, all that was acknowledged has to be on enough of those who stay, for it may have been acknowledged by the one who goes.
+//! PostgreSQL must never count a standby that is outside the catalog's in-sync set. A standby
+//! therefore joins the in-sync set before `synchronous_standby_names`, and leaves in the opposite
+//! order. It may have supplied the acknowledgement for a write, so it leaves the in-sync set only
+//! after `write_quorum` replicas of the new set have flushed all WAL written before PostgreSQL
+//! stopped counting it.
+//!
+//! The synchronous set is the part of the in-sync set that PostgreSQL counts. In a failover, a
+//! replica is fenced once it has stopped streaming and its WAL position is final.
 
-use super::change::Change;
-use atoll_proto::group::{Disk, GroupRecord, Report};
+use super::transition::ReplicationChange;
+use atoll_proto::internal::replication::{MemberReport, ReplicaId, ReplicationState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A voter that has not been streaming for so long leaves, in milliseconds.
-const GONE_MS: u64 = 1_500;
+/// An in-sync standby that has not been streaming for this long is removed from the set.
+const ABSENCE_TIMEOUT_MS: u64 = 1_500;
 
-/// How the record's sets should change, by the report of its primary, which serves at the record's generation; none if they are right, or
-/// nothing can be done yet. `absent_ms` says for how long a voter has not been streaming, `following` which disks say themselves that they
-/// follow the primary: it may take others for standbys, such as a disk whose worker has another one now, which nobody could fence.
+/// Returns the next change to the in-sync set or the synchronous set. Returns `None` if both are
+/// correct, or if no change is safe yet.
 ///
-/// The standbys in `unpromotable` cannot answer a fence. They stay out of the set, unless it would
-/// then be too small to acknowledge a write.
-pub(super) fn reform(
-    record: &GroupRecord,
-    report: &Report,
-    absent_ms: &BTreeMap<Disk, u64>,
-    following: &BTreeSet<Disk>,
-    unpromotable: &BTreeSet<Disk>,
-) -> Option<Change> {
-    let is_gone = |disk: &Disk| {
-        let absent = absent_ms.get(disk).is_some_and(|ms| *ms >= GONE_MS);
-        *disk != record.primary && absent && !report.streaming.contains(disk)
+/// `primary_report` must come from the primary of the current generation. `absent_ms` gives the
+/// time for which each in-sync standby has not been streaming.
+///
+/// Only the replicas in `following`, which themselves report that they follow the primary, may
+/// join. The primary's report is not enough: it may list a replica whose worker has since been
+/// replaced, and that replica could never be fenced.
+///
+/// The standbys in `unpromotable` cannot be fenced. They stay out of the set, unless it would then
+/// be too small to acknowledge a write.
+pub(super) fn next_in_sync_change(
+    state: &ReplicationState,
+    primary_report: &MemberReport,
+    absent_ms: &BTreeMap<ReplicaId, u64>,
+    following: &BTreeSet<ReplicaId>,
+    unpromotable: &BTreeSet<ReplicaId>,
+) -> Option<ReplicationChange> {
+    let is_absent = |replica: &ReplicaId| {
+        let timed_out = absent_ms.get(replica).is_some_and(|ms| *ms >= ABSENCE_TIMEOUT_MS);
+        *replica != state.primary && timed_out && !primary_report.streaming.contains(replica)
     };
-    // What PostgreSQL counts is known only once it has this very list.
-    let held_by = match report.listed_at == Some(record.changed_at) {
-        true => with(&report.caught_up, record.primary),
+    // The report's `caught_up` proves something only if PostgreSQL has applied the synchronous set
+    // of exactly this state version.
+    let caught_up = match primary_report.synchronous_set_version == Some(state.changed_at) {
+        true => with_replica(&primary_report.caught_up, state.primary),
         false => BTreeSet::new(),
     };
-    let is_enough = |disks: &BTreeSet<Disk>| disks.len() >= record.copies as usize;
-    let present: BTreeSet<Disk> = record.voters.iter().copied().filter(|disk| !is_gone(disk)).collect();
-    let staying = Some(&present - unpromotable).filter(is_enough).unwrap_or(present);
-    let may_join = |disk: &&Disk| following.contains(*disk) && !(unpromotable.contains(*disk) && is_enough(&staying));
-    let mut voters = staying.clone();
-    for disk in held_by.iter().filter(may_join) {
-        if voters.iter().all(|voter| voter.worker != disk.worker) {
-            voters.insert(*disk);
+    let is_write_quorum = |replicas: &BTreeSet<ReplicaId>| replicas.len() >= state.write_quorum as usize;
+    let present: BTreeSet<ReplicaId> = state.in_sync.iter().copied().filter(|replica| !is_absent(replica)).collect();
+    let staying = Some(&present - unpromotable).filter(is_write_quorum).unwrap_or(present);
+    let may_join = |replica: &&ReplicaId| {
+        following.contains(*replica) && !(unpromotable.contains(*replica) && is_write_quorum(&staying))
+    };
+    let mut desired = staying.clone();
+    for replica in caught_up.iter().filter(may_join) {
+        if desired.iter().all(|other| other.worker != replica.worker) {
+            desired.insert(*replica);
         }
     }
-    if voters == record.voters {
-        let listed = record.voters.clone();
-        return (record.listed != listed).then_some(Change::List { listed });
+    if desired == state.in_sync {
+        // Nothing has to join or leave. Cancel any removal that is in progress.
+        let synchronous_set = state.in_sync.clone();
+        return (state.synchronous_set != synchronous_set)
+            .then_some(ReplicationChange::SetSynchronousSet { replicas: synchronous_set });
     }
-    // With fewer nothing could be acknowledged; so whoever is gone stays until another has come.
-    if !is_enough(&voters) {
+    // A smaller set could acknowledge nothing, so an absent replica stays until there is a
+    // replacement.
+    if !is_write_quorum(&desired) {
         return None;
     }
-    if !record.listed.is_subset(&staying) {
-        return Some(Change::List { listed: record.listed.intersection(&staying).copied().collect() });
+    // Step 1 of a removal: PostgreSQL stops counting the replicas that leave.
+    if !state.synchronous_set.is_subset(&staying) {
+        return Some(ReplicationChange::SetSynchronousSet {
+            replicas: state.synchronous_set.intersection(&staying).copied().collect(),
+        });
     }
-    let enough_hold_all = voters.intersection(&held_by).count() >= record.copies as usize;
-    enough_hold_all.then_some(Change::Vote { voters, held_by })
+    // Step 2 of a removal, or the only step of a join: change the in-sync set.
+    let quorum_caught_up = desired.intersection(&caught_up).count() >= state.write_quorum as usize;
+    quorum_caught_up.then_some(ReplicationChange::SetInSync { in_sync: desired, caught_up })
 }
 
-fn with(disks: &BTreeSet<Disk>, another: Disk) -> BTreeSet<Disk> {
-    disks.iter().copied().chain([another]).collect()
+fn with_replica(replicas: &BTreeSet<ReplicaId>, extra: ReplicaId) -> BTreeSet<ReplicaId> {
+    replicas.iter().copied().chain([extra]).collect()
 }

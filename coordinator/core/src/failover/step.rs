@@ -1,275 +1,379 @@
-//! What the leader's driver does next about a group, by its record and by what it has heard. All of it may be forgotten: whoever
-//! leads next goes on from the record. There is nothing to order: members are sent the record, and act by it.
+//! The leader's failover state machine: decides the next change to a group's replication state.
+//!
+//! The decision depends only on the catalog's state and on observations that can be collected
+//! again, so a new leader resumes in any phase. The leader sends no commands. Members receive the
+//! state and act on it.
+//!
+//! A fence starts a new generation. A replica is fenced once it has persisted that generation and
+//! runs detached (streaming from no primary), so that its WAL position is final. A fencing quorum
+//! is N - W + 1 of the N in-sync replicas, for write quorum W.
 
-use super::alone;
-use super::change::Change;
-use super::in_sync::reform;
-use super::suspicion::{Evidence, Suspicion, suspicion};
+use super::failure_detector::{PrimaryEvidence, SuspicionReason, detect_failure};
+use super::in_sync::next_in_sync_change;
+use super::isolated_primary;
+use super::transition::ReplicationChange;
 use atoll_proto::WorkerId;
-use atoll_proto::group::{Disk, GroupRecord, Phase, Report, Server, Stamp};
+use atoll_proto::internal::replication::{
+    GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState, RestoreNonce,
+};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A member that said something within this time can be reached, in milliseconds.
-const REACHABLE_MS: u64 = 2_000;
-/// A primary that stops for another has so long, in milliseconds.
-const HAND_OVER_MS: u64 = 2_000;
-/// One that is still at it, so long: it may be sending what no standby has, and would be too late for the fence.
-const STOPPING_MS: u64 = 5_000;
-/// Others than the old primary are waited for so long while they are fenced, where one of them shall take over, in milliseconds.
-const WISH_MS: u64 = 3_000;
-/// A candidate that says nothing for so long is given up, in milliseconds.
-const CANDIDATE_SILENT_MS: u64 = 1_500;
-/// So is one that is not the primary after so long, in milliseconds.
-const PROMOTING_MS: u64 = 10_000;
+/// A report counts as fresh for this long.
+const REPORT_TTL_MS: u64 = 2_000;
+/// Time limit for the `HandingOver` phase. The group is then fenced without a preferred candidate.
+const HAND_OVER_TIMEOUT_MS: u64 = 2_000;
+/// Replaces `HAND_OVER_TIMEOUT_MS` while the primary is still shutting down. It may be sending WAL
+/// that no standby has, and the fencing quorum would form without it.
+const SHUTDOWN_TIMEOUT_MS: u64 = 5_000;
+/// Time limit, from the start of `Fencing`, for waiting on a better candidate although a fencing
+/// quorum exists.
+const STRAGGLER_TIMEOUT_MS: u64 = 3_000;
+/// A candidate is abandoned after this long without a report.
+const CANDIDATE_REPORT_TIMEOUT_MS: u64 = 1_500;
+/// A candidate is abandoned if it has not become the primary after this long.
+const PROMOTION_TIMEOUT_MS: u64 = 10_000;
 
-/// A report, and how old it is.
+/// A member's report and its age at the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Heard {
-    /// What was said.
-    pub report: Report,
-    /// How long ago, in milliseconds.
+pub struct ReceivedReport {
+    pub report: MemberReport,
+    /// The time since the leader obtained the report. This excludes `report.age_ms`, the age that
+    /// it had when it was sent.
     pub age_ms: u64,
 }
 
-/// What a driver knows.
+/// The leader's in-memory observations of one group. The input of [`next_step`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Observed {
-    /// What each worker said last.
-    pub heard: BTreeMap<WorkerId, Heard>,
-    /// How long this driver has known the record as it is, in milliseconds.
+pub struct GroupObservations {
+    /// The latest report of each worker.
+    pub reports: BTreeMap<WorkerId, ReceivedReport>,
+    /// The time since this leader first observed the current version of the replication state.
     pub phase_ms: u64,
-    /// What is known of the primary.
-    pub evidence: Evidence,
-    /// For how long voters have not been streaming, by what the primary said, in milliseconds.
-    pub absent_ms: BTreeMap<Disk, u64>,
-    /// For how long standbys have had no connection to the primary, by what they said; only of those that had one at the record's
-    /// generation and have been heard ever since.
-    pub cut_ms: BTreeMap<Disk, u64>,
-    /// Whether voters' stamps were recorded long enough ago.
-    pub stamp_is_due: bool,
+    pub evidence: PrimaryEvidence,
+    /// The time for which each in-sync standby has not been streaming, according to the primary.
+    pub absent_ms: BTreeMap<ReplicaId, u64>,
+    /// The time for which each standby has been disconnected, according to its own reports. Covers
+    /// only standbys that were connected at the current generation and have reported ever since.
+    pub disconnected_ms: BTreeMap<ReplicaId, u64>,
+    /// True if the interval for recording restore nonces, which detect restored data directories,
+    /// has elapsed.
+    pub nonces_due: bool,
 }
 
-/// What to do next.
+/// The leader's next action for a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
-    /// Propose this change, as decided on the record.
-    Record(Change),
-    /// Look again when something was heard, or a moment later.
+pub enum FailoverStep {
+    /// Propose this change to the catalog, conditional on the state's `changed_at`.
+    Propose(ReplicationChange),
+    /// Decide again after the next report or a short delay.
     Wait,
 }
 
-/// What to do next about a group.
-pub fn next_step(record: &GroupRecord, seen: &Observed) -> Step {
-    match record.phase {
-        Phase::Steady => steady(record, seen).map_or(Step::Wait, Step::Record),
-        Phase::HandingOver { to } => match (has_all(record, seen, to), seen.phase_ms >= hand_over_ms(record, seen)) {
-            (true, _) => Step::Record(Change::Fence { wish: Some(to) }),
-            // Without a wish: what only the old primary has is not given up for a switchover.
-            (false, true) => Step::Record(Change::Fence { wish: None }),
-            (false, false) => Step::Wait,
-        },
-        Phase::Fencing { wish } => match most_advanced(record, seen, wish) {
-            // Others may be as far and quicker to say so, the old primary among them.
-            Some(candidate) if wish.is_some_and(|wish| wish != candidate) && others_are_awaited(record, seen) => {
-                Step::Wait
+/// Returns the leader's next action for a group.
+pub fn next_step(state: &ReplicationState, observed: &GroupObservations) -> FailoverStep {
+    match state.phase {
+        GroupPhase::Steady => steady_change(state, observed).map_or(FailoverStep::Wait, FailoverStep::Propose),
+        GroupPhase::HandingOver { to } => {
+            match (has_complete_wal(state, observed, to), observed.phase_ms >= hand_over_timeout_ms(state, observed)) {
+                (true, _) => FailoverStep::Propose(ReplicationChange::Fence { preferred: Some(to) }),
+                // The target has not caught up. A preferred candidate would let the standbys decide
+                // alone, and a switchover must not discard WAL that only the old primary has.
+                (false, true) => FailoverStep::Propose(ReplicationChange::Fence { preferred: None }),
+                (false, false) => FailoverStep::Wait,
             }
-            Some(candidate) if wish.is_none() && has_stopped_with_more(record, seen, candidate) => Step::Wait,
-            Some(candidate) => Step::Record(Change::Promote { candidate }),
-            None => Step::Wait,
+        }
+        GroupPhase::Fencing { preferred } => match choose_candidate(state, observed, preferred) {
+            // More reports may change the result in favor of the preferred candidate. The old
+            // primary, for example, may only have been quicker to report.
+            Some(candidate)
+                if preferred.is_some_and(|preferred| preferred != candidate) && awaits_standbys(state, observed) =>
+            {
+                FailoverStep::Wait
+            }
+            Some(candidate) if preferred.is_none() && awaits_old_primary(state, observed, candidate) => {
+                FailoverStep::Wait
+            }
+            Some(candidate) => FailoverStep::Propose(ReplicationChange::Promote { candidate }),
+            None => FailoverStep::Wait,
         },
-        Phase::Promoting { candidate } => promoting(record, seen, candidate),
+        GroupPhase::Promoting { candidate } => promoting_step(state, observed, candidate),
     }
 }
 
-fn steady(record: &GroupRecord, seen: &Observed) -> Option<Change> {
-    if let Some(suspicion) = suspicion(&seen.evidence) {
-        // One that nobody reaches is there, has the longest log, and would be out of reach again: others have to do without it.
-        let wish = (suspicion == Suspicion::Unreachable).then(|| alone::most_advanced(record, seen)).flatten();
-        // To fence too few would stop a primary that may be well, and put none in its place. It counts as one that can be reached if its
-        // agent can, but where others have to do without it.
-        let without = wish.map(|_| record.primary);
-        return (answering(record, seen, without) >= record.answers_needed()).then_some(Change::Fence { wish });
+/// Returns the most urgent change for a steady group: a failover, a switchover for a primary that
+/// is shutting down, a change of the in-sync set, a repair, or new restore nonces.
+fn steady_change(state: &ReplicationState, observed: &GroupObservations) -> Option<ReplicationChange> {
+    if let Some(reason) = detect_failure(&observed.evidence) {
+        // An unreachable primary is still running and has the longest WAL, so it would be chosen
+        // again. Prefer a standby, which lets the standbys decide without it.
+        let preferred = (reason == SuspicionReason::Unreachable)
+            .then(|| isolated_primary::most_advanced_follower(state, observed))
+            .flatten();
+        // Fencing without a quorum would stop a primary that may be healthy, and could not replace
+        // it. The primary counts towards the quorum unless the standbys have to decide without it.
+        let excluded = preferred.map(|_| state.primary);
+        return (count_fenceable(state, observed, excluded) >= state.fencing_quorum())
+            .then_some(ReplicationChange::Fence { preferred });
     }
-    if let Some(instead) = alone::instead(record, seen) {
-        return Some(Change::Fence { wish: Some(instead) });
+    if let Some(replacement) = isolated_primary::choose_replacement(state, observed) {
+        return Some(ReplicationChange::Fence { preferred: Some(replacement) });
     }
-    let report = serving(record, seen)?;
-    leave(record, seen, report)
-        .or_else(|| reform(record, report, &seen.absent_ms, &following(record, seen), &unpromotable(record, seen)))
-        .or_else(|| mend(record, seen, report))
-        .or_else(|| stamp(record, seen))
+    let report = serving_primary_report(state, observed)?;
+    shutdown_hand_over(state, observed, report)
+        .or_else(|| {
+            next_in_sync_change(
+                state,
+                report,
+                &observed.absent_ms,
+                &following_replicas(state, observed),
+                &unpromotable_standbys(state, observed),
+            )
+        })
+        .or_else(|| repair_change(state, observed, report))
+        .or_else(|| nonce_change(state, observed))
 }
 
-/// What the primary says, if it serves at the record's generation.
-pub(super) fn serving<'a>(record: &GroupRecord, seen: &'a Observed) -> Option<&'a Report> {
-    let Heard { report, age_ms } = seen.heard.get(&record.primary.worker)?;
-    let serves = *age_ms < REACHABLE_MS && report.disk == record.primary && is_primary(record, report);
-    serves.then_some(report)
+/// Returns the primary's report if it arrived recently and shows it serving at the current
+/// generation.
+pub(super) fn serving_primary_report<'a>(
+    state: &ReplicationState,
+    observed: &'a GroupObservations,
+) -> Option<&'a MemberReport> {
+    let ReceivedReport { report, age_ms } = observed.reports.get(&state.primary.worker)?;
+    let is_serving = *age_ms < REPORT_TTL_MS && report.replica == state.primary && is_current_primary(state, report);
+    is_serving.then_some(report)
 }
 
-/// Whether one says that it is the primary of the record's generation.
-pub(super) fn is_primary(record: &GroupRecord, report: &Report) -> bool {
-    let at_generation = report.position.is_some_and(|at| at.generation == record.generation);
-    report.server == Server::Primary && at_generation && !report.restored
+/// Returns true if the report shows a primary whose WAL contains the current generation, and whose
+/// data was not restored from a snapshot.
+pub(super) fn is_current_primary(state: &ReplicationState, report: &MemberReport) -> bool {
+    let at_generation = report.position.is_some_and(|position| position.generation == state.generation);
+    report.server == PostgresState::Primary && at_generation && !report.restored
 }
 
-/// Disks that said lately that they follow the primary.
-pub(super) fn following(record: &GroupRecord, seen: &Observed) -> BTreeSet<Disk> {
-    let follow = seen.heard.values().filter(|heard| is_following(record, heard));
-    follow.map(|heard| heard.report.disk).collect()
+/// Returns the replicas with a fresh report of following the primary.
+pub(super) fn following_replicas(state: &ReplicationState, observed: &GroupObservations) -> BTreeSet<ReplicaId> {
+    let followers = observed.reports.values().filter(|received| is_following(state, received));
+    followers.map(|received| received.report.replica).collect()
 }
 
 /// Returns the standbys that report that they could not be fenced or promoted.
-fn unpromotable(record: &GroupRecord, seen: &Observed) -> BTreeSet<Disk> {
-    let reports = seen.heard.values().map(|heard| &heard.report);
-    reports.filter(|report| report.unpromotable && report.disk != record.primary).map(|report| report.disk).collect()
+fn unpromotable_standbys(state: &ReplicationState, observed: &GroupObservations) -> BTreeSet<ReplicaId> {
+    let reports = observed.reports.values().map(|received| &received.report);
+    reports
+        .filter(|report| report.unpromotable && report.replica != state.primary)
+        .map(|report| report.replica)
+        .collect()
 }
 
-/// Whether one said lately that it follows the primary.
-fn is_following(record: &GroupRecord, heard: &Heard) -> bool {
-    heard.report.server == Server::Following { worker: record.primary.worker } && is_fresh(heard)
+/// Returns true if the report is fresh and shows the member following the primary.
+fn is_following(state: &ReplicationState, received: &ReceivedReport) -> bool {
+    received.report.server == PostgresState::Following { worker: state.primary.worker } && is_fresh(received)
 }
 
-/// The same, and that it does so at the record's generation.
-pub(super) fn says_that_it_follows(record: &GroupRecord, heard: &Heard) -> bool {
-    is_following(record, heard) && heard.report.generation == record.generation
+/// Like `is_following`, but the member must also have persisted the current generation.
+pub(super) fn follows_at_generation(state: &ReplicationState, received: &ReceivedReport) -> bool {
+    is_following(state, received) && received.report.generation == state.generation
 }
 
-/// Whether it tells of a moment ago. An agent whose server hangs answers, and has nothing new to tell.
-pub(super) fn is_fresh(Heard { report, age_ms }: &Heard) -> bool {
-    age_ms.saturating_add(report.age_ms) < REACHABLE_MS
+/// Returns true if the report describes a recent observation. Both ages count, because an agent
+/// whose server hangs keeps resending its last report.
+pub(super) fn is_fresh(ReceivedReport { report, age_ms }: &ReceivedReport) -> bool {
+    age_ms.saturating_add(report.age_ms) < REPORT_TTL_MS
 }
 
-/// How many voters would answer, without that one.
-fn answering(record: &GroupRecord, seen: &Observed, without: Option<Disk>) -> usize {
-    record.voters.iter().filter(|disk| Some(**disk) != without && would_answer(seen, **disk)).count()
+/// Counts the in-sync replicas, other than `excluded`, that are expected to complete a fence.
+fn count_fenceable(state: &ReplicationState, observed: &GroupObservations, excluded: Option<ReplicaId>) -> usize {
+    state.in_sync.iter().filter(|replica| Some(**replica) != excluded && is_fenceable(observed, **replica)).count()
 }
 
-fn would_answer(seen: &Observed, disk: Disk) -> bool {
-    seen.heard.get(&disk.worker).is_some_and(|heard| {
-        let usable = match heard.report.server {
-            Server::Stopped { .. } | Server::Detached | Server::Following { .. } | Server::Primary => true,
-            Server::Unusable { .. } => false,
+/// Returns true if the replica has a fresh report, and its data is complete and was not restored
+/// from a snapshot.
+fn is_fenceable(observed: &GroupObservations, replica: ReplicaId) -> bool {
+    observed.reports.get(&replica.worker).is_some_and(|received| {
+        let usable = match received.report.server {
+            PostgresState::Stopped { .. }
+            | PostgresState::Detached
+            | PostgresState::Following { .. }
+            | PostgresState::Primary => true,
+            PostgresState::Unusable { .. } => false,
         };
-        usable && !heard.report.restored && is_fresh(heard) && heard.report.disk == disk
+        usable && !received.report.restored && is_fresh(received) && received.report.replica == replica
     })
 }
 
-/// Who takes over from a primary whose agent was told to stop: the most advanced of those that follow it and stay.
-fn leave(record: &GroupRecord, seen: &Observed, primary: &Report) -> Option<Change> {
-    let follows = Server::Following { worker: record.primary.worker };
-    let stays = |disk: &Disk| {
-        let Heard { report, age_ms } = seen.heard.get(&disk.worker)?;
-        let is_able = report.disk == *disk && report.server == follows && primary.streaming.contains(disk);
-        (is_able && !report.leaving && *age_ms < REACHABLE_MS).then_some((report.position?, *disk))
+/// Starts a switchover if the primary's agent is shutting down. The target is the most advanced
+/// in-sync standby that is streaming and is not shutting down too.
+fn shutdown_hand_over(
+    state: &ReplicationState,
+    observed: &GroupObservations,
+    primary: &MemberReport,
+) -> Option<ReplicationChange> {
+    let following = PostgresState::Following { worker: state.primary.worker };
+    let eligible_position = |replica: &ReplicaId| {
+        let ReceivedReport { report, age_ms } = observed.reports.get(&replica.worker)?;
+        let is_streaming =
+            report.replica == *replica && report.server == following && primary.streaming.contains(replica);
+        (is_streaming && !report.shutting_down && *age_ms < REPORT_TTL_MS).then_some((report.position?, *replica))
     };
-    let best = record.voters.iter().filter_map(stays).max_by_key(|(position, disk)| (*position, Reverse(*disk)));
-    best.filter(|_| primary.leaving).map(|(_, to)| Change::HandOver { to })
+    let best = state
+        .in_sync
+        .iter()
+        .filter_map(eligible_position)
+        .max_by_key(|(position, replica)| (*position, Reverse(*replica)));
+    best.filter(|_| primary.shutting_down).map(|(_, to)| ReplicationChange::HandOver { to })
 }
 
-/// Which voter may mend its data now. One that can leave the in-sync set does so first, and needs no leave to mend.
-fn mend(record: &GroupRecord, seen: &Observed, primary: &Report) -> Option<Change> {
-    if let Some(disk) = record.mending {
-        // Where it could not be mended there is another disk in its place.
-        let is_lost = seen.heard.get(&disk.worker).is_some_and(|heard| heard.report.disk != disk);
-        return (is_lost || primary.streaming.contains(&disk)).then_some(Change::Mend { disk: None });
+/// Grants or ends the permission for one in-sync standby to discard its data for a repair.
+///
+/// Permission requires that the other in-sync replicas can form a fencing quorum. A standby that
+/// can leave the in-sync set does so first, and then needs no permission.
+fn repair_change(
+    state: &ReplicationState,
+    observed: &GroupObservations,
+    primary: &MemberReport,
+) -> Option<ReplicationChange> {
+    if let Some(replica) = state.repairing {
+        // A base backup, for example after a failed `pg_rewind`, gives the worker a new replica ID.
+        let is_replaced =
+            observed.reports.get(&replica.worker).is_some_and(|received| received.report.replica != replica);
+        return (is_replaced || primary.streaming.contains(&replica))
+            .then_some(ReplicationChange::AllowRepair { replica: None });
     }
-    let asks = |disk: &Disk| {
-        let heard = seen.heard.get(&disk.worker).filter(|heard| heard.report.disk == *disk);
-        // One whose data is damaged does not start.
-        let waits = |report: &Report| matches!(report.server, Server::Detached | Server::Stopped { .. });
-        let diverged = heard.is_some_and(|Heard { report, .. }| report.diverged && waits(report));
-        diverged && answering(record, seen, Some(*disk)) >= record.answers_needed()
+    let may_repair = |replica: &ReplicaId| {
+        let received = observed.reports.get(&replica.worker).filter(|received| received.report.replica == *replica);
+        // `Stopped` qualifies because a server with damaged data does not start.
+        let is_idle =
+            |report: &MemberReport| matches!(report.server, PostgresState::Detached | PostgresState::Stopped { .. });
+        let needs_repair = received.is_some_and(|ReceivedReport { report, .. }| report.needs_repair && is_idle(report));
+        needs_repair && count_fenceable(state, observed, Some(*replica)) >= state.fencing_quorum()
     };
-    record.voting_standbys().find(asks).map(|disk| Change::Mend { disk: Some(disk) })
+    state.in_sync_standbys().find(may_repair).map(|replica| ReplicationChange::AllowRepair { replica: Some(replica) })
 }
 
-/// Records which stamps voters keep, where these are others than those that are recorded.
-fn stamp(record: &GroupRecord, seen: &Observed) -> Option<Change> {
-    let report =
-        |disk: &Disk| seen.heard.get(&disk.worker).map(|heard| &heard.report).filter(|said| said.disk == *disk);
-    let new = |disk: &Disk| {
-        let stamp = report(disk).filter(|report| !report.restored)?.stamp?;
-        record.lacks(*disk, stamp).then_some((disk.worker, stamp))
+/// Records the in-sync replicas' restore nonces, if that is due and any is newer than the
+/// catalog's.
+fn nonce_change(state: &ReplicationState, observed: &GroupObservations) -> Option<ReplicationChange> {
+    let report_of = |replica: &ReplicaId| {
+        observed
+            .reports
+            .get(&replica.worker)
+            .map(|received| &received.report)
+            .filter(|report| report.replica == *replica)
     };
-    let stamps: Vec<(WorkerId, Stamp)> = record.voters.iter().filter_map(new).collect();
-    (seen.stamp_is_due && !stamps.is_empty()).then_some(Change::Stamp { stamps, keeps_version: true })
+    let new_nonce = |replica: &ReplicaId| {
+        let nonce = report_of(replica).filter(|report| !report.restored)?.restore_nonce?;
+        state.is_newer_nonce(*replica, nonce).then_some((replica.worker, nonce))
+    };
+    let nonces: Vec<(WorkerId, RestoreNonce)> = state.in_sync.iter().filter_map(new_nonce).collect();
+    (observed.nonces_due && !nonces.is_empty()).then_some(ReplicationChange::RecordNonces { nonces })
 }
 
-/// How long a primary has to hand over. While its server stops, an agent answers and has nothing new to tell.
-fn hand_over_ms(record: &GroupRecord, seen: &Observed) -> u64 {
-    let is_at_it = |heard: &Heard| heard.age_ms < REACHABLE_MS && heard.report.server != Server::Detached;
-    if seen.heard.get(&record.primary.worker).is_some_and(is_at_it) { STOPPING_MS } else { HAND_OVER_MS }
+/// Returns the time limit for the `HandingOver` phase. The primary counts as stopping while its
+/// agent responds and has not reported a detached standby. `report.age_ms` is ignored, because the
+/// agent does not refresh its report during the shutdown.
+fn hand_over_timeout_ms(state: &ReplicationState, observed: &GroupObservations) -> u64 {
+    let is_stopping = |received: &ReceivedReport| {
+        received.age_ms < REPORT_TTL_MS && received.report.server != PostgresState::Detached
+    };
+    if observed.reports.get(&state.primary.worker).is_some_and(is_stopping) {
+        SHUTDOWN_TIMEOUT_MS
+    } else {
+        HAND_OVER_TIMEOUT_MS
+    }
 }
 
-/// Whether the primary has stopped and this standby has all of its log.
-fn has_all(record: &GroupRecord, seen: &Observed, to: Disk) -> bool {
-    let position = |disk: Disk| {
-        let report = &seen.heard.get(&disk.worker).filter(|heard| heard.report.disk == disk)?.report;
+/// Returns true if the old primary has restarted as a detached standby, so that its WAL is final,
+/// and `to` has reached the end of that WAL.
+fn has_complete_wal(state: &ReplicationState, observed: &GroupObservations, to: ReplicaId) -> bool {
+    let position = |replica: ReplicaId| {
+        let report =
+            &observed.reports.get(&replica.worker).filter(|received| received.report.replica == replica)?.report;
         Some((report.server, report.position?))
     };
-    match (position(record.primary), position(to)) {
-        (Some((Server::Detached, all)), Some((_, has))) => has >= all,
+    match (position(state.primary), position(to)) {
+        (Some((PostgresState::Detached, wal_end)), Some((_, standby_position))) => standby_position >= wal_end,
         (Some(_) | None, Some(_) | None) => false,
     }
 }
 
-/// The most advanced of the voters that are fenced, if these are enough. Among equals the one wished for, then the lowest.
+/// Returns the fenced in-sync replica with the highest WAL position, or `None` until a fencing
+/// quorum is fenced. A tie goes to `preferred`, then to the lowest ID.
 ///
-/// Any voters that are enough will do: one of them has each acknowledged write. So where another than the old primary is wished for and
-/// others are enough, they decide without it, and what only it has is given up: nobody confirmed that.
-fn most_advanced(record: &GroupRecord, seen: &Observed, wish: Option<Disk>) -> Option<Disk> {
+/// Every fencing quorum includes a holder of each acknowledged `quorum` write, so any quorum is
+/// safe. If `preferred` is a standby and the standbys form a quorum alone, the old primary is
+/// ignored. WAL that only the old primary has is then discarded, and contains no acknowledged
+/// `quorum` write.
+fn choose_candidate(
+    state: &ReplicationState,
+    observed: &GroupObservations,
+    preferred: Option<ReplicaId>,
+) -> Option<ReplicaId> {
     let mut fenced = BTreeMap::new();
-    for Heard { report, age_ms: _ } in seen.heard.values() {
-        let promised = report.generation == record.generation && report.server == Server::Detached;
+    // The age of a report is irrelevant: a fenced replica's position is final for this phase, and
+    // no earlier fence used this generation.
+    for ReceivedReport { report, age_ms: _ } in observed.reports.values() {
+        let is_fenced = report.generation == state.generation && report.server == PostgresState::Detached;
         if let Some(position) =
-            report.position.filter(|_| promised && !report.restored && record.voters.contains(&report.disk))
+            report.position.filter(|_| is_fenced && !report.restored && state.in_sync.contains(&report.replica))
         {
-            fenced.insert(report.disk, position);
+            fenced.insert(report.replica, position);
         }
     }
-    let others = fenced.keys().filter(|disk| **disk != record.primary).count();
-    if wish.is_some_and(|wish| wish != record.primary) && others >= record.answers_needed() {
-        fenced.remove(&record.primary);
+    let others = fenced.keys().filter(|replica| **replica != state.primary).count();
+    if preferred.is_some_and(|preferred| preferred != state.primary) && others >= state.fencing_quorum() {
+        fenced.remove(&state.primary);
     }
     let best = *fenced.values().max()?;
-    let mut equals = fenced.iter().filter(|(_, position)| **position == best).map(|(disk, _)| *disk);
-    let wished = wish.filter(|wish| fenced.get(wish) == Some(&best));
-    wished.or_else(|| equals.next()).filter(|_| fenced.len() >= record.answers_needed())
+    let mut tied = fenced.iter().filter(|(_, position)| **position == best).map(|(replica, _)| *replica);
+    let preferred_if_best = preferred.filter(|preferred| fenced.get(preferred) == Some(&best));
+    preferred_if_best.or_else(|| tied.next()).filter(|_| fenced.len() >= state.fencing_quorum())
 }
 
-/// Whether another than the old primary may yet say how far it is: nobody waits long for that.
-fn others_are_awaited(record: &GroupRecord, seen: &Observed) -> bool {
-    let has_said =
-        |heard: &Heard| heard.report.generation == record.generation && heard.report.server == Server::Detached;
-    let is_awaited = |disk: Disk| would_answer(seen, disk) && !seen.heard.get(&disk.worker).is_some_and(has_said);
-    seen.phase_ms < WISH_MS && record.voting_standbys().any(is_awaited)
+/// Returns true if an in-sync standby is expected to complete the fence but has not yet, and
+/// `STRAGGLER_TIMEOUT_MS` has not elapsed.
+fn awaits_standbys(state: &ReplicationState, observed: &GroupObservations) -> bool {
+    let is_fenced = |received: &ReceivedReport| {
+        received.report.generation == state.generation && received.report.server == PostgresState::Detached
+    };
+    let is_awaited = |replica: ReplicaId| {
+        is_fenceable(observed, replica) && !observed.reports.get(&replica.worker).is_some_and(is_fenced)
+    };
+    observed.phase_ms < STRAGGLER_TIMEOUT_MS && state.in_sync_standbys().any(is_awaited)
 }
 
-/// Whether the old primary is a standby of nobody already, has more than this one, and is about to say so at this generation.
-fn has_stopped_with_more(record: &GroupRecord, seen: &Observed, than: Disk) -> bool {
-    let position = seen.heard.get(&than.worker).and_then(|heard| heard.report.position);
-    let has_more = |Heard { report, .. }: &Heard| report.server == Server::Detached && report.position > position;
-    let may_count = record.voters.contains(&record.primary) && would_answer(seen, record.primary);
-    seen.phase_ms < WISH_MS && may_count && seen.heard.get(&record.primary.worker).is_some_and(has_more)
+/// Returns true if the old primary is already detached and ahead of `candidate`, and
+/// `STRAGGLER_TIMEOUT_MS` has not elapsed. It is about to report the current generation, and
+/// waiting for that preserves the WAL that only it has.
+fn awaits_old_primary(state: &ReplicationState, observed: &GroupObservations, candidate: ReplicaId) -> bool {
+    let position = observed.reports.get(&candidate.worker).and_then(|received| received.report.position);
+    let is_ahead = |ReceivedReport { report, .. }: &ReceivedReport| {
+        report.server == PostgresState::Detached && report.position > position
+    };
+    let may_count = state.in_sync.contains(&state.primary) && is_fenceable(observed, state.primary);
+    observed.phase_ms < STRAGGLER_TIMEOUT_MS
+        && may_count
+        && observed.reports.get(&state.primary.worker).is_some_and(is_ahead)
 }
 
-/// The generation belongs to the candidate. If it does not become the primary, the next generation goes to whom it may.
-fn promoting(record: &GroupRecord, seen: &Observed, candidate: Disk) -> Step {
-    let heard = seen.heard.get(&candidate.worker).filter(|heard| heard.report.disk == candidate);
-    if heard.is_some_and(|heard| is_primary(record, &heard.report)) {
-        return Step::Record(Change::Activate);
+/// Activates the candidate once it is the primary of this generation, or abandons it. A generation
+/// never gets a second candidate, so abandoning one starts a new fence.
+fn promoting_step(state: &ReplicationState, observed: &GroupObservations, candidate: ReplicaId) -> FailoverStep {
+    let received = observed.reports.get(&candidate.worker).filter(|received| received.report.replica == candidate);
+    if received.is_some_and(|received| is_current_primary(state, &received.report)) {
+        return FailoverStep::Propose(ReplicationChange::Activate);
     }
-    // One on a full disk dies again and again, and its agent tells so each time. (One that goes on with a loss is stopped first: then it takes a
-    // generation more.)
-    let has_died = heard.is_some_and(|Heard { report, .. }| {
-        report.generation == record.generation && matches!(report.server, Server::Stopped { .. })
+    // A candidate with a full disk crashes repeatedly while its agent keeps reporting, so the
+    // report timeout would not catch it. The survivor of an `AcceptLoss` may also be stopped
+    // briefly, which only costs one more generation.
+    let has_died = received.is_some_and(|ReceivedReport { report, .. }| {
+        report.generation == state.generation && matches!(report.server, PostgresState::Stopped { .. })
     });
-    let silent_ms = heard.map_or(seen.phase_ms, |heard| heard.age_ms.min(seen.phase_ms));
-    match has_died || silent_ms >= CANDIDATE_SILENT_MS || seen.phase_ms >= PROMOTING_MS {
-        true => Step::Record(Change::Fence { wish: None }),
-        false => Step::Wait,
+    let report_age_ms = received.map_or(observed.phase_ms, |received| received.age_ms.min(observed.phase_ms));
+    match has_died || report_age_ms >= CANDIDATE_REPORT_TIMEOUT_MS || observed.phase_ms >= PROMOTION_TIMEOUT_MS {
+        true => FailoverStep::Propose(ReplicationChange::Fence { preferred: None }),
+        false => FailoverStep::Wait,
     }
 }
 

@@ -1,263 +1,373 @@
-use super::super::testing::{disk, report, seen, set};
+//! Tests of `next_step`. WAL positions are `(generation, LSN)` pairs. With 3 in-sync replicas, a
+//! failover needs 2 that are fenced: detached from any primary, at the current generation.
+
+use super::super::testing::{observed, replica, replica_set, report};
 use super::*;
-use atoll_proto::group::{Incarnation, Stamp};
+use atoll_proto::internal::replication::{Incarnation, RestoreNonce};
 use atoll_proto::{CatalogVersion, Generation};
 use std::collections::BTreeSet;
 
-/// Three workers in sync at generation 4, the first is the primary.
-fn record(phase: Phase) -> GroupRecord {
-    let founded = GroupRecord::founded(disk(1), (1..=3).map(WorkerId).collect(), 2, CatalogVersion(5));
+/// Returns a group of 3 in-sync workers at generation 4. Worker 1 is the primary.
+fn state(phase: GroupPhase) -> ReplicationState {
+    let initial = ReplicationState::initial(replica(1), (1..=3).map(WorkerId).collect(), 2, CatalogVersion(5));
     let generation = Generation(4);
-    GroupRecord { voters: set(&[1, 2, 3]), listed: set(&[1, 2, 3]), generation, phase, ..founded }
+    ReplicationState {
+        in_sync: replica_set(&[1, 2, 3]),
+        synchronous_set: replica_set(&[1, 2, 3]),
+        generation,
+        phase,
+        ..initial
+    }
 }
 
-fn follower(worker: u64) -> Report {
-    report(worker, Server::Following { worker: WorkerId(1) }, (4, 90))
+fn follower(worker: u64) -> MemberReport {
+    report(worker, PostgresState::Following { worker: WorkerId(1) }, (4, 90))
 }
 
-/// The primary, by which these are connected and have all, under the list of the record.
-fn primary(streaming: &[u64]) -> Report {
-    let (streaming, listed_at) = (set(streaming), Some(CatalogVersion(5)));
-    Report { caught_up: streaming.clone(), streaming, listed_at, ..report(1, Server::Primary, (4, 99)) }
+/// Returns the report of a primary that has applied the current synchronous set. The standbys in
+/// `streaming` are connected and caught up.
+fn primary(streaming: &[u64]) -> MemberReport {
+    let (streaming, version) = (replica_set(streaming), Some(CatalogVersion(5)));
+    MemberReport {
+        caught_up: streaming.clone(),
+        streaming,
+        synchronous_set_version: version,
+        ..report(1, PostgresState::Primary, (4, 99))
+    }
 }
 
 #[test]
-fn a_primary_that_is_down_is_fenced_if_enough_others_would_answer() {
-    let steady = record(Phase::Steady);
-    let mut down = seen(&[follower(2), follower(3)]);
-    down.evidence = Evidence { silent_ms: 9_000, ..down.evidence };
-    assert_eq!(next_step(&steady, &down), Step::Record(Change::Fence { wish: None }));
-    down.heard.remove(&WorkerId(3));
-    assert_eq!(next_step(&steady, &down), Step::Wait);
-    let two = GroupRecord { voters: set(&[1, 2]), ..steady };
-    assert_eq!(next_step(&two, &down), Step::Record(Change::Fence { wish: None }));
-    down.heard.insert(WorkerId(2), Heard { age_ms: 2_000, report: follower(2) });
-    assert_eq!(next_step(&two, &down), Step::Wait);
+fn failed_primary_is_fenced_only_with_a_fencing_quorum() {
+    let steady = state(GroupPhase::Steady);
+    let mut down = observed(&[follower(2), follower(3)]);
+    down.evidence = PrimaryEvidence { unobserved_ms: 9_000, ..down.evidence };
+    assert_eq!(next_step(&steady, &down), FailoverStep::Propose(ReplicationChange::Fence { preferred: None }));
+    down.reports.remove(&WorkerId(3));
+    assert_eq!(next_step(&steady, &down), FailoverStep::Wait);
+    let two = ReplicationState { in_sync: replica_set(&[1, 2]), ..steady };
+    assert_eq!(next_step(&two, &down), FailoverStep::Propose(ReplicationChange::Fence { preferred: None }));
+    down.reports.insert(WorkerId(2), ReceivedReport { age_ms: 2_000, report: follower(2) });
+    assert_eq!(next_step(&two, &down), FailoverStep::Wait);
 }
 
 #[test]
-fn the_most_advanced_of_enough_is_promoted() {
-    let fencing = record(Phase::Fencing { wish: Some(disk(2)) });
-    let detached = |worker, at| report(worker, Server::Detached, at);
-    let promote = |worker| Step::Record(Change::Promote { candidate: disk(worker) });
-    let step = |reports: &[Report]| next_step(&fencing, &seen(reports));
-    assert_eq!(step(&[detached(2, (3, 50))]), Step::Wait, "two have to answer");
+fn most_advanced_replica_of_fencing_quorum_is_promoted() {
+    let fencing = state(GroupPhase::Fencing { preferred: Some(replica(2)) });
+    let detached = |worker, position| report(worker, PostgresState::Detached, position);
+    let promote = |worker| FailoverStep::Propose(ReplicationChange::Promote { candidate: replica(worker) });
+    let step = |reports: &[MemberReport]| next_step(&fencing, &observed(reports));
+    assert_eq!(step(&[detached(2, (3, 50))]), FailoverStep::Wait, "the fencing quorum is 2");
     assert_eq!(step(&[detached(2, (3, 50)), detached(3, (3, 51))]), promote(3));
-    assert_eq!(step(&[detached(2, (3, 50)), detached(3, (2, 99))]), promote(2), "the generation comes first");
-    assert_eq!(step(&[detached(1, (3, 50)), detached(2, (3, 50))]), promote(2), "the one wished for among equals");
+    assert_eq!(step(&[detached(2, (3, 50)), detached(3, (2, 99))]), promote(2), "the generation outranks the LSN");
+    assert_eq!(step(&[detached(1, (3, 50)), detached(2, (3, 50))]), promote(2), "the preferred candidate wins a tie");
     assert_eq!(step(&[detached(1, (3, 50)), detached(3, (3, 50))]), promote(1));
-    let earlier = Report { generation: Generation(3), ..detached(3, (3, 51)) };
-    let receives = Report { server: Server::Following { worker: WorkerId(1) }, ..detached(3, (3, 51)) };
-    let wiped = Report { disk: Disk { incarnation: Incarnation(2), ..disk(3) }, ..detached(3, (3, 51)) };
-    let mends = Report { server: Server::Unusable { can_rewind: true }, position: None, ..detached(3, (3, 51)) };
-    let restored = Report { restored: true, ..detached(3, (3, 51)) };
-    for no_answer in [earlier, receives, wiped, mends, restored] {
-        assert_eq!(step(&[detached(2, (3, 50)), no_answer.clone()]), Step::Wait, "{no_answer:?}");
+    let old_generation = MemberReport { generation: Generation(3), ..detached(3, (3, 51)) };
+    let still_streaming =
+        MemberReport { server: PostgresState::Following { worker: WorkerId(1) }, ..detached(3, (3, 51)) };
+    let wiped =
+        MemberReport { replica: ReplicaId { incarnation: Incarnation(2), ..replica(3) }, ..detached(3, (3, 51)) };
+    let rewinding =
+        MemberReport { server: PostgresState::Unusable { can_rewind: true }, position: None, ..detached(3, (3, 51)) };
+    let restored = MemberReport { restored: true, ..detached(3, (3, 51)) };
+    for not_fenced in [old_generation, still_streaming, wiped, rewinding, restored] {
+        assert_eq!(step(&[detached(2, (3, 50)), not_fenced.clone()]), FailoverStep::Wait, "{not_fenced:?}");
     }
 }
 
 #[test]
-fn a_candidate_is_activated_or_given_up() {
-    let promoting = record(Phase::Promoting { candidate: disk(2) });
-    let promoted = report(2, Server::Primary, (4, 60));
-    assert_eq!(next_step(&promoting, &seen(&[promoted])), Step::Record(Change::Activate));
-    let not_yet = report(2, Server::Primary, (3, 59));
-    assert_eq!(next_step(&promoting, &seen(std::slice::from_ref(&not_yet))), Step::Wait);
-    let again = Step::Record(Change::Fence { wish: None });
-    let late = Observed { phase_ms: PROMOTING_MS, ..seen(&[not_yet]) };
-    assert_eq!(next_step(&promoting, &late), again);
-    let silent = Observed { phase_ms: CANDIDATE_SILENT_MS, ..seen(&[]) };
-    assert_eq!(next_step(&promoting, &silent), again);
-    let died = report(2, Server::Stopped { standby: true }, (3, 59));
-    assert_eq!(next_step(&promoting, &seen(std::slice::from_ref(&died))), again);
-    let before = Report { generation: Generation(3), ..died };
-    assert_eq!(next_step(&promoting, &seen(&[before])), Step::Wait, "it does not know yet that it is asked");
-}
-
-#[test]
-fn whoever_is_gone_leaves_postgresql_first_and_the_catalog_when_the_others_hold_all() {
-    let steady = record(Phase::Steady);
-    let gone = |says: Report| Observed { absent_ms: BTreeMap::from([(disk(3), 1_500)]), ..seen(&[says, follower(2)]) };
-    assert_eq!(next_step(&steady, &gone(primary(&[2, 3]))), Step::Wait, "it came back");
-    let list = Step::Record(Change::List { listed: set(&[1, 2]) });
-    assert_eq!(next_step(&steady, &gone(primary(&[2]))), list);
-    let listed = GroupRecord { listed: set(&[1, 2]), ..steady };
-    let behind = Report { caught_up: BTreeSet::new(), ..primary(&[2]) };
-    let elsewhere = Report { listed_at: Some(CatalogVersion(4)), ..primary(&[2]) };
-    assert_eq!(next_step(&listed, &gone(behind)), Step::Wait);
-    assert_eq!(next_step(&listed, &gone(elsewhere)), Step::Wait);
-    let held_by = set(&[1, 2]);
+fn candidate_is_activated_or_abandoned() {
+    let promoting = state(GroupPhase::Promoting { candidate: replica(2) });
+    let promoted = report(2, PostgresState::Primary, (4, 60));
+    assert_eq!(next_step(&promoting, &observed(&[promoted])), FailoverStep::Propose(ReplicationChange::Activate));
+    let unrecorded = report(2, PostgresState::Primary, (3, 59));
+    assert_eq!(next_step(&promoting, &observed(std::slice::from_ref(&unrecorded))), FailoverStep::Wait);
+    let refence = FailoverStep::Propose(ReplicationChange::Fence { preferred: None });
+    let late = GroupObservations { phase_ms: PROMOTION_TIMEOUT_MS, ..observed(&[unrecorded]) };
+    assert_eq!(next_step(&promoting, &late), refence);
+    let unresponsive = GroupObservations { phase_ms: CANDIDATE_REPORT_TIMEOUT_MS, ..observed(&[]) };
+    assert_eq!(next_step(&promoting, &unresponsive), refence);
+    let crashed = report(2, PostgresState::Stopped { standby: true }, (3, 59));
+    assert_eq!(next_step(&promoting, &observed(std::slice::from_ref(&crashed))), refence);
+    let unaware = MemberReport { generation: Generation(3), ..crashed };
     assert_eq!(
-        next_step(&listed, &gone(primary(&[2]))),
-        Step::Record(Change::Vote { voters: held_by.clone(), held_by })
+        next_step(&promoting, &observed(&[unaware])),
+        FailoverStep::Wait,
+        "the candidate has not received the new state yet"
     );
-    let back = Step::Record(Change::List { listed: set(&[1, 2, 3]) });
-    assert_eq!(next_step(&listed, &seen(&[primary(&[2, 3]), follower(2)])), back);
-    let two = GroupRecord { voters: set(&[1, 3]), listed: set(&[1, 3]), ..listed };
-    assert_eq!(next_step(&two, &gone(primary(&[]))), Step::Wait, "there is nobody to spare");
 }
 
 #[test]
-fn a_standby_that_has_all_joins() {
-    let two = GroupRecord { voters: set(&[1, 2]), listed: set(&[1, 2]), ..record(Phase::Steady) };
-    let (voters, held_by) = (set(&[1, 2, 3]), set(&[1, 2, 3]));
-    let joins = Step::Record(Change::Vote { voters, held_by });
-    assert_eq!(next_step(&two, &seen(&[primary(&[2, 3]), follower(3)])), joins);
-    let behind = Report { caught_up: set(&[2]), ..primary(&[2, 3]) };
-    assert_eq!(next_step(&two, &seen(&[behind, follower(3)])), Step::Wait);
-    // Whom the primary takes for a standby is none before it says so itself.
-    let copies = Report { server: Server::Unusable { can_rewind: false }, position: None, ..follower(3) };
-    let replaced = Report { disk: Disk { incarnation: Incarnation(2), ..disk(3) }, ..follower(3) };
-    let hangs = Report { age_ms: 2_000, ..follower(3) };
-    for said in [copies, replaced, hangs] {
-        assert_eq!(next_step(&two, &seen(&[primary(&[2, 3]), said.clone()])), Step::Wait, "{said:?}");
-    }
-}
-
-#[test]
-fn an_unpromotable_standby_is_in_sync_only_while_writes_need_it() {
-    let unpromotable = Report { unpromotable: true, ..follower(3) };
-    let all = seen(&[primary(&[2, 3]), follower(2), unpromotable.clone()]);
-    assert_eq!(next_step(&record(Phase::Steady), &all), Step::Record(Change::List { listed: set(&[1, 2]) }));
-    let unlisted = GroupRecord { listed: set(&[1, 2]), ..record(Phase::Steady) };
-    let leaves = Change::Vote { voters: set(&[1, 2]), held_by: set(&[1, 2, 3]) };
-    assert_eq!(next_step(&unlisted, &all), Step::Record(leaves));
-    let without = GroupRecord { voters: set(&[1, 2]), ..unlisted };
-    assert_eq!(next_step(&without, &all), Step::Wait, "it does not rejoin");
-
-    let last = Observed { absent_ms: BTreeMap::from([(disk(2), 1_500)]), ..seen(&[primary(&[3]), unpromotable]) };
-    let alone = GroupRecord { listed: set(&[1]), ..without };
-    assert_eq!(next_step(&alone, &last), Step::Record(Change::Vote { voters: set(&[1, 3]), held_by: set(&[1, 3]) }));
-}
-
-#[test]
-fn a_voter_mends_when_the_others_are_enough() {
-    let steady = record(Phase::Steady);
-    let diverged = Report { diverged: true, ..report(3, Server::Detached, (3, 80)) };
-    let all = [primary(&[2]), follower(2), diverged.clone()];
-    assert_eq!(next_step(&steady, &seen(&all)), Step::Record(Change::Mend { disk: Some(disk(3)) }));
-    assert_eq!(next_step(&steady, &seen(&[primary(&[2]), diverged.clone()])), Step::Wait);
-    let mending = GroupRecord { mending: Some(disk(3)), ..steady };
-    assert_eq!(next_step(&mending, &seen(&all)), Step::Wait);
-    let done = seen(&[primary(&[2, 3]), follower(2), follower(3)]);
-    assert_eq!(next_step(&mending, &done), Step::Record(Change::Mend { disk: None }));
-    let anew = Report { disk: Disk { incarnation: Incarnation(2), ..disk(3) }, ..follower(3) };
-    let lost = seen(&[primary(&[2]), follower(2), anew]);
-    assert_eq!(next_step(&mending, &lost), Step::Record(Change::Mend { disk: None }), "it could not be mended");
-}
-
-#[test]
-fn stamps_are_recorded_when_that_is_due_and_they_are_new() {
-    let stamp = |count| Stamp { incarnation: Incarnation(1), count, lot: 9 };
-    let (one, two) = (Some(stamp(1)), Some(stamp(2)));
-    let stamped = GroupRecord { stamps: BTreeMap::from([(WorkerId(1), stamp(1))]), ..record(Phase::Steady) };
-    let keeps = |stamp, report| Report { stamp, ..report };
-    let heard = |first, third| seen(&[keeps(first, primary(&[2, 3])), follower(2), keeps(one, third)]);
-    let due = |seen: Observed| Observed { stamp_is_due: true, ..seen };
-    let stamps = |stamps: &[(u64, u64)]| {
-        let stamps = stamps.iter().map(|(worker, count)| (WorkerId(*worker), stamp(*count))).collect();
-        Step::Record(Change::Stamp { stamps, keeps_version: true })
+fn absent_standby_leaves_synchronous_set_before_in_sync_set() {
+    let steady = state(GroupPhase::Steady);
+    let third_absent = |primary_report: MemberReport| GroupObservations {
+        absent_ms: BTreeMap::from([(replica(3), 1_500)]),
+        ..observed(&[primary_report, follower(2)])
     };
-    assert_eq!(next_step(&stamped, &due(heard(two, follower(3)))), stamps(&[(1, 2), (3, 1)]));
-    assert_eq!(next_step(&stamped, &heard(two, follower(3))), Step::Wait);
-    assert_eq!(next_step(&stamped, &due(heard(one, follower(3)))), stamps(&[(3, 1)]));
-    let wiped = Report { disk: Disk { incarnation: Incarnation(2), ..disk(3) }, ..follower(3) };
-    let restored = Report { restored: true, ..follower(3) };
-    for said in [wiped, restored] {
-        assert_eq!(next_step(&stamped, &due(heard(one, said.clone()))), Step::Wait, "{said:?}");
+    assert_eq!(
+        next_step(&steady, &third_absent(primary(&[2, 3]))),
+        FailoverStep::Wait,
+        "the standby is streaming again"
+    );
+    let shrink = FailoverStep::Propose(ReplicationChange::SetSynchronousSet { replicas: replica_set(&[1, 2]) });
+    assert_eq!(next_step(&steady, &third_absent(primary(&[2]))), shrink);
+    let shrunk = ReplicationState { synchronous_set: replica_set(&[1, 2]), ..steady };
+    let lagging = MemberReport { caught_up: BTreeSet::new(), ..primary(&[2]) };
+    let other_version = MemberReport { synchronous_set_version: Some(CatalogVersion(4)), ..primary(&[2]) };
+    assert_eq!(next_step(&shrunk, &third_absent(lagging)), FailoverStep::Wait);
+    assert_eq!(next_step(&shrunk, &third_absent(other_version)), FailoverStep::Wait);
+    let caught_up = replica_set(&[1, 2]);
+    assert_eq!(
+        next_step(&shrunk, &third_absent(primary(&[2]))),
+        FailoverStep::Propose(ReplicationChange::SetInSync { in_sync: caught_up.clone(), caught_up })
+    );
+    let regrow = FailoverStep::Propose(ReplicationChange::SetSynchronousSet { replicas: replica_set(&[1, 2, 3]) });
+    assert_eq!(next_step(&shrunk, &observed(&[primary(&[2, 3]), follower(2)])), regrow);
+    let two = ReplicationState { in_sync: replica_set(&[1, 3]), synchronous_set: replica_set(&[1, 3]), ..shrunk };
+    assert_eq!(
+        next_step(&two, &third_absent(primary(&[]))),
+        FailoverStep::Wait,
+        "the set must not shrink below the write quorum"
+    );
+}
+
+#[test]
+fn caught_up_standby_joins_in_sync_set() {
+    let two = ReplicationState {
+        in_sync: replica_set(&[1, 2]),
+        synchronous_set: replica_set(&[1, 2]),
+        ..state(GroupPhase::Steady)
+    };
+    let (in_sync, caught_up) = (replica_set(&[1, 2, 3]), replica_set(&[1, 2, 3]));
+    let joins = FailoverStep::Propose(ReplicationChange::SetInSync { in_sync, caught_up });
+    assert_eq!(next_step(&two, &observed(&[primary(&[2, 3]), follower(3)])), joins);
+    let lagging = MemberReport { caught_up: replica_set(&[2]), ..primary(&[2, 3]) };
+    assert_eq!(next_step(&two, &observed(&[lagging, follower(3)])), FailoverStep::Wait);
+    // The primary's report is not enough. The standby must itself report that it follows.
+    let copying = MemberReport { server: PostgresState::Unusable { can_rewind: false }, position: None, ..follower(3) };
+    let replaced = MemberReport { replica: ReplicaId { incarnation: Incarnation(2), ..replica(3) }, ..follower(3) };
+    let stale = MemberReport { age_ms: 2_000, ..follower(3) };
+    for member_report in [copying, replaced, stale] {
+        assert_eq!(
+            next_step(&two, &observed(&[primary(&[2, 3]), member_report.clone()])),
+            FailoverStep::Wait,
+            "{member_report:?}"
+        );
     }
 }
 
 #[test]
-fn whoever_was_restored_neither_serves_nor_answers() {
-    let steady = record(Phase::Steady);
-    let restored = |report| Report { restored: true, ..report };
-    let joins = seen(&[restored(primary(&[2, 3])), follower(2), follower(3)]);
-    let two = GroupRecord { voters: set(&[1, 2]), listed: set(&[1, 2]), ..steady.clone() };
-    assert_eq!(next_step(&two, &joins), Step::Wait, "what it says of others is not what they have");
-    let mut down = seen(&[follower(2), restored(report(3, Server::Detached, (4, 90)))]);
-    down.evidence = Evidence { silent_ms: 9_000, ..down.evidence };
-    assert_eq!(next_step(&steady, &down), Step::Wait, "one is not enough");
+fn unpromotable_standby_is_in_sync_only_while_writes_need_it() {
+    let unpromotable = MemberReport { unpromotable: true, ..follower(3) };
+    let all = observed(&[primary(&[2, 3]), follower(2), unpromotable.clone()]);
+    assert_eq!(
+        next_step(&state(GroupPhase::Steady), &all),
+        FailoverStep::Propose(ReplicationChange::SetSynchronousSet { replicas: replica_set(&[1, 2]) })
+    );
+    let shrunk = ReplicationState { synchronous_set: replica_set(&[1, 2]), ..state(GroupPhase::Steady) };
+    let leaves = ReplicationChange::SetInSync { in_sync: replica_set(&[1, 2]), caught_up: replica_set(&[1, 2, 3]) };
+    assert_eq!(next_step(&shrunk, &all), FailoverStep::Propose(leaves));
+    let without = ReplicationState { in_sync: replica_set(&[1, 2]), ..shrunk };
+    assert_eq!(next_step(&without, &all), FailoverStep::Wait, "the standby must not rejoin");
+
+    let only_standby = GroupObservations {
+        absent_ms: BTreeMap::from([(replica(2), 1_500)]),
+        ..observed(&[primary(&[3]), unpromotable])
+    };
+    let alone = ReplicationState { synchronous_set: replica_set(&[1]), ..without };
+    assert_eq!(
+        next_step(&alone, &only_standby),
+        FailoverStep::Propose(ReplicationChange::SetInSync {
+            in_sync: replica_set(&[1, 3]),
+            caught_up: replica_set(&[1, 3])
+        })
+    );
 }
 
 #[test]
-fn a_switchover_waits_for_the_whole_log_and_not_for_ever() {
-    let handing = record(Phase::HandingOver { to: disk(2) });
-    let fence = Step::Record(Change::Fence { wish: Some(disk(2)) });
-    let stopped = report(1, Server::Detached, (4, 99));
-    let has = |lsn| report(2, Server::Following { worker: WorkerId(1) }, (4, lsn));
-    assert_eq!(next_step(&handing, &seen(&[primary(&[2]), has(99)])), Step::Wait);
-    assert_eq!(next_step(&handing, &seen(&[stopped.clone(), has(98)])), Step::Wait);
-    assert_eq!(next_step(&handing, &seen(&[stopped.clone(), has(99)])), fence);
-    let without_wish = Step::Record(Change::Fence { wish: None });
-    let late = Observed { phase_ms: HAND_OVER_MS, ..seen(&[stopped, has(98)]) };
-    assert_eq!(next_step(&handing, &late), without_wish, "what only the primary has may be a local write");
-    let mut sending =
-        Observed { phase_ms: HAND_OVER_MS, ..seen(&[Report { age_ms: 2_000, ..primary(&[2]) }, has(98)]) };
-    assert_eq!(next_step(&handing, &sending), Step::Wait, "the standbys alone would be enough for the fence");
-    assert_eq!(next_step(&handing, &Observed { phase_ms: STOPPING_MS, ..sending.clone() }), without_wish);
-    sending.heard.entry(WorkerId(1)).and_modify(|heard| heard.age_ms = REACHABLE_MS);
-    assert_eq!(next_step(&handing, &sending), without_wish, "its agent is gone");
+fn repair_is_allowed_if_others_form_a_fencing_quorum() {
+    let steady = state(GroupPhase::Steady);
+    let diverged = MemberReport { needs_repair: true, ..report(3, PostgresState::Detached, (3, 80)) };
+    let all = [primary(&[2]), follower(2), diverged.clone()];
+    assert_eq!(
+        next_step(&steady, &observed(&all)),
+        FailoverStep::Propose(ReplicationChange::AllowRepair { replica: Some(replica(3)) })
+    );
+    assert_eq!(next_step(&steady, &observed(&[primary(&[2]), diverged.clone()])), FailoverStep::Wait);
+    let repairing = ReplicationState { repairing: Some(replica(3)), ..steady };
+    assert_eq!(next_step(&repairing, &observed(&all)), FailoverStep::Wait);
+    let done = observed(&[primary(&[2, 3]), follower(2), follower(3)]);
+    assert_eq!(next_step(&repairing, &done), FailoverStep::Propose(ReplicationChange::AllowRepair { replica: None }));
+    let new_incarnation =
+        MemberReport { replica: ReplicaId { incarnation: Incarnation(2), ..replica(3) }, ..follower(3) };
+    let replaced = observed(&[primary(&[2]), follower(2), new_incarnation]);
+    assert_eq!(
+        next_step(&repairing, &replaced),
+        FailoverStep::Propose(ReplicationChange::AllowRepair { replica: None }),
+        "the replica was replaced"
+    );
 }
 
 #[test]
-fn a_primary_that_has_stopped_with_more_has_a_moment_to_answer() {
-    let fencing = record(Phase::Fencing { wish: None });
-    let detached = |worker, lsn| report(worker, Server::Detached, (3, lsn));
-    let with_old =
-        |lsn| seen(&[Report { generation: Generation(3), ..detached(1, lsn) }, detached(2, 80), detached(3, 70)]);
-    let promote = Step::Record(Change::Promote { candidate: disk(2) });
-    assert_eq!(next_step(&fencing, &with_old(99)), Step::Wait);
-    assert_eq!(next_step(&fencing, &with_old(80)), promote);
-    assert_eq!(next_step(&fencing, &Observed { phase_ms: WISH_MS, ..with_old(99) }), promote);
+fn nonces_are_recorded_when_due_and_new() {
+    let nonce = |count| RestoreNonce { incarnation: Incarnation(1), count, random: 9 };
+    let (one, two) = (Some(nonce(1)), Some(nonce(2)));
+    let recorded =
+        ReplicationState { restore_nonces: BTreeMap::from([(WorkerId(1), nonce(1))]), ..state(GroupPhase::Steady) };
+    let with_nonce = |nonce, report| MemberReport { restore_nonce: nonce, ..report };
+    let observe = |first, third| observed(&[with_nonce(first, primary(&[2, 3])), follower(2), with_nonce(one, third)]);
+    let due = |observations: GroupObservations| GroupObservations { nonces_due: true, ..observations };
+    let records = |records: &[(u64, u64)]| {
+        let nonces = records.iter().map(|(worker, count)| (WorkerId(*worker), nonce(*count))).collect();
+        FailoverStep::Propose(ReplicationChange::RecordNonces { nonces })
+    };
+    assert_eq!(next_step(&recorded, &due(observe(two, follower(3)))), records(&[(1, 2), (3, 1)]));
+    assert_eq!(next_step(&recorded, &observe(two, follower(3))), FailoverStep::Wait);
+    assert_eq!(next_step(&recorded, &due(observe(one, follower(3)))), records(&[(3, 1)]));
+    let wiped = MemberReport { replica: ReplicaId { incarnation: Incarnation(2), ..replica(3) }, ..follower(3) };
+    let restored = MemberReport { restored: true, ..follower(3) };
+    for member_report in [wiped, restored] {
+        assert_eq!(
+            next_step(&recorded, &due(observe(one, member_report.clone()))),
+            FailoverStep::Wait,
+            "{member_report:?}"
+        );
+    }
 }
 
 #[test]
-fn a_damaged_standby_that_cannot_leave_the_set_may_be_copied() {
-    let two = GroupRecord { voters: set(&[1, 2]), listed: set(&[1, 2]), ..record(Phase::Steady) };
-    let stopped = Report { position: None, ..report(2, Server::Stopped { standby: true }, (4, 0)) };
-    assert_eq!(next_step(&two, &seen(&[primary(&[]), stopped.clone()])), Step::Wait, "it may start");
-    let damaged = seen(&[primary(&[]), Report { diverged: true, ..stopped }]);
-    assert_eq!(next_step(&two, &damaged), Step::Record(Change::Mend { disk: Some(disk(2)) }));
+fn restored_replica_counts_neither_as_primary_nor_for_quorum() {
+    let steady = state(GroupPhase::Steady);
+    let restored = |report| MemberReport { restored: true, ..report };
+    let joins = observed(&[restored(primary(&[2, 3])), follower(2), follower(3)]);
+    let two =
+        ReplicationState { in_sync: replica_set(&[1, 2]), synchronous_set: replica_set(&[1, 2]), ..steady.clone() };
+    assert_eq!(next_step(&two, &joins), FailoverStep::Wait, "a restored primary's report proves nothing");
+    let mut down = observed(&[follower(2), restored(report(3, PostgresState::Detached, (4, 90)))]);
+    down.evidence = PrimaryEvidence { unobserved_ms: 9_000, ..down.evidence };
+    assert_eq!(next_step(&steady, &down), FailoverStep::Wait, "one replica is not a fencing quorum");
 }
 
 #[test]
-fn a_primary_that_leaves_hands_over_to_the_most_advanced_that_stays() {
-    let steady = record(Phase::Steady);
-    let leaving = |report: Report| Report { leaving: true, ..report };
-    let further = report(3, Server::Following { worker: WorkerId(1) }, (4, 91));
-    let to = |worker| Step::Record(Change::HandOver { to: disk(worker) });
-    let step = |reports: &[Report]| next_step(&steady, &seen(reports));
-    assert_eq!(step(&[leaving(primary(&[2, 3])), follower(2), further.clone()]), to(3));
-    assert_eq!(step(&[leaving(primary(&[2, 3])), follower(2), follower(3)]), to(2));
-    assert_eq!(step(&[primary(&[2, 3]), leaving(follower(2)), further.clone()]), Step::Wait, "a standby may go");
-    assert_eq!(step(&[leaving(primary(&[2, 3])), follower(2), leaving(further.clone())]), to(2));
-    assert_eq!(step(&[leaving(primary(&[2])), further]), Step::Wait, "nobody follows and is heard");
+fn switchover_waits_for_complete_wal_until_timeout() {
+    let handing_over = state(GroupPhase::HandingOver { to: replica(2) });
+    let fence = FailoverStep::Propose(ReplicationChange::Fence { preferred: Some(replica(2)) });
+    let stopped = report(1, PostgresState::Detached, (4, 99));
+    let standby_at = |lsn| report(2, PostgresState::Following { worker: WorkerId(1) }, (4, lsn));
+    assert_eq!(next_step(&handing_over, &observed(&[primary(&[2]), standby_at(99)])), FailoverStep::Wait);
+    assert_eq!(next_step(&handing_over, &observed(&[stopped.clone(), standby_at(98)])), FailoverStep::Wait);
+    assert_eq!(next_step(&handing_over, &observed(&[stopped.clone(), standby_at(99)])), fence);
+    let plain_fence = FailoverStep::Propose(ReplicationChange::Fence { preferred: None });
+    let late = GroupObservations { phase_ms: HAND_OVER_TIMEOUT_MS, ..observed(&[stopped, standby_at(98)]) };
+    assert_eq!(next_step(&handing_over, &late), plain_fence, "WAL that only the primary has may contain local writes");
+    let mut sending = GroupObservations {
+        phase_ms: HAND_OVER_TIMEOUT_MS,
+        ..observed(&[MemberReport { age_ms: 2_000, ..primary(&[2]) }, standby_at(98)])
+    };
+    assert_eq!(
+        next_step(&handing_over, &sending),
+        FailoverStep::Wait,
+        "the standbys would form a fencing quorum without the primary"
+    );
+    assert_eq!(
+        next_step(&handing_over, &GroupObservations { phase_ms: SHUTDOWN_TIMEOUT_MS, ..sending.clone() }),
+        plain_fence
+    );
+    sending.reports.entry(WorkerId(1)).and_modify(|observe| observe.age_ms = REPORT_TTL_MS);
+    assert_eq!(next_step(&handing_over, &sending), plain_fence, "the primary's agent is unresponsive");
 }
 
 #[test]
-fn the_one_wished_for_has_a_moment_to_answer() {
-    let fencing = record(Phase::Fencing { wish: Some(disk(2)) });
-    let detached = |worker| report(worker, Server::Detached, (4, 99));
-    let promote = |worker| Step::Record(Change::Promote { candidate: disk(worker) });
+fn detached_old_primary_with_more_wal_is_awaited() {
+    let fencing = state(GroupPhase::Fencing { preferred: None });
+    let detached = |worker, lsn| report(worker, PostgresState::Detached, (3, lsn));
+    let with_old_primary = |lsn| {
+        observed(&[MemberReport { generation: Generation(3), ..detached(1, lsn) }, detached(2, 80), detached(3, 70)])
+    };
+    let promote = FailoverStep::Propose(ReplicationChange::Promote { candidate: replica(2) });
+    assert_eq!(next_step(&fencing, &with_old_primary(99)), FailoverStep::Wait);
+    assert_eq!(next_step(&fencing, &with_old_primary(80)), promote);
+    assert_eq!(
+        next_step(&fencing, &GroupObservations { phase_ms: STRAGGLER_TIMEOUT_MS, ..with_old_primary(99) }),
+        promote
+    );
+}
+
+#[test]
+fn damaged_standby_that_must_stay_in_sync_may_be_repaired() {
+    let two = ReplicationState {
+        in_sync: replica_set(&[1, 2]),
+        synchronous_set: replica_set(&[1, 2]),
+        ..state(GroupPhase::Steady)
+    };
+    let stopped = MemberReport { position: None, ..report(2, PostgresState::Stopped { standby: true }, (4, 0)) };
+    assert_eq!(
+        next_step(&two, &observed(&[primary(&[]), stopped.clone()])),
+        FailoverStep::Wait,
+        "the server may still start"
+    );
+    let damaged = observed(&[primary(&[]), MemberReport { needs_repair: true, ..stopped }]);
+    assert_eq!(
+        next_step(&two, &damaged),
+        FailoverStep::Propose(ReplicationChange::AllowRepair { replica: Some(replica(2)) })
+    );
+}
+
+#[test]
+fn stopping_primary_hands_over_to_most_advanced_standby() {
+    let steady = state(GroupPhase::Steady);
+    let shutting_down = |report: MemberReport| MemberReport { shutting_down: true, ..report };
+    let ahead = report(3, PostgresState::Following { worker: WorkerId(1) }, (4, 91));
+    let to = |worker| FailoverStep::Propose(ReplicationChange::HandOver { to: replica(worker) });
+    let step = |reports: &[MemberReport]| next_step(&steady, &observed(reports));
+    assert_eq!(step(&[shutting_down(primary(&[2, 3])), follower(2), ahead.clone()]), to(3));
+    assert_eq!(step(&[shutting_down(primary(&[2, 3])), follower(2), follower(3)]), to(2));
+    assert_eq!(
+        step(&[primary(&[2, 3]), shutting_down(follower(2)), ahead.clone()]),
+        FailoverStep::Wait,
+        "a standby shuts down without a switchover"
+    );
+    assert_eq!(step(&[shutting_down(primary(&[2, 3])), follower(2), shutting_down(ahead.clone())]), to(2));
+    assert_eq!(step(&[shutting_down(primary(&[2])), ahead]), FailoverStep::Wait, "no standby both streams and reports");
+}
+
+#[test]
+fn preferred_candidate_is_awaited_until_timeout() {
+    let fencing = state(GroupPhase::Fencing { preferred: Some(replica(2)) });
+    let detached = |worker| report(worker, PostgresState::Detached, (4, 99));
+    let promote = |worker| FailoverStep::Propose(ReplicationChange::Promote { candidate: replica(worker) });
     let late = [detached(1), detached(3), follower(2)];
-    assert_eq!(next_step(&fencing, &seen(&late)), Step::Wait);
-    assert_eq!(next_step(&fencing, &Observed { phase_ms: WISH_MS, ..seen(&late) }), promote(1));
-    assert_eq!(next_step(&fencing, &seen(&[detached(1), detached(3)])), promote(1), "it is not there");
-    assert_eq!(next_step(&fencing, &seen(&[detached(1), detached(2)])), promote(2));
+    assert_eq!(next_step(&fencing, &observed(&late)), FailoverStep::Wait);
+    assert_eq!(
+        next_step(&fencing, &GroupObservations { phase_ms: STRAGGLER_TIMEOUT_MS, ..observed(&late) }),
+        promote(1)
+    );
+    assert_eq!(
+        next_step(&fencing, &observed(&[detached(1), detached(3)])),
+        promote(1),
+        "the preferred candidate has sent no report"
+    );
+    assert_eq!(next_step(&fencing, &observed(&[detached(1), detached(2)])), promote(2));
 }
 
 #[test]
-fn where_another_is_wished_for_the_others_decide_without_the_old_primary_if_they_are_enough() {
-    let fencing = record(Phase::Fencing { wish: Some(disk(2)) });
-    let detached = |worker, lsn| report(worker, Server::Detached, (4, lsn));
-    let promote = |worker| Step::Record(Change::Promote { candidate: disk(worker) });
-    let alone = detached(1, 99);
-    assert_eq!(next_step(&fencing, &seen(&[alone.clone(), detached(2, 90), detached(3, 90)])), promote(2));
-    assert_eq!(next_step(&fencing, &seen(&[alone.clone(), detached(2, 90), detached(3, 91)])), promote(3));
-    let late = [alone.clone(), detached(2, 90), follower(3)];
-    assert_eq!(next_step(&fencing, &seen(&late)), Step::Wait, "it may yet be enough without the old primary");
-    assert_eq!(next_step(&fencing, &Observed { phase_ms: WISH_MS, ..seen(&late) }), promote(1), "all that is there");
-    let nobody = record(Phase::Fencing { wish: None });
-    assert_eq!(next_step(&nobody, &seen(&[alone, detached(2, 90), detached(3, 90)])), promote(1));
+fn old_primary_is_ignored_if_standby_is_preferred_and_quorum_exists() {
+    let fencing = state(GroupPhase::Fencing { preferred: Some(replica(2)) });
+    let detached = |worker, lsn| report(worker, PostgresState::Detached, (4, lsn));
+    let promote = |worker| FailoverStep::Propose(ReplicationChange::Promote { candidate: replica(worker) });
+    let old_primary = detached(1, 99);
+    assert_eq!(next_step(&fencing, &observed(&[old_primary.clone(), detached(2, 90), detached(3, 90)])), promote(2));
+    assert_eq!(next_step(&fencing, &observed(&[old_primary.clone(), detached(2, 90), detached(3, 91)])), promote(3));
+    let late = [old_primary.clone(), detached(2, 90), follower(3)];
+    assert_eq!(
+        next_step(&fencing, &observed(&late)),
+        FailoverStep::Wait,
+        "the standbys may still form a quorum without the old primary"
+    );
+    assert_eq!(
+        next_step(&fencing, &GroupObservations { phase_ms: STRAGGLER_TIMEOUT_MS, ..observed(&late) }),
+        promote(1),
+        "the quorum needs the old primary"
+    );
+    let no_preference = state(GroupPhase::Fencing { preferred: None });
+    assert_eq!(next_step(&no_preference, &observed(&[old_primary, detached(2, 90), detached(3, 90)])), promote(1));
 }

@@ -1,43 +1,49 @@
-//! What tests of decisions about a group begin from.
+//! Fixtures for the failover tests.
+//!
+//! A *member* is a group's primary or one of its standbys. A group's *generation* increases with
+//! each change of primary, like a Raft term.
 
-use super::{Evidence, Heard, Observed, Word};
-use atoll_proto::group::{Disk, Incarnation, Position, Report, Server};
+use super::{GroupObservations, PrimaryEvidence, ReceivedReport, ReportedStatus};
+use atoll_proto::internal::replication::{Incarnation, MemberReport, PostgresState, ReplicaId, WalPosition};
 use atoll_proto::{Generation, Lsn, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A worker's first disk.
-pub(super) fn disk(worker: u64) -> Disk {
-    Disk { worker: WorkerId(worker), incarnation: Incarnation(1) }
+/// Returns the replica with the worker's first incarnation, that is, its first data directory.
+pub(super) fn replica(worker: u64) -> ReplicaId {
+    ReplicaId { worker: WorkerId(worker), incarnation: Incarnation(1) }
 }
 
-/// The first disks of these workers.
-pub(super) fn set(workers: &[u64]) -> BTreeSet<Disk> {
-    workers.iter().copied().map(disk).collect()
+/// Returns the first incarnations of these workers.
+pub(super) fn replica_set(workers: &[u64]) -> BTreeSet<ReplicaId> {
+    workers.iter().copied().map(replica).collect()
 }
 
-/// What a worker says that has promised generation 4, and whose log goes to this generation and LSN.
-pub(super) fn report(worker: u64, server: Server, at: (u64, u64)) -> Report {
-    let position = Position { generation: Generation(at.0), lsn: Lsn(at.1) };
-    Report::bare(disk(worker), Generation(4), server, Some(position))
+/// Returns the report of a member that has persisted the replication state of generation 4.
+/// `generation_and_lsn` is the end of its WAL, which may still be in an older generation.
+pub(super) fn report(worker: u64, server: PostgresState, generation_and_lsn: (u64, u64)) -> MemberReport {
+    let position = WalPosition { generation: Generation(generation_and_lsn.0), lsn: Lsn(generation_and_lsn.1) };
+    MemberReport::new(replica(worker), Generation(4), server, Some(position))
 }
 
-/// What a driver knows that heard this a moment ago, and nothing bad of the primary.
-pub(super) fn seen(reports: &[Report]) -> Observed {
-    let heard = reports.iter().map(|said| (said.disk.worker, Heard { report: said.clone(), age_ms: 100 }));
-    let evidence = Evidence {
-        word: Some(Word::Serves),
-        silent_ms: 100,
-        failing_ms: 0,
-        refused_ms: 0,
-        standbys_cut: 0,
-        standbys_heard: 2,
+/// Returns the leader's observations of a group with a healthy primary and 2 connected standbys.
+/// The reports and the current phase are 100 ms old, and no restore-detection nonces are due.
+pub(super) fn observed(reports: &[MemberReport]) -> GroupObservations {
+    let received =
+        reports.iter().map(|report| (report.replica.worker, ReceivedReport { report: report.clone(), age_ms: 100 }));
+    let evidence = PrimaryEvidence {
+        reported: Some(ReportedStatus::Serving),
+        unobserved_ms: 100,
+        probe_failing_ms: 0,
+        probe_refused_ms: 0,
+        disconnected_standbys: 0,
+        reporting_standbys: 2,
     };
-    Observed {
-        heard: heard.collect(),
+    GroupObservations {
+        reports: received.collect(),
         phase_ms: 100,
         evidence,
         absent_ms: BTreeMap::new(),
-        cut_ms: BTreeMap::new(),
-        stamp_is_due: false,
+        disconnected_ms: BTreeMap::new(),
+        nonces_due: false,
     }
 }

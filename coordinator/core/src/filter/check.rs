@@ -1,99 +1,117 @@
-//! From a client's filter to an [`Expr`], within the limits that bound what it costs a worker.
+//! Validates a client's filter and converts it to an [`Expr`]. Also enforces the size limits that
+//! bound a filter's cost on the workers.
 
-use super::{Comparison, Expr, Path, Test, TimeField};
-use atoll_proto::filter::{Clause, Filter, NESTED_FILTERS, Range};
-use atoll_proto::limits;
-use atoll_proto::problem::FieldError;
+use super::path::parse_path;
+use super::{Bound, Comparison, Expr, MetadataPath, PathSegment, Predicate, TimeField, parse_instant};
+use atoll_proto::api::filter::{Filter, FilterClause, FilterRange, MAX_NESTED_FILTERS};
+use atoll_proto::api::problem::FieldError;
+use atoll_proto::types::limits;
 use serde::Serialize;
 use serde_json::Value;
 
-/// Names in a path into metadata: no JSON that is taken in is deeper.
-const PATH_NAMES_MAX: usize = 128;
+/// The start of the year 0000, in microseconds since the Unix epoch. RFC 3339 cannot express
+/// earlier times, and PostgreSQL supports only some of them.
+const YEAR_ZERO_MICROS: i64 = -62_167_219_200_000_000;
 
-/// The year 0000 in microseconds since 1970: RFC 3339 knows none before it, and PostgreSQL not all of those.
-const YEAR_ZERO: i64 = -62_167_219_200_000_000;
-
-/// A time that a filter names.
-struct Time {
-    /// Whole microseconds since 1970.
+/// A timestamp operand of a filter.
+struct FilterTime {
+    /// Microseconds since the Unix epoch, rounded down.
     micros: i64,
-    /// Whether it lies between that one and the next: entries have microseconds, so none has this time.
-    is_between: bool,
+    /// Whether the timestamp has a sub-microsecond part. Entries have microsecond precision, so no
+    /// entry equals such a timestamp.
+    has_sub_micros: bool,
 }
 
-impl Time {
+impl FilterTime {
     fn parse(text: &str) -> Option<Self> {
         let nanos = text.parse::<jiff::Timestamp>().ok()?.as_nanosecond();
-        let micros = i64::try_from(nanos.div_euclid(1_000)).ok().filter(|micros| *micros >= YEAR_ZERO)?;
-        Some(Self { micros, is_between: nanos.rem_euclid(1_000) > 0 })
+        let micros = i64::try_from(nanos.div_euclid(1_000)).ok().filter(|micros| *micros >= YEAR_ZERO_MICROS)?;
+        Some(Self { micros, has_sub_micros: nanos.rem_euclid(1_000) > 0 })
     }
 }
 
-/// Checks a filter. `pointer` is where it stands in the request's body.
+/// Validates `filter` and returns its typed expression. `pointer` is the JSON Pointer of the filter
+/// in the request body.
+///
+/// # Errors
+///
+/// Returns the invalid clauses and exceeded limits, each with its JSON Pointer. The list of invalid
+/// clauses is capped, so it may be incomplete.
 pub fn check(filter: &Filter, pointer: &str) -> Result<Expr, Vec<FieldError>> {
-    let mut checker = Checker { conditions: 0, nested: 0, values: 0, bytes: 0, names: 0, errors: Vec::new() };
-    let expr = checker.filter(filter, pointer, 1);
-    for (count, most, what) in [
-        (checker.conditions, limits::FILTER_CONDITIONS, "conditions"),
-        (checker.nested, NESTED_FILTERS, "nested filters"),
-        (checker.values, limits::FILTER_VALUES_IN_ALL, "values in all lists of metadata"),
-        (checker.bytes, limits::FILTER_BYTES, "bytes of conditions, with a path once for each value of its list,"),
-        (checker.names, limits::FILTER_NAMES_IN_ALL, "names in the paths of exists, prefix and each bound of range"),
+    let mut checker =
+        FilterChecker { conditions: 0, nested: 0, values: 0, bytes: 0, path_segments: 0, errors: Vec::new() };
+    let expr = checker.check_filter(filter, pointer, 1);
+    for (count, max, unit) in [
+        (checker.conditions, limits::MAX_FILTER_CONDITIONS, "conditions"),
+        (checker.nested, MAX_NESTED_FILTERS, "nested filters"),
+        (checker.values, limits::MAX_FILTER_TOTAL_VALUES, "values across all metadata lists"),
+        (
+            checker.bytes,
+            limits::MAX_FILTER_BYTES,
+            "bytes of conditions, counting a path once for each value in its list,",
+        ),
+        (
+            checker.path_segments,
+            limits::MAX_FILTER_PATH_SEGMENTS,
+            "path segments across all exists, prefix, contains and range bounds",
+        ),
     ] {
-        if count > most {
-            let detail = format!("at most {most} {what} are allowed");
+        if count > max {
+            let detail = format!("at most {max} {unit} are allowed");
             checker.errors.push(FieldError { pointer: pointer.to_owned(), detail });
         }
     }
     if checker.errors.is_empty() { Ok(expr) } else { Err(checker.errors) }
 }
 
-struct Checker {
+/// Walks a filter, collecting errors and the totals that the limits apply to. An invalid clause
+/// yields a placeholder expression, so that one pass can report several errors.
+struct FilterChecker {
     conditions: usize,
-    /// Filters inside the filter.
+    /// The number of nested filters.
     nested: usize,
-    /// As [`limits::FILTER_VALUES_IN_ALL`] counts them.
+    /// The total for [`limits::MAX_FILTER_TOTAL_VALUES`].
     values: usize,
-    /// As [`limits::FILTER_BYTES`] counts them.
+    /// The total for [`limits::MAX_FILTER_BYTES`].
     bytes: usize,
-    /// As [`limits::FILTER_NAMES_IN_ALL`] counts them.
-    names: usize,
+    /// The total for [`limits::MAX_FILTER_PATH_SEGMENTS`].
+    path_segments: usize,
     errors: Vec<FieldError>,
 }
 
-enum Field {
-    Metadata(Path),
+enum FilterField {
+    Metadata(MetadataPath),
     Tags,
     Key,
     Time(TimeField),
 }
 
-impl Checker {
-    fn filter(&mut self, filter: &Filter, pointer: &str, depth: usize) -> Expr {
-        if depth > limits::FILTER_DEPTH {
-            self.refuse(pointer, format!("filters are nested deeper than {}", limits::FILTER_DEPTH));
+impl FilterChecker {
+    fn check_filter(&mut self, filter: &Filter, pointer: &str, depth: usize) -> Expr {
+        if depth > limits::MAX_FILTER_DEPTH {
+            self.reject(pointer, format!("filters may be nested at most {} levels deep", limits::MAX_FILTER_DEPTH));
             return Expr::All(Vec::new());
         }
-        let mut all = self.clauses(&filter.must, &format!("{pointer}/must"), depth);
+        let mut conjuncts = self.check_clauses(&filter.must, &format!("{pointer}/must"), depth);
         if let Some(should) = &filter.should {
-            all.push(Expr::Any(self.clauses(should, &format!("{pointer}/should"), depth)));
+            conjuncts.push(Expr::Any(self.check_clauses(should, &format!("{pointer}/should"), depth)));
         }
-        let none = self.clauses(&filter.must_not, &format!("{pointer}/must_not"), depth);
-        all.extend(none.into_iter().map(|expr| Expr::Not(Box::new(expr))));
-        Expr::All(all)
+        let excluded = self.check_clauses(&filter.must_not, &format!("{pointer}/must_not"), depth);
+        conjuncts.extend(excluded.into_iter().map(|expr| Expr::Not(Box::new(expr))));
+        Expr::All(conjuncts)
     }
 
-    fn clauses(&mut self, clauses: &[Clause], pointer: &str, depth: usize) -> Vec<Expr> {
-        let each = clauses.iter().enumerate();
-        each.map(|(i, clause)| self.clause(clause, &format!("{pointer}/{i}"), depth)).collect()
+    fn check_clauses(&mut self, clauses: &[FilterClause], pointer: &str, depth: usize) -> Vec<Expr> {
+        let indexed = clauses.iter().enumerate();
+        indexed.map(|(i, clause)| self.check_clause(clause, &format!("{pointer}/{i}"), depth)).collect()
     }
 
-    fn clause(&mut self, clause: &Clause, pointer: &str, depth: usize) -> Expr {
-        // The first one too many is enough to refuse the filter.
-        if self.conditions > limits::FILTER_CONDITIONS || self.nested > NESTED_FILTERS {
+    fn check_clause(&mut self, clause: &FilterClause, pointer: &str, depth: usize) -> Expr {
+        // Once a limit is exceeded, the filter will be rejected, so skip the remaining clauses.
+        if self.conditions > limits::MAX_FILTER_CONDITIONS || self.nested > MAX_NESTED_FILTERS {
             return Expr::All(Vec::new());
         }
-        let Clause { filter, field, eq, ne, one_of, not_in, range, exists, any, all, prefix } = clause;
+        let FilterClause { filter, field, eq, ne, one_of, not_in, range, exists, any, all, prefix, contains } = clause;
         let operators = [
             eq.is_some(),
             ne.is_some(),
@@ -104,280 +122,338 @@ impl Checker {
             any.is_some(),
             all.is_some(),
             prefix.is_some(),
+            contains.is_some(),
         ];
-        let operators = operators.into_iter().filter(|given| *given).count();
+        let operators = operators.into_iter().filter(|is_set| *is_set).count();
         if let Some(filter) = filter {
             self.nested += 1;
             if field.is_some() || operators > 0 {
-                self.refuse(pointer, "a nested filter stands alone, without field and operator");
+                self.reject(pointer, "a nested filter cannot be combined with a field or an operator");
             }
-            return self.filter(filter, &format!("{pointer}/filter"), depth + 1);
+            return self.check_filter(filter, &format!("{pointer}/filter"), depth + 1);
         }
         self.conditions += 1;
         let Some(field) = field else {
-            return self.refused(pointer, "a condition needs a field");
+            return self.reject_expr(pointer, "a condition needs a field");
         };
         if operators != 1 {
-            return self.refused(
+            return self.reject_expr(
                 pointer,
-                "a condition needs exactly one of eq, ne, in, not_in, range, exists, any, all, prefix",
+                "a condition needs exactly one of eq, ne, in, not_in, range, exists, any, all, prefix, contains",
             );
         }
-        let Some(field) = parse_field(field) else {
-            let detail = format!(
-                "field must be metadata.<path> with at most {PATH_NAMES_MAX} names, tags, key, created_at or updated_at"
-            );
-            return self.refused(&format!("{pointer}/field"), &detail);
+        let field_bytes = json_bytes(field);
+        let field = match parse_field(field) {
+            Ok(field) => field,
+            Err(detail) => return self.reject_expr(&format!("{pointer}/field"), &detail),
         };
         self.bytes += json_bytes(clause);
-        if let (Field::Metadata(path), Some(values)) = (&field, [one_of, not_in, any, all].into_iter().flatten().next())
+        if let (FilterField::Metadata(_), Some(values)) =
+            (&field, [one_of, not_in, any, all].into_iter().flatten().next())
         {
             self.values += values.len();
-            self.bytes += values.len() * json_bytes(path);
+            self.bytes += values.len() * field_bytes;
         }
-        let at = |operator: &str| format!("{pointer}/{operator}");
+        let pointer_to = |operator: &str| format!("{pointer}/{operator}");
         if let Some(value) = eq {
-            return self.equal(&field, std::slice::from_ref(value), &at("eq"));
+            return self.check_equality(&field, std::slice::from_ref(value), &pointer_to("eq"));
         }
         if let Some(value) = ne {
-            return negated(self.equal(&field, std::slice::from_ref(value), &at("ne")));
+            return negate(self.check_equality(&field, std::slice::from_ref(value), &pointer_to("ne")));
         }
         if let Some(values) = one_of {
-            return self.equal(&field, values, &at("in"));
+            return self.check_equality(&field, values, &pointer_to("in"));
         }
         if let Some(values) = not_in {
-            return negated(self.equal(&field, values, &at("not_in")));
+            return negate(self.check_equality(&field, values, &pointer_to("not_in")));
         }
         if let Some(range) = range {
-            return self.range(&field, range, &at("range"));
+            return self.check_range(&field, range, &pointer_to("range"));
         }
-        if let Some(wanted) = exists {
+        if let Some(should_exist) = exists {
             let expr = match field {
-                Field::Metadata(path) => Expr::Test(Test::MetadataExists(self.followed(&path))),
-                Field::Tags => Expr::Test(Test::TagsExist),
-                Field::Key | Field::Time(_) => Expr::All(Vec::new()),
+                FilterField::Metadata(path) => Expr::Predicate(Predicate::MetadataExists(self.count_segments(&path))),
+                FilterField::Tags => Expr::Predicate(Predicate::TagsExist),
+                FilterField::Key | FilterField::Time(_) => Expr::All(Vec::new()),
             };
-            return if *wanted { expr } else { negated(expr) };
+            return if *should_exist { expr } else { negate(expr) };
+        }
+        // A path with `[]` leads to a list of values, which `any` and `all` treat like an array.
+        if matches!(&field, FilterField::Metadata(path) if path.contains(&PathSegment::AnyElement)) {
+            if let Some(values) = any {
+                return self.check_equality(&field, values, &pointer_to("any"));
+            }
+            if let Some(values) = all {
+                return self.check_each_equality(&field, values, &pointer_to("all"));
+            }
         }
         if let Some(values) = any {
-            let expr = self.contains(&field, values, &at("any"), Test::MetadataAny, Test::TagsAny);
+            let expr =
+                self.check_containment(&field, values, &pointer_to("any"), Predicate::MetadataAny, Predicate::TagsAny);
             return if values.is_empty() { Expr::Any(Vec::new()) } else { expr };
         }
         if let Some(values) = all {
-            let expr = self.contains(&field, values, &at("all"), Test::MetadataAll, Test::TagsAll);
+            let expr =
+                self.check_containment(&field, values, &pointer_to("all"), Predicate::MetadataAll, Predicate::TagsAll);
             return if values.is_empty() { Expr::All(Vec::new()) } else { expr };
         }
+        if let Some(text) = contains {
+            return self.check_contains(field, text.clone(), &pointer_to("contains"));
+        }
         let text = prefix.clone().unwrap_or_default();
-        self.prefix(field, text, &at("prefix"))
+        self.check_prefix(field, text, &pointer_to("prefix"))
     }
 
-    /// `eq` and `in`, and, negated by the caller, `ne` and `not_in`.
-    fn equal(&mut self, field: &Field, values: &[Value], pointer: &str) -> Expr {
+    /// Builds the expression for `eq` and `in`. The caller negates it for `ne` and `not_in`.
+    fn check_equality(&mut self, field: &FilterField, values: &[Value], pointer: &str) -> Expr {
         if values.is_empty() {
             return Expr::Any(Vec::new());
         }
-        if !self.count_fits(values, pointer) {
+        if !self.check_list_length(values, pointer) {
             return Expr::All(Vec::new());
         }
         match field {
-            Field::Metadata(path) => {
-                self.scalars(values, pointer);
+            FilterField::Metadata(path) => {
+                self.check_scalars(values, pointer);
                 match values {
-                    [value] => Expr::Test(Test::MetadataIs(path.clone(), value.clone())),
-                    _ => Expr::Test(Test::MetadataIn(path.clone(), values.to_vec())),
+                    [value] => Expr::Predicate(Predicate::MetadataEq(path.clone(), value.clone())),
+                    _ => Expr::Predicate(Predicate::MetadataIn(path.clone(), values.to_vec())),
                 }
             }
-            Field::Tags => Expr::Test(Test::TagsAny(self.texts(values, pointer))),
-            Field::Key => Expr::Test(Test::KeyIn(self.texts(values, pointer))),
-            Field::Time(time) => {
-                let times = values.iter().filter_map(|value| self.time(value, pointer));
-                let mut times: Vec<i64> = times.filter(|time| !time.is_between).map(|time| time.micros).collect();
+            FilterField::Tags => Expr::Predicate(Predicate::TagsAny(self.sorted_strings(values, pointer))),
+            FilterField::Key => Expr::Predicate(Predicate::KeyIn(self.sorted_strings(values, pointer))),
+            FilterField::Time(time) => {
+                let times = values.iter().filter_map(|value| self.check_time(value, pointer));
+                let mut times: Vec<i64> = times.filter(|time| !time.has_sub_micros).map(|time| time.micros).collect();
                 times.sort_unstable();
-                Expr::Test(Test::TimeIn(*time, times))
+                Expr::Predicate(Predicate::TimeIn(*time, times))
             }
         }
     }
 
-    fn range(&mut self, field: &Field, range: &Range, pointer: &str) -> Expr {
-        let Range { gt, gte, lt, lte } = range;
+    /// Builds a conjunction with one `eq` per value. Each counts as a condition.
+    fn check_each_equality(&mut self, field: &FilterField, values: &[Value], pointer: &str) -> Expr {
+        self.conditions += values.len().saturating_sub(1);
+        if self.conditions > limits::MAX_FILTER_CONDITIONS || self.bytes > limits::MAX_FILTER_BYTES {
+            return Expr::All(Vec::new());
+        }
+        Expr::All(values.chunks(1).map(|value| self.check_equality(field, value, pointer)).collect())
+    }
+
+    fn check_range(&mut self, field: &FilterField, range: &FilterRange, pointer: &str) -> Expr {
+        let FilterRange { gt, gte, lt, lte } = range;
         let bounds = [
             ("gt", Comparison::Greater, gt),
             ("gte", Comparison::GreaterOrEqual, gte),
             ("lt", Comparison::Less, lt),
             ("lte", Comparison::LessOrEqual, lte),
         ];
-        let mut all = Vec::new();
+        let (mut conjuncts, mut metadata_bounds) = (Vec::new(), Vec::new());
         for (name, comparison, bound) in bounds {
-            if let Some(bound) = bound {
-                all.push(self.bound(field, comparison, bound, &format!("{pointer}/{name}")));
+            let Some(bound) = bound else { continue };
+            let pointer = format!("{pointer}/{name}");
+            if let (FilterField::Metadata(path), Some(checked)) = (field, metadata_bound(bound)) {
+                self.check_no_nul(bound.as_str().unwrap_or_default(), &pointer);
+                self.path_segments += path.len();
+                metadata_bounds.push((comparison, checked));
+            } else {
+                conjuncts.push(self.check_column_bound(field, comparison, bound, &pointer));
             }
         }
-        if all.is_empty() {
-            return self.refused(pointer, "a range needs at least one of gt, gte, lt, lte");
+        // The bounds form one predicate, because the same array element must satisfy them all.
+        if let FilterField::Metadata(path) = field
+            && !metadata_bounds.is_empty()
+        {
+            return Expr::Predicate(Predicate::MetadataRange(path.clone(), metadata_bounds));
         }
-        Expr::All(all)
+        if conjuncts.is_empty() {
+            return self.reject_expr(pointer, "a range needs at least one of gt, gte, lt, lte");
+        }
+        Expr::All(conjuncts)
     }
 
-    fn bound(&mut self, field: &Field, comparison: Comparison, bound: &Value, pointer: &str) -> Expr {
+    /// Builds the comparison for the key or a timestamp, and rejects any other bound.
+    fn check_column_bound(
+        &mut self,
+        field: &FilterField,
+        comparison: Comparison,
+        bound: &Value,
+        pointer: &str,
+    ) -> Expr {
         match (field, bound) {
-            (Field::Metadata(path), Value::Number(number)) => {
-                Expr::Test(Test::MetadataNumber(self.followed(path), comparison, number.to_string()))
+            (FilterField::Key, Value::String(text)) => {
+                self.check_no_nul(text, pointer);
+                Expr::Predicate(Predicate::Key(comparison, text.clone()))
             }
-            (Field::Metadata(path), Value::String(text)) => {
-                self.no_nul(text, pointer);
-                Expr::Test(Test::MetadataText(self.followed(path), comparison, text.clone()))
-            }
-            (Field::Key, Value::String(text)) => {
-                self.no_nul(text, pointer);
-                Expr::Test(Test::Key(comparison, text.clone()))
-            }
-            (Field::Time(field), bound) => {
-                let Some(Time { micros, is_between }) = self.time(bound, pointer) else { return Expr::All(Vec::new()) };
+            (FilterField::Time(field), bound) => {
+                let Some(FilterTime { micros, has_sub_micros }) = self.check_time(bound, pointer) else {
+                    return Expr::All(Vec::new());
+                };
                 let comparison = match comparison {
-                    // The last microsecond before a time that lies between two is earlier, and no other is between.
-                    Comparison::Less if is_between => Comparison::LessOrEqual,
-                    Comparison::GreaterOrEqual if is_between => Comparison::Greater,
+                    // The bound was rounded down to a whole microsecond. Adjust the operator so
+                    // that the same entries match.
+                    Comparison::Less if has_sub_micros => Comparison::LessOrEqual,
+                    Comparison::GreaterOrEqual if has_sub_micros => Comparison::Greater,
                     Comparison::Greater | Comparison::GreaterOrEqual | Comparison::Less | Comparison::LessOrEqual => {
                         comparison
                     }
                 };
-                Expr::Test(Test::Time(*field, comparison, micros))
+                Expr::Predicate(Predicate::Time(*field, comparison, micros))
             }
-            (Field::Tags, _) => self.refused(pointer, "tags have no range"),
-            (Field::Metadata(_), _) => self.refused(pointer, "a bound is a number or text"),
-            (Field::Key, _) => self.refused(pointer, "a bound of key is text"),
+            (FilterField::Tags, _) => self.reject_expr(pointer, "range is not supported for tags"),
+            (FilterField::Metadata(_), _) => self.reject_expr(pointer, "a metadata bound must be a number or a string"),
+            (FilterField::Key, _) => self.reject_expr(pointer, "a key bound must be a string"),
         }
     }
 
-    fn time(&mut self, value: &Value, pointer: &str) -> Option<Time> {
-        let time = value.as_str().and_then(Time::parse);
+    fn check_time(&mut self, value: &Value, pointer: &str) -> Option<FilterTime> {
+        let time = value.as_str().and_then(FilterTime::parse);
         if time.is_none() {
-            let detail =
-                "a time is RFC 3339 text such as 2026-01-31T12:00:00Z, from 0000-01-01 to 9999-12-30T22:00:00Z";
-            self.refuse(pointer, detail);
+            let detail = "expected an RFC 3339 timestamp such as 2026-01-31T12:00:00Z, between 0000-01-01 and \
+                 9999-12-30T22:00:00Z";
+            self.reject(pointer, detail);
         }
         time
     }
 
-    /// Counts a path that a statement follows name by name.
-    fn followed(&mut self, path: &Path) -> Path {
-        self.names += path.len();
+    /// Counts `path` toward the segment limit and returns a copy. The limit covers paths that the
+    /// SQL text traverses segment by segment.
+    fn count_segments(&mut self, path: &MetadataPath) -> MetadataPath {
+        self.path_segments += path.len();
         path.clone()
     }
 
-    fn contains(
+    /// Builds the expression for `any` or `all`, with the predicate that fits the field.
+    fn check_containment(
         &mut self,
-        field: &Field,
+        field: &FilterField,
         values: &[Value],
         pointer: &str,
-        of_metadata: fn(Path, Vec<Value>) -> Test,
-        of_tags: fn(Vec<String>) -> Test,
+        metadata_predicate: fn(MetadataPath, Vec<Value>) -> Predicate,
+        tags_predicate: fn(Vec<String>) -> Predicate,
     ) -> Expr {
-        if !self.count_fits(values, pointer) {
+        if !self.check_list_length(values, pointer) {
             return Expr::All(Vec::new());
         }
         match field {
-            Field::Metadata(path) => {
-                self.scalars(values, pointer);
-                Expr::Test(of_metadata(path.clone(), values.to_vec()))
+            FilterField::Metadata(path) => {
+                self.check_scalars(values, pointer);
+                Expr::Predicate(metadata_predicate(path.clone(), values.to_vec()))
             }
-            Field::Tags => Expr::Test(of_tags(self.texts(values, pointer))),
-            Field::Key | Field::Time(_) => {
-                self.refused(pointer, "any and all are for tags and for arrays in the metadata")
+            FilterField::Tags => Expr::Predicate(tags_predicate(self.sorted_strings(values, pointer))),
+            FilterField::Key | FilterField::Time(_) => {
+                self.reject_expr(pointer, "any and all apply only to tags and metadata arrays")
             }
         }
     }
 
-    fn prefix(&mut self, field: Field, text: String, pointer: &str) -> Expr {
-        self.no_nul(&text, pointer);
+    fn check_prefix(&mut self, field: FilterField, text: String, pointer: &str) -> Expr {
+        self.check_no_nul(&text, pointer);
         match field {
-            Field::Metadata(path) => Expr::Test(Test::MetadataPrefix(self.followed(&path), text)),
-            Field::Tags => Expr::Test(Test::TagsPrefix(text)),
-            Field::Key => Expr::Test(Test::KeyPrefix(text)),
-            Field::Time(_) => self.refused(pointer, "times have no prefix"),
+            FilterField::Metadata(path) => Expr::Predicate(Predicate::MetadataPrefix(self.count_segments(&path), text)),
+            FilterField::Tags => Expr::Predicate(Predicate::TagsPrefix(text)),
+            FilterField::Key => Expr::Predicate(Predicate::KeyPrefix(text)),
+            FilterField::Time(_) => self.reject_expr(pointer, "prefix is not supported for timestamps"),
         }
     }
 
-    fn count_fits(&mut self, values: &[Value], pointer: &str) -> bool {
-        let fits = values.len() <= limits::FILTER_VALUES;
+    fn check_contains(&mut self, field: FilterField, text: String, pointer: &str) -> Expr {
+        self.check_no_nul(&text, pointer);
+        Expr::Predicate(match field {
+            FilterField::Metadata(path) => Predicate::MetadataContains(self.count_segments(&path), text),
+            FilterField::Tags => Predicate::TagsContains(text),
+            FilterField::Key => Predicate::KeyContains(text),
+            FilterField::Time(_) => return self.reject_expr(pointer, "contains is not supported for timestamps"),
+        })
+    }
+
+    fn check_list_length(&mut self, values: &[Value], pointer: &str) -> bool {
+        let fits = values.len() <= limits::MAX_FILTER_LIST_VALUES;
         if !fits {
-            self.refuse(
+            self.reject(
                 pointer,
-                format!("at most {} values are allowed, {} given", limits::FILTER_VALUES, values.len()),
+                format!("at most {} values are allowed, {} given", limits::MAX_FILTER_LIST_VALUES, values.len()),
             );
         }
         fits
     }
 
-    fn scalars(&mut self, values: &[Value], pointer: &str) {
+    fn check_scalars(&mut self, values: &[Value], pointer: &str) {
         for value in values {
             match value {
                 Value::Array(_) | Value::Object(_) => {
-                    self.refuse(pointer, "only text, numbers, true, false and null compare")
+                    self.reject(pointer, "only strings, numbers, booleans and null can be compared")
                 }
-                Value::String(text) => self.no_nul(text, pointer),
+                Value::String(text) => self.check_no_nul(text, pointer),
                 Value::Null | Value::Bool(_) | Value::Number(_) => {}
             }
         }
     }
 
-    /// In their order, so that one is quickly found among a thousand.
-    fn texts(&mut self, values: &[Value], pointer: &str) -> Vec<String> {
+    /// Validates that all values are strings, and sorts them to allow binary search.
+    fn sorted_strings(&mut self, values: &[Value], pointer: &str) -> Vec<String> {
         let mut texts = Vec::with_capacity(values.len());
         for value in values {
             match value.as_str() {
                 Some(text) => {
-                    self.no_nul(text, pointer);
+                    self.check_no_nul(text, pointer);
                     texts.push(text.to_owned());
                 }
-                None => self.refuse(pointer, "text expected"),
+                None => self.reject(pointer, "expected a string"),
             }
         }
         texts.sort_unstable();
         texts
     }
 
-    fn no_nul(&mut self, text: &str, pointer: &str) {
+    fn check_no_nul(&mut self, text: &str, pointer: &str) {
         if text.contains('\0') {
-            self.refuse(pointer, "text must not contain NUL");
+            self.reject(pointer, "text must not contain NUL");
         }
     }
 
-    fn refuse(&mut self, pointer: &str, detail: impl Into<String>) {
-        // Each of a thousand values may have a fault, and nobody reads so many.
-        if self.errors.len() < limits::FILTER_CONDITIONS {
+    fn reject(&mut self, pointer: &str, detail: impl Into<String>) {
+        // Cap the error list, because each of 1,000 values could be invalid.
+        if self.errors.len() < limits::MAX_FILTER_CONDITIONS {
             self.errors.push(FieldError { pointer: pointer.to_owned(), detail: detail.into() });
         }
     }
 
-    fn refused(&mut self, pointer: &str, detail: &str) -> Expr {
-        self.refuse(pointer, detail);
+    /// Records an error and returns a placeholder expression.
+    fn reject_expr(&mut self, pointer: &str, detail: &str) -> Expr {
+        self.reject(pointer, detail);
         Expr::All(Vec::new())
     }
 }
 
 fn json_bytes(part: &impl Serialize) -> usize {
-    serde_json::to_vec(part).expect("a filter was JSON before").len()
+    serde_json::to_vec(part).expect("a filter that was parsed from JSON can be serialized").len()
 }
 
-fn negated(expr: Expr) -> Expr {
+fn negate(expr: Expr) -> Expr {
     Expr::Not(Box::new(expr))
 }
 
-fn parse_field(field: &str) -> Option<Field> {
+/// Returns `None` unless `bound` is a number or a string.
+fn metadata_bound(bound: &Value) -> Option<Bound> {
+    if let Value::Number(number) = bound {
+        return Some(Bound::Number(number.to_string()));
+    }
+    let text = bound.as_str()?.to_owned();
+    Some(match parse_instant(&text) {
+        Some(nanos) => Bound::Instant { text, nanos },
+        None => Bound::Text(text),
+    })
+}
+
+fn parse_field(field: &str) -> Result<FilterField, String> {
     match field {
-        "tags" => Some(Field::Tags),
-        "key" => Some(Field::Key),
-        "created_at" => Some(Field::Time(TimeField::Created)),
-        "updated_at" => Some(Field::Time(TimeField::Updated)),
-        _ => {
-            // One too many is enough to refuse it.
-            let names = field.strip_prefix("metadata.")?.split('.').take(PATH_NAMES_MAX + 1);
-            let path: Path = names.map(str::to_owned).collect();
-            let valid =
-                path.len() <= PATH_NAMES_MAX && path.iter().all(|name| !name.is_empty() && !name.contains('\0'));
-            valid.then_some(Field::Metadata(path))
-        }
+        "tags" => Ok(FilterField::Tags),
+        "key" => Ok(FilterField::Key),
+        "created_at" => Ok(FilterField::Time(TimeField::Created)),
+        "updated_at" => Ok(FilterField::Time(TimeField::Updated)),
+        _ if field.starts_with("metadata.") => parse_path(field).map(FilterField::Metadata),
+        _ => Err("field must be metadata.<path>, tags, key, created_at or updated_at".to_owned()),
     }
 }
 

@@ -1,88 +1,105 @@
-//! What a filter says, once it is checked.
+//! The typed expression tree of a validated filter.
 
+use super::MetadataPath;
 use serde_json::Value;
 
-/// A condition on entries.
+/// A Boolean condition on entries.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub enum Expr {
-    /// Every one holds; holds if there is none.
+    /// A conjunction. True if empty.
     All(Vec<Expr>),
-    /// At least one holds; doesn't hold if there is none.
+    /// A disjunction. False if empty.
     Any(Vec<Expr>),
-    /// It doesn't hold.
     Not(Box<Expr>),
-    /// One field, one operator.
-    Test(Test),
+    Predicate(Predicate),
 }
 
-/// One field, one operator, operands of the types that the two allow.
+/// One operator applied to one field, with operands of the matching types.
+///
+/// A metadata path with `[]` leads to several values, of which one must match. The *scalars at a
+/// path* are these values, with each array replaced by its elements.
 #[derive(Debug, Clone, PartialEq, Hash)]
-pub enum Test {
-    /// The metadata has this scalar at the path.
-    MetadataIs(Path, Value),
-    /// The metadata has one of these scalars at the path.
-    MetadataIn(Path, Vec<Value>),
-    /// The metadata has an array at the path that contains one of these scalars.
-    MetadataAny(Path, Vec<Value>),
-    /// The metadata has an array at the path that contains all of these scalars.
-    MetadataAll(Path, Vec<Value>),
-    /// The metadata has anything at the path, also a JSON null.
-    MetadataExists(Path),
-    /// The metadata has a number at the path that compares so with a decimal literal.
-    MetadataNumber(Path, Comparison, String),
-    /// The metadata has text at the path that compares so, byte by byte.
-    MetadataText(Path, Comparison, String),
-    /// The metadata has text at the path that begins so.
-    MetadataPrefix(Path, String),
-    /// The entry has one of these tags, which are in their order.
+pub enum Predicate {
+    /// A scalar at the path equals the operand.
+    MetadataEq(MetadataPath, Value),
+    /// A scalar at the path equals one of the operands.
+    MetadataIn(MetadataPath, Vec<Value>),
+    /// The metadata value at the path is an array that contains at least one of the scalars.
+    MetadataAny(MetadataPath, Vec<Value>),
+    /// The metadata value at the path is an array that contains all of the scalars.
+    MetadataAll(MetadataPath, Vec<Value>),
+    /// The metadata has a value at the path. A JSON null counts as a value.
+    MetadataExists(MetadataPath),
+    /// One scalar at the path satisfies all of the comparisons. The list is not empty.
+    MetadataRange(MetadataPath, Vec<(Comparison, Bound)>),
+    /// A scalar at the path is a string with this prefix.
+    MetadataPrefix(MetadataPath, String),
+    /// A scalar at the path is a string with this substring.
+    MetadataContains(MetadataPath, String),
+    /// The entry has at least one of these tags. The list is sorted.
     TagsAny(Vec<String>),
     /// The entry has all of these tags.
     TagsAll(Vec<String>),
-    /// The entry has a tag.
+    /// The entry has at least one tag.
     TagsExist,
-    /// The entry has a tag that begins so.
+    /// The entry has a tag with this prefix.
     TagsPrefix(String),
-    /// The key is one of these, which are in their order.
+    /// The entry has a tag with this substring.
+    TagsContains(String),
+    /// The key is in this sorted list.
     KeyIn(Vec<String>),
-    /// The key compares so, byte by byte.
+    /// The key satisfies the bytewise comparison.
     Key(Comparison, String),
-    /// The key begins so.
+    /// The key has this prefix.
     KeyPrefix(String),
-    /// The time compares so with microseconds since 1970.
+    /// The key has this substring.
+    KeyContains(String),
+    /// The timestamp satisfies the comparison with a value in microseconds since the Unix epoch.
     Time(TimeField, Comparison, i64),
-    /// The time is one of these, which are in their order.
+    /// The timestamp is in this sorted list of microseconds since the Unix epoch.
     TimeIn(TimeField, Vec<i64>),
 }
 
-impl Test {
-    /// Whether one of the indexes on metadata and tags answers it.
+impl Predicate {
+    /// Returns true if the GIN index on metadata or on tags supports this predicate.
     pub fn is_indexed(&self) -> bool {
         match self {
-            Self::MetadataIs(..)
+            Self::MetadataEq(..)
             | Self::MetadataIn(..)
             | Self::MetadataAny(..)
             | Self::MetadataAll(..)
             | Self::TagsAny(_)
             | Self::TagsAll(_) => true,
             Self::MetadataExists(_)
-            | Self::MetadataNumber(..)
-            | Self::MetadataText(..)
+            | Self::MetadataRange(..)
+            | Self::MetadataContains(..)
             | Self::MetadataPrefix(..)
             | Self::TagsExist
             | Self::TagsPrefix(_)
+            | Self::TagsContains(_)
             | Self::KeyIn(_)
             | Self::Key(..)
             | Self::KeyPrefix(_)
+            | Self::KeyContains(_)
             | Self::Time(..)
             | Self::TimeIn(..) => false,
         }
     }
 }
 
-/// Names of nested members, outermost first; never empty.
-pub type Path = Vec<String>;
+/// A bound of a range on metadata. Values of another JSON type never satisfy it.
+#[derive(Debug, Clone, PartialEq, Hash)]
+pub enum Bound {
+    /// A decimal literal.
+    Number(String),
+    /// A string that is compared bytewise.
+    Text(String),
+    /// An RFC 3339 timestamp. Other timestamps are compared with `nanos`, which counts from the Unix
+    /// epoch. All remaining strings are compared bytewise with `text`.
+    Instant { text: String, nanos: i128 },
+}
 
-/// How two values compare.
+/// A comparison operator, with the entry's value on the left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Comparison {
     /// `>`
@@ -95,11 +112,11 @@ pub enum Comparison {
     LessOrEqual,
 }
 
-/// Times of an entry.
+/// One of an entry's timestamps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TimeField {
-    /// When it was first written.
+    /// The time of the first write.
     Created,
-    /// When it was last changed.
+    /// The time of the latest change.
     Updated,
 }

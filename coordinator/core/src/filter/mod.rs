@@ -1,10 +1,15 @@
-//! Filters, checked and typed. A client's JSON becomes an [`Expr`] here, or a list of what is wrong with it; turning an `Expr`
-//! into SQL can then no longer fail, and never sees a value that was not asked for by its operator.
+//! Validated, typed filters. [`check()`] converts a client's JSON filter to an [`Expr`] or to a
+//! list of errors. Every operand of an `Expr` has the type that its operator requires, so
+//! generating SQL from it cannot fail.
 
 mod check;
 mod expr;
+mod instant;
+mod path;
 mod vacuous;
 
 pub use check::check;
-pub use expr::{Comparison, Expr, Path, Test, TimeField};
+pub use expr::{Bound, Comparison, Expr, Predicate, TimeField};
+pub use instant::parse_instant;
+pub use path::{MetadataPath, PathSegment, parse_member_path};
 pub use vacuous::is_vacuous;

@@ -1,11 +1,11 @@
-//! Detects filters that state no condition, by constant folding. A delete rejects these filters.
+//! Detects filters that state no condition, by constant folding. Deletes and updates reject them.
 
-use super::{Comparison, Expr, Test};
+use super::{Bound, Comparison, Expr, Predicate};
 
 /// Returns true if the filter restricts nothing, whatever the entries contain.
 ///
-/// An empty prefix or an empty lower bound counts as no condition: it is the result of an unset
-/// variable in the client. Logical tautologies such as "a or not a" are not detected.
+/// An empty prefix, substring or lower bound counts as no condition: it usually results from an
+/// unset variable in the client. Logical tautologies such as "a or not a" are not detected.
 pub fn is_vacuous(expr: &Expr) -> bool {
     constant_value(expr) == Some(true)
 }
@@ -16,7 +16,7 @@ fn constant_value(expr: &Expr) -> Option<bool> {
         Expr::All(parts) => fold(parts, false),
         Expr::Any(parts) => fold(parts, true),
         Expr::Not(part) => constant_value(part).map(|value| !value),
-        Expr::Test(test) => constant_test_value(test),
+        Expr::Predicate(predicate) => constant_predicate_value(predicate),
     }
 }
 
@@ -33,32 +33,35 @@ fn fold(parts: &[Expr], absorbing: bool) -> Option<bool> {
     result
 }
 
-fn constant_test_value(test: &Test) -> Option<bool> {
-    match test {
-        Test::KeyPrefix(text) | Test::TagsPrefix(text) | Test::MetadataPrefix(_, text) => {
-            text.is_empty().then_some(true)
-        }
+fn constant_predicate_value(predicate: &Predicate) -> Option<bool> {
+    match predicate {
+        Predicate::KeyPrefix(text)
+        | Predicate::TagsPrefix(text)
+        | Predicate::MetadataPrefix(_, text)
+        | Predicate::KeyContains(text)
+        | Predicate::TagsContains(text)
+        | Predicate::MetadataContains(_, text) => text.is_empty().then_some(true),
         // Keys are never empty.
-        Test::Key(comparison, text) => {
+        Predicate::Key(comparison, text) => {
             text.is_empty().then_some(matches!(comparison, Comparison::Greater | Comparison::GreaterOrEqual))
         }
-        Test::KeyIn(keys) => keys.iter().all(String::is_empty).then_some(false),
-        Test::MetadataText(_, Comparison::Greater | Comparison::GreaterOrEqual, text) => {
-            text.is_empty().then_some(true)
-        }
-        Test::TimeIn(_, times) => times.is_empty().then_some(false),
-        Test::MetadataIs(..)
-        | Test::MetadataIn(..)
-        | Test::MetadataAny(..)
-        | Test::MetadataAll(..)
-        | Test::MetadataExists(_)
-        | Test::MetadataNumber(..)
-        | Test::MetadataText(..)
-        | Test::TagsAny(_)
-        | Test::TagsAll(_)
-        | Test::TagsExist
-        | Test::Time(..) => None,
+        Predicate::KeyIn(keys) => keys.iter().all(String::is_empty).then_some(false),
+        Predicate::MetadataRange(_, bounds) => bounds.iter().all(is_empty_lower_bound).then_some(true),
+        Predicate::TimeIn(_, times) => times.is_empty().then_some(false),
+        Predicate::MetadataEq(..)
+        | Predicate::MetadataIn(..)
+        | Predicate::MetadataAny(..)
+        | Predicate::MetadataAll(..)
+        | Predicate::MetadataExists(_)
+        | Predicate::TagsAny(_)
+        | Predicate::TagsAll(_)
+        | Predicate::TagsExist
+        | Predicate::Time(..) => None,
     }
+}
+
+fn is_empty_lower_bound(bound: &(Comparison, Bound)) -> bool {
+    matches!(bound, (Comparison::Greater | Comparison::GreaterOrEqual, Bound::Text(text)) if text.is_empty())
 }
 
 #[cfg(test)]
@@ -73,10 +76,18 @@ mod tests {
     }
 
     #[test]
-    fn a_vacuous_alternative_makes_the_whole_list_vacuous() {
+    fn vacuous_alternative_makes_disjunction_vacuous() {
         let condition = json!({"field": "key", "eq": "a"});
         assert!(vacuous(&json!({"should": [condition, {"filter": {}}]})));
         assert!(!vacuous(&json!({"must": [condition, {"filter": {}}]})));
+    }
+
+    #[test]
+    fn empty_substring_is_vacuous() {
+        for field in ["key", "tags", "metadata.a[].b"] {
+            assert!(vacuous(&json!({"must": [{"field": field, "contains": ""}]})), "{field}");
+            assert!(!vacuous(&json!({"must": [{"field": field, "contains": "a"}]})), "{field}");
+        }
     }
 
     #[test]

@@ -1,11 +1,25 @@
-//! Moves of shards between groups: what the catalog keeps of each ([`MoveJob`]), which phase may follow which, and what the leader's
-//! driver does next ([`next_step`]). `docs/moves.md` is the protocol.
+//! Decisions for moving a shard between groups with logical replication.
+//!
+//! [`MoveJob`] is a move's state in the catalog, and defines the valid phase transitions.
+//! [`next_step`] gives the leader's next action. `docs/explanation/moves.md` describes the
+//! protocol. At the cutover, the source *retires* its schema: it renames the schema, so that no
+//! request can reach it.
+//!
+//! # Invariants
+//!
+//! 1. A phase is committed to the catalog before its work starts. A transition names the catalog
+//!    version that started the phase it was decided in, and is rejected if that phase has ended.
+//! 2. Every command carries the same version as a fencing token. A server rejects a command whose
+//!    token is lower than one that it has already seen for the move.
+//! 3. A [`CleanupItem`] is recorded before its object is created, so a crash leaves no orphan.
+//! 4. The entry that starts `Switching` is the commit point. It is proposed only after the source
+//!    has retired its schema and the target has flushed all of the source's changes. A failure
+//!    before it rolls back, and a failure after it rolls forward.
 
 mod job;
 #[cfg(test)]
-#[path = "tests/mod.rs"]
 mod simulation;
 mod step;
 
-pub use job::{Advance, Cleanup, MoveJob};
-pub use step::{Observed, Side, Step, next_step};
+pub use job::{CleanupItem, MoveJob, PhaseResult};
+pub use step::{MoveSide, MoveStep, PhaseProgress, next_step};

@@ -1,352 +1,398 @@
-//! What to do next about a move, by its record and by what this driver has seen since the phase began.
+//! The leader's state machine for a move. [`next_step`] lists the protocol's phases in order.
 //!
-//! A driver that knows nothing (a new leader) may always begin a phase's work anew: every order can be given again. Read top to
-//! bottom, [`next_step`] is the protocol.
+//! The decision depends only on the catalog's job and on the progress observed in the current
+//! phase. Every command can be repeated safely, so a new leader restarts the phase from its
+//! beginning.
+//!
+//! A *marker* is a numbered write on the source. Its arrival on the target shows that all earlier
+//! changes have arrived. The *cutover* (phase `Fencing`) blocks writes on the source and *retires*
+//! its schema by renaming it. The *switch* then makes the target the owner in the catalog.
 
-use super::job::{Advance, Cleanup, MoveJob};
-use atoll_proto::agent::IDEMPOTENCY_TABLE;
-use atoll_proto::moves::{MovePhase, MoveReport, MoveWork, TableSum};
+use super::job::{CleanupItem, MoveJob, PhaseResult};
+use atoll_proto::api::moves::MovePhase;
+use atoll_proto::internal::agent::IDEMPOTENCY_TABLE;
+use atoll_proto::internal::moves::{MoveOperation, MoveResponse, TableChecksum};
 
-/// A copy that answers a marker within this time is close behind, in milliseconds.
-const CLOSE_BEHIND_MS: u64 = 500;
-/// A copy that is not close behind after so long will never be, in milliseconds.
-const CATCH_UP_MS_MAX: u64 = 60 * 60 * 1_000;
-/// Pauses before a fence is tried again grow up to this, in milliseconds.
-const BACK_OFF_MS_MAX: u64 = 10_000;
-/// Verifications, or fences, that are given up before the move is given up.
-const ATTEMPTS_MAX: u32 = 20;
-/// Failures in a row, of any order, before the move is given up.
-const FAILURES_MAX: u32 = 60;
-/// The same in milliseconds: of a host that says nothing each takes long.
-const FAILING_MS_MAX: u64 = 5 * 60 * 1_000;
-/// What one of them adds to that at most: an order that has got far counts as any other.
-const FAILED_MS_MAX: u64 = 30_000;
-/// Failures in a row before what a dead server holds is left for later.
-const CLEANUP_FAILURES_MAX: u32 = 30;
-/// The same in milliseconds: thirty tries at a host that says nothing take more than five minutes.
-const CLEANUP_FAILING_MS_MAX: u64 = 60_000;
-/// Failures in a row before the other server is asked to clean up.
-const FAILURES_OF_A_TURN: u32 = 3;
-/// Failures in a row of a target that is to step back, while writers find no table, before the shard goes back to the source without it.
-const STEP_BACK_FAILURES_MAX: u32 = 3;
-/// Searches that were under way at the switch may read the old copy for so long, in milliseconds.
-const DROP_AFTER_MS: u64 = 3_000;
+/// The copy counts as caught up if the target receives a marker within this time.
+const CAUGHT_UP_THRESHOLD_MS: u64 = 500;
+/// The move is aborted if the copy has not caught up after this long.
+const CATCH_UP_TIMEOUT_MS: u64 = 60 * 60 * 1_000;
+/// The cap on the exponential backoff between verification or cutover attempts.
+const MAX_BACKOFF_MS: u64 = 10_000;
+/// The move is aborted after this many failed verification attempts, or as many failed cutovers.
+const MAX_ATTEMPTS: u32 = 20;
+/// Before the switch, the move is aborted after this many consecutive command failures.
+const MAX_FAILURES: u32 = 60;
+/// The move is also aborted once consecutive failures have taken this long in total. With an
+/// unresponsive host, each failure is slow.
+const FAILING_TIMEOUT_MS: u64 = 5 * 60 * 1_000;
+/// The most that one failure adds to `failing_ms`, so that a long command that fails late does not
+/// abort the move by itself.
+const MAX_MS_PER_FAILURE: u64 = 30_000;
+/// After this many consecutive failures, the move ends and the remaining cleanup is deferred.
+const MAX_CLEANUP_FAILURES: u32 = 30;
+/// Cleanup is also deferred once consecutive failures have taken this long in total. With an
+/// unresponsive host, 30 attempts would take more than 5 minutes.
+const CLEANUP_FAILING_TIMEOUT_MS: u64 = 60_000;
+/// Cleanup alternates between the two servers after this many consecutive failures.
+const FAILURES_PER_SIDE: u32 = 3;
+/// After this many consecutive failures of `UndoTakeOver`, the move is aborted and the source is
+/// restored without the target. The limit is low because writes are blocked meanwhile.
+const MAX_UNDO_FAILURES: u32 = 3;
+/// The retired schema is kept for this long, for searches that were in flight at the switch.
+const DROP_RETIRED_DELAY_MS: u64 = 3_000;
 
-/// One of the two groups.
+/// One of the two groups in a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Side {
+pub enum MoveSide {
     /// The group that owns the shard until the switch.
     Source,
-    /// The group that owns it from then on.
+    /// The group that owns the shard after the switch.
     Target,
 }
 
-/// What a driver has seen since the phase began. All of it may be forgotten.
+/// The leader's in-memory progress in the current phase of a move. It is reset in each phase, and
+/// losing it is safe.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Observed {
-    /// Orders that are done.
-    pub done: Vec<MoveWork>,
-    /// The marker written last.
+pub struct PhaseProgress {
+    /// The operations that have completed in this phase.
+    pub completed: Vec<MoveOperation>,
+    /// The latest marker that the source wrote.
     pub marker: Option<u64>,
-    /// How long it took until the target had that marker, in milliseconds.
-    pub arrived_after_ms: Option<u64>,
-    /// The source's sums, as of the marker.
-    pub source_sums: Option<Vec<TableSum>>,
-    /// The target's sums, as of the marker; none if it could not stop there.
-    pub target_sums: Option<Vec<TableSum>>,
-    /// PostgreSQL's number of the subscription.
+    /// The time that the target took to receive `marker`. `None` until it has, and `u64::MAX` if
+    /// the first wait for it did not succeed.
+    pub marker_delay_ms: Option<u64>,
+    /// The source's checksums as of `marker`.
+    pub source_checksums: Option<Vec<TableChecksum>>,
+    /// The target's checksums as of `marker`. `None` until the target has computed them.
+    pub target_checksums: Option<Vec<TableChecksum>>,
+    /// The OID of the subscription on the target.
     pub subscription: Option<u32>,
-    /// How long the phase has taken, in milliseconds.
+    /// The time since this leader started to work on the phase.
     pub phase_ms: u64,
-    /// Failures in a row.
+    /// The number of consecutive command failures.
     pub failures: u32,
-    /// How long these took together, in milliseconds.
+    /// The total duration of the consecutive failures, each capped at 30 seconds.
     pub failing_ms: u64,
-    /// Whether the marker had not arrived when it was first looked for.
-    pub late: bool,
-    /// What failed last.
+    /// True if a wait for `marker` has failed or returned before the marker arrived.
+    pub marker_was_late: bool,
+    /// The latest error, or the latest reason that an agent gave for waiting.
     pub last_failure: Option<String>,
-    /// Whether it is its turn, and no collection holds it up.
-    pub may_begin: bool,
-    /// Whether some are not settled all the same.
-    pub beside_references: bool,
+    /// True if a planned move may start: it is within the limit on concurrent moves, and no
+    /// collection change blocks it.
+    pub may_start: bool,
 }
 
-/// What to do next.
+/// The leader's next action for a move.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
-    /// Give an order.
-    Order(Side, MoveWork),
-    /// Begin a phase.
-    Record(MovePhase, Advance),
-    /// Note that something is gone.
-    Cleaned(Cleanup),
-    /// Look again after so long, in milliseconds.
-    Wait {
-        /// How long.
-        ms: u64,
-    },
-    /// Nothing is left to do.
-    End,
+pub enum MoveStep {
+    /// Send this operation to the agent of that side's primary.
+    Execute(MoveSide, MoveOperation),
+    /// Propose the transition to this phase.
+    Advance(MovePhase, PhaseResult),
+    /// Propose removing this cleanup item, whose work is done.
+    MarkCleaned(CleanupItem),
+    /// Decide again after this delay.
+    Wait { ms: u64 },
+    /// The move has ended and needs no more cleanup.
+    Finished,
 }
 
-impl Observed {
-    /// Notes what became of an order that took so long.
-    pub fn note(&mut self, work: MoveWork, report: MoveReport, took_ms: u64) {
-        let MoveReport { done, marker, sums, waits, held_ms: _, subscription } = report;
-        self.last_failure = waits.or(self.last_failure.take());
+impl PhaseProgress {
+    /// Records an agent's response to an operation. Any response ends a run of failures, even if
+    /// the operation is still pending.
+    pub fn record_response(&mut self, operation: MoveOperation, response: MoveResponse, elapsed_ms: u64) {
+        let MoveResponse { done, marker, checksums, wait_reason, lock_held_ms: _, subscription_oid: subscription } =
+            response;
+        self.last_failure = wait_reason.or(self.last_failure.take());
         (self.failures, self.failing_ms) = (0, 0);
         if !done {
-            self.late |= matches!(work, MoveWork::Await { .. });
+            self.marker_was_late |= matches!(operation, MoveOperation::WaitForMarker { .. });
             return;
         }
-        match work {
-            MoveWork::Mark | MoveWork::Fence { .. } => {
-                (self.marker, self.arrived_after_ms, self.late) = (marker, None, false);
+        match operation {
+            MoveOperation::WriteMarker | MoveOperation::Fence { .. } => {
+                (self.marker, self.marker_delay_ms, self.marker_was_late) = (marker, None, false);
             }
-            // The time of one order is that of the marker only if it was the first.
-            MoveWork::Await { .. } => self.arrived_after_ms = Some(if self.late { u64::MAX } else { took_ms }),
-            MoveWork::Sum { .. } => (self.marker, self.source_sums) = (marker, sums),
-            MoveWork::SumAt { .. } => self.target_sums = sums,
-            MoveWork::Receive => self.subscription = subscription,
-            MoveWork::Feed
-            | MoveWork::Copied
-            | MoveWork::Index
-            | MoveWork::Hold
-            | MoveWork::Retire
-            | MoveWork::TakeOver { .. }
-            | MoveWork::Restore
-            | MoveWork::StepBack
-            | MoveWork::RemoveSubscription
-            | MoveWork::DropCopy
-            | MoveWork::RemoveFeed
-            | MoveWork::DropRetired => {}
+            // The duration of this command measures the marker's delay only if it was the first
+            // wait.
+            MoveOperation::WaitForMarker { .. } => {
+                self.marker_delay_ms = Some(if self.marker_was_late { u64::MAX } else { elapsed_ms })
+            }
+            MoveOperation::Checksum { .. } => (self.marker, self.source_checksums) = (marker, checksums),
+            MoveOperation::ChecksumAt { .. } => self.target_checksums = checksums,
+            MoveOperation::CreateSubscription => self.subscription = subscription,
+            MoveOperation::CreatePublication
+            | MoveOperation::WaitForCopy
+            | MoveOperation::BuildIndexes
+            | MoveOperation::PauseAtMarker
+            | MoveOperation::RetireSchema
+            | MoveOperation::TakeOver { .. }
+            | MoveOperation::UndoRetire
+            | MoveOperation::UndoTakeOver
+            | MoveOperation::DropSubscription
+            | MoveOperation::DropCopy
+            | MoveOperation::DropPublication
+            | MoveOperation::DropRetiredSchema => {}
         }
-        self.done.push(work);
+        self.completed.push(operation);
     }
 
-    /// Notes that an order failed, or may have, after so long.
-    pub fn failed(&mut self, work: MoveWork, reason: String, took_ms: u64) {
+    /// Records that an operation failed or has an unknown outcome.
+    pub fn record_failure(&mut self, operation: MoveOperation, reason: String, elapsed_ms: u64) {
         self.failures += 1;
-        self.failing_ms += took_ms.min(FAILED_MS_MAX);
-        self.late |= matches!(work, MoveWork::Await { .. });
+        self.failing_ms += elapsed_ms.min(MAX_MS_PER_FAILURE);
+        self.marker_was_late |= matches!(operation, MoveOperation::WaitForMarker { .. });
         self.last_failure = Some(reason);
     }
 
-    /// Whether what is still to be cleaned up is left for later.
-    fn cleans_in_vain(&self) -> bool {
-        self.failures >= CLEANUP_FAILURES_MAX || self.failing_ms >= CLEANUP_FAILING_MS_MAX
+    fn should_defer_cleanup(&self) -> bool {
+        self.failures >= MAX_CLEANUP_FAILURES || self.failing_ms >= CLEANUP_FAILING_TIMEOUT_MS
     }
 
-    fn has(&self, work: MoveWork) -> bool {
-        self.done.contains(&work)
+    fn is_completed(&self, operation: MoveOperation) -> bool {
+        self.completed.contains(&operation)
     }
 }
 
-/// What to do next about a move.
-pub fn next_step(job: &MoveJob, seen: &Observed) -> Step {
-    if job.phase.may_be_cancelled() && (seen.failures >= FAILURES_MAX || seen.failing_ms >= FAILING_MS_MAX) {
-        return give_up(seen.last_failure.clone().unwrap_or_else(|| "an agent does not do its part".to_owned()));
+/// Returns the leader's next action for a move.
+pub fn next_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
+    if job.phase.is_cancellable() && (progress.failures >= MAX_FAILURES || progress.failing_ms >= FAILING_TIMEOUT_MS) {
+        return abort(
+            progress
+                .last_failure
+                .clone()
+                .unwrap_or_else(|| "an agent repeatedly failed to execute a move command".to_owned()),
+        );
     }
     match job.phase {
-        MovePhase::Planned if seen.may_begin => Step::Record(
-            MovePhase::Preparing,
-            Advance { beside_references: seen.beside_references, ..Advance::default() },
-        ),
-        MovePhase::Planned => Step::Wait { ms: 200 },
+        MovePhase::Planned if progress.may_start => advance_to(MovePhase::Preparing),
+        MovePhase::Planned => MoveStep::Wait { ms: 200 },
         MovePhase::Preparing => {
-            let work = [(Side::Source, MoveWork::Feed), (Side::Target, MoveWork::Receive)];
-            let brings = Advance { subscription: seen.subscription, ..Advance::default() };
-            first_not_done(seen, &work).unwrap_or(Step::Record(MovePhase::Copying, brings))
+            let commands = [
+                (MoveSide::Source, MoveOperation::CreatePublication),
+                (MoveSide::Target, MoveOperation::CreateSubscription),
+            ];
+            let phase_result = PhaseResult { subscription: progress.subscription, ..PhaseResult::default() };
+            first_pending(progress, &commands).unwrap_or(MoveStep::Advance(MovePhase::Copying, phase_result))
         }
-        MovePhase::Copying => {
-            first_not_done(seen, &[(Side::Target, MoveWork::Copied)]).unwrap_or_else(|| begin(MovePhase::Indexing))
-        }
-        MovePhase::Indexing => {
-            first_not_done(seen, &[(Side::Target, MoveWork::Index)]).unwrap_or_else(|| begin(MovePhase::CatchingUp))
-        }
-        MovePhase::CatchingUp => catching_up(job, seen),
-        MovePhase::Verifying => verifying(job, seen),
-        MovePhase::Fencing => fencing(job, seen),
-        MovePhase::Switching => begin(MovePhase::Cleaning),
-        MovePhase::Cleaning if seen.cleans_in_vain() => begin(MovePhase::Done),
-        MovePhase::Cleaning => cleaning(job, seen).unwrap_or_else(|| begin(MovePhase::Done)),
-        MovePhase::Done => cleaning(job, seen).unwrap_or(Step::End),
-        MovePhase::Cancelling => cancelling(job, seen),
-        MovePhase::Cancelled | MovePhase::Failed => going_back(job, seen).unwrap_or(Step::End),
+        MovePhase::Copying => first_pending(progress, &[(MoveSide::Target, MoveOperation::WaitForCopy)])
+            .unwrap_or_else(|| advance_to(MovePhase::Indexing)),
+        MovePhase::Indexing => first_pending(progress, &[(MoveSide::Target, MoveOperation::BuildIndexes)])
+            .unwrap_or_else(|| advance_to(MovePhase::CatchingUp)),
+        MovePhase::CatchingUp => catching_up_step(job, progress),
+        MovePhase::Verifying => verifying_step(job, progress),
+        MovePhase::Fencing => fencing_step(job, progress),
+        MovePhase::Switching => advance_to(MovePhase::Cleaning),
+        MovePhase::Cleaning if progress.should_defer_cleanup() => advance_to(MovePhase::Done),
+        MovePhase::Cleaning => cleanup_step(job, progress).unwrap_or_else(|| advance_to(MovePhase::Done)),
+        MovePhase::Done => cleanup_step(job, progress).unwrap_or(MoveStep::Finished),
+        MovePhase::Cancelling => cancelling_step(job, progress),
+        MovePhase::Cancelled | MovePhase::Failed => rollback_step(job, progress).unwrap_or(MoveStep::Finished),
     }
 }
 
-fn begin(phase: MovePhase) -> Step {
-    Step::Record(phase, Advance::default())
+fn advance_to(phase: MovePhase) -> MoveStep {
+    MoveStep::Advance(phase, PhaseResult::default())
 }
 
-fn give_up(error: String) -> Step {
-    Step::Record(MovePhase::Cancelling, Advance { error: Some(error), ..Advance::default() })
+fn abort(error: String) -> MoveStep {
+    MoveStep::Advance(MovePhase::Cancelling, PhaseResult { error: Some(error), ..PhaseResult::default() })
 }
 
-fn first_not_done(seen: &Observed, work: &[(Side, MoveWork)]) -> Option<Step> {
-    work.iter().find(|(_, work)| !seen.has(*work)).map(|(side, work)| Step::Order(*side, *work))
+fn first_pending(progress: &PhaseProgress, commands: &[(MoveSide, MoveOperation)]) -> Option<MoveStep> {
+    commands
+        .iter()
+        .find(|(_, operation)| !progress.is_completed(*operation))
+        .map(|(side, operation)| MoveStep::Execute(*side, *operation))
 }
 
-fn catching_up(job: &MoveJob, seen: &Observed) -> Step {
+/// Rolls back a failed cutover, if there was one. Then sends markers until one arrives quickly.
+fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     if job.may_be_retired() {
-        if seen.failures >= STEP_BACK_FAILURES_MAX && !seen.has(MoveWork::StepBack) {
-            let why = seen.last_failure.as_deref().unwrap_or("no answer");
-            return give_up(format!("the target was lost in the cut-over, and writers could not wait for it: {why}"));
+        if progress.failures >= MAX_UNDO_FAILURES && !progress.is_completed(MoveOperation::UndoTakeOver) {
+            let reason = progress.last_failure.as_deref().unwrap_or("no response");
+            return abort(format!(
+                "the target was lost in the cutover, so the move was aborted to unblock writes: {reason}"
+            ));
         }
-        // The source last: from then on writes go to it again, and what they write has to find the copy under its name.
-        let work = [(Side::Target, MoveWork::StepBack), (Side::Source, MoveWork::Restore)];
-        return first_not_done(seen, &work).unwrap_or(Step::Cleaned(Cleanup::Retired));
+        // The order matters. Writes resume as soon as the source has its name back, and they can be
+        // replicated only if the copy has that name too.
+        let commands = [(MoveSide::Target, MoveOperation::UndoTakeOver), (MoveSide::Source, MoveOperation::UndoRetire)];
+        return first_pending(progress, &commands).unwrap_or(MoveStep::MarkCleaned(CleanupItem::RetiredSchema));
     }
-    if job.attempts >= ATTEMPTS_MAX {
-        let (attempts, pause_ms) = (job.attempts, job.max_write_pause_ms);
-        let what = if job.verified { "the cut-over" } else { "verification" };
-        return give_up(format!(
-            "{what} was given up {attempts} times: something holds the tables, or writes would wait longer than {pause_ms} ms"
+    if job.attempts >= MAX_ATTEMPTS {
+        let (attempts, max_pause_ms) = (job.attempts, job.max_write_pause_ms);
+        let stage = if job.verified { "the cutover" } else { "verification" };
+        return abort(format!(
+            "{stage} was aborted {attempts} times: another session holds locks on the tables, or the write \
+             pause would exceed {max_pause_ms} ms"
         ));
     }
-    if seen.phase_ms > CATCH_UP_MS_MAX {
-        return give_up("the copy does not catch up; see the target's PostgreSQL log".to_owned());
+    if progress.phase_ms > CATCH_UP_TIMEOUT_MS {
+        return abort("the target failed to catch up with the source; see the target's PostgreSQL log".to_owned());
     }
-    let pause_ms = match job.attempts {
+    let backoff_ms = match job.attempts {
         0 => 0,
-        attempts => (100 << attempts.min(10)).min(BACK_OFF_MS_MAX),
+        attempts => (100 << attempts.min(10)).min(MAX_BACKOFF_MS),
     };
-    if seen.phase_ms < pause_ms {
-        return Step::Wait { ms: pause_ms - seen.phase_ms };
+    if progress.phase_ms < backoff_ms {
+        return MoveStep::Wait { ms: backoff_ms - progress.phase_ms };
     }
-    match (seen.marker, seen.arrived_after_ms) {
-        (None, _) => Step::Order(Side::Source, MoveWork::Mark),
-        (Some(marker), None) => Step::Order(Side::Target, MoveWork::Await { marker }),
-        (Some(_), Some(ms)) if ms > CLOSE_BEHIND_MS => Step::Order(Side::Source, MoveWork::Mark),
-        (Some(_), Some(_)) if job.verified => {
-            Step::Record(MovePhase::Fencing, Advance { next_generation: true, ..Advance::default() })
+    match (progress.marker, progress.marker_delay_ms) {
+        (None, _) => MoveStep::Execute(MoveSide::Source, MoveOperation::WriteMarker),
+        (Some(marker), None) => MoveStep::Execute(MoveSide::Target, MoveOperation::WaitForMarker { marker }),
+        (Some(_), Some(ms)) if ms > CAUGHT_UP_THRESHOLD_MS => {
+            MoveStep::Execute(MoveSide::Source, MoveOperation::WriteMarker)
         }
-        (Some(_), Some(_)) => begin(MovePhase::Verifying),
+        (Some(_), Some(_)) if job.verified => advance_to(MovePhase::Fencing),
+        (Some(_), Some(_)) => advance_to(MovePhase::Verifying),
     }
 }
 
-fn verifying(job: &MoveJob, seen: &Observed) -> Step {
-    if seen.failures > 0 {
-        // Both sides have to look at one marker: every marker of this try has to have arrived before the next.
-        return begin(MovePhase::CatchingUp);
+/// Compares the checksums of both sides at the same marker. A mismatch aborts the move.
+fn verifying_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
+    if progress.failures > 0 {
+        // Both sides must compute their checksums at the same marker. Catching up again ensures
+        // that all markers of this attempt have arrived before the next attempt starts.
+        return advance_to(MovePhase::CatchingUp);
     }
-    if !seen.has(MoveWork::Hold) {
-        return Step::Order(Side::Target, MoveWork::Hold);
+    if !progress.is_completed(MoveOperation::PauseAtMarker) {
+        return MoveStep::Execute(MoveSide::Target, MoveOperation::PauseAtMarker);
     }
-    let (Some(marker), Some(source)) = (seen.marker, &seen.source_sums) else {
-        return Step::Order(Side::Source, MoveWork::Sum { pause_ms: job.max_write_pause_ms });
+    let (Some(marker), Some(source)) = (progress.marker, &progress.source_checksums) else {
+        return MoveStep::Execute(MoveSide::Source, MoveOperation::Checksum { max_pause_ms: job.max_write_pause_ms });
     };
-    let Some(target) = &seen.target_sums else {
-        return Step::Order(Side::Target, MoveWork::SumAt { marker });
+    let Some(target) = &progress.target_checksums else {
+        return MoveStep::Execute(MoveSide::Target, MoveOperation::ChecksumAt { marker });
     };
-    match difference(source, target) {
+    match describe_mismatch(source, target) {
         None => {
-            // As agents count a shard's rows: without remembered outcomes.
+            // Exclude the idempotency table, as the agents' row counts do.
             let entries = source.iter().filter(|table| table.table != IDEMPOTENCY_TABLE);
             let rows = Some(entries.map(|table| table.rows).sum());
-            Step::Record(MovePhase::Fencing, Advance { rows, ..Advance::default() })
+            MoveStep::Advance(MovePhase::Fencing, PhaseResult { rows, ..PhaseResult::default() })
         }
-        Some(difference) => give_up(difference),
+        Some(mismatch) => abort(mismatch),
     }
 }
 
-/// What differs between two sides, for people.
-fn difference(source: &[TableSum], target: &[TableSum]) -> Option<String> {
+/// Returns an error message for the first table that differs, or `None` if the checksums match.
+fn describe_mismatch(source: &[TableChecksum], target: &[TableChecksum]) -> Option<String> {
     let (mut source, mut target) = (source.to_vec(), target.to_vec());
     source.sort();
     target.sort();
     if source == target {
         return None;
     }
-    let differs =
-        source.iter().find(|one| !target.contains(one)).or(target.iter().find(|one| !source.contains(one)))?;
-    let rows = |sums: &[TableSum]| {
-        let found = sums.iter().find(|one| one.table == differs.table);
-        found.map_or_else(|| "no table".to_owned(), |one| format!("{} rows", one.rows))
+    let mismatched = source
+        .iter()
+        .find(|checksum| !target.contains(checksum))
+        .or(target.iter().find(|checksum| !source.contains(checksum)))?;
+    let rows = |checksums: &[TableChecksum]| {
+        let found = checksums.iter().find(|checksum| checksum.table == mismatched.table);
+        found.map_or_else(|| "no table".to_owned(), |checksum| format!("{} rows", checksum.rows))
     };
-    let (theirs, ours) = (rows(&source), rows(&target));
-    Some(format!("verification failed: table {} differs ({theirs} on the source, {ours} on the target)", differs.table))
+    let (source_rows, target_rows) = (rows(&source), rows(&target));
+    Some(format!(
+        "verification failed: table {} differs ({source_rows} on the source, {target_rows} on the target)",
+        mismatched.table
+    ))
 }
 
-fn fencing(job: &MoveJob, seen: &Observed) -> Step {
-    if seen.failures > 0 || seen.phase_ms > u64::from(job.max_write_pause_ms) {
-        // Recorded before any name is put back: an entry that would switch is refused from then on.
-        return begin(MovePhase::CatchingUp);
+/// Performs the cutover: locks the source, waits for the last marker, and renames the source's
+/// schema and then the target's.
+fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
+    if progress.failures > 0 || progress.phase_ms > u64::from(job.max_write_pause_ms) {
+        // The catalog must leave this phase before any rename is undone. From then on it rejects a
+        // `Switching` proposal that may still be in flight.
+        return advance_to(MovePhase::CatchingUp);
     }
-    let pause_ms = job.max_write_pause_ms;
-    let Some(marker) = seen.marker else {
-        return Step::Order(Side::Source, MoveWork::Fence { pause_ms });
+    let max_pause_ms = job.max_write_pause_ms;
+    let Some(marker) = progress.marker else {
+        return MoveStep::Execute(MoveSide::Source, MoveOperation::Fence { max_pause_ms });
     };
-    let work = [
-        (Side::Target, MoveWork::Await { marker }),
-        (Side::Source, MoveWork::Retire),
-        (Side::Target, MoveWork::TakeOver { marker, pause_ms }),
+    let commands = [
+        (MoveSide::Target, MoveOperation::WaitForMarker { marker }),
+        (MoveSide::Source, MoveOperation::RetireSchema),
+        (MoveSide::Target, MoveOperation::TakeOver { marker, max_pause_ms }),
     ];
-    first_not_done(seen, &work).unwrap_or_else(|| begin(MovePhase::Switching))
+    first_pending(progress, &commands).unwrap_or_else(|| advance_to(MovePhase::Switching))
 }
 
-fn cleaning(job: &MoveJob, seen: &Observed) -> Option<Step> {
-    let on_target = [(Cleanup::Subscription, MoveWork::RemoveSubscription)];
-    let mut on_source = vec![(Cleanup::Feed, MoveWork::RemoveFeed)];
-    if !job.cleanups.contains(&Cleanup::Subscription) {
-        // Until the target has answered since the switch, the source's may be the only copy that is left.
-        on_source.push((Cleanup::Retired, MoveWork::DropRetired));
+/// Returns the next cleanup action after the switch, or `None` if no item is left.
+fn cleanup_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
+    let on_target = [(CleanupItem::Subscription, MoveOperation::DropSubscription)];
+    let mut on_source = vec![(CleanupItem::Publication, MoveOperation::DropPublication)];
+    if !job.cleanups.contains(&CleanupItem::Subscription) {
+        // Dropping the subscription proves that the target has responded since the switch. Until
+        // then, the retired schema may be the only surviving copy.
+        on_source.push((CleanupItem::RetiredSchema, MoveOperation::DropRetiredSchema));
     }
-    let step = first_to_go(job, seen, &on_target, &on_source)?;
-    if step == Step::Order(Side::Source, MoveWork::DropRetired) && seen.phase_ms < DROP_AFTER_MS {
-        return Some(Step::Wait { ms: DROP_AFTER_MS - seen.phase_ms });
+    let step = next_cleanup(job, progress, &on_target, &on_source)?;
+    if step == MoveStep::Execute(MoveSide::Source, MoveOperation::DropRetiredSchema)
+        && progress.phase_ms < DROP_RETIRED_DELAY_MS
+    {
+        return Some(MoveStep::Wait { ms: DROP_RETIRED_DELAY_MS - progress.phase_ms });
     }
     Some(step)
 }
 
-fn cancelling(job: &MoveJob, seen: &Observed) -> Step {
-    let over = match &job.error {
+/// Rolls the move back, then ends it as `Failed` if it has an error and as `Cancelled` otherwise.
+fn cancelling_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
+    let terminal_phase = match &job.error {
         Some(_) => MovePhase::Failed,
         None => MovePhase::Cancelled,
     };
-    if !job.may_be_retired() && seen.cleans_in_vain() {
-        // A server does not answer. What it holds stays on the record, and nobody else waits for it.
-        return begin(over);
+    if !job.may_be_retired() && progress.should_defer_cleanup() {
+        // A server is unresponsive. End the move, so that nothing waits for it. Its cleanup items
+        // stay on the job and are retried.
+        return advance_to(terminal_phase);
     }
-    going_back(job, seen).unwrap_or_else(|| begin(over))
+    rollback_step(job, progress).unwrap_or_else(|| advance_to(terminal_phase))
 }
 
-fn going_back(job: &MoveJob, seen: &Observed) -> Option<Step> {
+/// Returns the next rollback action, or `None` if no item is left. The source's schema is renamed
+/// back first, because writes are blocked until then.
+fn rollback_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
     if job.may_be_retired() {
-        return Some(gone(seen, Cleanup::Retired, Side::Source, MoveWork::Restore));
+        return Some(clean_up(progress, CleanupItem::RetiredSchema, MoveSide::Source, MoveOperation::UndoRetire));
     }
-    // The subscription before the feed: as long as it is there, it makes slots.
-    let on_target = [(Cleanup::Subscription, MoveWork::RemoveSubscription), (Cleanup::Copy, MoveWork::DropCopy)];
-    first_to_go(job, seen, &on_target, &[(Cleanup::Feed, MoveWork::RemoveFeed)])
+    // The subscription is dropped before the publication if possible, because it creates
+    // replication slots for as long as it exists.
+    let on_target =
+        [(CleanupItem::Subscription, MoveOperation::DropSubscription), (CleanupItem::Copy, MoveOperation::DropCopy)];
+    next_cleanup(job, progress, &on_target, &[(CleanupItem::Publication, MoveOperation::DropPublication)])
 }
 
-/// What to remove next: of the target, and then of the source; by turns when one does not answer, so that it holds up only its own.
-fn first_to_go(
+/// Returns the next cleanup action, for the target first and then for the source. Repeated failures
+/// alternate between the two, so an unresponsive server delays only its own cleanup.
+fn next_cleanup(
     job: &MoveJob,
-    seen: &Observed,
-    on_target: &[(Cleanup, MoveWork)],
-    on_source: &[(Cleanup, MoveWork)],
-) -> Option<Step> {
-    let first = |side: Side, wanted: &[(Cleanup, MoveWork)]| {
-        let (cleanup, work) = wanted.iter().find(|(cleanup, _)| job.cleanups.contains(cleanup))?;
-        Some(gone(seen, *cleanup, side, *work))
+    progress: &PhaseProgress,
+    on_target: &[(CleanupItem, MoveOperation)],
+    on_source: &[(CleanupItem, MoveOperation)],
+) -> Option<MoveStep> {
+    let first_on = |side: MoveSide, items: &[(CleanupItem, MoveOperation)]| {
+        let (cleanup, operation) = items.iter().find(|(cleanup, _)| job.cleanups.contains(cleanup))?;
+        Some(clean_up(progress, *cleanup, side, *operation))
     };
-    let (target, source) = (first(Side::Target, on_target), first(Side::Source, on_source));
-    if let Some(done) = [&target, &source].into_iter().flatten().find(|step| matches!(step, Step::Cleaned(_))) {
-        return Some(done.clone());
+    let (target, source) = (first_on(MoveSide::Target, on_target), first_on(MoveSide::Source, on_source));
+    if let Some(cleaned) =
+        [&target, &source].into_iter().flatten().find(|step| matches!(step, MoveStep::MarkCleaned(_)))
+    {
+        return Some(cleaned.clone());
     }
-    match (seen.failures / FAILURES_OF_A_TURN).is_multiple_of(2) {
+    match (progress.failures / FAILURES_PER_SIDE).is_multiple_of(2) {
         true => target.or(source),
         false => source.or(target),
     }
 }
 
-fn gone(seen: &Observed, cleanup: Cleanup, side: Side, work: MoveWork) -> Step {
-    match seen.has(work) {
-        true => Step::Cleaned(cleanup),
-        false => Step::Order(side, work),
+fn clean_up(progress: &PhaseProgress, cleanup: CleanupItem, side: MoveSide, operation: MoveOperation) -> MoveStep {
+    match progress.is_completed(operation) {
+        true => MoveStep::MarkCleaned(cleanup),
+        false => MoveStep::Execute(side, operation),
     }
 }
 

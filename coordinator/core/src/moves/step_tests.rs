@@ -1,232 +1,260 @@
-//! Moves that go as they should, and each way back.
+//! Tests of the move state machine against the real catalog: the normal path and each rollback.
+//!
+//! The header of `step.rs` defines marker, cutover, retire and switch.
 
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 use super::*;
 use crate::catalog::testing::{init, worker};
-use crate::catalog::{Catalog, Command, Outcome, Refusal};
+use crate::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection};
 use crate::routing::RoutingTable;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, MoveId, ShardId,
 };
 use std::sync::Arc;
 
-/// A cluster of two groups with one collection that is settled.
+/// Returns a catalog with two groups and one converged collection.
 fn catalog() -> Catalog {
     let mut catalog = Catalog::default();
     catalog.apply(2, init(4, 2));
-    catalog.apply(3, Command::RegisterWorker(worker("w1")));
-    catalog.apply(4, Command::RegisterWorker(worker("w2")));
-    catalog.apply(5, Command::SettleCollection { id: CollectionId(2), changed_at: CatalogVersion(2) });
-    assert!(catalog.unsettled().next().is_none());
+    catalog.apply(3, CatalogCommand::RegisterWorker(worker("w1")));
+    catalog.apply(4, CatalogCommand::RegisterWorker(worker("w2")));
+    catalog.apply(5, CatalogCommand::MarkCollectionConverged { id: CollectionId(2), changed_at: CatalogVersion(2) });
+    assert!(catalog.unconverged_collections().next().is_none());
     catalog
 }
 
-fn start(catalog: &mut Catalog, index: u64, shard: u32) -> Outcome {
+/// Starts moving `shard` to the other group. The log index `index` becomes the move's ID.
+fn start(catalog: &mut Catalog, index: u64, shard: u32) -> CommandOutcome {
     let to = catalog.groups.keys().find(|group| catalog.placements[&ShardId(shard)].group != **group).copied().unwrap();
     let token = format!("token {index}");
-    catalog.apply(index, Command::StartMove { token, shard: ShardId(shard), to, max_write_pause_ms: 500 })
+    catalog.apply(index, CatalogCommand::StartMove { token, shard: ShardId(shard), to, max_write_pause_ms: 500 })
 }
 
-fn refused(outcome: Outcome) -> Refusal {
-    let Outcome::Refused(refusal) = outcome else { panic!("not refused: {outcome:?}") };
-    refusal
+fn expect_rejection(outcome: CommandOutcome) -> CommandRejection {
+    let CommandOutcome::Rejected(rejection) = outcome else { panic!("expected a rejection, got {outcome:?}") };
+    rejection
 }
 
-fn answer(work: MoveWork, marker: &mut u64, sum: &str) -> MoveReport {
-    let table = |name: &str, rows, sum: &str| TableSum { table: name.to_owned(), rows, sum: sum.to_owned() };
-    let sums = || Some(vec![table(IDEMPOTENCY_TABLE, 2, "0"), table("t", 3, sum)]);
-    match work {
-        MoveWork::Mark | MoveWork::Fence { .. } => {
+/// Returns an agent's successful response. `marker` counts the markers written so far.
+fn respond(operation: MoveOperation, marker: &mut u64, hash_sum: &str) -> MoveResponse {
+    let table = |name: &str, rows, hash_sum: &str| TableChecksum {
+        table: name.to_owned(),
+        rows,
+        hash_sum: hash_sum.to_owned(),
+    };
+    let checksums = || Some(vec![table(IDEMPOTENCY_TABLE, 2, "0"), table("t", 3, hash_sum)]);
+    match operation {
+        MoveOperation::WriteMarker | MoveOperation::Fence { .. } => {
             *marker += 1;
-            MoveReport { marker: Some(*marker), ..MoveReport::done() }
+            MoveResponse { marker: Some(*marker), ..MoveResponse::done() }
         }
-        MoveWork::Sum { .. } => {
+        MoveOperation::Checksum { .. } => {
             *marker += 1;
-            MoveReport { marker: Some(*marker), sums: sums(), ..MoveReport::done() }
+            MoveResponse { marker: Some(*marker), checksums: checksums(), ..MoveResponse::done() }
         }
-        MoveWork::SumAt { .. } => MoveReport { sums: sums(), ..MoveReport::done() },
-        _ => MoveReport::done(),
+        MoveOperation::ChecksumAt { .. } => MoveResponse { checksums: checksums(), ..MoveResponse::done() },
+        _ => MoveResponse::done(),
     }
 }
 
-/// Drives a move until it ends or `stop` says so; gives the phases it went through and the orders that were given.
+/// Drives a move to its end, and returns the phases and commands that it went through. `intercept`
+/// may replace the successful response to any command.
 fn drive(
     catalog: &mut Catalog,
     id: MoveId,
     index: &mut u64,
-    mut meddle: impl FnMut(&MoveJob, MoveWork) -> Option<Result<MoveReport, String>>,
-) -> (Vec<MovePhase>, Vec<(Side, MoveWork)>) {
-    let (mut phases, mut orders) = (vec![catalog.moves[&id].phase], Vec::new());
-    let (mut seen, mut marker) = (Observed { may_begin: true, ..Observed::default() }, 0);
+    mut intercept: impl FnMut(&MoveJob, MoveOperation) -> Option<Result<MoveResponse, String>>,
+) -> (Vec<MovePhase>, Vec<(MoveSide, MoveOperation)>) {
+    let (mut phases, mut commands) = (vec![catalog.moves[&id].phase], Vec::new());
+    let (mut progress, mut marker) = (PhaseProgress { may_start: true, ..PhaseProgress::default() }, 0);
     for _ in 0..10_000 {
         let job = catalog.moves[&id].clone();
-        let command = match next_step(&job, &seen) {
-            Step::End => return (phases, orders),
-            Step::Wait { ms } => {
-                seen.phase_ms += ms;
+        let command = match next_step(&job, &progress) {
+            MoveStep::Finished => return (phases, commands),
+            MoveStep::Wait { ms } => {
+                progress.phase_ms += ms;
                 continue;
             }
-            Step::Order(side, work) => {
-                orders.push((side, work));
-                match meddle(&job, work).unwrap_or_else(|| Ok(answer(work, &mut marker, "1"))) {
-                    Ok(report) => seen.note(work, report, 5),
-                    Err(reason) => seen.failed(work, reason, 5),
+            MoveStep::Execute(side, operation) => {
+                commands.push((side, operation));
+                match intercept(&job, operation).unwrap_or_else(|| Ok(respond(operation, &mut marker, "1"))) {
+                    Ok(response) => progress.record_response(operation, response, 5),
+                    Err(reason) => progress.record_failure(operation, reason, 5),
                 }
                 continue;
             }
-            Step::Record(to, brings) => Command::AdvanceMove { id, decided_at: job.changed_at, to, brings },
-            Step::Cleaned(cleanup) => Command::NoteCleaned { id, decided_at: job.changed_at, cleanup },
+            MoveStep::Advance(to, phase_result) => {
+                CatalogCommand::AdvanceMove { id, decided_at: job.changed_at, to, phase_result }
+            }
+            MoveStep::MarkCleaned(cleanup) => {
+                CatalogCommand::CompleteCleanup { id, decided_at: job.changed_at, cleanup }
+            }
         };
         *index += 1;
-        assert_eq!(catalog.apply(*index, command.clone()), Outcome::Done, "{command:?}");
+        assert_eq!(catalog.apply(*index, command.clone()), CommandOutcome::Done, "{command:?}");
         let phase = catalog.moves[&id].phase;
         if phase != job.phase {
             phases.push(phase);
-            seen = Observed { may_begin: true, ..Observed::default() };
+            progress = PhaseProgress { may_start: true, ..PhaseProgress::default() };
         }
     }
-    panic!("it does not end: {:?}", catalog.moves[&id]);
+    panic!("the move did not finish: {:?}", catalog.moves[&id]);
 }
 
 #[test]
-fn a_move_goes_through_its_phases_and_the_target_owns_the_shard() {
+fn move_passes_all_phases_and_transfers_ownership() {
     let mut catalog = catalog();
     let from = catalog.placements[&ShardId(1)];
-    assert_eq!(start(&mut catalog, 10, 1), Outcome::MoveStarted { id: MoveId(10) });
-    let (phases, orders) = drive(&mut catalog, MoveId(10), &mut 10, |_, _| None);
+    assert_eq!(start(&mut catalog, 10, 1), CommandOutcome::MoveStarted { id: MoveId(10) });
+    let (phases, commands) = drive(&mut catalog, MoveId(10), &mut 10, |_, _| None);
     use MovePhase::*;
-    let wanted = [Planned, Preparing, Copying, Indexing, CatchingUp, Verifying, Fencing, Switching, Cleaning, Done];
-    assert_eq!(phases, wanted);
+    let expected = [Planned, Preparing, Copying, Indexing, CatchingUp, Verifying, Fencing, Switching, Cleaning, Done];
+    assert_eq!(phases, expected);
     let job = &catalog.moves[&MoveId(10)];
     assert!(job.cleanups.is_empty() && !job.is_open() && job.rows == Some(3), "{job:?}");
-    let now = catalog.placements[&ShardId(1)];
-    assert_eq!((now.group, now.generation), (job.to, Generation(from.generation.0 + 1)));
-    let at = |work| orders.iter().position(|(_, one)| *one == work).unwrap();
-    let fence = at(MoveWork::Fence { pause_ms: 500 });
-    let sum = at(MoveWork::Sum { pause_ms: 500 });
-    assert!(at(MoveWork::Index) < sum && sum < fence);
+    let placement = catalog.placements[&ShardId(1)];
+    assert_eq!((placement.group, placement.generation), (job.to, Generation(from.generation.0 + 1)));
+    let position_of = |operation| commands.iter().position(|(_, other)| *other == operation).unwrap();
+    let fence = position_of(MoveOperation::Fence { max_pause_ms: 500 });
+    let checksum = position_of(MoveOperation::Checksum { max_pause_ms: 500 });
+    assert!(position_of(MoveOperation::BuildIndexes) < checksum && checksum < fence);
     assert_eq!(
-        orders[fence + 2..fence + 4],
-        [(Side::Source, MoveWork::Retire), (Side::Target, MoveWork::TakeOver { marker: 3, pause_ms: 500 })]
+        commands[fence + 2..fence + 4],
+        [
+            (MoveSide::Source, MoveOperation::RetireSchema),
+            (MoveSide::Target, MoveOperation::TakeOver { marker: 3, max_pause_ms: 500 })
+        ]
     );
 }
 
 #[test]
-fn a_fence_that_fails_is_taken_back_and_tried_again() {
+fn failed_cutover_is_rolled_back_and_retried() {
     let mut catalog = catalog();
     start(&mut catalog, 10, 1);
-    let mut failed = 0;
-    let (phases, orders) = drive(&mut catalog, MoveId(10), &mut 10, |job, work| {
-        let fails = job.phase == MovePhase::Fencing && matches!(work, MoveWork::TakeOver { .. }) && failed < 3;
-        failed += u32::from(fails);
-        fails.then(|| Err("no answer".to_owned()))
+    let mut failures = 0;
+    let (phases, commands) = drive(&mut catalog, MoveId(10), &mut 10, |job, operation| {
+        let fails =
+            job.phase == MovePhase::Fencing && matches!(operation, MoveOperation::TakeOver { .. }) && failures < 3;
+        failures += u32::from(fails);
+        fails.then(|| Err("no response".to_owned()))
     });
     assert_eq!(phases.last(), Some(&MovePhase::Done));
     let job = &catalog.moves[&MoveId(10)];
     assert_eq!((job.attempts, phases.iter().filter(|phase| **phase == MovePhase::Verifying).count()), (3, 1));
-    assert_eq!(orders.iter().filter(|(_, work)| *work == MoveWork::Restore).count(), 3);
-    let named = catalog.placements[&ShardId(1)].generation;
-    assert_eq!(named.0, job.source_generation.0 + 4, "a standby that lags may have any of the three names before");
+    assert_eq!(commands.iter().filter(|(_, operation)| *operation == MoveOperation::UndoRetire).count(), 3);
+    let generation = catalog.placements[&ShardId(1)].generation;
+    assert_eq!(generation.0, job.source_generation.0 + 4, "a lagging standby may have any of the three earlier names");
 }
 
 #[test]
-fn a_fence_that_never_holds_fails_the_move_and_leaves_all_as_it_was() {
+fn repeated_fence_failures_abort_move_and_keep_placement() {
     let mut catalog = catalog();
     let before = catalog.placements.clone();
     start(&mut catalog, 10, 1);
-    let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, work| {
-        matches!(work, MoveWork::Fence { .. }).then(|| Err("locked".to_owned()))
+    let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, operation| {
+        matches!(operation, MoveOperation::Fence { .. }).then(|| Err("locked".to_owned()))
     });
     assert_eq!(phases.last(), Some(&MovePhase::Failed));
     let job = &catalog.moves[&MoveId(10)];
-    assert!(job.error.as_ref().unwrap().contains("given up 20 times"), "{job:?}");
+    assert!(job.error.as_ref().unwrap().contains("aborted 20 times"), "{job:?}");
     assert!(job.cleanups.is_empty() && catalog.placements == before);
 }
 
 #[test]
-fn writers_do_not_wait_for_a_target_that_is_lost_in_the_cut_over() {
+fn target_lost_in_cutover_does_not_block_writes() {
     let mut catalog = catalog();
     let before = catalog.placements.clone();
     start(&mut catalog, 10, 1);
-    let (mut lost, mut tries) = (false, 0);
-    let (phases, orders) = drive(&mut catalog, MoveId(10), &mut 10, |_, work| {
-        lost |= matches!(work, MoveWork::TakeOver { .. });
+    let (mut lost, mut attempts) = (false, 0);
+    let (phases, commands) = drive(&mut catalog, MoveId(10), &mut 10, |_, operation| {
+        lost |= matches!(operation, MoveOperation::TakeOver { .. });
         let to_target = matches!(
-            work,
-            MoveWork::TakeOver { .. } | MoveWork::StepBack | MoveWork::RemoveSubscription | MoveWork::DropCopy
+            operation,
+            MoveOperation::TakeOver { .. }
+                | MoveOperation::UndoTakeOver
+                | MoveOperation::DropSubscription
+                | MoveOperation::DropCopy
         );
-        tries += u32::from(to_target && lost);
-        (to_target && lost && tries < 50).then(|| Err("gone".to_owned()))
+        attempts += u32::from(to_target && lost);
+        (to_target && lost && attempts < 50).then(|| Err("unreachable".to_owned()))
     });
     assert_eq!(phases.last(), Some(&MovePhase::Failed));
-    let retired = orders.iter().position(|(_, work)| *work == MoveWork::Retire).unwrap();
-    let restored = orders.iter().position(|(_, work)| *work == MoveWork::Restore).unwrap();
-    assert!(restored - retired < 8, "{:?}", &orders[retired..restored]);
+    let retired = commands.iter().position(|(_, operation)| *operation == MoveOperation::RetireSchema).unwrap();
+    let restored = commands.iter().position(|(_, operation)| *operation == MoveOperation::UndoRetire).unwrap();
+    assert!(restored - retired < 8, "{:?}", &commands[retired..restored]);
     assert!(catalog.moves[&MoveId(10)].cleanups.is_empty() && catalog.placements == before);
 }
 
 #[test]
-fn a_host_that_says_nothing_is_given_up_in_minutes() {
-    let mut seen = Observed::default();
+fn unresponsive_host_aborts_move_within_minutes() {
+    let mut progress = PhaseProgress::default();
     let mut catalog = catalog();
     start(&mut catalog, 10, 1);
     let job = MoveJob { phase: MovePhase::Indexing, ..catalog.moves[&MoveId(10)].clone() };
-    let gives_up = |seen: &Observed| matches!(next_step(&job, seen), Step::Record(MovePhase::Cancelling, _));
-    seen.failed(MoveWork::Index, "broke off after two hours".to_owned(), 7_200_000);
-    assert!(!gives_up(&seen));
-    (0..9).for_each(|_| seen.failed(MoveWork::Index, "silent".to_owned(), 36_000));
-    assert!(gives_up(&seen));
+    let aborts =
+        |progress: &PhaseProgress| matches!(next_step(&job, progress), MoveStep::Advance(MovePhase::Cancelling, _));
+    progress.record_failure(MoveOperation::BuildIndexes, "connection lost after two hours".to_owned(), 7_200_000);
+    assert!(!aborts(&progress));
+    (0..9).for_each(|_| progress.record_failure(MoveOperation::BuildIndexes, "timed out".to_owned(), 36_000));
+    assert!(aborts(&progress));
 
-    let cancelling = MoveJob { phase: MovePhase::Cancelling, cleanups: [Cleanup::Feed].into(), ..job.clone() };
-    let mut seen = Observed::default();
-    (0..5).for_each(|_| seen.failed(MoveWork::RemoveFeed, "silent".to_owned(), 10_000));
-    assert_eq!(next_step(&cancelling, &seen), Step::Order(Side::Source, MoveWork::RemoveFeed));
-    seen.failed(MoveWork::RemoveFeed, "silent".to_owned(), 10_000);
-    assert!(matches!(next_step(&cancelling, &seen), Step::Record(MovePhase::Cancelled, _)));
+    let cancelling =
+        MoveJob { phase: MovePhase::Cancelling, cleanups: [CleanupItem::Publication].into(), ..job.clone() };
+    let mut progress = PhaseProgress::default();
+    (0..5).for_each(|_| progress.record_failure(MoveOperation::DropPublication, "timed out".to_owned(), 10_000));
+    assert_eq!(next_step(&cancelling, &progress), MoveStep::Execute(MoveSide::Source, MoveOperation::DropPublication));
+    progress.record_failure(MoveOperation::DropPublication, "timed out".to_owned(), 10_000);
+    assert!(matches!(next_step(&cancelling, &progress), MoveStep::Advance(MovePhase::Cancelled, _)));
 }
 
 #[test]
-fn a_marker_that_was_not_there_at_first_came_late() {
-    let mut seen = Observed::default();
-    let mark = |seen: &mut Observed| seen.note(MoveWork::Mark, MoveReport { marker: Some(7), ..MoveReport::done() }, 1);
-    let wait = MoveWork::Await { marker: 7 };
-    mark(&mut seen);
-    seen.note(wait, MoveReport { done: false, ..MoveReport::done() }, 1_000);
-    seen.note(wait, MoveReport::done(), 3);
-    assert!(seen.arrived_after_ms > Some(CLOSE_BEHIND_MS), "a second had passed");
-    mark(&mut seen);
-    seen.failed(wait, "no answer".to_owned(), 90_000);
-    seen.note(wait, MoveReport::done(), 3);
-    assert!(seen.arrived_after_ms > Some(CLOSE_BEHIND_MS));
-    mark(&mut seen);
-    seen.note(wait, MoveReport::done(), 3);
-    assert_eq!(seen.arrived_after_ms, Some(3));
+fn marker_missed_by_first_wait_counts_as_late() {
+    let mut progress = PhaseProgress::default();
+    let write_marker = |progress: &mut PhaseProgress| {
+        progress.record_response(
+            MoveOperation::WriteMarker,
+            MoveResponse { marker: Some(7), ..MoveResponse::done() },
+            1,
+        )
+    };
+    let wait = MoveOperation::WaitForMarker { marker: 7 };
+    write_marker(&mut progress);
+    progress.record_response(wait, MoveResponse { done: false, ..MoveResponse::done() }, 1_000);
+    progress.record_response(wait, MoveResponse::done(), 3);
+    assert!(progress.marker_delay_ms > Some(CAUGHT_UP_THRESHOLD_MS), "the first wait took a second");
+    write_marker(&mut progress);
+    progress.record_failure(wait, "no response".to_owned(), 90_000);
+    progress.record_response(wait, MoveResponse::done(), 3);
+    assert!(progress.marker_delay_ms > Some(CAUGHT_UP_THRESHOLD_MS));
+    write_marker(&mut progress);
+    progress.record_response(wait, MoveResponse::done(), 3);
+    assert_eq!(progress.marker_delay_ms, Some(3));
 }
 
 #[test]
-fn verifications_that_fail_leave_the_cut_over_its_own_tries() {
+fn failed_verifications_do_not_consume_cutover_attempts() {
     let mut catalog = catalog();
     start(&mut catalog, 10, 1);
-    let (mut sums, mut fences) = (0, 0);
-    let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, work| {
-        let tries = match work {
-            MoveWork::Sum { .. } => &mut sums,
-            MoveWork::Fence { .. } => &mut fences,
+    let (mut verifications, mut fences) = (0, 0);
+    let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, operation| {
+        let attempts = match operation {
+            MoveOperation::Checksum { .. } => &mut verifications,
+            MoveOperation::Fence { .. } => &mut fences,
             _ => return None,
         };
-        *tries += 1;
-        (*tries < ATTEMPTS_MAX).then(|| Err("locked".to_owned()))
+        *attempts += 1;
+        (*attempts < MAX_ATTEMPTS).then(|| Err("locked".to_owned()))
     });
     assert_eq!(phases.last(), Some(&MovePhase::Done));
-    assert_eq!(catalog.moves[&MoveId(10)].attempts, ATTEMPTS_MAX - 1, "of the cut-over");
+    assert_eq!(catalog.moves[&MoveId(10)].attempts, MAX_ATTEMPTS - 1, "only cutover attempts are counted");
 }
 
 #[test]
-fn sides_that_differ_never_cut_over() {
+fn checksum_mismatch_prevents_cutover() {
     let mut catalog = catalog();
     start(&mut catalog, 10, 1);
-    let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, work| {
-        matches!(work, MoveWork::SumAt { .. }).then(|| Ok(answer(work, &mut 0, "2")))
+    let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, operation| {
+        matches!(operation, MoveOperation::ChecksumAt { .. }).then(|| Ok(respond(operation, &mut 0, "2")))
     });
     assert!(!phases.contains(&MovePhase::Fencing));
     assert_eq!(phases.last(), Some(&MovePhase::Failed));
@@ -235,154 +263,168 @@ fn sides_that_differ_never_cut_over() {
 }
 
 #[test]
-fn a_target_that_is_gone_keeps_its_records_until_it_is_back() {
+fn cleanup_of_unavailable_target_completes_when_it_returns() {
     let mut catalog = catalog();
     start(&mut catalog, 10, 1);
     let mut index = 10;
-    let gone = std::cell::Cell::new(false);
+    let is_down = std::cell::Cell::new(false);
     let (phases, _) = {
-        let mut tries = 0;
-        drive(&mut catalog, MoveId(10), &mut index, |_, work| {
-            if work == MoveWork::Copied {
-                gone.set(true);
+        let mut attempts = 0;
+        drive(&mut catalog, MoveId(10), &mut index, |_, operation| {
+            if operation == MoveOperation::WaitForCopy {
+                is_down.set(true);
             }
-            let to_target =
-                matches!(work, MoveWork::Copied | MoveWork::RemoveSubscription | MoveWork::DropCopy | MoveWork::Index);
-            tries += 1;
-            (gone.get() && to_target && tries < 200).then(|| Err("gone".to_owned()))
+            let to_target = matches!(
+                operation,
+                MoveOperation::WaitForCopy
+                    | MoveOperation::DropSubscription
+                    | MoveOperation::DropCopy
+                    | MoveOperation::BuildIndexes
+            );
+            attempts += 1;
+            (is_down.get() && to_target && attempts < 200).then(|| Err("unreachable".to_owned()))
         })
     };
     assert_eq!(phases.last(), Some(&MovePhase::Failed));
-    assert!(catalog.moves[&MoveId(10)].cleanups.is_empty(), "worked off when it answers");
+    assert!(catalog.moves[&MoveId(10)].cleanups.is_empty(), "cleanup completes once the target responds");
 }
 
 #[test]
-fn a_server_that_is_gone_holds_up_only_its_own_cleanups() {
-    for (gone, phase) in [(Side::Source, MovePhase::Indexing), (Side::Target, MovePhase::Cleaning)] {
+fn unavailable_server_delays_only_its_own_cleanup() {
+    for (down_side, phase) in [(MoveSide::Source, MovePhase::Indexing), (MoveSide::Target, MovePhase::Cleaning)] {
         let mut catalog = catalog();
         start(&mut catalog, 10, 1);
-        let (mut is_gone, mut tries) = (false, 0);
-        let (_, orders) = drive(&mut catalog, MoveId(10), &mut 10, |job, work| {
-            is_gone |= job.phase == phase;
-            // What indexing fails of is the same to both.
-            let side = match work {
-                MoveWork::RemoveFeed | MoveWork::DropRetired => Side::Source,
-                MoveWork::RemoveSubscription | MoveWork::DropCopy => Side::Target,
-                MoveWork::Index => return is_gone.then(|| Err("gone".to_owned())),
+        let (mut is_down, mut attempts) = (false, 0);
+        let (_, commands) = drive(&mut catalog, MoveId(10), &mut 10, |job, operation| {
+            is_down |= job.phase == phase;
+            // Fail the index build to force a rollback, whichever side is down.
+            let side = match operation {
+                MoveOperation::DropPublication | MoveOperation::DropRetiredSchema => MoveSide::Source,
+                MoveOperation::DropSubscription | MoveOperation::DropCopy => MoveSide::Target,
+                MoveOperation::BuildIndexes => return is_down.then(|| Err("unreachable".to_owned())),
                 _ => return None,
             };
-            let fails = is_gone && side == gone && tries < 100;
-            tries += u32::from(fails);
-            fails.then(|| Err("gone".to_owned()))
+            let fails = is_down && side == down_side && attempts < 100;
+            attempts += u32::from(fails);
+            fails.then(|| Err("unreachable".to_owned()))
         });
-        let aside = [MoveWork::Index, MoveWork::DropRetired];
-        let last_of = |side| orders.iter().rposition(|(of, work)| *of == side && !aside.contains(work)).unwrap();
-        let other = if gone == Side::Source { Side::Target } else { Side::Source };
-        let between = &orders[last_of(other)..last_of(gone)];
-        assert!(between.len() > 50, "{gone:?}: {} tries after the other was clean", between.len());
-        let dropped = orders.iter().position(|(_, work)| *work == MoveWork::DropRetired);
-        assert!(dropped.is_none_or(|at| at > last_of(Side::Target)), "it may be the only copy that is left");
+        let ignored = [MoveOperation::BuildIndexes, MoveOperation::DropRetiredSchema];
+        let last_of = |side| {
+            commands
+                .iter()
+                .rposition(|(command_side, operation)| *command_side == side && !ignored.contains(operation))
+                .unwrap()
+        };
+        let other = if down_side == MoveSide::Source { MoveSide::Target } else { MoveSide::Source };
+        let between = &commands[last_of(other)..last_of(down_side)];
+        assert!(between.len() > 50, "{down_side:?}: {} attempts after the other side was cleaned up", between.len());
+        let dropped = commands.iter().position(|(_, operation)| *operation == MoveOperation::DropRetiredSchema);
+        assert!(
+            dropped.is_none_or(|position| position > last_of(MoveSide::Target)),
+            "the retired schema may be the only surviving copy"
+        );
         assert!(catalog.moves[&MoveId(10)].cleanups.is_empty());
     }
 }
 
 #[test]
-fn a_switch_that_comes_late_is_refused() {
+fn switch_from_abandoned_cutover_is_rejected() {
     let mut catalog = catalog();
     start(&mut catalog, 10, 1);
-    let (mut index, mut late) = (10, None);
-    let mut once = true;
-    drive(&mut catalog, MoveId(10), &mut index, |job, work| {
-        if job.phase == MovePhase::Fencing && once && work == MoveWork::Retire {
-            once = false;
-            late = Some(job.changed_at);
-            return Some(Err("no answer".to_owned()));
+    let (mut index, mut stale_version) = (10, None);
+    let mut first_attempt = true;
+    drive(&mut catalog, MoveId(10), &mut index, |job, operation| {
+        if job.phase == MovePhase::Fencing && first_attempt && operation == MoveOperation::RetireSchema {
+            first_attempt = false;
+            stale_version = Some(job.changed_at);
+            return Some(Err("no response".to_owned()));
         }
         None
     });
-    // In a later fence: what was decided on in the one that was given up, and what is decided on now.
+    // During a later cutover, propose a switch from the abandoned attempt and one from the current
+    // attempt.
     let fenced_at = CatalogVersion(index);
     let job = catalog.moves.get_mut(&MoveId(10)).unwrap();
     (job.phase, job.changed_at) = (MovePhase::Fencing, fenced_at);
     let switch = |decided_at| {
-        let (to, brings) = (MovePhase::Switching, Advance::default());
-        Command::AdvanceMove { id: MoveId(10), decided_at, to, brings }
+        let (to, phase_result) = (MovePhase::Switching, PhaseResult::default());
+        CatalogCommand::AdvanceMove { id: MoveId(10), decided_at, to, phase_result }
     };
     let before = catalog.clone();
-    assert_eq!(catalog.apply(index + 1, switch(late.unwrap())), Outcome::Unchanged);
+    assert_eq!(catalog.apply(index + 1, switch(stale_version.unwrap())), CommandOutcome::Unchanged);
     assert_eq!(catalog, before);
-    assert_eq!(catalog.apply(index + 2, switch(fenced_at)), Outcome::Done);
+    assert_eq!(catalog.apply(index + 2, switch(fenced_at)), CommandOutcome::Done);
 }
 
 #[test]
-fn what_cannot_be_moved_is_refused_with_a_reason() {
+fn invalid_move_is_rejected_with_reason() {
     let mut catalog = catalog();
     let owner = catalog.placements[&ShardId(1)].group;
-    let start_to = |shard, to| Command::StartMove {
+    let start_to = |shard, to| CatalogCommand::StartMove {
         token: "t".to_owned(),
         shard: ShardId(shard),
         to: GroupId(to),
         max_write_pause_ms: 500,
     };
-    assert!(matches!(refused(catalog.apply(9, start_to(77, 3))), Refusal::NoSuchShard { .. }));
-    assert!(matches!(refused(catalog.apply(9, start_to(1, 77))), Refusal::NoSuchGroup { .. }));
-    assert!(matches!(refused(catalog.apply(9, start_to(1, owner.0))), Refusal::OwnsAlready { .. }));
-    assert_eq!(start(&mut catalog, 10, 1), Outcome::MoveStarted { id: MoveId(10) });
-    assert!(matches!(refused(start(&mut catalog, 11, 1)), Refusal::MoveInProgress { .. }));
+    assert!(matches!(expect_rejection(catalog.apply(9, start_to(77, 3))), CommandRejection::NoSuchShard { .. }));
+    assert!(matches!(expect_rejection(catalog.apply(9, start_to(1, 77))), CommandRejection::NoSuchGroup { .. }));
+    assert!(matches!(expect_rejection(catalog.apply(9, start_to(1, owner.0))), CommandRejection::AlreadyOwner { .. }));
+    assert_eq!(start(&mut catalog, 10, 1), CommandOutcome::MoveStarted { id: MoveId(10) });
+    assert!(matches!(expect_rejection(start(&mut catalog, 11, 1)), CommandRejection::MoveInProgress { .. }));
     assert_eq!(
-        refused(catalog.apply(12, Command::CancelMove { id: MoveId(4) })),
-        Refusal::NoSuchMove { id: MoveId(4) }
+        expect_rejection(catalog.apply(12, CatalogCommand::CancelMove { id: MoveId(4) })),
+        CommandRejection::NoSuchMove { id: MoveId(4) }
     );
-    let again =
-        Command::StartMove { token: "token 10".to_owned(), shard: ShardId(1), to: GroupId(3), max_write_pause_ms: 500 };
-    assert_eq!(catalog.apply(13, again), Outcome::MoveStarted { id: MoveId(10) }, "asked twice, it is one move");
+    let retry = CatalogCommand::StartMove {
+        token: "token 10".to_owned(),
+        shard: ShardId(1),
+        to: GroupId(3),
+        max_write_pause_ms: 500,
+    };
+    assert_eq!(
+        catalog.apply(13, retry),
+        CommandOutcome::MoveStarted { id: MoveId(10) },
+        "a repeated token returns the same move"
+    );
 }
 
 #[test]
-fn a_planned_move_says_what_it_waits_for() {
+fn planned_move_reports_its_wait_reason() {
     let mut catalog = catalog();
     (10..13).zip(0..).for_each(|(index, shard)| drop(start(&mut catalog, index, shard)));
-    assert_eq!(catalog.planned_waits(MoveId(11)), None);
-    let turn = "2 moves before it have to end, 2 go on at a time";
-    assert_eq!(catalog.planned_waits(MoveId(12)).unwrap(), turn);
-    catalog.apply(13, Command::CancelMove { id: MoveId(10) });
-    assert_eq!(catalog.planned_waits(MoveId(12)), None, "what only cleans up is not waited for");
+    assert_eq!(catalog.move_wait_reason(MoveId(11)), None);
+    let queued = "2 earlier moves must finish first; at most 2 run at a time";
+    assert_eq!(catalog.move_wait_reason(MoveId(12)).unwrap(), queued);
+    catalog.apply(13, CatalogCommand::CancelMove { id: MoveId(10) });
+    assert_eq!(catalog.move_wait_reason(MoveId(12)), None, "a move that is only cleaning up does not count");
     let name = "late".parse().unwrap();
-    catalog.apply(14, Command::PutCollection { name, settings: CollectionSettings::memory_entries() });
-    let settling = "collection late is being made, changed or dropped on all servers";
-    assert_eq!(catalog.planned_waits(MoveId(11)).unwrap(), settling);
+    catalog.apply(14, CatalogCommand::PutCollection { name, settings: CollectionSettings::memory_entries() });
+    let converging = "collection late is being created, changed or dropped on all servers";
+    assert_eq!(catalog.move_wait_reason(MoveId(11)).unwrap(), converging);
 }
 
 #[test]
-fn collections_stay_as_they_are_while_a_copy_is_made() {
+fn collection_changes_are_rejected_while_copy_exists() {
     let mut catalog = catalog();
     start(&mut catalog, 10, 1);
     let name: CollectionName = "late".parse().unwrap();
-    let put = || Command::PutCollection { name: name.clone(), settings: CollectionSettings::memory_entries() };
-    let advance = Command::AdvanceMove {
+    let put = || CatalogCommand::PutCollection { name: name.clone(), settings: CollectionSettings::memory_entries() };
+    let advance = CatalogCommand::AdvanceMove {
         id: MoveId(10),
         decided_at: CatalogVersion(10),
         to: MovePhase::Preparing,
-        brings: Advance::default(),
+        phase_result: PhaseResult::default(),
     };
-    assert_eq!(catalog.apply(11, advance), Outcome::Done);
-    assert!(matches!(refused(catalog.apply(12, put())), Refusal::MoveInProgress { .. }));
-    let drop = Command::DropCollection { id: CollectionId(2) };
-    assert!(matches!(refused(catalog.apply(13, drop)), Refusal::MoveInProgress { .. }));
-    assert_eq!(catalog.apply(14, Command::CancelMove { id: MoveId(10) }), Outcome::Done);
-    assert!(matches!(catalog.apply(15, put()), Outcome::CollectionPut { .. }));
+    assert_eq!(catalog.apply(11, advance), CommandOutcome::Done);
+    assert!(matches!(expect_rejection(catalog.apply(12, put())), CommandRejection::MoveInProgress { .. }));
+    let drop = CatalogCommand::DropCollection { id: CollectionId(2) };
+    assert!(matches!(expect_rejection(catalog.apply(13, drop)), CommandRejection::MoveInProgress { .. }));
+    assert_eq!(catalog.apply(14, CatalogCommand::CancelMove { id: MoveId(10) }), CommandOutcome::Done);
+    assert!(matches!(catalog.apply(15, put()), CommandOutcome::CollectionPut { .. }));
 }
 
 #[test]
-fn a_snapshot_of_before_moves_can_be_read() {
-    let mut value = serde_json::to_value(catalog()).unwrap();
-    value.as_object_mut().unwrap().remove("moves");
-    let read: Catalog = serde_json::from_value(value).unwrap();
-    assert!(read.moves.is_empty());
-}
-
-#[test]
-fn a_move_of_the_first_shard_leaves_reference_collections_where_they_are_read() {
+fn moving_first_shard_keeps_reference_collection_group() {
     let mut catalog = catalog();
     let before = RoutingTable::new(Arc::new(catalog.clone()), None).reference().unwrap().group;
     assert_eq!(catalog.placements[&ShardId(0)].group, before);

@@ -1,266 +1,286 @@
-//! The groups of a plan while it is being made: how full each is, and which shard would even two of them out best.
+//! The planner's working state: tracks each group's utilization as moves are applied, and finds the
+//! best shard to move between two groups.
+//!
+//! A shard's load is its bytes, its rows or 1, depending on the policy. A group's utilization is
+//! its shards' total load divided by its relative capacity. A shard is *counted* if its load is
+//! known, and a group is counted if all its shards are.
 
-use super::fullness::Fullness;
-use super::plan::Step;
-use super::{Policy, Situation, Standing};
-use atoll_proto::rebalance::{GroupPart, MoveReason};
+use super::plan::PlanStep;
+use super::utilization::Utilization;
+use super::{BalancePolicy, GroupAvailability, PlannerInput};
+use atoll_proto::api::rebalance::{GroupParticipation, MoveReason};
 use atoll_proto::{GroupId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A move that leaves the taker the fuller one of the two must gain this share of what it moves, one part in so many: what a
-/// shard weighs is only known about, and it is not worth copying for nothing.
-const WORTH_PARTS: u128 = 4;
+/// A move is *worthwhile* only if it lowers the higher of its two groups' utilizations by at least
+/// 1/4 of the moved load, divided by the capacity of the group that ends up fuller. Shard sizes are
+/// estimates, so a smaller gain does not justify the copy.
+const MIN_GAIN_DIVISOR: u128 = 4;
 
-/// Who holds what. Groups that cannot be reached are not here.
+/// The simulated distribution of shards over the reachable groups.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Balance {
-    holders: BTreeMap<GroupId, Holder>,
-    /// What a shard is taken to weigh that was not counted: as much as the others on average.
+pub(super) struct BalanceState {
+    groups: BTreeMap<GroupId, GroupEntry>,
+    /// The load assumed for a shard of unknown size: the mean of the counted shards.
     assumed_load: u64,
-    /// Active groups that may still be evened out, the emptiest of each capacity first: among groups of one capacity, the order of
-    /// their fullness is that of their loads.
-    open: BTreeMap<u32, BTreeSet<(u64, GroupId)>>,
-    /// Load and capacity of these together.
-    load: u128,
-    capacity: u128,
+    /// The groups still being balanced, keyed by capacity and sorted by load. For equal capacities,
+    /// load order is also utilization order.
+    candidates: BTreeMap<u32, BTreeSet<(u64, GroupId)>>,
+    /// The summed load and capacity of `candidates`.
+    total_load: u128,
+    total_capacity: u128,
 }
 
-/// A group that takes part.
+/// The state of one reachable group.
 #[derive(Debug, Clone)]
-struct Holder {
-    fullness: Fullness,
+struct GroupEntry {
+    utilization: Utilization,
     draining: bool,
-    /// Whether all that it holds was counted. A group of which that is not so is not evened out, but may be drained and drained to.
+    /// True if the sizes of all its shards are known. Otherwise the group is not balanced, but it
+    /// can still be the source or target of a drain.
     counted: bool,
-    /// Whether its server can give shards.
-    gives: bool,
-    /// Shards that may move, by load.
+    /// False if the group's server is not set up to be the source of a move.
+    can_be_source: bool,
+    /// The shards that may move, sorted by load.
     movable: BTreeSet<(u64, ShardId)>,
 }
 
-/// Which part each group takes: those of a group that is not counted depend on what is weighed. A draining one is emptied whether it
-/// is counted or not.
-pub(super) fn parts(situation: &Situation, policy: Policy) -> BTreeMap<GroupId, GroupPart> {
-    let part = |(id, group): (&GroupId, &super::GroupKnown)| {
-        let part = match group.standing {
-            Standing::Active | Standing::Taking => GroupPart::Active,
-            Standing::Draining => GroupPart::Draining,
-            Standing::Unreachable => GroupPart::Unreachable,
+/// Returns each group's participation in the plan. An active group is `Uncounted` if the load of
+/// one of its shards is unknown under `policy`. A draining group is emptied regardless.
+pub(super) fn group_participation(
+    input: &PlannerInput,
+    policy: BalancePolicy,
+) -> BTreeMap<GroupId, GroupParticipation> {
+    let participation = |(id, group): (&GroupId, &super::PlannerGroup)| {
+        let participation = match group.availability {
+            GroupAvailability::Active | GroupAvailability::TargetOnly => GroupParticipation::Active,
+            GroupAvailability::Draining => GroupParticipation::Draining,
+            GroupAvailability::Unreachable => GroupParticipation::Unreachable,
         };
-        (*id, part)
+        (*id, participation)
     };
-    let mut parts: BTreeMap<GroupId, GroupPart> = situation.groups.iter().map(part).collect();
-    for shard in situation.shards.values().filter(|shard| shard.load(policy).is_none()) {
-        for group in [shard.group, shard.home()] {
-            if let Some(part) = parts.get_mut(&group).filter(|part| **part == GroupPart::Active) {
-                *part = GroupPart::Uncounted;
+    let mut by_group: BTreeMap<GroupId, GroupParticipation> = input.groups.iter().map(participation).collect();
+    for shard in input.shards.values().filter(|shard| shard.load(policy).is_none()) {
+        for group in [shard.group, shard.final_group()] {
+            if let Some(participation) =
+                by_group.get_mut(&group).filter(|participation| **participation == GroupParticipation::Active)
+            {
+                *participation = GroupParticipation::Uncounted;
             }
         }
     }
-    parts
+    by_group
 }
 
-impl Balance {
-    /// Everything where it is, or will be when the moves under way are over.
-    pub(super) fn new(situation: &Situation, policy: Policy) -> Self {
-        let mut balance = Self { assumed_load: mean_load(situation, policy), ..Self::default() };
-        for (id, part) in parts(situation, policy) {
-            if part != GroupPart::Unreachable {
-                let fullness = Fullness { load: 0, capacity: situation.groups[&id].capacity.max(1) };
-                let (draining, counted) = (part == GroupPart::Draining, part != GroupPart::Uncounted);
-                let gives = situation.groups[&id].standing != Standing::Taking;
-                balance.holders.insert(id, Holder { fullness, draining, counted, gives, movable: BTreeSet::new() });
+impl BalanceState {
+    /// Creates the initial state, in which moves in progress count as completed.
+    pub(super) fn new(input: &PlannerInput, policy: BalancePolicy) -> Self {
+        let mut balance = Self { assumed_load: mean_shard_load(input, policy), ..Self::default() };
+        for (id, participation) in group_participation(input, policy) {
+            if participation != GroupParticipation::Unreachable {
+                let utilization = Utilization { load: 0, capacity: input.groups[&id].capacity.max(1) };
+                let (draining, counted) =
+                    (participation == GroupParticipation::Draining, participation != GroupParticipation::Uncounted);
+                let can_be_source = input.groups[&id].availability != GroupAvailability::TargetOnly;
+                balance
+                    .groups
+                    .insert(id, GroupEntry { utilization, draining, counted, can_be_source, movable: BTreeSet::new() });
             }
         }
-        for (id, shard) in &situation.shards {
-            let Some(holder) = balance.holders.get_mut(&shard.home()) else { continue };
+        for (id, shard) in &input.shards {
+            let Some(entry) = balance.groups.get_mut(&shard.final_group()) else { continue };
             let load = shard.load(policy).unwrap_or(balance.assumed_load);
-            holder.fullness = holder.fullness.with(load);
-            if shard.moving_to.is_none() && holder.gives {
-                holder.movable.insert((load, *id));
+            entry.utilization = entry.utilization.with(load);
+            if shard.moving_to.is_none() && entry.can_be_source {
+                entry.movable.insert((load, *id));
             }
         }
-        balance.open_all();
+        balance.reset_candidates();
         balance
     }
 
-    /// Lets every active group take part again.
-    pub(super) fn open_all(&mut self) {
-        self.open_those(|holder| !holder.draining && holder.counted);
+    /// Makes every active group with known shard sizes a candidate, undoing any exclusions.
+    pub(super) fn reset_candidates(&mut self) {
+        self.select_candidates(|entry| !entry.draining && entry.counted);
     }
 
-    /// Lets every group take part that may take what is drained: that must not wait until everything is counted.
-    pub(super) fn open_takers(&mut self) {
-        self.open_those(|holder| !holder.draining);
+    /// Makes every non-draining group a candidate, because a drain must not wait for shard sizes.
+    pub(super) fn select_drain_targets(&mut self) {
+        self.select_candidates(|entry| !entry.draining);
     }
 
-    fn open_those(&mut self, takes_part: impl Fn(&Holder) -> bool) {
-        self.open.clear();
-        (self.load, self.capacity) = (0, 0);
-        for (id, Holder { fullness, .. }) in self.holders.iter().filter(|(_, holder)| takes_part(holder)) {
-            self.open.entry(fullness.capacity).or_default().insert((fullness.load, *id));
-            self.load += u128::from(fullness.load);
-            self.capacity += u128::from(fullness.capacity);
+    fn select_candidates(&mut self, is_candidate: impl Fn(&GroupEntry) -> bool) {
+        self.candidates.clear();
+        (self.total_load, self.total_capacity) = (0, 0);
+        for (id, GroupEntry { utilization, .. }) in self.groups.iter().filter(|(_, entry)| is_candidate(entry)) {
+            self.candidates.entry(utilization.capacity).or_default().insert((utilization.load, *id));
+            self.total_load += u128::from(utilization.load);
+            self.total_capacity += u128::from(utilization.capacity);
         }
     }
 
-    /// Leaves a group out of what is evened out, and its load and capacity out of the mean.
-    pub(super) fn set_aside(&mut self, group: GroupId) {
-        let fullness = self.holders[&group].fullness;
-        self.close(group, fullness);
-        self.load -= u128::from(fullness.load);
-        self.capacity -= u128::from(fullness.capacity);
+    /// Removes a group from the candidates, and its load and capacity from the mean.
+    pub(super) fn exclude(&mut self, group: GroupId) {
+        let utilization = self.groups[&group].utilization;
+        self.remove_candidate(group, utilization);
+        self.total_load -= u128::from(utilization.load);
+        self.total_capacity -= u128::from(utilization.capacity);
     }
 
-    /// Shards of groups that are to be emptied, with what they weigh or are taken to, the largest first.
-    pub(super) fn to_drain(&self) -> Vec<(u64, ShardId, GroupId)> {
-        let draining = self.holders.iter().filter(|(_, holder)| holder.draining);
+    /// Returns the load, ID and group of each movable shard on a draining group, largest first.
+    pub(super) fn shards_to_drain(&self) -> Vec<(u64, ShardId, GroupId)> {
+        let draining = self.groups.iter().filter(|(_, entry)| entry.draining);
         let shards =
-            draining.flat_map(|(group, holder)| holder.movable.iter().map(|(load, shard)| (*load, *shard, *group)));
+            draining.flat_map(|(group, entry)| entry.movable.iter().map(|(load, shard)| (*load, *shard, *group)));
         let mut shards: Vec<(u64, ShardId, GroupId)> = shards.collect();
         shards.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.cmp(&b.1)));
         shards
     }
 
-    /// The active group that is least full after taking so much; none if there is no active group.
+    /// Returns the candidate with the lowest utilization after receiving `load`, if any.
     pub(super) fn least_full_after(&self, load: u64) -> Option<GroupId> {
-        let emptiest = self.open.values().filter_map(|groups| groups.first());
-        emptiest.map(|(_, group)| *group).min_by_key(|group| (self.holders[group].fullness.with(load), *group))
+        let emptiest = self.candidates.values().filter_map(|groups| groups.first());
+        emptiest.map(|(_, group)| *group).min_by_key(|group| (self.groups[group].utilization.with(load), *group))
     }
 
-    /// The fullest group that may be evened out.
+    /// Returns the candidate with the highest utilization.
     pub(super) fn fullest(&self) -> Option<GroupId> {
-        let fullest = self.open.values().filter_map(|groups| groups.last());
-        fullest.map(|(_, group)| *group).max_by_key(|group| (self.holders[group].fullness, *group))
+        let fullest = self.candidates.values().filter_map(|groups| groups.last());
+        fullest.map(|(_, group)| *group).max_by_key(|group| (self.groups[group].utilization, *group))
     }
 
-    /// The emptiest group that may be evened out.
+    /// Returns the candidate with the lowest utilization.
     pub(super) fn emptiest(&self) -> Option<GroupId> {
         self.least_full_after(0)
     }
 
-    /// Whether a group holds more than its share and the threshold allow.
-    pub(super) fn is_too_full(&self, group: GroupId, policy: Policy) -> bool {
-        let Fullness { load, capacity } = self.holders[&group].fullness;
+    /// Returns true if the group's utilization is above the mean by more than the threshold.
+    pub(super) fn is_too_full(&self, group: GroupId, policy: BalancePolicy) -> bool {
+        let Utilization { load, capacity } = self.groups[&group].utilization;
         // load / capacity > mean * (1 + threshold), without division.
-        u128::from(load) * self.capacity * 1000
-            > self.load * u128::from(capacity) * (1000 + policy.threshold_permille())
+        u128::from(load) * self.total_capacity * 1000
+            > self.total_load * u128::from(capacity) * (1000 + policy.threshold_permille())
     }
 
-    /// Whether a group holds less than its share and the threshold allow.
-    pub(super) fn is_too_empty(&self, group: GroupId, policy: Policy) -> bool {
-        let Fullness { load, capacity } = self.holders[&group].fullness;
-        u128::from(load) * self.capacity * 1000
-            < self.load * u128::from(capacity) * (1000 - policy.threshold_permille())
+    /// Returns true if the group's utilization is below the mean by more than the threshold.
+    pub(super) fn is_too_empty(&self, group: GroupId, policy: BalancePolicy) -> bool {
+        let Utilization { load, capacity } = self.groups[&group].utilization;
+        u128::from(load) * self.total_capacity * 1000
+            < self.total_load * u128::from(capacity) * (1000 - policy.threshold_permille())
     }
 
-    /// The best move away from a group: to the one that is least full after taking; none if no move is worth it. Only the emptiest
-    /// group of each capacity can be that.
-    pub(super) fn best_from(&self, from: GroupId) -> Option<Step> {
-        let takers = self.open.values().filter_map(|groups| groups.iter().find(|(_, group)| *group != from));
-        let steps = takers.filter_map(|(_, to)| self.best_between(from, *to, MoveReason::TooFull));
-        steps.min_by_key(|step| (self.holders[&step.to].fullness.with(step.load), step.to))
+    /// Returns the worthwhile move out of `from` that leaves its target least utilized, if any.
+    /// Only the emptiest group of each capacity needs to be considered.
+    pub(super) fn best_move_from(&self, from: GroupId) -> Option<PlanStep> {
+        let targets = self.candidates.values().filter_map(|groups| groups.iter().find(|(_, group)| *group != from));
+        let steps = targets.filter_map(|(_, to)| self.best_move_between(from, *to, MoveReason::TooFull));
+        steps.min_by_key(|step| (self.groups[&step.to].utilization.with(step.load), step.to))
     }
 
-    /// The best move to a group: from the fullest one with a shard that is worth it; none if there is none.
-    pub(super) fn best_to(&self, to: GroupId) -> Option<Step> {
-        let of_capacity = |groups: &BTreeSet<(u64, GroupId)>| {
+    /// Returns a move into `to` from the fullest group that has a worthwhile one, if any.
+    pub(super) fn best_move_to(&self, to: GroupId) -> Option<PlanStep> {
+        let best_in_class = |groups: &BTreeSet<(u64, GroupId)>| {
             let others = groups.iter().rev().filter(|(_, group)| *group != to);
-            let fuller = others.take_while(|(_, group)| self.holders[group].fullness > self.holders[&to].fullness);
-            fuller.filter_map(|(_, from)| self.best_between(*from, to, MoveReason::TooEmpty)).next()
+            let fuller = others.take_while(|(_, group)| self.groups[group].utilization > self.groups[&to].utilization);
+            fuller.filter_map(|(_, from)| self.best_move_between(*from, to, MoveReason::TooEmpty)).next()
         };
-        let steps = self.open.values().filter_map(of_capacity);
-        steps.max_by_key(|step| (self.holders[&step.from].fullness, step.from))
+        let steps = self.candidates.values().filter_map(best_in_class);
+        steps.max_by_key(|step| (self.groups[&step.from].utilization, step.from))
     }
 
-    /// Whether a move makes the balance better: afterwards each of its groups is between what both were before.
-    pub(super) fn improves(&self, step: &Step) -> bool {
-        let (from, to) = (self.holders[&step.from].fullness, self.holders[&step.to].fullness);
+    /// Returns true if both groups' utilizations after the move lie strictly between their
+    /// utilizations before it.
+    pub(super) fn improves(&self, step: &PlanStep) -> bool {
+        let (from, to) = (self.groups[&step.from].utilization, self.groups[&step.to].utilization);
         to.with(step.load) < from && from.without(step.load) > to
     }
 
-    /// Carries a move out.
-    pub(super) fn carry_out(&mut self, step: &Step) {
-        let Step { shard, load, counted, from, to, reason: _ } = *step;
-        for (group, gives) in [(from, true), (to, false)] {
-            let holder = self.holders.get_mut(&group).expect("moves go between groups that take part");
-            let before = holder.fullness;
-            if gives {
-                holder.movable.remove(&(load, shard));
-                holder.fullness = before.without(load);
+    /// Applies a move to the simulated state.
+    pub(super) fn apply(&mut self, step: &PlanStep) {
+        let PlanStep { shard, load, counted, from, to, reason: _ } = *step;
+        for (group, is_source) in [(from, true), (to, false)] {
+            let entry = self.groups.get_mut(&group).expect("planned moves involve only reachable groups");
+            let before = entry.utilization;
+            if is_source {
+                entry.movable.remove(&(load, shard));
+                entry.utilization = before.without(load);
             } else {
-                if holder.gives {
-                    holder.movable.insert((load, shard));
+                if entry.can_be_source {
+                    entry.movable.insert((load, shard));
                 }
-                holder.fullness = before.with(load);
-                holder.counted &= counted;
+                entry.utilization = before.with(load);
+                entry.counted &= counted;
             }
-            let after = holder.fullness;
-            if self.close(group, before) {
-                self.open.entry(after.capacity).or_default().insert((after.load, group));
-                self.load = self.load + u128::from(after.load) - u128::from(before.load);
+            let after = entry.utilization;
+            if self.remove_candidate(group, before) {
+                self.candidates.entry(after.capacity).or_default().insert((after.load, group));
+                self.total_load = self.total_load + u128::from(after.load) - u128::from(before.load);
             }
         }
     }
 
-    /// How full a group is; none if that is not known.
-    pub(super) fn fullness(&self, group: GroupId) -> Option<Fullness> {
-        self.holders.get(&group).filter(|holder| holder.counted).map(|holder| holder.fullness)
+    /// Returns the group's utilization, or `None` if it is unreachable or has uncounted shards.
+    pub(super) fn utilization(&self, group: GroupId) -> Option<Utilization> {
+        self.groups.get(&group).filter(|entry| entry.counted).map(|entry| entry.utilization)
     }
 
-    /// The mean of all groups that may be evened out; none if nothing is held.
-    pub(super) fn mean(&self) -> Option<f64> {
-        (self.load > 0).then(|| self.load as f64 / self.capacity as f64)
+    /// Returns the load per unit of capacity over all candidates, or `None` if they have no load.
+    pub(super) fn mean_utilization(&self) -> Option<f64> {
+        (self.total_load > 0).then(|| self.total_load as f64 / self.total_capacity as f64)
     }
 
-    /// Takes a group from those that may be evened out; whether it was among them.
-    fn close(&mut self, group: GroupId, fullness: Fullness) -> bool {
-        let Some(groups) = self.open.get_mut(&fullness.capacity) else { return false };
-        let was = groups.remove(&(fullness.load, group));
+    /// Removes a group from `candidates` without updating the totals. Returns true if it was
+    /// present.
+    fn remove_candidate(&mut self, group: GroupId, utilization: Utilization) -> bool {
+        let Some(groups) = self.candidates.get_mut(&utilization.capacity) else { return false };
+        let removed = groups.remove(&(utilization.load, group));
         if groups.is_empty() {
-            self.open.remove(&fullness.capacity);
+            self.candidates.remove(&utilization.capacity);
         }
-        was
+        removed
     }
 
-    /// The shard whose move leaves the fuller of both groups least full; none if no move is worth it.
-    fn best_between(&self, from: GroupId, to: GroupId, reason: MoveReason) -> Option<Step> {
-        let (giver, taker) = (&self.holders[&from], self.holders[&to].fullness);
-        let even = even_load(giver.fullness, taker)?;
-        // Of the shards up to the load that evens them out the heaviest, of those beyond it the lightest.
-        let below = giver.movable.range(..=(even, ShardId(u32::MAX))).next_back();
-        let above = giver.movable.range((even.saturating_add(1), ShardId(0))..).next();
+    /// Returns the worthwhile move that minimizes the higher of the two utilizations, if any.
+    fn best_move_between(&self, from: GroupId, to: GroupId, reason: MoveReason) -> Option<PlanStep> {
+        let (source, target) = (&self.groups[&from], self.groups[&to].utilization);
+        let equalizing = equalizing_load(source.utilization, target)?;
+        // The best shard is one of the two whose loads are nearest to the equalizing load.
+        let below = source.movable.range(..=(equalizing, ShardId(u32::MAX))).next_back();
+        let above = source.movable.range((equalizing.saturating_add(1), ShardId(0))..).next();
         let steps = [below, above].into_iter().flatten().map(|(load, shard)| {
-            let fuller = giver.fullness.without(*load).max(taker.with(*load));
-            (fuller, Step { shard: *shard, load: *load, counted: true, from, to, reason })
+            let fuller = source.utilization.without(*load).max(target.with(*load));
+            (fuller, PlanStep { shard: *shard, load: *load, counted: true, from, to, reason })
         });
-        let worth = steps.filter(|(fuller, step)| self.improves(step) && is_worth(giver.fullness, *fuller, step.load));
-        worth.min_by_key(|(fuller, step)| (*fuller, step.load)).map(|(_, step)| step)
+        let worthwhile =
+            steps.filter(|(fuller, step)| self.improves(step) && is_worthwhile(source.utilization, *fuller, step.load));
+        worthwhile.min_by_key(|(fuller, step)| (*fuller, step.load)).map(|(_, step)| step)
     }
 }
 
-/// What a shard weighs on average, as far as shards are counted; 1 if none is, so that they are dealt out by number.
-fn mean_load(situation: &Situation, policy: Policy) -> u64 {
-    let loads = situation.shards.values().filter_map(|shard| shard.load(policy));
+/// Returns the mean load of the counted shards, at least 1. If none is counted, every shard has a
+/// load of 1, so shards are distributed by count.
+fn mean_shard_load(input: &PlannerInput, policy: BalancePolicy) -> u64 {
+    let loads = input.shards.values().filter_map(|shard| shard.load(policy));
     let (sum, count) = loads.fold((0_u128, 0_u128), |(sum, count), load| (sum + u128::from(load), count + 1));
     u64::try_from(sum / count.max(1)).unwrap_or(u64::MAX).max(1)
 }
 
-/// The load that leaves two groups equally full when it moves from the first to the second, rounded down; none unless the first
-/// is the fuller one.
-fn even_load(from: Fullness, to: Fullness) -> Option<u64> {
-    let gives = u128::from(from.load) * u128::from(to.capacity);
-    let takes = u128::from(to.load) * u128::from(from.capacity);
-    let both = u128::from(from.capacity) + u128::from(to.capacity);
-    let even = gives.checked_sub(takes).filter(|difference| *difference > 0)? / both;
-    Some(u64::try_from(even).unwrap_or(u64::MAX))
+/// Returns the load, rounded down, that must move from `from` to `to` to equalize their
+/// utilizations. Returns `None` unless `from` has the higher utilization.
+fn equalizing_load(from: Utilization, to: Utilization) -> Option<u64> {
+    let from_scaled = u128::from(from.load) * u128::from(to.capacity);
+    let to_scaled = u128::from(to.load) * u128::from(from.capacity);
+    let total_capacity = u128::from(from.capacity) + u128::from(to.capacity);
+    let equalizing = from_scaled.checked_sub(to_scaled).filter(|difference| *difference > 0)? / total_capacity;
+    Some(u64::try_from(equalizing).unwrap_or(u64::MAX))
 }
 
-/// Whether the fuller of two groups comes down by enough: by a part of what the shard weighs on the group that is fuller then.
-fn is_worth(before: Fullness, after: Fullness, load: u64) -> bool {
-    // before.load / before.capacity - after.load / after.capacity >= load / after.capacity / WORTH_PARTS, without division.
-    let was = u128::from(before.load) * u128::from(after.capacity);
-    let is = u128::from(after.load) * u128::from(before.capacity);
+/// Returns true if moving `load` lowers a pair's peak utilization enough, from `before` to `after`.
+fn is_worthwhile(before: Utilization, after: Utilization, load: u64) -> bool {
+    // Tests the following without division:
+    // utilization(before) - utilization(after) >= load / after.capacity / MIN_GAIN_DIVISOR
+    let before_scaled = u128::from(before.load) * u128::from(after.capacity);
+    let after_scaled = u128::from(after.load) * u128::from(before.capacity);
     let moved = u128::from(load) * u128::from(before.capacity);
-    load > 0 && was > is && (was - is) * WORTH_PARTS >= moved
+    load > 0 && before_scaled > after_scaled && (before_scaled - after_scaled) * MIN_GAIN_DIVISOR >= moved
 }

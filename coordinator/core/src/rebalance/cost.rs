@@ -1,26 +1,29 @@
-//! What moves cost, as far as it can be told before: estimates, from what a move is built to reach.
+//! Estimates the duration and write pause of a plan's moves, from the design targets for moves.
 
-use atoll_proto::rebalance::MoveCost;
+use atoll_proto::api::rebalance::MoveCost;
 
-/// What a move gets done at least under load, its vector indexes built anew.
+/// The minimum expected throughput of a move under load, including vector index builds.
 const BYTES_PER_SECOND: f64 = 6_000_000.0;
-/// What a move takes however little it carries: schemas, publication, subscription, checks.
-const SECONDS_A_MOVE: f64 = 5.0;
-/// What writes usually wait for at the end of a move: a drain of some 40 ms, and room.
-const WRITE_PAUSE_MS: u32 = 50;
-/// What they wait for at most, unless told otherwise.
-const WRITE_PAUSE_MS_MAX: u32 = 500;
+/// The fixed cost of a move: schemas, publication, subscription and checks.
+const MOVE_OVERHEAD_SECONDS: f64 = 5.0;
+/// The typical write pause at cutover: about 40 ms to drain writes, plus a margin.
+const TYPICAL_WRITE_PAUSE_MS: u32 = 50;
+/// The default limit of the write pause.
+const MAX_WRITE_PAUSE_MS: u32 = 500;
 
-/// What moves of shards of so many rows and bytes cost.
-pub(super) fn cost(shards: impl Iterator<Item = (u64, u64)>) -> MoveCost {
-    let mut cost =
-        MoveCost { write_pause_ms: WRITE_PAUSE_MS, write_pause_ms_max: WRITE_PAUSE_MS_MAX, ..MoveCost::default() };
+/// Estimates the cost of moving shards, each given as `(rows, bytes)`.
+pub(super) fn estimate_cost(shards: impl Iterator<Item = (u64, u64)>) -> MoveCost {
+    let mut cost = MoveCost {
+        write_pause_ms: TYPICAL_WRITE_PAUSE_MS,
+        write_pause_ms_max: MAX_WRITE_PAUSE_MS,
+        ..MoveCost::default()
+    };
     for (rows, bytes) in shards {
         cost.moves += 1;
         cost.rows += rows;
         cost.bytes += bytes;
     }
-    let seconds = f64::from(cost.moves) * SECONDS_A_MOVE + cost.bytes as f64 / BYTES_PER_SECOND;
+    let seconds = f64::from(cost.moves) * MOVE_OVERHEAD_SECONDS + cost.bytes as f64 / BYTES_PER_SECOND;
     cost.minutes = seconds / 60.0;
     cost
 }
@@ -30,10 +33,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_and_moves_take_their_time() {
-        assert_eq!(cost([].into_iter()).minutes, 0.0);
-        let two = cost([(10, 360_000_000), (5, 0)].into_iter());
-        assert_eq!((two.moves, two.rows, two.bytes), (2, 15, 360_000_000));
-        assert!((two.minutes - 70.0 / 60.0).abs() < 1e-9, "{two:?}");
+    fn duration_includes_copy_time_and_per_move_overhead() {
+        assert_eq!(estimate_cost([].into_iter()).minutes, 0.0);
+        let estimate = estimate_cost([(10, 360_000_000), (5, 0)].into_iter());
+        assert_eq!((estimate.moves, estimate.rows, estimate.bytes), (2, 15, 360_000_000));
+        assert!((estimate.minutes - 70.0 / 60.0).abs() < 1e-9, "{estimate:?}");
     }
 }

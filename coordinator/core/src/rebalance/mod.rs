@@ -1,21 +1,24 @@
-//! Where shards should lie: the first placement, before there is any data, and plans that move shards between groups, by measured
-//! loads. Decided here, never done. [`RebalanceRun`] is a plan that is being carried out, as the catalog keeps it; [`due`] says when one
-//! is begun by itself.
+//! Decides which group should own each shard. Nothing in this module performs a move.
+//!
+//! [`initial_placement()`] assigns the shards of a new cluster, and [`plan()`] computes moves from
+//! measured loads. [`RebalanceRun`] is the catalog's record of a plan being executed, and
+//! [`due_action`] decides when the schedule starts or pauses a run.
 
 mod balance;
 mod cost;
-mod first_placement;
-mod fullness;
+mod initial_placement;
+mod input;
 mod plan;
 mod policy;
 mod report;
 mod run;
 mod schedule;
-mod situation;
+mod utilization;
 
-pub use first_placement::first_placement;
-pub use plan::{Plan, ShardMove, plan};
-pub use policy::Policy;
-pub use run::{FAILURES_MAX, Fate, RebalanceRun, RunMove, Scheduled, Wish};
-pub use schedule::{Due, LATE_SECONDS_MAX, Schedule, ScheduleError, due};
-pub use situation::{GroupKnown, ShardKnown, ShardSize, Situation, Standing};
+pub use atoll_proto::types::schedule::{CronSchedule, ScheduleError};
+pub use initial_placement::initial_placement;
+pub use input::{GroupAvailability, PlannerGroup, PlannerInput, PlannerShard, ShardSize};
+pub use plan::{MovePlan, ShardMove, plan};
+pub use policy::BalancePolicy;
+pub use run::{MAX_RUN_FAILURES, RebalanceRun, RequestedRunState, RunMove, RunMoveStatus, ScheduleWindow};
+pub use schedule::{MAX_SCHEDULE_DELAY_SECONDS, ScheduleAction, ScheduleState, due_action};

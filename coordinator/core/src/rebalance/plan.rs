@@ -1,116 +1,119 @@
-//! Which shards to move so that groups are evenly full.
+//! The greedy rebalance planner.
 //!
-//! A group is as full as its load (bytes, rows or number of shards) by its capacity. It is out of balance if it is further from
-//! the mean than the threshold. What is wanted: no group out of balance, few and small moves, and a plan that may be stopped after
-//! any of its moves.
+//! A group's utilization is its load (bytes, rows or shard count) divided by its capacity. A group
+//! is out of balance if its utilization differs from the mean by more than the threshold. The
+//! planner aims for few, small moves, and for a plan that can be stopped after any move.
 //!
-//! 1. Draining groups are emptied, the largest shards first, each to the group that is least full after taking it. That does not
-//!    wait for figures: what was not counted is taken to weigh what shards weigh on average.
-//! 2. While the fullest group is too full, it gives a shard to the group that is least full after taking it: the shard that evens
-//!    these two out best. A group that can give nothing (one shard alone weighs too much) is set aside: the others are evened out
-//!    among themselves.
-//! 3. While the emptiest group is too empty, it takes such a shard from the fullest one that can give it, or is set aside too.
-//! 4. If anything moved, all over again with everybody. The last pass moves nothing: so a plan that was carried out leaves nothing
-//!    to do, and nothing flaps.
+//! 1. Draining groups are emptied, largest shard first. Each shard goes to the group with the
+//!    lowest resulting utilization. A shard of unknown size is assumed to have the mean load.
+//! 2. While the fullest group is too full, the shard that best equalizes the pair moves to the
+//!    group with the lowest resulting utilization. A group with no worthwhile move (for example,
+//!    with one huge shard) is excluded, and the others are balanced among themselves.
+//! 3. While the emptiest group is too empty, it receives a shard from the fullest group that has a
+//!    worthwhile move. If there is none, it is excluded too.
+//! 4. Steps 2 and 3 repeat with all groups until a pass moves nothing. Planning again after a
+//!    completed plan therefore yields no moves, so shards do not flap.
 //!
-//! Each move of 2 and 3 makes the balance better: afterwards each of its two groups is between what both were before. So the
-//! fullest groups only ever come down and the emptiest only ever rise, and the moves end.
+//! After each move in steps 2 and 3, both groups' utilizations lie strictly between their previous
+//! ones. The maximum never rises and the minimum never falls, so the algorithm terminates.
 
-use super::balance::Balance;
-use super::report::report;
-use super::{Policy, Situation};
-use atoll_proto::rebalance::{MoveReason, RebalanceReport};
+use super::balance::BalanceState;
+use super::report::build_report;
+use super::{BalancePolicy, PlannerInput};
+use atoll_proto::api::rebalance::{MoveReason, RebalanceReport};
 use atoll_proto::{GroupId, ShardId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What to move, and why.
+/// The result of [`plan()`].
 #[derive(Debug, Clone, PartialEq)]
-pub struct Plan {
-    /// The moves, in their order.
+pub struct MovePlan {
+    /// The moves in execution order.
     pub moves: Vec<ShardMove>,
-    /// Why they are as they are, in words and names.
+    /// The explanation of the plan for users.
     pub report: RebalanceReport,
 }
 
-/// One shard's move.
+/// A planned move of one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardMove {
-    /// The shard.
     pub shard: ShardId,
-    /// The group that owns it.
+    /// The source group.
     pub from: GroupId,
-    /// The group that should.
+    /// The target group.
     pub to: GroupId,
 }
 
-/// A move, with what it weighs and why it is made.
+/// A planned move with its load and reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Step {
+pub(super) struct PlanStep {
     pub(super) shard: ShardId,
     pub(super) load: u64,
-    /// Whether the load was counted; else it is what shards weigh on average.
+    /// True if `load` was measured, false if it is the assumed mean.
     pub(super) counted: bool,
     pub(super) from: GroupId,
     pub(super) to: GroupId,
     pub(super) reason: MoveReason,
 }
 
-/// Plans the moves that even groups out. Deterministic.
-pub fn plan(situation: &Situation, policy: Policy) -> Plan {
-    // Where no shard weighs anything, as where all collections are ephemeral, one group could get them all and seem no fuller.
-    let is_weightless = situation.shards.values().all(|shard| shard.load(policy) == Some(0));
-    let policy = if is_weightless { policy.by_count() } else { policy };
-    let start = Balance::new(situation, policy);
+/// Plans the moves that empty draining groups and balance the others. The result is deterministic.
+pub fn plan(input: &PlannerInput, policy: BalancePolicy) -> MovePlan {
+    // If no shard has any load (for example, if all collections are ephemeral), one group could
+    // receive them all without appearing fuller. Balance by shard count instead.
+    let has_no_load = input.shards.values().all(|shard| shard.load(policy) == Some(0));
+    let policy = if has_no_load { policy.by_count() } else { policy };
+    let start = BalanceState::new(input, policy);
     let mut balance = start.clone();
-    let mut steps = drain(&mut balance, |shard| situation.shards[&shard].load(policy).is_some());
-    // Moves end by themselves; this bounds them where that would take very long.
-    let steps_max = steps.len() + 2 * situation.shards.len();
-    even_out(&mut balance, policy, &mut steps, steps_max);
-    let steps = straighten(&start, steps);
-    // What would be refused is told of and not planned.
-    let (steps, kept) = match situation.kept_by {
+    let mut steps = plan_drains(&mut balance, |shard| input.shards[&shard].load(policy).is_some());
+    // Balancing always terminates. This limit only caps cases that would take very long, and a
+    // capped plan may leave moves for the next one.
+    let max_steps = steps.len() + 2 * input.shards.len();
+    balance_groups(&mut balance, policy, &mut steps, max_steps);
+    let steps = collapse_repeated_moves(&start, steps);
+    // If the catalog would reject the moves, only explain them in the report.
+    let (steps, blocked_steps) = match input.blocked_reason {
         None => (steps, Vec::new()),
         Some(_) => (Vec::new(), steps),
     };
-    let moves = steps.iter().map(|Step { shard, from, to, .. }| ShardMove { shard: *shard, from: *from, to: *to });
-    Plan { moves: moves.collect(), report: report(situation, policy, start, &steps, &kept) }
+    let moves = steps.iter().map(|PlanStep { shard, from, to, .. }| ShardMove { shard: *shard, from: *from, to: *to });
+    MovePlan { moves: moves.collect(), report: build_report(input, policy, start, &steps, &blocked_steps) }
 }
 
-fn drain(balance: &mut Balance, is_counted: impl Fn(ShardId) -> bool) -> Vec<Step> {
+fn plan_drains(balance: &mut BalanceState, is_counted: impl Fn(ShardId) -> bool) -> Vec<PlanStep> {
     let mut steps = Vec::new();
-    balance.open_takers();
-    for (load, shard, from) in balance.to_drain() {
+    balance.select_drain_targets();
+    for (load, shard, from) in balance.shards_to_drain() {
         let Some(to) = balance.least_full_after(load) else { break };
-        let step = Step { shard, load, counted: is_counted(shard), from, to, reason: MoveReason::Drain };
-        balance.carry_out(&step);
+        let step = PlanStep { shard, load, counted: is_counted(shard), from, to, reason: MoveReason::Drain };
+        balance.apply(&step);
         steps.push(step);
     }
     steps
 }
 
-fn even_out(balance: &mut Balance, policy: Policy, steps: &mut Vec<Step>, steps_max: usize) {
+fn balance_groups(balance: &mut BalanceState, policy: BalancePolicy, steps: &mut Vec<PlanStep>, max_steps: usize) {
     loop {
         let before = steps.len();
-        balance.open_all();
-        while let Some(step) = next_step(balance, policy).filter(|_| steps.len() < steps_max) {
-            balance.carry_out(&step);
+        balance.reset_candidates();
+        while let Some(step) = next_step(balance, policy).filter(|_| steps.len() < max_steps) {
+            balance.apply(&step);
             steps.push(step);
         }
-        if steps.len() == before || steps.len() >= steps_max {
+        if steps.len() == before || steps.len() >= max_steps {
             return;
         }
     }
 }
 
-/// The next move, after setting aside groups that none can put right; none when all others are in balance.
-fn next_step(balance: &mut Balance, policy: Policy) -> Option<Step> {
+/// Returns the next move, excluding groups that no move can improve. Returns `None` once the
+/// remaining groups are balanced.
+fn next_step(balance: &mut BalanceState, policy: BalancePolicy) -> Option<PlanStep> {
     loop {
         let fullest = balance.fullest()?;
         if balance.is_too_full(fullest, policy) {
-            match balance.best_from(fullest) {
+            match balance.best_move_from(fullest) {
                 Some(step) => return Some(step),
-                None => balance.set_aside(fullest),
+                None => balance.exclude(fullest),
             }
             continue;
         }
@@ -118,32 +121,36 @@ fn next_step(balance: &mut Balance, policy: Policy) -> Option<Step> {
         if !balance.is_too_empty(emptiest, policy) {
             return None;
         }
-        match balance.best_to(emptiest) {
+        match balance.best_move_to(emptiest) {
             Some(step) => return Some(step),
-            None => balance.set_aside(emptiest),
+            None => balance.exclude(emptiest),
         }
     }
 }
 
-/// Lets a shard that was moved on go to its last group at once. Where a move on the way would then not make the balance better, all
-/// stay as they are: a shard that moves twice costs more, but each move may be the last.
-fn straighten(start: &Balance, steps: Vec<Step>) -> Vec<Step> {
-    let last: BTreeMap<ShardId, GroupId> = steps.iter().map(|step| (step.shard, step.to)).collect();
-    if last.len() == steps.len() {
+/// Replaces the moves of a shard that moves several times with one move to its final group.
+///
+/// Returns `steps` unchanged if any resulting move would not improve the balance. Moving a shard
+/// twice costs more, but the plan must be safe to stop after any move.
+fn collapse_repeated_moves(start: &BalanceState, steps: Vec<PlanStep>) -> Vec<PlanStep> {
+    let final_targets: BTreeMap<ShardId, GroupId> = steps.iter().map(|step| (step.shard, step.to)).collect();
+    if final_targets.len() == steps.len() {
         return steps;
     }
-    let mut seen = BTreeSet::new();
-    let firsts = steps.iter().filter(|step| seen.insert(step.shard));
-    let straight = firsts.map(|step| Step { to: last[&step.shard], ..*step }).filter(|step| step.from != step.to);
-    let straight: Vec<Step> = straight.collect();
+    let mut visited = BTreeSet::new();
+    let first_steps = steps.iter().filter(|step| visited.insert(step.shard));
+    let collapsed = first_steps
+        .map(|step| PlanStep { to: final_targets[&step.shard], ..*step })
+        .filter(|step| step.from != step.to);
+    let collapsed: Vec<PlanStep> = collapsed.collect();
     let mut balance = start.clone();
-    for step in &straight {
+    for step in &collapsed {
         if step.reason != MoveReason::Drain && !balance.improves(step) {
             return steps;
         }
-        balance.carry_out(step);
+        balance.apply(step);
     }
-    straight
+    collapsed
 }
 
 #[cfg(test)]

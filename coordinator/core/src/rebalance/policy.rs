@@ -1,39 +1,40 @@
-//! What a plan is made by.
+//! The validated parameters of the rebalance planner.
 
-use atoll_proto::limits;
-use atoll_proto::rebalance::BalanceBy;
+use atoll_proto::api::rebalance::BalanceBy;
+use atoll_proto::types::limits;
 
-/// What is weighed, and how far from the mean a group may be.
+/// The measure of load, and the tolerated deviation from the mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Policy {
+pub struct BalancePolicy {
     by: BalanceBy,
-    /// In thousandths, so that all that is decided is decided in whole numbers, alike on every machine.
+    /// In thousandths, so that decisions use integer arithmetic and match on every machine.
     threshold_permille: u16,
 }
 
-impl Policy {
-    /// A policy; none if the threshold is outside [`limits::REBALANCE_THRESHOLD`]. It counts to thousandths.
+impl BalancePolicy {
+    /// Creates a policy with `threshold` rounded to thousandths. Returns `None` if it is outside
+    /// [`limits::REBALANCE_THRESHOLD_RANGE`].
     pub fn new(by: BalanceBy, threshold: f64) -> Option<Self> {
-        let allowed = limits::REBALANCE_THRESHOLD.contains(&threshold);
+        let allowed = limits::REBALANCE_THRESHOLD_RANGE.contains(&threshold);
         allowed.then(|| Self { by, threshold_permille: (threshold * 1000.0).round() as u16 })
     }
 
-    /// What is weighed.
+    /// Returns the measure of load.
     pub fn by(self) -> BalanceBy {
         self.by
     }
 
-    /// The same by number of shards.
+    /// Returns this policy with the shard count as the measure of load.
     pub(super) fn by_count(self) -> Self {
         Self { by: BalanceBy::Count, ..self }
     }
 
-    /// How far from the mean a group may be, as a share of it.
+    /// Returns the tolerated deviation as a fraction of the mean.
     pub fn threshold(self) -> f64 {
         f64::from(self.threshold_permille) / 1000.0
     }
 
-    /// The same in thousandths.
+    /// Returns the threshold in thousandths.
     pub(super) fn threshold_permille(self) -> u128 {
         u128::from(self.threshold_permille)
     }
@@ -44,10 +45,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_outside_the_limits_are_none() {
-        for (threshold, known) in [(0.01, true), (0.2, true), (1.0, true), (0.009, false), (1.001, false)] {
-            assert_eq!(Policy::new(BalanceBy::Rows, threshold).map(Policy::threshold), known.then_some(threshold));
+    fn out_of_range_threshold_is_rejected() {
+        for (threshold, is_valid) in [(0.01, true), (0.2, true), (1.0, true), (0.009, false), (1.001, false)] {
+            assert_eq!(
+                BalancePolicy::new(BalanceBy::Rows, threshold).map(BalancePolicy::threshold),
+                is_valid.then_some(threshold)
+            );
         }
-        assert_eq!(Policy::new(BalanceBy::Rows, f64::NAN), None);
+        assert_eq!(BalancePolicy::new(BalanceBy::Rows, f64::NAN), None);
     }
 }

@@ -1,116 +1,140 @@
-//! Why a plan is as it is: figures, names and words for what was decided in [`super::plan`]. Decides nothing.
+//! Builds the user-facing report that explains a plan. It makes no planning decisions.
 
-use super::balance::{Balance, parts};
-use super::cost::cost;
-use super::plan::Step;
-use super::situation::ShardSize;
-use super::{GroupKnown, Policy, Situation, Standing};
-use atoll_proto::rebalance::{
-    GroupBalance, GroupLoad, GroupPart, MoveReason, PlannedMove, RebalanceReport, StayReason, StayingShards,
+use super::balance::{BalanceState, group_participation};
+use super::cost::estimate_cost;
+use super::input::ShardSize;
+use super::plan::PlanStep;
+use super::{BalancePolicy, GroupAvailability, PlannerGroup, PlannerInput};
+use atoll_proto::api::rebalance::{
+    GroupBalance, GroupLoad, GroupParticipation, MoveReason, PlannedMove, RebalanceReport, StayReason, UnmovedShards,
 };
 use atoll_proto::{GroupId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Shards named of those that stay for one reason.
-const EXAMPLES: usize = 5;
+/// The maximum number of example shard IDs per group and reason.
+const MAX_EXAMPLES: usize = 5;
 
-/// What keeps shards that should move. Of each that stays it is told in full.
-const KEPT: &str = "no shard may move while a collection is ephemeral";
-/// What keeps a shard that has a move already.
-const MOVING: &str =
-    "on the move already, or an earlier move left something that has to go first (atoll move list, atoll doctor)";
-/// What is the matter with groups that take no part.
-const UNREACHABLE: &str = "its primary does not answer or lacks what moves need, or too few of its workers are in sync \
-                           to acknowledge writes (atoll doctor says which)";
+/// The short reason for blocked moves: a move would empty an ephemeral (unlogged) collection. The
+/// entries for unmoved shards carry the full explanation.
+const BLOCKED: &str = "shards cannot move while a collection is ephemeral";
+const ALREADY_MOVING: &str =
+    "already moving, or waiting for an earlier move's cleanup (see atoll move list, atoll doctor)";
+const UNREACHABLE: &str = "its primary is unresponsive or not set up for moves, or too few of its workers are in sync to \
+     acknowledge writes (see atoll doctor)";
 
-/// What is the matter with a group that can only take.
-const GIVES_NOTHING: &str = "its server lacks what giving shards needs (atoll doctor says what)";
+const NOT_A_SOURCE: &str = "its server is not set up as a move source (see atoll doctor)";
 
-/// Tells of a plan that starts from `start`. `kept` are steps that it would have if shards could move.
-pub(super) fn report(
-    situation: &Situation,
-    policy: Policy,
-    start: Balance,
-    steps: &[Step],
-    kept: &[Step],
+/// Builds the report for `steps` applied to `start`. `blocked_steps` are the moves that would have
+/// been planned if shards were allowed to move.
+pub(super) fn build_report(
+    input: &PlannerInput,
+    policy: BalancePolicy,
+    start: BalanceState,
+    steps: &[PlanStep],
+    blocked_steps: &[PlanStep],
 ) -> RebalanceReport {
     let mut end = start.clone();
-    steps.iter().for_each(|step| end.carry_out(step));
-    end.open_all();
-    let figures = Figures { situation, policy, parts: parts(situation, policy), mean: end.mean(), start, end, kept };
-    let moves = figures.moves(steps);
+    steps.iter().for_each(|step| end.apply(step));
+    end.reset_candidates();
+    let builder = ReportBuilder {
+        input,
+        policy,
+        participation: group_participation(input, policy),
+        mean: end.mean_utilization(),
+        start,
+        end,
+        blocked_steps,
+    };
+    let moves = builder.moves(steps);
     RebalanceReport {
         by: policy.by(),
         threshold: policy.threshold(),
-        imbalance_before: figures.imbalance(&figures.start),
-        imbalance_after: figures.imbalance(&figures.end),
-        cost: cost(moves.iter().map(|one| (one.rows, one.bytes))),
+        imbalance_before: builder.imbalance(&builder.start),
+        imbalance_after: builder.imbalance(&builder.end),
+        cost: estimate_cost(moves.iter().map(|planned| (planned.rows, planned.bytes))),
         moves,
-        groups: figures.groups(steps),
-        stays: figures.stays(steps),
-        empties: if steps.is_empty() { Vec::new() } else { situation.ephemeral.clone() },
+        groups: builder.groups(steps),
+        stays: builder.stays(steps),
+        empties: if steps.is_empty() { Vec::new() } else { input.ephemeral.clone() },
     }
 }
 
-struct Figures<'a> {
-    situation: &'a Situation,
-    policy: Policy,
-    parts: BTreeMap<GroupId, GroupPart>,
-    /// Load by capacity of all active groups, once draining ones are empty; none if nothing is held.
+struct ReportBuilder<'a> {
+    input: &'a PlannerInput,
+    policy: BalancePolicy,
+    participation: BTreeMap<GroupId, GroupParticipation>,
+    /// The load per unit of capacity over the active groups after the plan. `None` if they have no
+    /// load.
     mean: Option<f64>,
-    start: Balance,
-    end: Balance,
-    /// What would be planned if shards could move.
-    kept: &'a [Step],
+    start: BalanceState,
+    end: BalanceState,
+    /// The moves that would have been planned if shards were allowed to move.
+    blocked_steps: &'a [PlanStep],
 }
 
-impl Figures<'_> {
+impl ReportBuilder<'_> {
     fn name(&self, group: GroupId) -> &str {
-        self.situation.groups.get(&group).map_or("?", |known| &known.name)
+        self.input.groups.get(&group).map_or("?", |planner_group| &planner_group.name)
     }
 
-    fn gives(&self, group: GroupId) -> bool {
-        self.situation.groups.get(&group).is_some_and(|known| known.standing != Standing::Taking)
+    fn can_be_source(&self, group: GroupId) -> bool {
+        self.input
+            .groups
+            .get(&group)
+            .is_some_and(|planner_group| planner_group.availability != GroupAvailability::TargetOnly)
     }
 
     fn size(&self, shard: ShardId) -> ShardSize {
-        self.situation.shards.get(&shard).and_then(|known| known.size).unwrap_or_default()
+        self.input.shards.get(&shard).and_then(|planner_shard| planner_shard.size).unwrap_or_default()
     }
 
-    fn of_mean(&self, balance: &Balance, group: GroupId) -> Option<f64> {
-        let fullness = balance.fullness(group)?;
-        Some(fullness.load as f64 / f64::from(fullness.capacity) / self.mean?)
+    /// Returns the group's utilization relative to the mean, where 1 is the mean.
+    fn relative_utilization(&self, balance: &BalanceState, group: GroupId) -> Option<f64> {
+        let utilization = balance.utilization(group)?;
+        Some(utilization.load as f64 / f64::from(utilization.capacity) / self.mean?)
     }
 
-    fn active(&self) -> impl Iterator<Item = GroupId> {
-        self.parts.iter().filter(|(_, part)| **part == GroupPart::Active).map(|(group, _)| *group)
+    fn active_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.participation.iter().filter(|(_, state)| **state == GroupParticipation::Active).map(|(group, _)| *group)
     }
 
-    /// Whether a group is there that may take what is drained.
-    fn has_takers(&self) -> bool {
-        self.parts.values().any(|part| matches!(part, GroupPart::Active | GroupPart::Uncounted))
+    /// Returns true if any group can receive drained shards.
+    fn has_drain_target(&self) -> bool {
+        self.participation
+            .values()
+            .any(|state| matches!(state, GroupParticipation::Active | GroupParticipation::Uncounted))
     }
 
-    fn imbalance(&self, balance: &Balance) -> f64 {
-        self.active()
-            .filter_map(|group| self.of_mean(balance, group))
-            .map(|full| (full - 1.0).abs())
+    /// Returns the largest deviation of an active group from the mean, as a fraction of the mean.
+    fn imbalance(&self, balance: &BalanceState) -> f64 {
+        self.active_groups()
+            .filter_map(|group| self.relative_utilization(balance, group))
+            .map(|relative| (relative - 1.0).abs())
             .fold(0.0, f64::max)
     }
 
-    fn moves(&self, steps: &[Step]) -> Vec<PlannedMove> {
+    fn moves(&self, steps: &[PlanStep]) -> Vec<PlannedMove> {
         let mut balance = self.start.clone();
         let mut moves = Vec::with_capacity(steps.len());
         for step in steps {
-            let full = |balance: &Balance, group| self.of_mean(balance, group).unwrap_or_default();
-            let (from_before, to_before) = (full(&balance, step.from), full(&balance, step.to));
-            balance.carry_out(step);
-            let (from_after, to_after) = (full(&balance, step.from), full(&balance, step.to));
+            let relative =
+                |balance: &BalanceState, group| self.relative_utilization(balance, group).unwrap_or_default();
+            let (from_before, to_before) = (relative(&balance, step.from), relative(&balance, step.to));
+            balance.apply(step);
+            let (from_after, to_after) = (relative(&balance, step.from), relative(&balance, step.to));
             let (from, to) = (self.name(step.from).to_owned(), self.name(step.to).to_owned());
             let detail = match step.reason {
-                MoveReason::Drain => format!("{from} is draining; {to} has the most room"),
-                MoveReason::TooFull => format!("{from} is {}; {to} is {}", words(from_before), words(to_before)),
-                MoveReason::TooEmpty => format!("{to} is {}; {from} is {}", words(to_before), words(from_before)),
+                MoveReason::Drain => format!("{from} is draining; {to} has the most free capacity"),
+                MoveReason::TooFull => format!(
+                    "{from} is {}; {to} is {}",
+                    describe_utilization(from_before),
+                    describe_utilization(to_before)
+                ),
+                MoveReason::TooEmpty => format!(
+                    "{to} is {}; {from} is {}",
+                    describe_utilization(to_before),
+                    describe_utilization(from_before)
+                ),
             };
             let ShardSize { rows, bytes } = self.size(step.shard);
             let (shard, reason) = (step.shard, step.reason);
@@ -131,166 +155,168 @@ impl Figures<'_> {
         moves
     }
 
-    fn groups(&self, steps: &[Step]) -> Vec<GroupBalance> {
+    fn groups(&self, steps: &[PlanStep]) -> Vec<GroupBalance> {
         let mut loads: BTreeMap<GroupId, (GroupLoad, GroupLoad)> = BTreeMap::new();
-        for (id, shard) in &self.situation.shards {
-            let (before, after) = loads.entry(shard.home()).or_default();
-            add(before, self.size(*id));
-            add(after, self.size(*id));
+        for (id, shard) in &self.input.shards {
+            let (before, after) = loads.entry(shard.final_group()).or_default();
+            add_shard(before, self.size(*id));
+            add_shard(after, self.size(*id));
         }
         for step in steps {
             let size = self.size(step.shard);
-            take(&mut loads.entry(step.from).or_default().1, size);
-            add(&mut loads.entry(step.to).or_default().1, size);
+            remove_shard(&mut loads.entry(step.from).or_default().1, size);
+            add_shard(&mut loads.entry(step.to).or_default().1, size);
         }
-        let group = |(id, known): (&GroupId, &GroupKnown)| {
+        let group = |(id, planner_group): (&GroupId, &PlannerGroup)| {
             let (before, after) = loads.get(id).copied().unwrap_or_default();
             GroupBalance {
-                group: known.name.clone(),
-                state: self.parts[id],
-                capacity: known.capacity.max(1),
-                before: GroupLoad { of_mean: self.of_mean(&self.start, *id), ..before },
-                after: GroupLoad { of_mean: self.of_mean(&self.end, *id), ..after },
+                group: planner_group.name.clone(),
+                state: self.participation[id],
+                capacity: planner_group.capacity.max(1),
+                before: GroupLoad { utilization: self.relative_utilization(&self.start, *id), ..before },
+                after: GroupLoad { utilization: self.relative_utilization(&self.end, *id), ..after },
                 obstacle: self.obstacle(*id, after.shards),
             }
         };
-        let mut groups: Vec<GroupBalance> = self.situation.groups.iter().map(group).collect();
+        let mut groups: Vec<GroupBalance> = self.input.groups.iter().map(group).collect();
         groups.sort_by(|a, b| a.group.cmp(&b.group));
         groups
     }
 
-    /// What keeps a group from being as full as it should be.
+    /// Explains why a group remains unbalanced or undrained after the plan, if it does.
     fn obstacle(&self, group: GroupId, shards_after: u32) -> Option<String> {
-        let full = words(self.of_mean(&self.end, group).unwrap_or_default());
-        // Also a group that none of those steps names is judged by a balance that lacks them.
-        let is_kept = !self.kept.is_empty();
-        let is_off = || self.end.is_too_full(group, self.policy) || self.end.is_too_empty(group, self.policy);
-        match self.parts[&group] {
-            GroupPart::Active if self.end.fullness(group).is_none() => {
-                Some("it gets shards that are not counted yet: plan again once they have moved".to_owned())
+        let level = describe_utilization(self.relative_utilization(&self.end, group).unwrap_or_default());
+        // Blocked moves distort the final balance even for groups that they do not involve.
+        let is_blocked = !self.blocked_steps.is_empty();
+        let is_unbalanced = || self.end.is_too_full(group, self.policy) || self.end.is_too_empty(group, self.policy);
+        match self.participation[&group] {
+            GroupParticipation::Active if self.end.utilization(group).is_none() => {
+                Some("it receives shards of unknown size: plan again after they have moved".to_owned())
             }
-            GroupPart::Active if is_kept && is_off() => Some(format!("it stays {full}: {KEPT}")),
-            GroupPart::Active if self.end.is_too_full(group, self.policy) => Some(match shards_after {
-                _ if !self.gives(group) => format!("it stays {full}: {GIVES_NOTHING}"),
-                1 => format!("it stays {full}: it holds one shard alone, and a shard cannot be divided"),
-                _ => format!("it stays {full}: each of its shards is so large that its taker would be about as full"),
+            GroupParticipation::Active if is_blocked && is_unbalanced() => {
+                Some(format!("it remains {level}: {BLOCKED}"))
+            }
+            GroupParticipation::Active if self.end.is_too_full(group, self.policy) => Some(match shards_after {
+                _ if !self.can_be_source(group) => format!("it remains {level}: {NOT_A_SOURCE}"),
+                1 => format!("it remains {level}: it has only one shard, which cannot be split"),
+                _ => format!("it remains {level}: any of its shards would overload the target about as much"),
             }),
-            GroupPart::Active if self.end.is_too_empty(group, self.policy) => {
-                let known = |other: &GroupId| self.end.fullness(*other).is_some();
-                let raised = self.active().filter(known).find(|other| self.end.is_too_full(*other, self.policy));
-                let is_fuller = |other: &GroupId| self.of_mean(&self.end, *other) > self.of_mean(&self.end, group);
-                let unable = self.active().filter(is_fuller).find(|other| !self.gives(*other));
-                Some(match (raised, unable) {
+            GroupParticipation::Active if self.end.is_too_empty(group, self.policy) => {
+                let is_counted = |other: &GroupId| self.end.utilization(*other).is_some();
+                let overloaded =
+                    self.active_groups().filter(is_counted).find(|other| self.end.is_too_full(*other, self.policy));
+                let is_fuller = |other: &GroupId| {
+                    self.relative_utilization(&self.end, *other) > self.relative_utilization(&self.end, group)
+                };
+                let target_only = self.active_groups().filter(is_fuller).find(|other| !self.can_be_source(*other));
+                Some(match (overloaded, target_only) {
                     (Some(other), _) => {
-                        format!("it stays {full}: {} raises the mean and can give nothing", self.name(other))
+                        format!("it remains {level}: {} raises the mean and cannot shed any shard", self.name(other))
                     }
                     (None, Some(other)) => {
-                        format!("it stays {full}: {} is fuller, but {GIVES_NOTHING}", self.name(other))
+                        format!("it remains {level}: {} is fuller, but {NOT_A_SOURCE}", self.name(other))
                     }
                     (None, None) => {
-                        format!("it stays {full}: each shard that could come would make it fuller than its giver")
+                        format!("it remains {level}: any incoming shard would make it fuller than the source")
                     }
                 })
             }
-            GroupPart::Active => None,
-            GroupPart::Draining if is_kept => Some(format!("it keeps its shards: {KEPT}")),
-            GroupPart::Draining if shards_after == 0 => None,
-            // Whatever may move is planned to, so what is left may not.
-            GroupPart::Draining if self.has_takers() => {
-                Some(format!("shards of it, or on their way to it, are {MOVING}"))
+            GroupParticipation::Active => None,
+            GroupParticipation::Draining if is_blocked => Some(format!("it cannot be drained: {BLOCKED}")),
+            GroupParticipation::Draining if shards_after == 0 => None,
+            // Every movable shard has a planned move, so the remaining shards cannot move yet.
+            GroupParticipation::Draining if self.has_drain_target() => {
+                Some(format!("its remaining or incoming shards are {ALREADY_MOVING}"))
             }
-            GroupPart::Draining => Some("no active group is there to take its shards".to_owned()),
-            GroupPart::Unreachable => Some(format!("{UNREACHABLE}: it neither gives nor takes")),
-            GroupPart::Uncounted => {
-                Some("its shards are not counted yet: plan again in a minute, or by count".to_owned())
+            GroupParticipation::Draining => Some("no active group can receive its shards".to_owned()),
+            GroupParticipation::Unreachable => Some(format!("{UNREACHABLE}: no shard can move to or from it")),
+            GroupParticipation::Uncounted => {
+                Some("its shard sizes are not known yet: plan again in a minute, or balance by count".to_owned())
             }
         }
     }
 
-    fn stays(&self, steps: &[Step]) -> Vec<StayingShards> {
+    /// Lists the shards that the plan does not move, by group and reason.
+    fn stays(&self, steps: &[PlanStep]) -> Vec<UnmovedShards> {
         let moved: BTreeSet<ShardId> = steps.iter().map(|step| step.shard).collect();
         let mut reasons: BTreeMap<GroupId, StayReason> = BTreeMap::new();
         let mut stays: BTreeMap<(&str, StayReason), (GroupId, u32, Vec<ShardId>)> = BTreeMap::new();
-        for (id, shard) in self.situation.shards.iter().filter(|(id, _)| !moved.contains(id)) {
-            let of_group = *reasons.entry(shard.group).or_insert_with(|| self.stay_reason(shard.group));
-            let weightless = of_group == StayReason::TooLarge && shard.load(self.policy) == Some(0);
+        for (id, shard) in self.input.shards.iter().filter(|(id, _)| !moved.contains(id)) {
+            let group_reason = *reasons.entry(shard.group).or_insert_with(|| self.stay_reason(shard.group));
+            let has_no_load = group_reason == StayReason::TooLarge && shard.load(self.policy) == Some(0);
             let reason = if shard.moving_to.is_some() {
                 StayReason::Moving
-            } else if weightless {
+            } else if has_no_load {
                 StayReason::NoLoad
             } else {
-                of_group
+                group_reason
             };
             let (_, count, examples) =
                 stays.entry((self.name(shard.group), reason)).or_insert((shard.group, 0, Vec::new()));
             *count += 1;
-            if examples.len() < EXAMPLES {
+            if examples.len() < MAX_EXAMPLES {
                 examples.push(*id);
             }
         }
-        let staying = |((name, reason), (group, shards, examples)): ((&str, StayReason), _)| StayingShards {
+        let to_unmoved = |((name, reason), (group, shards, examples)): ((&str, StayReason), _)| UnmovedShards {
             group: name.to_owned(),
             reason,
             shards,
             examples,
-            detail: self.why_stay(group, reason),
+            detail: self.stay_detail(group, reason),
         };
-        stays.into_iter().map(staying).collect()
+        stays.into_iter().map(to_unmoved).collect()
     }
 
     fn stay_reason(&self, group: GroupId) -> StayReason {
-        match self.parts.get(&group) {
-            Some(_) if self.kept.iter().any(|step| step.from == group) => StayReason::Ephemeral,
-            Some(GroupPart::Active) if self.end.fullness(group).is_none() => StayReason::Uncounted,
-            Some(GroupPart::Active) if self.end.is_too_full(group, self.policy) => {
-                if self.kept.is_empty() {
-                    StayReason::TooLarge
-                } else {
-                    StayReason::Ephemeral
-                }
+        match self.participation.get(&group) {
+            Some(_) if self.blocked_steps.iter().any(|step| step.from == group) => StayReason::Ephemeral,
+            Some(GroupParticipation::Active) if self.end.utilization(group).is_none() => StayReason::Uncounted,
+            Some(GroupParticipation::Active) if self.end.is_too_full(group, self.policy) => {
+                if self.blocked_steps.is_empty() { StayReason::TooLarge } else { StayReason::Ephemeral }
             }
-            Some(GroupPart::Active) if self.end.is_too_empty(group, self.policy) => StayReason::TooEmpty,
-            Some(GroupPart::Active) => StayReason::Balanced,
-            Some(GroupPart::Draining) => StayReason::NoTarget,
-            Some(GroupPart::Uncounted) => StayReason::Uncounted,
-            Some(GroupPart::Unreachable) | None => StayReason::Unreachable,
+            Some(GroupParticipation::Active) if self.end.is_too_empty(group, self.policy) => StayReason::TooEmpty,
+            Some(GroupParticipation::Active) => StayReason::Balanced,
+            Some(GroupParticipation::Draining) => StayReason::NoTarget,
+            Some(GroupParticipation::Uncounted) => StayReason::Uncounted,
+            Some(GroupParticipation::Unreachable) | None => StayReason::Unreachable,
         }
     }
 
-    fn why_stay(&self, group: GroupId, reason: StayReason) -> String {
+    fn stay_detail(&self, group: GroupId, reason: StayReason) -> String {
         let name = self.name(group);
-        let full = self.of_mean(&self.end, group).map(words).unwrap_or_default();
+        let level = self.relative_utilization(&self.end, group).map(describe_utilization).unwrap_or_default();
         match reason {
-            StayReason::Balanced if full.is_empty() => "nothing is held anywhere".to_owned(),
-            StayReason::Balanced => format!("{name} is within the threshold: {full}"),
-            StayReason::TooEmpty => format!("{name} is {full} and should get, not give"),
-            StayReason::TooLarge if !self.gives(group) => format!("{name} is {full}, but {GIVES_NOTHING}"),
-            StayReason::TooLarge => format!("{name} is {full}, but any of them would make its taker about as full"),
-            StayReason::NoLoad => "they weigh nothing: moving them evens nothing out".to_owned(),
-            StayReason::Moving => format!("they are {MOVING}"),
-            StayReason::Unreachable => format!("{name} gives nothing now: {UNREACHABLE}"),
-            StayReason::Uncounted => format!("shards of {name} are not counted yet: what they weigh is not known"),
-            StayReason::NoTarget => format!("{name} is draining, and no active group is there to take them"),
-            StayReason::Ephemeral => self.situation.kept_by.clone().unwrap_or_default(),
+            StayReason::Balanced if level.is_empty() => "no active group has any load".to_owned(),
+            StayReason::Balanced => format!("{name} is within the threshold: {level}"),
+            StayReason::TooEmpty => format!("{name} is {level} and needs more shards, not fewer"),
+            StayReason::TooLarge if !self.can_be_source(group) => format!("{name} is {level}, but {NOT_A_SOURCE}"),
+            StayReason::TooLarge => format!("{name} is {level}, but any of these shards would overload the target"),
+            StayReason::NoLoad => "these shards have no load, so moving them would not help".to_owned(),
+            StayReason::Moving => format!("these shards are {ALREADY_MOVING}"),
+            StayReason::Unreachable => format!("no shard can move from {name}: {UNREACHABLE}"),
+            StayReason::Uncounted => format!("the shard sizes of {name} are not known yet"),
+            StayReason::NoTarget => format!("{name} is draining, but no active group can receive its shards"),
+            StayReason::Ephemeral => self.input.blocked_reason.clone().unwrap_or_default(),
         }
     }
 }
 
-fn add(load: &mut GroupLoad, size: ShardSize) {
+fn add_shard(load: &mut GroupLoad, size: ShardSize) {
     load.shards += 1;
     load.rows += size.rows;
     load.bytes += size.bytes;
 }
 
-fn take(load: &mut GroupLoad, size: ShardSize) {
+fn remove_shard(load: &mut GroupLoad, size: ShardSize) {
     load.shards -= 1;
     load.rows -= size.rows;
     load.bytes -= size.bytes;
 }
 
-/// How full a group is, in words.
-fn words(of_mean: f64) -> String {
-    let percent = ((of_mean - 1.0) * 100.0).round();
+/// Formats a relative utilization, for example 1.2 as "20 % above the mean".
+fn describe_utilization(relative: f64) -> String {
+    let percent = ((relative - 1.0) * 100.0).round();
     if percent > 0.0 {
         format!("{percent} % above the mean")
     } else if percent < 0.0 {

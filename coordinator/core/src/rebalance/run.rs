@@ -1,178 +1,184 @@
-//! A plan that is being carried out: what the catalog keeps of it, and which of its moves is begun next.
+//! The catalog's record of a rebalance plan being executed, and the choice of its next move.
 //!
-//! The record alone says what is to be done, so a leader that knows nothing goes on where another one ended. A move that fails is
-//! noted, and the others go on: each makes the balance better by itself, but for those that count on the one that failed
-//! ([`RebalanceRun::lacks_earlier`]). After [`FAILURES_MAX`] failures the run pauses, for then something is wrong that the next moves would
-//! meet too.
+//! The record alone determines what happens next, so a new leader can resume a run. A failed move
+//! does not stop the others, because each improves the balance on its own. The exceptions are moves
+//! that depend on the failed one ([`RebalanceRun::has_failed_dependency`]). After
+//! [`MAX_RUN_FAILURES`] failures the run pauses, because further moves would probably fail too.
 
 use super::ShardMove;
-use atoll_proto::rebalance::{RunState, SkipReason};
+use atoll_proto::api::rebalance::{MoveSkipReason, RebalanceRunState};
 use atoll_proto::{CatalogVersion, MoveId, ShardId};
 use serde::{Deserialize, Serialize};
 
-/// Moves that may fail, since the run began or was resumed, before it pauses.
-pub const FAILURES_MAX: u32 = 3;
+/// The number of failed moves, since the run started or resumed, at which the run pauses.
+pub const MAX_RUN_FAILURES: u32 = 3;
 
-/// One carrying out of a plan.
+/// One execution of a rebalance plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebalanceRun {
-    /// The plan: asked for twice, it is one run.
+    /// The plan's ID. Applying the same plan twice yields a single run.
     pub plan_id: String,
-    /// The entry that began it.
+    /// The catalog version at which the run started.
     pub began_at: CatalogVersion,
-    /// Moves that may be under way at a time.
+    /// The maximum number of concurrent moves.
     pub parallel: u32,
-    /// What was asked for last.
-    pub wish: Wish,
-    /// Moves that failed since it began or was resumed.
+    pub requested_state: RequestedRunState,
+    /// The number of failed moves since the run started or last resumed.
     pub failures: u32,
-    /// The plan's moves, in their order.
+    /// The plan's moves in execution order.
     pub moves: Vec<RunMove>,
-    /// While the schedule has it in hand; none if somebody began it, or has steered it since, or it paused by itself.
-    #[serde(default)]
-    pub scheduled: Option<Scheduled>,
+    /// Set while the schedule controls the run. `None` if an operator started the run or changed
+    /// its state, or if it paused because of failures.
+    pub scheduled: Option<ScheduleWindow>,
 }
 
-/// A run that the schedule began.
+/// The time window of a run that the schedule started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scheduled {
-    /// When it begins no more moves until the next time of the schedule, in seconds since 1970; none if it goes on to the end.
+pub struct ScheduleWindow {
+    /// The end of the window, in Unix seconds. No further moves start until the next scheduled
+    /// time. `None` if the run continues to completion.
     pub until_s: Option<i64>,
 }
 
-/// What somebody wants of a run.
+/// The most recently requested state of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Wish {
-    /// That it goes on.
+pub enum RequestedRunState {
+    /// Keep starting moves.
     Run,
-    /// That it begins nothing more for now.
+    /// Start no more moves until resumed.
     Pause,
-    /// That it begins nothing more at all, and that moves under way go back if they can.
+    /// Start no more moves, and roll back those in progress where possible.
     Cancel,
 }
 
-/// One move of a run.
+/// A planned move and its status within a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunMove {
-    /// What moves where.
     #[serde(flatten)]
     pub planned: ShardMove,
-    /// What became of it.
-    pub fate: Fate,
+    pub status: RunMoveStatus,
 }
 
-/// What became of a planned move.
+/// The status of a planned move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Fate {
-    /// It is not begun.
+pub enum RunMoveStatus {
+    /// The move has not started.
     Waiting,
-    /// It is under way.
-    UnderWay(MoveId),
-    /// The shard has moved.
+    InProgress(MoveId),
+    /// The move completed.
     Moved(MoveId),
-    /// The shard is where it was, because somebody wanted that.
+    /// The move was cancelled on request, and the shard stayed on the source.
     Cancelled(MoveId),
-    /// The shard is where it was, because of an error.
+    /// The move failed with this error, and the shard stayed on the source.
     Failed(MoveId, String),
-    /// It could not be begun.
-    Skipped(SkipReason),
-    /// It was not begun: an earlier move that it counts on did not happen, and without that it may make the balance worse.
-    NoRoom,
+    /// The move could not be started.
+    Skipped(MoveSkipReason),
+    /// The move was not started, because an earlier move that it depends on did not happen. On its
+    /// own, it could make the balance worse.
+    DependencyFailed,
 }
 
-impl Fate {
-    /// Whether the shard stays in the group that it was to leave.
-    fn stays(&self) -> bool {
+impl RunMoveStatus {
+    /// Returns true if the move ended with the shard still on its source group.
+    fn leaves_shard_on_source(&self) -> bool {
         match self {
             Self::Cancelled(_)
             | Self::Failed(..)
-            | Self::Skipped(SkipReason::OtherMove | SkipReason::Ephemeral | SkipReason::NoTaker)
-            | Self::NoRoom => true,
-            Self::Waiting | Self::UnderWay(_) | Self::Moved(_) | Self::Skipped(SkipReason::Elsewhere) => false,
+            | Self::Skipped(
+                MoveSkipReason::ConflictingMove | MoveSkipReason::Ephemeral | MoveSkipReason::TargetUnavailable,
+            )
+            | Self::DependencyFailed => true,
+            Self::Waiting | Self::InProgress(_) | Self::Moved(_) | Self::Skipped(MoveSkipReason::ShardRelocated) => {
+                false
+            }
         }
     }
 }
 
 impl RebalanceRun {
-    /// The move to begin now, by its place in the plan; none while it is not the time for one.
-    pub fn next(&self) -> Option<usize> {
-        if self.wish != Wish::Run || self.under_way().count() >= self.parallel as usize {
+    /// Returns the index of the move to start now, or `None` if none may start.
+    pub fn next_move(&self) -> Option<usize> {
+        if self.requested_state != RequestedRunState::Run || self.moves_in_progress().count() >= self.parallel as usize
+        {
             return None;
         }
-        // A shard may move twice, the second time once it has arrived.
-        let moving = |shard: ShardId| self.under_way().any(|(_, other)| other == shard);
-        let waits = |one: &RunMove| one.fate == Fate::Waiting && !moving(one.planned.shard);
-        self.moves.iter().position(waits)
+        // A plan can move a shard twice. The second move waits for the first to finish.
+        let is_moving = |shard: ShardId| self.moves_in_progress().any(|(_, other)| other == shard);
+        let is_ready = |entry: &RunMove| entry.status == RunMoveStatus::Waiting && !is_moving(entry.planned.shard);
+        self.moves.iter().position(is_ready)
     }
 
-    /// Whether an earlier move that this one counts on did not happen.
-    pub fn lacks_earlier(&self, place: usize) -> bool {
-        self.counts_on(place).any(Fate::stays)
+    /// Returns true if the move at `index` depends on an earlier move that did not happen.
+    pub fn has_failed_dependency(&self, index: usize) -> bool {
+        self.dependencies(index).any(RunMoveStatus::leaves_shard_on_source)
     }
 
-    /// Whether it is not known yet of one that it counts on.
-    pub fn awaits_earlier(&self, place: usize) -> bool {
-        self.counts_on(place).any(|fate| matches!(fate, Fate::Waiting | Fate::UnderWay(_)))
+    /// Returns true if the move at `index` depends on an earlier move that has not ended yet.
+    pub fn has_pending_dependency(&self, index: usize) -> bool {
+        self.dependencies(index).any(|status| matches!(status, RunMoveStatus::Waiting | RunMoveStatus::InProgress(_)))
     }
 
-    /// What became of the earlier moves that made this one worth it: those that were to make room in its target, and those that were to
-    /// fill the group that it relieves.
-    fn counts_on(&self, place: usize) -> impl Iterator<Item = &Fate> {
-        let ShardMove { from, to, .. } = self.moves[place].planned;
-        let concerns = move |one: &&RunMove| one.planned.from == to || one.planned.to == from;
-        self.moves[..place].iter().filter(concerns).map(|one| &one.fate)
+    /// Returns the statuses of the earlier moves that justify the move at `index`: those out of its
+    /// target, and those into its source.
+    fn dependencies(&self, index: usize) -> impl Iterator<Item = &RunMoveStatus> {
+        let ShardMove { from, to, .. } = self.moves[index].planned;
+        let is_dependency = move |entry: &&RunMove| entry.planned.from == to || entry.planned.to == from;
+        self.moves[..index].iter().filter(is_dependency).map(|entry| &entry.status)
     }
 
-    /// Moves under way, and their shards.
-    pub fn under_way(&self) -> impl Iterator<Item = (MoveId, ShardId)> {
-        self.moves.iter().filter_map(|one| match one.fate {
-            Fate::UnderWay(id) => Some((id, one.planned.shard)),
-            Fate::Waiting
-            | Fate::Moved(_)
-            | Fate::Cancelled(_)
-            | Fate::Failed(..)
-            | Fate::Skipped(_)
-            | Fate::NoRoom => None,
+    /// Returns the move ID and shard of each move in progress.
+    pub fn moves_in_progress(&self) -> impl Iterator<Item = (MoveId, ShardId)> {
+        self.moves.iter().filter_map(|entry| match entry.status {
+            RunMoveStatus::InProgress(id) => Some((id, entry.planned.shard)),
+            RunMoveStatus::Waiting
+            | RunMoveStatus::Moved(_)
+            | RunMoveStatus::Cancelled(_)
+            | RunMoveStatus::Failed(..)
+            | RunMoveStatus::Skipped(_)
+            | RunMoveStatus::DependencyFailed => None,
         })
     }
 
-    /// Where it stands.
-    pub fn state(&self) -> RunState {
-        let goes_on = self.under_way().next().is_some();
-        let waits = self.moves.iter().any(|one| one.fate == Fate::Waiting);
-        match self.wish {
-            Wish::Cancel if goes_on => RunState::Cancelling,
-            Wish::Cancel => RunState::Cancelled,
-            Wish::Run | Wish::Pause if !goes_on && !waits => RunState::Done,
-            Wish::Run => RunState::Running,
-            Wish::Pause => RunState::Paused,
+    /// Derives the run's reported state from the requested state and the moves' statuses.
+    pub fn state(&self) -> RebalanceRunState {
+        let has_active = self.moves_in_progress().next().is_some();
+        let has_waiting = self.moves.iter().any(|entry| entry.status == RunMoveStatus::Waiting);
+        match self.requested_state {
+            RequestedRunState::Cancel if has_active => RebalanceRunState::Cancelling,
+            RequestedRunState::Cancel => RebalanceRunState::Cancelled,
+            RequestedRunState::Run | RequestedRunState::Pause if !has_active && !has_waiting => RebalanceRunState::Done,
+            RequestedRunState::Run => RebalanceRunState::Running,
+            RequestedRunState::Pause => RebalanceRunState::Paused,
         }
     }
 
-    /// Whether it has not ended.
-    pub fn is_open(&self) -> bool {
+    /// Returns true if the run has not ended. A paused run is still active.
+    pub fn is_active(&self) -> bool {
         match self.state() {
-            RunState::Running | RunState::Paused | RunState::Cancelling => true,
-            RunState::None | RunState::Done | RunState::Cancelled => false,
+            RebalanceRunState::Running | RebalanceRunState::Paused | RebalanceRunState::Cancelling => true,
+            RebalanceRunState::None | RebalanceRunState::Done | RebalanceRunState::Cancelled => false,
         }
     }
 
-    /// Whether it waits for the next time of the schedule.
-    pub fn is_held(&self) -> bool {
-        self.scheduled.is_some() && self.wish == Wish::Pause && self.is_open()
+    /// Returns true if the run is paused until the next scheduled time.
+    pub fn is_awaiting_window(&self) -> bool {
+        self.scheduled.is_some() && self.requested_state == RequestedRunState::Pause && self.is_active()
     }
 
-    /// Notes how a move of it ended; nothing if the move is none of its own.
-    pub fn note_end(&mut self, id: MoveId, fate: Fate) {
-        let Some(one) = self.moves.iter_mut().find(|one| one.fate == Fate::UnderWay(id)) else { return };
-        if matches!(fate, Fate::Failed(..)) {
+    /// Records how a move ended, and pauses the run after too many failures. Does nothing if the
+    /// move is not in progress in this run.
+    pub fn record_move_end(&mut self, id: MoveId, status: RunMoveStatus) {
+        let Some(entry) = self.moves.iter_mut().find(|entry| entry.status == RunMoveStatus::InProgress(id)) else {
+            return;
+        };
+        if matches!(status, RunMoveStatus::Failed(..)) {
             self.failures += 1;
         }
-        one.fate = fate;
-        if self.wish == Wish::Run && self.failures >= FAILURES_MAX {
-            self.wish = Wish::Pause;
+        entry.status = status;
+        if self.requested_state == RequestedRunState::Run && self.failures >= MAX_RUN_FAILURES {
+            self.requested_state = RequestedRunState::Pause;
             self.scheduled = None;
         }
     }

@@ -1,9 +1,8 @@
-//! When something is due: times, leaders that come late or twice, and windows.
+//! Tests of the rebalance schedule: cron parsing, late and repeated polls, and windows.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::rebalance::{Fate, RunMove, Scheduled, ShardMove, Wish};
-use atoll_proto::rebalance::RebalancePolicy;
+use crate::rebalance::{RequestedRunState, RunMove, RunMoveStatus, ScheduleWindow, ShardMove};
 use atoll_proto::{GroupId, ShardId};
 use proptest::prelude::*;
 
@@ -11,126 +10,146 @@ fn at(text: &str) -> i64 {
     text.parse::<jiff::Timestamp>().unwrap().as_second()
 }
 
-/// Sundays at two in the morning, set on Friday.
-fn weekly() -> KeptSchedule {
+/// Returns a schedule for Sundays at 02:00 that was set on a Friday.
+fn weekly() -> ScheduleState {
     let policy = RebalancePolicy { enabled: true, ..RebalancePolicy::default() };
-    KeptSchedule { policy, seen_until_s: at("2026-11-20T12:00:00Z") }
+    ScheduleState { policy, handled_until_s: at("2026-11-20T12:00:00Z") }
 }
 
-fn open_run(scheduled: Option<Scheduled>) -> RebalanceRun {
+fn active_run(scheduled: Option<ScheduleWindow>) -> RebalanceRun {
     let planned = ShardMove { shard: ShardId(0), from: GroupId(1), to: GroupId(2) };
     RebalanceRun {
         plan_id: "p".to_owned(),
         began_at: CatalogVersion(7),
         parallel: 1,
-        wish: Wish::Run,
+        requested_state: RequestedRunState::Run,
         failures: 0,
-        moves: vec![RunMove { planned, fate: Fate::Waiting }],
+        moves: vec![RunMove { planned, status: RunMoveStatus::Waiting }],
         scheduled,
     }
 }
 
 #[test]
-fn schedules_are_read_as_cron_has_them() {
-    let next = |text: &str, after: &str| Schedule::parse(text).unwrap().next_after(at(after));
+fn schedule_follows_cron_semantics() {
+    let next = |text: &str, after: &str| CronSchedule::parse(text).unwrap().next_after(at(after));
     let sunday = at("2026-11-22T02:00:00Z");
     for text in ["0 2 * * 0", "0 2 * * SUN", "0 2 * * 7", " 0  2 * *  0 "] {
         assert_eq!(next(text, "2026-11-20T12:00:00Z"), Some(sunday), "{text}");
     }
-    assert_eq!(next("0 2 * * 0", "2026-11-22T02:00:00Z"), Some(at("2026-11-29T02:00:00Z")), "after, not at");
+    assert_eq!(next("0 2 * * 0", "2026-11-22T02:00:00Z"), Some(at("2026-11-29T02:00:00Z")), "strictly after");
     assert_eq!(next("*/15 8-10 1,15 * *", "2026-11-15T10:46:00Z"), Some(at("2026-12-01T08:00:00Z")));
     assert_eq!(next("0 0 29 2 *", "2026-11-20T12:00:00Z"), Some(at("2028-02-29T00:00:00Z")));
     assert_eq!(next("0 0 30 2 *", "2026-11-20T12:00:00Z"), None);
 }
 
 #[test]
-fn what_is_no_schedule_is_refused_in_a_line() {
-    for (text, part) in [
+fn invalid_schedule_is_rejected_with_one_line_error() {
+    for (text, expected) in [
         ("", "five fields, 0 given"),
         ("0 2 * *", "five fields, 4 given"),
         ("0 2 * * 0 Europe/Berlin", "five fields, 6 given"),
         ("60 2 * * 0", "60"),
-        ("0 2 * * x", "no schedule"),
+        ("0 2 * * x", "invalid cron schedule"),
         (&format!("{}x 2 * * 0", "0,".repeat(33_000)), "1000 bytes at most"),
     ] {
-        let told = Schedule::parse(text).unwrap_err().to_string();
-        assert!(told.contains(part) && !told.contains('\n'), "{text:?}: {told:?}");
+        let message = CronSchedule::parse(text).unwrap_err().to_string();
+        assert!(message.contains(expected) && !message.contains('\n'), "{text:?}: {message:?}");
     }
 }
 
 #[test]
-fn a_time_is_due_when_it_has_come_and_not_before() {
-    let kept = weekly();
+fn trigger_fires_from_scheduled_time_until_max_delay() {
+    let state = weekly();
     let sunday = at("2026-11-22T02:00:00Z");
-    assert_eq!(due(Some(&kept), None, sunday - 1), None);
-    let time = Some(Due::Time { due_s: sunday, plans: true });
-    assert_eq!(due(Some(&kept), None, sunday), time);
-    assert_eq!(due(Some(&kept), None, sunday + LATE_SECONDS_MAX), time, "a leader may be new");
-    assert_eq!(due(Some(&kept), None, sunday + LATE_SECONDS_MAX + 1), None, "what was missed is passed over");
-    let off = KeptSchedule { policy: RebalancePolicy { enabled: false, ..kept.policy }, ..kept };
-    assert_eq!(due(Some(&off), None, sunday), None);
-    assert_eq!(due(None, None, sunday), None);
+    assert_eq!(due_action(Some(&state), None, sunday - 1), None);
+    let trigger = Some(ScheduleAction::Trigger { due_s: sunday, needs_plan: true });
+    assert_eq!(due_action(Some(&state), None, sunday), trigger);
+    assert_eq!(
+        due_action(Some(&state), None, sunday + MAX_SCHEDULE_DELAY_SECONDS),
+        trigger,
+        "a new leader may be late"
+    );
+    assert_eq!(
+        due_action(Some(&state), None, sunday + MAX_SCHEDULE_DELAY_SECONDS + 1),
+        None,
+        "a missed time is skipped"
+    );
+    let disabled = ScheduleState { policy: RebalancePolicy { enabled: false, ..state.policy }, ..state };
+    assert_eq!(due_action(Some(&disabled), None, sunday), None);
+    assert_eq!(due_action(None, None, sunday), None);
 }
 
 #[test]
-fn a_time_that_is_dealt_with_is_not_due_again() {
+fn handled_time_does_not_fire_again() {
     let sunday = at("2026-11-22T02:00:00Z");
-    let kept = KeptSchedule { seen_until_s: sunday + 2, ..weekly() };
-    assert_eq!(due(Some(&kept), None, sunday + 2), None);
-    assert_eq!(due(Some(&kept), None, sunday - 5), None, "nor by a clock that is behind");
+    let state = ScheduleState { handled_until_s: sunday + 2, ..weekly() };
+    assert_eq!(due_action(Some(&state), None, sunday + 2), None);
+    assert_eq!(due_action(Some(&state), None, sunday - 5), None, "not even on a lagging clock");
     let week = 7 * 24 * 60 * 60;
-    assert_eq!(due(Some(&kept), None, sunday + week), Some(Due::Time { due_s: sunday + week, plans: true }));
-    // Set a minute after the time: the next one counts.
-    let late = KeptSchedule { seen_until_s: sunday + 60, ..weekly() };
-    assert_eq!(due(Some(&late), None, sunday + 61), None);
+    assert_eq!(
+        due_action(Some(&state), None, sunday + week),
+        Some(ScheduleAction::Trigger { due_s: sunday + week, needs_plan: true })
+    );
+    // A policy set one minute after a scheduled time waits for the next one.
+    let late = ScheduleState { handled_until_s: sunday + 60, ..weekly() };
+    assert_eq!(due_action(Some(&late), None, sunday + 61), None);
 }
 
 #[test]
-fn no_plan_is_made_while_one_is_carried_out() {
+fn active_run_suppresses_a_new_plan() {
     let sunday = at("2026-11-22T02:00:00Z");
-    let mut run = open_run(None);
-    assert_eq!(due(Some(&weekly()), Some(&run), sunday), Some(Due::Time { due_s: sunday, plans: false }));
-    run.moves[0].fate = Fate::Moved(atoll_proto::MoveId(8));
-    assert_eq!(due(Some(&weekly()), Some(&run), sunday), Some(Due::Time { due_s: sunday, plans: true }));
+    let mut run = active_run(None);
+    assert_eq!(
+        due_action(Some(&weekly()), Some(&run), sunday),
+        Some(ScheduleAction::Trigger { due_s: sunday, needs_plan: false })
+    );
+    run.moves[0].status = RunMoveStatus::Moved(atoll_proto::MoveId(8));
+    assert_eq!(
+        due_action(Some(&weekly()), Some(&run), sunday),
+        Some(ScheduleAction::Trigger { due_s: sunday, needs_plan: true })
+    );
 }
 
 #[test]
-fn a_run_is_held_at_the_end_of_its_window_and_goes_on_at_the_next_time() {
+fn run_pauses_at_window_end_and_resumes_at_next_time() {
     let sunday = at("2026-11-22T02:00:00Z");
-    let mut kept = KeptSchedule { seen_until_s: sunday, ..weekly() };
+    let mut state = ScheduleState { handled_until_s: sunday, ..weekly() };
     let until_s = sunday + 600;
-    let mut run = open_run(Some(Scheduled { until_s: Some(until_s) }));
-    assert_eq!(due(Some(&kept), Some(&run), until_s - 1), None);
-    let hold = Some(Due::Hold { run_began_at: CatalogVersion(7), until_s });
-    assert_eq!(due(Some(&kept), Some(&run), until_s), hold);
-    assert_eq!(due(None, Some(&run), until_s + 9_999), hold, "whoever leads, however late");
-    kept.policy.schedule = "*/10 2 * * 0".to_owned();
-    assert_eq!(due(Some(&kept), Some(&run), until_s), hold, "held first where windows touch");
-    run.wish = Wish::Pause;
-    assert_eq!(due(Some(&kept), Some(&run), until_s), Some(Due::Time { due_s: until_s, plans: false }));
-    assert_eq!(due(Some(&weekly()), Some(&run), until_s), None);
-    let endless = open_run(Some(Scheduled { until_s: None }));
-    assert_eq!(due(Some(&kept), Some(&endless), sunday + 500), None);
+    let mut run = active_run(Some(ScheduleWindow { until_s: Some(until_s) }));
+    assert_eq!(due_action(Some(&state), Some(&run), until_s - 1), None);
+    let pause = Some(ScheduleAction::Pause { run_began_at: CatalogVersion(7), until_s });
+    assert_eq!(due_action(Some(&state), Some(&run), until_s), pause);
+    assert_eq!(due_action(None, Some(&run), until_s + 9_999), pause, "the pause has no maximum delay");
+    state.policy.schedule = "*/10 2 * * 0".to_owned();
+    assert_eq!(due_action(Some(&state), Some(&run), until_s), pause, "the pause comes first if windows are adjacent");
+    run.requested_state = RequestedRunState::Pause;
+    assert_eq!(
+        due_action(Some(&state), Some(&run), until_s),
+        Some(ScheduleAction::Trigger { due_s: until_s, needs_plan: false })
+    );
+    assert_eq!(due_action(Some(&weekly()), Some(&run), until_s), None);
+    let unlimited = active_run(Some(ScheduleWindow { until_s: None }));
+    assert_eq!(due_action(Some(&state), Some(&unlimited), sunday + 500), None);
 }
 
 proptest! {
-    /// Leaders that look whenever they like, with gaps between them, and note what they see.
+    /// Simulates leaders that poll at arbitrary intervals and record the times that they handle.
     #[test]
-    fn each_time_is_dealt_with_once_or_passed_over(gaps in prop::collection::vec(1_i64..900, 1..200)) {
-        let mut kept = weekly();
-        kept.policy.schedule = "*/5 * * * *".to_owned();
-        let start = kept.seen_until_s;
-        let (mut now_s, mut begun) = (start, Vec::new());
+    fn each_scheduled_time_fires_at_most_once(gaps in prop::collection::vec(1_i64..900, 1..200)) {
+        let mut state = weekly();
+        state.policy.schedule = "*/5 * * * *".to_owned();
+        let start = state.handled_until_s;
+        let (mut now_s, mut fired) = (start, Vec::new());
         for gap in gaps {
             now_s += gap;
-            if let Some(Due::Time { due_s, plans: true }) = due(Some(&kept), None, now_s) {
-                prop_assert!(due_s <= now_s && now_s - due_s <= LATE_SECONDS_MAX && due_s % 300 == 0);
-                begun.push(due_s);
-                kept.seen_until_s = now_s;
+            if let Some(ScheduleAction::Trigger { due_s, needs_plan: true }) = due_action(Some(&state), None, now_s) {
+                prop_assert!(due_s <= now_s && now_s - due_s <= MAX_SCHEDULE_DELAY_SECONDS && due_s % 300 == 0);
+                fired.push(due_s);
+                state.handled_until_s = now_s;
             }
-            prop_assert_eq!(due(Some(&kept), None, now_s), None);
+            prop_assert_eq!(due_action(Some(&state), None, now_s), None);
         }
-        prop_assert!(begun.windows(2).all(|pair| pair[0] < pair[1]), "{begun:?}");
-        prop_assert!(now_s - start < 900 || !begun.is_empty());
+        prop_assert!(fired.windows(2).all(|pair| pair[0] < pair[1]), "{fired:?}");
+        prop_assert!(now_s - start < 900 || !fired.is_empty());
     }
 }

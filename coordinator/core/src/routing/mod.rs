@@ -1,10 +1,12 @@
-//! From a namespace to the schema and the server that hold it.
+//! Routes a namespace to the server and schema that store it.
 //!
-//! namespace → shard by the consistent hash ring ([`ShardRing`]), shard → group by the catalog's placements. Groups are never
-//! on the ring: a new group moves nothing by itself.
+//! A consistent hash ring maps a namespace to a shard, and the catalog's placements map the shard
+//! to a group. Groups are not on the ring, so adding a group moves no data. The submodules cover
+//! authorization (`grants`), replica selection (`replicas`) and write retries (`retry`).
 
-mod ring;
+pub mod grants;
+pub mod replicas;
+pub mod retry;
 mod table;
 
-pub use ring::{HASH_FUNCTION, ShardRing, VNODES_PER_SHARD};
-pub use table::{RoutingTable, ShardRoute, Standbys, WorkerRoute};
+pub use table::{RoutingTable, ShardRoute, StandbyRoutes, WorkerRoute};

@@ -1,21 +1,27 @@
-//! The routing table: what one request needs of the catalog, made once for each catalog version and never changed.
+//! The routing table: an immutable snapshot of the catalog, indexed for requests and built once per
+//! catalog version.
+//!
+//! A group is a primary with its standbys. A reference collection is not sharded: every group
+//! stores a full copy.
 
-use super::ShardRing;
 use crate::catalog::{Catalog, Collection, Group};
-use atoll_proto::agent::{PostgresAddress, shard_schema};
+use crate::ring::ShardRing;
+use atoll_proto::internal::agent::{PostgresAddress, shard_schema};
 use atoll_proto::{CatalogVersion, CollectionName, Generation, GroupId, Namespace, ShardId, WorkerId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Connections of each server that coordinators leave to its agent, to replication and to people.
-const CONNECTIONS_LEFT: u32 = 20;
+/// The connections per server that coordinators leave free for the agent, replication and
+/// operators.
+const RESERVED_CONNECTIONS: u32 = 20;
 
-/// One view of the cluster. A request takes one and keeps it to its end.
+/// A routing snapshot of the cluster. A request takes one when it starts, and may take a newer one
+/// to retry after a move or a failover.
 #[derive(Debug, Clone)]
 pub struct RoutingTable {
-    /// The catalog it was made from.
+    /// The version of `catalog`.
     pub version: CatalogVersion,
-    /// The whole catalog, for the rare questions.
+    /// The full catalog, for lookups that the table does not index.
     pub catalog: Arc<Catalog>,
     ring: Arc<ShardRing>,
     shards: Vec<ShardRoute>,
@@ -23,59 +29,57 @@ pub struct RoutingTable {
     collections: BTreeMap<CollectionName, Arc<Collection>>,
 }
 
-/// Where a shard lies.
+/// The location of a shard.
 #[derive(Debug, Clone)]
 pub struct ShardRoute {
-    /// The shard.
     pub shard: ShardId,
-    /// The placement's generation.
+    /// The generation (version number) of the shard's placement, which a move increases.
     pub generation: Generation,
-    /// Schema of its tables: names shard and generation, so a view that is out of date finds nothing there.
+    /// The schema of the shard's tables. Its name includes the shard and the generation, so a
+    /// request with a stale route finds no tables.
     pub schema: Arc<str>,
-    /// The group that owns it.
+    /// The owning group.
     pub group: GroupId,
-    /// The group's name.
     pub group_name: Arc<str>,
-    /// The group's generation: which of its primaries that is.
+    /// The group's generation, which identifies its current primary.
     pub group_generation: Generation,
-    /// The worker that takes its writes, and reads that don't say otherwise.
+    /// The worker that serves writes and, by default, reads.
     pub primary: Arc<WorkerRoute>,
-    /// Workers that have its data too, in the order of their numbers; none where groups have one worker.
-    pub standbys: Standbys,
+    /// The readable standbys, sorted by worker ID. Empty if the group has a single worker.
+    pub standbys: StandbyRoutes,
 }
 
-/// A group's standbys that may be read: those in the in-sync set, which lag by little. One whose data are being mended may not.
-pub type Standbys = Arc<[Arc<WorkerRoute>]>;
+/// A group's readable standbys: those in the in-sync set, except one that is being repaired with
+/// `pg_rewind` or a base backup.
+pub type StandbyRoutes = Arc<[Arc<WorkerRoute>]>;
 
-/// Where a worker is.
+/// The addresses and limits of a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WorkerRoute {
-    /// The worker.
     pub worker: WorkerId,
-    /// Its name.
     pub name: String,
-    /// Where its server listens.
     pub postgres: PostgresAddress,
-    /// Base URL of its agent.
+    /// The base URL of the worker's agent.
     pub agent_url: String,
-    /// Most connections that one coordinator may open to its server: its share of what agents and people leave.
-    pub connections: u32,
-    /// Processor cores of its machine.
+    /// This coordinator's share of the server's `max_connections`, after the reserved connections.
+    pub max_connections: u32,
+    /// The number of CPU cores on the worker's machine.
     pub cores: u32,
-    /// The version of the catalog that has it so.
+    /// The catalog version from which this route was built.
     pub version: CatalogVersion,
 }
 
 impl RoutingTable {
-    /// Makes the table of a catalog. `before` lends its ring if the shards are still the same.
-    pub fn new(catalog: Arc<Catalog>, before: Option<&RoutingTable>) -> Self {
+    /// Builds the table for `catalog`. Reuses the hash ring of `previous` if the shard count is
+    /// unchanged.
+    pub fn new(catalog: Arc<Catalog>, previous: Option<&RoutingTable>) -> Self {
         let shard_count = catalog.cluster.as_ref().map_or(1, |cluster| cluster.shard_count);
-        let ring = match before {
-            Some(before) if before.ring.shard_count() == shard_count => before.ring.clone(),
+        let ring = match previous {
+            Some(previous) if previous.ring.shard_count() == shard_count => previous.ring.clone(),
             Some(_) | None => Arc::new(ShardRing::new(shard_count)),
         };
-        let members: BTreeMap<GroupId, (Arc<WorkerRoute>, Standbys)> =
-            catalog.groups.iter().map(|(id, group)| (*id, members(&catalog, group))).collect();
+        let members: BTreeMap<GroupId, (Arc<WorkerRoute>, StandbyRoutes)> =
+            catalog.groups.iter().map(|(id, group)| (*id, member_routes(&catalog, group))).collect();
         let shards = catalog
             .placements
             .iter()
@@ -96,95 +100,100 @@ impl RoutingTable {
             .map(|collection| (collection.name.clone(), Arc::new(collection.clone())))
             .collect();
         let mut table = Self { version: catalog.version, catalog, ring, shards, reference: None, collections };
-        table.reference = table.copies().into_iter().next();
+        table.reference = table.reference_copies().into_iter().next();
         table
     }
 
-    /// The copy of reference collections that is read, and written first: that of the group which registered first. Moves of
-    /// shards leave it where it is. None before the first placement.
+    /// Returns the copy of the reference collections that serves reads and is written first. It is
+    /// on the group that registered first, and shard moves do not affect it. Returns `None` before
+    /// the initial placement.
     pub fn reference(&self) -> Option<&ShardRoute> {
         self.reference.as_ref()
     }
 
-    /// Whether a shard is being moved: its tables may be nowhere for a moment.
+    /// Returns true if the shard is being moved, in which case its tables may briefly be
+    /// unavailable.
     pub fn is_moving(&self, shard: ShardId) -> bool {
-        self.catalog.move_of(shard).is_some()
+        self.catalog.active_move(shard).is_some()
     }
 
-    /// Whether every shard has an owner.
+    /// Returns true once the initial placement has given every shard an owner.
     pub fn is_placed(&self) -> bool {
         !self.shards.is_empty()
     }
 
-    /// The collection of a name, whatever its state.
+    /// Looks up a collection by name, regardless of its state.
     pub fn collection(&self, name: &CollectionName) -> Option<&Arc<Collection>> {
         self.collections.get(name)
     }
 
-    /// Where a namespace lies; none before the first placement.
+    /// Returns the route of a namespace's shard, or `None` before the initial placement.
     pub fn route(&self, namespace: &Namespace) -> Option<&ShardRoute> {
         self.shard(self.ring.shard_of(namespace))
     }
 
-    /// The shard that a namespace belongs to, placed or not.
+    /// Returns the shard that a namespace hashes to, even before the initial placement.
     pub fn shard_of(&self, namespace: &Namespace) -> ShardId {
         self.ring.shard_of(namespace)
     }
 
-    /// Where the record of an idempotency key lies: on one shard, whatever the request touches.
-    pub fn route_of_key(&self, idempotency_key: &str) -> Option<&ShardRoute> {
+    /// Returns the route of the one shard that stores the record of an idempotency key, regardless
+    /// of which shards the request writes to.
+    pub fn route_idempotency_key(&self, idempotency_key: &str) -> Option<&ShardRoute> {
         self.shard(self.ring.shard_of_bytes(idempotency_key.as_bytes()))
     }
 
-    /// Where a shard lies; none before the first placement.
+    /// Returns a shard's route, or `None` before the initial placement.
     pub fn shard(&self, shard: ShardId) -> Option<&ShardRoute> {
-        // Shards are numbered from 0 and placed all at once, so the position is the number.
+        // Shards are numbered from 0 and placed all at once, so a shard's ID is its index.
         self.shards.get(shard.0 as usize)
     }
 
-    /// Every shard, by number; none before the first placement.
+    /// Returns all routes in shard order. Empty before the initial placement.
     pub fn shards(&self) -> &[ShardRoute] {
         &self.shards
     }
 
-    /// A route to each group's copy of a reference collection, whether the group owns shards or not. The first shard stands for
-    /// the collection on all of them; none before the first placement.
-    pub fn copies(&self) -> Vec<ShardRoute> {
+    /// Returns a route to each group's copy of the reference collections, including groups without
+    /// shards. Every route uses the first shard as a placeholder. Empty before the initial
+    /// placement.
+    pub fn reference_copies(&self) -> Vec<ShardRoute> {
         let Some(first) = self.shards.first() else { return Vec::new() };
         let copy = |(id, group): (&GroupId, &Group)| {
-            let (primary, standbys) = members(&self.catalog, group);
+            let (primary, standbys) = member_routes(&self.catalog, group);
             let (group_name, group_generation) = (group.name.as_str().into(), group.generation);
             ShardRoute { group: *id, group_name, group_generation, primary, standbys, ..first.clone() }
         };
         self.catalog.groups.iter().map(copy).collect()
     }
 
-    /// Every primary, whether its group owns shards or not.
+    /// Returns the primary of every group, including groups without shards.
     pub fn primaries(&self) -> Vec<WorkerRoute> {
         self.catalog.groups.values().map(|group| worker_route(&self.catalog, group.primary)).collect()
     }
 }
 
-/// The group's primary and its standbys.
-fn members(catalog: &Catalog, group: &Group) -> (Arc<WorkerRoute>, Standbys) {
+/// Returns the routes of a group's primary and readable standbys.
+fn member_routes(catalog: &Catalog, group: &Group) -> (Arc<WorkerRoute>, StandbyRoutes) {
     let route = |id| Arc::new(worker_route(catalog, id));
-    let is_mended =
-        |id| group.record.as_ref().is_some_and(|record| record.mending.is_some_and(|disk| disk.worker == id));
-    let standbys = group.in_sync.iter().filter(|id| **id != group.primary && !is_mended(**id));
+    let is_repairing = |id| {
+        group.replication.as_ref().is_some_and(|state| state.repairing.is_some_and(|replica| replica.worker == id))
+    };
+    let standbys = group.in_sync.iter().filter(|id| **id != group.primary && !is_repairing(**id));
     (route(group.primary), standbys.map(|id| route(*id)).collect())
 }
 
 fn worker_route(catalog: &Catalog, id: WorkerId) -> WorkerRoute {
     let worker = &catalog.workers[&id];
-    // Two at least: a second coordinator may come, and finds its share free.
+    // Divide by at least 2, so that a second coordinator can join and find its share free.
     let coordinators = u32::try_from(catalog.coordinators.len()).unwrap_or(u32::MAX).max(2);
     WorkerRoute {
         worker: id,
         name: worker.name.to_string(),
         postgres: worker.postgres.clone(),
         agent_url: worker.agent_url.clone(),
-        connections: worker.facts.max_connections.saturating_sub(CONNECTIONS_LEFT) / coordinators,
-        cores: worker.facts.cores,
+        max_connections: worker.server_info.max_connections.saturating_sub(RESERVED_CONNECTIONS) / coordinators,
+        cores: worker.server_info.cores,
         version: catalog.version,
     }
 }

@@ -1,67 +1,62 @@
-//! Exact distances: full precision of what is stored, accumulated in f64. Eight independent sums let the compiler use SIMD
-//! without reordering anything that the source does not reorder, so the value is the same on every machine of a target.
+//! Exact distances for re-ranking, accumulated in `f64`. Eight independent sums let the compiler
+//! use SIMD without reordering additions, so the result does not depend on the CPU's features.
 //!
-//! Two vectors are walked by a position, not by `zip`: what is generic of the standard library is not taken into a function that is compiled
-//! for other processors than the rest, and the loop around it then takes number by number.
+//! The kernels' main loops avoid `zip`. The standard library's generic iterators are not inlined
+//! into a function that is compiled for different CPU features, and the loop would then not be
+//! vectorized.
 
 use atoll_proto::Metric;
 use multiversion::multiversion;
 
 const LANES: usize = 8;
 
-/// A query, with what of it is the same for every candidate.
+/// A query vector with its precomputed squared norm.
 #[derive(Debug, Clone)]
-pub struct Query<'a> {
+pub struct QueryVector<'a> {
     metric: Metric,
     vector: &'a [f32],
-    square: f64,
+    squared_norm: f64,
 }
 
-impl<'a> Query<'a> {
-    /// Prepares `vector` for comparisons by `metric`.
+impl<'a> QueryVector<'a> {
+    /// Prepares `vector` for distance computations with `metric`.
     pub fn new(metric: Metric, vector: &'a [f32]) -> Self {
-        Self { metric, vector, square: square(vector) }
+        Self { metric, vector, squared_norm: squared_norm(vector) }
     }
 
-    /// What distances mean.
     pub fn metric(&self) -> Metric {
         self.metric
     }
 
-    /// The operator's value, lower is nearer: cosine 1 - cos, l2 the Euclidean distance, dot the negative inner product.
-    /// Both vectors have the same length.
+    /// Returns the distance to `stored` as pgvector's operators define it: 1 - cos for cosine, the
+    /// Euclidean distance for L2, and the negative inner product for dot. Lower is nearer. Both
+    /// vectors must have the same length.
     pub fn distance(&self, stored: &[f32]) -> f64 {
         match self.metric {
             Metric::Cosine => {
-                // Two loops over numbers that are near by then: of one loop with two kinds of sums compilers make pairs of numbers, which
-                // takes twice as long.
-                // One root of the product, not the product of two roots: of a vector and itself that is its square to the last bit,
-                // and the distance 0. What 32-bit numbers can make of it is neither too large for 64 bits nor too small.
-                let cosine = dot(self.vector, stored) / (self.square * square(stored)).sqrt();
+                // `dot` and `squared_norm` are separate passes, because a single loop for both sums
+                // vectorizes poorly and takes twice as long. The second pass hits the CPU cache.
+                //
+                // Take one square root of the product instead of multiplying two roots, so that a
+                // vector's distance to itself is exactly 0. With `f32` inputs, the product can
+                // neither overflow nor underflow an `f64`.
+                let cosine = dot(self.vector, stored) / (self.squared_norm * squared_norm(stored)).sqrt();
                 1.0 - cosine.clamp(-1.0, 1.0)
             }
-            Metric::L2 => square_of_difference(self.vector, stored).sqrt(),
-            // 0.0 - x and not -x: an inner product of zero is the distance 0, never -0, which would sort before it.
+            Metric::L2 => squared_l2(self.vector, stored).sqrt(),
+            // `0.0 - x` instead of `-x`, because -0.0 would sort before 0.0.
             Metric::Dot => 0.0 - dot(self.vector, stored),
-        }
-    }
-
-    /// How large the terms are that `distance` to this vector is the sum of, which is what its rounding goes by: those of an inner product may
-    /// cancel each other.
-    pub fn magnitude(&self, stored: &[f32], distance: f64) -> f64 {
-        match self.metric {
-            Metric::Dot => (self.square * square(stored)).sqrt(),
-            Metric::Cosine | Metric::L2 => distance,
         }
     }
 }
 
-/// What clients see: higher is better. Cosine 1 - d, dot the inner product, l2 1/(1 + d).
+/// Converts a distance `d` to the score that clients see: `1 - d` for cosine, `1 / (1 + d)` for L2,
+/// and the inner product for dot. Higher is better.
 pub fn score(metric: Metric, distance: f64) -> f64 {
     match metric {
         Metric::Cosine => 1.0 - distance,
         Metric::L2 => 1.0 / (1.0 + distance),
-        // For the same reason.
+        // `0.0 - x` avoids returning -0.0.
         Metric::Dot => 0.0 - distance,
     }
 }
@@ -81,7 +76,7 @@ fn dot(a: &[f32], b: &[f32]) -> f64 {
 }
 
 #[multiversion(targets("x86_64+avx2+fma", "x86_64+sse4.2", "aarch64+neon"))]
-fn square(a: &[f32]) -> f64 {
+fn squared_norm(a: &[f32]) -> f64 {
     let mut sums = [0.0_f64; LANES];
     let (chunks, rest) = a.as_chunks::<LANES>();
     for x in chunks {
@@ -94,7 +89,7 @@ fn square(a: &[f32]) -> f64 {
 }
 
 #[multiversion(targets("x86_64+avx2+fma", "x86_64+sse4.2", "aarch64+neon"))]
-fn square_of_difference(a: &[f32], b: &[f32]) -> f64 {
+fn squared_l2(a: &[f32], b: &[f32]) -> f64 {
     let mut sums = [0.0_f64; LANES];
     let (a_chunks, a_rest) = a.as_chunks::<LANES>();
     let (b_chunks, b_rest) = b.as_chunks::<LANES>();
@@ -104,8 +99,8 @@ fn square_of_difference(a: &[f32], b: &[f32]) -> f64 {
             sums[lane] += difference * difference;
         }
     }
-    let each = a_rest.iter().zip(b_rest);
-    let rest: f64 = each.map(|(x, y)| (f64::from(*x) - f64::from(*y)).powi(2)).sum();
+    let pairs = a_rest.iter().zip(b_rest);
+    let rest: f64 = pairs.map(|(x, y)| (f64::from(*x) - f64::from(*y)).powi(2)).sum();
     sums.iter().sum::<f64>() + rest
 }
 
@@ -129,35 +124,35 @@ mod tests {
 
     proptest! {
         #[test]
-        fn kernels_equal_the_definition(
+        fn kernels_match_naive_implementation(
             pairs in prop::collection::vec((-10.0_f32..10.0, -10.0_f32..10.0), 1..70)
         ) {
             let (mut a, mut b): (Vec<f32>, Vec<f32>) = pairs.into_iter().unzip();
             a[0] = 11.0;
             b[0] = 12.0;
             for metric in [Metric::Cosine, Metric::L2, Metric::Dot] {
-                let got = Query::new(metric, &a).distance(&b);
+                let got = QueryVector::new(metric, &a).distance(&b);
                 prop_assert!((got - naive(metric, &a, &b)).abs() < 1e-9, "{metric:?}");
             }
         }
 
         #[test]
-        fn a_vector_is_at_no_distance_from_itself(a in prop::collection::vec(0.1_f32..10.0, 1..70)) {
+        fn distance_to_self_is_exactly_zero(a in prop::collection::vec(0.1_f32..10.0, 1..70)) {
             for metric in [Metric::Cosine, Metric::L2] {
-                let distance = Query::new(metric, &a).distance(&a);
+                let distance = QueryVector::new(metric, &a).distance(&a);
                 prop_assert_eq!((distance, score(metric, distance)), (0.0, 1.0), "{:?}", metric);
             }
         }
     }
 
     #[test]
-    fn scores_are_higher_for_nearer() {
+    fn smaller_distance_gives_higher_score() {
         for metric in [Metric::Cosine, Metric::L2, Metric::Dot] {
             assert!(score(metric, 0.1) > score(metric, 0.2));
         }
         assert_eq!(score(Metric::Dot, 0.0).to_string(), "0");
-        assert_eq!(Query::new(Metric::Dot, &[1.0, 0.0]).distance(&[0.0, 1.0]).to_string(), "0");
-        assert_eq!(Query::new(Metric::Cosine, &[1.0, 0.0]).distance(&[2.0, 0.0]), 0.0);
-        assert_eq!(Query::new(Metric::Cosine, &[1.0, 1.0]).distance(&[1.0, 1.0]), 0.0);
+        assert_eq!(QueryVector::new(Metric::Dot, &[1.0, 0.0]).distance(&[0.0, 1.0]).to_string(), "0");
+        assert_eq!(QueryVector::new(Metric::Cosine, &[1.0, 0.0]).distance(&[2.0, 0.0]), 0.0);
+        assert_eq!(QueryVector::new(Metric::Cosine, &[1.0, 1.0]).distance(&[1.0, 1.0]), 0.0);
     }
 }

@@ -1,22 +1,22 @@
-//! A search's decisions: what to ask of each shard ([`plan`]), where hits are likely ([`summary`]), how far candidates really lie
-//! away ([`distance`]), which of them a graph may have hidden others behind ([`alike`]), and how to make one answer of many
-//! ([`merge`]). Under a filter the plan goes by what the filter lets through ([`filtered`]), which a [`sample`] tells. How good answers
-//! are: recall as it was counted ([`tally`]), the ef that gives the recall wanted ([`calibration`]), and whether what a profile promises
-//! is kept ([`estimate`]). For those who want to know: what else could have been asked ([`alternatives`]), what looks wrong
-//! ([`warnings`]), and whether PostgreSQL did as it was meant to ([`pg_plan`]).
+//! The pure logic of a search. `docs/explanation/search.md` describes the whole request path.
+//!
+//! - Planning: [`params`], [`plan`], [`prefilter`], and the estimates of [`sample`] and
+//!   [`selectivity`].
+//! - Execution: [`bounds`] selects candidates and decides whether a result is complete;
+//!   [`distance`], [`grouping`] and [`merge`] re-rank.
+//! - Diagnostics: [`recall`] and [`recall_estimate`] measure recall; [`warnings`] and [`pg_plan`]
+//!   produce the warnings of an explained search.
 
-pub mod alike;
-pub mod alternatives;
-pub mod calibration;
+pub mod bounds;
 pub mod distance;
-pub mod estimate;
-pub mod filtered;
+pub mod grouping;
 pub mod merge;
+pub mod params;
 pub mod pg_plan;
 pub mod plan;
+pub mod prefilter;
+pub mod recall;
+pub mod recall_estimate;
 pub mod sample;
-pub mod summary;
-pub mod tally;
-pub mod tried;
-pub mod unseen;
+pub mod selectivity;
 pub mod warnings;

@@ -1,81 +1,84 @@
-//! How much a filter lets through, judged by a sample of a table's rows.
+//! Estimates a filter's selectivity by evaluating it on a random sample of a table's rows.
 //!
-//! PostgreSQL's own estimate knows nothing of ranges inside metadata, nor that some values go with some namespaces. A few hundred rows
-//! tell both, without asking anybody. What is estimated decides which way to the rows is taken, never which rows are right: so a
-//! sample may be old, and [`holds`] may differ from the SQL condition in the last digit of a number.
+//! PostgreSQL's statistics cover neither ranges inside metadata nor correlations between values and
+//! namespaces. A few hundred cached rows capture both without a query. The estimate affects only
+//! the plan, never which rows pass the filter. A sample may therefore be stale, and [`row_matches`]
+//! may differ from the SQL condition in the last digit of a number.
 
-use super::tried::{Count, Tried};
-use crate::filter::{Comparison, Expr, Test, TimeField};
+use super::selectivity::{MatchCount, SelectivityEstimate};
+use crate::filter::{Bound, Comparison, Expr, PathSegment, Predicate, TimeField, parse_instant};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Comparisons that trying a filter may cost, about: a search waits for it. Usual filters need a thousandth.
-const COMPARISONS_MAX: usize = 1_000_000;
+/// The approximate budget of comparisons for evaluating one filter, which a search waits for.
+/// Typical filters use 0.1 % of it.
+const MAX_COMPARISONS: usize = 1_000_000;
 
-/// What a filter can ask of a row.
+/// The columns of a sampled row that a filter can refer to.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SampledRow {
-    /// Its namespace.
     pub namespace: String,
-    /// Its key.
     pub key: String,
-    /// Its metadata.
     pub metadata: Map<String, Value>,
-    /// Its tags.
     pub tags: Vec<String>,
-    /// When it was first written, in microseconds since 1970.
+    /// The creation time, in microseconds since the Unix epoch.
     pub created_micros: i64,
-    /// When it was last changed, in microseconds since 1970.
+    /// The time of the latest change, in microseconds since the Unix epoch.
     pub updated_micros: i64,
 }
 
-/// Rows of one table, drawn at random, in random order.
+/// A random sample of one table's rows, in random order.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Sample {
-    /// Each with the place of its namespace among them.
+pub struct TableSample {
+    /// Each row with the index of its namespace in `namespaces`.
     rows: Vec<(usize, SampledRow)>,
-    /// In their order, each with how many of its rows were drawn.
+    /// The namespaces, sorted by name, each with its number of sampled rows.
     namespaces: Arc<[(String, u32)]>,
 }
 
-impl Sample {
-    /// Of these rows, and of others drawn with them of which the namespace alone is held: their metadata would take too much.
-    pub fn new(rows: Vec<SampledRow>, others: Vec<String>) -> Self {
-        let mut drawn = BTreeMap::new();
-        for namespace in rows.iter().map(|row| row.namespace.clone()).chain(others) {
-            *drawn.entry(namespace).or_default() += 1;
+impl TableSample {
+    /// Builds a sample. `namespace_only` has the namespace of each further sampled row whose
+    /// metadata was too large to retain.
+    pub fn new(rows: Vec<SampledRow>, namespace_only: Vec<String>) -> Self {
+        let mut row_counts = BTreeMap::new();
+        for namespace in rows.iter().map(|row| row.namespace.clone()).chain(namespace_only) {
+            *row_counts.entry(namespace).or_default() += 1;
         }
-        let namespaces: Arc<[(String, u32)]> = drawn.into_iter().collect();
-        let place = |row: &SampledRow| namespaces.partition_point(|(name, _)| *name < row.namespace);
-        Self { rows: rows.into_iter().map(|row| (place(&row), row)).collect(), namespaces }
+        let namespaces: Arc<[(String, u32)]> = row_counts.into_iter().collect();
+        let namespace_index = |row: &SampledRow| namespaces.partition_point(|(name, _)| *name < row.namespace);
+        Self { rows: rows.into_iter().map(|row| (namespace_index(&row), row)).collect(), namespaces }
     }
 
-    /// Bytes that it holds, about, with what came of so many `filters` that were tried on it.
-    pub fn bytes(&self, filters: usize) -> usize {
+    /// Returns the approximate memory use, including the cached estimates of `cached_filters`
+    /// filters.
+    pub fn bytes(&self, cached_filters: usize) -> usize {
         let rows = self.rows.iter().map(|(_, row)| {
             let tags: usize = row.tags.iter().map(|tag| size_of::<String>() + tag.len()).sum();
             size_of::<SampledRow>() + row.namespace.len() + row.key.len() + tags + map_bytes(&row.metadata)
         });
-        let each = size_of::<(String, u32)>() + filters * size_of::<Count>();
-        rows.chain(self.namespaces.iter().map(|(name, _)| each + name.len())).sum()
+        let namespace_bytes = size_of::<(String, u32)>() + cached_filters * size_of::<MatchCount>();
+        rows.chain(self.namespaces.iter().map(|(name, _)| namespace_bytes + name.len())).sum()
     }
 
-    /// Tries a filter, or none, on the rows of those namespaces that the asker `may_see`: what comes of it can be guessed from how a search is
-    /// planned. On few or none if the filter is huge.
-    pub fn tried(&self, filter: Option<&Expr>, may_see: impl Fn(&str) -> bool) -> Tried {
-        let are_seen: Vec<bool> = self.namespaces.iter().map(|(name, _)| may_see(name)).collect();
-        let (mut tried, mut so_far) = (Tried::on_none_of(self.namespaces.clone()), 0);
-        for (place, row) in self.rows.iter().filter(|(place, _)| are_seen[*place]) {
-            so_far += filter.map_or(0, |filter| comparisons(filter, row));
-            if so_far > COMPARISONS_MAX {
+    /// Evaluates `filter` on the sample. `None` matches every row.
+    ///
+    /// Only rows in namespaces for which `is_visible` returns true are evaluated, because the
+    /// chosen plan could leak information about other namespaces to the client. A very large filter
+    /// is evaluated on few rows, or on none.
+    pub fn evaluate(&self, filter: Option<&Expr>, is_visible: impl Fn(&str) -> bool) -> SelectivityEstimate {
+        let visible: Vec<bool> = self.namespaces.iter().map(|(name, _)| is_visible(name)).collect();
+        let (mut estimate, mut total_comparisons) = (SelectivityEstimate::new(self.namespaces.clone()), 0);
+        for (namespace_index, row) in self.rows.iter().filter(|(namespace_index, _)| visible[*namespace_index]) {
+            total_comparisons += filter.map_or(0, |filter| max_comparisons(filter, row));
+            if total_comparisons > MAX_COMPARISONS {
                 break;
             }
-            let indexed = filter.and_then(|filter| indexed_part_holds(filter, row));
-            let matches = indexed != Some(false) && filter.is_none_or(|filter| holds(filter, row));
-            tried.note(*place, matches, indexed);
+            let indexed = filter.and_then(|filter| indexed_part_matches(filter, row));
+            let matches = indexed != Some(false) && filter.is_none_or(|filter| row_matches(filter, row));
+            estimate.record(*namespace_index, matches, indexed);
         }
-        tried
+        estimate
     }
 }
 
@@ -83,121 +86,147 @@ fn map_bytes(map: &Map<String, Value>) -> usize {
     map.iter().map(|(name, value)| size_of::<String>() + name.len() + value_bytes(value)).sum()
 }
 
-/// Bytes that a JSON value takes in memory, about.
+/// Returns the approximate memory use of a JSON value.
 fn value_bytes(value: &Value) -> usize {
-    let inside = match value {
+    let heap_bytes = match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => 0,
         Value::String(text) => text.len(),
         Value::Array(values) => values.iter().map(value_bytes).sum(),
         Value::Object(map) => map_bytes(map),
     };
-    size_of::<Value>() + inside
+    size_of::<Value>() + heap_bytes
 }
 
-/// How many comparisons it takes to try a filter on a row, at most.
-fn comparisons(filter: &Expr, row: &SampledRow) -> usize {
+/// Returns an upper bound on the comparisons that evaluating `filter` on `row` takes.
+fn max_comparisons(filter: &Expr, row: &SampledRow) -> usize {
     match filter {
-        Expr::All(parts) | Expr::Any(parts) => parts.iter().map(|part| comparisons(part, row)).sum(),
-        Expr::Not(part) => comparisons(part, row),
-        Expr::Test(test) => match test {
-            Test::MetadataIn(_, values) => values.len(),
-            Test::MetadataAny(path, values) | Test::MetadataAll(path, values) => {
-                let array = member(&row.metadata, path).and_then(Value::as_array);
-                values.len() * (1 + array.map_or(0, Vec::len))
+        Expr::All(parts) | Expr::Any(parts) => parts.iter().map(|part| max_comparisons(part, row)).sum(),
+        Expr::Not(part) => max_comparisons(part, row),
+        Expr::Predicate(predicate) => match predicate {
+            Predicate::MetadataIn(path, values)
+            | Predicate::MetadataAny(path, values)
+            | Predicate::MetadataAll(path, values) => {
+                values.len() * values_and_elements(&row.metadata, path).count().max(1)
             }
-            Test::TagsAll(values) => values.len() * (1 + row.tags.len()),
-            Test::TagsAny(_) | Test::TagsPrefix(_) => 1 + row.tags.len(),
-            Test::MetadataIs(..)
-            | Test::MetadataExists(_)
-            | Test::MetadataNumber(..)
-            | Test::MetadataText(..)
-            | Test::MetadataPrefix(..)
-            | Test::TagsExist
-            | Test::KeyIn(_)
-            | Test::Key(..)
-            | Test::KeyPrefix(_)
-            | Test::Time(..)
-            | Test::TimeIn(..) => 1,
+            Predicate::MetadataEq(path, _)
+            | Predicate::MetadataExists(path)
+            | Predicate::MetadataRange(path, _)
+            | Predicate::MetadataPrefix(path, _)
+            | Predicate::MetadataContains(path, _) => values_and_elements(&row.metadata, path).count().max(1),
+            Predicate::TagsAll(values) => values.len() * (1 + row.tags.len()),
+            Predicate::TagsAny(_) | Predicate::TagsPrefix(_) | Predicate::TagsContains(_) => 1 + row.tags.len(),
+            Predicate::TagsExist
+            | Predicate::KeyIn(_)
+            | Predicate::Key(..)
+            | Predicate::KeyPrefix(_)
+            | Predicate::KeyContains(_)
+            | Predicate::Time(..)
+            | Predicate::TimeIn(..) => 1,
         },
     }
 }
 
-/// Whether the part of a filter that the indexes on metadata and tags answer lets a row through; none if there is none. It lets
-/// through all that the filter lets through.
-fn indexed_part_holds(filter: &Expr, row: &SampledRow) -> Option<bool> {
+/// Evaluates only the part of `filter` that the GIN indexes on metadata and tags support. Returns
+/// `None` if there is no such part. That part passes every row that the whole filter passes.
+fn indexed_part_matches(filter: &Expr, row: &SampledRow) -> Option<bool> {
     match filter {
-        Expr::All(parts) => parts.iter().filter_map(|part| indexed_part_holds(part, row)).reduce(|a, b| a && b),
+        Expr::All(parts) => parts.iter().filter_map(|part| indexed_part_matches(part, row)).reduce(|a, b| a && b),
         Expr::Any(parts) => {
-            parts.iter().map(|part| indexed_part_holds(part, row)).try_fold(false, |any, part| Some(any | part?))
+            parts.iter().map(|part| indexed_part_matches(part, row)).try_fold(false, |any, part| Some(any | part?))
         }
         Expr::Not(_) => None,
-        Expr::Test(test) => test.is_indexed().then(|| test_holds(test, row)),
+        Expr::Predicate(predicate) => predicate.is_indexed().then(|| predicate_matches(predicate, row)),
     }
 }
 
-/// Whether a filter lets a row through.
-pub fn holds(filter: &Expr, row: &SampledRow) -> bool {
+/// Returns true if `row` matches `filter`.
+pub fn row_matches(filter: &Expr, row: &SampledRow) -> bool {
     match filter {
-        Expr::All(parts) => parts.iter().all(|part| holds(part, row)),
-        Expr::Any(parts) => parts.iter().any(|part| holds(part, row)),
-        Expr::Not(part) => !holds(part, row),
-        Expr::Test(test) => test_holds(test, row),
+        Expr::All(parts) => parts.iter().all(|part| row_matches(part, row)),
+        Expr::Any(parts) => parts.iter().any(|part| row_matches(part, row)),
+        Expr::Not(part) => !row_matches(part, row),
+        Expr::Predicate(predicate) => predicate_matches(predicate, row),
     }
 }
 
-fn test_holds(test: &Test, row: &SampledRow) -> bool {
-    let member = |path: &[String]| member(&row.metadata, path);
-    let text = |path: &[String]| member(path).and_then(Value::as_str);
-    let has = |path: &[String], value: &Value| {
-        member(path).and_then(Value::as_array).is_some_and(|array| array.iter().any(|one| is_same(one, value)))
+fn predicate_matches(predicate: &Predicate, row: &SampledRow) -> bool {
+    let found = |path: &[PathSegment]| values_and_elements(&row.metadata, path);
+    let strings = |path: &[PathSegment]| found(path).filter_map(Value::as_str);
+    let array_contains = |path: &[PathSegment], value: &Value| {
+        values_at(&row.metadata, path).into_iter().flat_map(elements).any(|element| json_eq(element, value))
     };
     let time = |field: &TimeField| match field {
         TimeField::Created => row.created_micros,
         TimeField::Updated => row.updated_micros,
     };
-    match test {
-        Test::MetadataIs(path, value) => member(path).is_some_and(|found| is_same(found, value)),
-        Test::MetadataIn(path, values) => {
-            member(path).is_some_and(|found| values.iter().any(|value| is_same(found, value)))
+    match predicate {
+        Predicate::MetadataEq(path, value) => found(path).any(|actual| json_eq(actual, value)),
+        Predicate::MetadataIn(path, values) => {
+            found(path).any(|actual| values.iter().any(|value| json_eq(actual, value)))
         }
-        Test::MetadataAny(path, values) => values.iter().any(|value| has(path, value)),
-        Test::MetadataAll(path, values) => values.iter().all(|value| has(path, value)),
-        Test::MetadataExists(path) => member(path).is_some(),
-        Test::MetadataNumber(path, comparison, number) => {
-            let (found, bound) = (member(path).and_then(Value::as_f64), number.parse::<f64>());
-            matches!((found, bound), (Some(found), Ok(bound)) if compares(found.partial_cmp(&bound), *comparison))
-        }
-        Test::MetadataText(path, comparison, bound) => {
-            text(path).is_some_and(|found| compares(Some(found.as_bytes().cmp(bound.as_bytes())), *comparison))
-        }
-        Test::MetadataPrefix(path, prefix) => text(path).is_some_and(|found| found.starts_with(prefix.as_str())),
-        Test::TagsAny(tags) => row.tags.iter().any(|tag| tags.binary_search(tag).is_ok()),
-        Test::TagsAll(tags) => tags.iter().all(|tag| row.tags.contains(tag)),
-        Test::TagsExist => !row.tags.is_empty(),
-        Test::TagsPrefix(prefix) => row.tags.iter().any(|tag| tag.starts_with(prefix.as_str())),
-        Test::KeyIn(keys) => keys.binary_search(&row.key).is_ok(),
-        Test::Key(comparison, bound) => compares(Some(row.key.as_bytes().cmp(bound.as_bytes())), *comparison),
-        Test::KeyPrefix(prefix) => row.key.starts_with(prefix.as_str()),
-        Test::Time(field, comparison, bound) => compares(Some(time(field).cmp(bound)), *comparison),
-        Test::TimeIn(field, times) => times.binary_search(&time(field)).is_ok(),
+        Predicate::MetadataAny(path, values) => values.iter().any(|value| array_contains(path, value)),
+        Predicate::MetadataAll(path, values) => values.iter().all(|value| array_contains(path, value)),
+        Predicate::MetadataExists(path) => found(path).next().is_some(),
+        Predicate::MetadataRange(path, bounds) => found(path)
+            .any(|actual| bounds.iter().all(|(comparison, bound)| satisfies(compare(actual, bound), *comparison))),
+        Predicate::MetadataPrefix(path, prefix) => strings(path).any(|actual| actual.starts_with(prefix.as_str())),
+        Predicate::MetadataContains(path, part) => strings(path).any(|actual| actual.contains(part.as_str())),
+        Predicate::TagsAny(tags) => row.tags.iter().any(|tag| tags.binary_search(tag).is_ok()),
+        Predicate::TagsAll(tags) => tags.iter().all(|tag| row.tags.contains(tag)),
+        Predicate::TagsExist => !row.tags.is_empty(),
+        Predicate::TagsPrefix(prefix) => row.tags.iter().any(|tag| tag.starts_with(prefix.as_str())),
+        Predicate::TagsContains(part) => row.tags.iter().any(|tag| tag.contains(part.as_str())),
+        Predicate::KeyIn(keys) => keys.binary_search(&row.key).is_ok(),
+        Predicate::Key(comparison, bound) => satisfies(Some(row.key.as_bytes().cmp(bound.as_bytes())), *comparison),
+        Predicate::KeyPrefix(prefix) => row.key.starts_with(prefix.as_str()),
+        Predicate::KeyContains(part) => row.key.contains(part.as_str()),
+        Predicate::Time(field, comparison, bound) => satisfies(Some(time(field).cmp(bound)), *comparison),
+        Predicate::TimeIn(field, times) => times.binary_search(&time(field)).is_ok(),
     }
 }
 
-/// What is at the path, by names alone.
-fn member<'a>(metadata: &'a Map<String, Value>, path: &[String]) -> Option<&'a Value> {
-    let (first, inner) = path.split_first()?;
-    inner.iter().try_fold(metadata.get(first)?, |value, name| value.as_object()?.get(name))
+/// Returns the values that `path` leads to. Names are object keys, never array indexes.
+fn values_at<'a>(metadata: &'a Map<String, Value>, path: &[PathSegment]) -> Vec<&'a Value> {
+    let Some((PathSegment::Member(first), inner)) = path.split_first() else { return Vec::new() };
+    inner.iter().fold(Vec::from_iter(metadata.get(first)), |values, segment| match segment {
+        PathSegment::Member(name) => values.into_iter().filter_map(|value| value.get(name)).collect(),
+        PathSegment::AnyElement => values.into_iter().flat_map(elements).collect(),
+    })
 }
 
-/// Numbers are the same whatever their form.
-fn is_same(a: &Value, b: &Value) -> bool {
+/// Returns the values that `path` leads to, each followed by its elements if it is an array.
+fn values_and_elements<'a>(
+    metadata: &'a Map<String, Value>,
+    path: &[PathSegment],
+) -> impl Iterator<Item = &'a Value> + use<'a> {
+    values_at(metadata, path).into_iter().flat_map(|value| std::iter::once(value).chain(elements(value)))
+}
+
+fn elements(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns `None` if `value` and `bound` have different JSON types.
+fn compare(value: &Value, bound: &Bound) -> Option<std::cmp::Ordering> {
+    match bound {
+        Bound::Number(number) => value.as_f64()?.partial_cmp(&number.parse::<f64>().ok()?),
+        Bound::Text(text) => Some(value.as_str()?.cmp(text.as_str())),
+        Bound::Instant { text, nanos } => {
+            let value = value.as_str()?;
+            Some(parse_instant(value).map_or_else(|| value.cmp(text.as_str()), |instant| instant.cmp(nanos)))
+        }
+    }
+}
+
+/// Compares JSON values. Numbers are compared by value, so 2 equals 2.0.
+fn json_eq(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => a == b || a.as_f64() == b.as_f64(),
         _ => a == b,
     }
 }
 
-fn compares(order: Option<std::cmp::Ordering>, comparison: Comparison) -> bool {
+fn satisfies(order: Option<std::cmp::Ordering>, comparison: Comparison) -> bool {
     let Some(order) = order else { return false };
     match comparison {
         Comparison::Greater => order.is_gt(),

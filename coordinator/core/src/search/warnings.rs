@@ -1,272 +1,167 @@
-//! What somebody who looks after the cluster would want to know of a search: statistics that are missing or old, graphs that
-//! should be there, work that is paid for and changes nothing, time lost. Takes values, returns values.
+//! Derives the warnings of an explained search from its shards' plans and runs.
 
-use super::filtered::RowPath;
-use crate::first_few::first_few;
-use atoll_proto::agent::{GRAPH_FROM_ROWS, GRAPHS_MAX};
-use atoll_proto::explain::{SearchWarning, ShardExplain, ShardRun, WarningCode};
-use atoll_proto::{Namespace, ShardId};
+use super::plan::RowPath;
+use atoll_proto::api::explain::{SearchWarning, ShardExplain, ShardRunStats, WarningCode};
 
-/// Agents count every ten seconds unless told otherwise.
-const OLD_SECONDS: u64 = 120;
-/// Over-fetch that nobody asked for is not worth a warning.
-const USUAL_OVERFETCH: f64 = 2.0;
-/// A filter that keeps less than this share is selective, among so many rows at least.
+/// Older row counts cause a warning. Agents count rows every 10 seconds by default.
+const STALE_STATISTICS_SECONDS: u64 = 120;
+/// Scanning fewer rows than this is cheap and causes no warning.
+const LARGE_SCAN_ROWS: u64 = 1_000;
+/// A filter that keeps less than this share of the rows is selective.
 const SELECTIVE_SHARE: f64 = 0.01;
-const SELECTIVE_FROM_ROWS: u64 = 1_000;
-/// A shard is slow beside the others by this factor, if it takes as long as is felt.
+/// A shard is slow if it takes this many times the median, and at least `SLOW_MS`.
 const SLOW_FACTOR: f64 = 3.0;
-const SLOW_FROM_MS: f64 = 5.0;
-/// Share of the deadline that is close to all of it.
-const CLOSE_SHARE: f64 = 0.8;
+const SLOW_MS: f64 = 5.0;
+/// A search that takes more than this share of its time budget causes a warning.
+const CLOSE_TO_DEADLINE_SHARE: f64 = 0.8;
 
-/// What agents have told of a table.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TableKnown {
-    /// Its rows.
-    pub rows: u64,
-    /// How long ago it was counted; none if nobody knows.
-    pub counted_seconds_ago: Option<u64>,
-    /// Its large namespaces, with their rows.
-    pub large: Vec<(Namespace, u64)>,
-    /// How many of its namespaces have a graph of their own.
-    pub graphs: usize,
-    /// Those among them whose graph is not walked, because copies crowd it.
-    pub crowded: Vec<Namespace>,
-    /// Whether it has a graph over all rows that is not walked for the same reason.
-    pub is_shard_graph_crowded: bool,
-}
-
-/// What a search's warnings are drawn from.
+/// The inputs from which a search's warnings are derived.
 #[derive(Debug, Clone)]
-pub struct Evidence<'a> {
-    /// Its shards.
-    pub shards: &'a [ShardEvidence<'a>],
-    /// Whether it has a filter.
+pub struct SearchEvidence<'a> {
+    pub shards: Vec<ShardEvidence<'a>>,
+    /// True if the search has a filter.
     pub filtered: bool,
-    /// Whether it asked for every row to be looked at.
-    pub exact: bool,
-    /// Whether it is of everything in a collection that has graphs of namespaces alone.
-    pub whole_by_namespaces: bool,
-    /// Its over-fetch.
-    pub overfetch: f64,
-    /// The time it had, in milliseconds.
+    /// The request's time budget.
     pub deadline_ms: f64,
-    /// The time it took, in milliseconds; none if it was only planned.
+    /// The search's duration. `None` if the search was planned but not run.
     pub total_ms: Option<f64>,
 }
 
-/// One shard of a search.
+/// The inputs for one shard.
 #[derive(Debug, Clone)]
 pub struct ShardEvidence<'a> {
-    /// How it was searched.
+    /// The shard's plan and run statistics.
     pub explained: &'a ShardExplain,
-    /// What is known of its table.
-    pub known: Option<&'a TableKnown>,
-    /// Large namespaces asked for that have no graph to walk, where they should have one, with their rows.
-    pub without_graph: Vec<(Namespace, u64)>,
-    /// Whether there is no graph over all its rows to walk, though its collection wants one and the planner would choose it.
-    pub without_shard_graph: bool,
+    /// The age of the shard's row counts. `None` if unknown.
+    pub statistics_age_seconds: Option<u64>,
+    /// True if the search could have used an HNSW index that is not built yet.
+    pub lacks_hnsw_index: bool,
+}
+
+/// Returns at most one warning of each kind.
+pub fn warnings(evidence: &SearchEvidence<'_>) -> Vec<SearchWarning> {
+    let mut warnings = Vec::new();
+    let mut warn = |code, detail: &str, applies: &dyn Fn(&ShardEvidence<'_>) -> bool| {
+        let shards: Vec<_> =
+            evidence.shards.iter().filter(|shard| applies(shard)).map(|shard| shard.explained.shard).collect();
+        if !shards.is_empty() {
+            warnings.push(SearchWarning { code, shards, detail: detail.to_owned() });
+        }
+    };
+    let is_large = |shard: &ShardEvidence<'_>| shard.explained.rows.is_some_and(|rows| rows >= LARGE_SCAN_ROWS);
+    warn(WarningCode::StatisticsMissing, "the agent has not counted the rows yet", &|shard| {
+        shard.explained.rows.is_none()
+    });
+    warn(
+        WarningCode::StatisticsOld,
+        "the row counts are old; check that the agent and its server are running",
+        &|shard| shard.statistics_age_seconds.is_some_and(|age| age > STALE_STATISTICS_SECONDS),
+    );
+    warn(WarningCode::IndexMissing, "the HNSW index is not built yet; `atoll status` shows the progress", &|shard| {
+        shard.lacks_hnsw_index && is_large(shard)
+    });
+    warn(
+        WarningCode::FellBack,
+        "an exact scan replaced the vector index; each shard's details have the cause",
+        &|shard| shard.run().is_some_and(|run| run.fallback.is_some()),
+    );
+    warn(WarningCode::IndexLagging, "many recent writes are not indexed yet, so PostgreSQL scanned them", &|shard| {
+        shard.run().is_some_and(|run| run.tail_rows.is_some_and(|rows| rows >= LARGE_SCAN_ROWS))
+    });
+    let detail = "the filter keeps under 1 % of the scanned rows; a tag or a metadata equality would use an index";
+    warn(WarningCode::FilterSelective, detail, &|shard| evidence.filtered && is_large(shard) && shard.keeps_few_rows());
+    let slow_ms = slow_threshold_ms(evidence);
+    warn(WarningCode::ShardSlow, "the shard took over 3 times the median, and the search waited for it", &|shard| {
+        shard.run().is_some_and(|run| run.ms > slow_ms)
+    });
+    warn(
+        WarningCode::ConnectionsShort,
+        "most of the time was spent waiting for a connection to the worker",
+        &|shard| shard.run().is_some_and(|run| run.queued_ms > SLOW_MS && run.queued_ms > run.ms / 2.0),
+    );
+    if let Some(total_ms) = evidence.total_ms.filter(|ms| *ms > evidence.deadline_ms * CLOSE_TO_DEADLINE_SHARE) {
+        let detail = format!("the search took {total_ms:.0} of its {:.0} ms", evidence.deadline_ms);
+        warnings.push(SearchWarning { code: WarningCode::DeadlineClose, shards: Vec::new(), detail });
+    }
+    warnings
 }
 
 impl ShardEvidence<'_> {
-    fn is_crowded(&self, namespace: &Namespace) -> bool {
-        self.known.is_some_and(|known| known.crowded.contains(namespace))
+    fn run(&self) -> Option<&ShardRunStats> {
+        self.explained.run.as_ref()
     }
 
-    fn crowded_namespaces(&self) -> impl Iterator<Item = &(Namespace, u64)> {
-        self.without_graph.iter().filter(|(name, _)| self.is_crowded(name))
-    }
-
-    fn misses_crowded_shard_graph(&self) -> bool {
-        self.without_shard_graph && self.known.is_some_and(|known| known.is_shard_graph_crowded)
-    }
-
-    fn waits_for_shard_graph(&self) -> bool {
-        let is_to_come = |known: &TableKnown| known.rows >= GRAPH_FROM_ROWS && !known.is_shard_graph_crowded;
-        self.without_shard_graph && self.known.is_some_and(is_to_come)
+    /// Returns true if a scan of the whole scope returned all matches, and these are few.
+    fn keeps_few_rows(&self) -> bool {
+        let ShardExplain { run: Some(run), rows: Some(rows), rows_by, candidates_wanted, .. } = self.explained else {
+            return false;
+        };
+        rows_by.as_deref() == Some(RowPath::Namespaces.as_str())
+            && run.fetched < *candidates_wanted
+            && f64::from(run.fetched) < *rows as f64 * SELECTIVE_SHARE
     }
 }
 
-/// What looks wrong, one warning for each kind.
-pub fn warnings(evidence: &Evidence<'_>) -> Vec<SearchWarning> {
-    let all = [
-        statistics_missing(evidence),
-        statistics_old(evidence),
-        graph_missing(evidence),
-        graph_crowded(evidence),
-        graphs_many(evidence),
-        fell_back(evidence),
-        filter_selective(evidence),
-        overfetch_idle(evidence),
-        shard_slow(evidence),
-        connections_short(evidence),
-        deadline_close(evidence),
-    ];
-    all.into_iter().flatten().collect()
-}
-
-/// A warning about the shards that `applies` to; none if there are none.
-fn about(
-    evidence: &Evidence<'_>,
-    code: WarningCode,
-    detail: &str,
-    applies: impl Fn(&ShardEvidence<'_>) -> bool,
-) -> Option<SearchWarning> {
-    let shards: Vec<ShardId> =
-        evidence.shards.iter().filter(|shard| applies(shard)).map(|shard| shard.explained.shard).collect();
-    (!shards.is_empty()).then(|| SearchWarning { code, shards, detail: detail.to_owned() })
-}
-
-fn statistics_missing(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    let detail = "rows were not counted yet, so every row is looked at; agents count soon after they start";
-    about(evidence, WarningCode::StatisticsMissing, detail, |shard| shard.explained.rows.is_none())
-}
-
-fn statistics_old(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    let age = |shard: &ShardEvidence<'_>| shard.known.and_then(|known| known.counted_seconds_ago);
-    let oldest = evidence.shards.iter().filter_map(age).max()?;
-    let detail = format!("rows were last counted up to {oldest} s ago: is the agent running, and its server?");
-    about(evidence, WarningCode::StatisticsOld, &detail, |shard| age(shard).is_some_and(|age| age > OLD_SECONDS))
-}
-
-fn graph_missing(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    if evidence.exact {
-        return None;
-    }
-    let missing = |shard: &ShardEvidence<'_>| {
-        let is_missing = |(name, rows): &&(Namespace, u64)| *rows >= GRAPH_FROM_ROWS && !shard.is_crowded(name);
-        shard.without_graph.iter().filter(is_missing).cloned().collect::<Vec<_>>()
-    };
-    let full = |shard: &ShardEvidence<'_>| shard.known.is_some_and(|known| known.graphs >= GRAPHS_MAX);
-    let wholes = evidence.shards.iter().filter(|shard| shard.waits_for_shard_graph());
-    let named = places(evidence.shards.iter().flat_map(missing).collect(), wholes).join(", and ");
-    let why = match evidence.shards.iter().any(|shard| full(shard) && !missing(shard).is_empty()) {
-        true => format!("a table has at most {GRAPHS_MAX} graphs, which the largest namespaces get"),
-        false => "it is built when its rows have stopped growing fast".to_owned(),
-    };
-    let detail = format!("no graph of their own yet: {named}; {why}");
-    about(evidence, WarningCode::GraphMissing, &detail, |shard| {
-        !missing(shard).is_empty() || shard.waits_for_shard_graph()
-    })
-}
-
-fn graph_crowded(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    if evidence.exact {
-        return None;
-    }
-    let shards = evidence.shards.iter();
-    let namespaces: Vec<_> = shards.clone().flat_map(ShardEvidence::crowded_namespaces).cloned().collect();
-    let places = places(namespaces, shards.filter(|shard| shard.misses_crowded_shard_graph()));
-    let detail = format!(
-        "hundreds of entries share a vector, and would hide others from a walk, in {}; store what comes again and again once, under \
-         one key",
-        places.join(", and in ")
-    );
-    about(evidence, WarningCode::GraphCrowded, &detail, |shard| {
-        shard.crowded_namespaces().next().is_some() || shard.misses_crowded_shard_graph()
-    })
-}
-
-/// Some namespaces and some shards, for people: a text for each of the two of which there are any.
-fn places<'a>(namespaces: Vec<(Namespace, u64)>, wholes: impl Iterator<Item = &'a ShardEvidence<'a>>) -> Vec<String> {
-    let wholes: Vec<_> = wholes.map(|shard| format!("shard {} as a whole", shard.explained.shard)).collect();
-    [largest(namespaces), first_few(wholes.into_iter())].into_iter().filter(|named| !named.is_empty()).collect()
-}
-
-/// The largest of some namespaces with their rows, for people.
-fn largest(mut namespaces: Vec<(Namespace, u64)>) -> String {
-    namespaces.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
-    first_few(namespaces.iter().map(|(namespace, rows)| format!("{namespace} ({rows} rows)")))
-}
-
-fn graphs_many(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    let walked = |shard: &ShardEvidence<'_>| shard.explained.graphs.len();
-    let graphs: usize = evidence.shards.iter().map(walked).sum();
-    // Over shards there would be one for each. Which graph serves a filter best depends on the filter.
-    if !evidence.whole_by_namespaces || evidence.filtered || graphs <= evidence.shards.len() {
-        return None;
-    }
-    let detail = format!(
-        "{graphs} graphs of namespaces are walked, and the other rows looked at; if the collection is often searched as a whole, give \
-         it a graph over each shard as well (index.scope both), which writes pay for"
-    );
-    about(evidence, WarningCode::GraphsMany, &detail, |shard| walked(shard) > 0)
-}
-
-fn fell_back(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    let detail = "a graph gave fewer than k, or many that are equally far and may hide others, so every row of its namespace was looked at after it, if there was time";
-    about(evidence, WarningCode::FellBack, detail, |shard| {
-        shard.explained.run.is_some_and(|run| run.added_by_fallback.is_some())
-    })
-}
-
-fn filter_selective(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    let detail = "every row was looked at, and the filter keeps less than 1 % of them: a tag, a key, or an equality of metadata \
-                  can be found by an index";
-    let keeps_little = |shard: &ShardEvidence<'_>| {
-        let (Some(run), Some(rows)) = (shard.explained.run, shard.explained.rows) else { return false };
-        // An index that leads to the matching rows is all that can be wished for.
-        let looked_at_all = shard.explained.rows_by.as_deref() == Some(RowPath::Namespaces.word());
-        let all_matches = run.candidates < shard.explained.candidates_wanted;
-        looked_at_all
-            && all_matches
-            && rows >= SELECTIVE_FROM_ROWS
-            && f64::from(run.candidates) < rows as f64 * SELECTIVE_SHARE
-    };
-    match evidence.filtered {
-        true => about(evidence, WarningCode::FilterSelective, detail, keeps_little),
-        false => None,
-    }
-}
-
-fn overfetch_idle(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    let detail = format!(
-        "over-fetch of {} brings nothing where every row is looked at, or where ef is less than the candidates wanted",
-        evidence.overfetch
-    );
-    if evidence.overfetch <= USUAL_OVERFETCH {
-        return None;
-    }
-    about(evidence, WarningCode::OverfetchIdle, &detail, |shard| {
-        let ShardExplain { ef, candidates_wanted, .. } = shard.explained;
-        ef.is_none_or(|ef| ef < *candidates_wanted)
-    })
-}
-
-fn shard_slow(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    let mut times: Vec<f64> = runs(evidence).map(|run| run.ms).collect();
-    if times.len() < 3 {
-        return None;
-    }
+/// Returns the duration above which a shard is slow. Infinite if fewer than 3 shards ran.
+fn slow_threshold_ms(evidence: &SearchEvidence<'_>) -> f64 {
+    let mut times: Vec<f64> = evidence.shards.iter().filter_map(ShardEvidence::run).map(|run| run.ms).collect();
     times.sort_by(f64::total_cmp);
-    let median = times[times.len() / 2];
-    let limit = (median * SLOW_FACTOR).max(SLOW_FROM_MS);
-    let detail =
-        format!("took more than {SLOW_FACTOR} times the median of {median:.1} ms; the whole search waits for it");
-    about(evidence, WarningCode::ShardSlow, &detail, |shard| shard.explained.run.is_some_and(|run| run.ms > limit))
-}
-
-fn connections_short(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    let detail = "a connection was waited for longer than the statement ran: the worker has more to do than it can";
-    about(evidence, WarningCode::ConnectionsShort, detail, |shard| {
-        shard.explained.run.is_some_and(|run| run.queued_ms > SLOW_FROM_MS && run.queued_ms > run.ms / 2.0)
-    })
-}
-
-fn deadline_close(evidence: &Evidence<'_>) -> Option<SearchWarning> {
-    let total_ms = evidence.total_ms?;
-    if total_ms <= evidence.deadline_ms * CLOSE_SHARE {
-        return None;
-    }
-    let detail = format!("took {total_ms:.0} ms of the {:.0} ms it had", evidence.deadline_ms);
-    Some(SearchWarning { code: WarningCode::DeadlineClose, shards: Vec::new(), detail })
-}
-
-fn runs<'a>(evidence: &'a Evidence<'_>) -> impl Iterator<Item = ShardRun> + 'a {
-    evidence.shards.iter().filter_map(|shard| shard.explained.run)
+    if times.len() < 3 { f64::INFINITY } else { (times[times.len() / 2] * SLOW_FACTOR).max(SLOW_MS) }
 }
 
 #[cfg(test)]
-#[path = "warnings_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use atoll_proto::api::explain::FallbackReason;
+    use atoll_proto::{Generation, ShardId};
+
+    fn shard(run: ShardRunStats) -> ShardExplain {
+        ShardExplain {
+            shard: ShardId(1),
+            group: "g1".to_owned(),
+            worker: "w1".to_owned(),
+            role: "primary".to_owned(),
+            generation: Generation(1),
+            strategy: "quantized".to_owned(),
+            why: String::new(),
+            ef: None,
+            rows_by: None,
+            candidates_wanted: 11,
+            rows: Some(10_000),
+            exact_cost_us: None,
+            index_cost_us: None,
+            run: Some(run),
+            pg_plan: None,
+        }
+    }
+
+    fn codes(shards: &[ShardExplain], total_ms: f64) -> Vec<WarningCode> {
+        let evidence =
+            |explained| ShardEvidence { explained, statistics_age_seconds: Some(1), lacks_hnsw_index: false };
+        let shards = shards.iter().map(evidence).collect();
+        let warnings =
+            warnings(&SearchEvidence { shards, filtered: true, deadline_ms: 2_000.0, total_ms: Some(total_ms) });
+        warnings.into_iter().map(|warning| warning.code).collect()
+    }
+
+    #[test]
+    fn each_condition_gives_its_own_warning() {
+        let run = ShardRunStats { ms: 1.0, ..ShardRunStats::default() };
+        let codes_for = |run| codes(&[shard(run)], 1.0);
+        assert_eq!(codes_for(run), []);
+        assert_eq!(
+            codes_for(ShardRunStats { fallback: Some(FallbackReason::IndexBuilding), ..run }),
+            [WarningCode::FellBack]
+        );
+        assert_eq!(codes_for(ShardRunStats { tail_rows: Some(5_000), ..run }), [WarningCode::IndexLagging]);
+        assert_eq!(codes_for(ShardRunStats { queued_ms: 9.0, ms: 10.0, ..run }), [WarningCode::ConnectionsShort]);
+        assert_eq!(codes(&[shard(run)], 1_900.0), [WarningCode::DeadlineClose]);
+        assert_eq!(codes(&[ShardExplain { rows: None, ..shard(run) }], 1.0), [WarningCode::StatisticsMissing]);
+        let scanned = ShardExplain { rows_by: Some("namespaces".to_owned()), ..shard(run) };
+        assert_eq!(codes(&[scanned], 1.0), [WarningCode::FilterSelective]);
+        assert_eq!(
+            codes(&[shard(run), shard(run), shard(ShardRunStats { ms: 9.0, ..run })], 9.0),
+            [WarningCode::ShardSlow]
+        );
+    }
+}

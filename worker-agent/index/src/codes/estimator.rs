@@ -9,9 +9,9 @@ use fearless_simd::{f32x8, u8x32};
 
 /// The 1-bit scan divides distances by this, so that the longest valid vectors do not overflow `f32`.
 const SCAN_UNIT: f64 = 16.0;
-/// Covers the rounding of a row's `term` to `f32`.
+/// Widens the error bound, relative to the term, to cover the rounding of a row's `term` to `f32`.
 const RELATIVE_SLACK: f64 = 1e-6;
-/// Covers distances that underflow in `f32`.
+/// Widens the error bound to cover distances that underflow in `f32`.
 const ABSOLUTE_SLACK: f64 = 1e-35;
 
 /// A distance with its error bound. For the L2 metric, the distance is squared.

@@ -142,7 +142,8 @@ mod tests {
         ) {
             let (dimensions, mut rng) = (64 * words, Xoshiro256PlusPlus::seed_from_u64(seed));
             let query: Vec<f32> = (0..dimensions).map(|_| rng.random_range(-1.0..1.0)).collect();
-            let codes: Vec<Vec<u8>> = (0..BLOCK_ROWS).map(|_| (0..dimensions / 2).map(|_| rng.random()).collect()).collect();
+            let codes: Vec<Vec<u8>> =
+                (0..BLOCK_ROWS).map(|_| (0..dimensions / 2).map(|_| rng.random()).collect()).collect();
             let mut block = vec![[0; BLOCK_ROWS]; dimensions / 8];
             codes.iter().enumerate().for_each(|(lane, code)| pack_signs(code, &mut block, lane));
 
@@ -154,14 +155,15 @@ mod tests {
             let norm = query.iter().map(|value| value * value).sum::<f32>().sqrt();
             for (code, product) in codes.iter().zip(scalar) {
                 let positive = code.iter().map(|byte| byte & 0x08 != 0).chain(code.iter().map(|byte| byte & 0x80 != 0));
-                let exact: f32 = positive.zip(&query).map(|(positive, value)| if positive { *value } else { -value }).sum();
+                let exact: f32 =
+                    positive.zip(&query).map(|(positive, value)| if positive { *value } else { -value }).sum();
                 prop_assert!((product - exact).abs() < 0.2 * norm, "{product} against {exact}");
             }
         }
     }
 
     #[test]
-    fn largest_entries_do_not_overflow_at_the_most_dimensions() {
+    fn largest_entries_do_not_overflow_at_max_dimensions() {
         let (tables, block) = (LookupTables::new(&[1.0; 16_000]), [[0xff; BLOCK_ROWS]; 2_000]);
         assert!(simd_products(Level::new(), &tables, &block).iter().all(|product| (product - 16_000.0).abs() < 0.1));
     }

@@ -13,7 +13,7 @@ pub(super) const CODE_MIDPOINT: f32 = 7.5;
 /// The metric, centre and rotation that all rows of one index are encoded with.
 #[derive(Debug)]
 pub struct Quantizer {
-    pub(super) metric: Metric,
+    pub(crate) metric: Metric,
     pub(super) center: Vec<f64>,
     /// `center / |center|`, or the zero vector.
     pub(super) center_direction: Vec<f64>,
@@ -40,7 +40,7 @@ pub(crate) struct Calibration {
 }
 
 impl Quantizer {
-    /// Creates a quantizer that is centred on the mean of `sample`.
+    /// Creates a quantizer whose centre is the mean of `sample`.
     ///
     /// About 1,000 random rows are enough. A poor or empty sample widens the error bounds and does
     /// not invalidate them. `T` is `f32` or `half::f16`.

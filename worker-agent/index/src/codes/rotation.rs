@@ -9,7 +9,8 @@ use std::f32::consts::FRAC_1_SQRT_2;
 
 /// Vectors are zero-padded to a multiple of this. Padding also makes low-dimensional codes finer.
 const PADDING: usize = 64;
-/// Three rounds leave sparse vectors unevenly spread when the length is not a power of two.
+/// The number of rounds. Three would leave sparse vectors unevenly spread when the length is not a
+/// power of two.
 const ROUNDS: usize = 4;
 /// Codes are never persisted, so the seed matters only for reproducible results.
 const SEED: u64 = 0x000a_7011;
@@ -107,7 +108,7 @@ mod tests {
 
     /// For a Gaussian vector, the mean absolute value is 0.80 of the root mean square.
     #[test]
-    fn a_single_coordinate_is_spread_like_a_gaussian() {
+    fn single_coordinate_is_spread_like_a_gaussian() {
         for dimensions in [256, 384, 576, 960, 4_160, 16_000] {
             let rotation = Rotation::new(dimensions);
             for axis in (0..dimensions).step_by(dimensions / 50) {

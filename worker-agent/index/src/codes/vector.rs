@@ -4,7 +4,8 @@ use atoll_proto::Metric;
 
 /// The largest supported number of dimensions, which is also pgvector's limit.
 pub const MAX_DIMENSIONS: usize = 16_000;
-/// Longer vectors could overflow the scan's `f32` arithmetic. Atoll's API has the same limit.
+/// The largest accepted squared norm. A larger one could overflow the scan's `f32` arithmetic.
+/// Atoll's API has the same limit.
 const MAX_SQUARED_NORM: f64 = f32::MAX as f64 / 8.0;
 
 /// A vector was rejected. The index is unchanged.
@@ -15,19 +16,14 @@ pub enum VectorError {
     UnsupportedDimensions(usize),
     /// The vector and the index have different numbers of dimensions.
     #[error("the vector has {actual} dimensions, but the index has {expected}")]
-    DimensionMismatch {
-        /// The index's dimensions.
-        expected: usize,
-        /// The vector's dimensions.
-        actual: usize,
-    },
+    DimensionMismatch { expected: usize, actual: usize },
     /// The query and the index use different metrics.
-    #[error("the query's metric is not the index's")]
+    #[error("the query and the index use different metrics")]
     MetricMismatch,
     /// A component is not finite, or the squared norm exceeds `f32::MAX / 8`.
     #[error("the vector is not finite, or its norm is too large")]
     OutOfRange,
-    /// The zero vector has no cosine distance.
+    /// The metric is cosine and the vector is zero.
     #[error("the zero vector has no cosine distance")]
     ZeroNorm,
 }

@@ -1,13 +1,17 @@
 //! Collects the rows whose lower bound does not exceed the `k`-th smallest upper bound.
+//!
+//! The bounds enclose a row's distance to the query, which quantization only estimates. Any other
+//! row has `k` rows that are nearer, so it cannot be among the `k` nearest.
 
 use crate::codes::Estimate;
 use crate::storage::Segment;
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-/// A row with its refined estimate.
+/// A row with the distance estimate from its 4-bit code.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Hit<'a> {
+    /// The number of the `Search::scan` call that found the row, from 0.
     pub(super) scan: usize,
     pub(super) segment: &'a Segment,
     pub(super) row: usize,
@@ -17,6 +21,7 @@ pub(super) struct Hit<'a> {
 #[derive(Debug)]
 pub(super) struct Collector<'a> {
     k: usize,
+    /// The maximum number of hits to return. `hits` grows to twice this size before it is pruned.
     max_hits: usize,
     hits: Vec<Hit<'a>>,
     /// The `k` smallest upper bounds, with the largest on top.
@@ -37,7 +42,7 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// Returns the lower bound above which a row is of no interest.
+    /// Returns the pruning threshold. A row whose lower bound exceeds it is skipped.
     #[inline(always)]
     pub(super) fn threshold(&self) -> f64 {
         self.threshold

@@ -1,4 +1,5 @@
-//! Tracks how far an index's rows have drifted from its quantizer's centre.
+//! Tracks how far an index's rows have drifted from its quantizer's centre. A row's *residual* is
+//! its vector minus that centre.
 
 use crate::codes::dot;
 

@@ -1,16 +1,19 @@
 //! The index of one table, and its merge policy.
 
 use super::center_drift::ResidualSums;
+use super::ids::Scope;
 use super::segment::Segment;
 use super::writer::Writer;
 use crate::codes::Quantizer;
+use atoll_proto::Metric;
 use std::sync::Arc;
 
-/// Bounds the time and the temporary memory of one merge.
+/// The most rows in one segment, which bounds the time and the temporary memory of one merge.
 pub(super) const MAX_SEGMENT_ROWS: usize = 1 << 18;
 /// A segment is rewritten when it has more than one deleted row per this many live rows.
 const LIVE_ROWS_PER_DELETED: usize = 4;
-/// At this drift, re-centring would narrow the error bounds by about a quarter.
+/// The drift (see `ResidualSums::drift`) above which retraining is due. Re-centring would then
+/// narrow the error bounds by about a quarter.
 const MAX_CENTER_DRIFT: f64 = 0.25;
 /// The drift estimate of a smaller index is too noisy to act on.
 const MIN_ROWS_FOR_RETRAINING: usize = 256;
@@ -41,9 +44,20 @@ impl Index {
         Writer::new(self)
     }
 
+    /// Returns the metric that searches of this index must use.
+    pub fn metric(&self) -> Metric {
+        self.quantizer.metric
+    }
+
     /// Returns the number of rows.
     pub fn len(&self) -> usize {
         self.segments.iter().map(Segment::live_rows).sum()
+    }
+
+    /// Returns the number of rows that a scan of `scope` visits, including deleted rows that await
+    /// a merge.
+    pub fn rows_in(&self, scope: Scope<'_>) -> usize {
+        self.segments.iter().flat_map(|segment| segment.ranges(scope, &[])).map(|rows| rows.len()).sum()
     }
 
     /// Returns true if the index has no rows.
@@ -88,7 +102,7 @@ impl Index {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use atoll_proto::Metric;
+    use atoll_proto::internal::quantized::Signature;
 
     fn empty_index() -> Index {
         Index::new(Quantizer::train::<f32>(Metric::L2, 1, []).unwrap())
@@ -99,18 +113,18 @@ mod tests {
         let mut index = empty_index();
         for row in 1..=2_000_usize {
             let mut writer = index.writer();
-            writer.upsert("n", &row.to_string(), &[1.0_f32]).unwrap();
+            writer.upsert("n", &row.to_string(), &[1.0_f32], Signature::FULL).unwrap();
             writer.commit();
             assert!(index.segments.len() <= row.ilog2() as usize + 1, "{row}: {}", index.segments.len());
         }
     }
 
     #[test]
-    fn a_large_batch_is_split_into_bounded_segments() {
+    fn large_batch_is_split_into_bounded_segments() {
         let mut index = empty_index();
         let mut writer = index.writer();
         for row in 0..MAX_SEGMENT_ROWS + 5 {
-            writer.insert("n", &row.to_string(), &[1.0_f32]).unwrap();
+            writer.upsert("n", &row.to_string(), &[1.0_f32], Signature::FULL).unwrap();
         }
         writer.commit();
         assert_eq!(index.segments.iter().map(Segment::live_rows).collect::<Vec<_>>(), [5, MAX_SEGMENT_ROWS]);

@@ -1,7 +1,11 @@
 //! A segment: immutable encoded rows, and a copy-on-write bitmap of the rows that are still live.
+//!
+//! A *block* is 32 consecutive rows, which are scanned together. A row's signature is a Bloom
+//! filter of its tags and metadata.
 
 use super::ids::{RowId, Scope, SortedIds};
 use crate::codes::{BLOCK_ROWS, BlockFactors, Calibration, RowFactors, SignColumn, pack_signs};
+use atoll_proto::internal::quantized::Signature;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -11,6 +15,7 @@ pub(super) struct Row<'a> {
     pub(super) id: RowId<'a>,
     pub(super) code: &'a [u8],
     pub(super) factors: RowFactors,
+    pub(super) signature: Signature,
 }
 
 /// Rows in ID order. A clone shares the rows, and later deletes do not affect it.
@@ -32,6 +37,7 @@ struct EncodedRows {
     /// The 4-bit codes, row after row.
     codes: Vec<u8>,
     fine: Vec<Calibration>,
+    signatures: Vec<Signature>,
 }
 
 impl Segment {
@@ -45,15 +51,17 @@ impl Segment {
             block_factors: vec![BlockFactors::default(); blocks],
             codes: Vec::with_capacity(count * code_bytes),
             fine: Vec::with_capacity(count),
+            signatures: Vec::with_capacity(count),
         };
         let mut live = vec![0; blocks];
-        for (number, Row { id, code, factors }) in sorted.enumerate() {
+        for (number, Row { id, code, factors, signature }) in sorted.enumerate() {
             let (block, lane) = (number / BLOCK_ROWS, number % BLOCK_ROWS);
             rows.ids.push(id);
             pack_signs(code, &mut rows.signs[block * columns..][..columns], lane);
             rows.block_factors[block].set(lane, &factors);
             rows.codes.extend_from_slice(code);
             rows.fine.push(factors.fine);
+            rows.signatures.push(signature);
             live[block] |= 1 << lane;
         }
         rows.ids.shrink_to_fit();
@@ -93,14 +101,29 @@ impl Segment {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        let EncodedRows { ids, signs, block_factors, codes, fine, code_bytes: _ } = &*self.rows;
+        let EncodedRows { ids, signs, block_factors, codes, fine, signatures, code_bytes: _ } = &*self.rows;
         let arrays = [size_of_val(&**signs), size_of_val(&**block_factors), codes.len(), size_of_val(&**fine)];
-        ids.memory_bytes() + arrays.iter().sum::<usize>() + size_of_val(&**self.live)
+        ids.memory_bytes() + arrays.iter().sum::<usize>() + size_of_val(&**signatures) + size_of_val(&**self.live)
     }
 
-    /// Returns the row numbers in a scope, including those of deleted rows.
-    pub(crate) fn ranges(&self, scope: Scope<'_>) -> Vec<Range<usize>> {
-        self.rows.ids.ranges(scope)
+    /// Returns the row numbers in a scope and outside the `excluded` namespaces, including deleted
+    /// rows.
+    pub(crate) fn ranges(&self, scope: Scope<'_>, excluded: &[&str]) -> Vec<Range<usize>> {
+        let mut ranges = self.rows.ids.ranges(scope);
+        // A namespace lies entirely inside one range, or outside all of them.
+        for gap in self.rows.ids.ranges(Scope::Namespaces(excluded)) {
+            let position = ranges.partition_point(|rows| rows.end <= gap.start);
+            if let Some(rows) = ranges.get(position).filter(|rows| rows.start <= gap.start).cloned() {
+                let rest = [rows.start..gap.start, gap.end..rows.end];
+                ranges.splice(position..=position, rest.into_iter().filter(|rows| !rows.is_empty()));
+            }
+        }
+        ranges
+    }
+
+    #[inline(always)]
+    pub(crate) fn signature(&self, row: usize) -> &Signature {
+        &self.rows.signatures[row]
     }
 
     pub(crate) fn id(&self, row: usize) -> RowId<'_> {
@@ -122,6 +145,16 @@ impl Segment {
         (&self.rows.signs[block * columns..][..columns], &self.rows.block_factors[block])
     }
 
+    /// Prefetches the data that [`Self::code`] reads. It uses plain loads, because prefetch
+    /// instructions are `unsafe`.
+    #[inline(always)]
+    pub(crate) fn prefetch(&self, row: usize) {
+        let EncodedRows { code_bytes, codes, fine, .. } = &*self.rows;
+        let code = &codes[row * code_bytes..][..*code_bytes];
+        let cache_lines = code.iter().step_by(64).chain(code.last());
+        std::hint::black_box((cache_lines.fold(0, |sum, byte| sum | byte), fine[row].scale));
+    }
+
     /// Returns a row's 4-bit code and factors.
     #[inline(always)]
     pub(crate) fn code(&self, row: usize) -> (&[u8], RowFactors) {
@@ -136,7 +169,7 @@ impl Segment {
     fn iter(&self) -> impl Iterator<Item = Row<'_>> {
         self.rows.ids.iter().enumerate().filter(|(row, _)| self.is_live(*row)).map(|(row, id)| {
             let (code, factors) = self.code(row);
-            Row { id, code, factors }
+            Row { id, code, factors, signature: *self.signature(row) }
         })
     }
 }

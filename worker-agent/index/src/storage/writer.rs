@@ -5,29 +5,34 @@ use super::ids::{RowId, Strings};
 use super::index::{Index, MAX_SEGMENT_ROWS};
 use super::segment::{Row, Segment};
 use crate::codes::{RowFactors, VectorError};
+use atoll_proto::internal::quantized::Signature;
 
 /// A batch of changes. [`Self::commit`] applies the batch, and dropping the writer discards it.
 ///
-/// If a batch changes one ID several times, the last change wins. `T` is `f32` or `half::f16`.
+/// If a batch changes one ID several times, the last change wins.
 #[derive(Debug)]
 #[must_use = "the changes are lost unless the writer is committed"]
 pub struct Writer<'a> {
     index: &'a mut Index,
-    changes: Vec<Change>,
+    /// `None` stands for a delete.
+    changes: Vec<Option<NewRow>>,
     /// The namespace and the key of each change, alternating.
     ids: Strings,
+    /// The quantized vectors of the upserts, concatenated.
     codes: Vec<u8>,
+    /// Sums of the upserts' residuals (vector minus the quantizer's centre), for detecting drift.
     residuals: ResidualSums,
     residual_scratch: Vec<f64>,
     rotation_scratch: Vec<f32>,
 }
 
-#[derive(Debug)]
-struct Change {
-    /// True if the index may already have a row with this ID.
-    may_exist: bool,
-    /// The new row's offset in `codes`, and its factors. `None` for a delete.
-    new_row: Option<(usize, RowFactors)>,
+#[derive(Debug, Clone, Copy)]
+struct NewRow {
+    /// The position of the row's code in `codes`.
+    offset: usize,
+    /// The values that turn the code into a distance estimate.
+    factors: RowFactors,
+    signature: Signature,
 }
 
 impl<'a> Writer<'a> {
@@ -43,32 +48,30 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Adds a row, or replaces the row with this ID.
+    /// Adds a row, or replaces the row with this ID. `signature` is a Bloom filter of the row's
+    /// tags and metadata. `Signature::FULL` stands for unknown ones. `T` is `f32` or `half::f16`.
     ///
     /// # Errors
     ///
     /// Fails if the vector is invalid. The batch is then unchanged.
-    pub fn upsert<T: Copy + Into<f32>>(&mut self, namespace: &str, key: &str, vector: &[T]) -> Result<(), VectorError> {
+    pub fn upsert<T: Copy + Into<f32>>(
+        &mut self,
+        namespace: &str,
+        key: &str,
+        vector: &[T],
+        signature: Signature,
+    ) -> Result<(), VectorError> {
         self.index.quantizer.residual(vector, &mut self.residual_scratch)?;
-        self.add_row(RowId { namespace, key }, true);
-        Ok(())
-    }
-
-    /// Adds a row whose ID is not in the index, as during an initial build. This skips the lookup in
-    /// every segment that [`Self::upsert`] needs. If the ID does exist, searches may return it twice.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the vector is invalid. The batch is then unchanged.
-    pub fn insert<T: Copy + Into<f32>>(&mut self, namespace: &str, key: &str, vector: &[T]) -> Result<(), VectorError> {
-        self.index.quantizer.residual(vector, &mut self.residual_scratch)?;
-        self.add_row(RowId { namespace, key }, false);
+        let offset = self.codes.len();
+        let factors = self.index.quantizer.encode(&self.residual_scratch, &mut self.codes, &mut self.rotation_scratch);
+        self.residuals.add(&self.residual_scratch);
+        self.record(RowId { namespace, key }, Some(NewRow { offset, factors, signature }));
         Ok(())
     }
 
     /// Deletes the row with this ID, if there is one.
     pub fn delete(&mut self, namespace: &str, key: &str) {
-        self.record(RowId { namespace, key }, Change { may_exist: true, new_row: None });
+        self.record(RowId { namespace, key }, None);
     }
 
     /// Applies the batch and merges segments. The amortized cost per row is logarithmic in the
@@ -84,13 +87,12 @@ impl<'a> Writer<'a> {
         let mut rows = Vec::with_capacity(sorted.len());
         for history in sorted.chunk_by(|(a, _), (b, _)| a == b) {
             let (id, last) = history[history.len() - 1];
-            if history.iter().any(|(_, change)| change.may_exist) {
-                index.segments.iter_mut().for_each(|segment| segment.delete(id));
-            }
-            rows.extend(last.new_row.map(|(offset, factors)| Row {
+            index.segments.iter_mut().for_each(|segment| segment.delete(id));
+            rows.extend(last.map(|NewRow { offset, factors, signature }| Row {
                 id,
                 code: &codes[offset..][..code_bytes],
                 factors,
+                signature,
             }));
         }
         for rows in rows.chunks(MAX_SEGMENT_ROWS) {
@@ -100,15 +102,7 @@ impl<'a> Writer<'a> {
         index.residuals.absorb(&residuals, index.len());
     }
 
-    /// Encodes the residual in `residual_scratch`.
-    fn add_row(&mut self, id: RowId<'_>, may_exist: bool) {
-        let offset = self.codes.len();
-        let factors = self.index.quantizer.encode(&self.residual_scratch, &mut self.codes, &mut self.rotation_scratch);
-        self.residuals.add(&self.residual_scratch);
-        self.record(id, Change { may_exist, new_row: Some((offset, factors)) });
-    }
-
-    fn record(&mut self, id: RowId<'_>, change: Change) {
+    fn record(&mut self, id: RowId<'_>, change: Option<NewRow>) {
         self.ids.push(id.namespace);
         self.ids.push(id.key);
         self.changes.push(change);

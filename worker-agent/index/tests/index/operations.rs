@@ -1,8 +1,12 @@
-//! Random sequences of writes and searches, compared with a `BTreeMap`.
+//! Tests the quantized index. Random sequences of writes and searches are compared with a
+//! brute-force search of a `BTreeMap`. Other tests cover invalid input, memory use and retraining.
+//!
+//! Rows have `Signature::FULL`, a Bloom filter that contains every tag and metadata value.
 
 use crate::brute_force::{METRICS, Rng, distance, gaussian};
 use atoll_index::{Index, Quantizer, Scope, Search, SearchParams, SearchResult, VectorError};
 use atoll_proto::Metric;
+use atoll_proto::internal::quantized::Signature;
 use half::f16;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -21,8 +25,9 @@ const SCOPES: [Scope<'_>; 9] = [
     Scope::Namespaces(&["\u{10ffff}"]),
     Scope::Namespaces(&[]),
 ];
-/// Bounds this wide fail with a negligible probability, so tests can treat them as certain.
-const CERTAIN: f32 = 7.0;
+/// The width of the distance bounds, in standard deviations. Bounds this wide fail with a
+/// negligible probability, so tests can treat them as certain.
+const HIGH_CONFIDENCE: f32 = 7.0;
 
 type Model = BTreeMap<(String, String), Vec<f32>>;
 
@@ -98,15 +103,15 @@ proptest! {
         for size in batch_sizes {
             let mut writer = index.writer();
             for _ in 0..size {
-                let (namespace, key) = (NAMESPACES[rng.random_range(0..NAMESPACES.len())], rng.random_range(0..40).to_string());
+                let (namespace, key) =
+                    (NAMESPACES[rng.random_range(0..NAMESPACES.len())], rng.random_range(0..40).to_string());
                 let (id, vector) = ((namespace.to_owned(), key.clone()), gaussian(&mut rng, dimensions, scale, scale));
                 if rng.random_bool(0.3) {
                     writer.delete(namespace, &key);
                     model.remove(&id);
-                } else if model.insert(id, vector.clone()).is_none() && rng.random() {
-                    writer.insert(namespace, &key, &vector).unwrap();
                 } else {
-                    writer.upsert(namespace, &key, &vector).unwrap();
+                    model.insert(id, vector.clone());
+                    writer.upsert(namespace, &key, &vector, Signature::FULL).unwrap();
                 }
             }
             writer.commit();
@@ -118,7 +123,7 @@ proptest! {
             for scope in SCOPES {
                 let query = gaussian(&mut rng, dimensions, scale, scale);
                 let k = rng.random_range(1..20);
-                let params = SearchParams { k, confidence: CERTAIN, max_candidates: k * rng.random_range(1..20) };
+                let params = SearchParams { k, confidence: HIGH_CONFIDENCE, max_candidates: k * rng.random_range(1..20) };
                 verify(&search(index, metric, &query, scope, params), model, metric, &query, scope, params);
             }
         }
@@ -128,20 +133,20 @@ proptest! {
 fn build<T: Copy + Into<f32>>(metric: Metric, rows: &[Vec<T>]) -> Index {
     let mut index = Index::new(Quantizer::train(metric, rows[0].len(), rows.iter().map(Vec::as_slice)).unwrap());
     let mut writer = index.writer();
-    rows.iter().enumerate().for_each(|(key, row)| writer.insert("n", &key.to_string(), row).unwrap());
+    rows.iter().enumerate().for_each(|(key, row)| writer.upsert("n", &key.to_string(), row, Signature::FULL).unwrap());
     writer.commit();
     index
 }
 
 #[test]
-fn float16_rows_with_the_most_dimensions_have_valid_bounds() {
+fn float16_rows_with_max_dimensions_have_valid_bounds() {
     let mut rng = Rng::seed_from_u64(1);
     let mut random_row = || gaussian(&mut rng, 16_000, 0.0, 1.0).into_iter().map(f16::from_f32).collect();
     let rows: Vec<Vec<f16>> = (0..70).map(|_| random_row()).collect();
     let widened = |row: &Vec<f16>| row.iter().map(|value| value.to_f32()).collect::<Vec<_>>();
     let model: Model =
         rows.iter().enumerate().map(|(key, row)| (("n".to_owned(), key.to_string()), widened(row))).collect();
-    let (query, params) = (widened(&rows[7]), SearchParams { confidence: CERTAIN, ..SearchParams::new(3) });
+    let (query, params) = (widened(&rows[7]), SearchParams { confidence: HIGH_CONFIDENCE, ..SearchParams::new(3) });
     for metric in METRICS {
         let index = build(metric, &rows);
         let result = search(&index, metric, &query, Scope::All, params);
@@ -155,7 +160,8 @@ fn one_search_ranks_indexes_with_different_centres() {
     let line = |start: f32| (0..100).map(|step| vec![start + step as f32, 1.0]).collect::<Vec<_>>();
     let indexes = [1_000.0, 0.0, 100.0].map(|start| build(Metric::L2, &line(start)));
     let mut search =
-        Search::new(Metric::L2, &[99.5, 1.0], SearchParams { confidence: CERTAIN, ..SearchParams::new(2) }).unwrap();
+        Search::new(Metric::L2, &[99.5, 1.0], SearchParams { confidence: HIGH_CONFIDENCE, ..SearchParams::new(2) })
+            .unwrap();
     indexes.iter().for_each(|index| search.scan(index, Scope::All).unwrap());
     let found: BTreeSet<_> =
         search.finish().candidates.iter().map(|candidate| (candidate.scan, candidate.key)).collect();
@@ -177,7 +183,7 @@ fn invalid_input_is_rejected_and_changes_nothing() {
         (&[f32::MAX, 1.0], VectorError::OutOfRange),
         (&[0.0, 0.0], VectorError::ZeroNorm),
     ] {
-        assert_eq!(writer.upsert("n", "0", vector), Err(error));
+        assert_eq!(writer.upsert("n", "0", vector, Signature::FULL), Err(error));
     }
     writer.commit();
     index.writer().delete("n", "0");
@@ -197,15 +203,15 @@ fn memory_stays_small_for_tiny_namespaces_and_is_released_by_deletes() {
     let mut index = Index::new(Quantizer::train::<f32>(Metric::L2, 384, []).unwrap());
     let mut writer = index.writer();
     for (namespace, key) in (0..ROWS).map(id) {
-        writer.insert(&namespace, &key, &gaussian(&mut rng, 384, 0.0, 1.0)).unwrap();
+        writer.upsert(&namespace, &key, &gaussian(&mut rng, 384, 0.0, 1.0), Signature::FULL).unwrap();
     }
     writer.commit();
-    assert!(index.memory_bytes() < 300 * ROWS, "{}", index.memory_bytes() / ROWS);
+    assert!(index.memory_bytes() < 350 * ROWS, "{}", index.memory_bytes() / ROWS);
 
     let mut writer = index.writer();
     (0..ROWS / 2).map(id).for_each(|(namespace, key)| writer.delete(&namespace, &key));
     writer.commit();
-    assert!(index.memory_bytes() < 300 * ROWS / 2);
+    assert!(index.memory_bytes() < 350 * ROWS / 2);
 }
 
 #[test]
@@ -217,7 +223,7 @@ fn drifting_rows_request_retraining_and_stable_rows_do_not() {
         for batch in 0..10 {
             let mut writer = index.writer();
             for key in 100 * batch..100 * (batch + 1) {
-                writer.upsert("n", &key.to_string(), &gaussian(&mut rng, 32, mean, 1.0)).unwrap();
+                writer.upsert("n", &key.to_string(), &gaussian(&mut rng, 32, mean, 1.0), Signature::FULL).unwrap();
             }
             writer.commit();
         }

@@ -3,6 +3,7 @@
 use crate::brute_force::{METRICS, Rng, distance, gaussian};
 use atoll_index::{Index, Quantizer, Scope, Search, SearchParams};
 use atoll_proto::Metric;
+use atoll_proto::internal::quantized::Signature;
 use rand::{RngExt, SeedableRng};
 
 const ROWS: usize = 2_000;
@@ -22,7 +23,7 @@ fn measure(metric: Metric, rows: &[Vec<f32>], queries: &[Vec<f32>]) -> Quality {
     let sample = rows[..rows.len() / 10].iter().map(Vec::as_slice);
     let mut index = Index::new(Quantizer::train(metric, rows[0].len(), sample).unwrap());
     let mut writer = index.writer();
-    rows.iter().enumerate().for_each(|(key, row)| writer.insert("n", &key.to_string(), row).unwrap());
+    rows.iter().enumerate().for_each(|(key, row)| writer.upsert("n", &key.to_string(), row, Signature::FULL).unwrap());
     writer.commit();
 
     let mut quality = Quality::default();
@@ -67,7 +68,7 @@ fn assert_prunes(qualities: [Quality; 3]) {
 }
 
 #[test]
-fn gaussian_rows_from_2_to_4096_dimensions() {
+fn recall_holds_for_gaussian_rows_of_2_to_4096_dimensions() {
     for dimensions in [2, 8] {
         assert_recall("few dimensions", |rng, _| gaussian(rng, dimensions, 0.0, 1.0));
     }
@@ -77,12 +78,12 @@ fn gaussian_rows_from_2_to_4096_dimensions() {
 }
 
 #[test]
-fn a_large_common_offset_costs_no_pruning() {
+fn large_common_offset_does_not_weaken_pruning() {
     assert_prunes(assert_recall("offset", |rng, _| gaussian(rng, 128, 1_000.0, 1.0)));
 }
 
 #[test]
-fn queries_without_the_rows_offset() {
+fn recall_holds_when_queries_lack_the_rows_offset() {
     let generate =
         |rng: &mut Rng, number| if number < ROWS { gaussian(rng, 32, 1.0, 0.3) } else { gaussian(rng, 32, 0.0, 1.0) };
     let [_, _, inner_product] = assert_recall("centred queries", generate);
@@ -90,7 +91,7 @@ fn queries_without_the_rows_offset() {
 }
 
 #[test]
-fn sparse_rows() {
+fn recall_holds_for_sparse_rows() {
     assert_prunes(assert_recall("sparse", |rng, _| {
         let mut vector = vec![0.0; 960];
         (0..8).for_each(|_| vector[rng.random_range(0..64) * 15] = rng.random_range(0.1..1.0));
@@ -99,7 +100,7 @@ fn sparse_rows() {
 }
 
 #[test]
-fn tight_clusters_and_duplicates() {
+fn recall_holds_for_tight_clusters_and_duplicates() {
     for (name, spread) in [("clusters", 0.001), ("duplicates", 0.0)] {
         assert_recall(name, |rng, number| {
             let center = gaussian(&mut Rng::seed_from_u64(number as u64 % 8), 128, 0.0, 1.0);
@@ -109,7 +110,7 @@ fn tight_clusters_and_duplicates() {
 }
 
 #[test]
-fn widely_varying_norms() {
+fn recall_holds_for_widely_varying_norms() {
     assert_recall("norms", |rng, _| {
         let deviation = 10_f32.powf(rng.random_range(-3.0..3.0));
         gaussian(rng, 128, 0.0, deviation)
@@ -117,6 +118,6 @@ fn widely_varying_norms() {
 }
 
 #[test]
-fn a_distribution_that_drifts_away_from_the_centre() {
+fn recall_holds_when_rows_drift_from_the_centre() {
     assert_recall("drift", |rng, number| gaussian(rng, 128, number as f32 / 100.0, 1.0));
 }

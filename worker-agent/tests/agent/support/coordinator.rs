@@ -1,8 +1,9 @@
-//! A coordinator that registers every worker and hands out whatever desired state the story set.
+//! A fake coordinator that accepts every registration and responds with the desired state that the
+//! test has set.
 
-use super::{CLUSTER, GROUP, SECRET, WORKER, desired};
+use super::{CLUSTER, GROUP, SECRET, WORKER, desired_state};
 use atoll_proto::WorkerId;
-use atoll_proto::agent::{DesiredState, REGISTER_PATH, RegisterWorker, Registered};
+use atoll_proto::internal::agent::{DesiredState, REGISTER_PATH, RegistrationResponse, WorkerRegistration};
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::routing::post;
@@ -12,56 +13,58 @@ use std::sync::{Arc, Mutex};
 #[derive(Clone)]
 pub(crate) struct FakeCoordinator {
     pub(crate) port: u16,
-    said: Arc<Mutex<Said>>,
+    state: Arc<Mutex<FakeCoordinatorState>>,
 }
 
-struct Said {
+struct FakeCoordinatorState {
     cluster_id: String,
     worker: WorkerId,
     desired: DesiredState,
-    asked: Vec<RegisterWorker>,
+    registrations: Vec<WorkerRegistration>,
 }
 
 impl FakeCoordinator {
     pub(crate) async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let desired = desired(1, Vec::new(), Vec::new());
-        let said = Said { cluster_id: CLUSTER.to_owned(), worker: WORKER, desired, asked: Vec::new() };
-        let this = Self { port, said: Arc::new(Mutex::new(said)) };
-        let routes = Router::new().route(REGISTER_PATH, post(register)).with_state(this.clone());
+        let desired = desired_state(1, Vec::new(), Vec::new());
+        let state =
+            FakeCoordinatorState { cluster_id: CLUSTER.to_owned(), worker: WORKER, desired, registrations: Vec::new() };
+        let coordinator = Self { port, state: Arc::new(Mutex::new(state)) };
+        let routes = Router::new().route(REGISTER_PATH, post(register)).with_state(coordinator.clone());
         tokio::spawn(axum::serve(listener, routes).into_future());
-        this
+        coordinator
     }
 
     pub(crate) fn set_desired(&self, desired: DesiredState) {
-        self.said.lock().unwrap().desired = desired;
+        self.state.lock().unwrap().desired = desired;
     }
 
-    /// The id that whoever registers gets.
+    /// Sets the worker ID that later registrations are assigned.
     pub(crate) fn set_worker(&self, worker: WorkerId) {
-        self.said.lock().unwrap().worker = worker;
+        self.state.lock().unwrap().worker = worker;
     }
 
     pub(crate) fn set_cluster(&self, cluster_id: &str) {
-        let mut said = self.said.lock().unwrap();
-        said.cluster_id = cluster_id.to_owned();
-        said.desired.cluster_id = cluster_id.to_owned();
+        let mut state = self.state.lock().unwrap();
+        state.cluster_id = cluster_id.to_owned();
+        state.desired.cluster_id = cluster_id.to_owned();
     }
 
-    pub(crate) fn asked(&self) -> Vec<RegisterWorker> {
-        self.said.lock().unwrap().asked.clone()
+    /// Returns all registrations received so far, oldest first.
+    pub(crate) fn registrations(&self) -> Vec<WorkerRegistration> {
+        self.state.lock().unwrap().registrations.clone()
     }
 }
 
 async fn register(
-    State(this): State<FakeCoordinator>,
+    State(coordinator): State<FakeCoordinator>,
     headers: HeaderMap,
-    Json(request): Json<RegisterWorker>,
-) -> Json<Registered> {
+    Json(request): Json<WorkerRegistration>,
+) -> Json<RegistrationResponse> {
     assert_eq!(headers["authorization"], format!("Bearer {SECRET}"));
-    let mut said = this.said.lock().unwrap();
-    said.asked.push(request);
-    let (cluster_id, worker, desired) = (said.cluster_id.clone(), said.worker, said.desired.clone());
-    Json(Registered { cluster_id, worker, group: GROUP, desired })
+    let mut state = coordinator.state.lock().unwrap();
+    state.registrations.push(request);
+    let (cluster_id, worker, desired) = (state.cluster_id.clone(), state.worker, state.desired.clone());
+    Json(RegistrationResponse { cluster_id, worker, group: GROUP, desired })
 }

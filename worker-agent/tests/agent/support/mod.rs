@@ -1,26 +1,26 @@
-//! What the stories need: a folder that PostgreSQL's user may enter, the real agent as a process, and a coordinator that
-//! only registers.
-#![allow(dead_code, reason = "each story uses a part of it")]
+//! Test fixtures: a worker directory that PostgreSQL's user can access, the real agent as a child
+//! process, and builders for desired states and moves.
+#![allow(dead_code, reason = "each test uses only some of the helpers")]
 #![allow(clippy::unwrap_used)]
 
 pub(crate) mod coordinator;
 pub(crate) mod request;
 
-use atoll_agent::config::{Config, Overrides};
-use atoll_agent::credentials::Credentials;
-use atoll_agent::pg::connect::Target;
-use atoll_agent::secret::Secret;
-use atoll_agent::worker::Worker;
-use atoll_proto::agent::{
-    AgentStatus, COORDINATOR_ROLE, DESIRED_PATH, DesiredCollection, DesiredShard, DesiredState, PostgresAddress,
+use atoll_agent::config::credentials::AgentCredentials;
+use atoll_agent::config::secret::Secret;
+use atoll_agent::config::{AgentConfig, ConfigOverrides};
+use atoll_agent::postgres::connect::ConnectOptions;
+use atoll_agent::state::worker::WorkerContext;
+use atoll_proto::internal::agent::{
+    AgentStatus, COORDINATOR_ROLE, DESIRED_STATE_PATH, DesiredCollection, DesiredShard, DesiredState, PostgresAddress,
     STATUS_PATH,
 };
-use atoll_proto::moves::{MOVE_PATH, MoveOrder, MoveSubject, MoveWork};
+use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveOperation, MoveSpec};
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, MoveId, ShardId, WorkerId,
 };
-use cluster_tests::poll;
-use cluster_tests::ports::PortRange;
+use cluster_tests::support::poll;
+use cluster_tests::support::ports::PortRange;
 use coordinator::FakeCoordinator;
 use rustix::process::{Pid, Signal};
 use serde::Serialize;
@@ -34,87 +34,94 @@ pub(crate) const PASSWORD: &str = "pass'word \\ of the test";
 pub(crate) const CLUSTER: &str = "cluster-a";
 pub(crate) const WORKER: WorkerId = WorkerId(11);
 pub(crate) const GROUP: GroupId = GroupId(21);
-const DEADLINE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A worker's folder, ports and configuration; the agent is started on it, perhaps several times.
-pub(crate) struct Place {
-    folder: PathBuf,
+/// A worker's temporary directory, ports, configuration and fake coordinator. A test can start and
+/// stop agents on it repeatedly.
+pub(crate) struct WorkerFixture {
+    directory: PathBuf,
     ports: PortRange,
     pub(crate) agent_port: u16,
     pub(crate) postgres_port: u16,
     pub(crate) coordinator: FakeCoordinator,
-    /// Lines added before all sections.
-    pub(crate) first_lines: String,
-    /// Lines added to `[postgres]`.
-    pub(crate) postgres_lines: String,
-    /// The coordinator that agents ask first: by itself one that is not there.
+    /// Top-level TOML lines to add to the agent's configuration.
+    pub(crate) extra_config: String,
+    /// TOML lines to add to the `[postgres]` section of a managed server.
+    pub(crate) extra_postgres_config: String,
+    /// The port of the first coordinator in the agent's list. By default, nothing listens on it.
     pub(crate) first_coordinator_port: u16,
 }
 
-impl Place {
+impl WorkerFixture {
     pub(crate) async fn new(name: &str) -> Self {
-        let folder = PathBuf::from(format!("/tmp/atoll-agent-{name}-{}", std::process::id()));
-        std::fs::create_dir(&folder).unwrap();
-        std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let directory = PathBuf::from(format!("/tmp/atoll-agent-{name}-{}", std::process::id()));
+        std::fs::create_dir(&directory).unwrap();
+        std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o755)).unwrap();
         for (file, text) in [("cluster.secret", SECRET), ("postgres.password", PASSWORD)] {
-            let path = folder.join(file);
+            let path = directory.join(file);
             std::fs::write(&path, text).unwrap();
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         }
-        let ports = PortRange::take();
+        let ports = PortRange::reserve();
         Self {
-            folder,
+            directory,
             agent_port: ports.first(),
             postgres_port: ports.first() + 1,
             ports,
             coordinator: FakeCoordinator::start().await,
-            first_lines: String::new(),
-            postgres_lines: String::new(),
+            extra_config: String::new(),
+            extra_postgres_config: String::new(),
             first_coordinator_port: 1,
         }
     }
 
-    /// For a second agent.
-    pub(crate) fn third_port(&self) -> u16 {
+    /// Returns a reserved port for a second agent.
+    pub(crate) fn unused_port(&self) -> u16 {
         self.ports.first() + 2
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {
-        self.folder.join("w1")
+        self.directory.join("w1")
     }
 
-    pub(crate) fn start(&self) -> RunningAgent {
-        let server =
-            format!("data_dir = \"{}\"\nshared_buffers_mb = 16\n{}", self.data_dir().display(), self.postgres_lines);
-        self.start_mode("managed", &server)
+    /// Starts an agent that manages its own PostgreSQL server.
+    pub(crate) fn start_agent(&self) -> RunningAgent {
+        let postgres_config = format!(
+            "data_dir = \"{}\"\nshared_buffers_mb = 16\n{}",
+            self.data_dir().display(),
+            self.extra_postgres_config
+        );
+        self.start_in_mode("managed", &postgres_config)
     }
 
     pub(crate) fn start_external(&self) -> RunningAgent {
         self.start_external_as("atoll_owner", "atoll")
     }
 
-    /// The same with another user, who has the same password, and another database.
+    /// Starts an agent in external mode with the given user and database. The user must have the
+    /// owner's password.
     pub(crate) fn start_external_as(&self, user: &str, database: &str) -> RunningAgent {
-        let password_file = self.folder.join("w1.secret");
-        let server =
+        let password_file = self.directory.join("w1.secret");
+        let postgres_config =
             format!("user = \"{user}\"\npassword_file = \"{}\"\ndatabase = \"{database}\"\n", password_file.display());
-        self.start_mode("external", &server)
+        self.start_in_mode("external", &postgres_config)
     }
 
-    fn start_mode(&self, mode: &str, server: &str) -> RunningAgent {
-        let Self { folder, agent_port, postgres_port, .. } = self;
-        let path = folder.join(format!("{mode}.toml"));
+    fn start_in_mode(&self, mode: &str, postgres_config: &str) -> RunningAgent {
+        let Self { directory, agent_port, postgres_port, .. } = self;
+        let path = directory.join(format!("{mode}.toml"));
         let text = format!(
             "name = \"w1\"\nmode = \"{mode}\"\nlisten = \"127.0.0.1:{agent_port}\"\n\
              coordinators = [\"http://127.0.0.1:{first}\", \"http://127.0.0.1:{coordinator}\"]\n\
-             cluster_secret_file = \"{folder}/cluster.secret\"\npostgres_password_file = \"{folder}/postgres.password\"\n\
-             [postgres]\nport = {postgres_port}\n{server}\n[stats]\ninterval_seconds = 1\n",
+             cluster_secret_file = \"{directory}/cluster.secret\"\n\
+             postgres_password_file = \"{directory}/postgres.password\"\n\
+             [postgres]\nport = {postgres_port}\n{postgres_config}\n[stats]\ninterval_seconds = 1\n",
             first = self.first_coordinator_port,
             coordinator = self.coordinator.port,
-            folder = folder.display(),
+            directory = directory.display(),
         );
-        std::fs::write(&path, self.first_lines.clone() + &text).unwrap();
-        let log = std::fs::File::options().create(true).append(true).open(folder.join("agent.log")).unwrap();
+        std::fs::write(&path, self.extra_config.clone() + &text).unwrap();
+        let log = std::fs::File::options().create(true).append(true).open(directory.join("agent.log")).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_atoll-agent"));
         command.arg("--config").arg(&path).arg("--stop-on-stdin-eof").arg("--log").arg("atoll_agent=debug,info");
         let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
@@ -122,33 +129,34 @@ impl Place {
     }
 
     pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.join("agent.log")).unwrap_or_default()
+        std::fs::read_to_string(self.directory.join("agent.log")).unwrap_or_default()
     }
 
-    /// How the agent itself connects.
-    pub(crate) fn owner(&self) -> Target {
-        let file = self.folder.join("w1.secret");
-        Target {
+    /// Returns options for connecting as the superuser that the agent uses.
+    pub(crate) fn owner_options(&self) -> ConnectOptions {
+        let file = self.directory.join("w1.secret");
+        ConnectOptions {
             host: "127.0.0.1".to_owned(),
             address: None,
             port: self.postgres_port,
             user: "atoll_owner".to_owned(),
-            password: Some(atoll_trust::Kept::new(move || Secret::read(&file)).unwrap()),
+            password: Some(atoll_common::Reloadable::new(move || Secret::read(&file)).unwrap()),
             database: "atoll".to_owned(),
-            first_database: None,
-            tls: atoll_trust::PostgresTls::off(),
+            maintenance_database: None,
+            tls: atoll_common::PostgresTls::off(),
         }
     }
 
-    /// What the agent that [`Self::start`] started works with, once more: nobody looks after this one.
-    pub(crate) fn worker(&self) -> Worker {
-        let config = Config::load(&self.folder.join("managed.toml"), &Overrides::default()).unwrap();
-        let credentials = Credentials::read(&config).unwrap();
-        Worker::new(config, credentials, self.owner(), None, self.folder.join("identity.json")).unwrap()
+    /// Builds a separate context from the configuration of the agent that `start_agent` started. No
+    /// background task updates this context.
+    pub(crate) fn worker_context(&self) -> WorkerContext {
+        let config = AgentConfig::load(&self.directory.join("managed.toml"), &ConfigOverrides::default()).unwrap();
+        let credentials = AgentCredentials::read(&config).unwrap();
+        WorkerContext::new(config, credentials, self.owner_options(), self.directory.join("identity.json")).unwrap()
     }
 
-    /// Connects as coordinators do.
-    pub(crate) async fn connect(&self) -> tokio_postgres::Client {
+    /// Connects to PostgreSQL with the coordinator role.
+    pub(crate) async fn connect_as_coordinator(&self) -> tokio_postgres::Client {
         let mut config = tokio_postgres::Config::new();
         config.host("127.0.0.1").port(self.postgres_port).dbname("atoll");
         config.user(COORDINATOR_ROLE).password(PASSWORD);
@@ -157,67 +165,75 @@ impl Place {
         client
     }
 
-    /// Waits until `look` finds what it looks for in the status.
-    pub(crate) async fn until<T>(
+    /// Polls the agent's status until `check` returns a value. Panics after `WAIT_TIMEOUT`.
+    pub(crate) async fn wait_for_status<T>(
         &self,
         agent: &RunningAgent,
-        what: &str,
-        look: impl Fn(&AgentStatus) -> Option<T>,
+        description: &str,
+        check: impl Fn(&AgentStatus) -> Option<T>,
     ) -> T {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut last = None;
-        while begun.elapsed() < DEADLINE {
+        while started_at.elapsed() < WAIT_TIMEOUT {
             if let Some(status) = agent.status().await {
-                if let Some(found) = look(&status) {
+                if let Some(found) = check(&status) {
                     return found;
                 }
                 last = Some(status);
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        panic!("not seen: {what}\nlast status: {last:#?}\nlog:\n{}", self.log());
+        panic!("timed out waiting for: {description}\nlast status: {last:#?}\nlog:\n{}", self.log());
     }
 
-    pub(crate) async fn until_applied(&self, agent: &RunningAgent, version: u64) -> AgentStatus {
-        let what = format!("version {version} applied");
-        self.until(agent, &what, |status| (status.applied == Some(CatalogVersion(version))).then(|| status.clone()))
+    /// Waits until the agent has applied the desired state of catalog version `version`.
+    pub(crate) async fn wait_until_applied(&self, agent: &RunningAgent, version: u64) -> AgentStatus {
+        let description = format!("version {version} applied");
+        self.wait_for_status(agent, &description, |status| {
+            (status.applied_version == Some(CatalogVersion(version))).then(|| status.clone())
+        })
+        .await
+    }
+
+    /// Sets `synchronous_standby_names` and waits until commits obey the new value. `names` must be
+    /// empty or name only standbys that do not exist.
+    pub(crate) async fn set_synchronous_standbys(&self, names: &str) {
+        let timeout = Duration::from_secs(30);
+        let owner = self.owner_options().connect(timeout).await.unwrap();
+        owner
+            .run("set synchronous_standby_names", &format!("alter system set synchronous_standby_names = '{names}'"))
             .await
-    }
-
-    /// Sets `synchronous_standby_names` to standbys that are not there, or to none, and waits until commits go by it.
-    pub(crate) async fn count_standbys(&self, names: &str) {
-        let limit = Duration::from_secs(30);
-        let owner = self.owner().connect(limit).await.unwrap();
-        owner.run("count", &format!("alter system set synchronous_standby_names = '{names}'")).await.unwrap();
+            .unwrap();
         owner.run("reload", "select pg_reload_conf()").await.unwrap();
-        cluster_tests::poll::until("the server to count standbys, or none", limit, async || {
-            let probe = self.owner().connect(limit).await.unwrap();
-            let confirmed = atoll_agent::pg::applied::is_on_standbys(&self.owner(), &probe).await.unwrap();
-            if confirmed == names.is_empty() { Ok(()) } else { Err(format!("confirmed: {confirmed}")) }
+        cluster_tests::support::poll::until("synchronous_standby_names to take effect", timeout, async || {
+            let probe = self.owner_options().connect(timeout).await.unwrap();
+            let acknowledged =
+                atoll_agent::postgres::applied_version::wait_for_standbys(&self.owner_options(), &probe).await.unwrap();
+            if acknowledged == names.is_empty() { Ok(()) } else { Err(format!("acknowledged: {acknowledged}")) }
         })
         .await;
     }
 }
 
-impl Drop for Place {
+impl Drop for WorkerFixture {
     fn drop(&mut self) {
-        // A server that outlived its agent, as in the story of the killed agent or after a failure.
+        // Stop a server that outlived its agent, because the test killed the agent or failed.
         let pid = std::fs::read_to_string(self.data_dir().join("postmaster.pid")).ok();
         if let Some(pid) = pid.and_then(|text| text.lines().next()?.trim().parse::<u32>().ok()) {
-            let ours = std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == self.data_dir());
-            if ours {
+            let is_our_server = std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == self.data_dir());
+            if is_our_server {
                 signal(pid, Signal::QUIT);
-                let begun = Instant::now();
-                while std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok() && begun.elapsed() < DEADLINE {
+                let started_at = Instant::now();
+                while std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok() && started_at.elapsed() < WAIT_TIMEOUT {
                     std::thread::sleep(Duration::from_millis(20));
                 }
             }
         }
-        let _ = std::fs::remove_dir_all(&self.folder);
+        let _ = std::fs::remove_dir_all(&self.directory);
     }
 }
 
-/// The agent's process. Its standard input ends when this is dropped, and then it stops.
+/// A running agent process. Dropping this value closes the agent's standard input, which stops it.
 pub(crate) struct RunningAgent {
     child: Child,
     pub(crate) url: String,
@@ -229,28 +245,34 @@ impl RunningAgent {
         (code == 200).then(|| serde_json::from_slice(&body).unwrap())
     }
 
-    /// Status code and body of the answer to a desired state.
-    pub(crate) async fn put(&self, desired: &DesiredState) -> (u16, serde_json::Value) {
-        self.tell(DESIRED_PATH, desired).await
+    /// Sends a desired state, and returns the response's status code and body.
+    pub(crate) async fn put_desired(&self, desired: &DesiredState) -> (u16, serde_json::Value) {
+        self.put_json(DESIRED_STATE_PATH, desired).await
     }
 
-    /// The same of an order for a move.
-    pub(crate) async fn order(&self, subject: &MoveSubject, at: u64, work: MoveWork) -> (u16, serde_json::Value) {
-        let (cluster_id, ordered_at, subject) = (CLUSTER.to_owned(), CatalogVersion(at), subject.clone());
-        self.tell(MOVE_PATH, &MoveOrder { cluster_id, ordered_at, subject, work }).await
+    /// Sends a move command with the given phase version (the catalog version at which the move
+    /// entered its phase), and returns the response's status code and body.
+    pub(crate) async fn send_command(
+        &self,
+        spec: &MoveSpec,
+        version: u64,
+        operation: MoveOperation,
+    ) -> (u16, serde_json::Value) {
+        let (cluster_id, phase_version, spec) = (CLUSTER.to_owned(), CatalogVersion(version), spec.clone());
+        self.put_json(MOVE_PATH, &MoveCommand { cluster_id, phase_version, spec, operation }).await
     }
 
-    /// Gives an order again and again, as a leader does, until it is done.
-    pub(crate) async fn order_until_done(&self, subject: &MoveSubject, at: u64, work: MoveWork, patience: Duration) {
-        poll::until(&format!("{work:?} to be done"), patience, async || {
-            let (code, answer) = self.order(subject, at, work).await;
-            if code == 200 && answer["done"] == true { Ok(()) } else { Err(format!("{code}: {answer}")) }
+    /// Repeats a move command, as the leader does, until the agent reports it as done.
+    pub(crate) async fn run_command(&self, spec: &MoveSpec, version: u64, operation: MoveOperation, timeout: Duration) {
+        poll::until(&format!("{operation:?} to be done"), timeout, async || {
+            let (code, response) = self.send_command(spec, version, operation).await;
+            if code == 200 && response["done"] == true { Ok(()) } else { Err(format!("{code}: {response}")) }
         })
         .await;
     }
 
-    async fn tell(&self, path: &str, what: &impl Serialize) -> (u16, serde_json::Value) {
-        let body = serde_json::to_vec(what).unwrap();
+    async fn put_json(&self, path: &str, payload: &impl Serialize) -> (u16, serde_json::Value) {
+        let body = serde_json::to_vec(payload).unwrap();
         let (code, body) =
             request::send("PUT", &format!("{}{path}", self.url), Some(SECRET), Some(body)).await.unwrap();
         (code, serde_json::from_slice(&body).unwrap())
@@ -262,9 +284,9 @@ impl RunningAgent {
         assert!(status.success(), "{status}");
     }
 
-    /// Waits for the end of an agent that ends by itself.
-    pub(crate) fn ended(mut self) -> std::process::ExitStatus {
-        // Waiting would end its standard input.
+    /// Waits for the agent to exit without being asked to.
+    pub(crate) fn wait_for_exit(mut self) -> std::process::ExitStatus {
+        // `Child::wait` would close standard input, which stops the agent.
         let stdin = self.child.stdin.take();
         let status = self.child.wait().unwrap();
         drop(stdin);
@@ -289,14 +311,16 @@ pub(crate) fn signal(pid: u32, signal: Signal) {
     rustix::process::kill_process(pid, signal).unwrap();
 }
 
+/// Returns a collection whose vectors have 3 dimensions.
 pub(crate) fn collection(id: u64, name: &str) -> DesiredCollection {
     let settings = CollectionSettings { dimensions: Some(3), ..CollectionSettings::memory_entries() };
-    DesiredCollection { id: CollectionId(id), name: CollectionName::parse(name).unwrap(), settings }
+    DesiredCollection { id: CollectionId(id), name: CollectionName::parse(name).unwrap(), settings, reindex_epoch: 0 }
 }
 
-/// A move of the collection `memories` in shard 1 away from a database of this place.
-pub(crate) fn moving(place: &Place, database: &str) -> MoveSubject {
-    MoveSubject {
+/// Returns the spec of move 3, which moves shard 1, with the collection `memories`, whose source is
+/// `database` on the fixture's server.
+pub(crate) fn move_spec(fixture: &WorkerFixture, database: &str) -> MoveSpec {
+    MoveSpec {
         id: MoveId(3),
         shard: ShardId(1),
         source_generation: Generation(1),
@@ -304,17 +328,19 @@ pub(crate) fn moving(place: &Place, database: &str) -> MoveSubject {
         collections: vec![collection(5, "memories")],
         source: PostgresAddress {
             host: "127.0.0.1".to_owned(),
-            port: place.postgres_port,
+            port: fixture.postgres_port,
             database: database.to_owned(),
         },
-        target_system: "1".to_owned(),
-        subscription: None,
+        target_system_id: "1".to_owned(),
+        subscription_oid: None,
         empties_ephemeral: false,
         has_switched: false,
     }
 }
 
-pub(crate) fn desired(
+/// Returns a desired state with shards 0 to 2, each at generation 1 (never moved). Their schemas
+/// are `s0000_g1` to `s0002_g1`. `version` is the catalog version.
+pub(crate) fn desired_state(
     version: u64,
     collections: Vec<DesiredCollection>,
     dropping: Vec<DesiredCollection>,

@@ -1,18 +1,16 @@
-//! One HTTP request.
+//! Sends single HTTP requests, including ones without valid credentials.
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
+use cluster_tests::TestClient;
 
-/// Status code and body; none when nobody listens.
+/// Returns the status code and the body, or `None` if no response arrives.
 pub(crate) async fn send(method: &str, url: &str, bearer: Option<&str>, body: Option<Vec<u8>>) -> Option<(u16, Bytes)> {
-    let client: Client<_, Full<Bytes>> = Client::builder(TokioExecutor::new()).build_http();
-    let mut request = http::Request::builder().method(method).uri(url).header("content-type", "application/json");
+    let uri: http::Uri = url.parse().unwrap();
+    let mut client = TestClient::new(&format!("http://{}", uri.authority().unwrap()));
     if let Some(bearer) = bearer {
-        request = request.header("authorization", format!("Bearer {bearer}"));
+        client = client.with_key(bearer);
     }
-    let response = client.request(request.body(Full::new(body.unwrap_or_default().into())).unwrap()).await.ok()?;
-    let status = response.status().as_u16();
-    Some((status, response.into_body().collect().await.ok()?.to_bytes()))
+    let request = client.request(method.parse().unwrap(), uri.path_and_query().unwrap().as_str());
+    let response = request.body("application/json", body.unwrap_or_default()).try_send().await.ok()?;
+    Some((response.status, response.body))
 }

@@ -1,12 +1,12 @@
 apiVersion: 1
 datasources:
   - name: Prometheus
-    # What the dashboards ask for.
+    # The dashboards refer to this UID.
     uid: atoll-prometheus
     type: prometheus
     url: http://prometheus:9090
     isDefault: true
     editable: false
     jsonData:
-      # As it scrapes: the least interval of a rate follows from it.
+      # Must match Prometheus' scrape interval. Grafana derives $__rate_interval from it.
       timeInterval: 15s

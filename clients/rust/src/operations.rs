@@ -1,0 +1,151 @@
+//! Typed methods for collections, entries and searches. A collection holds entries, and each entry
+//! is identified by its namespace and key.
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::path;
+use atoll_proto::api::alias::{AliasInfo, AliasList, PutAliasRequest};
+use atoll_proto::api::collection::{CollectionInfo, CollectionList, DropCollectionResponse};
+use atoll_proto::api::entry::{
+    DeleteResponse, Entry, EntryBody, EntryList, GetEntriesRequest, WriteBatchRequest, WriteResponse,
+};
+use atoll_proto::api::search::{SearchRequest, SearchResponse};
+use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
+use atoll_proto::{CollectionName, CollectionSettings, EntryKey, Namespace};
+
+/// Typed operations. Each can fail with any [`Error`]; notable cases are listed with the method.
+impl Client {
+    /// Lists all collections.
+    pub async fn list_collections(&self) -> Result<CollectionList, Error> {
+        self.get("/v1/collections").await?.json()
+    }
+
+    /// Returns a collection's settings and state.
+    ///
+    /// # Errors
+    ///
+    /// The code `collection-not-found` means that the collection does not exist.
+    pub async fn get_collection(&self, name: &CollectionName) -> Result<CollectionInfo, Error> {
+        self.get(&path::collection(name, "")).await?.json()
+    }
+
+    /// Creates a collection, or changes the settings of an existing one.
+    ///
+    /// # Errors
+    ///
+    /// The code `collection-settings-conflict` means that an immutable setting differs.
+    pub async fn put_collection(
+        &self,
+        name: &CollectionName,
+        settings: &CollectionSettings,
+    ) -> Result<CollectionInfo, Error> {
+        self.put(&path::collection(name, ""), settings).await?.json()
+    }
+
+    /// Drops a collection with all its entries. A missing collection is not an error.
+    pub async fn drop_collection(&self, name: &CollectionName) -> Result<DropCollectionResponse, Error> {
+        self.delete(&path::collection(name, "")).await?.json()
+    }
+
+    /// Lists all aliases.
+    pub async fn list_aliases(&self) -> Result<AliasList, Error> {
+        self.get("/v1/aliases").await?.json()
+    }
+
+    /// Creates an alias, or atomically points it to another collection.
+    pub async fn put_alias(&self, name: &CollectionName, collection: &CollectionName) -> Result<AliasInfo, Error> {
+        self.put(&path::alias(name), &PutAliasRequest { collection: collection.clone() }).await?.json()
+    }
+
+    /// Removes an alias.
+    ///
+    /// # Errors
+    ///
+    /// The code `alias-not-found` means that the alias does not exist.
+    pub async fn remove_alias(&self, name: &CollectionName) -> Result<AliasInfo, Error> {
+        self.delete(&path::alias(name)).await?.json()
+    }
+
+    /// Creates or replaces an entry. An existing entry keeps its vector if `entry` has none.
+    ///
+    /// # Errors
+    ///
+    /// After a failure, check [`Error::is_outcome_unknown`].
+    pub async fn put_entry(
+        &self,
+        collection: &CollectionName,
+        namespace: &Namespace,
+        key: &EntryKey,
+        entry: &EntryBody,
+    ) -> Result<WriteResponse, Error> {
+        self.put(&path::entry(collection, namespace, key), entry).await?.json()
+    }
+
+    /// Returns an entry.
+    ///
+    /// # Errors
+    ///
+    /// The code `entry-not-found` means that the entry does not exist.
+    pub async fn get_entry(
+        &self,
+        collection: &CollectionName,
+        namespace: &Namespace,
+        key: &EntryKey,
+    ) -> Result<Entry, Error> {
+        self.get(&path::entry(collection, namespace, key)).await?.json()
+    }
+
+    /// Returns several entries by ID. Missing entries are omitted.
+    pub async fn get_entries(
+        &self,
+        collection: &CollectionName,
+        request: &GetEntriesRequest,
+    ) -> Result<EntryList, Error> {
+        self.post(&path::collection(collection, "/entries/get"), request).await?.json()
+    }
+
+    /// Deletes an entry.
+    ///
+    /// # Errors
+    ///
+    /// After a failure, check [`Error::is_outcome_unknown`].
+    pub async fn delete_entry(
+        &self,
+        collection: &CollectionName,
+        namespace: &Namespace,
+        key: &EntryKey,
+    ) -> Result<DeleteResponse, Error> {
+        self.delete(&path::entry(collection, namespace, key)).await?.json()
+    }
+
+    /// Writes several entries.
+    ///
+    /// # Errors
+    ///
+    /// A partial failure is not an error: check [`WriteResponse::failed`] and the per-entry results.
+    pub async fn write_batch(
+        &self,
+        collection: &CollectionName,
+        batch: &WriteBatchRequest,
+    ) -> Result<WriteResponse, Error> {
+        self.post(&path::collection(collection, "/entries"), batch).await?.json()
+    }
+
+    /// Atomically patches the metadata and tags of the entries that match a filter.
+    ///
+    /// # Errors
+    ///
+    /// After a failure, check [`Error::is_outcome_unknown`].
+    pub async fn update_entries(
+        &self,
+        collection: &CollectionName,
+        request: &UpdateEntriesRequest,
+    ) -> Result<UpdateResponse, Error> {
+        self.post(&path::collection(collection, "/entries/update"), request).await?.json()
+    }
+
+    /// Returns the entries nearest to a vector or to a stored entry.
+    pub async fn search(&self, collection: &CollectionName, request: &SearchRequest) -> Result<SearchResponse, Error> {
+        self.post(&path::collection(collection, "/search"), request).await?.json()
+    }
+}

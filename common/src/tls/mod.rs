@@ -1,0 +1,8 @@
+//! TLS configuration for HTTP servers, HTTP clients and PostgreSQL connections.
+
+pub(crate) mod certificates;
+pub(crate) mod diagnosis;
+pub(crate) mod listener;
+pub(crate) mod peers;
+mod pem;
+pub(crate) mod postgres;

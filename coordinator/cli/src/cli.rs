@@ -1,0 +1,251 @@
+//! Defines the top-level command line and dispatches to the subcommands.
+
+use crate::commands::connection::ConnectionArgs;
+use crate::commands::{admin, data, server};
+use crate::output::CliOutput;
+use crate::output::error::CommandError;
+use crate::{bench, dev};
+use atoll_client::Client;
+use clap::{Parser, Subcommand};
+use futures::future::LocalBoxFuture;
+
+type CommandFuture<'a> = LocalBoxFuture<'a, Result<(), CommandError>>;
+
+const AFTER_HELP: &str = "\
+Examples:
+  atoll dev --sample                                  Run a local cluster with 5,000 sample entries
+  atoll status                                        Show the cluster's nodes and readiness
+  atoll search --like noun.animal:n-01901828 -k 5     Find the 5 entries nearest to a stored entry
+  atoll import notes.jsonl.gz --vectors notes.f16bin  Import entries in bulk
+  atoll bench --baseline postgres://user@host/db      Benchmark against pgvector or Citus
+  atoll doctor                                        Diagnose problems and suggest fixes
+
+Terms:
+  entry        A row with a key, a text value, metadata, tags and a vector
+  collection   A distributed table of entries
+  namespace    An entry's tenant key, which is hashed to choose the entry's shard
+  shard        The unit of data that is placed on a group and moved between groups
+  worker       A PostgreSQL server and its `atoll-agent` process
+  group        A primary worker and its standbys, which store the same shards
+  coordinator  A process that serves the HTTP API and routes requests to the workers
+
+Commands print tables by default, and the API's JSON response with --json. Data goes to standard
+output. Progress and errors go to standard error.
+
+Exit status:
+  0  success
+  1  error
+  2  invalid usage
+  3  the coordinator was removed from its cluster (`atoll serve` only)";
+
+/// Run and manage Atoll, a shard coordinator for vector search on PostgreSQL.
+#[derive(Debug, Parser)]
+#[command(name = "atoll", version, propagate_version = true, after_help = AFTER_HELP)]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArgs,
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+/// The top-level subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run a coordinator.
+    ///
+    /// The configuration file sets the listen addresses and TLS. The connection options, such as
+    /// --url, are ignored.
+    Serve(server::ServeArgs),
+    /// Run a complete local cluster for evaluation and development.
+    Dev(dev::DevArgs),
+    /// Load 5,000 sample WordNet entries, unless already loaded, and run an example search.
+    ///
+    /// The entries are built into the binary. They are written to the collection `memory_entries`
+    /// of a running cluster. Existing entries are not overwritten.
+    Sample,
+    /// Print a coordinator's effective configuration, including environment overrides.
+    Config(server::ConfigArgs),
+    /// Show the cluster's coordinators, groups, workers and readiness.
+    ///
+    /// Exits with status 0 even if the cluster is not ready. For a health check, use `atoll
+    /// doctor`.
+    Status,
+    /// Create, update, list, show, reindex and drop collections.
+    #[command(subcommand)]
+    Collection(data::collection::CollectionCommand),
+    /// Set, list and remove aliases, which are second names for collections.
+    #[command(subcommand)]
+    Alias(data::alias::AliasCommand),
+    /// List, show, locate and delete namespaces.
+    #[command(subcommand)]
+    Namespace(data::namespace::NamespaceCommand),
+    /// Write one entry.
+    Put(data::entry::PutArgs),
+    /// Read entries by key.
+    Get(data::entry::GetArgs),
+    /// Find the entries nearest to a vector or to a stored entry.
+    Search(data::search::SearchArgs),
+    /// Measure search recall and latency.
+    Recall(data::recall::RecallArgs),
+    /// Import entries in bulk from a file.
+    Import(data::import::ImportArgs),
+    /// Export entries in the format that `atoll import` reads.
+    Export(data::export::ExportArgs),
+    /// Back up all collections to a file, without blocking writes.
+    Backup(data::backup::BackupArgs),
+    /// Restore entries from a backup.
+    Restore(data::restore::RestoreArgs),
+    /// List shards and move them between groups.
+    #[command(subcommand)]
+    Shard(admin::topology::ShardCommand),
+    /// List, show and cancel shard moves.
+    #[command(subcommand)]
+    Move(admin::moves::MoveSubcommand),
+    /// List, fail over, drain and remove groups of workers.
+    #[command(subcommand)]
+    Group(admin::groups::GroupCommand),
+    /// Create, list and remove API keys.
+    #[command(subcommand)]
+    Key(admin::keys::KeyCommand),
+    /// List workers.
+    #[command(subcommand)]
+    Worker(admin::topology::WorkerCommand),
+    /// List and remove coordinators.
+    #[command(subcommand)]
+    Coordinator(admin::topology::CoordinatorCommand),
+    /// Plan, apply and schedule shard moves that balance the groups.
+    #[command(subcommand)]
+    Rebalance(admin::rebalance::RebalanceCommand),
+    /// Measure throughput, latency and recall, optionally against pgvector or Citus.
+    Bench(Box<bench::BenchArgs>),
+    /// Diagnose cluster problems and suggest fixes.
+    ///
+    /// Exits with status 1 if there is any warning or error.
+    Doctor,
+}
+
+impl Command {
+    /// Returns the future that executes the subcommand.
+    ///
+    /// Each subcommand is boxed separately. One `async fn` over all of them would be a single huge
+    /// state machine, which is slow to compile.
+    pub(crate) fn run<'a>(self, connection: &'a ConnectionArgs, output: &'a CliOutput) -> CommandFuture<'a> {
+        match self {
+            Self::Serve(args) => Box::pin(server::serve(args)),
+            Self::Config(args) => Box::pin(async move { server::print_config(&args, output) }),
+            Self::Dev(args) => Box::pin(async move { dev::run(args, connection.api_key()?, output).await }),
+            Self::Sample => with_client(connection, async move |client| dev::run_sample(client, output).await),
+            Self::Status => with_client(connection, async move |client| admin::status::run(client, output).await),
+            Self::Collection(command) => with_client(connection, async move |client| command.run(client, output).await),
+            Self::Alias(command) => with_client(connection, async move |client| command.run(client, output).await),
+            Self::Namespace(command) => with_client(connection, async move |client| command.run(client, output).await),
+            Self::Put(args) => {
+                with_client(connection, async move |client| data::entry::put(args, client, output).await)
+            }
+            Self::Get(args) => {
+                with_client(connection, async move |client| data::entry::get(args, client, output).await)
+            }
+            Self::Search(args) => {
+                with_client(connection, async move |client| data::search::run(args, client, output).await)
+            }
+            Self::Recall(args) => {
+                with_client(connection, async move |client| data::recall::run(args, client, output).await)
+            }
+            Self::Import(args) => {
+                with_client(connection, async move |client| data::import::run(args, client, output).await)
+            }
+            Self::Export(args) => {
+                with_client(connection, async move |client| data::export::run(args, client, output).await)
+            }
+            Self::Backup(args) => {
+                with_client(connection, async move |client| data::backup::run(args, client, output).await)
+            }
+            Self::Restore(args) => {
+                with_client(connection, async move |client| data::restore::run(args, client, output).await)
+            }
+            Self::Shard(command) => with_client(connection, async move |client| command.run(client, output).await),
+            Self::Move(command) => with_client(connection, async move |client| command.run(client, output).await),
+            Self::Group(command) => with_client(connection, async move |client| command.run(client, output).await),
+            Self::Key(command) => {
+                with_client(connection, async move |client| command.run(client, connection, output).await)
+            }
+            Self::Worker(command) => with_client(connection, async move |client| command.run(client, output).await),
+            Self::Coordinator(command) => {
+                with_client(connection, async move |client| command.run(client, output).await)
+            }
+            Self::Rebalance(command) => with_client(connection, async move |client| command.run(client, output).await),
+            Self::Bench(args) => with_client(connection, async move |client| bench::run(*args, client, output).await),
+            Self::Doctor => with_client(connection, async move |client| admin::doctor::run(client, output).await),
+        }
+    }
+}
+
+/// Boxes a subcommand that needs a client for the coordinator at `--url`.
+fn with_client<'a>(
+    connection: &'a ConnectionArgs,
+    command: impl AsyncFnOnce(&Client) -> Result<(), CommandError> + 'a,
+) -> CommandFuture<'a> {
+    Box::pin(async move { command(&connection.client()?).await })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn clap_definition_is_valid() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn global_options_parse_before_or_after_subcommand() {
+        for argv in [["atoll", "--url", "http://h:1", "status"], ["atoll", "status", "--url", "http://h:1"]] {
+            assert_eq!(Cli::try_parse_from(argv).unwrap().connection.url, "http://h:1");
+        }
+    }
+
+    #[test]
+    fn every_offered_value_parses_as_its_api_type() {
+        let create = |option: &str, value: &str| {
+            Cli::try_parse_from(["atoll", "collection", "create", "c", "--dimensions", "3", option, value])
+        };
+        for (option, values) in data::collection::ENUM_OPTIONS {
+            for value in *values {
+                assert!(create(option, value).is_ok(), "{option} {value}");
+            }
+            assert!(create(option, "nonsense").is_err());
+        }
+        for profile in data::search::PROFILES {
+            assert!(Cli::try_parse_from(["atoll", "search", "--vector", "[1]", "--profile", profile]).is_ok());
+        }
+        for measure in admin::rebalance::MEASURES {
+            assert!(Cli::try_parse_from(["atoll", "rebalance", "plan", "--by", measure]).is_ok());
+            assert!(Cli::try_parse_from(["atoll", "rebalance", "policy", "--by", measure]).is_ok());
+        }
+        for include in data::search::INCLUDES {
+            assert!(Cli::try_parse_from(["atoll", "search", "--vector", "[1]", "--include", include]).is_ok());
+        }
+    }
+
+    #[test]
+    fn invalid_arguments_are_rejected_when_parsing() {
+        for argv in [
+            &["atoll", "get", "bad\tnamespace", "k"][..],
+            &["atoll", "collection", "show", "Upper"],
+            &["atoll", "search"],
+            &["atoll", "search", "--like", "nocolon"],
+            &["atoll", "search", "--vector", "[1]", "--like", "a:b"],
+            &["atoll", "search", "--vector", "[1]", "--namespace", "a", "--prefix", "b"],
+            &["atoll", "search", "--vector", "[1]", "--namespace", "a", "--exclude", "b"],
+            &["atoll", "search", "--vector", "[1]", "--like-namespace", "a"],
+            &["atoll", "search", "--vector", "[1]", "--plan-only"],
+            &["atoll", "collection", "create", "c", "--dimensions", "3", "--no-vectors"],
+            &["atoll", "rebalance", "policy", "--enable", "--disable"],
+            &["atoll", "group", "drain", "g4", "--no-apply", "--max-parallel-moves", "2"],
+        ] {
+            assert!(Cli::try_parse_from(argv).is_err(), "{argv:?}");
+        }
+    }
+}

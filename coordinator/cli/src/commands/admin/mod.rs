@@ -1,0 +1,10 @@
+//! Subcommands that administer the cluster.
+
+pub(crate) mod doctor;
+mod failover;
+pub(crate) mod groups;
+pub(crate) mod keys;
+pub(crate) mod moves;
+pub(crate) mod rebalance;
+pub(crate) mod status;
+pub(crate) mod topology;

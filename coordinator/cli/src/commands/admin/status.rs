@@ -1,0 +1,102 @@
+//! `atoll status`: prints an overview of the cluster.
+
+use super::groups::groups_table;
+use super::topology::{coordinators_table, workers_table};
+use crate::commands::data::index_status::status_lines;
+use crate::output::error::CommandError;
+use crate::output::{CliOutput, format_bytes, or_dash, pluralize, print_stderr};
+use atoll_client::{Client, Method};
+use atoll_proto::api::admin::{ClusterInfo, GroupList, IndexBuildList, ReadinessResponse, ShardList, WorkerList};
+use atoll_proto::api::collection::CollectionList;
+use serde_json::{Value, json};
+
+/// The responses of the coordinator's status endpoints.
+pub(crate) struct ClusterOverview {
+    /// `GET /v1/admin/cluster`.
+    pub(crate) cluster: ClusterInfo,
+    /// `GET /v1/admin/workers`.
+    pub(super) workers: WorkerList,
+    /// `GET /v1/admin/groups`.
+    pub(crate) groups: GroupList,
+    /// `GET /v1/admin/shards`.
+    pub(crate) shards: ShardList,
+    /// `GET /v1/collections`.
+    pub(crate) collections: CollectionList,
+    /// `GET /v1/admin/builds`.
+    pub(crate) builds: IndexBuildList,
+    /// `GET /readyz`.
+    pub(super) readiness: ReadinessResponse,
+    /// The raw responses, combined into one object for `--json`.
+    json: Value,
+}
+
+impl ClusterOverview {
+    /// Queries each endpoint in turn.
+    pub(super) async fn fetch(client: &Client) -> Result<Self, CommandError> {
+        let cluster = client.get("/v1/admin/cluster").await?;
+        let workers = client.get("/v1/admin/workers").await?;
+        let groups = client.get("/v1/admin/groups").await?;
+        let shards = client.get("/v1/admin/shards").await?;
+        let collections = client.get("/v1/collections").await?;
+        let builds = client.get("/v1/admin/builds").await?;
+        // A cluster that is not ready responds with an error status, but still lists the reasons.
+        let readiness = client.request(Method::GET, "/readyz").send_unchecked().await?;
+        Ok(Self {
+            json: json!({
+                "cluster": cluster.json::<Value>()?,
+                "workers": workers.json::<Value>()?["workers"],
+                "groups": groups.json::<Value>()?["groups"],
+                "shards": shards.json::<Value>()?["shards"],
+                "collections": collections.json::<Value>()?["collections"],
+                "builds": builds.json::<Value>()?["builds"],
+                "readiness": readiness.json::<Value>()?,
+            }),
+            cluster: cluster.json()?,
+            workers: workers.json()?,
+            groups: groups.json()?,
+            shards: shards.json()?,
+            collections: collections.json()?,
+            builds: builds.json()?,
+            readiness: readiness.json()?,
+        })
+    }
+}
+
+/// Prints the overview. Succeeds even if the cluster is not ready: `atoll doctor` is the command
+/// that fails on problems.
+pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+    let overview = ClusterOverview::fetch(client).await?;
+    if output.json {
+        return output.print_line(&overview.json);
+    }
+    let ClusterOverview { cluster, workers, groups, shards, collections, builds, readiness, json: _ } = overview;
+    output.print_line(format_args!("cluster       {}", or_dash(cluster.cluster_id.as_ref())))?;
+    let build = &cluster.build;
+    output.print_line(format_args!("served by     coordinator {} ({build}) at {}", cluster.served_by, client.url()))?;
+    let (leader, term, version) = (or_dash(cluster.leader), cluster.term, cluster.catalog_version);
+    output.print_line(format_args!("leader        {leader} (term {term}, catalog version {version})"))?;
+    let rows: u64 = shards.shards.iter().filter_map(|shard| shard.rows).sum();
+    let size: u64 = shards.shards.iter().filter_map(|shard| shard.bytes).sum();
+    let (placed, total) = (shards.shards.len(), pluralize(cluster.shard_count, "shard"));
+    // Without this note, the rows of uncounted shards would appear to be lost.
+    let uncounted_note = match shards.shards.iter().filter(|shard| shard.rows.is_none()).count() {
+        0 => String::new(),
+        uncounted => format!(" ({} not counted yet)", pluralize(uncounted as u64, "shard")),
+    };
+    let (rows, size) = (pluralize(rows, "row"), format_bytes(size));
+    output.print_line(format_args!("shards        {placed} of {total} placed, {rows}, {size}{uncounted_note}"))?;
+    for (index, line) in status_lines(&collections.collections, &builds.builds).iter().enumerate() {
+        output.print_line(format_args!("{:14}{line}", if index == 0 { "indexes" } else { "" }))?;
+    }
+    output.print_line(format_args!("ready         {}", if readiness.ready { "yes" } else { "no" }))?;
+    for reason in &readiness.reasons {
+        output.print_line(format_args!("              {reason}"))?;
+    }
+    output.print_line(format_args!("\n{}", coordinators_table(&cluster)))?;
+    output.print_line(format_args!("\n{}", groups_table(&groups.groups)))?;
+    output.print_line(format_args!("\n{}", workers_table(&workers.workers)))?;
+    if !readiness.ready {
+        print_stderr("\nrun `atoll doctor` for a diagnosis and suggested fixes");
+    }
+    Ok(())
+}

@@ -1,0 +1,160 @@
+//! `atoll shard`, `atoll worker` and `atoll coordinator`: inspect and change the cluster's
+//! topology. `atoll group` is in [`super::groups`].
+
+use super::moves::StartMoveArgs;
+use crate::output::error::CommandError;
+use crate::output::{CliOutput, format_bytes, format_table, or_dash, yes_no};
+use atoll_client::{Client, path};
+use atoll_proto::api::admin::{ClusterInfo, ShardInfo, ShardList, WorkerInfo, WorkerList, WorkerMode};
+use atoll_proto::{CoordinatorId, GroupName};
+use serde::de::IgnoredAny;
+
+/// Subcommands of `atoll shard`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum ShardCommand {
+    /// List shards with their group, row count and size.
+    List {
+        /// List only the shards of this group.
+        #[arg(long, value_name = "GROUP")]
+        group: Option<GroupName>,
+    },
+    /// Move a shard to another group and wait for the move to finish.
+    ///
+    /// Searches and writes continue, except for a short write pause when ownership switches to the
+    /// target group. Collections cannot be created, changed, reindexed or dropped until then.
+    /// Ctrl-C only stops the progress display.
+    ///
+    /// By default, no shard can move while an ephemeral collection exists (see `atoll rebalance
+    /// policy --help`).
+    ///
+    /// Example: `atoll shard move 7 --to g2`
+    Move(StartMoveArgs),
+}
+
+/// Subcommands of `atoll worker`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum WorkerCommand {
+    /// List workers. A worker is a PostgreSQL server and its agent.
+    List,
+}
+
+/// Subcommands of `atoll coordinator`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum CoordinatorCommand {
+    /// List coordinators with their Raft roles and addresses.
+    List,
+    /// Remove a coordinator from the cluster, for example after its disk was lost.
+    ///
+    /// The removal is permanent and has no confirmation prompt. The coordinator may be down,
+    /// running or the leader. The request is rejected for the last Raft voter, or if the remaining
+    /// voters would lack a quorum.
+    Remove {
+        /// ID of the coordinator (see `atoll coordinator list`).
+        id: u64,
+    },
+}
+
+impl ShardCommand {
+    pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+        match self {
+            Self::List { group } => {
+                let query = path::query(&[("group", group.map(String::from))]);
+                let response = client.get(&format!("/v1/admin/shards{query}")).await?;
+                output.print_response(&response, |list: ShardList| shards_table(&list.shards))
+            }
+            Self::Move(args) => args.run(client, output).await,
+        }
+    }
+}
+
+impl WorkerCommand {
+    pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+        let Self::List = self;
+        let response = client.get("/v1/admin/workers").await?;
+        output.print_response(&response, |list: WorkerList| workers_table(&list.workers))
+    }
+}
+
+impl CoordinatorCommand {
+    pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+        match self {
+            Self::List => {
+                let response = client.get("/v1/admin/cluster").await?;
+                output.print_response(&response, |cluster: ClusterInfo| coordinators_table(&cluster))
+            }
+            Self::Remove { id } => {
+                let response = client.delete(&format!("/v1/admin/coordinators/{id}")).await?;
+                output.print_response(&response, |_: IgnoredAny| {
+                    format!("removed coordinator {} from the cluster", CoordinatorId(id))
+                })
+            }
+        }
+    }
+}
+
+fn shards_table(shards: &[ShardInfo]) -> String {
+    let rows = shards.iter().map(|shard| {
+        [
+            shard.shard.to_string(),
+            shard.group.clone(),
+            shard.schema.clone(),
+            or_dash(shard.rows),
+            or_dash(shard.bytes.map(format_bytes)),
+            or_dash(shard.move_id),
+        ]
+    });
+    format_table(&["SHARD>", "GROUP", "SCHEMA", "ROWS>", "SIZE>", "MOVE>"], rows)
+}
+
+pub(super) fn workers_table(workers: &[WorkerInfo]) -> String {
+    let rows = workers.iter().map(|worker| {
+        let mode = match worker.mode {
+            WorkerMode::Managed => "managed",
+            WorkerMode::External => "external",
+        };
+        [
+            worker.worker.clone(),
+            worker.group.clone(),
+            worker.role.clone(),
+            mode.to_owned(),
+            yes_no(worker.up),
+            worker.postgres.clone(),
+            worker.pgvector.clone(),
+            format_bytes(worker.bytes),
+        ]
+    });
+    format_table(&["WORKER", "GROUP", "ROLE", "MODE", "UP", "POSTGRESQL", "PGVECTOR", "SIZE>"], rows)
+}
+
+pub(super) fn coordinators_table(cluster: &ClusterInfo) -> String {
+    let rows = cluster.coordinators.iter().map(|coordinator| {
+        let role = if cluster.leader == Some(coordinator.id) { "leader".to_owned() } else { coordinator.role.clone() };
+        [
+            coordinator.id.to_string(),
+            role,
+            yes_no(coordinator.up),
+            coordinator.http.clone(),
+            coordinator.internal.clone(),
+        ]
+    });
+    format_table(&["COORDINATOR>", "ROLE", "UP", "HTTP", "INTERNAL"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn coordinators_table_marks_leader_and_down_nodes() {
+        let cluster: ClusterInfo = serde_json::from_value(serde_json::json!({
+            "cluster_id":"c","leader":2,"term":3,"applied_index":88,"catalog_version":42,"shard_count":12,
+            "initial_groups":3,"served_by":1,"build":"0.1.0","coordinators":[
+                {"id":1,"http":"http://a","internal":"http://b","role":"voter","up":true},
+                {"id":2,"http":"http://c","internal":"http://d","role":"voter","up":false}]
+        }))
+        .unwrap();
+        let text = coordinators_table(&cluster);
+        assert!(text.contains("2  leader  no   http://c  http://d"), "{text}");
+    }
+}

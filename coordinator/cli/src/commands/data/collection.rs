@@ -1,0 +1,368 @@
+//! `atoll collection`: creates, updates, lists, shows, reindexes and drops collections.
+
+use super::index_status;
+use crate::commands::one_of;
+use crate::output::error::CommandError;
+use crate::output::{CliOutput, format_bytes, format_table, or_dash};
+use atoll_client::{Client, path};
+use atoll_proto::api::collection::{CollectionInfo, CollectionList, CollectionState, DropCollectionResponse};
+use atoll_proto::api::problem::ProblemCode;
+use atoll_proto::{
+    CollectionName, CollectionSettings, Distribution, Durability, IndexKind, IndexProfile, IndexSettings, Metric,
+    VectorType,
+};
+use serde::Serialize;
+
+const METRICS: &[&str] = &["cosine", "l2", "dot"];
+const VECTOR_TYPES: &[&str] = &["float32", "float16"];
+const DISTRIBUTIONS: &[&str] = &["hash", "reference"];
+const DURABILITIES: &[&str] = &["quorum", "local", "ephemeral"];
+const INDEX_PROFILES: &[&str] = &["accuracy", "balanced", "speed"];
+const INDEX_KINDS: &[&str] = &["quantized", "hnsw", "none"];
+
+/// The enum-valued options of `atoll collection create` and the values that each accepts.
+#[cfg(test)]
+pub(crate) const ENUM_OPTIONS: &[(&str, &[&str])] = &[
+    ("--metric", METRICS),
+    ("--vector-type", VECTOR_TYPES),
+    ("--distribution", DISTRIBUTIONS),
+    ("--durability", DURABILITIES),
+    ("--index-profile", INDEX_PROFILES),
+    ("--index-kind", INDEX_KINDS),
+];
+
+const CREATE_HELP: &str = "\
+If the collection already exists, the given durability, index and TTL options are updated and all
+other settings are kept. The dimensions, metric, vector type and distribution cannot be changed.
+
+Examples:
+  atoll collection create notes --dimensions 384
+  atoll collection create images --dimensions 1024 --metric dot --vector-type float16
+  atoll collection create docs --dimensions 768 --index-kind hnsw --reindex-schedule \"0 3 * * 0\"
+  atoll collection create settings --no-vectors --distribution reference";
+
+/// Subcommands of `atoll collection`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum CollectionCommand {
+    /// Create a collection, or update the settings of an existing one.
+    Create(CreateArgs),
+    /// List all collections.
+    List,
+    /// Show a collection's settings, size and index status.
+    Show {
+        /// Name of the collection.
+        name: CollectionName,
+    },
+    /// Rebuild a collection's HNSW indexes online.
+    ///
+    /// Fails unless the collection's index kind is hnsw. The other kinds need no reindexing.
+    Reindex {
+        /// Name of the collection.
+        name: CollectionName,
+        /// Wait until the new indexes are built.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Drop a collection and permanently delete all its entries, without a confirmation prompt.
+    Drop {
+        /// Name of the collection.
+        name: CollectionName,
+    },
+}
+
+/// Arguments of `atoll collection create`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = CREATE_HELP)]
+pub(crate) struct CreateArgs {
+    /// Name of the collection: lowercase letters, digits and underscores, starting with a letter.
+    name: CollectionName,
+    /// Number of vector dimensions, 1 to 16000. Index kind hnsw allows at most 2000, or 4000 with
+    /// float16. A new collection requires this or --no-vectors.
+    #[arg(long, value_name = "N", conflicts_with = "no_vectors")]
+    dimensions: Option<u32>,
+    /// Create a collection whose entries have no vectors.
+    #[arg(long)]
+    no_vectors: bool,
+    /// Distance metric for searches (default: cosine).
+    #[arg(long, value_parser = one_of::<Metric>(METRICS))]
+    metric: Option<Metric>,
+    /// Storage type of vectors. float16 takes half the space and is less precise (default:
+    /// float32).
+    #[arg(long, value_parser = one_of::<VectorType>(VECTOR_TYPES))]
+    vector_type: Option<VectorType>,
+    /// Data layout (default: hash). With `hash`, each namespace is stored on one shard. With
+    /// `reference`, every group stores a full copy of the collection.
+    #[arg(long, value_parser = one_of::<Distribution>(DISTRIBUTIONS))]
+    distribution: Option<Distribution>,
+    /// Guarantee for acknowledged writes (default: quorum).
+    ///
+    /// quorum: flushed to disk on a majority of the group's workers, including the primary. A group
+    /// of 2 needs both workers.
+    ///
+    /// local: flushed to disk on the primary only.
+    ///
+    /// ephemeral: stored in an unlogged table, and lost in a PostgreSQL crash or a failover. By
+    /// default, no shard can move while such a collection exists (see `atoll rebalance policy
+    /// --help`).
+    #[arg(long, value_parser = one_of::<Durability>(DURABILITIES))]
+    durability: Option<Durability>,
+    /// Type of vector index (default: quantized).
+    ///
+    /// quantized: compressed vectors in the memory of each worker's agent.
+    ///
+    /// hnsw: one pgvector HNSW index per shard, built once the shard has 1,000 entries.
+    ///
+    /// none: no index, so every search is an exact scan.
+    #[arg(long, value_parser = one_of::<IndexKind>(INDEX_KINDS))]
+    index_kind: Option<IndexKind>,
+    /// Trade-off between an HNSW index's recall and its size and build time (default: balanced). A
+    /// change rebuilds the indexes online.
+    #[arg(long, value_parser = one_of::<IndexProfile>(INDEX_PROFILES))]
+    index_profile: Option<IndexProfile>,
+    /// Rebuild HNSW indexes on this cron schedule, in UTC, such as "0 3 * * 0". Pass "" to remove
+    /// the schedule.
+    #[arg(long, value_name = "CRON")]
+    reindex_schedule: Option<String>,
+    /// Expire entries this many seconds after their last write. 0 disables expiry (default: 0). A
+    /// change applies only to later writes: existing entries keep their expiry time.
+    #[arg(long, value_name = "SECONDS")]
+    ttl_seconds: Option<u32>,
+}
+
+impl CreateArgs {
+    /// Applies the given options on top of `base`. The API replaces all settings at once, so the
+    /// result must be complete.
+    fn merge_settings(&self, base: &CollectionSettings) -> CollectionSettings {
+        let schedule = self.reindex_schedule.as_ref().or(base.index.reindex_schedule.as_ref());
+        CollectionSettings {
+            dimensions: if self.no_vectors { None } else { self.dimensions.or(base.dimensions) },
+            metric: self.metric.unwrap_or(base.metric),
+            vector_type: self.vector_type.unwrap_or(base.vector_type),
+            distribution: self.distribution.unwrap_or(base.distribution),
+            durability: self.durability.unwrap_or(base.durability),
+            index: IndexSettings {
+                profile: self.index_profile.unwrap_or(base.index.profile),
+                kind: self.index_kind.unwrap_or(base.index.kind),
+                reindex_schedule: schedule.filter(|schedule| !schedule.is_empty()).cloned(),
+            },
+            ttl_seconds: self.ttl_seconds.or(base.ttl_seconds).filter(|seconds| *seconds > 0),
+        }
+    }
+}
+
+impl CollectionCommand {
+    /// Runs the subcommand.
+    pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+        match self {
+            Self::Create(args) => {
+                let existing = match client.get_collection(&args.name).await {
+                    Ok(info) => Some(info),
+                    Err(error) if error.is(ProblemCode::CollectionNotFound) => None,
+                    Err(error) => return Err(error.into()),
+                };
+                // A collection that is being dropped may be gone by now, and its successor must not
+                // inherit its settings.
+                // A new collection starts from `memory_entries()`, which has the API's defaults.
+                let base = match existing.filter(|existing| existing.state != CollectionState::Dropping) {
+                    Some(existing) => existing.settings,
+                    None if args.dimensions.is_some() || args.no_vectors => CollectionSettings::memory_entries(),
+                    None => {
+                        let name = &args.name;
+                        let message = format!(
+                            "collection {name} does not exist: pass --dimensions N or --no-vectors to create it"
+                        );
+                        return Err(CommandError::Usage(message));
+                    }
+                };
+                let response = client.put(&path::collection(&args.name, ""), &args.merge_settings(&base)).await?;
+                output.print_response(&response, |info: CollectionInfo| {
+                    format!("collection {} is {}", info.name, wire_name(&info.state))
+                })
+            }
+            Self::List => {
+                let response = client.get("/v1/collections").await?;
+                output.print_response(&response, |list: CollectionList| format_collections(&list.collections))
+            }
+            Self::Show { name } => {
+                let response = client.get(&path::collection(&name, "")).await?;
+                output.print_response(&response, |info| format_details(&info))
+            }
+            Self::Reindex { name, wait } => {
+                let mut response = client.post(&path::collection(&name, "/reindex"), &serde_json::json!({})).await?;
+                if wait {
+                    index_status::wait(client, &name).await?;
+                    response = client.get(&path::collection(&name, "")).await?;
+                }
+                output.print_response(&response, |info| {
+                    format!("index of collection {name}: {}", index_status::describe(&info))
+                })
+            }
+            Self::Drop { name } => {
+                let response = client.delete(&path::collection(&name, "")).await?;
+                output.print_response(&response, |deletion: DropCollectionResponse| {
+                    let outcome = if deletion.dropped { "was dropped" } else { "does not exist" };
+                    format!("collection {name} {outcome}")
+                })
+            }
+        }
+    }
+}
+
+fn format_collections(collections: &[CollectionInfo]) -> String {
+    let rows = collections.iter().map(|info| {
+        let settings = &info.settings;
+        [
+            info.name.to_string(),
+            wire_name(&info.state),
+            or_dash(settings.dimensions),
+            wire_name(&settings.metric),
+            wire_name(&settings.vector_type),
+            wire_name(&settings.distribution),
+            wire_name(&settings.durability),
+            index_label(settings),
+            or_dash(settings.ttl_seconds),
+            or_dash(info.entries),
+            index_status::describe(info),
+        ]
+    });
+    format_table(
+        &[
+            "NAME",
+            "STATE",
+            "DIMENSIONS>",
+            "METRIC",
+            "VECTOR",
+            "DISTRIBUTION",
+            "DURABILITY",
+            "INDEX",
+            "TTL SECONDS>",
+            "ENTRIES>",
+            "INDEX STATUS",
+        ],
+        rows,
+    )
+}
+
+/// Returns the kind, and for `hnsw` also the profile: `quantized`, `hnsw/balanced`.
+fn index_label(settings: &CollectionSettings) -> String {
+    match settings.index_kind() {
+        IndexKind::Hnsw => format!("hnsw/{}", wire_name(&settings.index.profile)),
+        kind @ (IndexKind::Quantized | IndexKind::None) => wire_name(&kind),
+    }
+}
+
+/// Returns the collection's row of the list, followed by its sizes and its reindex schedule.
+fn format_details(info: &CollectionInfo) -> String {
+    let status = info.index_status;
+    let mut text = format!(
+        "{}\n\nsize on disk      {}\nindexed entries   {}\nindex size        {}",
+        format_collections(std::slice::from_ref(info)),
+        or_dash(info.bytes.map(format_bytes)),
+        or_dash(status.indexed_entries),
+        or_dash(status.bytes.map(format_bytes)),
+    );
+    if let Some(schedule) = &info.settings.index.reindex_schedule {
+        text.push_str(&format!("\nreindex schedule  {schedule}"));
+    }
+    text
+}
+
+/// Returns an enum value as it is spelled in the JSON API.
+fn wire_name(value: &impl Serialize) -> String {
+    match serde_json::to_value(value) {
+        Ok(serde_json::Value::String(name)) => name,
+        Ok(other) => other.to_string(),
+        Err(_) => "?".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::cli::{Cli, Command};
+    use atoll_client::testing::FakeCoordinator;
+    use clap::Parser;
+
+    const NOT_FOUND: &str = "{\"code\":\"collection-not-found\"}";
+
+    fn parse_create(options: &[&str]) -> CollectionCommand {
+        let argv = [&["atoll", "collection", "create", "c"][..], options].concat();
+        let Command::Collection(command) = Cli::try_parse_from(argv).unwrap().command else {
+            panic!("expected a collection command");
+        };
+        command
+    }
+
+    /// Runs `atoll collection create` and returns the settings that it sends. The fake coordinator
+    /// responds to the initial lookup with `status` and `existing_json`.
+    async fn sent_settings(options: &[&str], status: u16, existing_json: &str) -> CollectionSettings {
+        let fake = FakeCoordinator::with_responses(vec![(status, existing_json), (200, "{}")]).await;
+        parse_create(options).run(&fake.client(), &CliOutput::detect(true)).await.unwrap();
+        assert!(fake.next_request().await.starts_with("GET /v1/collections/c HTTP/1.1\r\n"));
+        let put = fake.next_request().await;
+        assert!(put.starts_with("PUT /v1/collections/c HTTP/1.1\r\n"), "{put}");
+        serde_json::from_str(put.split("\r\n\r\n").nth(1).unwrap()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn new_collection_uses_api_defaults() {
+        let defaults = CollectionSettings::memory_entries();
+        assert_eq!(sent_settings(&["--dimensions", "384"], 404, NOT_FOUND).await, defaults);
+        let without_vectors = CollectionSettings { dimensions: None, ..defaults };
+        assert_eq!(sent_settings(&["--no-vectors"], 404, NOT_FOUND).await, without_vectors);
+    }
+
+    #[tokio::test]
+    async fn new_collection_requires_dimensions_or_no_vectors() {
+        let fake = FakeCoordinator::with_response(404, NOT_FOUND).await;
+        let outcome = parse_create(&["--metric", "l2"]).run(&fake.client(), &CliOutput::detect(true)).await;
+        assert!(
+            matches!(outcome, Err(CommandError::Usage(message)) if message.contains("--dimensions N or --no-vectors"))
+        );
+    }
+
+    #[tokio::test]
+    async fn omitted_options_keep_existing_settings() {
+        let settings = CollectionSettings {
+            dimensions: Some(1024),
+            metric: Metric::Dot,
+            vector_type: VectorType::Float16,
+            distribution: Distribution::Reference,
+            durability: Durability::Local,
+            index: IndexSettings {
+                kind: IndexKind::Hnsw,
+                profile: IndexProfile::Speed,
+                reindex_schedule: Some("0 3 * * 0".to_owned()),
+            },
+            ttl_seconds: Some(60),
+        };
+        let name = CollectionName::parse("c").unwrap();
+        let info = CollectionInfo {
+            name,
+            state: CollectionState::Active,
+            settings: settings.clone(),
+            entries: None,
+            bytes: None,
+            index_status: Default::default(),
+        };
+        let existing_json = serde_json::to_string(&info).unwrap();
+        assert_eq!(sent_settings(&[], 200, &existing_json).await, settings);
+        let changed = sent_settings(
+            &["--index-profile", "accuracy", "--ttl-seconds", "0", "--reindex-schedule", ""],
+            200,
+            &existing_json,
+        )
+        .await;
+        let index = IndexSettings { profile: IndexProfile::Accuracy, reindex_schedule: None, ..settings.index };
+        assert_eq!(changed, CollectionSettings { index, ttl_seconds: None, ..settings });
+    }
+
+    #[test]
+    fn collection_is_formatted_as_one_row() {
+        let info = r#"{"name":"notes","state":"creating","dimensions":384,"entries":7,"index":{"kind":"hnsw"}}"#;
+        let rendered = format_collections(&[serde_json::from_str(info).unwrap()]);
+        let cells: Vec<&str> = rendered.lines().last().unwrap().split_whitespace().collect();
+        assert_eq!(cells.join(" "), "notes creating 384 cosine float32 hash quorum hnsw/balanced - 7 ready");
+    }
+}

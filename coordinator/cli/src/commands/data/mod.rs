@@ -1,0 +1,15 @@
+//! Subcommands that read and write data.
+
+pub(crate) mod alias;
+pub(crate) mod backup;
+pub(crate) mod collection;
+pub(crate) mod entry;
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod index_status;
+mod like;
+pub(crate) mod namespace;
+pub(crate) mod recall;
+pub(crate) mod restore;
+pub(crate) mod search;
+mod vector_input;

@@ -1,0 +1,82 @@
+//! `atoll serve` and `atoll config`: the commands that read a coordinator's configuration.
+
+use crate::output::CliOutput;
+use crate::output::error::CommandError;
+use atoll_coordinator::config::Config;
+use schemars::schema_for;
+use serde::Serialize;
+use std::path::PathBuf;
+
+/// Arguments of `atoll serve`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ServeArgs {
+    /// Configuration file (TOML). Environment variables of the form `ATOLL__SECTION__KEY` override
+    /// its settings.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Shut down when standard input is closed, so that the coordinator exits with its parent
+    /// process.
+    #[arg(long)]
+    stop_on_stdin_eof: bool,
+    /// Recover from permanent quorum loss by making this coordinator the only member (may lose
+    /// catalog changes).
+    ///
+    /// The catalog is the cluster's metadata, and changing it needs a majority of the coordinators.
+    /// Use this option if a majority is permanently lost, or if all are lost and this coordinator's
+    /// data was restored from a backup.
+    ///
+    /// The coordinator treats its local catalog as authoritative, removes all other coordinators
+    /// and becomes the leader. New coordinators can then join.
+    ///
+    /// Changes that only the other coordinators had are lost: the most recent changes to
+    /// collections, workers, moves and keys, or all changes since the backup. If the other
+    /// coordinators' disks still exist, restart those coordinators instead. The option is rejected
+    /// while another coordinator responds.
+    ///
+    /// Pass this option once, manually, to one coordinator. Never start the other coordinators with
+    /// their old data afterwards.
+    #[arg(long)]
+    force_new_cluster: bool,
+}
+
+/// Arguments of `atoll config`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ConfigArgs {
+    /// Configuration file (TOML), required unless --schema is set. The command reads this file and
+    /// its own environment, and does not contact a running coordinator. Secrets appear only as file
+    /// paths.
+    #[arg(long, value_name = "FILE", required_unless_present = "schema")]
+    config: Option<PathBuf>,
+    /// Print the JSON Schema of all settings instead of reading a file.
+    #[arg(long)]
+    schema: bool,
+}
+
+/// Runs a coordinator until it shuts down.
+pub(crate) async fn serve(args: ServeArgs) -> Result<(), CommandError> {
+    let options = atoll_coordinator::server::ServeOptions {
+        stop_on_stdin_eof: args.stop_on_stdin_eof,
+        force_new_cluster: args.force_new_cluster,
+    };
+    atoll_coordinator::server::run(&args.config, options).await.map_err(|error| CommandError::Serve(Box::new(error)))
+}
+
+/// Prints the configuration that `serve` would use or, with `--schema`, its JSON Schema.
+pub(crate) fn print_config(args: &ConfigArgs, output: &CliOutput) -> Result<(), CommandError> {
+    let text = match &args.config {
+        Some(file) if !args.schema => {
+            let config = Config::load(file).map_err(|error| CommandError::from_chain(&error))?;
+            if output.json {
+                to_pretty_json(&config)?
+            } else {
+                toml::to_string(&config).map_err(|error| CommandError::from_chain(&error))?
+            }
+        }
+        Some(_) | None => to_pretty_json(&schema_for!(Config))?,
+    };
+    output.print_line(text.trim_end())
+}
+
+fn to_pretty_json(value: &impl Serialize) -> Result<String, CommandError> {
+    serde_json::to_string_pretty(value).map_err(|error| CommandError::from_chain(&error))
+}

@@ -1,0 +1,116 @@
+//! Applies the commands that drain and remove groups.
+//!
+//! A group is a primary and its standbys, if any. A draining group receives no new shards, and can
+//! be removed once it owns none. An open move is in progress or has cleanup left.
+
+use crate::catalog::{Catalog, CommandOutcome, CommandRejection, Group, RemovedGroup, RemovedWorker, Worker};
+use crate::moves::{CleanupItem, MoveJob};
+use atoll_proto::api::admin::GroupState;
+use atoll_proto::internal::agent::WorkerRegistration;
+use atoll_proto::{CatalogVersion, GroupId};
+
+impl Catalog {
+    pub(super) fn set_group_state(&mut self, version: u64, id: GroupId, state: GroupState) -> CommandOutcome {
+        let Some(group) = self.groups.get(&id) else {
+            return CommandOutcome::Rejected(CommandRejection::NoSuchGroup { group: id.to_string() });
+        };
+        if group.state == state {
+            return CommandOutcome::Unchanged;
+        }
+        // Keep at least one group active, so that shards always have somewhere to go.
+        if state == GroupState::Draining && self.active_groups().all(|(other, _)| other == id) {
+            return CommandOutcome::Rejected(CommandRejection::LastActiveGroup { group: group.name.to_string() });
+        }
+        let changed = Group { state, state_changed_at: CatalogVersion(version), ..group.clone() };
+        self.groups.insert(id, changed);
+        CommandOutcome::Done
+    }
+
+    pub(super) fn remove_group(&mut self, version: u64, id: GroupId, lost: bool) -> CommandOutcome {
+        if let Some(rejection) = self.check_group_removal(id, lost) {
+            return CommandOutcome::Rejected(rejection);
+        }
+        let Some(group) = self.groups.remove(&id) else { return CommandOutcome::Unchanged };
+        // Drop the cleanup tasks for this group's servers. Only a lost group can still have any.
+        for job in self.moves.values_mut().filter(|job| job.phase.is_terminal()) {
+            job.cleanups = cleanups_on_other_groups(job, id).collect();
+        }
+        let members = group.members.iter().filter_map(|member| self.workers.remove(member));
+        let workers = members.map(|worker| RemovedWorker {
+            uid: worker.uid,
+            system_identifier: worker.server_info.system_identifier,
+            database: worker.postgres.database,
+        });
+        let removed =
+            RemovedGroup { name: group.name, workers: workers.collect(), removed_at: CatalogVersion(version) };
+        self.removed_groups.insert(id, removed);
+        self.remove_group_copies(version, id);
+        CommandOutcome::Done
+    }
+
+    /// Returns the reason that a group cannot be removed, or `None` if it can be or does not exist.
+    /// `lost` means that the group's servers are permanently lost.
+    pub fn check_group_removal(&self, id: GroupId, lost: bool) -> Option<CommandRejection> {
+        let group = self.groups.get(&id)?;
+        let name = group.name.to_string();
+        let shards = self.placements.values().filter(|placement| placement.group == id).count() as u32;
+        if group.state != GroupState::Draining {
+            return Some(CommandRejection::GroupNotDraining { group: name });
+        }
+        if shards > 0 {
+            return Some(CommandRejection::GroupHoldsShards { group: name, shards });
+        }
+        // Even a lost group must stay until the move's other group has cleaned up, because that
+        // cleanup needs both groups in the catalog.
+        let is_abandoned =
+            |job: &MoveJob| lost && job.phase.is_terminal() && cleanups_on_other_groups(job, id).next().is_none();
+        let blocks_removal = |job: &MoveJob| job.is_open() && [job.from, job.to].contains(&id) && !is_abandoned(job);
+        if let Some((id, job)) = self.moves.iter().find(|(_, job)| blocks_removal(job)) {
+            return Some(CommandRejection::GroupHasMove { group: name, id: *id, shard: job.shard });
+        }
+        // Every group has a copy of each reference collection, and the oldest group's is
+        // authoritative. See `RoutingTable::reference`.
+        if self.groups.keys().next() == Some(&id) { self.check_oldest_group_removal(lost) } else { None }
+    }
+
+    /// Rejects the registration of a removed worker, or of a new agent with a removed worker's
+    /// data.
+    pub(crate) fn check_not_removed(&self, worker: &WorkerRegistration) -> Option<CommandRejection> {
+        let is_member = self.workers.values().any(|existing| existing.uid == worker.uid);
+        let same_data = |tombstone: &RemovedWorker| {
+            let RemovedWorker { uid: _, system_identifier, database } = tombstone;
+            *system_identifier == worker.server_info.system_identifier && *database == worker.postgres.database
+        };
+        let is_match = |tombstone: &RemovedWorker| tombstone.uid == worker.uid || !is_member && same_data(tombstone);
+        let removed = self.removed_groups.values().find(|removed| removed.workers.iter().any(is_match))?;
+        Some(CommandRejection::WorkerRemoved { name: worker.name.to_string(), group: removed.name.to_string() })
+    }
+
+    /// Returns the worker that already uses a new agent's database, as happens when a second agent
+    /// is started for an external server. Always `None` if groups have standbys, which share their
+    /// data by design.
+    ///
+    /// The proposer must check this, as with [`Catalog::find_renamed_worker`]. [`Catalog::apply`]
+    /// does not.
+    pub fn find_worker_on_database(&self, registration: &WorkerRegistration) -> Option<&Worker> {
+        let check_applies = self.replicas() == 1 && self.worker(&registration.name).is_none();
+        // Compare the address too, because servers cloned from one image share a system identifier.
+        let database = (&registration.server_info.system_identifier, &registration.postgres);
+        let mut workers = self.workers.values();
+        workers
+            .find(|existing| check_applies && database == (&existing.server_info.system_identifier, &existing.postgres))
+    }
+}
+
+/// Returns the move's pending cleanup tasks that run on groups other than `group`.
+fn cleanups_on_other_groups(job: &MoveJob, group: GroupId) -> impl Iterator<Item = CleanupItem> {
+    let is_on_other_group = move |cleanup: &&CleanupItem| match cleanup {
+        CleanupItem::Publication | CleanupItem::RetiredSchema => job.from != group,
+        CleanupItem::Subscription | CleanupItem::Copy => job.to != group,
+    };
+    job.cleanups.iter().filter(is_on_other_group).copied()
+}
+
+#[cfg(test)]
+#[path = "groups_tests.rs"]
+mod tests;

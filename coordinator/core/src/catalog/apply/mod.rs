@@ -1,0 +1,394 @@
+//! The catalog's state machine. [`Catalog::apply`] dispatches each command to one function, which
+//! checks for rejections first and then makes the change.
+
+mod aliases;
+mod groups;
+pub(crate) mod keys;
+mod moves;
+mod rebalance;
+pub(crate) mod reference_copies;
+mod replication;
+pub(crate) mod schedule;
+
+use super::{
+    Catalog, CatalogCommand, ClusterParameters, Collection, CommandOutcome, CommandRejection, Coordinator, Group,
+    Placement, Worker,
+};
+use crate::failover::ReplicationChange;
+use crate::rebalance::initial_placement;
+use atoll_proto::api::admin::GroupState;
+use atoll_proto::api::collection::CollectionState;
+use atoll_proto::internal::agent::WorkerRegistration;
+use atoll_proto::{
+    CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, Generation, GroupId, GroupName,
+    WorkerId,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Catalog {
+    /// Applies the command in the Raft log entry at `index`.
+    ///
+    /// New groups, workers, collections, moves and joining coordinators use the entry's version
+    /// (`index` plus `version_offset`) as their ID, so IDs are never reused.
+    pub fn apply(&mut self, index: u64, command: CatalogCommand) -> CommandOutcome {
+        let version = self.version_at(index);
+        // Restore nonces, which detect restored data directories, are recorded every minute by
+        // default and affect nothing that depends on the version.
+        let keeps_version =
+            matches!(command, CatalogCommand::ChangeGroup { change: ReplicationChange::RecordNonces { .. }, .. });
+        let outcome = match command {
+            CatalogCommand::InitCluster {
+                cluster_id,
+                shard_count,
+                initial_groups,
+                replicas,
+                coordinator,
+                http,
+                internal,
+            } => {
+                let cluster = ClusterParameters {
+                    id: cluster_id,
+                    hash: crate::ring::HASH_FUNCTION.to_owned(),
+                    shard_count,
+                    initial_groups,
+                    replicas: replicas.max(1),
+                };
+                self.init_cluster(version, cluster, coordinator, Coordinator { http, internal })
+            }
+            CatalogCommand::AddCoordinator { http, internal } => {
+                self.add_coordinator(version, Coordinator { http, internal })
+            }
+            CatalogCommand::RemoveCoordinator { id } => self.remove_coordinator(id),
+            CatalogCommand::RegisterWorker(worker) => self.register_worker(version, worker),
+            CatalogCommand::PutCollection { name, settings } => self.put_collection(version, name, settings),
+            CatalogCommand::ReindexCollection { id } => self.reindex_collection(version, id),
+            CatalogCommand::DropCollection { id } => self.drop_collection(version, id),
+            CatalogCommand::PutAlias { name, collection } => self.put_alias(name, collection),
+            CatalogCommand::RemoveAlias { name } => self.remove_alias(&name),
+            CatalogCommand::MarkCollectionConverged { id, changed_at } => {
+                self.mark_collection_converged(id, changed_at)
+            }
+            CatalogCommand::MarkCopiesStale { collection, groups } => {
+                self.mark_copies_stale(version, collection, &groups)
+            }
+            CatalogCommand::MarkCopyInSync { collection, group, marked_at } => {
+                self.mark_copy_in_sync(collection, group, marked_at)
+            }
+            CatalogCommand::StartMove { token, shard, to, max_write_pause_ms } => {
+                self.start_move(version, token, shard, to, max_write_pause_ms)
+            }
+            CatalogCommand::AdvanceMove { id, decided_at, to, phase_result } => {
+                self.advance_move(version, id, decided_at, to, phase_result)
+            }
+            CatalogCommand::CancelMove { id } => self.cancel_move(version, id),
+            CatalogCommand::CompleteCleanup { id, decided_at, cleanup } => {
+                self.complete_cleanup(id, decided_at, cleanup)
+            }
+            CatalogCommand::ApplyPlan { plan_id, planned_at, parallel, moves } => {
+                self.apply_plan(version, plan_id, planned_at, parallel, moves)
+            }
+            CatalogCommand::BeginPlannedMove { run_began_at, move_index } => {
+                self.begin_planned_move(version, run_began_at, move_index)
+            }
+            CatalogCommand::SkipPlannedMove { run_began_at, move_index } => {
+                self.skip_planned_move(run_began_at, move_index)
+            }
+            CatalogCommand::RequestRunState { requested } => self.request_run_state(version, requested),
+            CatalogCommand::SetGroupState { id, state } => self.set_group_state(version, id, state),
+            CatalogCommand::RemoveGroup { id, lost } => self.remove_group(version, id, lost),
+            CatalogCommand::ChangeGroup { id, decided_at, change } => {
+                self.change_group(version, id, decided_at, change)
+            }
+            CatalogCommand::SetRebalancePolicy { policy, now_s } => self.set_rebalance_policy(policy, now_s),
+            CatalogCommand::FireSchedule { due_s, now_s, plan } => self.fire_schedule(version, due_s, now_s, plan),
+            CatalogCommand::RewindSchedule { now_s } => self.rewind_schedule(now_s),
+            CatalogCommand::PauseScheduledRun { run_began_at, until_s } => {
+                self.pause_scheduled_run(run_began_at, until_s)
+            }
+            CatalogCommand::CreateKey { caller, id, key } => self.create_key(caller, id, key),
+            CatalogCommand::RemoveKey { caller, id, open } => self.remove_key(caller, id, open),
+            CatalogCommand::RecoverKey { id, key } => self.recover_key(id, key),
+            CatalogCommand::SkipVersions { past } => self.skip_versions(version, past),
+            CatalogCommand::CatchUp => CommandOutcome::Unchanged,
+        };
+        if outcome.is_change(version) && !keeps_version {
+            // Recompute the version, because `SkipVersions` may have just changed the offset.
+            self.version = CatalogVersion(self.version_at(index));
+        }
+        outcome
+    }
+
+    /// Raises `version_offset` so that this entry gets the version after `past`.
+    fn skip_versions(&mut self, version: u64, past: CatalogVersion) -> CommandOutcome {
+        if version > past.0 {
+            return CommandOutcome::Unchanged;
+        }
+        self.version_offset += past.0 + 1 - version;
+        CommandOutcome::Done
+    }
+
+    fn init_cluster(
+        &mut self,
+        version: u64,
+        cluster: ClusterParameters,
+        id: CoordinatorId,
+        coordinator: Coordinator,
+    ) -> CommandOutcome {
+        if let Some(cluster) = &self.cluster {
+            return CommandOutcome::Rejected(CommandRejection::AlreadyInitialized { cluster_id: cluster.id.clone() });
+        }
+        self.cluster = Some(cluster);
+        self.coordinators.insert(id, coordinator);
+        let name = CollectionName::parse("memory_entries").expect("the default collection name is valid");
+        self.put_collection(version, name, CollectionSettings::memory_entries())
+    }
+
+    fn add_coordinator(&mut self, version: u64, coordinator: Coordinator) -> CommandOutcome {
+        if self.cluster.is_none() {
+            return CommandOutcome::Rejected(CommandRejection::NotInitialized);
+        }
+        let existing = self.coordinators.iter().find(|(_, existing)| existing.internal == coordinator.internal);
+        let id = match existing {
+            Some((id, _)) => *id,
+            None => CoordinatorId(version),
+        };
+        self.coordinators.insert(id, coordinator);
+        CommandOutcome::CoordinatorAdded { id }
+    }
+
+    fn remove_coordinator(&mut self, id: CoordinatorId) -> CommandOutcome {
+        match self.coordinators.remove(&id) {
+            Some(_) => CommandOutcome::Done,
+            None => CommandOutcome::Unchanged,
+        }
+    }
+
+    fn register_worker(&mut self, version: u64, registration: WorkerRegistration) -> CommandOutcome {
+        if self.cluster.is_none() {
+            return CommandOutcome::Rejected(CommandRejection::NotInitialized);
+        }
+        // Check this before the lookup by name, because another worker may have reused the name.
+        if let Some(rejection) = self.check_not_removed(&registration) {
+            return CommandOutcome::Rejected(rejection);
+        }
+        if let Some(rejection) = self.check_replication_support(&registration) {
+            return CommandOutcome::Rejected(rejection);
+        }
+        let existing = self.workers.iter().find(|(_, existing)| existing.name == registration.name).map(|(id, _)| *id);
+        match existing {
+            Some(id) => self.update_worker(version, id, registration),
+            None => self.admit_worker(version, registration),
+        }
+    }
+
+    /// Handles a registration under an existing name: a heartbeat, changed details, or a new agent
+    /// that replaces a lost member.
+    fn update_worker(&mut self, version: u64, id: WorkerId, registration: WorkerRegistration) -> CommandOutcome {
+        let before = &self.workers[&id];
+        let name = registration.name.to_string();
+        let group = before.group;
+        let is_new_agent = before.uid != registration.uid;
+        if before.replaced_uids.contains(&registration.uid) {
+            return CommandOutcome::Rejected(CommandRejection::WorkerReplaced { name });
+        }
+        if is_new_agent && !self.is_replaceable(&self.groups[&group], id) {
+            return CommandOutcome::Rejected(CommandRejection::NameTaken { name });
+        }
+        let same_data = before.server_info.system_identifier == registration.server_info.system_identifier;
+        if !same_data && !is_new_agent && !self.is_clone_of_member(&self.groups[&group], id, &registration.server_info)
+        {
+            return CommandOutcome::Rejected(CommandRejection::DataDirectoryChanged {
+                name,
+                expected: before.server_info.system_identifier.clone(),
+                actual: registration.server_info.system_identifier,
+            });
+        }
+        let group_name = &self.groups[&group].name;
+        if registration.group.as_ref().is_some_and(|requested| requested != group_name) {
+            return CommandOutcome::Rejected(CommandRejection::GroupMismatch { name, group: group_name.to_string() });
+        }
+        let mut replaced_uids = before.replaced_uids.clone();
+        replaced_uids.extend(is_new_agent.then(|| before.uid.clone()));
+        let follows_primary = registration.follows_primary;
+        let after = Worker { replaced_uids, ..new_worker(registration, group) };
+        if *before == after {
+            // Keep the version, so that heartbeats do not make coordinators rebuild their routing
+            // tables.
+            return CommandOutcome::Unchanged;
+        }
+        let address_changed = before.postgres != after.postgres;
+        self.workers.insert(id, after);
+        if follows_primary && address_changed {
+            self.record_external_failover(version, group);
+        }
+        CommandOutcome::WorkerRegistered { worker: id, group }
+    }
+
+    /// Adds a new worker. It joins or creates the requested group, or else one named after itself.
+    fn admit_worker(&mut self, version: u64, registration: WorkerRegistration) -> CommandOutcome {
+        let id = WorkerId(version);
+        let group_name = match &registration.group {
+            Some(name) => name.clone(),
+            None => GroupName::parse(registration.name.as_str()).expect("worker and group names have the same syntax"),
+        };
+        let existing = self.groups.iter().find(|(_, group)| group.name == group_name);
+        if let Some(rejection) = existing.and_then(|(_, group)| self.check_group_capacity(group)) {
+            return CommandOutcome::Rejected(rejection);
+        }
+        let group = match existing.map(|(group, _)| *group) {
+            Some(group) => {
+                self.join_group(version, group, id);
+                group
+            }
+            None => self.create_group(version, group_name, id, &registration),
+        };
+        self.workers.insert(id, new_worker(registration, group));
+        self.place_initial_shards();
+        CommandOutcome::WorkerRegistered { worker: id, group }
+    }
+
+    fn create_group(
+        &mut self,
+        version: u64,
+        name: GroupName,
+        id: WorkerId,
+        first_member: &WorkerRegistration,
+    ) -> GroupId {
+        let group = GroupId(version);
+        let replication = self.initial_replication_state(version, id, first_member);
+        self.groups.insert(
+            group,
+            Group {
+                name,
+                primary: id,
+                generation: Generation(1),
+                members: vec![id],
+                in_sync: vec![id],
+                state: GroupState::Active,
+                state_changed_at: CatalogVersion(0),
+                replication,
+            },
+        );
+        group
+    }
+
+    /// Places all shards once `initial_groups` groups have all their workers. Groups that join
+    /// later receive shards only through moves.
+    fn place_initial_shards(&mut self) {
+        let Some(cluster) = &self.cluster else { return };
+        if !self.placements.is_empty() || (self.full_groups().count() as u32) < cluster.initial_groups {
+            return;
+        }
+        let candidates = self.full_groups().filter(|(_, group)| group.state == GroupState::Active);
+        let capacities = candidates.map(|(id, group)| (id, self.primary(group).capacity)).collect();
+        for (shard, group) in initial_placement(cluster.shard_count, &capacities) {
+            self.placements.insert(shard, Placement { group, generation: Generation(1) });
+        }
+    }
+
+    fn put_collection(&mut self, version: u64, name: CollectionName, settings: CollectionSettings) -> CommandOutcome {
+        if self.cluster.is_none() {
+            return CommandOutcome::Rejected(CommandRejection::NotInitialized);
+        }
+        if let Some(collection) = self.aliases.get(&name).cloned() {
+            return CommandOutcome::Rejected(CommandRejection::NameIsAlias { name, collection });
+        }
+        let changed_at = CatalogVersion(version);
+        let blocker = self.check_collections_mutable();
+        let Some((id, existing)) = self.collections.iter_mut().find(|(_, existing)| existing.name == name) else {
+            if let Some(rejection) = blocker {
+                return CommandOutcome::Rejected(rejection);
+            }
+            let id = CollectionId(version);
+            let state = CollectionState::Creating;
+            let copies = BTreeMap::new();
+            let collection =
+                Collection { name, settings, state, changed_at, converged: false, reindex_epoch: 0, copies };
+            self.collections.insert(id, collection);
+            return CommandOutcome::CollectionPut { id, changed_at };
+        };
+        if existing.state == CollectionState::Dropping {
+            return CommandOutcome::Rejected(CommandRejection::BeingDropped { name });
+        }
+        if let Some(field) = existing.settings.changed_immutable_field(&settings) {
+            return CommandOutcome::Rejected(CommandRejection::SettingsConflict { name, field: field.to_owned() });
+        }
+        if existing.settings != settings {
+            if let Some(rejection) = blocker {
+                return CommandOutcome::Rejected(rejection);
+            }
+            existing.settings = settings;
+            existing.changed_at = changed_at;
+            existing.converged = false;
+        }
+        CommandOutcome::CollectionPut { id: *id, changed_at: existing.changed_at }
+    }
+
+    fn reindex_collection(&mut self, version: u64, id: CollectionId) -> CommandOutcome {
+        let blocker = self.check_collections_mutable();
+        let Some(existing) = self.collections.get_mut(&id) else { return CommandOutcome::Unchanged };
+        if existing.state == CollectionState::Dropping {
+            return CommandOutcome::Rejected(CommandRejection::BeingDropped { name: existing.name.clone() });
+        }
+        if let Some(rejection) = blocker {
+            return CommandOutcome::Rejected(rejection);
+        }
+        existing.reindex_epoch += 1;
+        existing.changed_at = CatalogVersion(version);
+        existing.converged = false;
+        CommandOutcome::CollectionPut { id, changed_at: existing.changed_at }
+    }
+
+    fn drop_collection(&mut self, version: u64, id: CollectionId) -> CommandOutcome {
+        let blocker = self.check_not_aliased(id).or_else(|| self.check_collections_mutable());
+        let Some(existing) = self.collections.get_mut(&id) else { return CommandOutcome::Unchanged };
+        if existing.state != CollectionState::Dropping {
+            if let Some(rejection) = blocker {
+                return CommandOutcome::Rejected(rejection);
+            }
+            existing.state = CollectionState::Dropping;
+            existing.changed_at = CatalogVersion(version);
+            existing.converged = false;
+        }
+        CommandOutcome::CollectionPut { id, changed_at: existing.changed_at }
+    }
+
+    fn mark_collection_converged(&mut self, id: CollectionId, changed_at: CatalogVersion) -> CommandOutcome {
+        let Some(collection) = self.collections.get_mut(&id) else { return CommandOutcome::Unchanged };
+        if collection.changed_at != changed_at || collection.converged {
+            return CommandOutcome::Unchanged;
+        }
+        match collection.state {
+            CollectionState::Dropping => {
+                self.collections.remove(&id);
+            }
+            CollectionState::Creating | CollectionState::Active => {
+                collection.state = CollectionState::Active;
+                collection.converged = true;
+            }
+        }
+        CommandOutcome::Done
+    }
+}
+
+fn new_worker(registration: WorkerRegistration, group: GroupId) -> Worker {
+    // Destructure exhaustively, so that a new field cannot be forgotten here.
+    let WorkerRegistration {
+        uid,
+        name,
+        group: _,
+        mode,
+        agent_url,
+        postgres,
+        server_info,
+        capacity,
+        incarnation: _,
+        follows_primary: _,
+    } = registration;
+    let (capacity, replaced_uids) = (capacity.max(1), BTreeSet::new());
+    Worker { uid, name, group, mode, agent_url, postgres, server_info, capacity, replaced_uids }
+}
+
+#[cfg(test)]
+#[path = "tests.rs"]
+mod tests;

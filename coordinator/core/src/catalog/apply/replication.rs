@@ -1,0 +1,128 @@
+//! Membership and replication state of groups with standbys.
+//!
+//! [`failover::apply_change`] decides which state transitions are allowed. See
+//! `docs/explanation/failover.md` for the protocol.
+//!
+//! A group's generation is a fencing token that increases with each change of primary. An
+//! incarnation numbers the successive data directories of one worker.
+
+use crate::catalog::{Catalog, CommandOutcome, CommandRejection, Group};
+use crate::failover::{self, ReplicationChange};
+use atoll_proto::internal::agent::{PostgresInfo, WorkerRegistration};
+use atoll_proto::internal::replication::{GroupPhase, ReplicaId, ReplicationState};
+use atoll_proto::{CatalogVersion, Generation, GroupId, WorkerId};
+use std::collections::BTreeSet;
+
+impl Catalog {
+    /// Returns the number of workers in each group.
+    pub fn replicas(&self) -> u32 {
+        self.cluster.as_ref().map_or(1, |cluster| cluster.replicas)
+    }
+
+    /// Returns the groups that have all their workers.
+    pub fn full_groups(&self) -> impl Iterator<Item = (GroupId, &Group)> {
+        let replicas = self.replicas() as usize;
+        self.groups.iter().filter(move |(_, group)| group.members.len() >= replicas).map(|(id, group)| (*id, group))
+    }
+
+    /// Rejects an agent that does not support replication if the cluster's groups have standbys.
+    pub(super) fn check_replication_support(&self, worker: &WorkerRegistration) -> Option<CommandRejection> {
+        let replicas = self.replicas();
+        let is_unsupported = replicas > 1 && worker.incarnation.is_none();
+        is_unsupported.then(|| CommandRejection::ReplicationUnsupported { name: worker.name.to_string(), replicas })
+    }
+
+    /// Returns the replication state of a new group, with a majority as its write quorum. Returns
+    /// `None` if the cluster has one worker per group.
+    pub(super) fn initial_replication_state(
+        &self,
+        version: u64,
+        id: WorkerId,
+        first_member: &WorkerRegistration,
+    ) -> Option<ReplicationState> {
+        let replicas = self.replicas();
+        let incarnation = first_member.incarnation.filter(|_| replicas > 1)?;
+        let (replica, write_quorum) = (ReplicaId { worker: id, incarnation }, replicas / 2 + 1);
+        Some(ReplicationState::initial(replica, BTreeSet::from([id]), write_quorum, CatalogVersion(version)))
+    }
+
+    /// Returns a rejection if the group cannot accept another worker.
+    pub(super) fn check_group_capacity(&self, group: &Group) -> Option<CommandRejection> {
+        let (name, replicas) = (group.name.to_string(), self.replicas());
+        if group.replication.is_none() {
+            let member = self.primary(group).name.to_string();
+            return Some(CommandRejection::GroupTaken { group: name, member });
+        }
+        let is_full = group.members.len() >= replicas as usize;
+        is_full.then_some(CommandRejection::GroupFull { group: name, replicas })
+    }
+
+    /// Adds a worker to a group. The leader adds it to the in-sync set later, once it has the data.
+    pub(super) fn join_group(&mut self, version: u64, group: GroupId, worker: WorkerId) {
+        let Some(group) = self.groups.get_mut(&group) else { return };
+        group.members.push(worker);
+        if let Some(replication) = &mut group.replication {
+            replication.workers.insert(worker);
+            replication.changed_at = CatalogVersion(version);
+        }
+    }
+
+    /// Returns whether `server_info` has another member's system identifier, as it does after the
+    /// worker was initialized from a base backup.
+    pub(super) fn is_clone_of_member(&self, group: &Group, worker: WorkerId, server_info: &PostgresInfo) -> bool {
+        let others = group.members.iter().filter(|member| **member != worker);
+        let has_same_data =
+            |other: &WorkerId| self.workers[other].server_info.system_identifier == server_info.system_identifier;
+        group.replication.is_some() && others.into_iter().any(has_same_data)
+    }
+
+    /// Returns whether a new agent may take over a lost member's name. This is safe only if no
+    /// acknowledged write depends on the member. The new agent takes a base backup like any joining
+    /// worker, and the old agent is rejected from then on.
+    pub(super) fn is_replaceable(&self, group: &Group, member: WorkerId) -> bool {
+        let Some(replication) = &group.replication else { return false };
+        replication.primary.worker != member && replication.in_sync.iter().all(|replica| replica.worker != member)
+    }
+
+    /// Records that an external tool failed over a group whose replication Atoll does not manage.
+    ///
+    /// The new primary's WAL may continue from an earlier LSN than the old one reached, so their
+    /// LSNs are not comparable. The group therefore gets a new generation.
+    pub(super) fn record_external_failover(&mut self, version: u64, id: GroupId) {
+        let Some(group) = self.groups.get_mut(&id).filter(|group| group.replication.is_none()) else { return };
+        group.generation = Generation(group.generation.0 + 1);
+        self.abort_moves_involving(version, id);
+    }
+
+    /// Applies a replication change and updates the group's derived fields. Activating a primary
+    /// aborts the group's started moves that have not switched.
+    pub(super) fn change_group(
+        &mut self,
+        version: u64,
+        id: GroupId,
+        decided_at: CatalogVersion,
+        change: ReplicationChange,
+    ) -> CommandOutcome {
+        let Some(group) = self.groups.get_mut(&id) else { return CommandOutcome::Unchanged };
+        let next = group.replication.as_ref();
+        let next = next
+            .and_then(|replication| failover::apply_change(replication, decided_at, change, CatalogVersion(version)));
+        let Some(next) = next else { return CommandOutcome::Unchanged };
+        group.primary = next.primary.worker;
+        group.in_sync = next.in_sync.iter().map(|replica| replica.worker).collect();
+        // Until a new primary is activated, requests still go to the old one under its generation.
+        let was_activated = next.phase == GroupPhase::Steady && group.generation != next.generation;
+        if was_activated {
+            group.generation = next.generation;
+        }
+        group.replication = Some(next);
+        if was_activated {
+            self.abort_moves_involving(version, id);
+        }
+        CommandOutcome::Done
+    }
+}
+
+#[cfg(test)]
+#[path = "replication_tests.rs"]
+mod tests;

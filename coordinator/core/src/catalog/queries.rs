@@ -1,0 +1,167 @@
+//! Read-only queries on the catalog.
+
+use super::{Catalog, Collection, Group, Worker};
+use crate::moves::MoveJob;
+use atoll_proto::api::admin::GroupState;
+use atoll_proto::api::collection::CollectionState;
+use atoll_proto::internal::agent::{DesiredCollection, DesiredShard, DesiredState, WorkerRegistration};
+use atoll_proto::internal::moves::MoveSpec;
+use atoll_proto::types::limits::MAX_PARALLEL_MOVES;
+use atoll_proto::{CollectionId, CollectionName, Distribution, GroupId, MoveId, WorkerId, WorkerName};
+
+impl Catalog {
+    /// Returns the version of the Raft log entry at `index`.
+    pub fn version_at(&self, index: u64) -> u64 {
+        index + self.version_offset
+    }
+
+    /// Looks up a collection by name, in any state.
+    pub fn collection(&self, name: &CollectionName) -> Option<(CollectionId, &Collection)> {
+        self.collections.iter().find(|(_, collection)| collection.name == *name).map(|(id, found)| (*id, found))
+    }
+
+    /// Returns the name of the collection that `name` points to, or `name` if it is not an alias.
+    pub fn resolve_alias<'a>(&'a self, name: &'a CollectionName) -> &'a CollectionName {
+        self.aliases.get(name).unwrap_or(name)
+    }
+
+    /// Looks up a worker by name.
+    pub fn worker(&self, name: &WorkerName) -> Option<(WorkerId, &Worker)> {
+        self.workers.iter().find(|(_, worker)| worker.name == *name).map(|(id, found)| (*id, found))
+    }
+
+    /// Returns the worker that has this agent's UID under a different name. Admitting the agent
+    /// would put two workers on one database.
+    ///
+    /// The proposer must check this. [`Catalog::apply`] does not, so that existing Raft logs replay
+    /// to the same state.
+    pub fn find_renamed_worker(&self, registration: &WorkerRegistration) -> Option<&Worker> {
+        let keeps_name = self.worker(&registration.name).is_some_and(|(_, worker)| worker.uid == registration.uid);
+        self.workers.values().find(|worker| !keeps_name && worker.uid == registration.uid)
+    }
+
+    /// Returns the group's primary.
+    pub fn primary(&self, group: &Group) -> &Worker {
+        // `apply` adds and removes a group together with its workers.
+        self.workers.get(&group.primary).expect("a group's primary is a registered worker")
+    }
+
+    /// Returns the desired state of a group's servers, or `None` before the cluster is initialized.
+    pub fn desired_state(&self, group: GroupId) -> Option<DesiredState> {
+        let cluster = self.cluster.as_ref()?;
+        let shards = self
+            .placements
+            .iter()
+            .filter(|(_, placement)| placement.group == group)
+            .map(|(shard, placement)| DesiredShard { shard: *shard, generation: placement.generation })
+            .collect();
+        let collections_where = |includes: fn(CollectionState) -> bool| {
+            self.collections
+                .iter()
+                .filter(|(_, collection)| includes(collection.state))
+                .map(|(id, collection)| DesiredCollection {
+                    id: *id,
+                    name: collection.name.clone(),
+                    settings: collection.settings.clone(),
+                    reindex_epoch: collection.reindex_epoch,
+                })
+                .collect()
+        };
+        Some(DesiredState {
+            cluster_id: cluster.id.clone(),
+            catalog_version: self.version,
+            group,
+            shards,
+            collections: collections_where(|state| state != CollectionState::Dropping),
+            dropping: collections_where(|state| state == CollectionState::Dropping),
+            moves: self.open_moves(group),
+        })
+    }
+
+    /// Returns the groups that can receive shards.
+    pub fn active_groups(&self) -> impl Iterator<Item = (GroupId, &Group)> {
+        let active = self.groups.iter().filter(|(_, group)| group.state == GroupState::Active);
+        active.map(|(id, group)| (*id, group))
+    }
+
+    /// Returns the name of a current or removed group, or an empty string for an unknown ID.
+    pub fn group_name(&self, id: GroupId) -> String {
+        let removed = || self.removed_groups.get(&id).map(|removed| &removed.name);
+        self.groups.get(&id).map(|group| &group.name).or_else(removed).map(ToString::to_string).unwrap_or_default()
+    }
+
+    /// Returns the oldest [`super::FORMAT`] that can express the catalog.
+    pub fn min_format(&self) -> u32 {
+        1
+    }
+
+    /// Returns the moves from or to `group` that are in progress or have cleanup left.
+    fn open_moves(&self, group: GroupId) -> Vec<MoveId> {
+        let involves_group = |job: &MoveJob| job.is_open() && [job.from, job.to].contains(&group);
+        self.moves.iter().filter(|(_, job)| involves_group(job)).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the specification that agents need to execute a move, or `None` if the move or one
+    /// of its groups is not in the catalog.
+    pub fn move_spec(&self, id: MoveId) -> Option<MoveSpec> {
+        let job = self.moves.get(&id)?;
+        let source = self.primary(self.groups.get(&job.from)?);
+        let target = self.primary(self.groups.get(&job.to)?);
+        let is_sharded = |collection: &DesiredCollection| collection.settings.distribution == Distribution::Hash;
+        Some(MoveSpec {
+            id,
+            shard: job.shard,
+            source_generation: job.source_generation,
+            target_generation: job.target_generation,
+            collections: self.desired_state(job.from)?.collections.into_iter().filter(is_sharded).collect(),
+            source: source.postgres.clone(),
+            target_system_id: target.server_info.system_identifier.clone(),
+            subscription_oid: job.subscription,
+            empties_ephemeral: job.empties_ephemeral,
+            has_switched: job.phase.has_switched(),
+        })
+    }
+
+    /// Returns a human-readable reason that a planned move has to wait, or `None` if it can start.
+    pub fn move_wait_reason(&self, id: MoveId) -> Option<String> {
+        // Moves that are only cleaning up do not count, because they may be waiting for a lost
+        // server.
+        let ahead = self.moves.range(..id).filter(|(_, job)| job.phase.is_cancellable()).count();
+        if ahead >= MAX_PARALLEL_MOVES as usize {
+            return Some(format!(
+                "{ahead} earlier moves must finish first; at most {MAX_PARALLEL_MOVES} run at a time"
+            ));
+        }
+        Some(format!(
+            "collection {} is being created, changed or dropped on all servers",
+            self.collection_blocking_moves()?.name
+        ))
+    }
+
+    /// Returns the reason that a move requested now would have to wait, if any.
+    pub fn next_move_wait_reason(&self) -> Option<String> {
+        self.move_wait_reason(MoveId(u64::MAX))
+    }
+
+    /// Returns an unconverged collection that moves must wait for. An agent does not rename a
+    /// shard's schema while it is applying table changes.
+    ///
+    /// Reference collections (copied to every group) are ignored while the oldest group is drained
+    /// but not yet removed. If that group is lost they never converge, and its removal may require
+    /// draining a group with a stale copy first (see `CommandRejection::LaterCopyInSync`).
+    pub(super) fn collection_blocking_moves(&self) -> Option<&Collection> {
+        let is_leaving = |(id, group): (&GroupId, &Group)| {
+            group.state == GroupState::Draining && self.placements.values().all(|placement| placement.group != *id)
+        };
+        let blocks_moves = |collection: &&Collection| {
+            collection.settings.distribution == Distribution::Hash
+                || !self.groups.first_key_value().is_some_and(is_leaving)
+        };
+        self.unconverged_collections().map(|(_, collection)| collection).find(blocks_moves)
+    }
+
+    /// Returns the collections whose last change may not have reached every server yet.
+    pub fn unconverged_collections(&self) -> impl Iterator<Item = (CollectionId, &Collection)> {
+        self.collections.iter().filter(|(_, collection)| !collection.converged).map(|(id, found)| (*id, found))
+    }
+}

@@ -1,0 +1,194 @@
+//! Findings about groups with standbys: a missing primary, a lost or barely met write quorum, and
+//! members that could not be promoted.
+
+use super::{GroupHealth, MemberHealth};
+use atoll_proto::api::finding::{Finding, FindingCode, Severity};
+
+/// Appends the findings for one group. Workers that are down are reported separately, by
+/// `check_worker`.
+pub(super) fn check_group(group: &GroupHealth, findings: &mut Vec<Finding>) {
+    let GroupHealth { name, has_primary, write_quorum, owns_shards, members, .. } = group;
+    let in_sync = members.iter().filter(|member| member.in_sync);
+    let down: Vec<&str> = in_sync.clone().filter(|member| !member.up).map(|member| member.name.as_str()).collect();
+    let available = group.available_in_sync();
+    let (in_sync_count, write_quorum) = (in_sync.count(), *write_quorum as usize);
+    let group_finding = |severity, code, detail: String, action: String| {
+        let subject = format!("group {name}");
+        Finding { severity, code, subject, detail, action }
+    };
+    if !has_primary {
+        // A promotion requires N - W + 1 in-sync replicas, so that one of them has every
+        // acknowledged write.
+        let fencing_quorum =
+            if in_sync_count < write_quorum { in_sync_count } else { in_sync_count - write_quorum + 1 };
+        let action = if available >= fencing_quorum {
+            "a standby is promoted automatically within seconds if the catalog has a leader; if this \
+             persists, check the leader's log"
+                .to_owned()
+        } else if down.is_empty() {
+            format!(
+                "failover requires {fencing_quorum} in-sync replicas with intact data, and has {available}. \
+                 Reattach the most recent data directories of the restored workers; if those are lost, see \
+                 `atoll group accept-loss --help`"
+            )
+        } else {
+            format!(
+                "start {}: failover requires {fencing_quorum} in-sync replicas, and has {available}. If a \
+                 worker is already running, check its agent's log. If the workers are permanently lost, see \
+                 `atoll group accept-loss --help`",
+                down.join(" or ")
+            )
+        };
+        let detail = format!("group {name} has no primary, so it accepts no writes");
+        findings.push(group_finding(Severity::Error, FindingCode::NoPrimary, detail, action));
+    } else if *owns_shards && available < write_quorum {
+        let detail = format!(
+            "group {name} cannot acknowledge writes: its write quorum is {write_quorum}, and the number of \
+             available in-sync replicas is {available}"
+        );
+        let action = if members.iter().all(|member| member.up) {
+            "all workers are up: check that the standbys can connect to the primary's PostgreSQL, and check \
+             their agents' logs"
+        } else if down.is_empty() {
+            "start the workers that are down, or replace them with agents that have the same names and \
+             empty data directories"
+        } else {
+            "start the workers that are down; if their data is lost, see `atoll group accept-loss --help`"
+        };
+        findings.push(group_finding(Severity::Error, FindingCode::WritesBlocked, detail, action.to_owned()));
+    } else if available == write_quorum && available < group.size() {
+        let detail = format!(
+            "group {name} has {available} of {} workers in sync: losing one more blocks its writes",
+            group.size()
+        );
+        let remedy = if available < members.len() {
+            "recover the other workers"
+        } else {
+            "start the agents that have not registered"
+        };
+        let action = format!("{remedy} before you restart anything else (see `atoll group list`)");
+        findings.push(group_finding(Severity::Warning, FindingCode::GroupDegraded, detail, action));
+    }
+    for MemberHealth { name: worker, .. } in members.iter().filter(|member| member.restored) {
+        findings.push(Finding {
+            severity: Severity::Warning,
+            code: FindingCode::DataDirectoryRestored,
+            subject: format!("worker {worker}"),
+            detail: format!(
+                "the data directory of worker {worker} of group {name} was restored from an older snapshot \
+                 or backup and lacks writes that it confirmed, so it counts toward no quorum"
+            ),
+            action: "the worker takes a new base backup automatically once another worker is the primary (see \
+                 `atoll group list`)"
+                .to_owned(),
+        });
+    }
+    for member in members.iter().filter(|member| member.up && !member.in_sync && !member.restored) {
+        let worker = &member.name;
+        findings.push(Finding {
+            severity: Severity::Warning,
+            code: FindingCode::StandbyNotInSync,
+            subject: format!("worker {worker}"),
+            detail: format!("worker {worker} of group {name} is up but not in sync, so it cannot be promoted"),
+            action: "wait for the standby to finish its base backup or to catch up (see `atoll group list`); if \
+                 this persists, check its agent's log"
+                .to_owned(),
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks a group of 3 members with a write quorum of 2. An uppercase name is in sync. The
+    /// prefix `-` means down, `~` not streaming from the primary, and `<` restored from a snapshot.
+    fn codes_and_actions(has_primary: bool, members: [&str; 3]) -> Vec<(FindingCode, String)> {
+        let member = |spec: &&str| {
+            let name = spec.trim_start_matches(['-', '~', '<']);
+            let in_sync = name.chars().all(char::is_uppercase);
+            let (up, restored) = (!spec.starts_with('-'), spec.starts_with('<'));
+            MemberHealth { name: name.to_owned(), in_sync, up, is_streaming: up && !spec.starts_with('~'), restored }
+        };
+        let members = members.iter().map(member).collect();
+        let mut findings = Vec::new();
+        let group =
+            GroupHealth { name: "g".to_owned(), has_primary, write_quorum: 2, replicas: 3, owns_shards: true, members };
+        check_group(&group, &mut findings);
+        findings.into_iter().map(|finding| (finding.code, finding.action)).collect()
+    }
+
+    fn codes(has_primary: bool, members: [&str; 3]) -> Vec<FindingCode> {
+        codes_and_actions(has_primary, members).into_iter().map(|(code, _)| code).collect()
+    }
+
+    #[test]
+    fn complete_group_has_no_findings() {
+        assert_eq!(codes(true, ["A", "B", "C"]), []);
+    }
+
+    #[test]
+    fn group_is_reported_degraded_before_writes_block() {
+        assert_eq!(codes(true, ["A", "B", "-C"]), [FindingCode::GroupDegraded]);
+        assert_eq!(codes(true, ["A", "B", "-c"]), [FindingCode::GroupDegraded]);
+        assert_eq!(codes(true, ["A", "B", "c"]), [FindingCode::GroupDegraded, FindingCode::StandbyNotInSync]);
+        assert_eq!(codes(true, ["A", "-B", "-C"]), [FindingCode::WritesBlocked]);
+        assert_eq!(codes(true, ["A", "b", "c"])[0], FindingCode::WritesBlocked);
+    }
+
+    #[test]
+    fn incomplete_group_without_shards_has_no_findings() {
+        let first = MemberHealth { name: "a".to_owned(), in_sync: true, up: true, is_streaming: true, restored: false };
+        let mut group =
+            GroupHealth { has_primary: true, write_quorum: 2, members: vec![first], ..GroupHealth::default() };
+        let is_healthy = |group: &GroupHealth| {
+            let mut findings = Vec::new();
+            check_group(group, &mut findings);
+            findings.is_empty()
+        };
+        assert!(is_healthy(&group));
+        group.owns_shards = true;
+        assert!(!is_healthy(&group));
+        group.members.push(group.members[0].clone());
+        assert!(is_healthy(&group));
+        group.replicas = 3;
+        assert!(!is_healthy(&group), "the group owns shards, but its third worker never registered");
+        group.owns_shards = false;
+        assert!(is_healthy(&group));
+    }
+
+    #[test]
+    fn standby_that_does_not_stream_from_primary_is_not_counted() {
+        assert_eq!(codes(true, ["A", "~B", "C"]), [FindingCode::GroupDegraded]);
+        let (code, action) = codes_and_actions(true, ["A", "~B", "~C"]).remove(0);
+        assert!(code == FindingCode::WritesBlocked && action.starts_with("all workers are up"), "{code:?}: {action}");
+        let (_, action) = codes_and_actions(true, ["A", "-b", "-c"]).remove(0);
+        assert!(action.starts_with("start the workers"), "{action}");
+        let (code, action) = codes_and_actions(false, ["-A", "~B", "~C"]).remove(0);
+        assert!(code == FindingCode::NoPrimary && action.contains("automatically"), "{code:?}: {action}");
+    }
+
+    #[test]
+    fn no_primary_action_depends_on_fencing_quorum() {
+        let first_finding = |members| codes_and_actions(false, members).remove(0);
+        assert!(matches!(first_finding(["-A", "B", "C"]),
+                (FindingCode::NoPrimary, action) if action.contains("automatically")));
+        let (code, action) = first_finding(["-A", "B", "-C"]);
+        assert_eq!(code, FindingCode::NoPrimary);
+        assert!(action.starts_with("start A or C: failover requires 2 in-sync replicas, and has 1."), "{action}");
+        assert!(matches!(first_finding(["-A", "B", "c"]),
+                (FindingCode::NoPrimary, action) if action.contains("automatically")));
+        assert!(
+            matches!(first_finding(["-A", "<B", "C"]), (FindingCode::NoPrimary, action) if action.starts_with("start A"))
+        );
+        assert!(
+            matches!(first_finding(["<A", "<B", "C"]), (FindingCode::NoPrimary, action) if action.contains("Reattach"))
+        );
+    }
+
+    #[test]
+    fn restored_data_directory_is_reported_and_not_counted() {
+        assert_eq!(codes(true, ["A", "B", "<c"]), [FindingCode::GroupDegraded, FindingCode::DataDirectoryRestored]);
+        assert_eq!(codes(true, ["A", "<B", "-C"]), [FindingCode::WritesBlocked, FindingCode::DataDirectoryRestored]);
+    }
+}

@@ -1,0 +1,178 @@
+//! Findings about a worker's vector indexes. Each kind of problem is one finding per worker.
+
+use super::WorkerHealth;
+use crate::catalog::name_list::format_name_list;
+use atoll_proto::api::finding::{Finding, FindingCode, Severity};
+use atoll_proto::api::index_build::{HnswBuild, HnswBuildState};
+use atoll_proto::internal::quantized::{QuantizedIndexState, QuantizedIndexStatus};
+use atoll_proto::{CollectionName, ShardId};
+
+/// The lag at which an index is reported. An index normally catches up within a second.
+const MAX_LAG_SECONDS: f64 = 60.0;
+/// The share of the memory budget at which a warning starts.
+const MEMORY_WARNING_PERCENT: u64 = 90;
+/// The age at which a transaction that blocks a build is reported.
+const MAX_BLOCKER_AGE_SECONDS: u64 = 1_800;
+
+/// The vector indexes in a worker's last status.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct WorkerIndexes {
+    pub quantized: Vec<QuantizedIndexStatus>,
+    /// The memory budget that all quantized indexes share. 0 if unknown.
+    pub memory_limit_bytes: u64,
+    /// The running and queued HNSW builds.
+    pub hnsw_builds: Vec<HnswBuild>,
+}
+
+/// Returns the findings about a worker's indexes. A worker that is down has none, because its last
+/// status is stale.
+pub(super) fn index_findings(worker: &WorkerHealth) -> Vec<Finding> {
+    if !worker.up {
+        return Vec::new();
+    }
+    [unavailable_finding(worker), memory_finding(worker), lag_finding(worker), stuck_build_finding(worker)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn unavailable_finding(worker: &WorkerHealth) -> Option<Finding> {
+    let tables = quantized_tables(worker, |index| index.state == QuantizedIndexState::Unavailable)?;
+    Some(Finding {
+        severity: Severity::Error,
+        code: FindingCode::IndexUnavailable,
+        subject: format!("worker {}", worker.name),
+        detail: format!("the quantized index of {tables} is unavailable: searches scan the table or fail"),
+        action: "see the agent's log and any schema-drift finding: the agent cannot read the table, or the table's \
+                 change-tracking trigger is disabled"
+            .to_owned(),
+    })
+}
+
+fn memory_finding(worker: &WorkerHealth) -> Option<Finding> {
+    let used_bytes: u64 = worker.indexes.quantized.iter().map(|index| index.bytes).sum();
+    let limit_bytes = worker.indexes.memory_limit_bytes;
+    let (used_percent, limit_mib) = ((used_bytes * 100).checked_div(limit_bytes).unwrap_or(0), limit_bytes >> 20);
+    let (severity, detail) = match quantized_tables(worker, |index| index.state == QuantizedIndexState::OverBudget) {
+        Some(tables) => (
+            Severity::Error,
+            format!(
+                "the quantized index of {tables} does not fit into {limit_mib} MiB: searches scan the table or fail"
+            ),
+        ),
+        None if used_percent >= MEMORY_WARNING_PERCENT => {
+            (Severity::Warning, format!("quantized indexes use {used_percent} % of their budget of {limit_mib} MiB"))
+        }
+        None => return None,
+    };
+    Some(Finding {
+        severity,
+        code: FindingCode::IndexMemory,
+        subject: format!("worker {}", worker.name),
+        detail,
+        action: format!("raise index.memory_limit_mb on the agent of {}, or add a worker and rebalance", worker.name),
+    })
+}
+
+fn lag_finding(worker: &WorkerHealth) -> Option<Finding> {
+    let tables = quantized_tables(worker, |index| {
+        index.state == QuantizedIndexState::Ready && index.lag_seconds >= MAX_LAG_SECONDS
+    })?;
+    Some(Finding {
+        severity: Severity::Warning,
+        code: FindingCode::IndexLag,
+        subject: format!("worker {}", worker.name),
+        detail: format!(
+            "the quantized index of {tables} lags by over {MAX_LAG_SECONDS} s: searches are correct but slower"
+        ),
+        action: format!(
+            "this is normal during a large import; otherwise check the CPU and the agent's log on {}",
+            worker.name
+        ),
+    })
+}
+
+fn stuck_build_finding(worker: &WorkerHealth) -> Option<Finding> {
+    let describe = |build: &HnswBuild| {
+        let table = table_name(&build.collection, build.shard);
+        let blocker = build.waits_for.as_ref().filter(|blocker| blocker.seconds >= Some(MAX_BLOCKER_AGE_SECONDS));
+        match blocker {
+            Some(blocker) => Some(format!("{table} (blocked by the transaction of pid {})", blocker.pid)),
+            None => (build.state == HnswBuildState::Failed).then(|| format!("{table} (failed)")),
+        }
+    };
+    let builds = format_names(worker.indexes.hnsw_builds.iter().filter_map(describe).collect())?;
+    Some(Finding {
+        severity: Severity::Warning,
+        code: FindingCode::IndexBuildStuck,
+        subject: format!("worker {}", worker.name),
+        detail: format!("the HNSW index build is stuck for {builds}"),
+        action: "end the blocking transaction, or see the agent's log for the error; the agent retries automatically"
+            .to_owned(),
+    })
+}
+
+/// Formats the names of the tables whose quantized index satisfies `matches`. Returns `None` if
+/// there are none.
+fn quantized_tables(worker: &WorkerHealth, matches: impl Fn(&QuantizedIndexStatus) -> bool) -> Option<String> {
+    let indexes = worker.indexes.quantized.iter().filter(|index| matches(index));
+    format_names(indexes.map(|index| table_name(&index.collection, index.shard)).collect())
+}
+
+fn format_names(names: Vec<String>) -> Option<String> {
+    (!names.is_empty()).then(|| format_name_list(names.into_iter()))
+}
+
+fn table_name(collection: &CollectionName, shard: Option<ShardId>) -> String {
+    shard.map_or_else(|| collection.to_string(), |shard| format!("{collection} shard {shard}"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use QuantizedIndexState::{Building, OverBudget, Ready, Unavailable};
+    use atoll_proto::api::index_build::BlockingTransaction;
+
+    fn worker(state: QuantizedIndexState, bytes: u64, lag_seconds: f64) -> WorkerHealth {
+        let (shard, collection) = (Some(ShardId(3)), "c".parse().unwrap());
+        let quantized = vec![QuantizedIndexStatus { shard, collection, state, rows: 1, bytes, lag_seconds }];
+        let indexes = WorkerIndexes { quantized, memory_limit_bytes: 100, hnsw_builds: Vec::new() };
+        WorkerHealth { up: true, indexes, ..WorkerHealth::default() }
+    }
+
+    fn codes(worker: &WorkerHealth) -> Vec<(Severity, FindingCode)> {
+        index_findings(worker).into_iter().map(|finding| (finding.severity, finding.code)).collect()
+    }
+
+    #[test]
+    fn quantized_problems_are_reported_from_their_thresholds() {
+        assert_eq!(codes(&worker(Ready, 89, 59.0)), []);
+        assert_eq!(codes(&worker(Building, 0, 600.0)), []);
+        assert_eq!(codes(&worker(Ready, 89, 60.0)), [(Severity::Warning, FindingCode::IndexLag)]);
+        assert_eq!(codes(&worker(Ready, 90, 0.0)), [(Severity::Warning, FindingCode::IndexMemory)]);
+        assert_eq!(codes(&worker(OverBudget, 0, 0.0)), [(Severity::Error, FindingCode::IndexMemory)]);
+        assert_eq!(codes(&worker(Unavailable, 0, 0.0)), [(Severity::Error, FindingCode::IndexUnavailable)]);
+        assert_eq!(codes(&WorkerHealth { up: false, ..worker(Unavailable, 0, 0.0) }), []);
+    }
+
+    #[test]
+    fn build_is_stuck_if_it_failed_or_its_blocker_is_old() {
+        let is_stuck = |state, seconds: Option<u64>| {
+            let mut worker = worker(Ready, 0, 0.0);
+            worker.indexes.hnsw_builds.push(HnswBuild {
+                shard: None,
+                collection: "c".parse().unwrap(),
+                rows: 1,
+                state,
+                phase: None,
+                progress: None,
+                seconds: None,
+                waits_for: seconds.map(|_| BlockingTransaction { pid: 7, seconds, application: String::new() }),
+            });
+            codes(&worker) == [(Severity::Warning, FindingCode::IndexBuildStuck)]
+        };
+        assert!(is_stuck(HnswBuildState::Failed, None) && is_stuck(HnswBuildState::Building, Some(1_800)));
+        assert!(!is_stuck(HnswBuildState::Waiting, None) && !is_stuck(HnswBuildState::Building, Some(1_799)));
+    }
+}

@@ -1,0 +1,402 @@
+//! Derives findings (problems and risks, each with a recommended action) from one coordinator's
+//! view of the cluster.
+//!
+//! The coordinator collects a [`ClusterHealth`] and passes it to [`diagnose`]. The result is served
+//! by `GET /v1/admin/findings` and printed by `atoll doctor`. `docs/reference/findings.md` lists
+//! the codes.
+
+mod groups;
+pub mod index_status;
+mod indexes;
+mod moves;
+mod partitions;
+pub mod reachability;
+mod reference_copies;
+mod resources;
+mod servers;
+mod stalls;
+
+pub use indexes::WorkerIndexes;
+pub use moves::{MoveHealth, move_capability_finding};
+pub use partitions::CoordinatorPartition;
+pub use reference_copies::StaleCopy;
+pub use stalls::{MoveObservation, MoveStall, StallTracker};
+
+use atoll_proto::api::collection::CollectionState;
+use atoll_proto::api::finding::{Finding, FindingCode, Severity};
+use atoll_proto::api::search::SearchProfile;
+use atoll_proto::internal::agent::{DiskSpace, MIN_PGVECTOR_VERSION, MoveCapabilities};
+use atoll_proto::internal::server_issue::ServerIssue;
+
+/// The age at which row counts are reported as stale. Agents count rows every 10 seconds, or less
+/// often if the tables are large.
+const MAX_STATISTICS_AGE_SECONDS: u64 = 600;
+/// A shard is reported as skewed if it has more than this multiple of the mean row count, and at
+/// least `MIN_SKEW_ROWS` rows.
+const SKEW_FACTOR: f64 = 3.0;
+const MIN_SKEW_ROWS: u64 = 50_000;
+
+/// One coordinator's view of the cluster at a point in time. The input of [`diagnose`].
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ClusterHealth {
+    /// Whether the catalog has a Raft leader.
+    pub has_leader: bool,
+    /// The number of fully registered groups, and the number that the initial shard placement
+    /// requires.
+    pub groups: (u32, u32),
+    /// The number of placed shards, and the total number of shards.
+    pub placed_shards: (u32, u32),
+    /// The ID and URL of each coordinator that has not responded recently.
+    pub coordinators_down: Vec<(u64, String)>,
+    /// The coordinators that are partitioned from workers, which may include the local coordinator.
+    pub partitions: Vec<CoordinatorPartition>,
+    pub workers: Vec<WorkerHealth>,
+    /// Workers that are up according to their agents, but whose PostgreSQL this coordinator cannot
+    /// connect to. Each item is the worker's name and `host:port: error`.
+    pub unreachable_servers: Vec<(String, String)>,
+    /// The groups that have standbys.
+    pub replicated_groups: Vec<GroupHealth>,
+    /// The name and state of each collection whose creation, change or removal is still in
+    /// progress.
+    pub unconverged_collections: Vec<(String, CollectionState)>,
+    /// The search profiles whose estimated recall is below the target.
+    pub recall_shortfalls: Vec<RecallShortfall>,
+    /// The ID and row count of each shard.
+    pub shard_rows: Vec<(u32, u64)>,
+    /// The copies of reference collections (one per group) that may lack writes.
+    pub stale_copies: Vec<StaleCopy>,
+    /// The moves that are in progress or still require cleanup.
+    pub moves: Vec<MoveHealth>,
+    /// The certificates that this coordinator presents or trusts: the setting's name, and the
+    /// seconds until expiry.
+    pub certificates: Vec<(&'static str, u64)>,
+    /// The shared cache's address and connection error. `None` if the cache works or is not
+    /// configured.
+    pub shared_cache_failure: Option<String>,
+}
+
+/// A worker's state, mostly taken from its agent's latest status.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct WorkerHealth {
+    pub name: String,
+    pub group: String,
+    pub is_standby: bool,
+    /// Whether both the agent and PostgreSQL respond.
+    pub up: bool,
+    /// The installed pgvector version.
+    pub pgvector: String,
+    /// The agent's reason why it cannot apply the desired state, or why the server is unfit as a
+    /// standby.
+    pub config_problem: Option<String>,
+    /// Current and recently corrected problems that the agent reports.
+    pub issues: Vec<ServerIssue>,
+    /// Schemas that hold rows of shards which the catalog places in another group.
+    pub unplaced_schemas: Vec<String>,
+    /// Shard schemas that the agent recreated empty after their rows were lost.
+    pub emptied_schemas: Vec<String>,
+    /// Seconds since the agent last counted rows. `None` before the first count, and for standbys.
+    pub statistics_age_seconds: Option<u64>,
+    /// The server's settings and privileges for shard moves. `None` if unknown, and for standbys.
+    pub move_capabilities: Option<MoveCapabilities>,
+    /// The space on the data directory's file system. `None` if unknown.
+    pub disk: Option<DiskSpace>,
+    pub indexes: WorkerIndexes,
+}
+
+/// The replication health of a group that has standbys.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GroupHealth {
+    pub name: String,
+    /// Whether a primary is serving requests.
+    pub has_primary: bool,
+    /// The number of replicas that must hold a write before it is acknowledged.
+    pub write_quorum: u32,
+    /// The configured number of workers per group.
+    pub replicas: u32,
+    /// Whether any shard is placed in the group. False while the group is being assembled, and
+    /// after it has been drained.
+    pub owns_shards: bool,
+    pub members: Vec<MemberHealth>,
+}
+
+/// The replication health of one worker in a [`GroupHealth`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberHealth {
+    pub name: String,
+    /// Whether the worker is in the group's in-sync set, whose members may confirm writes and be
+    /// promoted.
+    pub in_sync: bool,
+    /// Whether both the agent and PostgreSQL respond.
+    pub up: bool,
+    /// Whether the worker streams WAL from the primary. Also true for the primary itself.
+    pub is_streaming: bool,
+    /// Whether the worker's data directory was restored from an older snapshot or backup.
+    pub restored: bool,
+}
+
+impl GroupHealth {
+    /// Returns the expected number of workers. This can exceed the number of members, because
+    /// shards can move to a group before its last worker has registered.
+    pub fn size(&self) -> usize {
+        self.members.len().max(if self.owns_shards { self.replicas as usize } else { 0 })
+    }
+
+    /// Counts the in-sync replicas that are up and were not restored from a snapshot.
+    ///
+    /// While the group has a primary, only the primary and its streaming standbys count, because no
+    /// other replica can confirm a write.
+    pub fn available_in_sync(&self) -> usize {
+        let intact = self.members.iter().filter(|member| member.in_sync && member.up && !member.restored);
+        intact.filter(|member| member.is_streaming || !self.has_primary).count()
+    }
+}
+
+/// A search profile whose estimated recall on a collection is below its target.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RecallShortfall {
+    pub collection: String,
+    pub profile: SearchProfile,
+    /// Whether the estimate covers filtered or unfiltered searches. The two are estimated
+    /// separately.
+    pub filtered: bool,
+    /// The profile's recall target, from 0 to 1.
+    pub target_recall: f64,
+    /// The estimated recall, from 0 to 1.
+    pub recall: f64,
+}
+
+/// Returns all findings for the cluster, most severe first.
+pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    check_catalog(cluster, &mut findings);
+    findings.extend(cluster.partitions.iter().map(partitions::partition_finding));
+    // Skip the workers that this coordinator is partitioned from. They are not down, and the local
+    // copy of their status is stale.
+    let is_partitioned = |worker: &&WorkerHealth| {
+        cluster.partitions.iter().any(|partition| partition.is_local && partition.workers.contains(&worker.name))
+    };
+    let (partitioned, visible): (Vec<_>, Vec<_>) = cluster.workers.iter().partition(is_partitioned);
+    for worker in visible {
+        check_worker(worker, &mut findings);
+        findings.extend(worker.issues.iter().map(|issue| servers::server_finding(&worker.name, issue)));
+        findings.extend(moves::worker_capability_finding(worker));
+        findings.extend(moves::unbounded_slots_finding(worker));
+        findings.extend(moves::orphaned_rows_finding(worker));
+        findings.extend(moves::emptied_shards_finding(worker));
+        findings.extend(resources::disk_finding(worker));
+        findings.extend(indexes::index_findings(worker));
+    }
+    findings.extend(cluster.unreachable_servers.iter().map(|(name, reason)| unreachable_server_finding(name, reason)));
+    let is_primary_visible =
+        |group: &&GroupHealth| partitioned.iter().all(|worker| worker.is_standby || worker.group != group.name);
+    for group in cluster.replicated_groups.iter().filter(is_primary_visible) {
+        groups::check_group(group, &mut findings);
+    }
+    check_data(cluster, &mut findings);
+    findings.extend(cluster.stale_copies.iter().filter_map(reference_copies::stale_copy_finding));
+    for shard_move in &cluster.moves {
+        findings.extend(moves::move_finding(shard_move));
+    }
+    for (setting, seconds_left) in &cluster.certificates {
+        findings.extend(resources::certificate_finding(setting, *seconds_left));
+    }
+    findings.extend(cluster.shared_cache_failure.as_deref().map(unused_cache_finding));
+    findings.sort_by_key(|finding| finding.severity);
+    findings
+}
+
+fn unreachable_server_finding(name: &str, reason: &str) -> Finding {
+    Finding {
+        severity: Severity::Error,
+        code: FindingCode::WorkerUnreachable,
+        subject: format!("worker {name}"),
+        detail: format!("worker {name} is up, but this coordinator cannot connect to its PostgreSQL at {reason}"),
+        action: "compare the coordinator's postgres.password_file, tls and ca_file with the agent's, and check \
+             the agent's postgres.advertise_host and any firewalls. If no coordinator can connect and the \
+             group has standbys, see `atoll group failover --help`"
+            .to_owned(),
+    }
+}
+
+fn unused_cache_finding(failure: &str) -> Finding {
+    Finding {
+        severity: Severity::Warning,
+        code: FindingCode::SharedCacheUnused,
+        subject: "shared cache".to_owned(),
+        detail: format!("this coordinator is running without the shared cache at {failure}"),
+        action: "check the cache server and the coordinator's [cache.shared] settings; the coordinator \
+             reconnects automatically"
+            .to_owned(),
+    }
+}
+
+fn check_catalog(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
+    if !cluster.has_leader {
+        let impact = match cluster.replicated_groups.is_empty() {
+            true => "but searches and writes continue",
+            false => "and groups with standbys stop their primaries until a leader is elected",
+        };
+        findings.push(Finding {
+            severity: Severity::Error,
+            code: FindingCode::NoLeader,
+            subject: "catalog".to_owned(),
+            detail: format!("the catalog has no leader: catalog changes are blocked, {impact}"),
+            action: "start coordinators until a majority of the Raft voters is up; if they are already running, \
+                 this coordinator is partitioned from them, so query another one"
+                .to_owned(),
+        });
+    }
+    for (id, url) in &cluster.coordinators_down {
+        findings.push(Finding {
+            severity: Severity::Error,
+            code: FindingCode::CoordinatorDown,
+            subject: format!("coordinator {id}"),
+            detail: format!("coordinator {id} at {url} is down"),
+            action: "restart the coordinator and check its log; if it is running, check the network between the \
+                 coordinators; if its data is lost, run `atoll coordinator remove ID` and join a new \
+                 coordinator"
+                .to_owned(),
+        });
+    }
+    let ((registered, required), (placed, shards)) = (cluster.groups, cluster.placed_shards);
+    // Too few groups matter only before the initial placement, because groups may be removed later.
+    // The shard count is 0 while there is no catalog.
+    if registered < required && (placed < shards || shards == 0) {
+        findings.push(Finding {
+            severity: Severity::Error,
+            code: FindingCode::NotPlaced,
+            subject: "shards".to_owned(),
+            detail: format!("shards are not placed yet: {registered} of {required} required groups have registered"),
+            action: "start the missing agents, and check their logs for a wrong cluster secret or coordinator address"
+                .to_owned(),
+        });
+    } else if placed != shards {
+        findings.push(Finding {
+            severity: Severity::Error,
+            code: FindingCode::NotPlaced,
+            subject: "shards".to_owned(),
+            detail: format!("{placed} of {shards} shards are placed"),
+            action: "wait for the placement to finish; if this persists, check the leader's log".to_owned(),
+        });
+    }
+    for (name, state) in &cluster.unconverged_collections {
+        let activity = match state {
+            CollectionState::Active => "being altered",
+            CollectionState::Creating => "being created",
+            CollectionState::Dropping => "being dropped",
+        };
+        findings.push(Finding {
+            severity: Severity::Warning,
+            code: FindingCode::CollectionNotConverged,
+            subject: format!("collection {name}"),
+            detail: format!("the tables of collection {name} are still {activity}"),
+            action: "every worker must apply the change; if this persists, find the worker that is down and \
+                 check its agent's log"
+                .to_owned(),
+        });
+    }
+}
+
+fn check_worker(worker: &WorkerHealth, findings: &mut Vec<Finding>) {
+    let WorkerHealth { name, group, is_standby, up, pgvector, config_problem, statistics_age_seconds, .. } = worker;
+    let subject = || format!("worker {name}");
+    if !up {
+        let (severity, impact) = match is_standby {
+            false => (Severity::Error, "its shards are unavailable, unless only the agent is down"),
+            true => (Severity::Warning, "it is a standby, and the group's other workers keep running"),
+        };
+        findings.push(Finding {
+            severity,
+            code: FindingCode::WorkerDown,
+            subject: subject(),
+            detail: format!("worker {name} of group {group} is down: {impact}"),
+            action: "check the logs of its agent and its PostgreSQL; a restarted agent also starts its server. \
+                 If both are running, this coordinator's log shows why requests fail: check `advertise`, the \
+                 cluster secret and the certificates"
+                .to_owned(),
+        });
+    }
+    if let Some(config_problem) = config_problem {
+        findings.push(Finding {
+            severity: Severity::Error,
+            code: FindingCode::WorkerMisconfigured,
+            subject: subject(),
+            detail: format!("worker {name} is misconfigured: {config_problem}"),
+            action: "correct the reported problem; the agent retries automatically".to_owned(),
+        });
+    }
+    if parse_version(pgvector).is_none_or(|version| version < MIN_PGVECTOR_VERSION) {
+        let (major, minor, patch) = MIN_PGVECTOR_VERSION;
+        findings.push(Finding {
+            severity: Severity::Error,
+            code: FindingCode::PgvectorOld,
+            subject: subject(),
+            detail: format!(
+                "worker {name} has pgvector {pgvector}, but {major}.{minor}.{patch} or newer is required: \
+                 in older versions, VACUUM can corrupt HNSW indexes"
+            ),
+            action: "install a newer pgvector on the worker, run `alter extension vector update`, then reindex \
+                 the vector indexes"
+                .to_owned(),
+        });
+    }
+    // Stale statistics are expected while a worker is down.
+    if let Some(age) = statistics_age_seconds.filter(|age| *up && *age > MAX_STATISTICS_AGE_SECONDS) {
+        findings.push(Finding {
+            severity: Severity::Warning,
+            code: FindingCode::StatisticsStale,
+            subject: subject(),
+            detail: format!(
+                "the rows of worker {name} were last counted {age} s ago, so searches are planned with \
+                 stale statistics"
+            ),
+            action: "check the agent's log; a session may hold locks on the tables, or the disk may be too slow"
+                .to_owned(),
+        });
+    }
+}
+
+fn check_data(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
+    for RecallShortfall { collection, profile, filtered, target_recall, recall } in &cluster.recall_shortfalls {
+        let profile = profile.as_str();
+        let kind = if *filtered { "filtered searches" } else { "searches" };
+        findings.push(Finding {
+            severity: Severity::Warning,
+            code: FindingCode::RecallBelowTarget,
+            subject: format!("collection {collection}"),
+            detail: format!(
+                "{kind} with profile {profile} have an estimated recall of {recall:.3}, below the target of \
+                 {target_recall:.2}"
+            ),
+            action: "search with the accuracy profile or with `exact`. If this persists, measure with `atoll \
+                 recall` and consider a denser index profile"
+                .to_owned(),
+        });
+    }
+    if let Some(finding) = skew_finding(&cluster.shard_rows) {
+        findings.push(finding);
+    }
+}
+
+fn skew_finding(shard_rows: &[(u32, u64)]) -> Option<Finding> {
+    let (shard, rows) = *shard_rows.iter().max_by_key(|(_, rows)| *rows)?;
+    let mean = shard_rows.iter().map(|(_, rows)| *rows as f64).sum::<f64>() / shard_rows.len() as f64;
+    (rows >= MIN_SKEW_ROWS && rows as f64 > mean * SKEW_FACTOR).then(|| Finding {
+        severity: Severity::Info,
+        code: FindingCode::ShardSkew,
+        subject: format!("shard {shard}"),
+        detail: format!("shard {shard} has {rows} rows, against a mean of {mean:.0}"),
+        action: "a namespace is stored entirely on one shard, so split large namespaces in the application".to_owned(),
+    })
+}
+
+/// Parses `major.minor` or `major.minor.patch`, ignoring further components. Returns `None` for any
+/// other format.
+fn parse_version(text: &str) -> Option<(u32, u32, u32)> {
+    let mut numbers = text.split('.').map(|part| part.parse().ok());
+    Some((numbers.next()??, numbers.next()??, numbers.next().unwrap_or(Some(0))?))
+}
+
+#[cfg(test)]
+#[path = "tests.rs"]
+mod tests;

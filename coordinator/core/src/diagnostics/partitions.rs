@@ -1,0 +1,89 @@
+//! The finding for a coordinator that cannot reach workers which other coordinators can reach.
+
+use atoll_proto::api::finding::{Finding, FindingCode, Severity};
+
+/// A coordinator that is [partitioned](crate::diagnostics::reachability) from some workers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CoordinatorPartition {
+    /// The partitioned coordinator's ID.
+    pub coordinator: u64,
+    /// Whether this is the coordinator that runs the diagnostics. If so, its view of `workers` is
+    /// stale.
+    pub is_local: bool,
+    /// Whether the coordinator is the catalog's Raft leader.
+    pub is_leader: bool,
+    /// The names of the workers that the coordinator cannot reach.
+    pub workers: Vec<String>,
+    /// Whether any of `workers` is a primary.
+    pub includes_primary: bool,
+}
+
+pub(super) fn partition_finding(partition: &CoordinatorPartition) -> Finding {
+    let CoordinatorPartition { coordinator, is_local, is_leader, workers, includes_primary } = partition;
+    let (severity, impact) = match (includes_primary, is_leader) {
+        (false, _) => (Severity::Warning, "it keeps serving requests unless one of these workers becomes a primary"),
+        (true, false) => (Severity::Error, "it is not ready"),
+        (true, true) => {
+            (Severity::Error, "it is not ready, and because it is the leader, moves and collection changes are blocked")
+        }
+    };
+    let mut action =
+        "repair the network between the coordinator and these workers (its log shows the errors), or stop \
+         the coordinator"
+            .to_owned();
+    if *is_local {
+        action.push_str("; query another coordinator for the state of these workers");
+    }
+    Finding {
+        severity,
+        code: FindingCode::CoordinatorPartitioned,
+        subject: format!("coordinator {coordinator}"),
+        detail: format!(
+            "coordinator {coordinator} cannot reach {}, although other coordinators can: {impact}",
+            workers.join(", ")
+        ),
+        action,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnostics::{ClusterHealth, GroupHealth, MemberHealth, WorkerHealth, diagnose};
+
+    #[test]
+    fn partitioned_coordinator_does_not_report_workers_as_down() {
+        let codes = |is_local, is_standby| {
+            let name = "w1".to_owned();
+            let members = vec![MemberHealth { name: name.clone(), in_sync: true, ..MemberHealth::default() }];
+            let cluster = ClusterHealth {
+                has_leader: true,
+                workers: vec![WorkerHealth {
+                    name: name.clone(),
+                    is_standby,
+                    pgvector: "9.0.0".to_owned(),
+                    ..Default::default()
+                }],
+                replicated_groups: vec![GroupHealth { members, ..GroupHealth::default() }],
+                partitions: vec![CoordinatorPartition {
+                    is_local,
+                    workers: vec![name],
+                    includes_primary: true,
+                    ..CoordinatorPartition::default()
+                }],
+                ..ClusterHealth::default()
+            };
+            diagnose(&cluster).into_iter().map(|finding| finding.code).collect::<Vec<_>>()
+        };
+        assert_eq!(codes(true, false), [FindingCode::CoordinatorPartitioned]);
+        assert_eq!(
+            codes(true, true),
+            [FindingCode::CoordinatorPartitioned, FindingCode::NoPrimary],
+            "the group's primary is still visible"
+        );
+        assert_eq!(
+            codes(false, false),
+            [FindingCode::CoordinatorPartitioned, FindingCode::WorkerDown, FindingCode::NoPrimary]
+        );
+    }
+}

@@ -1,0 +1,89 @@
+//! Detects network partitions between coordinators and workers.
+//!
+//! A single coordinator cannot distinguish a failed worker from a failed network path. Coordinators
+//! therefore exchange the sets of agents that they can reach. A worker that any coordinator can
+//! reach is not down.
+
+use atoll_proto::{CoordinatorId, WorkerId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The agents that one coordinator can and cannot reach. A worker whose state changed recently is
+/// in neither set, because other coordinators may not have observed the change yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentReachability {
+    /// Workers whose agents responded to all of the last few polls.
+    pub reachable: BTreeSet<WorkerId>,
+    /// Workers whose agents responded to none of the last few polls.
+    pub unreachable: BTreeSet<WorkerId>,
+}
+
+/// Maps each partitioned coordinator to the workers that it cannot reach but another coordinator
+/// can.
+pub fn find_partitions(
+    reports: &BTreeMap<CoordinatorId, AgentReachability>,
+) -> BTreeMap<CoordinatorId, BTreeSet<WorkerId>> {
+    let is_reachable = |worker: &WorkerId| reports.values().any(|report| report.reachable.contains(worker));
+    let partition_of = |(id, report): (&CoordinatorId, &AgentReachability)| {
+        let workers: BTreeSet<WorkerId> = report.unreachable.iter().copied().filter(is_reachable).collect();
+        (!workers.is_empty()).then_some((*id, workers))
+    };
+    reports.iter().filter_map(partition_of).collect()
+}
+
+/// The reason why the catalog leader cannot send commands to a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnreachableCause {
+    /// The worker's agent or server is down.
+    Down,
+    /// The given coordinator is the leader and is partitioned from the worker.
+    LeaderPartitioned(CoordinatorId),
+}
+
+/// Returns why the leader cannot send commands to `worker`, or `None` if no obstacle is known.
+///
+/// `is_up` is the worker's state as observed by the `local` coordinator. `partitions` is the result
+/// of [`find_partitions`].
+pub fn unreachable_cause(
+    worker: WorkerId,
+    is_up: bool,
+    local: CoordinatorId,
+    leader: Option<CoordinatorId>,
+    partitions: &BTreeMap<CoordinatorId, BTreeSet<WorkerId>>,
+) -> Option<UnreachableCause> {
+    let is_partitioned = |id: &CoordinatorId| partitions.get(id).is_some_and(|workers| workers.contains(&worker));
+    let is_down = !is_up && !is_partitioned(&local);
+    leader.filter(is_partitioned).map(UnreachableCause::LeaderPartitioned).or(is_down.then_some(UnreachableCause::Down))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn workers(ids: &[u64]) -> BTreeSet<WorkerId> {
+        ids.iter().copied().map(WorkerId).collect()
+    }
+
+    #[test]
+    fn only_a_partition_of_the_leader_blocks_commands() {
+        let (one, other) = (CoordinatorId(1), CoordinatorId(2));
+        let partitions = [(one, workers(&[1]))].into();
+        let cause =
+            |worker, is_up, local, leader| unreachable_cause(WorkerId(worker), is_up, local, Some(leader), &partitions);
+        assert_eq!(cause(1, false, one, one), Some(UnreachableCause::LeaderPartitioned(one)));
+        assert_eq!(cause(1, true, other, one), Some(UnreachableCause::LeaderPartitioned(one)));
+        assert_eq!(cause(1, false, one, other), None);
+        assert_eq!(cause(2, false, one, one), Some(UnreachableCause::Down));
+        assert_eq!(cause(2, true, one, one), None);
+    }
+
+    #[test]
+    fn coordinator_is_partitioned_if_a_peer_reaches_the_worker() {
+        let report = |id, reachable: &[u64], unreachable: &[u64]| {
+            (CoordinatorId(id), AgentReachability { reachable: workers(reachable), unreachable: workers(unreachable) })
+        };
+        // Worker 2 is down, and worker 3 has just recovered.
+        let reports = [report(1, &[], &[1, 2, 3]), report(2, &[1], &[2]), report(3, &[], &[])].into();
+        assert_eq!(find_partitions(&reports), [(CoordinatorId(1), workers(&[1]))].into());
+    }
+}

@@ -1,0 +1,75 @@
+//! Findings about low disk space and expiring certificates. The corresponding alerts in
+//! `deploy/monitoring/rules/alerts.yml` use the same thresholds.
+
+use super::WorkerHealth;
+use atoll_proto::api::finding::{Finding, FindingCode, Severity};
+use atoll_proto::internal::agent::DiskSpace;
+
+/// A disk with less free space than this is reported.
+const MIN_FREE_PERCENT: u64 = 10;
+/// A certificate that expires within this time is reported.
+const EXPIRY_THRESHOLD_SECONDS: u64 = 14 * DAY_SECONDS;
+const DAY_SECONDS: u64 = 86_400;
+
+/// Reports a managed server whose disk is nearly full.
+pub(super) fn disk_finding(worker: &WorkerHealth) -> Option<Finding> {
+    let WorkerHealth { name, disk, .. } = worker;
+    let DiskSpace { bytes, free_bytes } = (*disk)?;
+    // Some file systems report a size of 0.
+    let percent = free_bytes.saturating_mul(100).checked_div(bytes)?;
+    (percent < MIN_FREE_PERCENT).then(|| Finding {
+        severity: Severity::Error,
+        code: FindingCode::DiskFilling,
+        subject: format!("worker {name}"),
+        detail: format!("the disk of worker {name} has {percent} % free space: PostgreSQL stops when the disk is full"),
+        action: "move shards to other groups, drop unused collections, or enlarge the disk".to_owned(),
+    })
+}
+
+/// Reports a certificate in this coordinator's configuration that expires soon. The finding is only
+/// informational: nothing has failed yet, and short-lived certificates that are renewed
+/// automatically always trigger it.
+pub(super) fn certificate_finding(setting: &str, seconds_left: u64) -> Option<Finding> {
+    let remaining = match seconds_left / DAY_SECONDS {
+        0 => "less than a day".to_owned(),
+        1 => "less than two days".to_owned(),
+        days => format!("{days} days"),
+    };
+    (seconds_left < EXPIRY_THRESHOLD_SECONDS).then(|| Finding {
+        severity: Severity::Info,
+        code: FindingCode::CertificateExpiring,
+        subject: format!("certificate {setting}"),
+        detail: format!(
+            "the certificate in {setting} expires in {remaining}: new connections that depend on it will then fail"
+        ),
+        action: "replace the certificate and send SIGHUP to the coordinator".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_is_reported_below_10_percent_free() {
+        let detail_for = |bytes, free_bytes| {
+            let disk = Some(DiskSpace { bytes, free_bytes });
+            disk_finding(&WorkerHealth { name: "w".to_owned(), disk, ..WorkerHealth::default() })
+                .map(|finding| finding.detail)
+        };
+        assert_eq!(detail_for(100 << 30, 10 << 30), None);
+        assert_eq!(detail_for(0, 0), None);
+        let detail = "the disk of worker w has 9 % free space: PostgreSQL stops when the disk is full";
+        assert_eq!(detail_for(100 << 30, (10 << 30) - 1).as_deref(), Some(detail));
+        assert_eq!(disk_finding(&WorkerHealth::default()), None, "an external server's disk space is unknown");
+    }
+
+    #[test]
+    fn certificate_is_reported_14_days_before_expiry() {
+        assert_eq!(certificate_finding("tls", 14 * DAY_SECONDS), None);
+        let finding = certificate_finding("tls", 3 * DAY_SECONDS + 5);
+        let finding = finding.map(|finding| (finding.severity, finding.code, finding.detail));
+        let detail = "the certificate in tls expires in 3 days: new connections that depend on it will then fail";
+        assert_eq!(finding, Some((Severity::Info, FindingCode::CertificateExpiring, detail.to_owned())));
+    }
+}

@@ -1,0 +1,86 @@
+//! Deterministic simulation of the failover protocol. A seed determines the whole run.
+//!
+//! The real decision functions of the leader, the catalog and the members run against a model of
+//! PostgreSQL. Faults include stale leaders, crashes that lose unflushed WAL, wiped and restored
+//! data directories, paused processes, one-way and two-way partitions, lost, duplicated and
+//! reordered messages, and clients with stale routing. An oracle checks safety throughout. A
+//! mutation test verifies that the oracle detects deliberately injected protocol bugs.
+//!
+//! The model omits `AcceptLoss`, agent shutdown, unpromotable standbys and refused connections.
+
+mod drivers;
+mod faults;
+mod oracle;
+mod servers;
+mod streaming;
+mod world;
+
+use world::{FailoverBug, FailoverStats, FailoverWorld, STUCK_PREFIX};
+
+/// The number of runs, unless `ATOLL_SEEDS` is set.
+const DEFAULT_SEED_COUNT: u64 = 1_500;
+/// The number of seeds to search for a run that exposes an injected bug.
+const MAX_SEEDS_PER_BUG: u64 = 10_000;
+/// Seeds that have exposed rarely triggered bugs. Trying them first saves about a minute. If they
+/// stop working, the normal search follows.
+const KNOWN_FAILING_SEEDS: [u64; 5] = [1_259, 1_348, 1_775, 3_108, 3_308];
+
+#[test]
+fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
+    let mut stats = FailoverStats::default();
+    for seed in 0..seed_count() {
+        match FailoverWorld::new(seed, None).run() {
+            Ok(run_stats) => stats.add(run_stats),
+            Err(error) => panic!("seed {seed}: {error}"),
+        }
+    }
+    println!("{} seeds: {stats:?}", seed_count());
+    // Guard against a vacuous pass: each kind of event must have occurred often enough.
+    let FailoverStats {
+        acknowledged,
+        in_doubt,
+        failovers,
+        hand_overs,
+        isolations,
+        joins,
+        leaves,
+        wipes,
+        nonce_records,
+        restores,
+        rewinds,
+        max_recovery_ms: _,
+        needs_operator,
+    } = stats;
+    let minimums = [(acknowledged, 50), (in_doubt, 5), (failovers, 1), (joins, 1)];
+    assert!(needs_operator <= seed_count() / 1_000, "{needs_operator}");
+    assert!(nonce_records > seed_count() && restores > seed_count() / 20, "{nonce_records} {restores}");
+    assert!(leaves > seed_count() / 4 && isolations > seed_count() / 30, "{leaves} {isolations}");
+    assert!(minimums.iter().all(|(count, per_seed)| *count > per_seed * seed_count()), "{minimums:?}");
+    assert!(
+        hand_overs > seed_count() / 10 && wipes > seed_count() / 10 && rewinds > seed_count() / 10,
+        "{hand_overs} {wipes} {rewinds}"
+    );
+}
+
+#[test]
+fn every_injected_bug_is_detected() {
+    let undetected: Vec<FailoverBug> = FailoverBug::ALL.into_iter().filter(|bug| !is_detected(*bug)).collect();
+    assert!(undetected.is_empty(), "{undetected:?}");
+}
+
+/// Returns true if some seed turns `bug` into a safety violation, such as a lost write or a second
+/// primary. A failure to recover does not count.
+fn is_detected(bug: FailoverBug) -> bool {
+    let safety_violation =
+        |seed| FailoverWorld::new(seed, Some(bug)).run().err().filter(|error| !error.starts_with(STUCK_PREFIX));
+    let mut candidate_seeds = KNOWN_FAILING_SEEDS.into_iter().chain(0..MAX_SEEDS_PER_BUG.max(seed_count()));
+    let found = candidate_seeds.find_map(|seed| safety_violation(seed).map(|error| (seed, error)));
+    if let Some((seed, error)) = &found {
+        println!("{bug:?}: seed {seed}: {error}");
+    }
+    found.is_some()
+}
+
+fn seed_count() -> u64 {
+    std::env::var("ATOLL_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_SEED_COUNT)
+}

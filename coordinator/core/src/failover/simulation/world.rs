@@ -1,0 +1,382 @@
+//! The state, network and main loop of the failover simulation.
+//!
+//! A run injects faults for `FAULT_STEPS`, then ends all faults and requires the group to recover.
+//!
+//! A fenced replica has stopped streaming, so its WAL position is final. A failover needs a fencing
+//! quorum of them: N - W + 1 of the N in-sync replicas, for write quorum W.
+
+#![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
+
+use super::drivers::SimulatedLeader;
+use super::oracle::SafetyOracle;
+use super::servers::SimulatedMember;
+use crate::failover::ReplicationChange;
+use atoll_proto::internal::replication::{Incarnation, MemberAction, MemberReport, ReplicaId, ReplicationState};
+use atoll_proto::{CatalogVersion, WorkerId};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// The length of the fault phase. A step averages 10 ms, so this is about 30 seconds.
+const FAULT_STEPS: u64 = 3_000;
+/// The limit for recovery after the faults end, about 2 minutes.
+const MAX_RECOVERY_STEPS: u64 = 12_000;
+/// The network's capacity in messages. Sending another drops a random one.
+const MAX_IN_FLIGHT: usize = 60;
+
+/// The prefix of the error for a liveness failure, as opposed to a safety violation.
+pub(super) const STUCK_PREFIX: &str = "the group did not recover";
+
+/// A deliberate protocol bug, which the oracle must detect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailoverBug {
+    /// The leader accepts a fencing quorum that is one replica short.
+    FencingQuorumTooSmall,
+    /// Members accept a state that is older than their current one.
+    StaleStateAccepted,
+    /// Members report that they are fenced, but keep streaming.
+    FencedMemberStreams,
+    /// The leader counts any standby's position as fenced, whichever generation the standby has
+    /// persisted.
+    StaleReportsCounted,
+    /// The catalog accepts changes that were decided on an earlier state.
+    NoVersionCheck,
+    /// A standby leaves the in-sync set while PostgreSQL still counts it.
+    LeavesInSyncSetFirst,
+    /// A standby leaves the in-sync set before the remaining replicas have caught up.
+    LeavesWithoutBarrier,
+    /// PostgreSQL counts a standby that is not in the in-sync set.
+    JoinsSynchronousSetFirst,
+    /// A wiped member keeps its incarnation, the number that identifies its data directory.
+    WipeKeepsReplicaId,
+    /// The least advanced fenced replica is promoted.
+    LeastAdvancedPromoted,
+    /// WAL positions are compared by LSN, ignoring the generation.
+    ComparesLsnOnly,
+    /// A commit whose wait for standbys was cancelled is acknowledged.
+    CancelledWaitAcknowledged,
+    /// A retry that finds its write already applied is acknowledged without waiting for standbys.
+    RetrySkipsWait,
+    /// A standby reports its receive LSN as its flush LSN.
+    UnflushedWalAcknowledged,
+    /// The preferred candidate is promoted regardless of its position.
+    PreferredAlwaysPromoted,
+    /// A member does not detect that it was restored from a snapshot.
+    RestoreIgnored,
+    /// Restore nonces are plain counters without a random part.
+    NonceNotRandom,
+}
+
+impl FailoverBug {
+    pub(super) const ALL: [Self; 17] = [
+        Self::FencingQuorumTooSmall,
+        Self::StaleStateAccepted,
+        Self::FencedMemberStreams,
+        Self::StaleReportsCounted,
+        Self::NoVersionCheck,
+        Self::LeavesInSyncSetFirst,
+        Self::LeavesWithoutBarrier,
+        Self::JoinsSynchronousSetFirst,
+        Self::WipeKeepsReplicaId,
+        Self::LeastAdvancedPromoted,
+        Self::ComparesLsnOnly,
+        Self::CancelledWaitAcknowledged,
+        Self::RetrySkipsWait,
+        Self::UnflushedWalAcknowledged,
+        Self::PreferredAlwaysPromoted,
+        Self::RestoreIgnored,
+        Self::NonceNotRandom,
+    ];
+}
+
+/// Event counts of one or more runs.
+#[derive(Debug, Default)]
+pub(super) struct FailoverStats {
+    pub(super) acknowledged: u64,
+    pub(super) in_doubt: u64,
+    pub(super) failovers: u64,
+    pub(super) hand_overs: u64,
+    /// Failovers from a primary that was running, but isolated from its standbys or unreachable.
+    pub(super) isolations: u64,
+    pub(super) joins: u64,
+    pub(super) leaves: u64,
+    pub(super) wipes: u64,
+    pub(super) nonce_records: u64,
+    pub(super) restores: u64,
+    pub(super) rewinds: u64,
+    pub(super) max_recovery_ms: u64,
+    /// Runs that ended without a fencing quorum, because one replica was lost while another was
+    /// being repaired. Only an operator can resolve that.
+    pub(super) needs_operator: u64,
+}
+
+impl FailoverStats {
+    pub(super) fn add(&mut self, other: Self) {
+        let Self {
+            acknowledged,
+            in_doubt,
+            failovers,
+            hand_overs,
+            isolations,
+            joins,
+            leaves,
+            wipes,
+            nonce_records,
+            restores,
+            rewinds,
+            max_recovery_ms,
+            needs_operator,
+        } = other;
+        self.acknowledged += acknowledged;
+        self.in_doubt += in_doubt;
+        self.failovers += failovers;
+        self.hand_overs += hand_overs;
+        self.isolations += isolations;
+        self.joins += joins;
+        self.leaves += leaves;
+        self.wipes += wipes;
+        self.nonce_records += nonce_records;
+        self.restores += restores;
+        self.rewinds += rewinds;
+        self.needs_operator += needs_operator;
+        self.max_recovery_ms = self.max_recovery_ms.max(max_recovery_ms);
+    }
+}
+
+#[derive(Clone)]
+pub(super) enum FailoverMessage {
+    /// A coordinator sends the state to a member. `confirmed` means that a quorum of coordinators
+    /// has just confirmed it as the latest.
+    StateUpdate { from: usize, to: usize, state: Rc<ReplicationState>, confirmed: bool },
+    /// A member reports to a leader.
+    Report { from: usize, to: usize, report: Box<MemberReport> },
+    /// A leader proposes a change to the catalog.
+    Proposal { decided_at: CatalogVersion, change: ReplicationChange },
+    /// A standby reports its flush LSN to its primary. The message is delivered even if the link
+    /// was cut after it was sent.
+    FlushAck { to: usize, start_count: u64, replica: ReplicaId, lsn: usize },
+}
+
+pub(super) struct FailoverWorld {
+    rng_state: u64,
+    pub(super) bug: Option<FailoverBug>,
+    /// The simulated time in milliseconds.
+    pub(super) now: u64,
+    /// Every committed replication state, oldest first. The older ones serve as stale views.
+    pub(super) states: Vec<Rc<ReplicationState>>,
+    pub(super) catalog_version: u64,
+    pub(super) members: Vec<SimulatedMember>,
+    pub(super) leaders: Vec<SimulatedLeader>,
+    /// The `(from, to)` pairs of nodes between which messages are dropped.
+    pub(super) cut_links: BTreeSet<(usize, usize)>,
+    network: Vec<FailoverMessage>,
+    last_id: u64,
+    last_incarnation: u64,
+    /// The writes with an unknown outcome, which clients may retry.
+    pub(super) in_doubt: Vec<u64>,
+    pub(super) oracle: SafetyOracle,
+    pub(super) stats: FailoverStats,
+    /// True once the fault phase has ended.
+    healed: bool,
+}
+
+impl FailoverWorld {
+    /// Creates a group of 3 members with a write quorum of 2. Some seeds get 2 members instead, or
+    /// 5 with a write quorum of 3.
+    pub(super) fn new(seed: u64, bug: Option<FailoverBug>) -> Self {
+        let (count, write_quorum) = match seed % 8 {
+            0 => (2, 2),
+            1 | 2 => (5, 3),
+            _ => (3, 2),
+        };
+        let workers = (1..=count).map(WorkerId).collect();
+        let primary = ReplicaId { worker: WorkerId(1), incarnation: Incarnation(1) };
+        let initial = Rc::new(ReplicationState::initial(primary, workers, write_quorum, CatalogVersion(1)));
+        Self {
+            rng_state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678_9abc_def1,
+            bug,
+            now: 0,
+            catalog_version: 1,
+            members: (1..=count).map(|worker| SimulatedMember::new(worker, &initial)).collect(),
+            leaders: (0..2).map(|_| SimulatedLeader::new(initial.clone(), 0)).collect(),
+            states: vec![initial],
+            cut_links: BTreeSet::new(),
+            network: Vec::new(),
+            last_id: 0,
+            last_incarnation: 1,
+            in_doubt: Vec::new(),
+            oracle: SafetyOracle::default(),
+            stats: FailoverStats::default(),
+            healed: false,
+        }
+    }
+
+    /// Runs the simulation. Fails on a safety violation, or if the group does not recover.
+    pub(super) fn run(mut self) -> Result<FailoverStats, String> {
+        for _ in 0..FAULT_STEPS {
+            self.step()?;
+        }
+        self.healed = true;
+        self.heal();
+        let since = self.now;
+        for _ in 0..MAX_RECOVERY_STEPS {
+            if self.is_recovered() {
+                self.oracle.check_final_state(&self.members);
+                self.stats.max_recovery_ms = self.now - since;
+                return self.oracle.violation.take().map_or(Ok(self.stats), Err);
+            }
+            self.step()?;
+        }
+        if self.lacks_fencing_quorum() {
+            self.stats.needs_operator = 1;
+            return Ok(self.stats);
+        }
+        let servers: Vec<_> =
+            self.members.iter().map(|member| (member.replica, member.server, member.diverged)).collect();
+        Err(format!("{STUCK_PREFIX}: {:?} {servers:?}", self.states.last().unwrap()))
+    }
+
+    /// Returns a pseudo-random number in `0..n` (xorshift).
+    pub(super) fn random_below(&mut self, n: u64) -> u64 {
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        self.rng_state % n
+    }
+
+    pub(super) fn one_in(&mut self, n: u64) -> bool {
+        self.random_below(n) == 0
+    }
+
+    pub(super) fn random_member(&mut self) -> usize {
+        self.random_below(self.members.len() as u64) as usize
+    }
+
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    pub(super) fn next_incarnation(&mut self) -> u64 {
+        self.last_incarnation += 1;
+        self.last_incarnation
+    }
+
+    /// Returns a leader's node number in the network. Members come first, then leaders.
+    pub(super) fn leader_node(&self, leader: usize) -> usize {
+        self.members.len() + leader
+    }
+
+    pub(super) fn is_linked(&self, from: usize, to: usize) -> bool {
+        !self.cut_links.contains(&(from, to))
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        self.now += self.random_below(20);
+        match self.random_below(100) {
+            0..15 => self.step_leader(),
+            15..35 => (0..4).for_each(|_| self.deliver()),
+            35..60 => {
+                let index = self.random_member();
+                self.step_agent(index);
+            }
+            60..85 => {
+                let index = self.random_member();
+                self.stream(index);
+            }
+            85..96 if !self.healed || self.one_in(10) => self.write(),
+            96 if !self.healed => self.cancel_commit_wait(),
+            97 | 98 if !self.healed => self.inject_fault(),
+            _ => {}
+        }
+        self.oracle.violation.take().map_or(Ok(()), Err)
+    }
+
+    /// Runs one round of an agent: it executes its next action and reports to all leaders.
+    fn step_agent(&mut self, index: usize) {
+        let id = self.next_id();
+        match self.members[index].next_agent_action(self.now, self.bug) {
+            None => {}
+            Some(MemberAction::Rewind { from }) if is_overwriting(&self.members[index], true) => {
+                self.copy_data(index, from, true)
+            }
+            Some(MemberAction::BaseBackup { from }) if is_overwriting(&self.members[index], false) => {
+                self.copy_data(index, from, false)
+            }
+            Some(action) => {
+                if action == MemberAction::Stop && self.members[index].is_serving(self.now) {
+                    self.flush_to_standbys(index);
+                }
+                let in_doubt = self.members[index].execute(action, id, self.bug);
+                self.mark_in_doubt(in_doubt);
+            }
+        }
+        let report = self.members[index].report(self.now, self.bug);
+        for leader in 0..self.leaders.len() {
+            if let Some(report) = report.clone() {
+                let (to, report) = (self.leader_node(leader), Box::new(report));
+                self.send(FailoverMessage::Report { from: index, to, report });
+            }
+        }
+    }
+
+    /// Drops a restored member's flush acknowledgements and pending state updates. The model
+    /// assumes that none of them outlasts the restore.
+    pub(super) fn drop_stale_messages(&mut self, index: usize) {
+        let replica = self.members[index].replica;
+        self.network.retain(|message| match message {
+            FailoverMessage::FlushAck { replica: from, .. } => *from != replica,
+            FailoverMessage::StateUpdate { to, .. } => *to != index,
+            FailoverMessage::Report { .. } | FailoverMessage::Proposal { .. } => true,
+        });
+        self.members.iter_mut().for_each(|member| {
+            member.acked.remove(&replica);
+        });
+    }
+
+    pub(super) fn send(&mut self, message: FailoverMessage) {
+        if self.network.len() >= MAX_IN_FLIGHT {
+            let lost = self.random_below(MAX_IN_FLIGHT as u64) as usize;
+            self.network.swap_remove(lost);
+        }
+        self.network.push(message);
+    }
+
+    /// Picks a random message, and delivers, drops or duplicates it.
+    fn deliver(&mut self) {
+        if self.network.is_empty() {
+            return;
+        }
+        let index = self.random_below(self.network.len() as u64) as usize;
+        let message = self.network.swap_remove(index);
+        if !self.healed && self.one_in(8) {
+            return;
+        }
+        if !self.healed && self.one_in(10) {
+            self.network.push(message.clone());
+        }
+        match message {
+            FailoverMessage::StateUpdate { from, to, state, confirmed } if self.is_linked(from, to) => {
+                let random = self.next_id();
+                let lease_renewed_at = confirmed.then_some(self.now);
+                self.members[to].receive_state(&state, self.now, lease_renewed_at, random, self.bug);
+            }
+            FailoverMessage::Report { from, to, report } if self.is_linked(from, to) => {
+                let (leader, now) = (to - self.members.len(), self.now);
+                if let Some(leader) = self.leaders.get_mut(leader) {
+                    leader.receive_report(*report, now);
+                }
+            }
+            FailoverMessage::Proposal { decided_at, change } => self.propose(decided_at, change),
+            FailoverMessage::FlushAck { to, start_count, replica, lsn } => {
+                self.receive_flush_ack(to, start_count, replica, lsn);
+                self.release_commits(to);
+            }
+            FailoverMessage::StateUpdate { .. } | FailoverMessage::Report { .. } => {}
+        }
+    }
+}
+
+/// Returns true if the member has already started a rewind (`can_rewind`) or a base backup.
+fn is_overwriting(member: &SimulatedMember, can_rewind: bool) -> bool {
+    member.server == atoll_proto::internal::replication::PostgresState::Unusable { can_rewind }
+}

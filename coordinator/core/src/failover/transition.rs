@@ -1,0 +1,183 @@
+//! The transitions of a group's replication state, which the catalog validates and applies.
+//!
+//! The catalog sees no member reports. It checks each change against the state, and relies on the
+//! proposer for claims about WAL positions.
+//!
+//! A failover is `Fence`, `Promote`, then `Activate`. The synchronous set is the part of the
+//! in-sync set that PostgreSQL counts. A fencing quorum is N - W + 1 of the N in-sync replicas, for
+//! write quorum W.
+
+use atoll_proto::internal::replication::{GroupPhase, ReplicaId, ReplicationState, RestoreNonce};
+use atoll_proto::{CatalogVersion, Generation, WorkerId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A change to a group's replication state. It is proposed with the `changed_at` that it was
+/// decided on, and is rejected if the state has changed since (compare-and-swap).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "change", rename_all = "snake_case")]
+pub enum ReplicationChange {
+    /// Starts an attempt to choose a primary, at the next generation. Valid in every phase.
+    Fence {
+        /// See [`GroupPhase::Fencing`].
+        preferred: Option<ReplicaId>,
+    },
+    /// Starts a switchover to an in-sync standby.
+    HandOver { to: ReplicaId },
+    /// Chooses the only candidate of this generation. The proposer guarantees that it has the
+    /// highest WAL position in a fencing quorum.
+    Promote { candidate: ReplicaId },
+    /// Makes the candidate the primary. The proposer guarantees that the candidate has flushed the
+    /// generation record to its WAL.
+    Activate,
+    /// Sets the replicas that PostgreSQL counts, in order to start or cancel a removal from the
+    /// in-sync set.
+    SetSynchronousSet {
+        /// A subset of the in-sync set that includes the primary.
+        replicas: BTreeSet<ReplicaId>,
+    },
+    /// Replaces the in-sync set, and makes the synchronous set equal to it.
+    SetInSync {
+        in_sync: BTreeSet<ReplicaId>,
+        /// The replicas that have flushed all WAL written before the primary applied the current
+        /// synchronous set. The proposer guarantees that the primary has applied it.
+        caught_up: BTreeSet<ReplicaId>,
+    },
+    /// Allows one in-sync standby to discard its data for `pg_rewind` or a base backup.
+    AllowRepair {
+        /// `None` ends the current repair.
+        replica: Option<ReplicaId>,
+    },
+    /// Records the restore nonces of in-sync replicas, which reveal a data directory restored from
+    /// an older snapshot. This change does not advance `changed_at`.
+    RecordNonces {
+        /// A list, because a map would not deserialize: JSON keys are strings, and serde does not
+        /// convert them to integers inside an internally tagged enum.
+        nonces: Vec<(WorkerId, RestoreNonce)>,
+    },
+    /// Makes `survivor` the only in-sync replica and the candidate of the next generation.
+    /// Acknowledged writes that it lacks are lost, so only an operator proposes this.
+    AcceptLoss { survivor: ReplicaId },
+}
+
+/// Returns the state after `change`, which is the catalog entry `version`.
+///
+/// Returns `None` if `decided_at` is not the state's `changed_at`, or if the change is not valid in
+/// this state.
+pub fn apply_change(
+    state: &ReplicationState,
+    decided_at: CatalogVersion,
+    change: ReplicationChange,
+    version: CatalogVersion,
+) -> Option<ReplicationState> {
+    if decided_at != state.changed_at {
+        return None;
+    }
+    let mut next = ReplicationState { changed_at: version, ..state.clone() };
+    match (state.phase, change) {
+        (_, ReplicationChange::Fence { preferred }) => start_generation(&mut next, GroupPhase::Fencing { preferred }),
+        (GroupPhase::Steady, ReplicationChange::HandOver { to })
+            if to != state.primary && state.in_sync.contains(&to) =>
+        {
+            next.phase = GroupPhase::HandingOver { to };
+        }
+        (GroupPhase::Fencing { .. }, ReplicationChange::Promote { candidate })
+            if state.in_sync.contains(&candidate) =>
+        {
+            next.phase = GroupPhase::Promoting { candidate };
+        }
+        (GroupPhase::Promoting { candidate }, ReplicationChange::Activate) => {
+            (next.primary, next.phase) = (candidate, GroupPhase::Steady);
+            // The candidate may have been chosen before it started a permitted repair. A primary
+            // must not keep that permission.
+            next.repairing = state.repairing.filter(|replica| *replica != candidate);
+        }
+        (GroupPhase::Steady, ReplicationChange::SetSynchronousSet { replicas })
+            if replicas.is_subset(&state.in_sync)
+                && replicas.contains(&state.primary)
+                && replicas != state.synchronous_set =>
+        {
+            next.synchronous_set = replicas;
+        }
+        (GroupPhase::Steady, ReplicationChange::SetInSync { in_sync, caught_up })
+            if is_valid_in_sync_set(state, &in_sync, &caught_up) =>
+        {
+            (next.synchronous_set, next.in_sync) = (in_sync.clone(), in_sync);
+            next.repairing = state.repairing.filter(|replica| next.in_sync.contains(replica));
+        }
+        (GroupPhase::Steady, ReplicationChange::AllowRepair { replica: Some(replica) })
+            if state.repairing.is_none() && state.in_sync.contains(&replica) && replica != state.primary =>
+        {
+            next.repairing = Some(replica);
+        }
+        (GroupPhase::Steady, ReplicationChange::AllowRepair { replica: None }) if state.repairing.is_some() => {
+            next.repairing = None
+        }
+        (GroupPhase::Steady, ReplicationChange::RecordNonces { nonces }) => {
+            // A delayed report may carry an older nonce, which must not replace a newer one.
+            let is_new = |(worker, nonce): &(WorkerId, RestoreNonce)| {
+                let replica = ReplicaId { worker: *worker, incarnation: nonce.incarnation };
+                state.in_sync.contains(&replica) && state.is_newer_nonce(replica, *nonce)
+            };
+            next.restore_nonces.extend(nonces.into_iter().filter(is_new));
+            // Nonces do not change a member's role, so they do not make a new state version.
+            next.changed_at = state.changed_at;
+            if next.restore_nonces == state.restore_nonces {
+                return None;
+            }
+        }
+        (_, ReplicationChange::AcceptLoss { survivor }) if state.workers.contains(&survivor.worker) => {
+            (next.in_sync, next.repairing) = (BTreeSet::from([survivor]), None);
+            // Without a recorded nonce, the survivor is accepted even if it was restored from a
+            // snapshot.
+            next.restore_nonces.remove(&survivor.worker);
+            start_generation(&mut next, GroupPhase::Promoting { candidate: survivor });
+        }
+        (
+            GroupPhase::Steady
+            | GroupPhase::HandingOver { .. }
+            | GroupPhase::Fencing { .. }
+            | GroupPhase::Promoting { .. },
+            ReplicationChange::HandOver { .. }
+            | ReplicationChange::Promote { .. }
+            | ReplicationChange::Activate
+            | ReplicationChange::SetSynchronousSet { .. }
+            | ReplicationChange::SetInSync { .. }
+            | ReplicationChange::AllowRepair { .. }
+            | ReplicationChange::RecordNonces { .. }
+            | ReplicationChange::AcceptLoss { .. },
+        ) => return None,
+    }
+    Some(next)
+}
+
+/// Enters `phase` at the next generation. This cancels any removal in progress, so the next primary
+/// counts the whole in-sync set.
+fn start_generation(state: &mut ReplicationState, phase: GroupPhase) {
+    state.generation = Generation(state.generation.0 + 1);
+    state.phase = phase;
+    state.synchronous_set = state.in_sync.clone();
+}
+
+/// Returns true if `in_sync` is a valid new in-sync set: every acknowledged `quorum` write, past or
+/// future, is on at least `write_quorum` of its replicas.
+fn is_valid_in_sync_set(
+    state: &ReplicationState,
+    in_sync: &BTreeSet<ReplicaId>,
+    caught_up: &BTreeSet<ReplicaId>,
+) -> bool {
+    let workers: BTreeSet<WorkerId> = in_sync.iter().map(|replica| replica.worker).collect();
+    let is_well_formed =
+        workers.len() == in_sync.len() && workers.is_subset(&state.workers) && *in_sync != state.in_sync;
+    // Future writes: PostgreSQL counts only replicas of the new set.
+    let covers_synchronous_set = state.synchronous_set.is_subset(in_sync) && in_sync.contains(&state.primary);
+    // Past writes: either the new set contains an old set that was a write quorum, or a write
+    // quorum of the new set has caught up.
+    let only_grows = state.in_sync.is_subset(in_sync) && state.in_sync.len() >= state.write_quorum as usize;
+    let quorum_caught_up = in_sync.intersection(caught_up).count() >= state.write_quorum as usize;
+    is_well_formed && covers_synchronous_set && (only_grows || quorum_caught_up)
+}
+
+#[cfg(test)]
+#[path = "transition_tests.rs"]
+mod tests;

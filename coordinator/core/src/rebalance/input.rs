@@ -1,0 +1,79 @@
+//! The input of the rebalance planner: groups with their capacities, and shards with their sizes.
+
+use super::BalancePolicy;
+use atoll_proto::api::rebalance::BalanceBy;
+use atoll_proto::{GroupId, ShardId};
+use std::collections::BTreeMap;
+
+/// A snapshot of the cluster's groups and shards.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct PlannerInput {
+    /// All groups in the catalog.
+    pub groups: BTreeMap<GroupId, PlannerGroup>,
+    /// All placed shards.
+    pub shards: BTreeMap<ShardId, PlannerShard>,
+    /// The reason why no move may start, with its remedy. `None` if moves are allowed.
+    pub blocked_reason: Option<String>,
+    /// The names of the ephemeral collections (unlogged tables, which are not replicated). A shard
+    /// loses its entries in them when it moves.
+    pub ephemeral: Vec<String>,
+}
+
+/// The planner's view of a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PlannerGroup {
+    pub name: String,
+    /// The capacity relative to other groups. 0 is treated as 1.
+    pub capacity: u32,
+    pub availability: GroupAvailability,
+}
+
+/// A group's ability to be the source or target of a move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GroupAvailability {
+    /// The group can be a source or a target.
+    Active,
+    /// The group can be a target, but its server is not set up to be a source.
+    TargetOnly,
+    /// All shards must be moved off the group.
+    Draining,
+    /// The group cannot take part in moves. Its primary is unresponsive or not set up for them, or
+    /// too few of its workers are in sync to acknowledge writes.
+    Unreachable,
+}
+
+/// The planner's view of a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PlannerShard {
+    /// The current owner.
+    pub group: GroupId,
+    /// The target of the shard's unfinished move, or the current owner if that move is already
+    /// decided but not yet cleaned up. `None` if the shard is free to move.
+    pub moving_to: Option<GroupId>,
+    /// `None` until an agent has reported the size.
+    pub size: Option<ShardSize>,
+}
+
+/// The size of a shard, summed over its tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ShardSize {
+    pub rows: u64,
+    /// The size of the tables, including their indexes.
+    pub bytes: u64,
+}
+
+impl PlannerShard {
+    /// Returns the shard's load in the policy's measure, or `None` if it is unknown.
+    pub(super) fn load(&self, policy: BalancePolicy) -> Option<u64> {
+        match policy.by() {
+            BalanceBy::Bytes => self.size.map(|size| size.bytes),
+            BalanceBy::Rows => self.size.map(|size| size.rows),
+            BalanceBy::Count => Some(1),
+        }
+    }
+
+    /// Returns the group that will own the shard once its current move, if any, has finished.
+    pub(super) fn final_group(&self) -> GroupId {
+        self.moving_to.unwrap_or(self.group)
+    }
+}

@@ -1,0 +1,60 @@
+//! Collects a collection's size and index state from the agents of its primaries.
+
+use super::{AgentClient, AgentStatusCache};
+use atoll_core::catalog::Collection;
+use atoll_core::diagnostics::index_status::{CollectionTotals, TableLocation, TableReport, table_locations};
+use atoll_core::routing::RoutingTable;
+use atoll_proto::WorkerId;
+use atoll_proto::internal::agent::{AgentStatus, FRESH_STATUS_TIMEOUT};
+use futures::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Time allowed for an agent's response, on top of the [`FRESH_STATUS_TIMEOUT`] that the agent may
+/// spend recounting its rows.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns the totals from the cached statuses, without any request.
+pub fn cached_totals(cache: &AgentStatusCache, routing: &RoutingTable, collection: &Collection) -> CollectionTotals {
+    totals(cache, collection, &table_locations(routing, &collection.settings), &BTreeMap::new())
+}
+
+/// Returns the totals after the agents recount their changed tables, so that a bulk import that
+/// just ended is included. An agent whose recount exceeds [`FRESH_STATUS_TIMEOUT`] reports its
+/// previous counts. One that is down or times out is represented by its cached status. Cancel safe.
+pub async fn fresh_totals(
+    client: &AgentClient,
+    cache: &AgentStatusCache,
+    routing: &RoutingTable,
+    collection: &Collection,
+) -> CollectionTotals {
+    let tables = table_locations(routing, &collection.settings);
+    let deadline = Instant::now() + FRESH_STATUS_TIMEOUT + RESPONSE_TIMEOUT;
+    // Skip the agents that are known to be unresponsive.
+    let should_query = |id: &WorkerId| cache.is_responsive(*id) || cache.entry(*id).is_none();
+    let primaries: BTreeSet<WorkerId> = tables.iter().map(|table| table.primary).filter(should_query).collect();
+    let requests = primaries.into_iter().map(async |id| {
+        let status = client.fresh_status(&routing.catalog.workers.get(&id)?.agent_url, deadline).await.ok()?;
+        // A different agent may now be listening at this URL.
+        (status.worker == Some(id)).then(|| (id, Arc::new(status)))
+    });
+    totals(cache, collection, &tables, &join_all(requests).await.into_iter().flatten().collect())
+}
+
+fn totals(
+    cache: &AgentStatusCache,
+    collection: &Collection,
+    tables: &[TableLocation],
+    fresh: &BTreeMap<WorkerId, Arc<AgentStatus>>,
+) -> CollectionTotals {
+    let latest = |id| fresh.get(&id).cloned().or_else(|| cache.status(id));
+    let statuses: Vec<Option<Arc<AgentStatus>>> = tables.iter().map(|table| latest(table.primary)).collect();
+    let reports = tables.iter().zip(&statuses).map(|(table, status)| TableReport {
+        shard: table.shard,
+        status: status.as_deref(),
+        is_up: fresh.get(&table.primary).map_or_else(|| cache.is_up(table.primary), |status| status.postgres_up),
+    });
+    CollectionTotals::from_reports(&collection.name, collection.settings.index_kind(), &reports.collect::<Vec<_>>())
+}

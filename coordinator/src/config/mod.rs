@@ -1,0 +1,393 @@
+//! The coordinator's configuration: a TOML file, overridden by `ATOLL__SECTION__KEY` environment
+//! variables. Unknown keys are errors.
+
+mod cache;
+mod credentials;
+mod validation;
+
+pub(crate) use cache::RedisAddress;
+pub use cache::{CacheSettings, SharedCacheSettings};
+pub(crate) use credentials::Credentials;
+
+use atoll_common::{PeerTlsFiles, PostgresTlsMode, ServerTlsFiles, TlsError};
+use atoll_proto::types::limits;
+use schemars::JsonSchema;
+use secrecy::SecretString;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// An error in the configuration or in a file that it names.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// The file or the environment cannot be read or parsed.
+    #[error("failed to read the configuration")]
+    Read(#[from] ::config::ConfigError),
+    /// A setting has an invalid value.
+    #[error("{key}: {detail}")]
+    InvalidValue {
+        /// The setting's full name, such as `cluster.shards`.
+        key: &'static str,
+        detail: String,
+    },
+    /// A certificate or private key cannot be loaded.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// A secret file cannot be read.
+    #[error("{key}: failed to read {}", path.display())]
+    SecretFile {
+        /// The setting that names the file.
+        key: &'static str,
+        path: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
+}
+
+/// All settings of a coordinator. The fields' doc comments are the source of
+/// `docs/reference/configuration.md`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// Listen addresses and shutdown behavior.
+    pub server: HttpServerSettings,
+    /// Cluster membership and bootstrap.
+    pub cluster: ClusterSettings,
+    /// Connections to the workers' PostgreSQL servers.
+    pub postgres: PostgresClientSettings,
+    /// Mutual TLS with other coordinators and agents. Without it, internal traffic is unencrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<PeerTlsFiles>,
+    /// Limits on requests.
+    #[serde(default)]
+    pub limits: RequestLimits,
+    /// Batching and parallelism of imports.
+    #[serde(default)]
+    pub import: ImportLimits,
+    /// Recall monitoring.
+    #[serde(default)]
+    pub search: SearchSettings,
+    /// The search result cache.
+    #[serde(default)]
+    pub cache: CacheSettings,
+    /// Failover of groups with standbys.
+    #[serde(default)]
+    pub failover: FailoverSettings,
+    /// Shard moves.
+    #[serde(default)]
+    pub moves: MoveDriverSettings,
+}
+
+/// The `[server]` section.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HttpServerSettings {
+    /// Listen address of the public API.
+    pub listen: SocketAddr,
+    /// Listen address for other coordinators and agents.
+    pub internal_listen: SocketAddr,
+    /// TLS certificate of the public API. Without it, client traffic is unencrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<ServerTlsFiles>,
+    /// URL at which clients reach this coordinator. Defaults to `listen` with `http://` or
+    /// `https://`. Required if `listen` is a wildcard address or has port 0.
+    #[serde(default)]
+    pub advertise: Option<String>,
+    /// URL at which other coordinators and agents reach this coordinator. Defaults to
+    /// `internal_listen` with `http://` or `https://`. Required if `internal_listen` is a wildcard
+    /// address or has port 0. Both advertised URLs are recorded at the first start: to change them,
+    /// remove the coordinator and rejoin it with an empty `data_dir`.
+    #[serde(default)]
+    pub internal_advertise: Option<String>,
+    /// Allow listening on non-loopback addresses without TLS, and serving the API there without API
+    /// keys.
+    #[serde(default)]
+    pub insecure: bool,
+    /// Time that the coordinator keeps serving after a shutdown signal while `/readyz` reports not
+    /// ready, in milliseconds. Make it long enough for the load balancer to notice, or connections
+    /// will close during requests. Use 0 without a load balancer.
+    #[serde(default)]
+    pub shutdown_delay_ms: u64,
+    /// Time that in-flight requests get to finish after `shutdown_delay_ms`, in milliseconds.
+    #[serde(default = "default_drain_ms")]
+    pub drain_ms: u64,
+}
+
+/// The `[cluster]` section.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterSettings {
+    /// Directory for the coordinator's identity, Raft log and snapshots.
+    pub data_dir: PathBuf,
+    /// Create a new cluster if `data_dir` contains none. Set this on exactly one coordinator.
+    #[serde(default)]
+    pub bootstrap: bool,
+    /// Internal URLs of coordinators through which to join the cluster. Set this on every
+    /// coordinator that does not bootstrap.
+    #[serde(default)]
+    pub join: Vec<String>,
+    /// Number of shards in a new cluster: 1 to 9,999.
+    #[serde(default = "default_shards")]
+    pub shards: u32,
+    /// Number of groups that a new cluster waits for before it places its shards.
+    #[serde(default = "default_initial_groups")]
+    pub initial_groups: u32,
+    /// Number of workers per group in a new cluster: 1 to 5. A group of 3 survives the loss of one
+    /// worker (see `docs/explanation/failover.md`).
+    #[serde(default = "default_replicas")]
+    pub replicas: u32,
+    /// File that contains the secret shared by coordinators and agents. If it has several lines,
+    /// the first is sent and all are accepted, which allows rotation.
+    pub secret_file: PathBuf,
+}
+
+/// The `[postgres]` section.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PostgresClientSettings {
+    /// File that contains the password of the `atoll_rw` role.
+    pub password_file: PathBuf,
+    /// TLS mode of connections to PostgreSQL: `off` or `verify-full`.
+    #[serde(default)]
+    pub tls: PostgresTlsMode,
+    /// CA certificates for verifying the PostgreSQL servers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_file: Option<PathBuf>,
+    /// Maximum number of connections to each worker. 0 means twice the worker's CPU cores plus 1.
+    /// The value is capped at (`max_connections` - 20) divided by the number of coordinators,
+    /// counted as at least 2.
+    #[serde(default)]
+    pub pool_size: usize,
+    /// Maximum number of requests that may wait for a connection to one worker.
+    #[serde(default = "default_queue")]
+    pub queue: usize,
+}
+
+/// The `[limits]` section.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct RequestLimits {
+    /// Maximum size of a request body after decompression, in bytes.
+    pub body_bytes: usize,
+    /// Maximum total memory for the bodies of in-flight requests, in bytes. JSON objects and arrays
+    /// count at their parsed size. Writes that wait for a shard's cutover are included, and imports
+    /// are not. Further requests get status 429, and a body that exceeds the limit on its own gets
+    /// 413.
+    pub bodies_bytes: usize,
+    /// Default request deadline, in milliseconds.
+    pub deadline_ms: u64,
+    /// Maximum deadline that a request may set, in milliseconds. Streams have no deadline, but each
+    /// SQL statement is limited to 300 s in an import and to 4 h in an export.
+    pub deadline_ms_max: u64,
+    /// Maximum number of concurrent requests. Further requests get status 429.
+    pub concurrency: usize,
+    /// Maximum number of concurrent imports and exports. Further ones get status 429.
+    pub streams: usize,
+    /// Maximum time that a client may be idle while it sends request headers, sends an import or
+    /// reads an export, in milliseconds.
+    pub idle_ms: u64,
+}
+
+/// The `[failover]` section.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct FailoverSettings {
+    /// Interval between restore nonces, in seconds. The nonces detect a data directory that was
+    /// restored from a snapshot or backup, which then no longer counts as in sync. Detection
+    /// requires the restored state to be older than the last two nonces. Each nonce costs one
+    /// catalog change per group.
+    pub nonce_interval_seconds: u64,
+}
+
+/// The `[moves]` section.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct MoveDriverSettings {
+    /// Delay before a failed step of a move is retried, in milliseconds. A move fails after 60
+    /// consecutive failures.
+    pub retry_delay_ms: u64,
+}
+
+/// The `[import]` section.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct ImportLimits {
+    /// Maximum number of rows in an import batch.
+    pub batch_rows: usize,
+    /// Maximum size of an import batch, in bytes of NDJSON.
+    pub batch_bytes: usize,
+    /// Number of batches that one import writes concurrently.
+    pub parallel: usize,
+}
+
+/// The `[search]` section.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct SearchSettings {
+    /// Fraction of live searches that are repeated as exact searches to estimate recall: 0 to 1. At
+    /// most one search per second is repeated. 0 disables the estimate.
+    pub recheck_share: f64,
+}
+
+impl Default for RequestLimits {
+    fn default() -> Self {
+        Self {
+            body_bytes: limits::MAX_BODY_BYTES,
+            bodies_bytes: 512 * 1024 * 1024,
+            deadline_ms: limits::DEFAULT_DEADLINE_MS,
+            deadline_ms_max: limits::MAX_DEADLINE_MS,
+            concurrency: 512,
+            streams: 16,
+            idle_ms: limits::DEFAULT_IDLE_TIMEOUT_MS,
+        }
+    }
+}
+
+impl Default for FailoverSettings {
+    fn default() -> Self {
+        Self { nonce_interval_seconds: 60 }
+    }
+}
+
+impl Default for MoveDriverSettings {
+    fn default() -> Self {
+        Self { retry_delay_ms: 500 }
+    }
+}
+
+impl Default for ImportLimits {
+    fn default() -> Self {
+        Self { batch_rows: 1_000, batch_bytes: 8 * 1024 * 1024, parallel: 6 }
+    }
+}
+
+impl Default for SearchSettings {
+    fn default() -> Self {
+        Self { recheck_share: 0.001 }
+    }
+}
+
+fn default_drain_ms() -> u64 {
+    10_000
+}
+
+fn default_shards() -> u32 {
+    12
+}
+
+fn default_initial_groups() -> u32 {
+    1
+}
+
+fn default_replicas() -> u32 {
+    1
+}
+
+fn default_queue() -> usize {
+    256
+}
+
+impl Config {
+    /// Reads `file`, applies the environment's overrides and validates the result.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or parsed, a key is unknown, or a value is invalid.
+    pub fn load(file: &Path) -> Result<Self, ConfigError> {
+        let source = ::config::Config::builder()
+            .add_source(::config::File::from(file).format(::config::FileFormat::Toml))
+            .add_source(
+                ::config::Environment::with_prefix("ATOLL")
+                    .prefix_separator("__")
+                    .separator("__")
+                    .try_parsing(true)
+                    .list_separator(",")
+                    .with_list_parse_key("cluster.join"),
+            )
+            .build()?;
+        let config: Self = source.try_deserialize()?;
+        config.validate()?;
+        Ok(config)
+    }
+
+    /// Returns the URL at which clients reach this coordinator.
+    pub fn http_url(&self) -> String {
+        let HttpServerSettings { advertise, tls, listen, .. } = &self.server;
+        advertise.clone().unwrap_or_else(|| format!("{}://{listen}", scheme(tls.is_some())))
+    }
+
+    /// Returns the URL at which other coordinators and agents reach this coordinator.
+    pub fn internal_url(&self) -> String {
+        let HttpServerSettings { internal_advertise, internal_listen, .. } = &self.server;
+        internal_advertise.clone().unwrap_or_else(|| format!("{}://{internal_listen}", scheme(self.tls.is_some())))
+    }
+
+    /// Returns whether the API must be protected by API keys: it listens on a non-loopback address,
+    /// and `server.insecure` does not declare the network trusted.
+    pub fn requires_api_keys(&self) -> bool {
+        !self.server.listen.ip().is_loopback() && !self.server.insecure
+    }
+
+    /// Returns the host of [`Self::internal_url`].
+    pub fn internal_host(&self) -> String {
+        let url = self.internal_url().parse::<http::Uri>().ok();
+        url.and_then(|url| url.host().map(str::to_owned)).unwrap_or_default()
+    }
+
+    /// Reads the secret that coordinators and agents share.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or empty.
+    pub fn cluster_secret(&self) -> Result<SecretString, ConfigError> {
+        read_secret("cluster.secret_file", &self.cluster.secret_file)
+    }
+
+    /// Reads the password of the `atoll_rw` role.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or empty.
+    pub fn postgres_password(&self) -> Result<SecretString, ConfigError> {
+        read_secret("postgres.password_file", &self.postgres.password_file)
+    }
+
+    /// Reads the shared cache's password, if one is configured.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or empty.
+    pub fn shared_cache_password(&self) -> Result<Option<SecretString>, ConfigError> {
+        let file = self.cache.shared.as_ref().and_then(|shared| shared.password_file.as_deref());
+        file.map(|file| read_secret("cache.shared.password_file", file)).transpose()
+    }
+
+    /// Returns the statement timeout, which equals the maximum request deadline.
+    pub fn statement_timeout(&self) -> Duration {
+        Duration::from_millis(self.limits.deadline_ms_max)
+    }
+}
+
+fn scheme(use_tls: bool) -> &'static str {
+    if use_tls { "https" } else { "http" }
+}
+
+fn read_secret(key: &'static str, path: &Path) -> Result<SecretString, ConfigError> {
+    let read_error = |source| ConfigError::SecretFile { key, path: path.to_owned(), source };
+    let mode = std::fs::metadata(path).map_err(read_error)?.permissions().mode() & 0o777;
+    if mode & 0o077 != 0 {
+        tracing::warn!(
+            key,
+            path = %path.display(),
+            mode = format!("{mode:o}"),
+            "secret file is accessible to other users; set its mode to 0600"
+        );
+    }
+    let text = std::fs::read_to_string(path).map_err(read_error)?;
+    let text = text.trim();
+    if text.is_empty() {
+        return Err(ConfigError::InvalidValue { key, detail: format!("the file {} is empty", path.display()) });
+    }
+    Ok(text.into())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,128 @@
+//! Validates the configuration's values and their combinations.
+
+use super::{Config, ConfigError, scheme};
+use atoll_common::PostgresTlsMode;
+use atoll_proto::types::limits;
+use std::net::IpAddr;
+
+/// One day. Bounds how long a cached result can miss writes made through other coordinators.
+const MAX_CACHE_TTL_SECONDS: u64 = 86_400;
+
+/// The maximum number of workers per group. More standbys would add cost to every write for little
+/// gain.
+const MAX_REPLICAS: u32 = 5;
+
+impl Config {
+    /// Returns an error for the first invalid setting.
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        let Self { server, cluster, postgres, tls, limits, import, search, cache, failover, moves } = self;
+        let invalid = |key, detail: &str| Err(ConfigError::InvalidValue { key, detail: detail.to_owned() });
+        for (key, listen, has_tls, section) in [
+            ("server.listen", server.listen, server.tls.is_some(), "server.tls"),
+            ("server.internal_listen", server.internal_listen, tls.is_some(), "tls"),
+        ] {
+            if !listen.ip().is_loopback() && !has_tls && !server.insecure {
+                let detail = format!(
+                    "a non-loopback address without TLS is unprotected; configure [{section}], or set \
+                     server.insecure = true if the network is trusted"
+                );
+                return invalid(key, &detail);
+            }
+        }
+        let (public, internal) = (scheme(server.tls.is_some()), scheme(tls.is_some()));
+        for (key, url, scheme, section) in [
+            ("server.advertise", self.http_url(), public, "server.tls"),
+            ("server.internal_advertise", self.internal_url(), internal, "tls"),
+        ] {
+            if let Err(detail) = validate_base_url(&url, scheme, section) {
+                return invalid(key, &detail);
+            }
+        }
+        match (postgres.tls, &postgres.ca_file) {
+            (PostgresTlsMode::VerifyFull, None) => {
+                return invalid("postgres.ca_file", "is required for postgres.tls = \"verify-full\"");
+            }
+            (PostgresTlsMode::Off, Some(_)) => {
+                return invalid("postgres.ca_file", "requires postgres.tls = \"verify-full\"");
+            }
+            (PostgresTlsMode::VerifyFull, Some(_)) | (PostgresTlsMode::Off, None) => {}
+        }
+        if cluster.bootstrap != cluster.join.is_empty() {
+            return invalid(
+                "cluster.join",
+                "specify either cluster.bootstrap = true (first coordinator) or cluster.join (all others); if \
+                 the first coordinator lost its data, replace bootstrap with join",
+            );
+        }
+        if let Some(detail) = cluster.join.iter().find_map(|url| validate_base_url(url, internal, "tls").err()) {
+            return invalid("cluster.join", &detail);
+        }
+        if !(1..=limits::MAX_SHARDS).contains(&cluster.shards) {
+            return invalid("cluster.shards", "must be 1 to 9999");
+        }
+        if cluster.initial_groups == 0 || cluster.initial_groups > cluster.shards {
+            return invalid("cluster.initial_groups", "must be at least 1 and at most cluster.shards");
+        }
+        if !(1..=MAX_REPLICAS).contains(&cluster.replicas) {
+            return invalid("cluster.replicas", "must be 1 to 5");
+        }
+        if limits.deadline_ms > limits.deadline_ms_max {
+            return invalid("limits.deadline_ms", "must be at most limits.deadline_ms_max");
+        }
+        if cache.ttl_seconds > MAX_CACHE_TTL_SECONDS {
+            return invalid("cache.ttl_seconds", "must be at most 86400 (one day)");
+        }
+        if let Some(shared) = &cache.shared {
+            shared.validate().or_else(|(key, detail)| invalid(key, detail))?;
+            if cache.max_bytes == 0 {
+                return invalid(
+                    "cache.max_bytes",
+                    "0 disables all caching: set a positive size, or remove [cache.shared]",
+                );
+            }
+        }
+        if !(0.0..=1.0).contains(&search.recheck_share) {
+            return invalid("search.recheck_share", "must be 0 to 1");
+        }
+        let positive_settings = [
+            ("postgres.queue", postgres.queue),
+            ("limits.body_bytes", limits.body_bytes),
+            ("limits.bodies_bytes", limits.bodies_bytes),
+            ("limits.deadline_ms", limits.deadline_ms as usize),
+            ("limits.concurrency", limits.concurrency),
+            ("limits.streams", limits.streams),
+            ("limits.idle_ms", limits.idle_ms as usize),
+            ("import.batch_rows", import.batch_rows),
+            ("import.batch_bytes", import.batch_bytes),
+            ("import.parallel", import.parallel),
+            ("cache.ttl_seconds", cache.ttl_seconds as usize),
+            ("failover.nonce_interval_seconds", failover.nonce_interval_seconds as usize),
+            ("moves.retry_delay_ms", moves.retry_delay_ms as usize),
+        ];
+        // The upper bound prevents a panic from creating a semaphore with too many permits.
+        match positive_settings.into_iter().find(|(_, value)| *value == 0 || *value as u64 > 1 << 48) {
+            Some((key, 0)) => invalid(key, "must be at least 1"),
+            Some((key, _)) => invalid(key, "is too large (the maximum is 2^48)"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Checks that other machines can use a base URL: it needs the expected `scheme`, a host that is
+/// not a wildcard, and a port other than 0. The error explains the fix. `section` is the TLS
+/// section that determines the scheme.
+fn validate_base_url(text: &str, scheme: &str, section: &str) -> Result<(), String> {
+    let Ok(url) = text.parse::<http::Uri>() else {
+        return Err(format!("{text:?} is not a valid URL; expected the form {scheme}://10.0.0.1:7750"));
+    };
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    let is_wildcard = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+    if host.is_empty() || is_wildcard || url.port_u16() == Some(0) {
+        return Err(format!("other machines cannot connect to {text:?}; use a URL such as {scheme}://10.0.0.1:7750"));
+    }
+    match (url.scheme_str(), scheme) {
+        (Some(actual), expected) if actual == expected => Ok(()),
+        (_, "https") => Err(format!("[{section}] enables TLS: use https:// in {text:?}")),
+        (_, _) => Err(format!("use http:// in {text:?}, or configure [{section}]")),
+    }
+}

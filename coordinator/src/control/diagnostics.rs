@@ -1,0 +1,282 @@
+//! Collects this coordinator's view of the cluster's health. [`atoll_core::diagnostics`] turns that
+//! view into the findings that `atoll doctor` and the metrics report.
+//!
+//! A reference collection is not sharded: every group stores a full copy.
+
+use crate::agents::{AgentClient, AgentStatusCache};
+use crate::cache::shared::SharedCache;
+use crate::config::Credentials;
+use crate::raft::CatalogNode;
+use crate::recall::RecallMonitor;
+use atoll_core::catalog::{Catalog, Group};
+use atoll_core::diagnostics::reachability::{UnreachableCause, find_partitions, unreachable_cause};
+use atoll_core::diagnostics::{
+    ClusterHealth, CoordinatorPartition, GroupHealth, MemberHealth, MoveHealth, MoveObservation, StaleCopy,
+    StallTracker, WorkerHealth, WorkerIndexes, diagnose,
+};
+use atoll_core::routing::{RoutingTable, ShardRoute};
+use atoll_proto::api::finding::Finding;
+use atoll_proto::internal::agent::AgentStatus;
+use atoll_proto::internal::server_issue::ServerIssue;
+use atoll_proto::{CollectionId, CoordinatorId, GroupId, WorkerId};
+use futures::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::sync::watch;
+use tokio::time::{Instant, interval};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Interval between checks for stale reference copies and stalled moves.
+const TRACKING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Timeout for querying an agent's current issues. After it, the agent's cached status is used.
+const AGENT_CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+const NOT_POISONED: &str = "the lock is only held to read or replace the value, which does not panic";
+
+/// Produces the cluster's findings. Clones share a background task, which stops when the last clone
+/// is dropped.
+#[derive(Clone)]
+pub struct Diagnostics {
+    node: CatalogNode,
+    status_cache: AgentStatusCache,
+    recall: Arc<RecallMonitor>,
+    credentials: Credentials,
+    shared_cache: Option<SharedCache>,
+    tracked: Arc<Mutex<TrackedProblems>>,
+    _tracking_task: Arc<AbortOnDropHandle<()>>,
+}
+
+/// Conditions that become findings only if they persist.
+#[derive(Debug, Clone, Default)]
+struct TrackedProblems {
+    /// The time at which this coordinator first observed each stale copy of a reference collection.
+    stale_since: BTreeMap<(CollectionId, GroupId), Instant>,
+    stalls: StallTracker,
+}
+
+impl Diagnostics {
+    /// Spawns the task that tracks stale copies and stalled moves.
+    pub(crate) fn start(
+        node: CatalogNode,
+        status_cache: AgentStatusCache,
+        recall: Arc<RecallMonitor>,
+        credentials: Credentials,
+        shared_cache: Option<SharedCache>,
+    ) -> Self {
+        let tracked = Arc::default();
+        let tracking = track_problems(node.watch_routing(), status_cache.clone(), Arc::clone(&tracked));
+        let _tracking_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(tracking)));
+        Self { node, status_cache, recall, credentials, shared_cache, tracked, _tracking_task }
+    }
+
+    /// Returns all findings, the most severe first. Agents check their schemas first, so that the
+    /// result covers a change made a moment ago. `unreachable_servers` is described in
+    /// [`ClusterHealth`].
+    pub async fn findings(&self, unreachable_servers: Vec<(String, String)>) -> Vec<Finding> {
+        let mut fresh_issues = self.fetch_issues().await;
+        let mut health = ClusterHealth { unreachable_servers, ..self.cluster_health() };
+        for worker in &mut health.workers {
+            if let Some(issues) = fresh_issues.remove(&worker.name) {
+                worker.issues = issues;
+            }
+        }
+        diagnose(&health)
+    }
+
+    /// Queries the agent of every worker that is up for its server's problems, by worker name.
+    async fn fetch_issues(&self) -> BTreeMap<String, Vec<ServerIssue>> {
+        let (routing, client) = (self.node.routing_table(), AgentClient::new(self.node.client().clone()));
+        let deadline = Instant::now() + AGENT_CHECK_TIMEOUT;
+        let workers = routing.catalog.workers.iter().filter(|(id, _)| self.status_cache.is_up(**id));
+        let requests = workers.map(async |(_, worker)| {
+            Some((worker.name.to_string(), client.issues(&worker.agent_url, deadline).await.ok()?))
+        });
+        join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the workers that other coordinators can reach but this one cannot.
+    pub fn partitioned_workers(&self) -> BTreeSet<WorkerId> {
+        // Fast path: load balancers poll readiness constantly, and usually every worker is
+        // reachable.
+        if self.status_cache.reachability().unreachable.is_empty() {
+            return BTreeSet::new();
+        }
+        self.partitions().remove(&self.node.id()).unwrap_or_default()
+    }
+
+    /// Returns why the Raft leader cannot send commands to `worker`, or `None` if no obstacle is
+    /// known.
+    pub fn unreachable_cause(&self, worker: WorkerId) -> Option<UnreachableCause> {
+        // A worker that has not been polled yet is assumed to be up.
+        let is_up = self.status_cache.is_up(worker) || self.status_cache.entry(worker).is_none();
+        unreachable_cause(worker, is_up, self.node.id(), self.node.cluster_info().leader, &self.partitions())
+    }
+
+    fn partitions(&self) -> BTreeMap<CoordinatorId, BTreeSet<WorkerId>> {
+        let mut reachability = self.node.peer_reachability();
+        reachability.insert(self.node.id(), self.status_cache.reachability());
+        find_partitions(&reachability)
+    }
+
+    /// Builds the input of [`diagnose`] from cached state, without any network request.
+    pub fn cluster_health(&self) -> ClusterHealth {
+        let routing = self.node.routing_table();
+        let cluster = self.node.cluster_info();
+        let catalog = &routing.catalog;
+        let down = cluster.coordinators.iter().filter(|coordinator| !coordinator.up);
+        let partitions = self.partitions();
+        let partitioned = partitions.get(&self.node.id()).cloned().unwrap_or_default();
+        let partitions = partitions.into_iter().map(|(id, workers)| CoordinatorPartition {
+            coordinator: id.0,
+            is_local: id == self.node.id(),
+            is_leader: cluster.leader == Some(id),
+            workers: workers.iter().filter_map(|id| Some(catalog.workers.get(id)?.name.to_string())).collect(),
+            includes_primary: catalog.groups.values().any(|group| workers.contains(&group.primary)),
+        });
+        let workers = catalog.workers.iter().map(|(id, worker)| {
+            let status = self.status_cache.status(*id);
+            let server_info =
+                status.as_ref().and_then(|status| status.server_info.as_ref()).unwrap_or(&worker.server_info);
+            let group = &catalog.groups[&worker.group];
+            let is_standby = group.primary != *id;
+            // The agent may report a shard as unplaced because it has not yet received the shard's
+            // new placement.
+            let is_placed = |schema: &str| {
+                routing.shards().iter().any(|route| route.group == worker.group && *route.schema == *schema)
+            };
+            let primary_status = || status.iter().filter(|_| !is_standby);
+            let unplaced = primary_status().flat_map(|status| &status.unplaced_schemas);
+            WorkerHealth {
+                unplaced_schemas: unplaced.filter(|schema| !is_placed(schema)).cloned().collect(),
+                emptied_schemas: primary_status().flat_map(|status| status.emptied_schemas.clone()).collect(),
+                name: worker.name.to_string(),
+                group: group.name.to_string(),
+                is_standby,
+                up: self.status_cache.is_up(*id),
+                pgvector: server_info.pgvector.clone(),
+                config_problem: status.as_ref().and_then(|status| match is_standby {
+                    true => status.standby_problem.clone(),
+                    false => status.apply_error.clone(),
+                }),
+                issues: status.as_ref().map(|status| status.issues.clone()).unwrap_or_default(),
+                // A standby's values date from the time when it was a primary.
+                move_capabilities: status.as_ref().and_then(|status| status.move_capabilities).filter(|_| !is_standby),
+                disk: status.as_ref().and_then(|status| status.disk),
+                indexes: status.as_deref().map(worker_indexes).unwrap_or_default(),
+                statistics_age_seconds: status.and_then(|status| status.stats_age_seconds).filter(|_| !is_standby),
+            }
+        });
+        let TrackedProblems { stale_since, stalls } = self.tracked.lock().expect(NOT_POISONED).clone();
+        let stale_copies = stale_since.into_iter().filter_map(|((collection, group), since)| {
+            let collection = catalog.collections.get(&collection)?.name.to_string();
+            Some(StaleCopy { collection, group: catalog.group_name(group), seconds: since.elapsed().as_secs() })
+        });
+        let open_moves = catalog.moves.iter().filter(|(_, job)| job.is_open());
+        let moves = open_moves.map(|(id, job)| MoveHealth {
+            id: id.0,
+            shard: job.shard.0,
+            attempts: job.attempts,
+            stall: stalls.get(*id),
+            is_terminal: job.phase.is_terminal(),
+        });
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let expiry_times = self.credentials.expiry_times().into_iter();
+        let certificates =
+            expiry_times.filter_map(|(setting, expires_at)| Some((setting, expires_at?.saturating_sub(now).as_secs())));
+        let row_count =
+            |route: &ShardRoute| Some((route.shard.0, self.status_cache.shard_size(catalog, route.shard)?.rows));
+        ClusterHealth {
+            has_leader: cluster.leader.is_some(),
+            // At least one group is required, even before the catalog is loaded.
+            groups: (catalog.full_groups().count() as u32, cluster.initial_groups.max(1)),
+            placed_shards: (routing.shards().len() as u32, cluster.shard_count),
+            coordinators_down: down.map(|coordinator| (coordinator.id.0, coordinator.http.clone())).collect(),
+            partitions: partitions.collect(),
+            workers: workers.collect(),
+            // Finding these requires connection attempts, so `findings` fills them in.
+            unreachable_servers: Vec::new(),
+            replicated_groups: catalog
+                .groups
+                .values()
+                .filter_map(|group| self.group_health(catalog, group, &partitioned))
+                .collect(),
+            unconverged_collections: catalog
+                .unconverged_collections()
+                .map(|(_, collection)| (collection.name.to_string(), collection.state))
+                .collect(),
+            recall_shortfalls: self.recall.shortfalls(&routing),
+            stale_copies: stale_copies.collect(),
+            moves: moves.collect(),
+            certificates: certificates.collect(),
+            shared_cache_failure: self.shared_cache.as_ref().and_then(SharedCache::failure),
+            shard_rows: routing.shards().iter().filter_map(row_count).collect(),
+        }
+    }
+
+    /// Returns the replication health of a group, or `None` if the group is not replicated. The
+    /// `partitioned` workers count as up, because other coordinators can reach them.
+    fn group_health(&self, catalog: &Catalog, group: &Group, partitioned: &BTreeSet<WorkerId>) -> Option<GroupHealth> {
+        let state = group.replication.as_ref()?;
+        let primary = state.primary.worker;
+        let streaming =
+            self.status_cache.member_statuses([&primary]).remove(&primary).map(|status| status.report.streaming);
+        let streaming: BTreeSet<WorkerId> = streaming.into_iter().flatten().map(|replica| replica.worker).collect();
+        let member_health = |id: &WorkerId| {
+            let in_sync = group.in_sync.contains(id);
+            let up = if in_sync { self.status_cache.is_up_in_sync(state, *id) } else { self.status_cache.is_up(*id) };
+            let up = up || partitioned.contains(id);
+            let member = self.status_cache.status(*id).and_then(|status| status.member.clone());
+            let restored = member.is_some_and(|member| member.report.restored);
+            let is_streaming = *id == primary || streaming.contains(id);
+            MemberHealth { name: catalog.workers[id].name.to_string(), in_sync, up, is_streaming, restored }
+        };
+        let id = catalog.primary(group).group;
+        Some(GroupHealth {
+            name: group.name.to_string(),
+            has_primary: self.status_cache.has_primary(state),
+            write_quorum: state.write_quorum,
+            replicas: catalog.cluster.as_ref().map_or(0, |cluster| cluster.replicas),
+            owns_shards: catalog.placements.values().any(|placement| placement.group == id),
+            members: group.members.iter().map(member_health).collect(),
+        })
+    }
+}
+
+fn worker_indexes(status: &AgentStatus) -> WorkerIndexes {
+    WorkerIndexes {
+        quantized: status.quantized_indexes.clone(),
+        memory_limit_bytes: status.index_memory_limit_bytes,
+        hnsw_builds: status.builds.clone(),
+    }
+}
+
+/// Periodically updates `tracked` with the current stale copies and the progress of moves.
+async fn track_problems(
+    routing_watch: watch::Receiver<Arc<RoutingTable>>,
+    status_cache: AgentStatusCache,
+    tracked: Arc<Mutex<TrackedProblems>>,
+) {
+    let mut ticker = interval(TRACKING_INTERVAL);
+    loop {
+        ticker.tick().await;
+        let routing = routing_watch.borrow().clone();
+        let stale = routing.catalog.stale_copies();
+        let (moves, now) = (observe_moves(&routing.catalog, &status_cache), Instant::now());
+        let mut tracked = tracked.lock().expect(NOT_POISONED);
+        let stale_since = stale.into_iter().map(|copy| (copy, tracked.stale_since.get(&copy).copied().unwrap_or(now)));
+        tracked.stale_since = stale_since.collect();
+        tracked.stalls = tracked.stalls.advance(TRACKING_INTERVAL.as_secs(), moves);
+    }
+}
+
+/// Returns the progress of the moves that have neither switched nor started to roll back.
+fn observe_moves(catalog: &Catalog, status_cache: &AgentStatusCache) -> Vec<MoveObservation> {
+    let in_progress = catalog.moves.iter().filter(|(_, job)| job.phase.is_cancellable());
+    let observations = in_progress.map(|(id, job)| {
+        let [source, target] = [job.from, job.to].map(|group| status_cache.move_progress(catalog, group, *id));
+        MoveObservation { id: *id, phase: job.phase, changed_at: job.changed_at, source, target }
+    });
+    observations.collect()
+}

@@ -1,0 +1,259 @@
+//! The leader's failover loop for one group.
+//!
+//! Each iteration sends the replication state to the members, collects their reports, probes the
+//! primary if it may have failed, and proposes the change that `atoll_core::failover::next_step`
+//! returns. All calls run concurrently, so a slow member does not delay the others.
+//!
+//! A *probe* checks whether the primary's PostgreSQL responds on its port. A *relay* is another
+//! coordinator that forwards updates to a member that does not respond to the leader.
+
+use super::observations::GroupObserver;
+use super::probe::{ProbeResult, probe_server};
+use super::relay::{UPDATE_TIMEOUT, build_update, relays, send_via_relay};
+use crate::agents::AgentClient;
+use crate::raft::{CatalogNode, CommittedCommand, ProposeError};
+use atoll_common::http::client::CallError;
+use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group};
+use atoll_core::failover::{FailoverStep, ReplicationChange, next_step};
+use atoll_proto::internal::replication::{GroupPhase, MemberReport, ReplicaId, ReplicationState, StateUpdate};
+use atoll_proto::{CatalogVersion, CoordinatorId, GroupId, WorkerId, error_chain};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+/// Interval between state updates to the members. A changed state is sent immediately.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
+/// Replaces `UPDATE_INTERVAL` while the primary is absent or may be down, because every interval
+/// then adds to the write outage.
+const FAST_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout of one liveness probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+/// Minimum time between the starts of two liveness probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for committing a change to the catalog.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before the next proposal after one that failed or had no effect.
+const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The result of a background call. Each `Instant` is the time at which the request was sent.
+enum CallOutcome {
+    /// A member's response to a state update.
+    Reported(WorkerId, Instant, Result<MemberReport, CallError>),
+    /// A member's response through another coordinator. `None` if the relay or the member did not
+    /// respond.
+    Relayed((CoordinatorId, WorkerId), Instant, Option<MemberReport>),
+    /// The result of a liveness probe of this replica.
+    Probed(ReplicaId, Instant, ProbeResult),
+    /// The result of proposing this change to the catalog.
+    Proposed(ReplicationChange, Result<CommittedCommand, ProposeError>),
+}
+
+/// The loop's in-memory state. A new leader starts with none of it.
+struct GroupDriver {
+    node: CatalogNode,
+    agents: AgentClient,
+    id: GroupId,
+    observer: GroupObserver,
+    calls: JoinSet<CallOutcome>,
+    /// The version of the replication state that was last sent to the members, and the time of
+    /// sending.
+    last_update: Option<(CatalogVersion, Instant)>,
+    /// The (relay, member) pairs with a call in flight. Each pair gets one call at a time, because
+    /// most members that need a relay are down.
+    relaying: BTreeSet<(CoordinatorId, WorkerId)>,
+    /// Whether a liveness probe of the primary is in flight.
+    probing: bool,
+    next_probe_at: Instant,
+    /// Whether a proposal is in flight. State updates continue meanwhile, because the primary needs
+    /// them to renew its lease.
+    proposing: bool,
+    /// The earliest time for the next proposal.
+    next_proposal_at: Instant,
+}
+
+/// Runs until the group is removed, the catalog node shuts down or a call panics. In the last case,
+/// `LeaderTasks` restarts the loop.
+pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, nonce_interval: Duration) {
+    let mut routing_watch = node.watch_routing();
+    let now = Instant::now();
+    let mut driver = GroupDriver {
+        node,
+        agents,
+        id,
+        observer: GroupObserver::new(now, nonce_interval),
+        calls: JoinSet::new(),
+        last_update: None,
+        relaying: BTreeSet::new(),
+        probing: false,
+        next_probe_at: now,
+        proposing: false,
+        next_proposal_at: now,
+    };
+    loop {
+        let catalog = routing_watch.borrow_and_update().catalog.clone();
+        let Some((group, state)) = catalog.groups.get(&id).and_then(|group| Some((group, group.replication.as_ref()?)))
+        else {
+            return;
+        };
+        driver.observe(group, state);
+        let next_update_at = driver.send_updates(&catalog, state);
+        let next_probe_at = driver.probe_primary(&catalog, state);
+        driver.propose_next(state);
+        tokio::select! {
+            changed = routing_watch.changed() => if changed.is_err() { return },
+            Some(outcome) = driver.calls.join_next() => match outcome {
+                Ok(outcome) => driver.handle_outcome(group, outcome),
+                Err(error) => {
+                    tracing::error!(
+                        group = %group.name,
+                        error = error_chain(&error),
+                        "a failover task panicked; restarting the group's driver"
+                    );
+                    return;
+                }
+            },
+            () = sleep_until(next_probe_at.unwrap_or(next_update_at).min(next_update_at)) => {}
+        }
+    }
+}
+
+impl GroupDriver {
+    fn observe(&mut self, group: &Group, state: &ReplicationState) {
+        if self.observer.observe(state, Instant::now()) {
+            let ReplicationState { phase, generation, primary, .. } = state;
+            let (phase, primary) = (phase.name(), primary.worker);
+            tracing::info!(
+                group = %group.name, phase, %generation, %primary, in_sync = ?group.in_sync, "group replication state"
+            );
+        }
+    }
+
+    /// Sends the state to all members if an update is due. Returns the time of the next update.
+    fn send_updates(&mut self, catalog: &Catalog, state: &ReplicationState) -> Instant {
+        let now = Instant::now();
+        let is_stable = !self.observer.is_decision_pending(state, now);
+        let period = if is_stable { UPDATE_INTERVAL } else { FAST_UPDATE_INTERVAL };
+        if let Some((version, sent_at)) = self.last_update
+            && version == state.changed_at
+            && now < sent_at + period
+        {
+            return sent_at + period;
+        }
+        self.last_update = Some((state.changed_at, now));
+        for (id, worker) in state.workers.iter().filter_map(|id| Some((*id, catalog.workers.get(id)?))) {
+            let update = build_update(&self.node, catalog, state, id);
+            if self.observer.is_unresponsive(id) {
+                self.send_via_relays(catalog, &update, now);
+            }
+            let (agents, agent_url) = (self.agents.clone(), worker.agent_url.clone());
+            self.calls.spawn(async move {
+                let response = agents.send_state_update(&agent_url, &update, now + UPDATE_TIMEOUT).await;
+                CallOutcome::Reported(id, now, response)
+            });
+        }
+        now + period
+    }
+
+    fn send_via_relays(&mut self, catalog: &Catalog, update: &StateUpdate, now: Instant) {
+        for (relay, relay_url) in relays(&self.node, catalog) {
+            let route = (relay, update.worker);
+            if self.relaying.insert(route) {
+                let report = send_via_relay(self.node.clone(), relay_url, update.clone());
+                self.calls.spawn(async move { CallOutcome::Relayed(route, now, report.await) });
+            }
+        }
+    }
+
+    /// Starts a liveness probe of the primary if one is needed and due. Returns the time of the
+    /// next probe, or `None` if none is needed or one is already in flight.
+    fn probe_primary(&mut self, catalog: &Catalog, state: &ReplicationState) -> Option<Instant> {
+        let now = Instant::now();
+        let worker = catalog.workers.get(&state.primary.worker)?;
+        if state.phase != GroupPhase::Steady || self.probing || !self.observer.should_probe(state, now) {
+            return None;
+        }
+        if now >= self.next_probe_at {
+            (self.probing, self.next_probe_at) = (true, now + PROBE_INTERVAL);
+            let (replica, address, dns) =
+                (state.primary, worker.postgres.clone(), self.node.client().dns_cache().clone());
+            self.calls.spawn(async move {
+                CallOutcome::Probed(replica, now, probe_server(&dns, &address, PROBE_TIMEOUT).await)
+            });
+        }
+        Some(self.next_probe_at)
+    }
+
+    fn propose_next(&mut self, state: &ReplicationState) {
+        let now = Instant::now();
+        if self.proposing || now < self.next_proposal_at {
+            return;
+        }
+        let FailoverStep::Propose(change) = next_step(state, &self.observer.observations(state, now)) else { return };
+        self.proposing = true;
+        let command = CatalogCommand::ChangeGroup { id: self.id, decided_at: state.changed_at, change: change.clone() };
+        let node = self.node.clone();
+        self.calls
+            .spawn(async move { CallOutcome::Proposed(change, node.propose(command, now + PROPOSE_TIMEOUT).await) });
+    }
+
+    fn handle_outcome(&mut self, group: &Group, outcome: CallOutcome) {
+        match outcome {
+            CallOutcome::Reported(worker, sent_at, Ok(report)) => {
+                self.observer.record_report(worker, report, sent_at);
+            }
+            CallOutcome::Reported(worker, _, Err(error)) => {
+                if self.observer.record_no_response(worker) {
+                    tracing::info!(
+                        group = %group.name,
+                        %worker,
+                        error = error_chain(&error),
+                        "state update to a group member failed; will retry"
+                    );
+                    // Use the relays immediately. If this leader's own network refuses the
+                    // connections, it would soon declare a healthy primary dead.
+                    self.last_update = None;
+                }
+            }
+            CallOutcome::Relayed(route @ (_, worker), sent_at, report) => {
+                self.relaying.remove(&route);
+                if report.is_some_and(|report| self.observer.record_relayed_report(worker, report, sent_at)) {
+                    tracing::info!(
+                        group = %group.name, %worker, "group member is reachable only through another coordinator"
+                    );
+                }
+            }
+            CallOutcome::Probed(replica, sent_at, result) => {
+                self.probing = false;
+                self.observer.record_probe(replica, result, sent_at);
+            }
+            CallOutcome::Proposed(change, result) => {
+                self.proposing = false;
+                match result {
+                    Ok(CommittedCommand { outcome: CommandOutcome::Done, .. })
+                        if matches!(change, ReplicationChange::RecordNonces { .. }) =>
+                    {
+                        return;
+                    }
+                    Ok(CommittedCommand { outcome: CommandOutcome::Done, .. }) => {
+                        tracing::info!(group = %group.name, ?change, "changed the group's replication state");
+                        return;
+                    }
+                    // The state changed concurrently. The next iteration uses the new state.
+                    Ok(_) => {
+                        tracing::debug!(group = %group.name, ?change, "discarded an outdated replication state change")
+                    }
+                    Err(error) => {
+                        tracing::warn!(
+                            group = %group.name,
+                            ?change,
+                            %error,
+                            "failed to commit a replication state change; will retry"
+                        );
+                    }
+                }
+                self.next_proposal_at = Instant::now() + PROPOSE_RETRY_DELAY;
+            }
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Executes the failover protocol, which is described in `docs/explanation/failover.md`.
+//!
+//! The Raft leader sends each group's replication state to its members, and they respond with
+//! reports. `atoll_core::failover` derives the next state change from those reports.
+//!
+//! - [`start`] runs a driver for each replicated group, on the leader.
+//! - [`relay_update`] forwards an update to a member that the leader cannot reach.
+//! - [`DowntimeMonitor`] records failover metrics, on every coordinator.
+
+mod downtime;
+mod driver;
+mod observations;
+mod probe;
+mod relay;
+
+pub use downtime::DowntimeMonitor;
+pub use relay::{RELAY_PATH, is_any_reachable_via_relay, relay_update};
+
+use crate::agents::AgentClient;
+use crate::raft::{CatalogNode, LeaderTasks};
+use std::time::Duration;
+
+/// Runs one task per replicated group while this coordinator is the leader. The members' restore
+/// nonces, which detect a data directory that was restored from a backup, are recorded in the
+/// catalog once per `nonce_interval`.
+pub fn start(node: CatalogNode, nonce_interval: Duration) -> LeaderTasks {
+    let agents = AgentClient::new(node.client().clone());
+    LeaderTasks::start(
+        node.clone(),
+        |catalog| catalog.groups.iter().filter(|(_, group)| group.replication.is_some()).map(|(id, _)| *id).collect(),
+        move |id| driver::drive(node.clone(), agents.clone(), id, nonce_interval),
+    )
+}

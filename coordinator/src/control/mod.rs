@@ -1,0 +1,7 @@
+//! The control plane: tasks that run on the Raft leader, and cluster diagnostics.
+
+pub mod diagnostics;
+pub mod failover;
+pub mod moves;
+pub mod rebalance;
+pub mod reconcile;

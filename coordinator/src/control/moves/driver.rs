@@ -1,0 +1,264 @@
+//! The leader's loop for one shard move. Each iteration gets the next step from
+//! `atoll_core::moves::next_step`, executes it on an agent or in the catalog, and records the
+//! result.
+//!
+//! The *cutover* (phase `Fencing`) blocks writes on the source, waits until a last *marker* write
+//! reaches the target, and renames both schemas. The *switch* then changes the owner in the
+//! catalog.
+
+use super::write_pause::WritePauseTracker;
+use crate::agents::AgentClient;
+use crate::raft::CatalogNode;
+use atoll_common::failpoint;
+use atoll_common::http::client::CallError;
+use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome};
+use atoll_core::moves::{MoveJob, MoveSide, MoveStep, PhaseProgress, PhaseResult, next_step};
+use atoll_core::routing::RoutingTable;
+use atoll_proto::api::moves::MovePhase;
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse};
+use atoll_proto::{CatalogVersion, MoveId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// Timeout for committing a command to the catalog.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Default timeout for a command to an agent.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+/// Timeout for a command after the switch, or once the move is being cancelled, so that a hung
+/// server cannot block the move. The agent continues a slower operation, and the command is sent
+/// again.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for `UndoTakeOver`, which reverts the target's schema rename after a failed cutover.
+/// Short, because writes stay blocked until both schemas have their original names back.
+const UNDO_TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for building and warming indexes and for checksums, whose duration depends on the
+/// shard's size. When the command is sent again, the agent resumes the work.
+const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
+/// Interval between checks of the agent's health during a long command.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// A long command is abandoned after this many consecutive health checks that fail or find the
+/// server down.
+const MAX_FAILED_HEALTH_CHECKS: u32 = 3;
+/// Delay before repeating a failed proposal or an unfinished command.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Replaces `RETRY_DELAY` when the wait is expected to take milliseconds, as during the cutover.
+const FAST_RETRY_DELAY: Duration = Duration::from_millis(2);
+
+/// The loop's in-memory state. A new leader starts with none of it.
+struct MoveDriver {
+    node: CatalogNode,
+    agents: AgentClient,
+    id: MoveId,
+    /// The delay before a failed step is retried.
+    retry_delay: Duration,
+    progress: PhaseProgress,
+    /// The catalog version that started the phase which `progress` refers to, and the time at which
+    /// this leader first observed it.
+    phase_start: Option<(CatalogVersion, Instant)>,
+    write_pause: WritePauseTracker,
+    /// Used to log a repeated failure only once.
+    last_logged_failure: Option<String>,
+}
+
+/// Runs until the move and its cleanup are finished, or the catalog node shuts down.
+pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: MoveId, retry_delay: Duration) {
+    let mut routing_watch = node.watch_routing();
+    let mut driver = MoveDriver {
+        node,
+        agents,
+        id,
+        retry_delay,
+        progress: PhaseProgress::default(),
+        phase_start: None,
+        write_pause: WritePauseTracker::default(),
+        last_logged_failure: None,
+    };
+    loop {
+        let routing = routing_watch.borrow_and_update().clone();
+        let Some(job) = routing.catalog.moves.get(&id).cloned() else { return };
+        driver.observe(&routing.catalog, &job);
+        let mut phase_watch = routing_watch.clone();
+        let phase_change = wait_for_phase_change(&mut phase_watch, id, job.changed_at);
+        match next_step(&job, &driver.progress) {
+            MoveStep::Finished => return,
+            MoveStep::Wait { ms } => tokio::select! {
+                () = sleep(Duration::from_millis(ms)) => {}
+                () = phase_change => {}
+            },
+            MoveStep::Execute(side, operation) => tokio::select! {
+                () = driver.execute(&routing, &job, side, operation) => {}
+                // The move was cancelled, or another leader rolled it back, so the command's result
+                // no longer matters.
+                () = phase_change => {}
+            },
+            MoveStep::Advance(to, phase_result) => driver.advance(&job, to, phase_result).await,
+            MoveStep::MarkCleaned(cleanup) => {
+                let command = CatalogCommand::CompleteCleanup { id, decided_at: job.changed_at, cleanup };
+                driver.propose(command).await;
+            }
+        }
+        if routing_watch.has_changed().is_err() {
+            return;
+        }
+    }
+}
+
+/// Waits until the move is removed or its `changed_at` differs from `version`.
+async fn wait_for_phase_change(
+    routing_watch: &mut watch::Receiver<Arc<RoutingTable>>,
+    id: MoveId,
+    version: CatalogVersion,
+) {
+    let changed =
+        routing_watch.wait_for(|routing| routing.catalog.moves.get(&id).is_none_or(|job| job.changed_at != version));
+    // An error means that the coordinator is shutting down. The caller checks for that.
+    let _ = changed.await;
+}
+
+/// Completes when the agent or its server has failed `MAX_FAILED_HEALTH_CHECKS` checks in a row.
+async fn wait_until_unresponsive(agents: &AgentClient, agent_url: &str) {
+    let mut failures = 0;
+    while failures < MAX_FAILED_HEALTH_CHECKS {
+        sleep(HEALTH_CHECK_INTERVAL).await;
+        let status = agents.status(agent_url, Instant::now() + HEALTH_CHECK_TIMEOUT).await;
+        failures = if status.is_ok_and(|status| status.postgres_up) { 0 } else { failures + 1 };
+    }
+}
+
+impl MoveDriver {
+    /// Updates `progress` from the catalog, and resets it if the move has entered a new phase.
+    fn observe(&mut self, catalog: &Catalog, job: &MoveJob) {
+        let started_at = match self.phase_start {
+            Some((version, started_at)) if version == job.changed_at => started_at,
+            Some(_) | None => {
+                tracing::info!(id = %self.id, shard = %job.shard, phase = %job.phase, error = job.error, "move phase");
+                (self.progress, self.last_logged_failure) = (PhaseProgress::default(), None);
+                let now = Instant::now();
+                if job.phase.has_switched() {
+                    self.write_pause.end(now);
+                }
+                self.phase_start = Some((job.changed_at, now));
+                now
+            }
+        };
+        self.progress.phase_ms = millis(started_at.elapsed());
+        self.progress.may_start = catalog.move_wait_reason(self.id).is_none();
+    }
+
+    /// Sends `operation` to the agent of the source or target primary, and records the result.
+    async fn execute(&mut self, routing: &RoutingTable, job: &MoveJob, side: MoveSide, operation: MoveOperation) {
+        let catalog = &routing.catalog;
+        let group = match side {
+            MoveSide::Source => job.from,
+            MoveSide::Target => job.to,
+        };
+        let (Some(cluster), Some(spec)) = (&catalog.cluster, catalog.move_spec(self.id)) else {
+            return sleep(RETRY_DELAY).await;
+        };
+        let command = MoveCommand { cluster_id: cluster.id.clone(), phase_version: job.changed_at, spec, operation };
+        let agent_url = &catalog.primary(&catalog.groups[&group]).agent_url;
+        let sent_at = Instant::now();
+        let is_long = matches!(
+            operation,
+            MoveOperation::BuildIndexes | MoveOperation::Checksum { .. } | MoveOperation::ChecksumAt { .. }
+        );
+        let timeout = match job.phase == MovePhase::Fencing {
+            // All steps of the cutover share the `max_write_pause_ms` budget.
+            true => Duration::from_millis(u64::from(job.max_write_pause_ms).saturating_sub(self.progress.phase_ms)),
+            false if operation == MoveOperation::UndoTakeOver => UNDO_TAKE_OVER_TIMEOUT,
+            false if is_long => LONG_COMMAND_TIMEOUT,
+            false if !job.phase.is_cancellable() => CLEANUP_TIMEOUT,
+            false => COMMAND_TIMEOUT,
+        };
+        if operation == MoveOperation::RetireSchema {
+            // The source's lock expires automatically, but a renamed schema keeps blocking writes.
+            self.write_pause.remove_limit();
+        }
+        let result = tokio::select! {
+            result = self.agents.send_move_command(agent_url, &command, sent_at + timeout) => result,
+            () = wait_until_unresponsive(&self.agents, agent_url), if timeout == LONG_COMMAND_TIMEOUT => {
+                Err(CallError::Timeout { url: agent_url.clone() })
+            }
+        };
+        if let (MoveOperation::Fence { max_pause_ms }, Err(CallError::Timeout { .. })) = (operation, &result) {
+            // The source may already hold the lock and be waiting for its marker to commit.
+            self.write_pause.begin(sent_at, sent_at.elapsed() + Duration::from_millis(u64::from(max_pause_ms)));
+        }
+        match result {
+            Ok(response) => self.handle_response(job, operation, response, sent_at).await,
+            Err(error) => self.handle_failure(job, operation, &error, millis(sent_at.elapsed())).await,
+        }
+    }
+
+    async fn handle_response(
+        &mut self,
+        job: &MoveJob,
+        operation: MoveOperation,
+        response: MoveResponse,
+        sent_at: Instant,
+    ) {
+        if let MoveOperation::Fence { max_pause_ms } = operation {
+            let lock_held = Duration::from_millis(response.lock_held_ms.unwrap_or(0));
+            // A previous leader may have requested the lock long before this command was sent.
+            let locked_at = Instant::now().checked_sub(lock_held).unwrap_or(sent_at);
+            self.write_pause.begin(locked_at, lock_held + Duration::from_millis(u64::from(max_pause_ms)));
+        } else if operation == MoveOperation::UndoRetire {
+            self.write_pause.end(Instant::now());
+        }
+        let done = response.done;
+        self.progress.record_response(operation, response, millis(sent_at.elapsed()));
+        if !done {
+            let delay = if job.phase == MovePhase::Fencing { FAST_RETRY_DELAY } else { RETRY_DELAY };
+            // The delay counts from the request, so an agent that already waited is polled again
+            // immediately.
+            sleep_until(sent_at + delay).await;
+        }
+    }
+
+    async fn handle_failure(&mut self, job: &MoveJob, operation: MoveOperation, error: &CallError, elapsed_ms: u64) {
+        let reason = match error {
+            CallError::Rejected { problem, .. } => problem.to_string(),
+            CallError::Unreachable { source, .. } | CallError::ConnectionLost { source, .. } => {
+                format!("agent call failed: {error}: {source}")
+            }
+            CallError::Timeout { .. } | CallError::UnexpectedResponse { .. } => format!("agent call failed: {error}"),
+        };
+        if self.last_logged_failure.as_ref() != Some(&reason) {
+            tracing::info!(id = %self.id, phase = %job.phase, ?operation, reason, "move step failed; will retry");
+            self.last_logged_failure = Some(reason.clone());
+        }
+        self.progress.record_failure(operation, reason, elapsed_ms);
+        if job.phase != MovePhase::Fencing {
+            sleep(self.retry_delay).await;
+        }
+    }
+
+    /// Proposes the transition to phase `to`.
+    async fn advance(&mut self, job: &MoveJob, to: MovePhase, mut phase_result: PhaseResult) {
+        // Store the longest write pause with every transition, because a new leader cannot measure
+        // it. At the switch, the figure excludes the time that this proposal takes to commit.
+        phase_result.write_pause_ms = job.write_pause_ms.max(self.write_pause.longest_ms(Instant::now()));
+        failpoint::pause_at(|| format!("record-{to}")).await;
+        let command = CatalogCommand::AdvanceMove { id: self.id, decided_at: job.changed_at, to, phase_result };
+        self.propose(command).await;
+    }
+
+    async fn propose(&mut self, command: CatalogCommand) {
+        match self.node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
+            Ok(committed) if committed.outcome == CommandOutcome::Done => {}
+            // The move changed concurrently. The next iteration uses the new state.
+            Ok(_) => sleep(FAST_RETRY_DELAY).await,
+            Err(error) => {
+                tracing::warn!(id = %self.id, %error, "failed to commit a move step to the catalog; will retry");
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,193 @@
+//! The JSON request body extractor and the JSON response type. Unlike axum's `Json`, the extractor
+//! enforces the request deadline and the body memory budget, and reports invalid input as a problem
+//! document with a JSON pointer.
+
+use super::request_options::{client_timeout, default_timeout};
+use crate::http::middleware::body_budget::{BodyReadError, BodyReservation};
+use crate::http::problem::{ApiError, ApiResult};
+use crate::http::state::AppState;
+use crate::routing::error::RequestError;
+use crate::routing::json_input;
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use axum::extract::{FromRequest, Request};
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout_at};
+
+/// Bodies of at least this size are parsed on a blocking thread. Parsing takes about 2 ms per MiB,
+/// which would stall other requests on the async runtime.
+const BLOCKING_PARSE_MIN_BYTES: usize = 256 * 1024;
+
+/// Extracts and deserializes a JSON request body.
+pub(crate) struct JsonBody<T> {
+    pub(crate) value: T,
+    /// The unparsed body, used for the idempotency fingerprint.
+    pub(crate) raw: Bytes,
+    /// The body's share of the memory budget, released on drop.
+    _reservation: BodyReservation,
+}
+
+impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T> {
+    type Rejection = ApiError;
+
+    /// Reads the body within the request timeout, so that a slow client cannot hold a request
+    /// permit indefinitely.
+    async fn from_request(request: Request, app: &AppState) -> ApiResult<Self> {
+        if !is_json(request.headers()) {
+            let detail = "the body must be application/json";
+            return Err(Problem::new(ProblemCode::UnsupportedMediaType, detail).into());
+        }
+        let client_timeout = client_timeout(request.headers(), app)?;
+        if content_length(request.headers()) > app.limits.body_bytes {
+            return Err(body_error(BodyReadError::TooLarge, app));
+        }
+        let deadline = Instant::now() + client_timeout.unwrap_or_else(|| default_timeout(app));
+        let reading = app.body_budget.read(request.into_body(), app.limits.body_bytes);
+        let (raw, reservation) = match timeout_at(deadline, reading).await {
+            Ok(Ok(read)) => read,
+            Ok(Err(error)) => return Err(body_error(error, app)),
+            Err(_) => {
+                let detail = "timed out reading the request body; X-Timeout-Ms sets the timeout";
+                return Err(Problem::new(ProblemCode::DeadlineExceeded, detail).into());
+            }
+        };
+        let (value, reservation) = if raw.len() < BLOCKING_PARSE_MIN_BYTES {
+            (parse(&raw)?, reservation)
+        } else {
+            let bytes = raw.clone();
+            // The task owns the reservation, so the memory stays accounted for even if the request
+            // is cancelled during parsing.
+            let parsing = tokio::task::spawn_blocking(move || (parse::<T>(&bytes), reservation));
+            let (value, reservation) = parsing.await.expect("parsing does not panic");
+            (value?, reservation)
+        };
+        Ok(Self { value, raw, _reservation: reservation })
+    }
+}
+
+/// Returns the value of `Content-Length`, or 0 if it is missing or invalid.
+fn content_length(headers: &HeaderMap) -> usize {
+    let length = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok());
+    length.and_then(|length| length.parse().ok()).unwrap_or(0)
+}
+
+fn is_json(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    media_type == "application/json" || (media_type.starts_with("application/") && media_type.ends_with("+json"))
+}
+
+fn body_error(error: BodyReadError, app: &AppState) -> ApiError {
+    match error {
+        BodyReadError::TooLarge => {
+            let max_bytes = app.limits.body_bytes;
+            let detail = format!(
+                "the body is too large: the limit is {max_bytes} bytes, or less if it holds many JSON \
+                 values; send a smaller body, or use import"
+            );
+            Problem::new(ProblemCode::BodyTooLarge, detail).into()
+        }
+        BodyReadError::Overloaded => RequestError::Overloaded.into(),
+        BodyReadError::Interrupted => {
+            Problem::new(ProblemCode::MalformedJson, "the body is truncated or cannot be decompressed").into()
+        }
+    }
+}
+
+/// Deserializes a JSON object.
+fn parse<T: DeserializeOwned>(raw: &[u8]) -> ApiResult<T> {
+    let raw = json_input::strip_bom(raw);
+    // serde would accept an array as the positional form of a struct.
+    let is_array = raw.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'[');
+    if is_array {
+        return Err(match serde_json::from_slice::<serde::de::IgnoredAny>(raw) {
+            Ok(_) => Problem::invalid("", "the body must be an object, not an array").into(),
+            Err(error) => {
+                Problem::new(ProblemCode::MalformedJson, format!("the body is not valid JSON: {error}")).into()
+            }
+        });
+    }
+    let value = serde_json::from_slice(raw).map_err(|error| json_input::describe_error::<T>(raw, &error, 400))?;
+    json_input::check_numbers::<T>(raw).map_err(|problem| *problem)?;
+    Ok(value)
+}
+
+/// A JSON response.
+pub(crate) struct Json<T>(pub(crate) T);
+
+impl<T: Serialize> IntoResponse for Json<T> {
+    fn into_response(self) -> Response {
+        // Fits a typical search response, which would otherwise reallocate the buffer 6 times.
+        let mut body = Vec::with_capacity(8 * 1024);
+        match serde_json::to_writer(&mut body, &self.0) {
+            Ok(()) => ([(header::CONTENT_TYPE, "application/json")], body).into_response(),
+            Err(error) => {
+                let problem = Problem::new(ProblemCode::Internal, "failed to serialize the response");
+                ApiError { problem: Box::new(problem), cause: Some(std::sync::Arc::new(error)) }.into_response()
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use atoll_proto::api::entry::WriteBatchRequest;
+    use atoll_proto::api::search::SearchBatchRequest;
+
+    fn parse_error(body: &str) -> (ProblemCode, String) {
+        let problem = parse::<WriteBatchRequest>(body.as_bytes()).unwrap_err().problem;
+        (problem.code, problem.errors.first().map_or_else(String::new, |error| error.pointer.clone()))
+    }
+
+    #[test]
+    fn parse_errors_have_the_right_code_and_pointer() {
+        let invalid_at = |pointer: &str| (ProblemCode::ValidationFailed, pointer.to_owned());
+        let malformed = (ProblemCode::MalformedJson, String::new());
+        assert_eq!(parse_error("{"), malformed);
+        assert_eq!(parse_error(""), malformed);
+        assert_eq!(parse_error(&"[".repeat(100_000)), malformed);
+        assert_eq!(parse_error("{\"entries\":[]} x"), malformed);
+        assert_eq!(parse_error(" [[]]"), invalid_at(""));
+        assert_eq!(parse_error("{\"entries\":[],\"mode\":null}"), invalid_at("/mode"));
+        assert_eq!(parse_error("{\"entries\":[],\"mode\":nul}"), malformed);
+        assert_eq!(
+            parse_error("{\"entries\":[{\"namespace\":\"a\\nb\",\"key\":\"k\"}]}"),
+            invalid_at("/entries/0/namespace")
+        );
+        assert_eq!(
+            parse_error("{\"entries\":[{\"namespace\":\"a\",\"key\":\"k\",\"vector\":[1e39]}]}"),
+            invalid_at("/entries/0/vector")
+        );
+        assert_eq!(
+            parse_error("{\"entries\":[{\"namespace\":\"a\",\"key\":\"k\",\"colour\":1}]}"),
+            invalid_at("/entries/0/colour")
+        );
+        assert_eq!(
+            parse_error("{\"entries\":[{\"namespace\":\"a\",\"key\":\"k\",\"vector\":[1e999]}]}").0,
+            ProblemCode::ValidationFailed
+        );
+    }
+
+    #[test]
+    fn long_input_is_not_echoed_in_errors() {
+        let long = "ä".repeat(10_000);
+        for (body, pointer) in [(format!("{{\"entries\":\"{long}\"}}"), "/entries"), (format!("{{\"{long}\":1}}"), "")]
+        {
+            let error = parse::<WriteBatchRequest>(body.as_bytes()).unwrap_err().problem.errors.remove(0);
+            assert_eq!(error.pointer, pointer);
+            assert!(error.detail.len() < 1_100 && error.detail.contains("expected"), "{}", error.detail);
+        }
+    }
+
+    #[test]
+    fn oversized_list_error_points_at_the_list() {
+        let body = format!("{{\"searches\":[{}]}}", vec!["{}"; 1_000].join(","));
+        let problem = parse::<SearchBatchRequest>(body.as_bytes()).unwrap_err().problem;
+        assert_eq!((problem.code, problem.errors[0].pointer.as_str()), (ProblemCode::ValidationFailed, "/searches"));
+    }
+}

@@ -1,0 +1,345 @@
+//! The middleware around every request: request ID, authentication, admission control, session
+//! token, decompression, problem documents (RFC 9457 error bodies), audit log and metrics. A
+//! session token carries a client's position in the WAL and the catalog, so that its reads see its
+//! earlier writes.
+
+pub(crate) mod audit;
+pub(crate) mod body_budget;
+mod decompression;
+mod permissions;
+mod unread_body;
+
+use super::extract::session_token;
+use super::extract::uri::reject_ignored_input;
+use super::problem::{ApiError, ApiResult, problem_for_status, to_response};
+use super::state::AppState;
+use crate::auth::{ApiCaller, AuthError, authorize, check_anonymous_access};
+use crate::routing::error::RequestError;
+use atoll_core::consistency::SessionToken;
+use atoll_proto::api::api_key::KeyAccess;
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::error_chain;
+use audit::AuditGuard;
+use axum::extract::{MatchedPath, Request, State};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use decompression::decompress_request;
+use jiff::Timestamp;
+use permissions::required_access;
+use std::time::{Duration, Instant};
+use tracing::{Instrument, Span};
+
+const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-request-id");
+const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("x-timeout-ms");
+const TRACEPARENT_HEADER: HeaderName = HeaderName::from_static("traceparent");
+/// Maximum length of a client-supplied `X-Request-Id` or `traceparent`. Longer values are ignored.
+const MAX_REQUEST_ID_BYTES: usize = 128;
+/// Maximum wait for an API key created through another coordinator to reach the local catalog.
+const KEY_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The middleware of the public API. Authenticates and admits the request, runs its handler, then
+/// renders any error and records the outcome.
+pub(super) async fn handle_public(State(app): State<AppState>, request: Request, next: Next) -> Response {
+    let started = Instant::now();
+    let method = request.method().clone();
+    let route = request.extensions().get::<MatchedPath>().cloned();
+    let route = route.as_ref().map(MatchedPath::as_str);
+    let identity = RequestIdentity::from_request(&request);
+    let span = identity.span();
+
+    let (mut request, body_state) = unread_body::track(request);
+    let access = required_access(&method, route, identity.uri.path());
+    let mut caller = authenticate(&app, access, request.headers());
+    let key = caller.as_ref().map_or_else(AuthError::key, |caller| caller.key);
+    let is_awaiting_key = matches!(caller, Err(AuthError::Unauthenticated { claimed: Some(_) }));
+    let mut audit = AuditGuard {
+        method: &method,
+        path: identity.uri.path(),
+        span: &span,
+        access,
+        key,
+        is_awaiting_key,
+        is_finished: false,
+    };
+    if is_awaiting_key {
+        caller = authenticate_after_wait(&app, access, request.headers()).await;
+        audit.is_awaiting_key = false;
+    }
+    let route = route.unwrap_or("none");
+    let admitted = match caller {
+        Ok(caller) => admit(&app, &method, route, &request).map(|admitted| (admitted, caller)),
+        Err(denied) => {
+            body_state.mark_denied();
+            Err(Problem::from(denied).into())
+        }
+    };
+    let response = match admitted {
+        Ok(((_permit, session), caller)) => {
+            let (path, headers) = (identity.uri.path(), request.headers());
+            let catalog_check =
+                session_token::wait_for_session_catalog(&app, &session, &caller.grant, access, path, headers).await;
+            request.extensions_mut().insert(session.clone());
+            request.extensions_mut().insert(caller);
+            let mut response = match catalog_check.and_then(|()| decompress_request(request)) {
+                Ok(request) => next.run(request).instrument(span.clone()).await,
+                Err(error) => error.into_response(),
+            };
+            if !response.status().is_client_error() && !response.status().is_server_error() {
+                session_token::set_if_absent(&mut response, &session);
+            }
+            response
+        }
+        Err(error) => error.into_response(),
+    };
+    let mut response = span.in_scope(|| render_problem(response, &method, &identity, log_public));
+    body_state.close_if_unread(&mut response);
+
+    if let Ok(value) = HeaderValue::from_str(&identity.request_id) {
+        response.headers_mut().insert(REQUEST_ID_HEADER, value);
+    }
+    if let Some(Ok(value)) = identity.traceparent.as_deref().map(HeaderValue::from_str) {
+        response.headers_mut().insert(TRACEPARENT_HEADER, value);
+    }
+    let (label, status) = (method_label(&method), response.status());
+    if status == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    audit.finish(status);
+    app.metrics.http_requests.with_label_values(&[label, route, status.as_str()]).inc();
+    app.metrics.http_seconds.with_label_values(&[label, route]).observe(started.elapsed().as_secs_f64());
+    tracing::debug!(
+        parent: &span, status = status.as_u16(), ms = started.elapsed().as_secs_f64() * 1e3, "request finished"
+    );
+    response
+}
+
+/// Retries authentication while the catalog updates, because another coordinator may have just
+/// created the key. Unknown, expired and wrong keys all wait equally long, so the timing does not
+/// reveal the reason for a rejection.
+async fn authenticate_after_wait(
+    app: &AppState,
+    access: Option<KeyAccess>,
+    headers: &HeaderMap,
+) -> Result<ApiCaller, AuthError> {
+    let mut routing_rx = app.node.watch_routing();
+    let is_rejected = || matches!(authenticate(app, access, headers), Err(AuthError::Unauthenticated { .. }));
+    let key_arrived = async { while is_rejected() && routing_rx.changed().await.is_ok() {} };
+    // Whether or not the wait timed out, the latest catalog decides.
+    let _ = tokio::time::timeout(KEY_PROPAGATION_TIMEOUT, key_arrived).await;
+    authenticate(app, access, headers)
+}
+
+/// Authenticates the request against the latest catalog, and checks that its key allows `access`.
+fn authenticate(app: &AppState, access: Option<KeyAccess>, headers: &HeaderMap) -> Result<ApiCaller, AuthError> {
+    // Read the flag first, so that the snapshot includes all keys as of the catch-up.
+    let has_caught_up = app.node.has_caught_up();
+    let routing = app.node.routing_table();
+    if access.is_some() && routing.catalog.keys.is_empty() {
+        check_anonymous_access(has_caught_up, app.requires_api_keys)?;
+    }
+    let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+    authorize(&routing.catalog, authorization, access, || Timestamp::now().as_second())
+}
+
+/// The middleware of the internal API. Logs a failure once and renders its problem document.
+pub(super) async fn handle_internal(request: Request, next: Next) -> Response {
+    let (identity, method) = (RequestIdentity::from_request(&request), request.method().clone());
+    let span = identity.span();
+    let response = next.run(request).instrument(span.clone()).await;
+    span.in_scope(|| render_problem(response, &method, &identity, log_internal))
+}
+
+/// The values that identify a request in logs and problem documents.
+struct RequestIdentity {
+    uri: Uri,
+    request_id: String,
+    traceparent: Option<String>,
+}
+
+impl RequestIdentity {
+    fn from_request(request: &Request) -> Self {
+        let header_value = |name: HeaderName| request.headers().get(&name).and_then(|value| value.to_str().ok());
+        let is_valid = |id: &&str| !id.is_empty() && id.len() <= MAX_REQUEST_ID_BYTES;
+        let request_id = match header_value(REQUEST_ID_HEADER).filter(is_valid) {
+            Some(id) => id.to_owned(),
+            None => format!("{:032x}", rand::random::<u128>()),
+        };
+        let traceparent = header_value(TRACEPARENT_HEADER).filter(is_valid).map(str::to_owned);
+        Self { uri: request.uri().clone(), request_id, traceparent }
+    }
+
+    /// Creates the request's span. Span fields are formatted for every request, even if nothing is
+    /// logged, so the method and path are added only to failure events.
+    fn span(&self) -> Span {
+        let Self { request_id, traceparent, .. } = self;
+        match traceparent {
+            Some(traceparent) => tracing::error_span!("request", request_id, traceparent),
+            None => tracing::error_span!("request", request_id),
+        }
+    }
+}
+
+/// Maps the method to a metric label. Any token is a valid HTTP method, so unknown ones share a
+/// label to bound the cardinality.
+fn method_label(method: &Method) -> &'static str {
+    match *method {
+        Method::GET => "GET",
+        Method::HEAD => "HEAD",
+        Method::POST => "POST",
+        Method::PUT => "PUT",
+        Method::PATCH => "PATCH",
+        Method::DELETE => "DELETE",
+        _ => "other",
+    }
+}
+
+/// Validates the request's headers and applies admission control, shedding load with 429. Returns
+/// the concurrency permit and the session token. Endpoints outside `/v1/` are always admitted.
+fn admit<'a>(
+    app: &'a AppState,
+    method: &Method,
+    route: &str,
+    request: &Request,
+) -> ApiResult<(RequestPermit<'a>, SessionToken)> {
+    if !route.starts_with("/v1/") {
+        return Ok((None, SessionToken::default()));
+    }
+    if !accepts_json(request) {
+        return Err(Problem::new(ProblemCode::NotAcceptable, "the Accept header must allow application/json").into());
+    }
+    if !accepts_identity_encoding(request) {
+        // Only large responses are compressed, and the size of this one is not known yet.
+        return Err(Problem::new(
+            ProblemCode::NotAcceptable,
+            "Accept-Encoding must allow identity, because small responses are not compressed",
+        )
+        .into());
+    }
+    reject_ignored_input(method, route, request)?;
+    let session = session_token::from_headers(request.headers())?;
+    let is_streaming = matches!(
+        (method, route),
+        (&Method::POST, "/v1/collections/{c}/import" | "/v1/collections/{c}/restore")
+            | (&Method::GET, "/v1/collections/{c}/export" | "/v1/admin/backup")
+    );
+    if is_streaming {
+        // Streaming handlers take a stream permit instead, and hold it until the stream ends.
+        return Ok((None, session));
+    }
+    // If the workers cannot serve the request in time, reject it before reading the body: shedding
+    // must cost less than serving.
+    let needs_workers = route.starts_with("/v1/collections/{c}/") && route != "/v1/collections/{c}/recall";
+    // A request with its own timeout is checked later, against that deadline.
+    let uses_default_timeout = !request.headers().contains_key(TIMEOUT_HEADER);
+    if needs_workers && uses_default_timeout && !app.pools.has_capacity(Duration::from_millis(app.limits.deadline_ms)) {
+        return Err(RequestError::Overloaded.into());
+    }
+    match app.request_permits.try_acquire() {
+        Ok(permit) => Ok((Some(permit), session)),
+        Err(_) => Err(RequestError::Overloaded.into()),
+    }
+}
+
+/// A concurrency permit, or `None` for requests that do not count against the limit.
+type RequestPermit<'a> = Option<tokio::sync::SemaphorePermit<'a>>;
+
+fn accepts_json(request: &Request) -> bool {
+    let mut values =
+        request.headers().get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
+    if values.peek().is_none() {
+        return true;
+    }
+    values.flat_map(|value| value.split(',')).any(|range| {
+        let range = range.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+        matches!(
+            range.as_str(),
+            "*/*" | "application/*" | "application/json" | "application/x-ndjson" | "application/problem+json"
+        )
+    })
+}
+
+fn accepts_identity_encoding(request: &Request) -> bool {
+    let (mut identity, mut wildcard) = (None, None);
+    let values = request.headers().get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
+    for coding in values.flat_map(|value| value.split(',')) {
+        let mut parts = coding.split(';').map(str::trim);
+        let name = parts.next().unwrap_or_default().to_ascii_lowercase();
+        let weight = parts.find_map(|part| part.strip_prefix("q=").or(part.strip_prefix("Q=")));
+        let is_acceptable = weight.and_then(|weight| weight.parse::<f32>().ok()).is_none_or(|weight| weight > 0.0);
+        match name.as_str() {
+            "identity" => identity = Some(is_acceptable),
+            "*" => wildcard = Some(is_acceptable),
+            _ => {}
+        }
+    }
+    // An encoding that is not listed follows `*`, and `identity` is acceptable unless it is
+    // excluded (RFC 9110, section 12.5.3).
+    identity.or(wildcard).unwrap_or(true)
+}
+
+/// Replaces a failed response with its problem document. `log` receives the error's causes, which
+/// the client does not see.
+fn render_problem(
+    mut response: Response,
+    method: &Method,
+    identity: &RequestIdentity,
+    log: fn(&Problem, &Method, Option<String>),
+) -> Response {
+    let allow = response.headers().get(header::ALLOW).cloned();
+    let error = match response.extensions_mut().remove::<ApiError>() {
+        Some(error) => error,
+        None if response.status().is_client_error() || response.status() == StatusCode::INTERNAL_SERVER_ERROR => {
+            ApiError::from(problem_for_status(response.status()))
+        }
+        None => return response,
+    };
+    let ApiError { mut problem, cause } = error;
+    problem.instance = Some(identity.uri.path().to_owned());
+    problem.request_id = Some(identity.request_id.clone());
+    problem.traceparent = identity.traceparent.clone();
+    log(&problem, method, cause.map(|cause| error_chain(&*cause)));
+    let mut response = to_response(&problem);
+    if let Some(allow) = allow {
+        response.headers_mut().insert(header::ALLOW, allow);
+    }
+    response
+}
+
+fn log_public(problem: &Problem, method: &Method, chain: Option<String>) {
+    let (code, detail, path) = (problem.code.as_str(), &problem.detail, problem.instance.as_deref());
+    match problem.status {
+        500 => tracing::error!(code, detail, chain, %method, path, "request failed"),
+        501.. => tracing::warn!(code, detail, chain, %method, path, "request failed"),
+        _ => tracing::debug!(code, detail, %method, path, "request rejected"),
+    }
+}
+
+/// Logs at debug level except for 500, because coordinators and agents retry, and report persistent
+/// failures themselves.
+fn log_internal(problem: &Problem, method: &Method, chain: Option<String>) {
+    let (code, detail, path) = (problem.code.as_str(), &problem.detail, problem.instance.as_deref());
+    match problem.status {
+        500 => tracing::error!(code, detail, chain, %method, path, "internal request failed"),
+        _ => tracing::debug!(code, detail, chain, %method, path, "internal request rejected"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn identity_encoding_is_acceptable_unless_excluded() {
+        let accepts = |value: &str| {
+            let request = Request::builder().header(header::ACCEPT_ENCODING, value).body(().into()).unwrap();
+            accepts_identity_encoding(&request)
+        };
+        let accepted = ["", "br", "gzip", "gzip;q=0", "br, *;q=0.1", "identity, *;q=0", "gzip, identity;q=0.1"];
+        assert!(accepted.into_iter().all(accepts));
+        let rejected = ["*;q=0, gzip", "identity;q=0", "identity;q=0, gzip", "identity;q=0.000", "br;q=1.0, *; q=0"];
+        assert!(!rejected.into_iter().any(accepts));
+        assert!(accepts_identity_encoding(&Request::new(().into())));
+    }
+}

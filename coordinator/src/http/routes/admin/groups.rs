@@ -1,0 +1,178 @@
+//! Admin handlers that list, drain, reactivate and remove groups. A group is a primary and its
+//! standbys, which hold the same shards. Draining only marks a group. A rebalance plan then moves
+//! its shards away.
+
+use super::cluster::role_name;
+use super::propose::commit_command;
+use crate::http::extract::json::Json;
+use crate::http::extract::request_options::RequestOptions;
+use crate::http::extract::uri::{PathParams, QueryParams};
+use crate::http::problem::{ApiError, ApiResult};
+use crate::http::state::AppState;
+use atoll_core::catalog::{CatalogCommand, CommandRejection, Group};
+use atoll_core::routing::RoutingTable;
+use atoll_proto::api::admin::{GroupInfo, GroupList, GroupState, MemberInfo, WalPositionInfo};
+use atoll_proto::internal::replication::{ReplayLag, WalPosition};
+use atoll_proto::{GroupId, WorkerId};
+use axum::extract::State;
+use serde::Deserialize;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Default timeout for comparing the copies of reference collections before a group is removed.
+const DEFAULT_COMPARE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// List groups.
+#[utoipa::path(get, path = "/v1/admin/groups", tag = "admin",
+    responses((status = 200, body = GroupList)))]
+pub(crate) async fn groups(State(app): State<AppState>) -> ApiResult<Json<GroupList>> {
+    Ok(Json(group_list(&app)))
+}
+
+/// Mark a group as draining.
+///
+/// A draining group receives no new shards, and rebalance plans move its shards away. This call
+/// does not move anything.
+#[utoipa::path(post, path = "/v1/admin/groups/{group}/drain", tag = "admin", params(("group" = String, Path)),
+    responses((status = 200, body = GroupInfo)))]
+pub(crate) async fn drain(
+    State(app): State<AppState>,
+    PathParams(name): PathParams<String>,
+    options: RequestOptions,
+) -> ApiResult<Json<GroupInfo>> {
+    set_state(&app, &name, options, GroupState::Draining).await
+}
+
+/// Make a draining group active again.
+///
+/// The group can receive shards again. Shards that have already left return only if a rebalance
+/// plan moves them.
+#[utoipa::path(post, path = "/v1/admin/groups/{group}/activate", tag = "admin", params(("group" = String, Path)),
+    responses((status = 200, body = GroupInfo)))]
+pub(crate) async fn activate(
+    State(app): State<AppState>,
+    PathParams(name): PathParams<String>,
+    options: RequestOptions,
+) -> ApiResult<Json<GroupInfo>> {
+    set_state(&app, &name, options, GroupState::Active).await
+}
+
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct RemoveGroupQuery {
+    /// Declare the group's servers permanently lost, and abandon any move cleanup that is pending
+    /// on them.
+    #[serde(default)]
+    lost: bool,
+}
+
+/// Remove a drained group and its workers permanently.
+///
+/// Returns the remaining groups.
+#[utoipa::path(delete, path = "/v1/admin/groups/{group}", tag = "admin",
+    params(("group" = String, Path), RemoveGroupQuery), responses((status = 200, body = GroupList)))]
+pub(crate) async fn remove(
+    State(app): State<AppState>,
+    PathParams(name): PathParams<String>,
+    QueryParams(query): QueryParams<RemoveGroupQuery>,
+    options: RequestOptions,
+) -> ApiResult<Json<GroupList>> {
+    let id = find_group_id(&app, &name)?;
+    let lost = query.lost;
+    // Every group has a copy of each reference collection, and the oldest group's copy serves
+    // reads. Before the next copy takes over, mark it stale if it is out of date.
+    let stale_copies = if lost {
+        app.node.routing_table().catalog.unmarked_stale_successors(id)
+    } else {
+        let deadline = options.deadline_or(DEFAULT_COMPARE_TIMEOUT);
+        // A stale catalog could wrongly allow or reject the removal.
+        app.node.catch_up(deadline).await?;
+        let routing = app.node.routing_table();
+        if let Some(rejection) =
+            routing.catalog.check_group_removal(id, lost).or_else(|| routing.catalog.check_last_in_sync_copy(id))
+        {
+            return Err(rejection.into());
+        }
+        // The reference copies that will serve reads next may differ without being marked stale, if
+        // a writer crashed between two copies.
+        app.writer.diverged_copies_on_removal(id, deadline).await?
+    };
+    for (collection, group) in stale_copies {
+        let groups = BTreeSet::from([group]);
+        commit_command(&app, CatalogCommand::MarkCopiesStale { collection, groups }, &options).await?;
+    }
+    commit_command(&app, CatalogCommand::RemoveGroup { id, lost }, &options).await?;
+    tracing::info!(group = name, %id, "group removed");
+    Ok(Json(group_list(&app)))
+}
+
+async fn set_state(
+    app: &AppState,
+    name: &str,
+    options: RequestOptions,
+    state: GroupState,
+) -> ApiResult<Json<GroupInfo>> {
+    let id = find_group_id(app, name)?;
+    commit_command(app, CatalogCommand::SetGroupState { id, state }, &options).await?;
+    let routing = app.node.routing_table();
+    match routing.catalog.groups.get(&id) {
+        Some(group) => Ok(Json(group_info(app, &routing, id, group))),
+        None => Err(group_not_found(name)),
+    }
+}
+
+fn find_group_id(app: &AppState, name: &str) -> Result<GroupId, ApiError> {
+    let routing = app.node.routing_table();
+    let found = routing.catalog.groups.iter().find(|(_, group)| group.name.as_str() == name);
+    found.map(|(id, _)| *id).ok_or_else(|| group_not_found(name))
+}
+
+pub(super) fn group_not_found(name: &str) -> ApiError {
+    CommandRejection::NoSuchGroup { group: name.to_owned() }.into()
+}
+
+fn group_list(app: &AppState) -> GroupList {
+    let routing = app.node.routing_table();
+    let groups = routing.catalog.groups.iter().map(|(id, group)| group_info(app, &routing, *id, group));
+    let mut groups: Vec<GroupInfo> = groups.collect();
+    groups.sort_by(|a, b| a.group.cmp(&b.group));
+    GroupList { groups }
+}
+
+pub(crate) fn group_info(app: &AppState, routing: &RoutingTable, id: GroupId, group: &Group) -> GroupInfo {
+    let worker_name = |id: &WorkerId| routing.catalog.workers[id].name.to_string();
+    let owned_shards = || routing.shards().iter().filter(|route| route.group == id);
+    let lags = app.status_cache.replay_lags(group.primary);
+    let member = |member: &WorkerId| {
+        let member_status = app.status_cache.status(*member).and_then(|status| status.member.clone());
+        // Lag is measured against the primary, so the primary's own lag is zero.
+        let lag =
+            if *member == group.primary { Some(ReplayLag { bytes: 0, ms: 0 }) } else { lags.get(member).copied() };
+        MemberInfo {
+            restored: member_status.as_ref().is_some_and(|member_status| member_status.report.restored),
+            worker: worker_name(member),
+            role: role_name(*member == group.primary),
+            up: app.status_cache.is_up(*member),
+            lag_bytes: lag.map(|lag| lag.bytes),
+            lag_seconds: lag.map(|lag| lag.ms as f64 / 1_000.0),
+            position: member_status
+                .and_then(|member_status| member_status.report.position)
+                .map(|WalPosition { generation, lsn }| WalPositionInfo { generation, lsn: lsn.to_string() }),
+            last_seen_seconds_ago: app.status_cache.last_seen_seconds_ago(*member),
+        }
+    };
+    GroupInfo {
+        group: group.name.to_string(),
+        state: group.state,
+        generation: group.generation,
+        primary: worker_name(&group.primary),
+        phase: group.replication.as_ref().map(|replication| replication.phase.name().to_owned()),
+        in_sync: group.in_sync.iter().map(worker_name).collect(),
+        members: group.members.iter().map(member).collect(),
+        shards: owned_shards().count() as u32,
+        bytes: owned_shards()
+            .map(|route| Some(app.status_cache.shard_size(&routing.catalog, route.shard)?.bytes))
+            .sum(),
+    }
+}

@@ -1,0 +1,12 @@
+//! Handlers of the cluster administration API.
+
+pub(crate) mod cluster;
+pub(crate) mod failover;
+pub(crate) mod groups;
+pub(crate) mod index_builds;
+pub(crate) mod keys;
+pub(crate) mod moves;
+pub(super) mod propose;
+pub(crate) mod rebalance;
+pub(crate) mod rebalance_policy;
+pub(crate) mod rebalance_run;

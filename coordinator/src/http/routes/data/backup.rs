@@ -1,0 +1,126 @@
+//! Handlers for backup and restore, which stream NDJSON of any size.
+
+use super::import_export::{
+    ExportedEntry, acquire_stream_permit, idle_timeout, start_import, stream_items, to_exported,
+};
+use crate::http::extract::request_options::{caller, default_timeout};
+use crate::http::extract::uri::PathParams;
+use crate::http::ndjson::ndjson_channel;
+use crate::http::problem::ApiResult;
+use crate::http::state::AppState;
+use crate::read::BackupItem;
+use crate::write::ImportFormat;
+use atoll_proto::api::backup::{BackupControlLine, BackupEntry, EntrySystemFields};
+use atoll_proto::api::entry::{Entry, ImportProgress};
+use atoll_proto::{CollectionName, Vector};
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{Extensions, HeaderMap};
+use axum::response::Response;
+use serde::Serialize;
+use tokio::time::Instant;
+use tracing::{Instrument, Span};
+
+/// Back up all collections.
+///
+/// Each server is read from a single snapshot, and the snapshots are usually taken within
+/// milliseconds of each other. The response is NDJSON: a header, then each collection followed by
+/// its entries, then an `end` line. A backup without the `end` line is truncated, and a last line
+/// with `"problem"` gives the reason.
+#[utoipa::path(get, path = "/v1/admin/backup", tag = "backup",
+    responses((status = 200, description = "Control lines and entries, one per line", body = BackupControlLine,
+        content_type = "application/x-ndjson")))]
+pub(crate) async fn backup(State(app): State<AppState>, extensions: Extensions) -> ApiResult<Response> {
+    let caller = caller(&extensions)?.clone();
+    let permit = acquire_stream_permit(&app)?;
+    // A stale catalog could silently omit a recently created collection.
+    app.node.catch_up(Instant::now() + default_timeout(&app)).await?;
+    let stream = app.reader.backup(&caller.grant).await?;
+    let (sender, response) = ndjson_channel(idle_timeout(&app));
+    tokio::spawn(stream_items(app, caller, stream, to_backup_line, sender, permit).instrument(Span::current()));
+    Ok(response)
+}
+
+/// Restore entries from a backup.
+///
+/// Send the backup's entry lines for this collection. Entries keep their original versions and
+/// timestamps, and existing entries are not overwritten. The response has the same format as for an
+/// import.
+#[utoipa::path(post, path = "/v1/collections/{c}/restore", tag = "backup", params(("c" = CollectionName, Path)),
+    request_body(content = BackupEntry, content_type = "application/x-ndjson"),
+    responses((status = 200, description = "Progress reports, one per line", body = ImportProgress,
+        content_type = "application/x-ndjson")))]
+pub(crate) async fn restore(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    headers: HeaderMap,
+    extensions: Extensions,
+    body: Body,
+) -> ApiResult<Response> {
+    // The collection may have just been created through another coordinator.
+    app.node.catch_up(Instant::now() + default_timeout(&app)).await?;
+    start_import(app, collection, &headers, &extensions, ImportFormat::Backup, body)
+}
+
+/// One line of a backup. `Entry` must serialize in the format of a [`BackupEntry`].
+#[derive(Serialize)]
+#[serde(untagged)]
+enum BackupLine {
+    Control(BackupControlLine),
+    Entry { entry: ExportedEntry<Base64Vector>, written: EntrySystemFields },
+}
+
+/// A base64-encoded vector, about a third of the size of a JSON array.
+#[derive(Serialize)]
+struct Base64Vector {
+    b64: String,
+}
+
+fn to_backup_line(item: BackupItem) -> BackupLine {
+    match item {
+        BackupItem::Control(control) => BackupLine::Control(control),
+        BackupItem::Entry(entry) => {
+            let Entry { version, ref created_at, ref updated_at, ref expires_at, .. } = *entry;
+            let (created_at, updated_at, expires_at) = (created_at.clone(), updated_at.clone(), expires_at.clone());
+            let written = EntrySystemFields { version, created_at, updated_at, expires_at };
+            BackupLine::Entry {
+                entry: to_exported(*entry, |vector: Vector| Base64Vector { b64: vector.to_b64() }),
+                written,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use atoll_proto::StoredMetadata;
+
+    #[test]
+    fn backup_line_parses_as_a_restorable_entry() {
+        let entry = Entry {
+            namespace: "n".to_owned(),
+            key: "k".to_owned(),
+            value: None,
+            metadata: Some(StoredMetadata::new("{\"a\": 1}".to_owned()).unwrap()),
+            tags: Some(vec!["t".to_owned()]),
+            vector: Some(Vector::new(vec![0.5, -1.0]).unwrap()),
+            version: 7,
+            etag: "7-a".parse().unwrap(),
+            created_at: "2026-01-02T03:04:05.000006Z".to_owned(),
+            updated_at: "2026-01-02T03:04:06Z".to_owned(),
+            expires_at: Some("2026-01-02T03:05:06Z".to_owned()),
+            ttl_seconds: std::num::NonZeroU32::new(60),
+        };
+        let json = serde_json::to_string(&to_backup_line(BackupItem::Entry(Box::new(entry)))).unwrap();
+        let BackupEntry { entry, written } = serde_json::from_str(&json).unwrap();
+        assert_eq!(entry.ttl_seconds.unwrap().get(), 60);
+        assert_eq!(written.expires_at.as_deref(), Some("2026-01-02T03:05:06Z"));
+        assert_eq!(
+            (entry.vector.flatten().unwrap().as_slice(), entry.metadata["a"].as_i64()),
+            (&[0.5, -1.0][..], Some(1))
+        );
+        assert_eq!((written.version, written.created_at.as_str()), (7, "2026-01-02T03:04:05.000006Z"));
+    }
+}

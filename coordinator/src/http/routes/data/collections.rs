@@ -1,0 +1,219 @@
+//! Handlers that list, create, update, reindex and drop collections.
+
+use crate::agents::{AgentClient, cached_totals, fresh_totals};
+use crate::control::reconcile::{ConvergenceStatus, wait_for_convergence};
+use crate::http::extract::json::{Json, JsonBody};
+use crate::http::extract::request_options::RequestOptions;
+use crate::http::extract::uri::PathParams;
+use crate::http::problem::{ApiError, ApiResult};
+use crate::http::state::AppState;
+use atoll_core::catalog::{CatalogCommand, Collection, CommandOutcome};
+use atoll_core::diagnostics::index_status::CollectionTotals;
+use atoll_core::routing::grants::AccessScope;
+use atoll_proto::api::collection::{
+    CollectionInfo, CollectionList, CollectionSettings, DropCollectionResponse, IndexStatus,
+};
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::{CatalogVersion, CollectionId, CollectionName, IndexKind};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Default timeout for applying a schema change on all servers.
+const DEFAULT_DDL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// List collections.
+#[utoipa::path(get, path = "/v1/collections", tag = "collections",
+    responses((status = 200, body = CollectionList)))]
+pub(crate) async fn list(State(app): State<AppState>, options: RequestOptions) -> ApiResult<Json<CollectionList>> {
+    let routing = app.node.routing_table();
+    let cached_info =
+        |collection| collection_info(collection, cached_totals(&app.status_cache, &routing, collection), &options);
+    let mut collections: Vec<CollectionInfo> = routing.catalog.collections.values().map(cached_info).collect();
+    collections.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(Json(CollectionList { collections }))
+}
+
+/// Show a collection, with its current size and index status.
+#[utoipa::path(get, path = "/v1/collections/{c}", tag = "collections", params(("c" = CollectionName, Path)),
+    responses((status = 200, body = CollectionInfo)))]
+pub(crate) async fn show(
+    State(app): State<AppState>,
+    PathParams(name): PathParams<CollectionName>,
+    options: RequestOptions,
+) -> ApiResult<Json<CollectionInfo>> {
+    Ok(Json(fresh_info(&app, &name, &options).await?))
+}
+
+/// Create or update a collection.
+///
+/// Only some settings can be changed after creation. Responds once every server has the
+/// collection's tables.
+#[utoipa::path(put, path = "/v1/collections/{c}", tag = "collections", params(("c" = CollectionName, Path)),
+    request_body = CollectionSettings,
+    responses((status = 200, description = "The collection was updated or already matched", body = CollectionInfo),
+        (status = 201, description = "The collection was created", body = CollectionInfo)))]
+pub(crate) async fn put(
+    State(app): State<AppState>,
+    PathParams(name): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<CollectionSettings>,
+) -> ApiResult<Response> {
+    let settings = body.value;
+    if let Err(error) = settings.validate() {
+        return Err(Problem::invalid(error.pointer(), error.to_string()).into());
+    }
+    let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
+    // Propose even if the local catalog shows no difference, because it may be stale.
+    let proposed = app.node.propose(CatalogCommand::PutCollection { name: name.clone(), settings }, deadline).await?;
+    let version = app.node.routing_table().catalog.version_at(proposed.index);
+    let (id, changed_at) = match proposed.outcome {
+        CommandOutcome::CollectionPut { id, changed_at } => (id, changed_at),
+        CommandOutcome::Rejected(rejection) => return Err(rejection.into()),
+        other @ (CommandOutcome::Done
+        | CommandOutcome::Unchanged
+        | CommandOutcome::CoordinatorAdded { .. }
+        | CommandOutcome::WorkerRegistered { .. }
+        | CommandOutcome::MoveStarted { .. }) => return Err(unexpected_outcome(&other)),
+    };
+    wait_until_applied(&app, id, changed_at, deadline).await?;
+    let routing = app.node.routing_table();
+    let Some(collection) = routing.collection(&name) else { return Err(not_found(&name).into()) };
+    let totals = cached_totals(&app.status_cache, &routing, collection);
+    // A collection's ID is the catalog version that created it.
+    let status = if id.0 == version { StatusCode::CREATED } else { StatusCode::OK };
+    Ok((status, Json(collection_info(collection, totals, &options))).into_response())
+}
+
+/// Rebuild a collection's HNSW indexes online.
+///
+/// Responds once the builds are queued.
+#[utoipa::path(post, path = "/v1/collections/{c}/reindex", tag = "collections", params(("c" = CollectionName, Path)),
+    responses((status = 200, description = "The builds are queued", body = CollectionInfo)))]
+pub(crate) async fn reindex(
+    State(app): State<AppState>,
+    PathParams(name): PathParams<CollectionName>,
+    options: RequestOptions,
+) -> ApiResult<Json<CollectionInfo>> {
+    let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
+    app.node.catch_up(deadline).await?;
+    let routing = app.node.routing_table();
+    let (id, collection) =
+        routing.catalog.collection(routing.catalog.resolve_alias(&name)).ok_or_else(|| not_found(&name))?;
+    if collection.settings.index_kind() != IndexKind::Hnsw {
+        let detail =
+            format!("collection {name} has no HNSW index to rebuild; only the index kind hnsw needs reindexing");
+        return Err(Problem::invalid("", detail).into());
+    }
+    match app.node.propose(CatalogCommand::ReindexCollection { id }, deadline).await?.outcome {
+        CommandOutcome::CollectionPut { id, changed_at } => wait_until_applied(&app, id, changed_at, deadline).await?,
+        CommandOutcome::Unchanged => return Err(not_found(&name).into()),
+        CommandOutcome::Rejected(rejection) => return Err(rejection.into()),
+        other @ (CommandOutcome::Done
+        | CommandOutcome::CoordinatorAdded { .. }
+        | CommandOutcome::WorkerRegistered { .. }
+        | CommandOutcome::MoveStarted { .. }) => return Err(unexpected_outcome(&other)),
+    }
+    Ok(Json(fresh_info(&app, &name, &options).await?))
+}
+
+/// Drop a collection and all its entries.
+///
+/// Responds once every server has dropped the collection's tables.
+#[utoipa::path(delete, path = "/v1/collections/{c}", tag = "collections", params(("c" = CollectionName, Path)),
+    responses((status = 200, body = DropCollectionResponse)))]
+pub(crate) async fn delete(
+    State(app): State<AppState>,
+    PathParams(name): PathParams<CollectionName>,
+    options: RequestOptions,
+) -> ApiResult<Json<DropCollectionResponse>> {
+    let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
+    // The collection may have just been created, or recreated with a new ID, through another
+    // coordinator.
+    app.node.catch_up(deadline).await?;
+    if let Some(collection) = app.node.routing_table().catalog.aliases.get(&name) {
+        let detail = format!(
+            "{name} is an alias, and a collection cannot be dropped through an alias; run `atoll alias remove \
+             {name}`, and then drop collection {collection} if it is no longer needed"
+        );
+        return Err(Problem::invalid("", detail).into());
+    }
+    let found_id = app.node.routing_table().catalog.collection(&name).map(|(id, _)| id);
+    let id = found_id.ok_or_else(|| not_found(&name))?;
+    match app.node.propose(CatalogCommand::DropCollection { id }, deadline).await?.outcome {
+        CommandOutcome::CollectionPut { id, changed_at } => wait_until_applied(&app, id, changed_at, deadline).await?,
+        CommandOutcome::Unchanged => {}
+        CommandOutcome::Rejected(rejection) => return Err(rejection.into()),
+        other @ (CommandOutcome::Done
+        | CommandOutcome::CoordinatorAdded { .. }
+        | CommandOutcome::WorkerRegistered { .. }
+        | CommandOutcome::MoveStarted { .. }) => {
+            return Err(unexpected_outcome(&other));
+        }
+    }
+    Ok(Json(DropCollectionResponse { dropped: true }))
+}
+
+fn unexpected_outcome(outcome: &CommandOutcome) -> ApiError {
+    Problem::new(ProblemCode::Internal, format!("the catalog returned an unexpected outcome: {outcome:?}")).into()
+}
+
+/// Waits until all groups have applied the change, and the catalog has recorded that.
+async fn wait_until_applied(
+    app: &AppState,
+    id: CollectionId,
+    changed_at: CatalogVersion,
+    deadline: Instant,
+) -> ApiResult<()> {
+    match wait_for_convergence(&app.node, &app.status_cache, id, changed_at, deadline).await {
+        ConvergenceStatus::Converged => Ok(()),
+        ConvergenceStatus::NotPlaced => {
+            let detail = "the change is recorded and will be applied once the cluster's workers have registered";
+            Err(Problem::new(ProblemCode::ShardUnavailable, detail).into())
+        }
+        ConvergenceStatus::Lagging { groups } => {
+            let detail = format!(
+                "the change is recorded and will be applied when these groups respond: {}; resend the \
+                 request to keep waiting",
+                groups.join(", ")
+            );
+            Err(Problem::new(ProblemCode::ShardUnavailable, detail).into())
+        }
+        ConvergenceStatus::NotRecorded => {
+            let detail = "the change was applied, but the catalog has not confirmed it yet; resend the request to \
+                 keep waiting. If this persists, there is no leader or it cannot reach the workers: run \
+                 atoll doctor";
+            Err(Problem::new(ProblemCode::NoLeader, detail).into())
+        }
+    }
+}
+
+/// Describes a collection. Fetches current totals, and uses cached ones for unresponsive agents.
+async fn fresh_info(app: &AppState, name: &CollectionName, options: &RequestOptions) -> ApiResult<CollectionInfo> {
+    let routing = app.node.routing_table();
+    let collection = routing.collection(routing.catalog.resolve_alias(name)).ok_or_else(|| not_found(name))?;
+    let totals =
+        fresh_totals(&AgentClient::new(app.node.client().clone()), &app.status_cache, &routing, collection).await;
+    Ok(collection_info(collection, totals, options))
+}
+
+/// Omits the totals for a key that is limited to some namespaces, because they reveal the others.
+fn collection_info(collection: &Collection, totals: CollectionTotals, options: &RequestOptions) -> CollectionInfo {
+    let Collection { name, settings, state, .. } = collection;
+    let visible = options.grant.covers(AccessScope::All).then_some(totals);
+    let state_only = IndexStatus { state: totals.state, indexed_entries: None, bytes: None };
+    CollectionInfo {
+        name: name.clone(),
+        state: *state,
+        settings: settings.clone(),
+        entries: visible.map(|totals| totals.entries),
+        bytes: visible.map(|totals| totals.bytes),
+        index_status: visible.map_or(state_only, |totals| totals.index_status()),
+    }
+}
+
+fn not_found(name: &CollectionName) -> Problem {
+    crate::routing::error::RequestError::CollectionNotFound(name.clone()).to_problem()
+}

@@ -1,0 +1,231 @@
+//! Handlers that write, read, delete, list and count entries.
+
+use crate::http::extract::json::{Json, JsonBody};
+use crate::http::extract::request_options::{EntryWriteOptions, RequestOptions, if_none_match_contains};
+use crate::http::extract::session_token;
+use crate::http::extract::uri::{EntryPath, PathParams};
+use crate::http::problem::ApiResult;
+use crate::http::state::AppState;
+use crate::routing::error::RequestError;
+use crate::write::WriteOptions;
+use atoll_proto::api::entry::{
+    CountEntriesRequest, CountResponse, DeleteEntriesRequest, DeleteResponse, Entry, EntryBody, EntryId, EntryList,
+    EntryPage, EntryPatch, GetEntriesRequest, IncludeField, ListEntriesRequest, WriteBatchRequest, WriteResponse,
+    WriteResult, WriteStatus,
+};
+use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
+use atoll_proto::{CollectionName, ETag, EntryKey, Namespace};
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use std::time::Instant;
+
+/// Write a batch of entries.
+///
+/// The batch is atomic on each shard, but not across shards. The response has one result per entry.
+#[utoipa::path(post, path = "/v1/collections/{c}/entries", tag = "entries", params(("c" = CollectionName, Path)),
+    request_body = WriteBatchRequest,
+    responses((status = 200, description = "All entries were written", body = WriteResponse),
+        (status = 207, description = "Some entries failed", body = WriteResponse)))]
+pub(crate) async fn write(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<WriteBatchRequest>,
+) -> ApiResult<Response> {
+    let options = options.into_write_options(&body.raw);
+    let result = app.writer.write_batch(&collection, body.value, &options).await?;
+    record_write_metrics(&app, &result.results);
+    let status = if result.failed == 0 { StatusCode::OK } else { StatusCode::MULTI_STATUS };
+    Ok(with_session_token(&options, (status, Json(result))))
+}
+
+/// Write one entry.
+#[utoipa::path(put, path = "/v1/collections/{c}/namespaces/{ns}/entries/{key}", tag = "entries",
+    params(("c" = CollectionName, Path), ("ns" = Namespace, Path), ("key" = EntryKey, Path)),
+    request_body = EntryBody,
+    responses((status = 200, description = "The entry was updated or already matched", body = WriteResponse),
+        (status = 201, description = "The entry was created", body = WriteResponse)))]
+pub(crate) async fn put(
+    State(app): State<AppState>,
+    EntryPath { collection, id }: EntryPath,
+    EntryWriteOptions { options, precondition }: EntryWriteOptions,
+    body: JsonBody<EntryBody>,
+) -> ApiResult<Response> {
+    let started = Instant::now();
+    let options = options.into_write_options(&body.raw);
+    let written = app.writer.put(&collection, &id, body.value, precondition, &options).await?;
+    Ok(single_write_response(&app, id, written, &options, started))
+}
+
+/// Update parts of one entry.
+///
+/// Metadata is merged as a JSON Merge Patch (RFC 7396). Other fields in the request replace the
+/// stored values.
+#[utoipa::path(patch, path = "/v1/collections/{c}/namespaces/{ns}/entries/{key}", tag = "entries",
+    params(("c" = CollectionName, Path), ("ns" = Namespace, Path), ("key" = EntryKey, Path)),
+    request_body = EntryPatch,
+    responses((status = 200, body = WriteResponse)))]
+pub(crate) async fn patch(
+    State(app): State<AppState>,
+    EntryPath { collection, id }: EntryPath,
+    EntryWriteOptions { options, precondition }: EntryWriteOptions,
+    body: JsonBody<EntryPatch>,
+) -> ApiResult<Response> {
+    let started = Instant::now();
+    let options = options.into_write_options(&body.raw);
+    let written = app.writer.patch(&collection, &id, body.value, precondition, &options).await?;
+    Ok(single_write_response(&app, id, written, &options, started))
+}
+
+/// Read one entry.
+#[utoipa::path(get, path = "/v1/collections/{c}/namespaces/{ns}/entries/{key}", tag = "entries",
+    params(("c" = CollectionName, Path), ("ns" = Namespace, Path), ("key" = EntryKey, Path)),
+    responses((status = 200, body = Entry), (status = 304, description = "The ETag matches If-None-Match")))]
+pub(crate) async fn get_one(
+    State(app): State<AppState>,
+    EntryPath { collection, id }: EntryPath,
+    options: RequestOptions,
+    headers: HeaderMap,
+) -> ApiResult<Response> {
+    let include = vec![IncludeField::Value, IncludeField::Metadata, IncludeField::Tags, IncludeField::Vector];
+    let request = GetEntriesRequest { ids: vec![id], include };
+    let found = app.reader.get(&collection, &request, &options.into_read_options()).await?;
+    let Some(entry) = found.into_iter().next() else { return Err(RequestError::EntryNotFound.into()) };
+    let etag = etag_header(entry.etag);
+    if etag.to_str().is_ok_and(|etag| if_none_match_contains(&headers, etag)) {
+        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
+    }
+    Ok(([(header::ETAG, etag)], Json(entry)).into_response())
+}
+
+/// Delete one entry.
+#[utoipa::path(delete, path = "/v1/collections/{c}/namespaces/{ns}/entries/{key}", tag = "entries",
+    params(("c" = CollectionName, Path), ("ns" = Namespace, Path), ("key" = EntryKey, Path)),
+    responses((status = 200, body = DeleteResponse)))]
+pub(crate) async fn delete_one(
+    State(app): State<AppState>,
+    EntryPath { collection, id }: EntryPath,
+    EntryWriteOptions { options, precondition }: EntryWriteOptions,
+) -> ApiResult<Response> {
+    let options = options.into_write_options(b"");
+    app.writer.delete(&collection, &id, precondition, &options).await?;
+    Ok(with_session_token(&options, Json(DeleteResponse { deleted: 1 })))
+}
+
+/// Read entries by ID.
+///
+/// Entries are returned in the requested order. IDs that do not exist are omitted.
+#[utoipa::path(post, path = "/v1/collections/{c}/entries/get", tag = "entries", params(("c" = CollectionName, Path)),
+    request_body = GetEntriesRequest,
+    responses((status = 200, body = EntryList)))]
+pub(crate) async fn get_many(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<GetEntriesRequest>,
+) -> ApiResult<Json<EntryList>> {
+    let entries = app.reader.get(&collection, &body.value, &options.into_read_options()).await?;
+    Ok(Json(EntryList { entries }))
+}
+
+/// Update the metadata and tags of a namespace's entries that match a filter.
+///
+/// The update is atomic: it is applied to all matching entries or to none.
+#[utoipa::path(post, path = "/v1/collections/{c}/entries/update", tag = "entries", params(("c" = CollectionName, Path)),
+    request_body = UpdateEntriesRequest,
+    responses((status = 200, body = UpdateResponse)))]
+pub(crate) async fn update_many(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<UpdateEntriesRequest>,
+) -> ApiResult<Response> {
+    let options = options.into_write_options(&body.raw);
+    let updated = app.writer.update_entries(&collection, &body.value, &options).await?;
+    Ok(with_session_token(&options, Json(UpdateResponse { updated })))
+}
+
+/// Delete entries by ID, or by a filter within a namespace.
+#[utoipa::path(post, path = "/v1/collections/{c}/entries/delete", tag = "entries", params(("c" = CollectionName, Path)),
+    request_body = DeleteEntriesRequest,
+    responses((status = 200, body = DeleteResponse)))]
+pub(crate) async fn delete_many(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<DeleteEntriesRequest>,
+) -> ApiResult<Response> {
+    let options = options.into_write_options(&body.raw);
+    let deleted = app.writer.delete_entries(&collection, body.value, &options).await?;
+    Ok(with_session_token(&options, Json(DeleteResponse { deleted })))
+}
+
+/// List the entries of one or more namespaces, one page at a time.
+#[utoipa::path(post, path = "/v1/collections/{c}/entries/list", tag = "entries", params(("c" = CollectionName, Path)),
+    request_body = ListEntriesRequest,
+    responses((status = 200, body = EntryPage)))]
+pub(crate) async fn list(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<ListEntriesRequest>,
+) -> ApiResult<Json<EntryPage>> {
+    Ok(Json(app.reader.list(&collection, &body.value, &options.into_read_options()).await?))
+}
+
+/// Count the entries of some namespaces, or of the collection.
+#[utoipa::path(post, path = "/v1/collections/{c}/entries/count", tag = "entries", params(("c" = CollectionName, Path)),
+    request_body = CountEntriesRequest,
+    responses((status = 200, body = CountResponse)))]
+pub(crate) async fn count(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<CountEntriesRequest>,
+) -> ApiResult<Json<CountResponse>> {
+    let count = app.reader.count(&collection, &body.value, &options.into_read_options()).await?;
+    Ok(Json(CountResponse { count }))
+}
+
+/// Adds the updated session token to a write's response. Reads that send this token observe the
+/// write.
+pub(crate) fn with_session_token(options: &WriteOptions, body: impl IntoResponse) -> Response {
+    let mut response = body.into_response();
+    session_token::set_if_absent(&mut response, &options.session.token());
+    response
+}
+
+fn single_write_response(
+    app: &AppState,
+    id: EntryId,
+    (status, etag): (WriteStatus, ETag),
+    options: &WriteOptions,
+    started: Instant,
+) -> Response {
+    let EntryId { namespace, key } = id;
+    let results =
+        vec![WriteResult { namespace, key, status, version: Some(etag.version), etag: Some(etag), problem: None }];
+    record_write_metrics(app, &results);
+    let took_ms = started.elapsed().as_secs_f64() * 1_000.0;
+    let session = options.session.token().encode();
+    let body = WriteResponse { written: 1, failed: 0, results, session, took_ms };
+    let code = if status == WriteStatus::Created { StatusCode::CREATED } else { StatusCode::OK };
+    with_session_token(options, (code, [(header::ETAG, etag_header(etag))], Json(body)))
+}
+
+fn record_write_metrics(app: &AppState, results: &[WriteResult]) {
+    for (status, outcome) in [
+        (WriteStatus::Created, "created"),
+        (WriteStatus::Updated, "updated"),
+        (WriteStatus::Unchanged, "unchanged"),
+        (WriteStatus::Failed, "failed"),
+    ] {
+        let count = results.iter().filter(|result| result.status == status).count() as u64;
+        app.metrics.entries_written.with_label_values(&[outcome]).inc_by(count);
+    }
+}
+
+fn etag_header(etag: ETag) -> HeaderValue {
+    HeaderValue::from_str(&etag.quoted()).expect("an ETag is printable ASCII")
+}

@@ -1,0 +1,263 @@
+//! Handlers for import and export, which stream NDJSON of any size in bounded memory. Streams have
+//! no deadline, but are aborted if the client sends or reads nothing for `limits.idle_ms`.
+
+use crate::auth::ApiCaller;
+use crate::http::extract::request_options::{caller, reject_preconditions, session};
+use crate::http::extract::uri::{PathParams, QueryParams};
+use crate::http::ndjson::{NdjsonSendError, NdjsonSender, ndjson_channel};
+use crate::http::problem::{ApiError, ApiResult};
+use crate::http::state::AppState;
+use crate::read::ReadStream;
+use crate::routing::error::RequestError;
+use crate::routing::scope::CollectionScope;
+use crate::write::{ImportFormat, ImportState};
+use atoll_core::consistency::SessionToken;
+use atoll_proto::api::entry::{Entry, ImportProgress, NewEntry};
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::{CollectionName, Namespace, StoredMetadata, Vector, error_chain};
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{Extensions, HeaderMap, Version, header};
+use axum::response::Response;
+use futures::{StreamExt, stream};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::pin::pin;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
+use tracing::{Instrument, Span};
+
+/// Minimum time between two progress lines of an import.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which an export checks that its API key is still valid.
+const KEY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Import entries from NDJSON.
+///
+/// Send one entry per line. The response is also NDJSON: progress lines, followed by a final line
+/// with `"done": true`.
+#[utoipa::path(post, path = "/v1/collections/{c}/import", tag = "entries", params(("c" = CollectionName, Path)),
+    request_body(content = NewEntry, content_type = "application/x-ndjson"),
+    responses((status = 200, description = "Progress reports, one per line", body = ImportProgress,
+        content_type = "application/x-ndjson")))]
+pub(crate) async fn import(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    headers: HeaderMap,
+    extensions: Extensions,
+    body: Body,
+) -> ApiResult<Response> {
+    start_import(app, collection, &headers, &extensions, ImportFormat::Entries, body)
+}
+
+/// Starts an import or restore in a background task, and returns the response that streams its
+/// progress.
+pub(super) fn start_import(
+    app: AppState,
+    collection: CollectionName,
+    headers: &HeaderMap,
+    extensions: &Extensions,
+    source: ImportFormat,
+    body: Body,
+) -> ApiResult<Response> {
+    let media_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    if !matches!(
+        media_type.split(';').next().unwrap_or_default().trim(),
+        "application/x-ndjson" | "application/ndjson" | "application/jsonl"
+    ) {
+        let detail = "the body must be application/x-ndjson, with one entry per line";
+        return Err(Problem::new(ProblemCode::UnsupportedMediaType, detail).into());
+    }
+    reject_preconditions(headers)?;
+    let caller = caller(extensions)?.clone();
+    CollectionScope::resolve(&app.node.watch_routing(), &collection, &caller.grant)?;
+    let permit = acquire_stream_permit(&app)?;
+    let (sender, response) = ndjson_channel(idle_timeout(&app));
+    let import = ImportTask { app, collection, session: session(extensions), caller, source, _permit: permit };
+    tokio::spawn(import.run(body, sender).instrument(Span::current()));
+    Ok(response)
+}
+
+/// A running import or restore.
+struct ImportTask {
+    app: AppState,
+    collection: CollectionName,
+    session: SessionToken,
+    caller: ApiCaller,
+    source: ImportFormat,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl ImportTask {
+    async fn run(self, body: Body, sender: NdjsonSender) {
+        let Self { app, collection, session, caller, source, _permit } = self;
+        let max_idle = idle_timeout(&app);
+        // Set if the coordinator stops reading the body. It replaces the generic I/O error that the
+        // writer sees.
+        let abort_reason = OnceLock::new();
+        // The idle timeout runs only while waiting for input, not while a batch is being committed.
+        let body = stream::unfold(body.into_data_stream(), |mut body| async {
+            let reason = match timeout(max_idle, body.next()).await {
+                Ok(_) if !is_still_authorized(&app, &caller) => RequestError::ApiKeyInvalidated,
+                Ok(chunk) => return Some((chunk?.map_err(std::io::Error::other), body)),
+                Err(_) => RequestError::ClientIdle { seconds: max_idle.as_secs() },
+            };
+            let error = std::io::Error::other(reason.to_string());
+            let _ = abort_reason.set(reason);
+            Some((Err(error), body))
+        });
+        let mut last_report = Instant::now();
+        let progress = |state: &ImportState| {
+            if last_report.elapsed() >= PROGRESS_INTERVAL {
+                last_report = Instant::now();
+                sender.try_send(&progress_report(state, false));
+            }
+        };
+        let (state, result) =
+            Box::pin(app.writer.import(&collection, session, &caller.grant, source, pin!(body), progress)).await;
+        let result = match abort_reason.into_inner() {
+            Some(reason) => Err(reason),
+            None => result,
+        };
+        let mut report = progress_report(&state, true);
+        report.first_failures = Some(state.first_failures.clone());
+        report.session = state.session.encode();
+        if let Err(error) = result {
+            let problem = error.to_problem();
+            // Client errors are reported in the response, and need no log entry.
+            if problem.status >= 500 {
+                tracing::warn!(error = error_chain(&error), written = state.written, "import ended early");
+            }
+            report.problem = Some(problem);
+        }
+        app.metrics.entries_written.with_label_values(&["imported"]).inc_by(state.written);
+        sender.finish_with(&report);
+    }
+}
+
+/// Checks the caller's key again, so that revocation or expiry also ends long-running streams.
+fn is_still_authorized(app: &AppState, caller: &ApiCaller) -> bool {
+    caller.is_still_authorized(&app.node.routing_table().catalog, app.requires_api_keys, Timestamp::now().as_second())
+}
+
+/// Reserves a slot for an import, export, backup or restore. Fails at once if none is free.
+pub(super) fn acquire_stream_permit(app: &AppState) -> ApiResult<OwnedSemaphorePermit> {
+    let permit = app.stream_permits.clone().try_acquire_owned();
+    let detail = "too many imports and exports are in progress; retry when one has finished";
+    permit.map_err(|_| ApiError::from(Problem::new(ProblemCode::Overloaded, detail)))
+}
+
+pub(crate) fn idle_timeout(app: &AppState) -> Duration {
+    Duration::from_millis(app.limits.idle_ms)
+}
+
+fn progress_report(state: &ImportState, done: bool) -> ImportProgress {
+    ImportProgress {
+        done,
+        written: state.written,
+        failed: state.failed,
+        first_failures: None,
+        session: None,
+        problem: None,
+    }
+}
+
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ExportQuery {
+    /// Export only this namespace.
+    #[param(value_type = Option<String>)]
+    namespace: Option<Namespace>,
+}
+
+/// Export entries as NDJSON.
+///
+/// The output has the format that import accepts. Each shard is read from a single snapshot. A last
+/// line with `"problem"` means that the export is incomplete.
+#[utoipa::path(get, path = "/v1/collections/{c}/export", tag = "entries",
+    params(("c" = CollectionName, Path), ExportQuery),
+    responses((status = 200, description = "Entries, one per line", body = NewEntry,
+        content_type = "application/x-ndjson")))]
+pub(crate) async fn export(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    QueryParams(query): QueryParams<ExportQuery>,
+    version: Version,
+    extensions: Extensions,
+) -> ApiResult<Response> {
+    if version <= Version::HTTP_10 {
+        let detail = "over HTTP/1.0 a truncated export looks complete: use HTTP/1.1, including from any reverse \
+             proxy (nginx: `proxy_http_version 1.1`)";
+        return Err(Problem::new(ProblemCode::NotAcceptable, detail).into());
+    }
+    let caller = caller(&extensions)?.clone();
+    let permit = acquire_stream_permit(&app)?;
+    let export = app.reader.export(&collection, query.namespace.as_ref(), session(&extensions), &caller.grant)?;
+    let (sender, response) = ndjson_channel(idle_timeout(&app));
+    let to_line = |entry| to_exported(entry, |vector| vector);
+    tokio::spawn(stream_items(app, caller, export, to_line, sender, permit).instrument(Span::current()));
+    Ok(response)
+}
+
+/// Sends each item as one line. If reading fails, the client stalls or its key becomes invalid, the
+/// stream ends with a `problem` line.
+pub(super) async fn stream_items<T, L: Serialize>(
+    app: AppState,
+    caller: ApiCaller,
+    ReadStream { mut items, producer }: ReadStream<T>,
+    to_line: impl Fn(T) -> L,
+    sender: NdjsonSender,
+    _permit: OwnedSemaphorePermit,
+) {
+    let mut last_key_check = Instant::now();
+    let failure = loop {
+        if last_key_check.elapsed() >= KEY_CHECK_INTERVAL {
+            last_key_check = Instant::now();
+            if !is_still_authorized(&app, &caller) {
+                break RequestError::ApiKeyInvalidated;
+            }
+        }
+        // A server may scan for a long time without returning rows, so watch for a disconnect too.
+        let item = tokio::select! {
+            item = items.recv() => item,
+            () = sender.closed() => return,
+        };
+        match item {
+            Some(Ok(item)) => match sender.send(&to_line(item)).await {
+                Ok(()) => {}
+                Err(NdjsonSendError::Disconnected) => return,
+                Err(NdjsonSendError::IdleTimeout) => {
+                    break RequestError::ClientIdle { seconds: idle_timeout(&app).as_secs() };
+                }
+            },
+            Some(Err(error)) => break error,
+            None => match producer.await {
+                Ok(()) => return sender.finish(),
+                Err(panic) => break RequestError::TaskPanicked(panic),
+            },
+        }
+    };
+    tracing::warn!(error = error_chain(&failure), "export ended early");
+    sender.finish_with(&serde_json::json!({ "problem": failure.to_problem() }));
+}
+
+/// An entry in the format that import accepts. `V` is the vector's encoding.
+#[derive(Serialize)]
+pub(crate) struct ExportedEntry<V> {
+    namespace: String,
+    key: String,
+    value: Option<String>,
+    vector: Option<V>,
+    metadata: Option<StoredMetadata>,
+    tags: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_seconds: Option<std::num::NonZeroU32>,
+}
+
+pub(super) fn to_exported<V>(entry: Entry, encode_vector: impl Fn(Vector) -> V) -> ExportedEntry<V> {
+    let Entry { namespace, key, value, metadata, tags, vector, ttl_seconds, .. } = entry;
+    ExportedEntry { namespace, key, value, vector: vector.map(encode_vector), metadata, tags, ttl_seconds }
+}

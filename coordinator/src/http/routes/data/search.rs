@@ -1,0 +1,145 @@
+//! Handlers for search, batch search and explain.
+
+use crate::http::extract::json::{Json, JsonBody};
+use crate::http::extract::request_options::RequestOptions;
+use crate::http::extract::session_token;
+use crate::http::extract::uri::PathParams;
+use crate::http::problem::ApiResult;
+use crate::http::state::AppState;
+use crate::routing::error::RequestError;
+use crate::search::SearchOutput;
+use atoll_core::consistency::SessionToken;
+use atoll_proto::api::explain::{ExplainRequest, ExplainResponse};
+use atoll_proto::api::problem::Problem;
+use atoll_proto::api::search::{
+    SearchBatchItem, SearchBatchRequest, SearchBatchResponse, SearchRequest, SearchResponse,
+};
+use atoll_proto::types::limits;
+use atoll_proto::{CollectionName, error_chain};
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use futures::{StreamExt, stream};
+use std::time::Instant;
+
+/// Maximum number of searches of one batch that run concurrently.
+const BATCH_CONCURRENCY: usize = 8;
+
+/// Find the nearest entries in one, several or all namespaces.
+#[utoipa::path(post, path = "/v1/collections/{c}/search", tag = "search", params(("c" = CollectionName, Path)),
+    request_body = SearchRequest,
+    responses((status = 200, body = SearchResponse)))]
+pub(crate) async fn search(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<SearchRequest>,
+) -> ApiResult<Response> {
+    let result = run_search(&app, &collection, &body.value, &options).await?;
+    let session = result.session.clone();
+    let mut response = Json(result).into_response();
+    session_token::set_encoded(&mut response, session.as_deref());
+    Ok(response)
+}
+
+/// Explain a search.
+///
+/// Returns the search plan, for diagnosis by operators. With `analyze`, also runs the search and
+/// reports how it executed.
+#[utoipa::path(post, path = "/v1/collections/{c}/search/explain", tag = "search", params(("c" = CollectionName, Path)),
+    request_body = ExplainRequest,
+    responses((status = 200, body = ExplainResponse)))]
+pub(crate) async fn explain(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<ExplainRequest>,
+) -> ApiResult<Response> {
+    let RequestOptions { session, grant, deadline, .. } = &options;
+    let explained = app.searcher.explain(&collection, &body.value, session, grant, *deadline).await?;
+    let session = explained.answer.as_ref().and_then(|result| result.session.clone());
+    let mut response = Json(explained).into_response();
+    session_token::set_encoded(&mut response, session.as_deref());
+    Ok(response)
+}
+
+/// Run a batch of up to 32 searches.
+///
+/// Each search succeeds or fails independently, and has either an `answer` or a `problem` in the
+/// response.
+#[utoipa::path(post, path = "/v1/collections/{c}/search/batch", tag = "search", params(("c" = CollectionName, Path)),
+    request_body = SearchBatchRequest,
+    responses((status = 200, body = SearchBatchResponse)))]
+pub(crate) async fn batch(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<SearchBatchRequest>,
+) -> ApiResult<Response> {
+    let searches = body.value.searches;
+    if searches.len() > limits::MAX_BATCH_SEARCHES {
+        let detail = format!("must contain at most {} searches, got {}", limits::MAX_BATCH_SEARCHES, searches.len());
+        return Err(Problem::invalid("/searches", detail).into());
+    }
+    // Resolve an alias once, so that all searches of the batch use the same collection.
+    let collection = app.node.routing_table().catalog.resolve_alias(&collection).clone();
+    let (app, collection, options) = (&app, &collection, &options);
+    let answers = stream::iter(searches)
+        .map(|request| async move {
+            match run_search(app, collection, &request, options).await {
+                Ok(result) => SearchBatchItem { answer: Some(result), problem: None },
+                Err(error) => {
+                    let problem = error.to_problem();
+                    if problem.status >= 500 {
+                        // The batch as a whole returns 200, so the middleware does not log this.
+                        tracing::warn!(
+                            code = problem.code.as_str(),
+                            chain = error_chain(&error),
+                            "a search in a batch failed"
+                        );
+                    }
+                    SearchBatchItem { answer: None, problem: Some(problem) }
+                }
+            }
+        })
+        .buffered(BATCH_CONCURRENCY)
+        .collect::<Vec<_>>()
+        .await;
+    let session = merge_session_tokens(&options.session, &answers);
+    // Serializing a full batch with vectors takes about a second, which would stall other requests
+    // and the leader's Raft heartbeats on the async runtime.
+    let serializing = tokio::task::spawn_blocking(move || Json(SearchBatchResponse { answers }).into_response());
+    let mut response = serializing.await.expect("serializing a response does not panic");
+    session_token::set_if_absent(&mut response, &session);
+    Ok(response)
+}
+
+/// Merges the session tokens of all searches in a batch into `session`.
+fn merge_session_tokens(session: &SessionToken, answers: &[SearchBatchItem]) -> SessionToken {
+    let tokens = answers.iter().filter_map(|item| item.answer.as_ref()?.session.as_ref()?.parse().ok());
+    session.followed_by_all(tokens)
+}
+
+/// Runs one search, passes it to the live recall estimator, and records its metrics.
+async fn run_search(
+    app: &AppState,
+    collection: &CollectionName,
+    request: &SearchRequest,
+    options: &RequestOptions,
+) -> Result<SearchResponse, RequestError> {
+    let started = Instant::now();
+    let SearchOutput { response, executed } =
+        app.searcher.search(collection, request, &options.session, &options.grant, options.deadline).await?;
+    // A search of no namespaces says nothing about recall.
+    if let Some(executed) = executed.filter(|_| response.coverage.shards.total > 0) {
+        app.recall.observe(executed, &response);
+    }
+    let scope = match (&request.namespaces, &request.prefix) {
+        (Some(namespaces), _) if namespaces.len() == 1 => "one",
+        (Some(_), _) => "several",
+        (None, Some(_)) => "prefix",
+        (None, None) => "all",
+    };
+    app.metrics.search_seconds.with_label_values(&[scope]).observe(started.elapsed().as_secs_f64());
+    app.metrics.search_results.with_label_values(&[scope]).inc_by(response.hits.len() as u64);
+    Ok(response)
+}

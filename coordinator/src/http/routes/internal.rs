@@ -1,0 +1,320 @@
+//! The internal API for coordinators and agents: Raft messages, membership changes, worker
+//! registration, relaying the leader's replication state to agents that it cannot reach, and admin
+//! key recovery. Every route requires the cluster secret.
+
+use super::admin::keys;
+use crate::agents::AgentClient;
+use crate::control::failover;
+use crate::control::failover::RELAY_PATH;
+use crate::http::middleware::{audit, handle_internal};
+use crate::http::problem::{ApiError, rejection_problem};
+use crate::raft::{
+    APPEND_PATH, CatalogNode, ForwardedCommand, HEALTH_PATH, PROPOSE_PATH, PeerHealth, REMOVE_PATH,
+    RemoveCoordinatorRequest, RequestOrigin, SNAPSHOT_PATH, VOTE_PATH,
+};
+use atoll_common::ClusterSecret;
+use atoll_common::http::client::{FORWARDED_HEADER, MAX_BODY_BYTES};
+use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection};
+use atoll_core::diagnostics::reachability::AgentReachability;
+use atoll_proto::api::api_key::RECOVER_KEY_PATH;
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::internal::agent::{
+    PostgresAddress, REGISTER_PATH, RegistrationRequest, RegistrationResponse, WorkerRegistration,
+};
+use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, READY_PATH};
+use atoll_proto::{GroupId, WorkerId};
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post, put};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Timeout for committing a registration to the Raft log.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a status request to an agent whose identity or address conflicts with a
+/// registration.
+const AGENT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for committing a recovery key to the Raft log.
+const RECOVER_KEY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a membership change, which includes copying the catalog to a new coordinator. It
+/// must be shorter than the joining coordinator's own request timeout.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Builds the router of the internal API. `reachability` reports which agents this coordinator can
+/// reach.
+pub fn router(
+    node: CatalogNode,
+    secret: ClusterSecret,
+    reachability: impl Fn() -> AgentReachability + Clone + Send + Sync + 'static,
+) -> Router {
+    Router::new()
+        .route(APPEND_PATH, post(append))
+        .route(VOTE_PATH, post(vote))
+        .route(SNAPSHOT_PATH, post(snapshot))
+        .route(PROPOSE_PATH, post(propose))
+        .route(JOIN_PATH, post(join))
+        .route(READY_PATH, post(ready))
+        .route(REMOVE_PATH, post(remove))
+        .route(REGISTER_PATH, post(register))
+        .route(RELAY_PATH, put(relay))
+        .route(RECOVER_KEY_PATH, post(recover_key))
+        .route(HEALTH_PATH, get(move |State(node)| std::future::ready(health(&node, reachability()))))
+        .fallback(no_such_route)
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .layer(from_fn_with_state(secret, require_secret))
+        .layer(from_fn(handle_internal))
+        .with_state(node)
+}
+
+type HandlerResult = crate::http::problem::ApiResult<Response>;
+
+async fn require_secret(State(secret): State<ClusterSecret>, request: Request, next: Next) -> Response {
+    let authorization = request.headers().get(header::AUTHORIZATION);
+    if authorization.is_some_and(|presented| secret.accepts_header(presented.as_bytes())) {
+        return next.run(request).await;
+    }
+    if request.uri().path() == RECOVER_KEY_PATH {
+        audit::log_request(request.method(), RECOVER_KEY_PATH, "none", StatusCode::UNAUTHORIZED);
+    }
+    ApiError::from(Problem::new(ProblemCode::Unauthenticated, "the cluster secret is missing or wrong")).into_response()
+}
+
+async fn no_such_route() -> ApiError {
+    Problem::new(ProblemCode::RouteNotFound, "no such internal route").into()
+}
+
+async fn append(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    Ok(json_response(node.receive_append(&body).await?))
+}
+
+async fn vote(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    Ok(json_response(node.receive_vote(&body).await?))
+}
+
+async fn snapshot(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    Ok(json_response(node.receive_snapshot(&body).await?))
+}
+
+async fn propose(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    let forwarded: ForwardedCommand = parse_json(&body)?;
+    Ok(json_response(to_json(&node.propose_forwarded(forwarded).await?)))
+}
+
+async fn join(State(node): State<CatalogNode>, headers: HeaderMap, body: Bytes) -> HandlerResult {
+    let request: JoinRequest = parse_json(&body)?;
+    Ok(json_response(to_json(
+        &node.join(request, request_origin(&headers), Instant::now() + MEMBERSHIP_TIMEOUT).await?,
+    )))
+}
+
+/// Adds a joined coordinator, whose Raft is now listening, to the Raft membership.
+async fn ready(State(node): State<CatalogNode>, headers: HeaderMap, body: Bytes) -> HandlerResult {
+    let JoinReady { id } = parse_json(&body)?;
+    Ok(json_response(to_json(
+        &node.add_coordinator(id, request_origin(&headers), Instant::now() + MEMBERSHIP_TIMEOUT).await?,
+    )))
+}
+
+async fn remove(State(node): State<CatalogNode>, headers: HeaderMap, body: Bytes) -> HandlerResult {
+    let RemoveCoordinatorRequest { id } = parse_json(&body)?;
+    Ok(json_response(to_json(
+        &node.remove_coordinator(id, request_origin(&headers), Instant::now() + MEMBERSHIP_TIMEOUT).await?,
+    )))
+}
+
+/// Forwards a replication state update to an agent. Returns its report, or `null` on failure.
+async fn relay(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    Ok(json_response(to_json(&failover::relay_update(&node, &parse_json(&body)?).await)))
+}
+
+/// Creates an admin key on the authority of the cluster secret. Every attempt is audited, because
+/// it bypasses API key authorization.
+async fn recover_key(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    // Run in a separate task, so that the audit event is written even if the client disconnects.
+    // The catalog may commit the key in either case.
+    let recovering = tokio::spawn(async move {
+        let result = match parse_json(&body) {
+            Ok(registration) => keys::recover(&node, registration, Instant::now() + RECOVER_KEY_TIMEOUT).await,
+            Err(error) => Err(error),
+        };
+        let status = result.as_ref().map_or_else(|error| error.status(), Response::status);
+        audit::log_request(&Method::POST, RECOVER_KEY_PATH, "the cluster secret", status);
+        result
+    });
+    recovering.await.expect("the recovery task neither panics nor is cancelled")
+}
+
+fn health(node: &CatalogNode, reachability: AgentReachability) -> Response {
+    json_response(to_json(&PeerHealth { reachability, ..node.health() }))
+}
+
+/// Registers an agent's worker in the catalog, and returns its IDs and its group's desired state.
+async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    let RegistrationRequest { cluster_id, worker } = parse_json(&body)?;
+    reject_other_cluster(node.cluster_id(), cluster_id)?;
+    reject_duplicate_worker(&node.routing_table().catalog, &worker)?;
+    // Agents register every few seconds, so avoid a Raft log entry if the local catalog shows that
+    // the registration changes nothing or is rejected. If that catalog is stale, a later
+    // registration corrects the result.
+    let (worker_id, group) = match dry_run_registration(&node.routing_table().catalog, worker.clone()) {
+        DryRunOutcome::Unchanged { worker, group } => (worker, group),
+        DryRunOutcome::Rejected(rejection) => return Err(rejection_problem(&rejection).into()),
+        DryRunOutcome::NeedsProposal => {
+            reject_cloned_worker(&node, &worker).await?;
+            reject_taken_address(&node, &worker).await?;
+            let name = worker.name.clone();
+            let command = CatalogCommand::RegisterWorker(worker);
+            let proposed = node.propose(command, Instant::now() + REGISTER_TIMEOUT).await?;
+            if let CommandOutcome::Rejected(rejection) = &proposed.outcome {
+                return Err(rejection_problem(rejection).into());
+            }
+            let routing = node.routing_table();
+            let Some((worker, existing)) = routing.catalog.worker(&name) else {
+                let detail = "the worker is registered, but the change has not reached this coordinator yet";
+                return Err(Problem::new(ProblemCode::WriteOutcomeUnknown, detail).into());
+            };
+            tracing::info!(worker = %name, id = %worker, group = %existing.group, "worker registered");
+            (worker, existing.group)
+        }
+    };
+    let Some(desired) = node.routing_table().catalog.desired_state(group) else {
+        return Err(rejection_problem(&CommandRejection::NotInitialized).into());
+    };
+    let cluster_id = node.cluster_id().to_owned();
+    Ok(json_response(to_json(&RegistrationResponse { cluster_id, worker: worker_id, group, desired })))
+}
+
+/// Rejects an agent of another cluster, which would be assigned shards and not serve them.
+fn reject_other_cluster(ours: &str, theirs: Option<String>) -> crate::http::problem::ApiResult<()> {
+    let Some(theirs) = theirs.filter(|theirs| theirs != ours) else { return Ok(()) };
+    let detail = format!(
+        "this agent belongs to cluster {theirs}, but this is cluster {ours}: configure it with its own \
+         cluster's coordinators, or restart it with an empty data directory under a different name (for an \
+         external server: a new database and a new identity file)"
+    );
+    Err(Problem::new(ProblemCode::Forbidden, detail).into())
+}
+
+/// Rejects an agent that would register an existing worker's data under a second name.
+fn reject_duplicate_worker(
+    catalog: &Catalog,
+    registration: &WorkerRegistration,
+) -> crate::http::problem::ApiResult<()> {
+    let Some(existing) =
+        catalog.find_renamed_worker(registration).or_else(|| catalog.find_worker_on_database(registration))
+    else {
+        return Ok(());
+    };
+    let detail = format!(
+        "this agent's data belongs to worker {}, not {}: if the worker was renamed, restore its name; to \
+         add a new worker, start the agent with an empty data directory under a different name (for an \
+         external server: a database with a different name and a new identity file)",
+        existing.name, registration.name
+    );
+    Err(Problem::new(ProblemCode::AlreadyExists, detail).into())
+}
+
+/// Rejects a clone of a worker's data directory, such as a snapshot started on another host, while
+/// the original still responds at its registered address. Otherwise writes would go to whichever
+/// agent registered last.
+async fn reject_cloned_worker(
+    node: &CatalogNode,
+    registration: &WorkerRegistration,
+) -> crate::http::problem::ApiResult<()> {
+    let routing = node.routing_table();
+    let Some((id, existing)) = routing.catalog.worker(&registration.name) else { return Ok(()) };
+    if existing.uid != registration.uid || existing.agent_url == registration.agent_url {
+        return Ok(());
+    }
+    let agents = AgentClient::new(node.client().clone());
+    let Ok(existing_status) = agents.status(&existing.agent_url, Instant::now() + AGENT_PROBE_TIMEOUT).await else {
+        return Ok(());
+    };
+    let new_status = agents.status(&registration.agent_url, Instant::now() + AGENT_PROBE_TIMEOUT).await;
+    // Both addresses may lead to the same agent.
+    let is_same_agent = new_status.is_ok_and(|new_status| new_status.instance_id == existing_status.instance_id);
+    if existing_status.worker != Some(id) || is_same_agent {
+        return Ok(());
+    }
+    let detail =
+        format!("worker {} is still running at {}: stop one of the two agents", existing.name, existing.agent_url);
+    Err(Problem::new(ProblemCode::AlreadyExists, detail).into())
+}
+
+/// Rejects a new worker that advertises the PostgreSQL address of a running worker, because its
+/// reads and writes would go to the wrong server. Registered workers are exempt, since two of them
+/// may swap addresses.
+async fn reject_taken_address(
+    node: &CatalogNode,
+    registration: &WorkerRegistration,
+) -> crate::http::problem::ApiResult<()> {
+    let routing = node.routing_table();
+    let is_new = routing.catalog.worker(&registration.name).is_none();
+    let agents = AgentClient::new(node.client().clone());
+    for (id, existing) in
+        routing.catalog.workers.iter().filter(|(_, existing)| is_new && existing.postgres == registration.postgres)
+    {
+        let existing_status = agents.status(&existing.agent_url, Instant::now() + AGENT_PROBE_TIMEOUT).await;
+        if existing_status
+            .is_ok_and(|existing_status| existing_status.worker == Some(*id) && existing_status.postgres_up)
+        {
+            let PostgresAddress { host, port, .. } = &registration.postgres;
+            let detail = format!(
+                "{host}:{port} is the PostgreSQL address of worker {}: set postgres.advertise_host to the \
+                 address of this agent's own server",
+                existing.name
+            );
+            return Err(Problem::new(ProblemCode::AlreadyExists, detail).into());
+        }
+    }
+    Ok(())
+}
+
+/// The predicted effect of a registration on the catalog.
+enum DryRunOutcome {
+    Unchanged { worker: WorkerId, group: GroupId },
+    Rejected(CommandRejection),
+    NeedsProposal,
+}
+
+/// Applies a registration to a copy of the catalog, to find out whether it needs to be proposed.
+fn dry_run_registration(catalog: &Catalog, registration: WorkerRegistration) -> DryRunOutcome {
+    let name = registration.name.clone();
+    let mut copy = catalog.clone();
+    match copy.apply(catalog.version.0 + 1, CatalogCommand::RegisterWorker(registration)) {
+        // A coordinator that has just joined still has an empty catalog, so let the leader decide.
+        CommandOutcome::Rejected(CommandRejection::NotInitialized) => DryRunOutcome::NeedsProposal,
+        CommandOutcome::Rejected(rejection) => DryRunOutcome::Rejected(rejection),
+        CommandOutcome::Unchanged => match catalog.worker(&name) {
+            Some((worker, existing)) => DryRunOutcome::Unchanged { worker, group: existing.group },
+            None => DryRunOutcome::NeedsProposal,
+        },
+        CommandOutcome::Done
+        | CommandOutcome::CoordinatorAdded { .. }
+        | CommandOutcome::WorkerRegistered { .. }
+        | CommandOutcome::MoveStarted { .. }
+        | CommandOutcome::CollectionPut { .. } => DryRunOutcome::NeedsProposal,
+    }
+}
+
+fn request_origin(headers: &HeaderMap) -> RequestOrigin {
+    if headers.contains_key(FORWARDED_HEADER) { RequestOrigin::Forwarded } else { RequestOrigin::Direct }
+}
+
+fn parse_json<T: DeserializeOwned>(body: &[u8]) -> crate::http::problem::ApiResult<T> {
+    serde_json::from_slice(body).map_err(|error| Problem::new(ProblemCode::MalformedJson, error.to_string()).into())
+}
+
+fn to_json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("internal messages have only string keys, so they serialize to JSON")
+}
+
+fn json_response(body: Vec<u8>) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], body).into_response()
+}

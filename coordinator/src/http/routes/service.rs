@@ -1,0 +1,210 @@
+//! The service endpoints for load balancers and monitoring: liveness, readiness, metrics, version
+//! and the OpenAPI document. They need no API key.
+
+use crate::http::extract::json::Json;
+use crate::http::state::AppState;
+use atoll_core::catalog::{Catalog, Group};
+use atoll_core::diagnostics::{GroupHealth, diagnose};
+use atoll_proto::GroupId;
+use atoll_proto::api::admin::{GroupState, ReadinessResponse, VersionInfo};
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+/// Check that the process is running.
+#[utoipa::path(get, path = "/healthz", tag = "service",
+    responses((status = 200, description = "The process is running", body = String, content_type = "text/plain")))]
+pub(crate) async fn healthz() -> &'static str {
+    "ok\n"
+}
+
+/// Check that the coordinator is ready to serve requests.
+///
+/// A coordinator is ready when its catalog has caught up, all shards are placed, and it has
+/// connected to PostgreSQL at least once. It must also reach a member of every group, and every
+/// primary that other coordinators reach. It is not ready while it shuts down.
+#[utoipa::path(get, path = "/readyz", tag = "service",
+    responses((status = 200, body = ReadinessResponse),
+        (status = 503, description = "Not ready; see `reasons`", body = ReadinessResponse)))]
+pub(crate) async fn readyz(State(app): State<AppState>) -> Response {
+    let mut reasons = not_ready_reasons(&app);
+    // With a wrong password or CA, the coordinator would receive its share of the traffic and fail
+    // all of it.
+    if reasons.is_empty() && !app.pools.verify_credentials(&app.node.routing_table()).await {
+        reasons.push("cannot connect to a worker's PostgreSQL: run `atoll doctor` for details".to_owned());
+    }
+    let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, Json(ReadinessResponse { ready: reasons.is_empty(), reasons })).into_response()
+}
+
+fn not_ready_reasons(app: &AppState) -> Vec<String> {
+    let routing = app.node.routing_table();
+    if app.shutting_down.load(Ordering::Relaxed) {
+        return vec!["the coordinator is shutting down".to_owned()];
+    }
+    let mut reasons = Vec::new();
+    let Some(cluster) = &routing.catalog.cluster else {
+        return vec!["the catalog is not loaded yet".to_owned()];
+    };
+    if !routing.is_placed() {
+        let registered = routing.catalog.full_groups().count();
+        reasons.push(format!("{registered} of {} groups have registered", cluster.initial_groups));
+    }
+    if !app.node.has_caught_up() {
+        reasons.push("the catalog has not caught up with the leader yet".to_owned());
+    }
+    let unreachable = app.findings.partitioned_workers();
+    for group in routing.catalog.groups.values() {
+        if unreachable.contains(&group.primary) {
+            reasons
+                .push(format!("other coordinators can reach the primary of group {}, but this one cannot", group.name));
+        } else if !group.members.iter().any(|member| app.status_cache.was_up_recently(*member)) {
+            reasons.push(format!("no worker of group {} is responding", group.name));
+        }
+    }
+    reasons
+}
+
+/// Show the server's name and version.
+#[utoipa::path(get, path = "/version", tag = "service", responses((status = 200, body = VersionInfo)))]
+pub(crate) async fn version() -> Json<VersionInfo> {
+    Json(VersionInfo { name: "atoll".to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() })
+}
+
+/// Returns the routes that are not part of the OpenAPI document.
+pub(crate) fn undocumented_routes(app: AppState) -> Router {
+    Router::new().route("/metrics", get(metrics)).route("/openapi.json", get(openapi_json)).with_state(app)
+}
+
+async fn metrics(State(app): State<AppState>) -> Response {
+    let _guard = app.metrics.scrape_lock.lock().await;
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], scrape(&app)).into_response()
+}
+
+/// Refreshes the gauges and renders all metrics. The caller must hold `scrape_lock`, because the
+/// gauges are reset and refilled.
+fn scrape(app: &AppState) -> String {
+    let metrics = &app.metrics;
+    // Reset the labeled gauges, so that removed workers and groups disappear.
+    for gauge in [
+        &metrics.connections_active,
+        &metrics.connections_idle,
+        &metrics.connections_max,
+        &metrics.connections_waiting,
+        &metrics.worker_up,
+        &metrics.group_shards,
+        &metrics.group_bytes,
+        &metrics.group_weighted_bytes,
+        &metrics.group_capacity,
+        &metrics.group_has_primary,
+        &metrics.group_members,
+        &metrics.group_in_sync,
+        &metrics.group_write_quorum,
+        &metrics.lag_bytes,
+        &metrics.findings,
+    ] {
+        gauge.reset();
+    }
+    metrics.lag_seconds.reset();
+    metrics.recall_estimate.reset();
+    for gauge in app.pools.gauges() {
+        let labels = [gauge.worker.as_str()];
+        metrics.connections_active.with_label_values(&labels).set(gauge.active as i64);
+        metrics.connections_idle.with_label_values(&labels).set(gauge.idle as i64);
+        metrics.connections_max.with_label_values(&labels).set(gauge.max as i64);
+        metrics.connections_waiting.with_label_values(&labels).set(gauge.waiting as i64);
+    }
+    let routing = app.node.routing_table();
+    let mut shard_bytes_by_group: BTreeMap<GroupId, Vec<[Option<u64>; 2]>> = BTreeMap::new();
+    for route in routing.shards() {
+        let size = app.status_cache.shard_size(&routing.catalog, route.shard);
+        let movable =
+            routing.catalog.movable_shard_size(|collection| app.status_cache.size(Some(route.shard), collection));
+        shard_bytes_by_group
+            .entry(route.group)
+            .or_default()
+            .push([size, movable].map(|measured| measured.map(|size| size.bytes)));
+        let Some(size) = size else { continue };
+        let shard = route.shard.to_string();
+        metrics.shard_rows.with_label_values(&[shard.as_str()]).set(size.rows as i64);
+        metrics.shard_bytes.with_label_values(&[shard.as_str()]).set(size.bytes as i64);
+    }
+    let snapshot = app.findings.cluster_health();
+    for (id, group) in &routing.catalog.groups {
+        set_group_gauges(app, &routing.catalog, group, &shard_bytes_by_group.remove(id).unwrap_or_default());
+        if let Some(health) = snapshot.replicated_groups.iter().find(|health| health.name == group.name.as_str()) {
+            set_replication_gauges(app, &routing.catalog, group, health);
+        }
+    }
+    for (id, worker) in &routing.catalog.workers {
+        metrics.worker_up.with_label_values(&[worker.name.as_str()]).set(i64::from(app.status_cache.is_up(*id)));
+    }
+    for (collection, profile, recall) in app.recall.unfiltered_estimates(&routing) {
+        metrics.recall_estimate.with_label_values(&[collection.as_str(), profile.as_str()]).set(recall);
+    }
+    metrics.retain_collections(|name| {
+        routing.catalog.collections.values().any(|collection| collection.name.as_str() == name)
+    });
+    for finding in diagnose(&snapshot) {
+        let (code, severity) = (finding.code.to_string(), finding.severity.to_string());
+        metrics.findings.with_label_values(&[code.as_str(), severity.as_str()]).inc();
+    }
+    let moves = routing.catalog.moves.values().filter(|job| !job.phase.is_terminal());
+    metrics.moves_active.set(moves.count() as i64);
+    metrics.cache_bytes.set(app.searcher.cache_bytes() as i64);
+    metrics.catalog_version.set(routing.version.0 as i64);
+    metrics.leader.set(i64::from(app.node.is_effective_leader()));
+    if let Ok(disk) = rustix::fs::statvfs(&app.data_dir) {
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize) as i64;
+        metrics.disk_bytes.set(bytes(disk.f_blocks));
+        // `f_bavail` excludes the blocks that are reserved for root.
+        metrics.disk_free_bytes.set(bytes(disk.f_bavail));
+    }
+    metrics.render()
+}
+
+/// Sets a group's size and capacity gauges. Each element of `shards` holds one shard's total bytes
+/// and the bytes that a move would copy, with `None` for an unknown size.
+fn set_group_gauges(app: &AppState, catalog: &Catalog, group: &Group, shards: &[[Option<u64>; 2]]) {
+    let (metrics, labels) = (&app.metrics, [group.name.as_str()]);
+    metrics.group_shards.with_label_values(&labels).set(shards.len() as i64);
+    // Omit the gauge if any size is unknown, because a partial sum would make the group look
+    // emptier than it is.
+    if let Some(bytes) = shards.iter().map(|[total, _]| *total).sum::<Option<u64>>() {
+        metrics.group_bytes.with_label_values(&labels).set(bytes as i64);
+    }
+    if let Some(bytes) = shards.iter().map(|[_, movable]| *movable).sum::<Option<u64>>() {
+        metrics.group_weighted_bytes.with_label_values(&labels).set(bytes as i64);
+    }
+    // A draining group's target size is zero.
+    let capacity = match group.state {
+        GroupState::Active => catalog.primary(group).capacity,
+        GroupState::Draining => 0,
+    };
+    metrics.group_capacity.with_label_values(&labels).set(i64::from(capacity));
+}
+
+/// Sets the replica count and replay lag gauges of a group with standbys.
+fn set_replication_gauges(app: &AppState, catalog: &Catalog, group: &Group, health: &GroupHealth) {
+    let (metrics, labels) = (&app.metrics, [group.name.as_str()]);
+    metrics.group_has_primary.with_label_values(&labels).set(i64::from(health.has_primary));
+    metrics.group_members.with_label_values(&labels).set(health.size() as i64);
+    metrics.group_in_sync.with_label_values(&labels).set(health.available_in_sync() as i64);
+    if health.owns_shards {
+        metrics.group_write_quorum.with_label_values(&labels).set(i64::from(health.write_quorum));
+    }
+    for (member, lag) in app.status_cache.replay_lags(group.primary) {
+        let Some(worker) = catalog.workers.get(&member) else { continue };
+        let labels = [group.name.as_str(), worker.name.as_str()];
+        metrics.lag_bytes.with_label_values(&labels).set(i64::try_from(lag.bytes).unwrap_or(i64::MAX));
+        metrics.lag_seconds.with_label_values(&labels).set(lag.ms as f64 / 1_000.0);
+    }
+}
+
+async fn openapi_json() -> Json<utoipa::openapi::OpenApi> {
+    Json(crate::http::openapi())
+}

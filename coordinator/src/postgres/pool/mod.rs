@@ -1,0 +1,29 @@
+//! Connection pools with pipelining, prepared statements and admission control.
+//!
+//! [`WorkerPools`] holds one [`WorkerPool`] per worker. [`WorkerPool::run`] checks out a
+//! connection, runs statements on its [`WorkerSession`] until a deadline, and classifies failures
+//! as [`ShardError`].
+
+mod admission;
+pub(crate) mod connection;
+pub(crate) mod error;
+mod idle;
+mod in_doubt;
+pub(crate) mod pipeline;
+mod prepared;
+mod reachability;
+pub(crate) mod registry;
+pub(crate) mod replica_latency;
+pub(crate) mod session;
+pub(crate) mod statement;
+pub(crate) mod superseded;
+pub(crate) mod worker_pool;
+
+pub use connection::PooledConnection;
+pub use error::ShardError;
+pub use pipeline::WriteOutput;
+pub use registry::WorkerPools;
+pub use replica_latency::ReadTimer;
+pub use session::WorkerSession;
+pub use superseded::unless_superseded;
+pub use worker_pool::{PoolGauge, PoolSettings, TCP_USER_TIMEOUT, WorkerPool};

@@ -1,0 +1,361 @@
+//! A connection to a worker that tracks its session settings and prepared statements.
+//!
+//! A read is one statement without a transaction block. Its planner settings, `hnsw.ef_search` and
+//! timeout are set on the session, and only the changes since the previous read are sent, usually
+//! none. That saves five statements and two responses per read.
+//!
+//! Settings cannot leak: a read specifies all that affect it, and [`WorkerSession::opening_sql`]
+//! resets them for a transaction. A connection is closed after a failed or abandoned statement, so
+//! the tracked state is accurate.
+
+use super::in_doubt;
+use super::in_doubt::{InDoubtFlag, MonitoredClient};
+use super::prepared::StatementCache;
+use atoll_common::PostgresTls;
+use atoll_proto::internal::quantized::Epoch;
+use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
+use deadpool_postgres::ClientWrapper;
+use std::borrow::Cow;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Config, Error, Statement};
+
+/// A connection to a worker's PostgreSQL server. Dereferences to the tokio-postgres client.
+#[derive(Debug)]
+pub struct WorkerSession {
+    client: ClientWrapper,
+    in_doubt_flag: InDoubtFlag,
+    /// Set by [`Self::mark_outcome_unknown`].
+    outcome_unknown: AtomicBool,
+    is_standby: bool,
+    /// The server's major version, or 0 if it is unknown.
+    pub(crate) major_version: u32,
+    /// The read settings that are in effect. `None` if the session has its defaults.
+    active_settings: Mutex<Option<ReadSettings>>,
+    statement_cache: Mutex<StatementCache<Statement>>,
+    /// The value of `pool_cache_version` for which `statement_cache` is valid.
+    cache_version: AtomicU64,
+    /// A pool-wide counter that is incremented to invalidate every session's statement cache.
+    pool_cache_version: Arc<AtomicU64>,
+    /// The last epoch that `is_in_epoch` confirmed for this connection, or -1 if there is none.
+    verified_epoch: AtomicI64,
+    tls: PostgresTls,
+}
+
+/// The session settings that a read requires.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReadSettings {
+    timeout_ms: u64,
+    /// True to use a generic plan and disable sequential scans.
+    is_generic_plan: bool,
+    allows_sort: bool,
+    /// `None` if the read uses no HNSW index.
+    ef: Option<u32>,
+}
+
+impl ReadSettings {
+    /// Returns settings that let PostgreSQL plan each execution freely.
+    ///
+    /// `statement_timeout` is rounded up past the deadline, because an exact value would have to be
+    /// sent with every read. The coordinator cancels overdue statements itself.
+    pub(crate) fn with_deadline(deadline: Instant) -> Self {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        Self { timeout_ms: round_up_timeout_ms(remaining), is_generic_plan: false, allows_sort: true, ef: None }
+    }
+
+    /// Forces a generic plan without sequential scans or sorts, for a statement whose only good
+    /// plan is an ordered index scan. This ignores outdated statistics and avoids planning, which
+    /// takes as long as scanning 100 rows.
+    pub(crate) fn force_index_scan(self) -> Self {
+        Self { is_generic_plan: true, allows_sort: false, ..self }
+    }
+
+    /// Re-enables sorts for a statement that must sort its matches. Otherwise the planner may scan
+    /// all rows in index order instead of using a selective index.
+    pub(crate) fn allow_sort(self) -> Self {
+        Self { allows_sort: true, ..self }
+    }
+
+    /// Sets `hnsw.ef_search`. The scan is not iterative, so a shortfall of matching rows is visible
+    /// (ADR 0013).
+    pub(crate) fn with_ef(self, ef: u32) -> Self {
+        Self { ef: Some(ef), ..self }
+    }
+
+    /// Returns SQL that begins a read-only transaction with these settings as `set local`.
+    pub(crate) fn begin_sql(&self) -> String {
+        format!("begin read only; set local {}", self.assignments().join("; set local "))
+    }
+
+    /// Returns each setting as `name = value`.
+    fn assignments(&self) -> Vec<String> {
+        let plan = if self.is_generic_plan { "force_generic_plan" } else { "force_custom_plan" };
+        let on_off = |is_on| if is_on { "on" } else { "off" };
+        let mut settings = vec![
+            format!("statement_timeout = {}", self.timeout_ms),
+            format!("plan_cache_mode = {plan}"),
+            format!("enable_seqscan = {}", on_off(!self.is_generic_plan)),
+            format!("enable_sort = {}", on_off(self.allows_sort)),
+            format!("enable_incremental_sort = {}", on_off(self.allows_sort)),
+        ];
+        if let Some(ef) = self.ef {
+            settings.extend([format!("hnsw.ef_search = {ef}"), "hnsw.iterative_scan = off".to_owned()]);
+        }
+        settings
+    }
+}
+
+/// Rounds a timeout up to one of a few steps, so that consecutive reads usually share the value.
+fn round_up_timeout_ms(remaining: Duration) -> u64 {
+    const STEPS_MS: [u64; 8] = [20, 50, 200, 500, 1_000, 2_000, 5_000, 20_000];
+    // Longer timeouts round up to minutes, because `limits.deadline_ms_max` can be arbitrarily
+    // large.
+    let minutes = || remaining.as_millis().div_ceil(60_000) as u64 * 60_000;
+    STEPS_MS.into_iter().find(|ms| remaining <= Duration::from_millis(*ms)).unwrap_or_else(minutes)
+}
+
+impl WorkerSession {
+    /// Opens a session with default settings and an empty statement cache.
+    pub(super) async fn connect(
+        config: &Config,
+        pool_cache_version: Arc<AtomicU64>,
+        tls: PostgresTls,
+    ) -> Result<Self, Error> {
+        let MonitoredClient { client, in_doubt_flag, is_standby, major_version } =
+            in_doubt::connect(config, tls.clone()).await?;
+        let (statement_cache, cache_version) =
+            (Mutex::new(StatementCache::new()), pool_cache_version.load(Ordering::Relaxed).into());
+        let (outcome_unknown, active_settings) = (AtomicBool::new(false), Mutex::default());
+        Ok(Self {
+            client,
+            in_doubt_flag,
+            outcome_unknown,
+            is_standby,
+            major_version,
+            active_settings,
+            statement_cache,
+            cache_version,
+            pool_cache_version,
+            verified_epoch: AtomicI64::new(-1),
+            tls,
+        })
+    }
+
+    /// Returns true if a write has an unknown outcome, whatever the server's response said.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.in_doubt_flag.is_set() || self.outcome_unknown.load(Ordering::Relaxed)
+    }
+
+    /// Records that a statement ran outside its transaction, or that a commit may not be durable.
+    pub(super) fn mark_outcome_unknown(&self) {
+        self.outcome_unknown.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the TLS configuration for further connections to this server, such as cancel
+    /// requests.
+    pub(super) fn tls(&self) -> PostgresTls {
+        self.tls.clone()
+    }
+
+    /// Returns the cached statement for `text`, and prepares it on a cache miss.
+    pub(crate) async fn prepare_cached(&self, text: &str) -> Result<Statement, Error> {
+        match self.cached_statement(text) {
+            Some(statement) => Ok(statement),
+            None => self.prepare_new(text).await,
+        }
+    }
+
+    /// Like `prepare_cached`, but resets the session's settings on a cache miss. Preparing takes
+    /// table locks, and the previous read's `statement_timeout` must not cancel that wait.
+    pub(super) async fn prepare_for_transaction(&self, text: &str) -> Result<Statement, Error> {
+        if let Some(statement) = self.cached_statement(text) {
+            return Ok(statement);
+        }
+        let reset = self.opening_sql("");
+        if !reset.is_empty() {
+            self.client.batch_execute(&reset).await?;
+        }
+        self.prepare_new(text).await
+    }
+
+    /// Like `prepare_cached`, but applies `settings` on a cache miss, so that the previous read's
+    /// `statement_timeout` cannot cancel a lock wait.
+    pub(crate) async fn prepare_for_read(&self, text: &str, settings: &ReadSettings) -> Result<Statement, Error> {
+        if let Some(statement) = self.cached_statement(text) {
+            return Ok(statement);
+        }
+        if let Some(change) = self.settings_change_sql(settings) {
+            self.client.batch_execute(&change).await?;
+        }
+        self.prepare_new(text).await
+    }
+
+    fn cached_statement(&self, text: &str) -> Option<Statement> {
+        self.statement_cache().get(text).cloned()
+    }
+
+    async fn prepare_new(&self, text: &str) -> Result<Statement, Error> {
+        let statement = self.client.prepare(text).await?;
+        self.statement_cache().put(text, statement.clone());
+        Ok(statement)
+    }
+
+    /// Returns true if this connection belongs to the server run that an agent's epoch identifies.
+    /// An epoch is a random number on which the agent holds an advisory lock, so a server restart
+    /// ends it.
+    ///
+    /// A positive result holds for the life of the connection, so only the first call queries the
+    /// server.
+    pub(crate) async fn is_in_epoch(&self, Epoch(epoch): Epoch) -> Result<bool, Error> {
+        if self.verified_epoch.load(Ordering::Relaxed) == epoch {
+            return Ok(true);
+        }
+        let statement = "select exists (select from pg_locks where locktype = 'advisory' and objsubid = 1 and granted \
+                         and (classid::int8 << 32 | objid::int8) = $1)";
+        let is_locked: bool = self.client.query_typed_one(statement, &[(&epoch, Type::INT8)]).await?.try_get(0)?;
+        if is_locked {
+            self.verified_epoch.store(epoch, Ordering::Relaxed);
+        }
+        Ok(is_locked)
+    }
+
+    fn statement_cache(&self) -> MutexGuard<'_, StatementCache<Statement>> {
+        let mut statement_cache = self.statement_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let current_version = self.pool_cache_version.load(Ordering::Relaxed);
+        if self.cache_version.swap(current_version, Ordering::Relaxed) != current_version {
+            *statement_cache = StatementCache::new();
+        }
+        statement_cache
+    }
+
+    /// Returns the `set` commands that a read needs, or `None` if its settings are already in
+    /// effect. The caller must send them, because they are recorded as applied.
+    pub(super) fn settings_change_sql(&self, requested: &ReadSettings) -> Option<String> {
+        let mut active_settings = self.active_settings.lock().unwrap_or_else(PoisonError::into_inner);
+        update_settings(&mut active_settings, *requested)
+    }
+
+    /// Returns `begin`, preceded by `reset all` if a read has changed the session's settings. The
+    /// caller must send the result, because the reset is recorded as applied.
+    pub(crate) fn opening_sql<'a>(&self, begin: &'a str) -> Cow<'a, str> {
+        let mut active_settings = self.active_settings.lock().unwrap_or_else(PoisonError::into_inner);
+        match active_settings.take() {
+            Some(_) => format!("reset all; {begin}").into(),
+            None => begin.into(),
+        }
+    }
+}
+
+/// Records `requested` as active. Returns the `set` commands for the differences, if any.
+fn update_settings(active_settings: &mut Option<ReadSettings>, requested: ReadSettings) -> Option<String> {
+    // A read without an HNSW scan leaves the previous `hnsw.ef_search` in effect.
+    let next = ReadSettings { ef: requested.ef.or(active_settings.and_then(|previous| previous.ef)), ..requested };
+    let previous = active_settings.replace(next);
+    if previous == Some(next) {
+        return None;
+    }
+    let previous = previous.as_ref().map(ReadSettings::assignments).unwrap_or_default();
+    let changed = next.assignments().into_iter().filter(|setting| !previous.contains(setting));
+    Some(changed.map(|setting| format!("set {setting}; ")).collect())
+}
+
+impl Deref for WorkerSession {
+    type Target = ClientWrapper;
+
+    fn deref(&self) -> &ClientWrapper {
+        &self.client
+    }
+}
+
+/// Creates and recycles the sessions of one pool.
+#[derive(Debug)]
+pub(crate) struct SessionManager {
+    config: Config,
+    tls: PostgresTls,
+    pool_cache_version: Arc<AtomicU64>,
+    is_standby: AtomicBool,
+}
+
+impl SessionManager {
+    pub(crate) fn new(config: Config, tls: PostgresTls) -> Self {
+        Self { config, tls, pool_cache_version: Arc::default(), is_standby: AtomicBool::new(false) }
+    }
+
+    /// Returns true if the server was a standby at the last connection. A server's connections are
+    /// closed whenever its role changes.
+    pub(crate) fn is_standby(&self) -> bool {
+        self.is_standby.load(Ordering::Relaxed)
+    }
+
+    /// Invalidates the statement cache of every session in the pool.
+    pub(super) fn invalidate_statements(&self) {
+        self.pool_cache_version.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl managed::Manager for SessionManager {
+    type Type = WorkerSession;
+    type Error = Error;
+
+    async fn create(&self) -> Result<WorkerSession, Error> {
+        let session = WorkerSession::connect(&self.config, self.pool_cache_version.clone(), self.tls.clone()).await?;
+        self.is_standby.store(session.is_standby, Ordering::Relaxed);
+        Ok(session)
+    }
+
+    async fn recycle(&self, session: &mut WorkerSession, _: &Metrics) -> RecycleResult<Error> {
+        match session.is_closed() {
+            true => Err(RecycleError::message("the connection is closed")),
+            false => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_changed_settings_are_sent() {
+        let deadline = Instant::now() + Duration::from_secs(2);
+        let mut active_settings = None;
+        let hnsw = ReadSettings::with_deadline(deadline).force_index_scan().with_ef(64);
+        let initial = update_settings(&mut active_settings, hnsw).unwrap();
+        for part in
+            ["statement_timeout = 2000;", "force_generic_plan", "enable_sort = off", "ef_search = 64", "scan = off"]
+        {
+            assert!(initial.contains(part), "{part} in {initial}");
+        }
+        assert_eq!(update_settings(&mut active_settings, hnsw), None);
+        assert_eq!(
+            update_settings(&mut active_settings, ReadSettings::with_deadline(deadline).force_index_scan()),
+            None,
+            "a read without an HNSW scan leaves ef_search unchanged"
+        );
+        let larger_ef = update_settings(
+            &mut active_settings,
+            ReadSettings::with_deadline(deadline).force_index_scan().with_ef(120),
+        );
+        assert_eq!(larger_ef.unwrap(), "set hnsw.ef_search = 120; ");
+        let unforced = update_settings(&mut active_settings, ReadSettings::with_deadline(deadline)).unwrap();
+        assert_eq!(
+            unforced,
+            "set plan_cache_mode = force_custom_plan; set enable_seqscan = on; set enable_sort = on; \
+             set enable_incremental_sort = on; "
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn statement_timeout_is_never_before_the_deadline() {
+        for (ms, step) in
+            [(1, 20), (20, 20), (21, 50), (1_999, 2_000), (20_001, 60_000), (60_000, 60_000), (60_001, 120_000)]
+        {
+            assert_eq!(round_up_timeout_ms(Duration::from_millis(ms)), step);
+        }
+    }
+}

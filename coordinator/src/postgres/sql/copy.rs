@@ -1,0 +1,161 @@
+//! Bulk import of rows with binary `COPY`.
+
+use super::row::encode_ttl;
+use super::write::{self, ReplacePolicy, WriteRow};
+use crate::postgres::pool::pipeline;
+use crate::postgres::pool::pipeline::WriteOutput;
+use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
+use crate::postgres::sql::ShardTable;
+use std::pin::pin;
+use tokio::time::Instant;
+use tokio_postgres::Error;
+use tokio_postgres::binary_copy::BinaryCopyInWriter;
+use tokio_postgres::types::{Json, ToSql, Type};
+
+/// Atomically writes rows of one shard, by copying them into a temporary table and merging that.
+///
+/// If several rows have the same ID, the last one wins. No row keeps its stored vector.
+/// `WriteRow::restored` must be set on all rows or on none.
+///
+/// `batch_id` must be unique to these rows. A retry with the same ID changes nothing if the first
+/// attempt committed within the last 24 hours, so it cannot overwrite later writes.
+pub async fn import(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    rows: &[WriteRow],
+    batch_id: &str,
+    deadline: Instant,
+) -> Result<WriteOutput<()>, ShardError> {
+    pool.run(deadline, async |session| {
+        let transaction = pipeline::write_transaction(table.settings.durability, deadline);
+        // The agent recounts a table when its statistics change. Without the flush, an idle backend
+        // holds them back for up to 10 s.
+        let opening = transaction.opening_sql(session);
+        session
+            .batch_execute(&format!("{opening}; {}; select pg_stat_force_next_flush()", create_staging_sql(table)))
+            .await?;
+        copy_in(session, table, rows).await?;
+        let ttl = table.settings.ttl_seconds.map(f64::from);
+        let is_restore = rows.iter().any(|row| row.restored.is_some());
+        let (merge, params): (String, &[&(dyn ToSql + Sync)]) = match is_restore {
+            true => {
+                (merge_statement(table, "version, created_at, updated_at, expires_at", write::restore), &[&batch_id])
+            }
+            false => (
+                merge_statement(table, TIME_COLUMNS, |table, rows| write::merge(table, rows, ReplacePolicy::Any)),
+                &[&batch_id, &ttl],
+            ),
+        };
+        session.query_one(&session.prepare_cached(&merge).await?, params).await?;
+        Ok(WriteOutput { value: (), lsn: transaction.commit(session).await? })
+    })
+    .await
+}
+
+fn create_staging_sql(table: &ShardTable) -> String {
+    let embedding = match table.has_vectors() {
+        true => format!(", embedding {}", table.vector_type()),
+        false => String::new(),
+    };
+    // The collation matches the entry table's, so that IDs are sorted only once. The table is named
+    // after its vector type, so that a cached statement is valid for every table of that name.
+    format!(
+        "create temp table {} (place int8, namespace text collate \"C\", key text collate \"C\", value text, \
+         metadata jsonb, tags text[], ttl_seconds int8, \
+         version int8, created_at timestamptz, updated_at timestamptz, expires_at timestamptz{embedding}) \
+         on commit drop",
+        staging_table(table)
+    )
+}
+
+fn staging_table(table: &ShardTable) -> &'static str {
+    match (table.has_vectors(), table.vector_type()) {
+        (false, _) => "incoming_plain",
+        (true, "halfvec") => "incoming_halfvec",
+        (true, _) => "incoming_vector",
+    }
+}
+
+async fn copy_in(session: &WorkerSession, table: &ShardTable, rows: &[WriteRow]) -> Result<(), Error> {
+    let embedding = match table.has_vectors() {
+        true => ", embedding",
+        false => "",
+    };
+    let copy = format!(
+        "copy {} (place, namespace, key, value, metadata, tags, ttl_seconds, \
+         version, created_at, updated_at, expires_at{embedding}) from stdin (format binary)",
+        staging_table(table)
+    );
+    let mut types = vec![Type::INT8, Type::TEXT, Type::TEXT, Type::TEXT, Type::JSONB, Type::TEXT_ARRAY];
+    types.extend([Type::INT8, Type::INT8, Type::TIMESTAMPTZ, Type::TIMESTAMPTZ, Type::TIMESTAMPTZ]);
+    if table.has_vectors() {
+        let probe = session.prepare_cached(&format!("select null::{}", table.vector_type())).await?;
+        types.push(probe.columns()[0].type_().clone());
+    }
+    let sink = session.copy_in(&copy).await?;
+    let mut writer = pin!(BinaryCopyInWriter::new(sink, &types));
+    for (ordinal, row) in rows.iter().enumerate() {
+        let ordinal = ordinal as i64;
+        let metadata = Json(&row.metadata);
+        let (embedding, ttl_seconds) = (row.embedding(table), encode_ttl(row.ttl_seconds));
+        let restored = row.restored.as_ref();
+        let (version, expires_at) =
+            (restored.map(|restored| restored.version), restored.and_then(|restored| restored.expires_at));
+        let (created_at, updated_at) = (
+            restored.map(|restored| restored.created_at).or(row.created_at),
+            restored.map(|restored| restored.updated_at),
+        );
+        let mut values: Vec<&(dyn ToSql + Sync)> =
+            vec![&ordinal, &row.namespace, &row.key, &row.value, &metadata, &row.tags, &ttl_seconds];
+        values.extend([&version as &(dyn ToSql + Sync), &created_at, &updated_at, &expires_at]);
+        if table.has_vectors() {
+            values.push(&embedding);
+        }
+        writer.as_mut().write(&values).await?;
+    }
+    writer.finish().await.map(|_| ())
+}
+
+/// The creation and expiry times of a newly written row. `$2` is the collection's TTL in seconds.
+const TIME_COLUMNS: &str = "coalesce(created_at, now()) as created_at, \
+    now() + make_interval(secs => coalesce(ttl_seconds, $2::float8)) as expires_at";
+
+/// Returns a statement that records the batch ID `$1` and merges the staged rows, or does nothing
+/// if the ID is already recorded. It waits for an earlier attempt that is still in progress.
+/// `extra_columns` are the version and time columns that `merge` needs.
+///
+/// PostgreSQL locks the tables in the order of the CTEs, and every writer must lock the idempotency
+/// table first. The merge is a CTE because the main statement's table would be locked before it.
+fn merge_statement(table: &ShardTable, extra_columns: &str, merge: impl Fn(&ShardTable, &str) -> String) -> String {
+    let embedding = if table.has_vectors() { ", embedding" } else { "" };
+    let rows = format!(
+        "(select distinct on (namespace, key) namespace, key, value, metadata, tags{embedding}, ttl_seconds, \
+         {extra_columns} from {} where exists (select from noted) \
+         order by namespace, key, place desc) as last",
+        staging_table(table)
+    );
+    format!(
+        "with noted as (insert into {} (key, request_hash) values ('batch:' || $1::text, '') \
+         on conflict (key) do nothing \
+         returning key), merged as ({} returning key) select count(*) from merged",
+        table.idempotency_table(),
+        merge(table, &rows)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use atoll_proto::{CollectionName, CollectionSettings};
+
+    #[test]
+    fn merge_records_the_batch_before_it_touches_entries() {
+        let (name, settings) = (CollectionName::parse("c").unwrap(), CollectionSettings::memory_entries());
+        let text = merge_statement(&ShardTable::in_schema("s0003_g2", &name, &settings), TIME_COLUMNS, write::restore);
+        assert!(text.starts_with("with noted as (insert into \"s0003_g2\".\"_idempotency\" "), "{text}");
+        assert!(text.contains(" merged as (insert into \"s0003_g2\".\"c\" as e "), "{text}");
+        assert!(text.contains(" from incoming_vector where exists (select from noted) order by "), "{text}");
+        assert!(text.ends_with(" returning key) select count(*) from merged"), "{text}");
+    }
+}

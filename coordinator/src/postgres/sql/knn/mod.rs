@@ -1,0 +1,216 @@
+//! Runs a k-nearest-neighbor (k-NN) search on several tables of one worker in one round trip.
+//!
+//! A table is read by an exact scan, by an HNSW scan, or by fetching the candidates from the
+//! agent's quantized index. The last also scans the *tail*: the rows written by transactions that
+//! the index has not seen. A *cursor* is the set of transactions that it has seen.
+
+mod pg_plan;
+mod row;
+mod statements;
+
+pub use pg_plan::pg_plan;
+pub use row::KnnRow;
+pub(super) use statements::push_scope;
+
+use super::wal_position;
+use super::wal_position::{LsnTracking, ReadOutput};
+use crate::postgres::pool::pipeline;
+use crate::postgres::pool::session::WorkerSession;
+use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::postgres::sql::ShardTable;
+use atoll_core::filter::Expr;
+use atoll_core::search::distance;
+use atoll_core::search::grouping::GroupBy;
+use atoll_core::search::plan::RowPath;
+use atoll_proto::api::entry::{EntryId, IncludeField};
+use atoll_proto::internal::quantized::{Candidate, Cursor, Epoch};
+use atoll_proto::{Namespace, Vector};
+use futures::future::join_all;
+use statements::PlannedStatement;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The maximum number of tables in a [`KnnBatch`], which bounds the size of a statement. It also
+/// keeps a pipeline under 31 statements, up to which `join_all` polls, and so sends, strictly in
+/// order.
+pub const MAX_BATCH_TABLES: usize = 24;
+
+/// The namespaces that a search covers.
+#[derive(Debug, Clone)]
+pub enum SearchScope {
+    /// These namespaces, in ascending order.
+    Namespaces(Vec<Namespace>),
+    /// The namespaces that start with this text.
+    Prefix(String),
+    /// All namespaces.
+    All,
+}
+
+/// The parts of a search that all tables share.
+#[derive(Debug, Clone, Copy)]
+pub struct KnnQuery<'a> {
+    pub vector: &'a Vector,
+    /// Namespaces to leave out.
+    pub exclude: &'a [Namespace],
+    pub filter: Option<&'a Expr>,
+    /// An entry to leave out.
+    pub exclude_entry: Option<&'a EntryId>,
+    /// The optional fields to return with each hit.
+    pub include: &'a [IncludeField],
+    /// The maximum number of rows from an exact scan, an HNSW scan or a tail.
+    pub limit: u32,
+    /// If set, each row is returned with its group.
+    pub group_by: Option<&'a GroupBy>,
+    /// The maximum number of rows per group from an exact scan.
+    pub limit_per_group: Option<u32>,
+}
+
+/// The reads of one search on one worker.
+#[derive(Debug)]
+pub struct KnnBatch<'a> {
+    pub query: KnnQuery<'a>,
+    /// At most [`MAX_BATCH_TABLES`] tables of one collection.
+    pub tables: Vec<TableRead<'a>>,
+    /// The PostgreSQL run (until a restart) to which the cursors of [`KnnAccess::Candidates`]
+    /// refer.
+    pub epoch: Epoch,
+    /// Tail rows beyond this distance are not returned.
+    pub tail_cutoff: f64,
+    /// Also counts each table's tail, for explanations.
+    pub count_tails: bool,
+}
+
+/// The read of one table.
+#[derive(Debug)]
+pub struct TableRead<'a> {
+    pub table: &'a ShardTable,
+    /// The namespaces to search in the table.
+    pub scope: &'a SearchScope,
+    pub access: KnnAccess<'a>,
+}
+
+/// The access path to a table's nearest rows.
+#[derive(Debug)]
+pub enum KnnAccess<'a> {
+    /// Computes the distance of every matching row.
+    Exact(RowPath),
+    /// Scans the HNSW index with this `hnsw.ef_search`.
+    Hnsw(u32),
+    /// Fetches the agent's candidates, and scans the rows that the cursor does not cover.
+    Candidates(Vec<&'a Candidate>, &'a Cursor),
+}
+
+/// The result of a batch.
+#[derive(Debug)]
+pub struct KnnResult {
+    /// The rows, in no particular order. A candidate that is also in the tail occurs twice.
+    pub rows: Vec<KnnRow>,
+    /// A lower bound on the distance of the tail rows that the limit omitted. Infinite if no tail
+    /// reached the limit.
+    pub tail_bound: f64,
+    /// The batch index and tail row count of each table, if `count_tails` was set.
+    pub tail_sizes: Vec<(usize, u64)>,
+    /// The time spent waiting for a connection.
+    pub queue_time: Duration,
+}
+
+impl SearchScope {
+    /// Returns true if the scope includes a namespace.
+    pub fn contains(&self, namespace: &str) -> bool {
+        match self {
+            Self::Namespaces(namespaces) => namespaces.binary_search_by(|name| name.as_str().cmp(namespace)).is_ok(),
+            Self::Prefix(prefix) => namespace.starts_with(prefix.as_str()),
+            Self::All => true,
+        }
+    }
+}
+
+impl TableRead<'_> {
+    fn candidates(&self) -> Option<(&[&Candidate], &Cursor)> {
+        match &self.access {
+            KnnAccess::Candidates(candidates, cursor) => Some((candidates, cursor)),
+            KnnAccess::Exact(_) | KnnAccess::Hnsw(_) => None,
+        }
+    }
+}
+
+/// Runs a batch. Returns `None` if its candidates come from another run of the server.
+///
+/// Cancel safe: dropping the future cancels the running statement.
+///
+/// # Errors
+///
+/// Fails if any statement fails, or if a row cannot be decoded.
+pub async fn nearest(
+    pool: &WorkerPool,
+    batch: &KnnBatch<'_>,
+    tracking: LsnTracking,
+    deadline: Instant,
+) -> Result<Option<ReadOutput<KnnResult>>, ShardError> {
+    let (started, mut queue_time) = (Instant::now(), Duration::ZERO);
+    let run = async |session: &WorkerSession| {
+        queue_time = started.elapsed();
+        if batch.tables.iter().any(|read| read.candidates().is_some()) && !session.is_in_epoch(batch.epoch).await? {
+            return Ok(None);
+        }
+        let statements = statements::for_batch(batch, session.major_version, deadline);
+        run_pipeline(session, pool.worker(), batch, &statements, tracking).await.map(Some)
+    };
+    let Some(output) = pool.run(deadline, run).await? else { return Ok(None) };
+    let nearest = output.and_then(|results| {
+        let mut nearest = KnnResult { rows: Vec::new(), tail_bound: f64::INFINITY, tail_sizes: Vec::new(), queue_time };
+        for rows in results {
+            nearest.add_statement(rows?, batch.query.limit);
+        }
+        Ok(nearest)
+    });
+    nearest.map(Some)
+}
+
+/// Sends all statements without waiting for a response in between.
+async fn run_pipeline(
+    session: &WorkerSession,
+    worker: &str,
+    batch: &KnnBatch<'_>,
+    statements: &[PlannedStatement],
+    tracking: LsnTracking,
+) -> Result<ReadOutput<Vec<pipeline::DecodedRows<row::DecodedRow>>>, tokio_postgres::Error> {
+    let mut prepared = Vec::with_capacity(statements.len());
+    for statement in statements {
+        prepared.push(session.prepare_for_read(&statement.sql.text, &statement.settings).await?);
+    }
+    let settings = &batch.tables[0].table.settings;
+    let query = distance::QueryVector::new(settings.metric, batch.query.vector.as_slice());
+    let reads = statements.iter().zip(&prepared).map(async |(statement, prepared)| {
+        let mut decoder = row::KnnRowDecoder::new(worker, &query, settings.vector_type, statement.first_table);
+        pipeline::read_prepared(session, &statement.settings, prepared, &statement.sql.params(), |row| {
+            decoder.decode(row)
+        })
+        .await
+    });
+    let reads: Vec<_> = reads.collect();
+    wal_position::with_tracking(session, &statements[0].settings, tracking, async {
+        join_all(reads).await.into_iter().collect()
+    })
+    .await
+}
+
+impl KnnResult {
+    fn add_statement(&mut self, decoded: Vec<row::DecodedRow>, limit: u32) {
+        let (mut tail_rows, mut farthest) = (0, f64::NEG_INFINITY);
+        for item in decoded {
+            match item {
+                row::DecodedRow::TailSize { table, rows } => self.tail_sizes.push((table, rows)),
+                row::DecodedRow::Row(row) => {
+                    if row.is_tail {
+                        (tail_rows, farthest) = (tail_rows + 1, farthest.max(row.distance));
+                    }
+                    self.rows.push(row);
+                }
+            }
+        }
+        if tail_rows >= limit {
+            self.tail_bound = self.tail_bound.min(farthest);
+        }
+    }
+}

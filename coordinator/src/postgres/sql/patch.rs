@@ -1,0 +1,83 @@
+//! Partially updates one entry by read-modify-write under a row lock. The idempotency key is
+//! checked first, so a retry does not apply the change twice.
+
+use super::idempotency::{self, IdempotentOutcome, IdempotentRequest};
+use super::read::NOT_EXPIRED;
+use super::row::{decode_ttl, etag};
+use super::write::{self, RowOutcome, WriteRow, WriteRule};
+use crate::postgres::pool::pipeline;
+use crate::postgres::pool::pipeline::WriteOutput;
+use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::postgres::sql::ShardTable;
+use atoll_proto::ETag;
+use atoll_proto::api::entry::{EntryId, Metadata};
+use atoll_proto::types::json::PlainJson;
+use std::num::NonZeroU32;
+use tokio::time::Instant;
+use tokio_postgres::types::Json;
+
+/// The stored fields of an entry that a patch can read. The vector is not loaded.
+#[derive(Debug, Clone)]
+pub struct StoredFields {
+    pub value: Option<String>,
+    pub metadata: Metadata,
+    pub tags: Vec<String>,
+    /// The entry's own TTL, if it has one.
+    pub ttl_seconds: Option<NonZeroU32>,
+}
+
+/// Applies `change` to one entry. If `if_match` is set and differs from the entry's ETag, the
+/// outcome is `RowOutcome::Exists`. If `change` fails, the transaction is rolled back and its error
+/// is returned as the inner `Err`.
+pub async fn patch<R: Send>(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    id: &EntryId,
+    if_match: Option<ETag>,
+    change: impl Fn(StoredFields) -> Result<WriteRow, R> + Send + Sync,
+    idempotency: Option<&IdempotentRequest>,
+    deadline: Instant,
+) -> Result<WriteOutput<Result<IdempotentOutcome<RowOutcome>, R>>, ShardError> {
+    let find = format!(
+        "select version, value, metadata, tags, updated_at, ttl_seconds from {} where namespace = $1 and key = $2 \
+         and {NOT_EXPIRED} for update",
+        table.quoted()
+    );
+    let (namespace, key) = (id.namespace.as_str(), id.key.as_str());
+    pool.run(deadline, async |session| {
+        let transaction = pipeline::write_transaction(table.settings.durability, deadline);
+        if let Some(replay) = idempotency::begin_or_replay(session, &transaction, table, idempotency).await? {
+            return Ok(replay.map(Ok));
+        }
+        let found = session.query_opt(&session.prepare_cached(&find).await?, &[&namespace, &key]).await?;
+        let outcome = match found {
+            None => RowOutcome::Missing,
+            Some(row) => {
+                let current = etag(row.try_get(0)?, row.try_get(4)?);
+                let Json(PlainJson(metadata)) = row.try_get(2)?;
+                let stored = StoredFields {
+                    value: row.try_get(1)?,
+                    metadata,
+                    tags: row.try_get(3)?,
+                    ttl_seconds: decode_ttl(row.try_get(5)?),
+                };
+                if if_match.is_some_and(|expected| expected != current) {
+                    RowOutcome::Exists(current.version)
+                } else {
+                    let row = match change(stored) {
+                        Ok(row) => row,
+                        Err(rejection) => {
+                            transaction.roll_back(session).await?;
+                            return Ok(WriteOutput::without_lsn(Err(rejection)));
+                        }
+                    };
+                    let plan = write::WritePlan::new(table, std::slice::from_ref(&row), WriteRule::IfMatch(current));
+                    let results = pipeline::run_sequentially(session, &plan.statements()).await?;
+                    plan.outcomes(&results)?.into_iter().next().unwrap_or(RowOutcome::Missing)
+                }
+            }
+        };
+        Ok(idempotency::record_and_commit(session, &transaction, table, idempotency, outcome).await?.map(Ok))
+    })
+    .await
+}

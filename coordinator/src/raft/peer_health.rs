@@ -1,0 +1,185 @@
+//! Health checks between coordinators. Each one probes all the others every second.
+//!
+//! The results are mainly for display. They also gate promotions to voter, and show which
+//! coordinators are partitioned from workers. One-off probes gate a coordinator's startup and
+//! removal.
+
+use super::node::CatalogNode;
+use atoll_common::http::client::{CallError, InternalClient};
+use atoll_core::diagnostics::reachability::AgentReachability;
+use atoll_core::routing::RoutingTable;
+use atoll_proto::CoordinatorId;
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::{Arc, RwLock};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
+
+/// Internal endpoint that returns [`PeerHealth`] on `GET`.
+pub const HEALTH_PATH: &str = "/internal/healthz";
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
+/// Delay before [`wait_for_any_peer`] retries a peer that did not respond.
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// A coordinator's response to a health check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerHealth {
+    pub cluster_id: String,
+    pub id: CoordinatorId,
+    /// The current Raft term.
+    pub term: u64,
+    /// On the leader, each coordinator's Raft match index, or 0 if it has none. Empty on any other
+    /// node.
+    pub matched: BTreeMap<CoordinatorId, u64>,
+    /// The workers that this coordinator can and cannot reach. Filled in by the HTTP handler,
+    /// because the Raft layer does not track it.
+    pub reachability: AgentReachability,
+}
+
+impl PeerHealth {
+    /// Creates a response that contains only the coordinator's identity.
+    pub(super) fn new(cluster_id: &str, id: CoordinatorId) -> Self {
+        Self {
+            cluster_id: cluster_id.to_owned(),
+            id,
+            term: 0,
+            matched: BTreeMap::new(),
+            reachability: AgentReachability::default(),
+        }
+    }
+}
+
+impl CatalogNode {
+    /// Returns this coordinator's response to a health check.
+    pub fn health(&self) -> PeerHealth {
+        let metrics = self.metrics();
+        let mut matched = BTreeMap::new();
+        if let Some(replicated) = metrics.replication.filter(|_| self.is_leader()) {
+            // A joining coordinator is in the catalog before it is a Raft member.
+            matched.extend(self.routing_table().catalog.coordinators.keys().map(|id| (*id, 0)));
+            let members = replicated.into_iter();
+            matched.extend(members.map(|(id, last)| (CoordinatorId(id), last.map_or(0, |last| last.index))));
+        }
+        PeerHealth { term: metrics.current_term, matched, ..PeerHealth::new(self.cluster_id(), self.id()) }
+    }
+
+    /// Returns the worker reachability reported by each peer that passed the latest health check.
+    pub fn peer_reachability(&self) -> BTreeMap<CoordinatorId, AgentReachability> {
+        self.shared().peers.up.read().expect(UNPOISONED).clone()
+    }
+}
+
+/// Tracks the peers that passed the latest health check, and the workers that each can reach.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PeerMonitor {
+    up: Arc<RwLock<BTreeMap<CoordinatorId, AgentReachability>>>,
+}
+
+const UNPOISONED: &str = "no code panics while holding this lock";
+
+impl PeerMonitor {
+    pub(super) fn is_up(&self, id: CoordinatorId) -> bool {
+        self.up.read().expect(UNPOISONED).contains_key(&id)
+    }
+
+    /// Probes the peers until the task is cancelled.
+    pub(super) async fn run(
+        self,
+        local: PeerHealth,
+        client: InternalClient,
+        routing: watch::Receiver<Arc<RoutingTable>>,
+    ) {
+        let mut ticker = interval(PROBE_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticker.tick().await;
+            let catalog = routing.borrow().catalog.clone();
+            let peers = catalog.coordinators.iter().map(|(id, coordinator)| (*id, coordinator.internal.clone()));
+            let responses = probe_peers(&client, &local, peers.collect()).await;
+            let up = responses.into_iter().map(|peer| (peer.id, peer.reachability)).collect();
+            *self.up.write().expect(UNPOISONED) = up;
+        }
+    }
+}
+
+/// Probes all `members` (ID and internal base URL) except `local`, once and concurrently. Returns
+/// the responses that arrive in time and have the expected identity.
+pub(super) async fn probe_peers(
+    client: &InternalClient,
+    local: &PeerHealth,
+    members: Vec<(CoordinatorId, String)>,
+) -> Vec<PeerHealth> {
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    let peers = members.into_iter().filter(|(id, _)| *id != local.id);
+    let probes = peers.map(|(id, internal)| async move {
+        let health: PeerHealth = client.get(&internal, HEALTH_PATH, deadline).await.ok()?;
+        (health.id == id && health.cluster_id == local.cluster_id).then_some(health)
+    });
+    join_all(probes).await.into_iter().flatten().collect()
+}
+
+/// Repeatedly probes all `members` (ID and internal base URL) except `own_id`. Returns the first
+/// that responds, or `None` after `timeout`. A coordinator refuses to force a new cluster if a peer
+/// responds.
+///
+/// An error response counts too: a restarting peer first refuses connections and then rejects
+/// requests.
+pub(super) async fn wait_for_any_peer(
+    client: &InternalClient,
+    own_id: CoordinatorId,
+    members: Vec<(CoordinatorId, String)>,
+    timeout: Duration,
+) -> Option<CoordinatorId> {
+    let deadline = Instant::now() + timeout;
+    let peers = members.into_iter().filter(|(id, _)| *id != own_id);
+    let probes = peers.map(|(id, internal)| async move {
+        loop {
+            match client.get::<PeerHealth>(&internal, HEALTH_PATH, deadline).await {
+                Ok(_) | Err(CallError::Rejected { .. } | CallError::UnexpectedResponse { .. }) => return id,
+                Err(CallError::Unreachable { .. } | CallError::ConnectionLost { .. } | CallError::Timeout { .. }) => {
+                    sleep(PROBE_RETRY_DELAY).await;
+                }
+            }
+        }
+    });
+    let mut pending: FuturesUnordered<_> = probes.collect();
+    timeout_at(deadline, pending.next()).await.ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use atoll_common::ClusterSecret;
+    use atoll_proto::api::problem::{Problem, ProblemCode};
+    use axum::Router;
+    use axum::http::StatusCode;
+    use tokio::net::TcpSocket;
+
+    #[tokio::test]
+    async fn restarting_peer_counts_as_present() {
+        // Bind to reserve the port, but do not listen yet.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let restarting_url = format!("http://{}", socket.local_addr().unwrap());
+        let closed_port = "http://127.0.0.1:1".to_owned();
+        let [own_id, lost, restarting] = [1, 2, 3].map(CoordinatorId);
+        let members = vec![(own_id, closed_port.clone()), (lost, closed_port), (restarting, restarting_url)];
+        let client = InternalClient::new(&ClusterSecret::new("test secret"), None);
+        assert_eq!(wait_for_any_peer(&client, own_id, members.clone(), Duration::from_millis(100)).await, None);
+
+        let problem = serde_json::to_string(&Problem::new(ProblemCode::NoLeader, "starting")).unwrap();
+        let starting = Router::new().fallback(move || async move { (StatusCode::SERVICE_UNAVAILABLE, problem) });
+        tokio::spawn(async move {
+            sleep(PROBE_RETRY_DELAY / 2).await;
+            axum::serve(socket.listen(8).unwrap(), starting).await.unwrap();
+        });
+        assert_eq!(wait_for_any_peer(&client, own_id, members, Duration::from_secs(20)).await, Some(restarting));
+    }
+}

@@ -1,0 +1,283 @@
+//! Raft log storage: a redb file with a single writer thread ([`super::log_writer`]), and a
+//! complete copy in memory for readers.
+//!
+//! The log fits in memory because it is compacted every 1,000 entries. The file is read only at
+//! startup.
+
+use super::log_writer::{self, LOG, LogWrite};
+use crate::raft::types::{Entry, LogId, StorageError, TypeConfig, Vote, newer_format};
+use atoll_common::fs::rename_durably;
+use openraft::storage::{LogFlushed, RaftLogStorage};
+use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError};
+use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable};
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::ops::RangeBounds;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, RwLock, mpsc};
+use std::thread::JoinHandle;
+use tokio::sync::{oneshot, watch};
+
+/// Format version of the log file. A file with a higher version is rejected.
+const LOG_FORMAT: u32 = 1;
+
+/// The reason why the Raft log could not be opened. In each variant, `path` is the log file.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenLogError {
+    #[error("the data directory is in use by another process ({})", path.display())]
+    InUse { path: PathBuf },
+    #[error("{} was written by a newer version of Atoll ({kind} format {found}; this version supports up to \
+         {supported})", path.display())]
+    NewerFormat {
+        path: PathBuf,
+        /// The format that is too new: `"log"` for the file, or `"command"` for the catalog command
+        /// in one of its entries.
+        kind: &'static str,
+        found: u64,
+        supported: u64,
+    },
+    #[error("{} contains malformed data at {location}", path.display())]
+    Malformed {
+        path: PathBuf,
+        /// The log entry or metadata key that failed to parse.
+        location: String,
+        source: serde_json::Error,
+    },
+    #[error("failed to open the Raft log {}", path.display())]
+    Storage { path: PathBuf, source: Box<redb::Error> },
+    #[error("failed to start the Raft log writer thread")]
+    Writer(#[source] std::io::Error),
+}
+
+/// The in-memory copy of the log file.
+#[derive(Debug, Default)]
+struct InMemoryLog {
+    entries: BTreeMap<u64, Entry>,
+    purged: Option<LogId>,
+    vote: Option<Vote>,
+    committed: Option<LogId>,
+}
+
+/// The log storage used by openraft's core. Reads come from memory, and writes are queued for the
+/// writer thread.
+pub(crate) struct LogStore {
+    memory: Arc<RwLock<InMemoryLog>>,
+    writes: mpsc::Sender<LogWrite>,
+    /// The last entry in the snapshot on disk. If set, purges wait for the snapshot to cover them.
+    snapshot_log_id: Option<watch::Receiver<Option<LogId>>>,
+}
+
+/// Read-only log access for replication. Holds no sender, so that the writer thread exits when
+/// openraft's core drops its [`LogStore`].
+#[derive(Clone)]
+pub(crate) struct LogReader {
+    memory: Arc<RwLock<InMemoryLog>>,
+}
+
+impl LogStore {
+    /// Opens or creates the log file, and returns the store and its writer thread. The thread exits
+    /// and unlocks the file after the store is dropped.
+    pub(crate) fn open(path: &Path) -> Result<(Self, JoinHandle<()>), OpenLogError> {
+        let storage_error =
+            |source: redb::Error| OpenLogError::Storage { path: path.to_path_buf(), source: Box::new(source) };
+        let database = match create_if_missing(path).and_then(|()| Database::create(path)) {
+            Ok(database) => database,
+            Err(DatabaseError::DatabaseAlreadyOpen) => return Err(OpenLogError::InUse { path: path.to_path_buf() }),
+            Err(error) => return Err(storage_error(error.into())),
+        };
+        log_writer::initialize(&database, LOG_FORMAT).map_err(storage_error)?;
+        let found: u32 = load_meta(&database, path, log_writer::FORMAT_KEY)?.unwrap_or(LOG_FORMAT);
+        if found > LOG_FORMAT {
+            let (found, supported) = (u64::from(found), u64::from(LOG_FORMAT));
+            return Err(OpenLogError::NewerFormat { path: path.to_path_buf(), kind: "log", found, supported });
+        }
+        let memory = load(&database, path)?;
+        let (writes, thread) = log_writer::start(database).map_err(OpenLogError::Writer)?;
+        Ok((Self { memory: Arc::new(RwLock::new(memory)), writes, snapshot_log_id: None }, thread))
+    }
+
+    /// Makes each purge wait until the snapshot on disk covers it. openraft purges the log as soon
+    /// as it hands a received snapshot to the state machine, which may not have persisted it yet.
+    pub(crate) fn defer_purges_to_snapshot(&mut self, snapshot_log_id: watch::Receiver<Option<LogId>>) {
+        self.snapshot_log_id = Some(snapshot_log_id);
+    }
+
+    /// Returns true if no vote or entry has ever been written.
+    pub(crate) fn is_pristine(&self) -> bool {
+        let memory = self.memory.read().expect(UNPOISONED);
+        memory.vote.is_none() && memory.entries.is_empty() && memory.purged.is_none()
+    }
+
+    /// Returns the ID of the last purged entry.
+    pub(crate) fn purged(&self) -> Option<LogId> {
+        self.memory.read().expect(UNPOISONED).purged
+    }
+
+    fn send(&self, write: LogWrite) -> Result<(), WriterStoppedError> {
+        // The writer thread exits only after all senders are dropped, or with the process.
+        self.writes.send(write).map_err(|_| WriterStoppedError)
+    }
+}
+
+const UNPOISONED: &str = "the lock is only held for map operations, which cannot panic";
+
+#[derive(Debug, thiserror::Error)]
+#[error("the Raft log writer has stopped")]
+struct WriterStoppedError;
+
+impl From<WriterStoppedError> for StorageError {
+    fn from(error: WriterStoppedError) -> Self {
+        StorageIOError::write_logs(&error).into()
+    }
+}
+
+/// Creates the file atomically if it does not exist. A partially initialized file could never be
+/// opened again.
+fn create_if_missing(path: &Path) -> Result<(), DatabaseError> {
+    if path.exists() {
+        return Ok(());
+    }
+    let temp_path = path.with_extension("redb.new");
+    if temp_path.exists() {
+        std::fs::remove_file(&temp_path)?;
+    }
+    drop(Database::create(&temp_path)?);
+    Ok(rename_durably(&temp_path, path)?)
+}
+
+fn load(database: &Database, path: &Path) -> Result<InMemoryLog, OpenLogError> {
+    let storage_error =
+        |source: redb::Error| OpenLogError::Storage { path: path.to_path_buf(), source: Box::new(source) };
+    let malformed = |location: String, source| OpenLogError::Malformed { path: path.to_path_buf(), location, source };
+    let mut memory = InMemoryLog {
+        entries: BTreeMap::new(),
+        purged: load_meta(database, path, log_writer::PURGED_KEY)?,
+        vote: load_meta(database, path, log_writer::VOTE_KEY)?,
+        committed: load_meta::<Option<LogId>>(database, path, log_writer::COMMITTED_KEY)?.flatten(),
+    };
+    let transaction = database.begin_read().map_err(|error| storage_error(error.into()))?;
+    let log = transaction.open_table(LOG).map_err(|error| storage_error(error.into()))?;
+    for row in log.iter().map_err(|error| storage_error(error.into()))? {
+        let (index, bytes) = row.map_err(|error| storage_error(error.into()))?;
+        let index = index.value();
+        let location = || format!("entry {index}");
+        let value: serde_json::Value =
+            serde_json::from_slice(bytes.value()).map_err(|error| malformed(location(), error))?;
+        if let Some(found) = newer_format(&value) {
+            let supported = u64::from(atoll_core::catalog::FORMAT);
+            return Err(OpenLogError::NewerFormat { path: path.to_path_buf(), kind: "command", found, supported });
+        }
+        memory.entries.insert(index, serde_json::from_value(value).map_err(|error| malformed(location(), error))?);
+    }
+    Ok(memory)
+}
+
+fn load_meta<T: serde::de::DeserializeOwned>(
+    database: &Database,
+    path: &Path,
+    key: &str,
+) -> Result<Option<T>, OpenLogError> {
+    let bytes = log_writer::read_meta(database, key)
+        .map_err(|source| OpenLogError::Storage { path: path.to_path_buf(), source: Box::new(source) })?;
+    let Some(bytes) = bytes else { return Ok(None) };
+    match serde_json::from_slice(&bytes) {
+        Ok(value) => Ok(Some(value)),
+        Err(source) => Err(OpenLogError::Malformed { path: path.to_path_buf(), location: key.to_owned(), source }),
+    }
+}
+
+fn entries_in(memory: &RwLock<InMemoryLog>, range: impl RangeBounds<u64>) -> Vec<Entry> {
+    memory.read().expect(UNPOISONED).entries.range(range).map(|(_, entry)| entry.clone()).collect()
+}
+
+impl RaftLogReader<TypeConfig> for LogReader {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> Result<Vec<Entry>, StorageError> {
+        Ok(entries_in(&self.memory, range))
+    }
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> Result<Vec<Entry>, StorageError> {
+        Ok(entries_in(&self.memory, range))
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = LogReader;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
+        let memory = self.memory.read().expect(UNPOISONED);
+        let last = memory.entries.last_key_value().map(|(_, entry)| entry.log_id);
+        Ok(LogState { last_purged_log_id: memory.purged, last_log_id: last.or(memory.purged) })
+    }
+
+    async fn get_log_reader(&mut self) -> LogReader {
+        LogReader { memory: self.memory.clone() }
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+        let (durable, written) = oneshot::channel();
+        self.send(LogWrite::Vote { vote: *vote, durable })?;
+        written.await.map_err(|_| WriterStoppedError)?;
+        self.memory.write().expect(UNPOISONED).vote = Some(*vote);
+        Ok(())
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
+        Ok(self.memory.read().expect(UNPOISONED).vote)
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+        self.memory.write().expect(UNPOISONED).committed = committed;
+        self.send(LogWrite::Committed(committed))?;
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+        Ok(self.memory.read().expect(UNPOISONED).committed)
+    }
+
+    async fn append<I>(&mut self, entries: I, flushed: LogFlushed<TypeConfig>) -> Result<(), StorageError>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let mut rows = Vec::new();
+        {
+            let mut memory = self.memory.write().expect(UNPOISONED);
+            for entry in entries {
+                rows.push((entry.log_id.index, log_writer::to_json(&entry)));
+                memory.entries.insert(entry.log_id.index, entry);
+            }
+        }
+        self.send(LogWrite::Append { entries: rows, flushed })?;
+        Ok(())
+    }
+
+    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        self.memory.write().expect(UNPOISONED).entries.split_off(&log_id.index);
+        self.send(LogWrite::Truncate { from: log_id.index })?;
+        Ok(())
+    }
+
+    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        if let Some(snapshot_log_id) = &mut self.snapshot_log_id {
+            let written = snapshot_log_id.wait_for(|last| *last >= Some(log_id)).await;
+            // The wait fails only if the state machine was dropped.
+            written.map_err(|error| StorageError::from(StorageIOError::write_logs(&error)))?;
+        }
+        {
+            let mut memory = self.memory.write().expect(UNPOISONED);
+            memory.entries = memory.entries.split_off(&(log_id.index + 1));
+            memory.purged = Some(log_id);
+        }
+        self.send(LogWrite::Purge { up_to: log_id })?;
+        Ok(())
+    }
+}

@@ -1,0 +1,252 @@
+//! Lists and counts the entries of one or more namespaces.
+
+use super::{EntryReader, ReadOptions};
+use crate::postgres::sql::knn::SearchScope;
+use crate::postgres::sql::list::{ListOrder, ListedEntry, PageQuery, SortField};
+use crate::postgres::sql::{list, read};
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CollectionScope, ShardTarget};
+use atoll_core::filter;
+use atoll_core::routing::grants::AccessScope;
+use atoll_proto::api::entry::{CountEntriesRequest, EntryPage, ListEntriesRequest};
+use atoll_proto::api::filter::Filter;
+use atoll_proto::types::limits;
+use atoll_proto::{CollectionName, Namespace, ShardId};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of shards that one list or count reads concurrently. It bounds the connections
+/// that the request takes, and the pages that it holds in memory.
+const MAX_CONCURRENT_SHARDS: usize = 8;
+
+const ONE_SCOPE: &str = "specify exactly one of namespace, namespaces, prefix and \"all\": true";
+
+impl EntryReader {
+    /// Returns one page of the entries of the requested namespaces.
+    ///
+    /// # Errors
+    /// Fails if the request or its cursor is invalid or unauthorized, or if any shard fails.
+    pub async fn list(
+        &self,
+        collection: &CollectionName,
+        request: &ListEntriesRequest,
+        options: &ReadOptions,
+    ) -> Result<EntryPage, RequestError> {
+        let ListEntriesRequest { namespace, namespaces, prefix, all, .. } = request;
+        if !(1..=limits::MAX_PAGE_ENTRIES).contains(&request.limit) {
+            let detail = format!("limit must be 1 to {}, got {}", limits::MAX_PAGE_ENTRIES, request.limit);
+            return Err(RequestError::invalid("/limit", detail));
+        }
+        let order = &parse_order(&request.order).map_err(|detail| RequestError::invalid("/order", detail))?;
+        let selected = parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?
+            .ok_or_else(|| RequestError::invalid("", ONE_SCOPE))?;
+        let scope = &CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let shards = self.split_by_shard(scope, selected)?;
+        let filter = validate_filter(request.filter.as_ref())?;
+        // A cursor is valid for one combination of collection, namespaces, filter and order.
+        let list_id =
+            serde_json::json!([scope.name, namespace, namespaces, prefix, request.filter, request.order]).to_string();
+        let after = match &request.cursor {
+            Some(cursor) => Some(self.cursor_signer.verify(&list_id, cursor).ok_or(RequestError::BadCursor)?),
+            None => None,
+        };
+        let page = &PageQuery {
+            filter: filter.as_ref(),
+            order,
+            after: after.as_ref(),
+            // The extra row shows whether there is a next page.
+            limit: request.limit + 1,
+            include: &request.include,
+        };
+        let read = |(target, selected): (ShardTarget, SearchScope)| async move {
+            let selected = &selected;
+            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
+                list::page(&target.pool, &target.table, selected, page, options.deadline).await
+            })
+            .await
+        };
+        let (mut merged, mut page_size) = (Vec::<ListedEntry>::new(), 0);
+        for_each_shard(shards, read, |entries| {
+            merged.extend(entries);
+            match order.descending {
+                true => merged.sort_by(|a, b| b.position.cmp(&a.position)),
+                false => merged.sort_by(|a, b| a.position.cmp(&b.position)),
+            }
+            let lengths = merged.iter().map(|listed| listed.entry.value.as_ref().map_or(0, String::len));
+            page_size = page_len(lengths.take(request.limit as usize));
+            merged.truncate(page_size + 1);
+        })
+        .await?;
+        let has_more = merged.len() > page_size;
+        merged.truncate(page_size);
+        let next_cursor =
+            merged.last().filter(|_| has_more).map(|last| self.cursor_signer.sign(&list_id, &last.position));
+        Ok(EntryPage { entries: merged.into_iter().map(|listed| listed.entry).collect(), next_cursor })
+    }
+
+    /// Counts the matching entries of the requested namespaces, by default of all namespaces.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid or unauthorized, or if any shard fails.
+    pub async fn count(
+        &self,
+        collection: &CollectionName,
+        request: &CountEntriesRequest,
+        options: &ReadOptions,
+    ) -> Result<u64, RequestError> {
+        let CountEntriesRequest { namespace, namespaces, prefix, all, filter } = request;
+        let selected = parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?;
+        let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        self.count_entries(&scope, selected.unwrap_or(SearchScope::All), filter.as_ref(), options).await
+    }
+
+    pub(super) async fn count_entries(
+        &self,
+        scope: &CollectionScope,
+        selected: SearchScope,
+        filter: Option<&Filter>,
+        options: &ReadOptions,
+    ) -> Result<u64, RequestError> {
+        let shards = self.split_by_shard(scope, selected)?;
+        let filter = validate_filter(filter)?;
+        let filter = filter.as_ref();
+        let read = |(target, selected): (ShardTarget, SearchScope)| async move {
+            let selected = &selected;
+            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
+                read::count(&target.pool, &target.table, selected, filter, options.deadline).await
+            })
+            .await
+        };
+        let mut total = 0;
+        for_each_shard(shards, read, |count| total += count).await?;
+        Ok(total)
+    }
+
+    /// Authorizes the selected namespaces, and returns the shards that store them, each with its
+    /// part of the selection.
+    fn split_by_shard(
+        &self,
+        scope: &CollectionScope,
+        selected: SearchScope,
+    ) -> Result<Vec<(ShardTarget, SearchScope)>, RequestError> {
+        let routes = match selected {
+            SearchScope::Namespaces(namespaces) => {
+                let mut by_shard: BTreeMap<ShardId, (ShardTarget, Vec<Namespace>)> = BTreeMap::new();
+                for namespace in namespaces {
+                    let route = scope.route(&namespace)?;
+                    let new_shard = || (scope.shard_target(&self.workers, route), Vec::new());
+                    by_shard.entry(route.shard).or_insert_with(new_shard).1.push(namespace);
+                }
+                let shards = by_shard.into_values();
+                return Ok(shards.map(|(target, names)| (target, SearchScope::Namespaces(names))).collect());
+            }
+            SearchScope::Prefix(ref prefix) => scope.routes(AccessScope::Prefix(prefix))?,
+            SearchScope::All => scope.routes(AccessScope::All)?,
+        };
+        Ok(routes.iter().map(|route| (scope.shard_target(&self.workers, route), selected.clone())).collect())
+    }
+}
+
+/// Runs `read` for each shard, at most [`MAX_CONCURRENT_SHARDS`] at a time, and passes the results
+/// to `merge` as they arrive. The first error cancels the other reads.
+async fn for_each_shard<T, F: Future<Output = Result<T, RequestError>>>(
+    mut shards: Vec<(ShardTarget, SearchScope)>,
+    read: impl Fn((ShardTarget, SearchScope)) -> F,
+    mut merge: impl FnMut(T),
+) -> Result<(), RequestError> {
+    let mut running = FuturesUnordered::new();
+    loop {
+        while running.len() < MAX_CONCURRENT_SHARDS
+            && let Some(shard) = shards.pop()
+        {
+            running.push(read(shard));
+        }
+        let Some(result) = running.next().await else { return Ok(()) };
+        merge(result?);
+    }
+}
+
+/// Returns the namespaces that a request selects, or `None` if it sets none of the four fields.
+fn parse_scope(
+    namespace: Option<&Namespace>,
+    namespaces: Option<&[Namespace]>,
+    prefix: Option<&str>,
+    all: Option<bool>,
+) -> Result<Option<SearchScope>, RequestError> {
+    Ok(Some(match (namespace, namespaces, prefix, all) {
+        (None, None, None, None) => return Ok(None),
+        (Some(namespace), None, None, None) => SearchScope::Namespaces(vec![namespace.clone()]),
+        (None, Some(namespaces), None, None) => {
+            if namespaces.len() > limits::MAX_SEARCH_NAMESPACES {
+                let detail =
+                    format!("expected at most {} namespaces, got {}", limits::MAX_SEARCH_NAMESPACES, namespaces.len());
+                return Err(RequestError::invalid("/namespaces", detail));
+            }
+            SearchScope::Namespaces(BTreeSet::from_iter(namespaces).into_iter().cloned().collect())
+        }
+        (None, None, Some(prefix), None) => {
+            Namespace::parse(prefix).map_err(|error| RequestError::invalid("/prefix", error.to_string()))?;
+            SearchScope::Prefix(prefix.to_owned())
+        }
+        (None, None, None, Some(true)) => SearchScope::All,
+        _ => return Err(RequestError::invalid("", ONE_SCOPE)),
+    }))
+}
+
+/// Parses a field and a direction, such as `metadata.at:desc`.
+fn parse_order(order: &str) -> Result<ListOrder, String> {
+    let (field, descending) = match order.rsplit_once(':') {
+        Some((field, "asc")) => (field, false),
+        Some((field, "desc")) => (field, true),
+        Some(_) | None => return Err("order must end with :asc or :desc".to_owned()),
+    };
+    let field = match field {
+        "key" => SortField::Key,
+        "created_at" => SortField::CreatedAt,
+        "updated_at" => SortField::UpdatedAt,
+        path if path.starts_with("metadata.") => SortField::Metadata(filter::parse_member_path(path)?),
+        _ => return Err("order must name key, created_at, updated_at or a path such as metadata.at".to_owned()),
+    };
+    Ok(ListOrder { field, descending })
+}
+
+fn validate_filter(filter: Option<&Filter>) -> Result<Option<filter::Expr>, RequestError> {
+    filter.map(|filter| filter::check(filter, "/filter").map_err(RequestError::Invalid)).transpose()
+}
+
+/// Returns how many entries with these value lengths fit on a page. The page ends with the entry
+/// that reaches [`limits::MAX_PAGE_VALUE_BYTES`]. The SQL query also returns the entry after that
+/// one, which shows that there is a next page.
+fn page_len(lengths: impl Iterator<Item = usize>) -> usize {
+    let offsets = lengths.scan(0, |sum: &mut usize, length| {
+        let offset = *sum;
+        *sum += length;
+        Some(offset)
+    });
+    offsets.take_while(|offset| *offset < limits::MAX_PAGE_VALUE_BYTES).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_ends_at_the_value_byte_limit() {
+        let limit = limits::MAX_PAGE_VALUE_BYTES;
+        assert_eq!(page_len([0; 1_000].into_iter()), 1_000);
+        assert_eq!(page_len([limit, 0].into_iter()), 1);
+        assert_eq!(page_len([limit - 1, 1, 0].into_iter()), 2);
+        assert_eq!(page_len(std::iter::empty()), 0);
+    }
+
+    #[test]
+    fn order_needs_a_field_and_a_direction() {
+        assert_eq!(parse_order("key:asc"), Ok(ListOrder { field: SortField::Key, descending: false }));
+        let field = SortField::Metadata(vec!["dc:date".to_owned(), "a.b".to_owned()]);
+        assert_eq!(parse_order("metadata.dc:date.\"a.b\":desc"), Ok(ListOrder { field, descending: true }));
+        for invalid in ["", "key", "key:up", "value:asc", "metadata:asc", "metadata.:asc", "metadata.to[]:asc"] {
+            assert!(parse_order(invalid).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Request errors, organized by what the client can do about them, and their conversion to problem
+//! documents (RFC 9457). A 5xx document never contains SQL, PostgreSQL messages or host names:
+//! those go only to the log. It may name groups and workers.
+
+use crate::postgres::pool::ShardError;
+use atoll_proto::CollectionName;
+use atoll_proto::api::problem::{FieldError, Problem, ProblemCode, ShardFailure};
+use std::fmt::Display;
+use tokio::time::error::Elapsed;
+
+/// The failure of a search, read or write request.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// One or more fields are invalid.
+    #[error("the request is invalid")]
+    Invalid(Vec<FieldError>),
+    #[error("collection {0} does not exist")]
+    CollectionNotFound(CollectionName),
+    /// A collection was dropped while a backup that includes it was running.
+    #[error("collection {0} was dropped during the backup")]
+    DroppedDuringBackup(CollectionName),
+    /// Some of the collection's tables have not been created yet.
+    #[error("collection {0} is being created")]
+    CollectionNotReady(CollectionName),
+    /// The cluster is still waiting for its initial groups, so no shard has an owner.
+    #[error("{registered} of {expected} groups have registered")]
+    ShardsNotPlaced {
+        registered: usize,
+        /// The value of `cluster.initial_groups`.
+        expected: u32,
+    },
+    #[error("the entry does not exist")]
+    EntryNotFound,
+    /// Every entry of a batch failed, or a write was rejected up front because the shard's group
+    /// (a primary and its standbys) cannot commit it on a quorum of its workers.
+    #[error("no entry was written")]
+    NoEntriesWritten {
+        /// The first entry's problem code, or `NotEnoughReplicas`.
+        code: ProblemCode,
+        /// One error per entry, or a single error for a missing quorum.
+        errors: Vec<FieldError>,
+    },
+    /// The entry's version does not match the request's precondition.
+    #[error("the entry is at version {current:?}")]
+    VersionMismatch {
+        /// `None` if the entry does not exist.
+        current: Option<i64>,
+    },
+    /// The cursor was not issued by this cluster for this listing.
+    #[error("the cursor does not belong to this listing")]
+    BadCursor,
+    /// The request covers a namespace that its API key may not access.
+    #[error("the API key may not access all requested namespaces")]
+    NamespaceForbidden,
+    /// The API key was deleted or expired while the request was running.
+    #[error("the API key is no longer valid")]
+    ApiKeyInvalidated,
+    #[error("the idempotency key was used for another request")]
+    IdempotencyKeyReused,
+    /// One or more shards failed to respond.
+    #[error("{} of {total} shards failed to respond", failures.len())]
+    ShardsFailed {
+        failures: Vec<ShardFailure>,
+        /// Number of shards that were queried, or 1 for a read that stops at its first failure.
+        total: usize,
+        /// The first failure's cause. It is logged, and helps to choose the problem code.
+        #[source]
+        cause: Box<ShardError>,
+    },
+    /// A write to a reference collection (one full copy per group) missed some copies, and they
+    /// could not be marked as stale in the catalog.
+    #[error("{} of {total} additional copies did not apply the write", failures.len())]
+    ReferenceCopiesStale {
+        failures: Vec<ShardFailure>,
+        /// Number of copies other than the one that was written first.
+        total: usize,
+        /// The first failure's cause, for the log.
+        #[source]
+        cause: Box<ShardError>,
+    },
+    /// A delete succeeded on some shards and failed on others.
+    #[error("the delete failed on {} of {total} shards", failures.len())]
+    PartialDelete {
+        failures: Vec<ShardFailure>,
+        /// Number of shards that the delete was sent to.
+        total: usize,
+        /// The first failure's cause, for the log.
+        #[source]
+        cause: Box<ShardError>,
+    },
+    /// A write may or may not have been applied.
+    #[error("the outcome of the write is unknown")]
+    OutcomeUnknown {
+        /// The cause, for the log.
+        #[source]
+        cause: Box<ShardError>,
+    },
+    #[error("the deadline was exceeded")]
+    DeadlineExceeded,
+    /// The client neither sent nor read any data within the idle timeout.
+    #[error("the client was idle for {seconds} s")]
+    ClientIdle { seconds: u64 },
+    /// The coordinator is at a concurrency or memory limit.
+    #[error("too many requests are in progress")]
+    Overloaded,
+    #[error("a request task panicked")]
+    TaskPanicked(#[source] tokio::task::JoinError),
+}
+
+impl RequestError {
+    /// Returns a validation error for the field at the JSON pointer `pointer`.
+    pub fn invalid(pointer: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self::Invalid(vec![FieldError { pointer: pointer.into(), detail: detail.into() }])
+    }
+
+    /// Converts the error to a problem document. The caller adds the path and the request ID.
+    pub fn to_problem(&self) -> Problem {
+        match self {
+            RequestError::Invalid(errors) => {
+                let summary = format!("{} fields are invalid; see errors", errors.len());
+                fields_problem(ProblemCode::ValidationFailed, summary, errors)
+            }
+            RequestError::NoEntriesWritten { code, errors } => {
+                fields_problem(*code, "no entry was written; see errors".to_owned(), errors)
+            }
+            RequestError::CollectionNotFound(name) => Problem::new(
+                ProblemCode::CollectionNotFound,
+                format!("collection {name} does not exist; GET /v1/collections lists the collections"),
+            ),
+            RequestError::DroppedDuringBackup(name) => Problem::new(
+                ProblemCode::CollectionNotFound,
+                format!("collection {name} was dropped during the backup; start a new backup"),
+            ),
+            RequestError::CollectionNotReady(name) => Problem::new(
+                ProblemCode::ShardUnavailable,
+                format!("collection {name} is still being created on some shards; retry shortly"),
+            ),
+            RequestError::ShardsNotPlaced { registered, expected } => Problem::new(
+                ProblemCode::ShardUnavailable,
+                format!("the cluster is waiting for workers: {registered} of {expected} groups have registered"),
+            ),
+            RequestError::EntryNotFound => Problem::new(ProblemCode::EntryNotFound, "the entry does not exist"),
+            RequestError::VersionMismatch { current } => {
+                let detail = match current {
+                    Some(version) => format!(
+                        "the precondition does not match the entry's version {version}; read the entry \
+                         again for its ETag"
+                    ),
+                    None => "the entry does not exist".to_owned(),
+                };
+                Problem::new(ProblemCode::VersionMismatch, detail)
+            }
+            RequestError::BadCursor => Problem::new(
+                ProblemCode::BadCursor,
+                "the cursor does not belong to this listing: use the same collection, namespace, filter and \
+                 order, or start again without a cursor",
+            ),
+            RequestError::NamespaceForbidden => Problem::new(
+                ProblemCode::Forbidden,
+                "the API key is restricted to some namespaces: request only namespaces or a prefix that it \
+                 covers, and omit `pg_plan`, which reveals row counts of whole tables",
+            ),
+            RequestError::ApiKeyInvalidated => Problem::new(
+                ProblemCode::Unauthenticated,
+                "the API key was deleted or expired during the request; retry the unconfirmed part with a valid key",
+            ),
+            RequestError::IdempotencyKeyReused => Problem::new(
+                ProblemCode::IdempotencyKeyReused,
+                "this Idempotency-Key was used for another request in the last 24 hours; use a new key",
+            ),
+            RequestError::ShardsFailed { failures, total, cause } => shards_problem(failures, *total, cause),
+            RequestError::ReferenceCopiesStale { failures, total, .. } => {
+                let stale = failures.len();
+                let detail =
+                    format!("written, but {stale} of {total} additional copies did not apply the write; retry it");
+                partial_write_problem(detail, failures)
+            }
+            RequestError::PartialDelete { failures, total, .. } => {
+                let failed = failures.len();
+                let detail = format!(
+                    "the delete failed on {failed} of {total} shards and succeeded on the others; retry it \
+                     unchanged"
+                );
+                partial_write_problem(detail, failures)
+            }
+            RequestError::OutcomeUnknown { .. } => Problem::new(
+                ProblemCode::WriteOutcomeUnknown,
+                "the write was not confirmed: it may or may not be applied and durable; retry with the same \
+                 Idempotency-Key",
+            ),
+            RequestError::DeadlineExceeded => {
+                Problem::new(ProblemCode::DeadlineExceeded, "the deadline was exceeded; raise it with X-Timeout-Ms")
+            }
+            RequestError::ClientIdle { seconds } => Problem::new(
+                ProblemCode::DeadlineExceeded,
+                format!("the client sent or read no data for {seconds} s; retry the unconfirmed part"),
+            ),
+            RequestError::TaskPanicked(_) => {
+                Problem::new(ProblemCode::Internal, "internal error; search the log for the request ID")
+            }
+            RequestError::Overloaded => {
+                Problem::new(ProblemCode::Overloaded, "too many requests are in progress; retry shortly")
+            }
+        }
+    }
+}
+
+/// Builds a problem that lists `errors`. Its detail is the only error's message, or else `summary`.
+fn fields_problem(code: ProblemCode, summary: String, errors: &[FieldError]) -> Problem {
+    let detail = match errors {
+        [error] => error.detail.clone(),
+        _ => summary,
+    };
+    let mut problem = Problem::new(code, detail);
+    problem.errors = errors.to_vec();
+    problem
+}
+
+/// Builds the problem for a partially applied write. Its code must not imply that nothing was
+/// written.
+fn partial_write_problem(detail: String, failures: &[ShardFailure]) -> Problem {
+    let mut problem = Problem::new(ProblemCode::ShardUnavailable, detail);
+    problem.failures = failures.to_vec();
+    problem
+}
+
+/// Builds the problem for failed shards, choosing its code from `cause` and the failures' reasons.
+/// The reason `fenced` means that a move is blocking the shard while it switches groups.
+fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -> Problem {
+    let all_reasons_in = |reasons: &[&str]| {
+        !failures.is_empty() && failures.iter().all(|failure| reasons.contains(&failure.reason.as_str()))
+    };
+    let all_reasons_are = |reason: &str| all_reasons_in(&[reason]);
+    let any_reason_is = |reason: &str| failures.iter().any(|failure| failure.reason == reason);
+    let summary = match total {
+        // A multi-shard read also has a total of 1, because it stops at the first failure.
+        1 => "a shard failed to respond".to_owned(),
+        _ => format!("{} of {total} shards failed to respond", failures.len()),
+    };
+    let mut problem = if matches!(cause, ShardError::Rejected { .. } | ShardError::MalformedRow { .. }) {
+        Problem::new(ProblemCode::Internal, "a shard failed to execute the request; search the log for the request ID")
+    } else if any_reason_is("overloaded") && all_reasons_in(&["overloaded", "deadline"]) {
+        Problem::new(ProblemCode::Overloaded, format!("{summary}: too many requests are queued for their workers"))
+    } else if let ShardError::IndexUnavailable { .. } = cause {
+        let advice = "retry, or raise X-Timeout-Ms; `atoll status` shows the state of the indexes";
+        Problem::new(ProblemCode::ShardUnavailable, format!("{summary}: {cause}; {advice}"))
+    } else if all_reasons_are("fenced") {
+        Problem::new(
+            ProblemCode::WriteFenced,
+            format!("{summary}: a move to another group is in its cutover; retry shortly"),
+        )
+    } else if all_reasons_are("deadline") && failures.len() == total {
+        Problem::new(
+            ProblemCode::DeadlineExceeded,
+            format!("{summary} before the deadline; raise it with X-Timeout-Ms"),
+        )
+    } else {
+        let timed_out = matches!(cause, ShardError::Unreachable { source, .. } if source.is::<Elapsed>());
+        let hint = if timed_out { ": timed out waiting for a connection (X-Timeout-Ms may be too low)" } else { "" };
+        Problem::new(
+            ProblemCode::ShardUnavailable,
+            format!("{summary}{hint}; see failures, and this coordinator's GET /v1/admin/findings (atoll doctor)"),
+        )
+    };
+    problem.failures = failures.to_vec();
+    problem
+}
+
+/// Shortens a deserialization error to its first `head_chars` and last `tail_chars` characters.
+/// serde quotes the entire offending value and ends with what it expected, so both ends matter.
+pub(crate) fn abbreviate_error(error: &impl Display, head_chars: usize, tail_chars: usize) -> String {
+    let text = error.to_string();
+    let chars = text.chars().count();
+    if chars <= head_chars + tail_chars {
+        return text;
+    }
+    text.chars().take(head_chars).chain(['…']).chain(text.chars().skip(chars - tail_chars)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use atoll_proto::ShardId;
+
+    /// Returns the problem code of a search over 3 shards with these failure reasons.
+    fn problem_code(reasons: &[&str]) -> ProblemCode {
+        let failure =
+            |reason: &&str| ShardFailure { shard: ShardId(1), group: "g".to_owned(), reason: (*reason).to_owned() };
+        let cause = Box::new(ShardError::Overloaded { worker: "w".to_owned() });
+        RequestError::ShardsFailed { failures: reasons.iter().map(failure).collect(), total: 3, cause }
+            .to_problem()
+            .code
+    }
+
+    #[test]
+    fn overload_is_distinguished_from_unavailable_workers() {
+        assert_eq!(problem_code(&["overloaded"]), ProblemCode::Overloaded);
+        assert_eq!(
+            problem_code(&["deadline", "overloaded", "deadline"]),
+            ProblemCode::Overloaded,
+            "queueing used up the deadline"
+        );
+        assert_eq!(problem_code(&["overloaded", "unavailable"]), ProblemCode::ShardUnavailable);
+        assert_eq!(problem_code(&["deadline", "deadline", "deadline"]), ProblemCode::DeadlineExceeded);
+        assert_eq!(problem_code(&["deadline"]), ProblemCode::ShardUnavailable, "the other shards responded in time");
+        assert_eq!(problem_code(&[]), ProblemCode::ShardUnavailable);
+    }
+}

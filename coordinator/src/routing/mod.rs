@@ -1,0 +1,8 @@
+//! Maps a request to shard tables, retries it across moves and failovers, and defines its errors.
+
+pub mod error;
+pub mod failover_retry;
+pub(crate) mod json_input;
+pub mod scope;
+pub(crate) mod search_request;
+pub(crate) mod vectors;

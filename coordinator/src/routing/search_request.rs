@@ -1,0 +1,265 @@
+//! Validates and authorizes a search request against its collection.
+
+use crate::postgres::sql::knn::SearchScope;
+use crate::routing::error::RequestError;
+use crate::routing::scope::CollectionScope;
+use crate::routing::vectors;
+use atoll_core::filter::{self, Expr};
+use atoll_core::search::grouping::GroupBy;
+use atoll_core::search::merge::MergeLimits;
+use atoll_core::search::params::{SearchParams, resolve_profile};
+use atoll_proto::api::entry::{EntryId, IncludeField};
+use atoll_proto::api::problem::FieldError;
+use atoll_proto::api::search::{CachePolicy, Consistency, PartialResultPolicy, SearchProfile, SearchRequest};
+use atoll_proto::types::limits;
+use atoll_proto::{Durability, IndexKind, Metric, Namespace, Vector};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A search request that is valid for its collection and authorized.
+#[derive(Debug, Clone)]
+pub(crate) struct ValidatedSearch {
+    /// `None` if `like` is set, or if the caller supplies the vector, as recall measurement does.
+    pub(crate) vector: Option<Vector>,
+    /// The stored entry whose vector is the query. It is excluded from the hits.
+    pub(crate) like: Option<EntryId>,
+    pub(crate) k: usize,
+    /// The number of hits to skip before the `k` that are returned.
+    pub(crate) offset: usize,
+    pub(crate) scope: SearchScope,
+    /// The namespaces to skip, sorted and without duplicates.
+    pub(crate) exclude: Arc<[Namespace]>,
+    pub(crate) filter: Option<Arc<Expr>>,
+    pub(crate) min_score: Option<f64>,
+    pub(crate) profile: SearchProfile,
+    pub(crate) target_recall: Option<f64>,
+    pub(crate) ef: Option<u32>,
+    pub(crate) exact: bool,
+    pub(crate) overfetch: f64,
+    pub(crate) include: Vec<IncludeField>,
+    pub(crate) group_by: Option<GroupBy>,
+    /// The maximum number of hits per group, if `group_by` is set.
+    pub(crate) group_size: u32,
+    /// The effective level: `Primary` if no standby can serve the collection.
+    pub(crate) consistency: Consistency,
+    /// Maximum staleness of the results. `None` unless `eventual` consistency was requested.
+    pub(crate) max_staleness: Option<Duration>,
+    pub(crate) partial: PartialResultPolicy,
+    pub(crate) cache: CachePolicy,
+    pub(crate) explain: bool,
+    /// Whether no client is waiting for the search. A background search batches its exact scans to
+    /// use fewer connections, and is left out of latency statistics.
+    pub(crate) is_background: bool,
+}
+
+/// Validates a request, then authorizes it.
+///
+/// # Errors
+/// Returns [`RequestError::Invalid`] with every invalid field, or
+/// [`RequestError::NamespaceForbidden`].
+pub(crate) fn validate(
+    request: &SearchRequest,
+    collection_scope: &CollectionScope,
+) -> Result<ValidatedSearch, RequestError> {
+    let settings = &collection_scope.collection.settings;
+    let mut errors = Vec::new();
+    let mut add_error = |pointer: &str, detail: String| errors.push(FieldError { pointer: pointer.to_owned(), detail });
+
+    let Some(dimensions) = settings.dimensions else {
+        return Err(RequestError::invalid("", "this collection has no vectors to search"));
+    };
+    match (&request.vector, &request.like) {
+        (Some(vector), None) => {
+            if let Err(detail) = vectors::validate(vector, dimensions, settings) {
+                add_error("/vector", detail);
+            }
+        }
+        (None, Some(_)) => {}
+        (Some(_), Some(_)) => add_error("/like", "specify either vector or like, not both".to_owned()),
+        (None, None) => add_error("/vector", "either vector or like is required".to_owned()),
+    }
+    check_range(&mut add_error, "/k", request.k, 1, limits::MAX_K);
+    if let Some(ef) = request.ef {
+        check_range(&mut add_error, "/ef", ef, 1, limits::MAX_EF);
+    }
+    if request.k <= limits::MAX_K && request.offset > limits::MAX_K - request.k {
+        add_error("/offset", format!("offset + k must be at most {}", limits::MAX_K));
+    }
+    let group_by = request.group_by.as_deref().map(GroupBy::parse).transpose().unwrap_or_else(|detail| {
+        add_error("/group_by", detail);
+        None
+    });
+    match (request.group_size, &request.group_by) {
+        (Some(size), Some(_)) => check_range(&mut add_error, "/group_size", size, 1, limits::MAX_K),
+        (Some(_), None) => add_error("/group_size", "group_size requires group_by".to_owned()),
+        (None, _) => {}
+    }
+    if !(1.0..=10.0).contains(&request.overfetch) {
+        add_error("/overfetch", "overfetch must be 1 to 10".to_owned());
+    }
+    if request.target_recall.is_some_and(|recall| !(0.0..=1.0).contains(&recall)) {
+        add_error("/target_recall", "target_recall must be 0 to 1".to_owned());
+    }
+    if request.partial.min_coverage.is_some_and(|coverage| !(0.0..=1.0).contains(&coverage)) {
+        add_error("/partial/min_coverage", "min_coverage must be 0 to 1".to_owned());
+    }
+    if request.max_staleness_ms.is_some() && request.consistency != Consistency::Eventual {
+        add_error("/max_staleness_ms", "max_staleness_ms requires eventual consistency".to_owned());
+    }
+    let scope = match parse_scope(request) {
+        Ok(scope) => scope,
+        Err((pointer, detail)) => {
+            add_error(pointer, detail);
+            SearchScope::All
+        }
+    };
+    if request.exclude.is_some() && request.namespaces.is_some() {
+        add_error("/exclude", "exclude requires prefix or all; remove the namespaces from the list instead".to_owned());
+    }
+    if request.exclude.as_ref().is_some_and(|exclude| exclude.len() > limits::MAX_SEARCH_NAMESPACES) {
+        add_error("/exclude", format!("at most {} namespaces can be excluded", limits::MAX_SEARCH_NAMESPACES));
+    }
+    let filter = match request.filter.as_ref().map(|filter| filter::check(filter, "/filter")) {
+        None => None,
+        Some(Ok(expr)) => Some(Arc::new(expr)),
+        Some(Err(filter_errors)) => {
+            errors.extend(filter_errors);
+            None
+        }
+    };
+    if !errors.is_empty() {
+        return Err(RequestError::Invalid(errors));
+    }
+    collection_scope.authorize_search(&scope)?;
+    let other_namespaces = request.like.iter().map(|entry| &entry.namespace).chain(request.exclude.iter().flatten());
+    collection_scope.authorize_namespaces(other_namespaces)?;
+    Ok(ValidatedSearch {
+        vector: request.vector.clone(),
+        like: request.like.clone(),
+        k: request.k as usize,
+        offset: request.offset as usize,
+        scope,
+        exclude: request.exclude.as_deref().map(sorted_unique).unwrap_or_default().into(),
+        filter,
+        min_score: request.min_score,
+        profile: request.profile,
+        target_recall: request.target_recall,
+        ef: request.ef.filter(|_| settings.index.kind == IndexKind::Hnsw),
+        exact: request.exact,
+        overfetch: request.overfetch,
+        include: sorted_unique(&request.include),
+        group_by,
+        group_size: request.group_size.unwrap_or(1),
+        consistency: effective_consistency(request, collection_scope),
+        max_staleness: max_staleness(request),
+        partial: request.partial,
+        cache: request.cache,
+        explain: request.explain,
+        is_background: false,
+    })
+}
+
+/// Returns the requested consistency, or `Primary` if only primaries have the data: groups of one
+/// worker have no standby, and ephemeral (unlogged) tables are not replicated.
+fn effective_consistency(request: &SearchRequest, collection_scope: &CollectionScope) -> Consistency {
+    let is_replicated = collection_scope.collection.settings.durability != Durability::Ephemeral;
+    match is_replicated && collection_scope.routing.catalog.replicas() > 1 {
+        true => request.consistency,
+        false => Consistency::Primary,
+    }
+}
+
+fn max_staleness(request: &SearchRequest) -> Option<Duration> {
+    let ms = request.max_staleness_ms.unwrap_or(limits::DEFAULT_MAX_STALENESS_MS);
+    (request.consistency == Consistency::Eventual).then(|| Duration::from_millis(ms.into()))
+}
+
+fn sorted_unique<T: Ord + Clone>(items: &[T]) -> Vec<T> {
+    let mut unique = items.to_vec();
+    unique.sort_unstable();
+    unique.dedup();
+    unique
+}
+
+fn check_range(add_error: &mut impl FnMut(&str, String), pointer: &str, value: u32, min: u32, max: u32) {
+    if !(min..=max).contains(&value) {
+        let name = pointer.trim_start_matches('/');
+        add_error(pointer, format!("{name} must be {min} to {max}, got {value}"));
+    }
+}
+
+fn parse_scope(request: &SearchRequest) -> Result<SearchScope, (&'static str, String)> {
+    match (&request.namespaces, &request.prefix, request.all) {
+        (Some(namespaces), None, None) => {
+            if namespaces.len() > limits::MAX_SEARCH_NAMESPACES {
+                let detail =
+                    format!("expected at most {} namespaces, got {}", limits::MAX_SEARCH_NAMESPACES, namespaces.len());
+                return Err(("/namespaces", detail));
+            }
+            Ok(SearchScope::Namespaces(sorted_unique(namespaces)))
+        }
+        (None, Some(prefix), None) => {
+            if Namespace::parse(prefix).is_err() {
+                return Err(("/prefix", "prefix must be 1 to 256 bytes without control characters".to_owned()));
+            }
+            Ok(SearchScope::Prefix(prefix.clone()))
+        }
+        (None, None, Some(true)) => Ok(SearchScope::All),
+        _ => Err(("/namespaces", "specify exactly one of namespaces, prefix and \"all\": true".to_owned())),
+    }
+}
+
+impl ValidatedSearch {
+    /// Returns a search with default settings for measuring recall. Its results exclude the entry
+    /// `like`.
+    pub(crate) fn for_recall_measurement(like: Option<EntryId>, scope: SearchScope, k: usize) -> Self {
+        Self {
+            vector: None,
+            like,
+            k,
+            offset: 0,
+            scope,
+            exclude: Arc::default(),
+            filter: None,
+            min_score: None,
+            profile: SearchProfile::default(),
+            target_recall: None,
+            ef: None,
+            exact: false,
+            overfetch: 2.0,
+            include: Vec::new(),
+            group_by: None,
+            group_size: 1,
+            consistency: Consistency::Primary,
+            max_staleness: None,
+            partial: PartialResultPolicy::default(),
+            cache: CachePolicy::Bypass,
+            explain: false,
+            is_background: false,
+        }
+    }
+
+    /// Returns whether the search covers all namespaces, with no exclusions.
+    pub(crate) fn is_all_namespaces(&self) -> bool {
+        matches!(self.scope, SearchScope::All) && self.exclude.is_empty()
+    }
+
+    /// Returns the planner's parameters. `is_overloaded` resolves the profile `auto`.
+    pub(crate) fn params(&self, is_overloaded: bool) -> SearchParams {
+        SearchParams {
+            k: (self.offset + self.k) as u32,
+            overfetch: self.overfetch,
+            profile: resolve_profile(self.profile, is_overloaded),
+            target_recall: self.target_recall,
+            ef: self.ef,
+            exact: self.exact,
+            per_group: self.group_by.as_ref().map(|_| self.group_size),
+            groups_by_namespace: self.group_by == Some(GroupBy::Namespace),
+        }
+    }
+
+    pub(crate) fn merge_limits(&self, metric: Metric) -> MergeLimits {
+        let per_group = self.group_by.as_ref().map(|_| self.group_size as usize);
+        MergeLimits { k: self.offset + self.k, metric, min_score: self.min_score, per_group }
+    }
+}

@@ -1,0 +1,237 @@
+//! The fetch phase: reads each pending batch's rows from PostgreSQL in one round trip. A batch is a
+//! set of shards on one group. A *fallback* is an exact scan that replaces a vector index.
+
+use super::candidates::{self, AgentCandidates};
+use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch};
+use crate::postgres::pool::{ShardError, unless_superseded};
+use crate::postgres::sql::knn;
+use crate::postgres::sql::knn::{KnnAccess, KnnBatch, KnnQuery, KnnResult, TableRead};
+use crate::postgres::sql::{LsnTracking, ReadOutput, ShardTable};
+use crate::routing::scope::ShardTarget;
+use crate::search::replicas::ReplicaPreference;
+use atoll_core::search::bounds;
+use atoll_core::search::plan::SearchStrategy;
+use atoll_proto::api::explain::FallbackReason;
+use atoll_proto::internal::quantized::{Cursor, Epoch, ScannedTable};
+use futures::future::join_all;
+use std::borrow::Cow;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio::time::error::Elapsed;
+
+/// Exact scans that replace an index need one of the worker's fallback permits if their total
+/// estimated cost in a batch exceeds this.
+const MAX_UNLIMITED_FALLBACK_COST_US: f64 = 5_000.0;
+/// Stands in for an agent's cursor (the transactions that its index covers) when a statement is
+/// only explained.
+static EMPTY_CURSOR: Cursor = Cursor { xmax: 0, in_progress: Vec::new() };
+
+/// The rows that one batch returned.
+pub(crate) struct FetchResult {
+    pub(crate) nearest: KnnResult,
+    /// A lower bound on the distance of every row that the quantized indexes or the tails omitted.
+    /// Infinite if none was omitted. A table's tail is the rows that its index does not cover yet.
+    pub(super) bound: f64,
+    /// For each shard, the agent's scan or the cause of a fallback. `None` if the agent was not
+    /// involved.
+    pub(crate) scans: Vec<Option<Result<ScannedTable, FallbackReason>>>,
+    /// The candidates, if the search is to be explained.
+    pub(crate) candidates: Option<AgentCandidates>,
+    pub(crate) started: Instant,
+    pub(crate) duration: Duration,
+}
+
+/// Fetches all pending batches concurrently, and stores their results.
+pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan) {
+    let pending = plan.batches.iter().filter(|batch| batch.is_pending);
+    let results = join_all(pending.map(|batch| Box::pin(fetch_batch(context, plan, batch))).collect::<Vec<_>>()).await;
+    for (batch, (target, result)) in plan.batches.iter_mut().filter(|batch| batch.is_pending).zip(results) {
+        (batch.is_pending, batch.candidates) = (false, None);
+        // If the exact scan after an HNSW scan runs out of time, the response is marked as incomplete.
+        if batch.follows_hnsw_scan() && result.as_ref().is_err_and(is_timeout) {
+            batch.shards[0].fallback_timed_out = true;
+            continue;
+        }
+        for (shard, scan) in batch.shards.iter_mut().zip(result.iter().flat_map(|fetched| &fetched.scans)) {
+            shard.fallback = shard.fallback.or(scan.as_ref().and_then(|scan| scan.as_ref().err().copied()));
+        }
+        match batch.shards.as_mut_slice() {
+            [only] => only.target = target,
+            shards if result.is_ok() => shards.iter_mut().for_each(|shard| shard.target.pool = target.pool.clone()),
+            // `target` may have followed the first shard to another group. Another shard's table on
+            // that group would be the incomplete copy of a move.
+            _ => {}
+        }
+        batch.result = Some(result);
+    }
+}
+
+/// Fetches one batch. Also returns the target that responded, which differs from the planned one
+/// after a move or a failover.
+async fn fetch_batch(
+    context: &SearchContext<'_>,
+    plan: &SearchPlan,
+    batch: &ShardBatch,
+) -> (ShardTarget, Result<FetchResult, ShardError>) {
+    let (now, is_multi_shard) = (Instant::now(), batch.shards.len() > 1);
+    let remaining = context.deadline.saturating_duration_since(now);
+    let deadline = match context.search.partial.allow {
+        // This leaves time to read the tables one by one if one of them is locked.
+        true if is_multi_shard => now + remaining / 2,
+        false if !batch.follows_hnsw_scan() => context.deadline,
+        // This leaves time to respond without the result.
+        true | false => now + remaining * 3 / 4,
+    };
+    let read = |target: ShardTarget, lsn_tracking| async move {
+        let stale_batch = || ShardError::StaleBatch { worker: target.pool.worker().to_owned() };
+        if is_multi_shard && target.route.schema != batch.lead_target().route.schema {
+            return Err(stale_batch());
+        }
+        // A failover must also end the waits for the agent and for a fallback permit.
+        match unless_superseded(&target.pool, fetch_from_replica(context, plan, batch, &target, lsn_tracking, deadline))
+            .await
+        {
+            Err(ShardError::Stale { .. }) if is_multi_shard => Err(stale_batch()),
+            result => result,
+        }
+    };
+    let preference = if batch.result.is_some() { ReplicaPreference::Previous } else { ReplicaPreference::Any };
+    context.reader.read(batch.lead_target(), preference, deadline, read).await
+}
+
+/// Reads a batch from one replica.
+async fn fetch_from_replica(
+    context: &SearchContext<'_>,
+    plan: &SearchPlan,
+    batch: &ShardBatch,
+    target: &ShardTarget,
+    lsn_tracking: LsnTracking,
+    deadline: Instant,
+) -> Result<ReadOutput<FetchResult>, ShardError> {
+    let (started, pool) = (Instant::now(), &target.pool);
+    let mut candidates = match &batch.candidates {
+        _ if !batch.shards.iter().any(ShardSearch::uses_quantized_index) => None,
+        Some(prefetched)
+            if prefetched.worker == pool.worker_id() && target.route.schema == batch.lead_target().route.schema =>
+        {
+            Some(Cow::Borrowed(prefetched))
+        }
+        _ => Some(Cow::Owned(Box::pin(candidates::request_candidates(context, plan, batch, target)).await?)),
+    };
+    loop {
+        let (knn_batch, scans) = build_knn_batch(context, plan, batch, target, candidates.as_deref());
+        let fallback = large_fallback_cause(batch, &scans);
+        let index_unavailable = |cause| ShardError::IndexUnavailable { worker: pool.worker().to_owned(), cause };
+        let _permit = match fallback {
+            Some(cause) => Some(pool.fallback_permit(deadline).await.ok_or_else(|| index_unavailable(cause))?),
+            None => None,
+        };
+        let sent_at = Instant::now();
+        let output = match (knn::nearest(pool, &knn_batch, lsn_tracking, deadline).await, fallback) {
+            (Err(ShardError::DeadlineExceeded { .. } | ShardError::StatementTimeout { .. }), Some(cause)) => {
+                return Err(index_unavailable(cause));
+            }
+            (result, _) => result?,
+        };
+        let Some(output) = output else {
+            // The server has restarted since the agent built its indexes.
+            candidates =
+                Some(Cow::Owned(AgentCandidates::fallback(pool.worker_id(), FallbackReason::IndexUnavailable)));
+            continue;
+        };
+        if !context.search.is_background {
+            pool.record_search(sent_at.elapsed().saturating_sub(output.value.queue_time));
+        }
+        return output.and_then(|nearest| {
+            Ok(FetchResult {
+                bound: candidates
+                    .as_deref()
+                    .map_or(f64::INFINITY, AgentCandidates::omitted_bound)
+                    .min(nearest.tail_bound),
+                nearest,
+                scans,
+                candidates: candidates.filter(|_| context.search.explain).map(Cow::into_owned),
+                started,
+                duration: started.elapsed(),
+            })
+        });
+    }
+}
+
+/// Returns the table reads for a batch at one replica, and each shard's entry of
+/// `FetchResult::scans`.
+pub(crate) fn build_knn_batch<'a>(
+    context: &SearchContext<'a>,
+    plan: &SearchPlan,
+    batch: &'a ShardBatch,
+    target: &'a ShardTarget,
+    candidates: Option<&'a AgentCandidates>,
+) -> (KnnBatch<'a>, Vec<Option<Result<ScannedTable, FallbackReason>>>) {
+    let search = context.search;
+    let reads = batch.shards.iter().map(|shard| {
+        let exact = KnnAccess::Exact(shard.plan.row_path);
+        let (access, scan) = match (shard.strategy(), candidates) {
+            (SearchStrategy::Exact, _) => (exact, None),
+            (SearchStrategy::Hnsw { ef }, _) => (KnnAccess::Hnsw(ef), None),
+            (SearchStrategy::Quantized { .. }, None) => (KnnAccess::Candidates(Vec::new(), &EMPTY_CURSOR), None),
+            (SearchStrategy::Quantized { .. }, Some(candidates)) => {
+                match candidates.for_shard(shard.target.route.shard) {
+                    Ok((scan, rows)) => (KnnAccess::Candidates(rows, &scan.cursor), Some(Ok(scan.clone()))),
+                    Err(cause) => (exact, Some(Err(cause))),
+                }
+            }
+        };
+        (TableRead { table: batch.table_at(shard, target), scope: &shard.search_scope, access }, scan)
+    });
+    let (tables, scans) = reads.unzip();
+    let query = KnnQuery {
+        vector: context.vector,
+        exclude: &search.exclude,
+        filter: search.filter.as_deref(),
+        exclude_entry: search.like.as_ref(),
+        include: &search.include,
+        // Only an HNSW scan has its own limit, and it never shares a batch.
+        limit: plan.params.row_limit(batch.shards[0].strategy()),
+        group_by: search.group_by.as_ref(),
+        limit_per_group: plan.params.row_limit_per_group(),
+    };
+    let epoch =
+        candidates.and_then(|agent| agent.response.as_ref().ok()).map_or(Epoch::default(), |response| response.epoch);
+    let tail_cutoff = bounds::tail_cutoff(candidates.map_or(f64::INFINITY, AgentCandidates::omitted_bound));
+    (KnnBatch { query, tables, epoch, tail_cutoff, count_tails: search.explain }, scans)
+}
+
+/// Returns a cause if exact scans replace indexes and are together too costly to run without a permit.
+fn large_fallback_cause(
+    batch: &ShardBatch,
+    scans: &[Option<Result<ScannedTable, FallbackReason>>],
+) -> Option<FallbackReason> {
+    let (mut cause, mut cost_us) = (None, 0.0);
+    for (shard, scan) in batch.shards.iter().zip(scans) {
+        if let Some(reason) = shard.fallback.or(scan.as_ref().and_then(|scan| scan.as_ref().err().copied())) {
+            // An agent that is down reports no row counts, so an unknown cost counts as large.
+            (cause, cost_us) = (Some(reason), cost_us + shard.plan.exact_cost_us.unwrap_or(f64::INFINITY));
+        }
+    }
+    cause.filter(|_| cost_us > MAX_UNLIMITED_FALLBACK_COST_US)
+}
+
+/// Returns true if a read ran out of time or was shed because of load.
+fn is_timeout(error: &ShardError) -> bool {
+    let is_checkout_timeout = matches!(error, ShardError::Unreachable { source, .. } if source.is::<Elapsed>());
+    is_checkout_timeout || matches!(error.reason(), "deadline" | "overloaded" | "index_unavailable")
+}
+
+impl ShardBatch {
+    /// Returns a shard's table at the replica `target`. A single-shard batch follows its shard to a
+    /// new schema.
+    pub(super) fn table_at<'a>(&'a self, shard: &'a ShardSearch, target: &'a ShardTarget) -> &'a ShardTable {
+        if self.shards.len() == 1 { &target.table } else { &shard.target.table }
+    }
+
+    /// Returns true if an earlier round fetched this batch by an HNSW scan, so that the current
+    /// fetch is its fallback.
+    fn follows_hnsw_scan(&self) -> bool {
+        self.fetched().is_some() && matches!(self.shards[0].plan.strategy, SearchStrategy::Hnsw { .. })
+    }
+}

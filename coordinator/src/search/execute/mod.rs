@@ -1,0 +1,113 @@
+//! Executes a validated search in five phases: plan, get candidates, fetch, re-rank and respond.
+//!
+//! The agents' quantized indexes only propose candidates. Every hit is read from PostgreSQL and
+//! ranked by its exact distance. See `docs/explanation/search.md`.
+
+mod candidates;
+mod fetch;
+mod plan;
+mod rerank;
+mod respond;
+
+pub(super) use fetch::build_knn_batch;
+pub(crate) use plan::{SearchPlan, ShardBatch, ShardSearch, plan, split_scope_by_shard};
+pub(super) use respond::summarize;
+
+use super::replicas::ReplicaReader;
+use super::{Searcher, explain};
+use crate::routing::error::RequestError;
+use crate::routing::scope::CollectionScope;
+use crate::routing::search_request::ValidatedSearch;
+use crate::telemetry::millis;
+use atoll_proto::Vector;
+use atoll_proto::api::explain::{PhaseExplain, SearchPhase};
+use atoll_proto::api::search::SearchResponse;
+use std::time::SystemTime;
+use tokio::time::Instant;
+
+/// The inputs that all phases share.
+pub(crate) struct SearchContext<'a> {
+    pub(crate) searcher: &'a Searcher,
+    pub(crate) scope: &'a CollectionScope,
+    pub(crate) search: &'a ValidatedSearch,
+    /// Chooses replicas, and retries across moves and failovers.
+    pub(crate) reader: &'a ReplicaReader<'a>,
+    pub(crate) vector: &'a Vector,
+    pub(crate) started: Instant,
+    pub(crate) deadline: Instant,
+}
+
+/// A finished search.
+pub(crate) struct ExecutionResult {
+    pub(crate) response: SearchResponse,
+    /// The earliest expiry time of a hit.
+    pub(crate) expires_at: Option<SystemTime>,
+    /// The plan, with the results of each batch's last round.
+    pub(crate) plan: SearchPlan,
+}
+
+/// Runs a search. A round gets candidates, fetches and re-ranks, and nearly all searches need only
+/// one. The loop terminates because each further round splits a failed batch into single shards,
+/// requests more candidates, or switches to an exact scan, which is final.
+pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResult, RequestError> {
+    let mut timer = PhaseTimer::new(context);
+    let mut plan = plan::plan(context)?;
+    plan::check_capacity(context, &plan)?;
+    timer.end(SearchPhase::Plan);
+    let ranking = loop {
+        if candidates::get_candidates(context, &mut plan).await {
+            timer.end(SearchPhase::Candidates);
+        }
+        fetch::fetch(context, &mut plan).await;
+        timer.end(SearchPhase::Fetch);
+        if plan.split_failed_batches(context) {
+            continue;
+        }
+        respond::check_coverage(context, &mut plan)?;
+        let ranking = rerank::rerank(context, &mut plan);
+        timer.end(SearchPhase::Rerank);
+        if let Some(ranking) = ranking {
+            break ranking;
+        }
+    };
+    let (mut response, expires_at) = respond::respond(context, &plan, &ranking, &timer.phases)?;
+    let returned = ranking.hits.get(context.search.offset..).unwrap_or_default();
+    response.explain = context.search.explain.then(|| explain::explain_plan(context, &plan, returned, timer.phases));
+    Ok(ExecutionResult { response, expires_at, plan })
+}
+
+/// Identifies a fetched row.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RowRef {
+    /// The index into `SearchPlan::batches`.
+    pub(crate) batch: usize,
+    /// The index into the batch's rows.
+    pub(super) row: usize,
+}
+
+/// Records the duration of each phase.
+struct PhaseTimer<'a> {
+    context: &'a SearchContext<'a>,
+    phase_started: Instant,
+    phases: Vec<PhaseExplain>,
+}
+
+impl<'a> PhaseTimer<'a> {
+    fn new(context: &'a SearchContext<'a>) -> Self {
+        Self { context, phase_started: Instant::now(), phases: Vec::with_capacity(4) }
+    }
+
+    fn end(&mut self, phase: SearchPhase) {
+        let started = std::mem::replace(&mut self.phase_started, Instant::now());
+        let duration = self.phase_started - started;
+        if !self.context.search.is_background {
+            let histogram = self.context.searcher.metrics.search_phase_seconds.with_label_values(&[phase.as_str()]);
+            histogram.observe(duration.as_secs_f64());
+        }
+        self.phases.push(PhaseExplain {
+            phase,
+            started_ms: millis(started - self.context.started),
+            ms: millis(duration),
+        });
+    }
+}

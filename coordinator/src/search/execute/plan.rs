@@ -1,0 +1,263 @@
+//! The plan phase: chooses each shard's strategy, and groups the shards into round trips.
+
+use super::SearchContext;
+use super::candidates::AgentCandidates;
+use super::fetch::FetchResult;
+use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::postgres::sql::knn::{MAX_BATCH_TABLES, SearchScope};
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::search::samples::SelectivityEstimator;
+use atoll_core::routing::ShardRoute;
+use atoll_core::routing::grants::AccessScope;
+use atoll_core::search::params::SearchParams;
+use atoll_core::search::plan::{
+    FilterInput, ScopeKind, SearchStrategy, Selectivity, ShardInput, ShardPlan, UsableIndex, plan_shard,
+};
+use atoll_core::search::prefilter::{Prefilter, prefilter};
+use atoll_proto::api::explain::FallbackReason;
+use atoll_proto::{GroupId, IndexKind, Namespace, ShardId, WorkerId};
+use std::collections::BTreeMap;
+
+/// A costlier exact scan gets its own connection, so that a worker's CPUs run such scans in parallel.
+const MAX_BATCHED_EXACT_COST_US: f64 = 1_000.0;
+/// A scope with at most this many rows is planned without a sample, because scanning it is cheaper
+/// than estimating a filter's selectivity.
+const MIN_SAMPLED_ROWS: u64 = 300;
+
+/// A search's plan and its progress.
+pub(crate) struct SearchPlan {
+    pub(crate) params: SearchParams,
+    /// The part of the filter that agents can test on row signatures, which summarize a row's tags
+    /// and metadata. `None` if there is no such part.
+    pub(super) prefilter: Option<Prefilter>,
+    /// The number of neighbours to request from the agents in the current round.
+    pub(crate) neighbours: u32,
+    /// The number of the current round, from 1.
+    pub(super) round: u32,
+    pub(crate) batches: Vec<ShardBatch>,
+}
+
+/// Shards of one group that share a request to the agent and a round trip to PostgreSQL.
+pub(crate) struct ShardBatch {
+    /// At least one shard.
+    pub(crate) shards: Vec<ShardSearch>,
+    /// The primary's candidates for the next fetch.
+    pub(super) candidates: Option<AgentCandidates>,
+    /// The latest usable fetch result. `None` before the first fetch.
+    pub(crate) result: Option<Result<FetchResult, ShardError>>,
+    /// True if the next round fetches this batch.
+    pub(super) is_pending: bool,
+}
+
+/// One shard's share of a search.
+pub(crate) struct ShardSearch {
+    pub(crate) target: ShardTarget,
+    pub(crate) search_scope: SearchScope,
+    pub(crate) input: ShardInput,
+    pub(crate) plan: ShardPlan,
+    /// Set once an exact scan has replaced the planned index.
+    pub(crate) fallback: Option<FallbackReason>,
+    /// True if the fallback scan timed out, in which case the HNSW scan's result is used.
+    pub(crate) fallback_timed_out: bool,
+}
+
+/// Plans a search. Does no I/O.
+pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestError> {
+    let SearchContext { searcher, scope, search, reader, .. } = context;
+    let targets: Vec<_> = split_scope_by_shard(scope, &search.scope)?
+        .into_iter()
+        .map(|(route, search_scope)| (scope.shard_target(&searcher.workers, route), search_scope))
+        .collect();
+    let params =
+        search.params(reader.is_primary_only() && targets.iter().any(|(target, _)| target.pool.is_overloaded()));
+    let prefilter = search.filter.as_deref().and_then(prefilter);
+    let estimator = searcher.samples.estimator(search.filter.as_deref(), scope.grant.namespaces());
+    let is_covered = prefilter.as_ref().is_some_and(|prefilter| prefilter.is_complete);
+
+    let mut plan = SearchPlan { params, prefilter, neighbours: 0, round: 1, batches: Vec::new() };
+    let (shard_count, mut open_batches) = (targets.len(), BTreeMap::<GroupId, usize>::new());
+    for (target, search_scope) in targets {
+        let input = shard_input(context, &estimator, &target, &search_scope, is_covered, shard_count);
+        let shard_plan = plan_shard(&params, &input);
+        if let SearchStrategy::Quantized { neighbours } = shard_plan.strategy {
+            plan.neighbours = plan.neighbours.max(neighbours);
+        }
+        let shard =
+            ShardSearch { target, search_scope, input, plan: shard_plan, fallback: None, fallback_timed_out: false };
+        let (group, is_batched) = (shard.target.route.group, can_share_round_trip(context, &shard));
+        match open_batches.get(&group).map(|position| &mut plan.batches[*position]) {
+            Some(batch) if is_batched && batch.shards.len() < MAX_BATCH_TABLES => batch.shards.push(shard),
+            _ => {
+                if is_batched {
+                    open_batches.insert(group, plan.batches.len());
+                }
+                plan.batches.push(ShardBatch::new(shard));
+            }
+        }
+    }
+    Ok(plan)
+}
+
+/// Rejects a search that cannot finish in time, given the primaries' queues.
+pub(super) fn check_capacity(context: &SearchContext<'_>, plan: &SearchPlan) -> Result<(), RequestError> {
+    // In these cases another replica may have capacity, or the other shards may suffice.
+    if !context.reader.is_primary_only() || context.search.partial.allow {
+        return Ok(());
+    }
+    let mut round_trips: BTreeMap<WorkerId, (&WorkerPool, usize)> = BTreeMap::new();
+    for pool in plan.batches.iter().map(|batch| &batch.lead_target().pool) {
+        round_trips.entry(pool.worker_id()).or_insert((pool, 0)).1 += 1;
+    }
+    match round_trips.into_values().all(|(pool, count)| pool.has_capacity(count, context.deadline)) {
+        true => Ok(()),
+        false => Err(RequestError::Overloaded),
+    }
+}
+
+/// Splits a search scope by shard. Returns each shard's route and its part of the scope, in shard
+/// order.
+pub(crate) fn split_scope_by_shard<'a>(
+    scope: &'a CollectionScope,
+    search_scope: &SearchScope,
+) -> Result<Vec<(&'a ShardRoute, SearchScope)>, RequestError> {
+    let for_all_routes = |routes: &'a [ShardRoute]| routes.iter().map(|route| (route, search_scope.clone())).collect();
+    Ok(match search_scope {
+        SearchScope::Prefix(prefix) => for_all_routes(scope.routes(AccessScope::Prefix(prefix))?),
+        SearchScope::All => for_all_routes(scope.routes(AccessScope::All)?),
+        SearchScope::Namespaces(namespaces) => {
+            let mut by_shard: BTreeMap<ShardId, (&ShardRoute, Vec<Namespace>)> = BTreeMap::new();
+            for namespace in namespaces {
+                let route = scope.route(namespace)?;
+                by_shard.entry(route.shard).or_insert((route, Vec::new())).1.push(namespace.clone());
+            }
+            let sorted = |(route, mut namespaces): (_, Vec<Namespace>)| {
+                namespaces.sort_unstable();
+                (route, SearchScope::Namespaces(namespaces))
+            };
+            by_shard.into_values().map(sorted).collect()
+        }
+    })
+}
+
+/// Collects the planner's input for one shard: usable index, row counts and filter selectivity.
+/// `is_covered_by_signatures` is true if the prefilter stands for the whole filter.
+fn shard_input(
+    context: &SearchContext<'_>,
+    estimator: &SelectivityEstimator<'_>,
+    target: &ShardTarget,
+    search_scope: &SearchScope,
+    is_covered_by_signatures: bool,
+    shard_count: usize,
+) -> ShardInput {
+    let SearchContext { searcher, scope, search, .. } = context;
+    let (statistics, shard) = (&searcher.statistics, scope.table_shard(&target.route));
+    let index = match scope.collection.settings.index.kind {
+        IndexKind::Quantized => UsableIndex::Quantized,
+        IndexKind::Hnsw if statistics.has_hnsw_index(shard, &scope.name) => UsableIndex::Hnsw,
+        IndexKind::Hnsw | IndexKind::None => UsableIndex::None,
+    };
+    let counted_rows = statistics.rows(shard, &scope.name, None);
+    let (kind, mut rows) = match search_scope {
+        SearchScope::Namespaces(names) => {
+            let kind = if names.len() == 1 { ScopeKind::One } else { ScopeKind::List };
+            (kind, statistics.rows(shard, &scope.name, Some(names)))
+        }
+        SearchScope::Prefix(_) | SearchScope::All => (ScopeKind::Range, counted_rows),
+    };
+    let table_rows = counted_rows.unwrap_or_default();
+
+    // Agents do not count the rows of a prefix, so those also come from the sample.
+    let is_partial_range = kind == ScopeKind::Range && !search.is_all_namespaces();
+    let needs_sample = search.filter.is_some() || (is_partial_range && index == UsableIndex::Hnsw);
+    let sample = rows
+        .filter(|rows| needs_sample && *rows > MIN_SAMPLED_ROWS)
+        .and_then(|_| estimator.estimate(scope, target, table_rows));
+    let sample = sample.filter(|sample| !sample.is_empty());
+    let in_scope = |name: &str| {
+        search_scope.contains(name) && search.exclude.binary_search_by(|excluded| excluded.as_str().cmp(name)).is_err()
+    };
+    if let Some(sample) = sample.as_ref().filter(|_| is_partial_range) {
+        rows = Some((sample.scope_share(in_scope) * table_rows as f64) as u64);
+    }
+    let filter = search.filter.as_ref().map(|_| {
+        let sample = sample.filter(|sample| sample.evaluated_rows() > 0);
+        let selectivity = sample
+            .map(|sample| Selectivity { matching: sample.matching_share(in_scope), indexed: sample.indexed_share() });
+        FilterInput { is_covered_by_signatures, selectivity }
+    });
+    ShardInput { index, scope: kind, rows, table_rows, filter, shard_count }
+}
+
+fn can_share_round_trip(context: &SearchContext<'_>, shard: &ShardSearch) -> bool {
+    let is_short = match shard.plan.strategy {
+        SearchStrategy::Quantized { .. } => true,
+        SearchStrategy::Exact => shard.plan.exact_cost_us.is_some_and(|cost| cost <= MAX_BATCHED_EXACT_COST_US),
+        SearchStrategy::Hnsw { .. } => false,
+    };
+    // A background search batches even its long exact scans, to use few connections. A moving shard
+    // gets its own batch, so that it can be followed to its new group.
+    (is_short || context.search.is_background && shard.plan.strategy == SearchStrategy::Exact)
+        && !context.scope.routing.is_moving(shard.target.route.shard)
+        && !context.reader.is_routing_stale()
+}
+
+impl SearchPlan {
+    pub(crate) fn shards(&self) -> impl Iterator<Item = &ShardSearch> {
+        self.batches.iter().flat_map(|batch| &batch.shards)
+    }
+
+    /// Splits each batch whose failure may be due to a single table into one batch per shard, so
+    /// that a moved shard is followed and the others succeed. Returns true if any batch was split.
+    pub(super) fn split_failed_batches(&mut self, context: &SearchContext<'_>) -> bool {
+        let should_split = |batch: &mut ShardBatch| {
+            batch.shards.len() > 1
+                && match &batch.result {
+                    Some(Err(
+                        ShardError::StaleBatch { .. }
+                        | ShardError::PermissionDenied { .. }
+                        | ShardError::Rejected { .. },
+                    )) => true,
+                    // One locked table stalls the whole round trip.
+                    Some(Err(
+                        ShardError::DeadlineExceeded { .. }
+                        | ShardError::StatementTimeout { .. }
+                        | ShardError::IndexUnavailable { .. },
+                    )) => context.search.partial.allow,
+                    _ => false,
+                }
+        };
+        let singles: Vec<ShardBatch> =
+            self.batches.extract_if(.., should_split).flat_map(|batch| batch.shards).map(ShardBatch::new).collect();
+        let did_split = !singles.is_empty();
+        self.batches.extend(singles);
+        did_split
+    }
+}
+
+impl ShardBatch {
+    fn new(shard: ShardSearch) -> Self {
+        Self { shards: vec![shard], candidates: None, result: None, is_pending: true }
+    }
+
+    /// Returns the first shard's target, which routes the whole batch.
+    pub(crate) fn lead_target(&self) -> &ShardTarget {
+        &self.shards[0].target
+    }
+
+    /// Returns the latest fetch result. `None` before the first fetch and after a failure.
+    pub(crate) fn fetched(&self) -> Option<&FetchResult> {
+        self.result.as_ref()?.as_ref().ok()
+    }
+}
+
+impl ShardSearch {
+    /// Returns the strategy of the next fetch.
+    pub(crate) fn strategy(&self) -> SearchStrategy {
+        if self.fallback.is_some() { SearchStrategy::Exact } else { self.plan.strategy }
+    }
+
+    pub(super) fn uses_quantized_index(&self) -> bool {
+        matches!(self.strategy(), SearchStrategy::Quantized { .. })
+    }
+}

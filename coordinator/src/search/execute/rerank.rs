@@ -1,0 +1,103 @@
+//! The re-rank phase: orders all fetched rows by exact distance, and decides which batches of
+//! shards must be fetched again.
+//!
+//! A batch's *bound* is a lower bound on the distance of the rows that its quantized search
+//! omitted. The batch is complete if no row at or beyond the bound could change the hits. An HNSW
+//! scan has no bound, so it is accepted once it returns `k` rows, even if it missed nearer ones.
+//! In a grouped search, those rows may fill few groups, so its farthest row also serves as a bound.
+
+use super::{RowRef, SearchContext, SearchPlan, ShardBatch};
+use crate::postgres::sql::knn::KnnRow;
+use atoll_core::search::bounds::{self, IncompleteRound};
+use atoll_core::search::merge::{MergeCandidate, merge};
+use atoll_core::search::plan::SearchStrategy;
+use atoll_proto::api::explain::FallbackReason;
+
+/// The final order of a search's rows.
+pub(super) struct HitRanking {
+    /// The hits, best first, including those that `offset` skips.
+    pub(super) hits: Vec<RowRef>,
+    /// True if there are fewer than `k` hits because of `min_score`.
+    pub(super) cut_by_score: bool,
+}
+
+struct RankedRow<'a> {
+    row: &'a KnnRow,
+    reference: RowRef,
+}
+
+/// Returns the ranking if every fetched batch is complete. Failed batches are ignored.
+///
+/// Otherwise marks the incomplete batches as pending and returns `None`. In the next round, their
+/// quantized searches request more neighbours, or become exact scans if `bounds::widen` returns
+/// `None`. Their HNSW scans always become exact scans.
+pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Option<HitRanking> {
+    let limits = context.search.merge_limits(context.scope.collection.settings.metric);
+    let rows = plan.batches.iter().enumerate().flat_map(|(batch, result)| {
+        let rows = result.fetched().into_iter().flat_map(|fetched| &fetched.nearest.rows);
+        rows.enumerate().map(move |(number, row)| RankedRow { row, reference: RowRef { batch, row: number } })
+    });
+    let merged = merge(rows.collect(), limits);
+
+    // An HNSW scan never shares a batch, so checking the first shard's strategy is enough.
+    let is_incomplete = |batch: &ShardBatch| match (batch.fetched(), batch.shards[0].strategy()) {
+        (None, _) => false,
+        // An HNSW scan has no bound. If it yields fewer than `k` matches, others may lie beyond its
+        // `ef` rows.
+        (Some(fetched), SearchStrategy::Hnsw { .. }) => {
+            let rows = &fetched.nearest.rows;
+            let farthest = || rows.iter().map(|row| row.distance).fold(f64::NEG_INFINITY, f64::max);
+            rows.len() < limits.k || (limits.per_group.is_some() && !bounds::is_complete(&merged, limits, farthest()))
+        }
+        (Some(fetched), SearchStrategy::Exact | SearchStrategy::Quantized { .. }) => {
+            !bounds::is_complete(&merged, limits, fetched.bound)
+        }
+    };
+    let incomplete: Vec<usize> = (0..plan.batches.len()).filter(|batch| is_incomplete(&plan.batches[*batch])).collect();
+    if incomplete.is_empty() {
+        let hits = merged.hits.iter().map(|hit| hit.reference).collect();
+        return Some(HitRanking { hits, cut_by_score: merged.cut_by_score });
+    }
+
+    let batches = || incomplete.iter().map(|batch| &plan.batches[*batch]);
+    let bound = batches().filter_map(ShardBatch::fetched).map(|fetched| fetched.bound).fold(f64::INFINITY, f64::min);
+    let neighbours = bounds::widen(IncompleteRound {
+        number: plan.round,
+        neighbours: plan.neighbours,
+        proven_share: merged.hits.iter().filter(|hit| hit.row.distance < bound).count() as f64 / limits.k as f64,
+        exact_cost_us: batches().flat_map(|batch| &batch.shards).map(|shard| shard.plan.exact_cost_us).sum(),
+    });
+    (plan.round, plan.neighbours) = (plan.round + 1, neighbours.unwrap_or(plan.neighbours));
+    for batch in incomplete {
+        plan.batches[batch].is_pending = true;
+        for shard in &mut plan.batches[batch].shards {
+            let keeps_strategy = match shard.strategy() {
+                SearchStrategy::Exact => true,
+                SearchStrategy::Quantized { .. } => neighbours.is_some(),
+                SearchStrategy::Hnsw { .. } => false,
+            };
+            if !keeps_strategy {
+                shard.fallback = Some(FallbackReason::TooFewCandidates);
+            }
+        }
+    }
+    None
+}
+
+impl MergeCandidate for RankedRow<'_> {
+    fn distance(&self) -> f64 {
+        self.row.distance
+    }
+
+    fn namespace(&self) -> &str {
+        &self.row.namespace
+    }
+
+    fn key(&self) -> &str {
+        &self.row.key
+    }
+
+    fn group(&self) -> Option<&str> {
+        self.row.group.as_deref()
+    }
+}

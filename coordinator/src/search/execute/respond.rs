@@ -1,0 +1,138 @@
+//! The respond phase: decodes the hits, and reports which shards contributed and how.
+
+use super::rerank::HitRanking;
+use super::{SearchContext, SearchPlan};
+use crate::routing::error::RequestError;
+use crate::telemetry::{millis, millis_since};
+use atoll_core::search::plan::SearchStrategy;
+use atoll_proto::api::explain::{PhaseExplain, SearchPhase};
+use atoll_proto::api::problem::ShardFailure;
+use atoll_proto::api::search::{
+    CachePolicy, PlanSummary, SearchCoverage, SearchResponse, SearchTimings, ShardCoverage, ShortReason, StrategyCounts,
+};
+use atoll_proto::error_chain;
+use std::time::SystemTime;
+
+/// Fails if shards are missing and the request does not accept a result from the remaining ones.
+pub(super) fn check_coverage(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Result<(), RequestError> {
+    let (failures, total) = (shard_failures(plan), plan.shards().count());
+    if context.search.partial.accepts(total - failures.len(), total) {
+        return Ok(());
+    }
+    match plan.batches.iter_mut().find_map(|batch| batch.result.take()?.err()) {
+        Some(cause) => Err(RequestError::ShardsFailed { failures, total, cause: Box::new(cause) }),
+        None => Ok(()),
+    }
+}
+
+/// Returns the response, and the earliest expiry time of a hit.
+pub(super) fn respond(
+    context: &SearchContext<'_>,
+    plan: &SearchPlan,
+    ranking: &HitRanking,
+    phases: &[PhaseExplain],
+) -> Result<(SearchResponse, Option<SystemTime>), RequestError> {
+    let SearchContext { scope, search, .. } = context;
+    let (mut hits, mut expires_at) = (Vec::with_capacity(ranking.hits.len()), None);
+    for reference in &ranking.hits {
+        let batch = &plan.batches[reference.batch];
+        let row = &batch.fetched().expect("only fetched rows are ranked").nearest.rows[reference.row];
+        let target = &batch.shards[row.table].target;
+        let decoded = row.to_hit(target.pool.worker(), &scope.collection.settings, &search.include);
+        let (hit, expires) = decoded.map_err(|error| target.read_error(error))?;
+        hits.push(hit);
+        expires_at = expires_at.into_iter().chain(expires).min();
+    }
+    // The skipped hits count toward `expires_at`, because the expiry of one shifts the others.
+    hits.drain(..search.offset.min(hits.len()));
+    record_metrics(context, plan);
+
+    let (failures, total) = (shard_failures(plan), plan.shards().count() as u32);
+    let complete = failures.is_empty() && !plan.shards().any(|shard| shard.fallback_timed_out);
+    let short_reason = (hits.len() < search.k).then_some(match (complete, ranking.cut_by_score) {
+        (false, _) => ShortReason::Deadline,
+        (true, true) => ShortReason::MinScore,
+        (true, false) => ShortReason::FewerMatches,
+    });
+    let failed = failures.len() as u32;
+    let total_ms_of = |selected: &[SearchPhase]| {
+        phases.iter().filter(|timing| selected.contains(&timing.phase)).map(|timing| timing.ms).sum()
+    };
+    let slowest = plan.batches.iter().filter_map(|batch| Some(batch.fetched()?.duration)).max().unwrap_or_default();
+    let response = SearchResponse {
+        hits,
+        complete,
+        short_reason,
+        coverage: SearchCoverage { shards: ShardCoverage { total, ok: total - failed, failed }, failures },
+        plan: summarize(plan),
+        catalog_version: scope.routing.version,
+        cache: match search.cache {
+            CachePolicy::Use => "miss".to_owned(),
+            CachePolicy::Bypass => "bypass".to_owned(),
+        },
+        session: None,
+        timings: SearchTimings {
+            total_ms: millis_since(context.started),
+            fanout_ms: total_ms_of(&[SearchPhase::Candidates, SearchPhase::Fetch]),
+            slowest_shard_ms: millis(slowest),
+            merge_ms: total_ms_of(&[SearchPhase::Rerank]),
+        },
+        explain: None,
+    };
+    Ok((response, expires_at))
+}
+
+/// Summarizes a plan: the shards by strategy, the fetched rows and the largest `ef`. Failed shards
+/// are left out.
+pub(crate) fn summarize(plan: &SearchPlan) -> PlanSummary {
+    let (mut strategies, mut ef, mut candidates) = (StrategyCounts::default(), None, 0);
+    for batch in plan.batches.iter().filter(|batch| !matches!(batch.result, Some(Err(_)))) {
+        candidates += batch.fetched().map_or(0, |fetched| fetched.nearest.rows.len() as u32);
+        for shard in &batch.shards {
+            *match shard.plan.strategy {
+                _ if shard.fallback.is_some() => &mut strategies.exact_fallback,
+                SearchStrategy::Exact => &mut strategies.exact,
+                SearchStrategy::Quantized { .. } => &mut strategies.quantized,
+                SearchStrategy::Hnsw { .. } => &mut strategies.hnsw,
+            } += 1;
+            if let SearchStrategy::Hnsw { ef: used } = shard.plan.strategy {
+                ef = ef.max(Some(used));
+            }
+        }
+    }
+    PlanSummary { profile: plan.params.profile_used(), ef, overfetch: plan.params.overfetch, candidates, strategies }
+}
+
+fn shard_failures(plan: &SearchPlan) -> Vec<ShardFailure> {
+    let failed = plan.batches.iter().filter_map(|batch| Some((batch, batch.result.as_ref()?.as_ref().err()?)));
+    let mut failures: Vec<ShardFailure> =
+        failed.flat_map(|(batch, error)| batch.shards.iter().map(move |shard| shard.target.failure(error))).collect();
+    failures.sort_by_key(|failure| failure.shard);
+    failures
+}
+
+/// Updates the metrics, and logs the shards that a partial result lacks.
+fn record_metrics(context: &SearchContext<'_>, plan: &SearchPlan) {
+    let metrics = &context.searcher.metrics;
+    for batch in &plan.batches {
+        match &batch.result {
+            Some(Ok(_)) if context.search.is_background => {}
+            Some(Ok(fetched)) => {
+                metrics.search_tail_rows.inc_by(fetched.nearest.rows.iter().filter(|row| row.is_tail).count() as u64);
+                for shard in &batch.shards {
+                    let labels = [&shard.target.route.shard.to_string(), shard.strategy().as_str()];
+                    metrics.shard_seconds.with_label_values(&labels).observe(fetched.duration.as_secs_f64());
+                    if let Some(cause) = shard.fallback {
+                        metrics.search_index_fallbacks.with_label_values(&[cause.as_str()]).inc();
+                    }
+                }
+            }
+            Some(Err(error)) => {
+                for shard in batch.shards.iter().map(|shard| shard.target.route.shard) {
+                    tracing::warn!(error = error_chain(error), %shard, "shard omitted from a partial search result");
+                }
+            }
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,457 @@
+//! Starts, wires together and shuts down all parts of a coordinator. [`run`] is the entry point.
+
+use crate::agents::{AgentClient, AgentStatusCache};
+use crate::cache::results::ResultCache;
+use crate::cache::shared::{self, CacheCipher, SharedCache};
+use crate::config::{ClusterSettings, Config, ConfigError, Credentials, ImportLimits};
+use crate::consistency::FreshnessTracker;
+use crate::control::diagnostics::Diagnostics;
+use crate::control::failover::DowntimeMonitor;
+use crate::control::rebalance::{PlanRunner, RebalanceScheduler, Rebalancer};
+use crate::control::reconcile::CollectionReconciler;
+use crate::control::{failover, moves};
+use crate::http::{self, AppComponents, AppState, BodyBudget, HttpListener, ServeTimeouts};
+use crate::postgres::pool::{PoolSettings, WorkerPools};
+use crate::raft::{CatalogNode, FirstStart, NodeStopReason, REJOIN_HINT, RaftSettings, RaftStartError};
+use crate::read::{CursorSigner, EntryReader};
+use crate::recall::{RecallMonitor, RecallMonitorDeps};
+use crate::routing::failover_retry::{FailoverWaiter, max_waiting_requests};
+use crate::search::{PlannerStatistics, Searcher, SearcherDeps};
+use crate::telemetry::Metrics;
+use crate::write::{self, ImportSettings, Writer};
+use atoll_common::{LogLevel, ServerConfig, TlsListener};
+use atoll_proto::CoordinatorId;
+use atoll_proto::types::limits;
+use futures::future::BoxFuture;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpListener;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Upper limit for the TLS handshake timeout. Concurrent handshakes are limited, so a stalled
+/// client can keep others out.
+const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time to keep retrying while a previous process still holds a listen address.
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Public requests wait this long for startup to finish. After that, they get a "starting" error.
+const STARTUP_RESPONSE_DELAY: Duration = Duration::from_secs(2);
+
+/// Time to wait for the other coordinators before forcing a new cluster, because they may only be
+/// slow or restarting.
+const FORCE_NEW_CLUSTER_DELAY: Duration = Duration::from_secs(10);
+
+/// Timeout of one attempt to catch up with the leader's catalog.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The reason why a coordinator failed to start or stopped unexpectedly.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error("invalid configuration")]
+    Config(#[from] ConfigError),
+    /// The address is in use or does not belong to this host.
+    #[error("failed to listen on {address}; check whether another process is using it")]
+    Listen {
+        address: SocketAddr,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error("failed to start the catalog")]
+    Catalog(#[from] RaftStartError),
+    #[error("failed to install a signal handler")]
+    Signals(#[source] std::io::Error),
+    /// Raft hit a fatal error.
+    #[error("the catalog stopped: {0}")]
+    Stopped(String),
+    #[error(
+        "coordinator {id} was removed from the cluster; to add it again, empty {} and {}", path.display(), REJOIN_HINT
+    )]
+    Removed {
+        id: CoordinatorId,
+        /// The coordinator's data directory.
+        path: PathBuf,
+    },
+}
+
+impl ServeError {
+    /// Returns true if the cluster has continued without this coordinator. A restart with the same
+    /// data directory would fail in the same way.
+    pub fn is_removal(&self) -> bool {
+        matches!(self, Self::Removed { .. } | Self::Catalog(RaftStartError::Outdated { .. }))
+    }
+}
+
+/// Startup options that come from the command line rather than the configuration file.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ServeOptions {
+    /// Shut down when standard input is closed, so that the coordinator exits with the parent
+    /// process that holds the pipe.
+    pub stop_on_stdin_eof: bool,
+    /// Remove all other coordinators from the Raft membership and continue as the only one. For
+    /// disaster recovery, when the others are permanently lost.
+    pub force_new_cluster: bool,
+}
+
+/// Loads the configuration, sets up logging, and runs a coordinator until SIGTERM, SIGINT or, if
+/// `options` enable it, the end of standard input.
+///
+/// Returns a boxed future so that the server is compiled once, in this library. The code of an
+/// `async fn` is generated in every crate that polls it, which takes minutes for the whole server.
+///
+/// # Errors
+///
+/// Fails if the configuration cannot be loaded or a signal handler cannot be installed, and in the
+/// same cases as [`serve`].
+#[inline(never)]
+pub fn run(config_path: &Path, options: ServeOptions) -> BoxFuture<'static, Result<(), ServeError>> {
+    Box::pin(run_until_signal(config_path.to_owned(), options))
+}
+
+async fn run_until_signal(config_path: PathBuf, options: ServeOptions) -> Result<(), ServeError> {
+    let config = Config::load(&config_path)?;
+    crate::telemetry::start_logging();
+    let mut terminate = signal(SignalKind::terminate()).map_err(ServeError::Signals)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(ServeError::Signals)?;
+    let stop = async move {
+        tokio::select! {
+            _ = terminate.recv() => tracing::info!("received SIGTERM"),
+            _ = interrupt.recv() => tracing::info!("received SIGINT"),
+            () = wait_for_stdin_eof(), if options.stop_on_stdin_eof => tracing::info!("standard input was closed"),
+        }
+    };
+    serve(config, options, Box::pin(stop)).await
+}
+
+async fn wait_for_stdin_eof() {
+    let mut stdin = tokio::io::stdin();
+    let mut ignored = [0_u8; 256];
+    while let Ok(1..) = stdin.read(&mut ignored).await {}
+}
+
+/// Runs a coordinator until `stop` resolves, then shuts it down gracefully.
+///
+/// Takes and returns boxed futures for the reason given at [`run`].
+///
+/// # Errors
+///
+/// Fails if the credentials, the listeners or the catalog cannot be set up, if Raft hits a fatal
+/// error, or if the coordinator is removed from the cluster.
+#[inline(never)]
+pub fn serve(
+    config: Config,
+    options: ServeOptions,
+    stop: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, Result<(), ServeError>> {
+    Box::pin(serve_until(config, options, stop))
+}
+
+async fn serve_until(
+    config: Config,
+    options: ServeOptions,
+    mut stop: BoxFuture<'static, ()>,
+) -> Result<(), ServeError> {
+    let (credentials, metrics) = (Credentials::load(&config)?, Metrics::new());
+    let redis = config
+        .cache
+        .shared
+        .as_ref()
+        .map(shared::RedisConnector::from_settings)
+        .transpose()
+        .map_err(ConfigError::Tls)?;
+    record_certificate_expiry(&credentials, &metrics);
+    let workers = Arc::new(WorkerPools::new(pool_settings(&config, &credentials)?));
+    let sighup = signal(SignalKind::hangup()).map_err(ServeError::Signals)?;
+    let reload_task = tokio::spawn(reload_on_sighup(sighup, credentials.clone(), workers.clone(), metrics.clone()));
+    let _reload_task = AbortOnDropHandle::new(reload_task);
+    let _eviction_task = AbortOnDropHandle::new(tokio::spawn(workers.clone().run_idle_eviction()));
+    let header_timeout = Duration::from_millis(config.limits.idle_ms);
+    let handshake_timeout = header_timeout.min(MAX_HANDSHAKE_TIMEOUT);
+    let tls_config = credentials.public.clone().map(|tls| move || Arc::clone(&tls.current().server));
+    let mut public = open_listener(config.server.listen, tls_config, handshake_timeout, LogLevel::Debug).await?;
+    let tls_config = credentials.peers.clone().map(|tls| move || Arc::clone(&tls.current().server));
+    let mut internal =
+        open_listener(config.server.internal_listen, tls_config, handshake_timeout, LogLevel::Warn).await?;
+    let timeouts = ServeTimeouts { headers: header_timeout, drain: Duration::from_millis(config.server.drain_ms) };
+    let starting = Box::pin(CatalogNode::start(raft_settings(&config, options, &credentials)));
+    // Respond to other coordinators immediately, because they may be starting too and waiting for
+    // this one.
+    let mut starting = Box::pin(http::serve_while(&mut internal, http::startup_router(), starting, timeouts));
+    let started = async {
+        // Startup is usually quick, so public clients first wait in the listen backlog.
+        match tokio::time::timeout(STARTUP_RESPONSE_DELAY, &mut starting).await {
+            Ok(started) => started,
+            Err(_) => http::serve_while(&mut public, http::startup_router(), starting, timeouts).await,
+        }
+    };
+    let node = tokio::select! {
+        started = started => started?,
+        // Startup can wait indefinitely for a coordinator that accepts the join request.
+        () = &mut stop => return Ok(()),
+    };
+
+    let freshness = FreshnessTracker::new(write::max_write_lifetime(config.statement_timeout()));
+    let status_cache =
+        AgentStatusCache::start(AgentClient::new(node.client().clone()), node.watch_routing(), freshness.clone());
+    let (close_internal, closed) = oneshot::channel::<()>();
+    let reachability_source = status_cache.clone();
+    let internal_router = http::routes::internal::router(node.clone(), credentials.cluster.clone(), move || {
+        reachability_source.reachability()
+    });
+    let internal_timeouts = ServeTimeouts { headers: header_timeout, drain: Duration::from_secs(1) };
+    let internal =
+        tokio::spawn(http::serve(internal, internal_router, async { drop(closed.await) }, internal_timeouts));
+    let reconciler = CollectionReconciler::start(node.clone(), status_cache.clone());
+    let move_drivers = moves::start(node.clone(), Duration::from_millis(config.moves.retry_delay_ms));
+    let failover_drivers = failover::start(node.clone(), Duration::from_secs(config.failover.nonce_interval_seconds));
+    let plan_runner = PlanRunner::start(node.clone(), status_cache.clone());
+    let pool_sync = tokio::spawn(sync_pools_with_catalog(node.clone(), workers.clone()));
+    let catch_up_task = tokio::spawn(catch_up(node.clone(), config.requires_api_keys()));
+    let membership_task = tokio::spawn(node.clone().run_membership_maintenance());
+    let parts =
+        BaseParts { workers, node: node.clone(), status_cache: status_cache.clone(), freshness, metrics, redis };
+    let app = build_app(&config, &credentials, parts);
+    let scheduler = RebalanceScheduler::start(node.clone(), app.rebalancer.clone());
+    let downtime_monitor = DowntimeMonitor::start(node.clone(), status_cache, app.metrics.clone());
+    let copy_repair = app.writer.start_copy_repair();
+    tracing::info!(
+        id = %node.id(), cluster = node.cluster_id(), listen = %config.server.listen, "coordinator is serving"
+    );
+
+    let (stopping, stopped) = oneshot::channel::<()>();
+    let (shutdown_delay, app_handle) = (Duration::from_millis(config.server.shutdown_delay_ms), app.clone());
+    let shutdown = async {
+        let result = tokio::select! {
+            () = stop => Ok(()),
+            stop_reason = node.wait_until_stopped() => Err(match stop_reason {
+                NodeStopReason::Raft(reason) => ServeError::Stopped(reason),
+                NodeStopReason::Removed => ServeError::Removed { id: node.id(), path: config.cluster.data_dir.clone() },
+            }),
+        };
+        if result.is_ok() && !shutdown_delay.is_zero() {
+            tracing::info!(
+                shutdown_delay_ms = shutdown_delay.as_millis(),
+                "shutdown requested; serving until load balancers have noticed"
+            );
+            app_handle.shutting_down.store(true, Ordering::Relaxed);
+            tokio::time::sleep(shutdown_delay).await;
+        }
+        tracing::info!("shutting down; draining in-flight requests");
+        drop(stopping);
+        result
+    };
+    let serving = http::serve(public, http::router(app), async { drop(stopped.await) }, timeouts);
+    let (result, ()) = tokio::join!(shutdown, serving);
+
+    drop((reconciler, plan_runner, scheduler, move_drivers, failover_drivers, downtime_monitor, copy_repair));
+    pool_sync.abort();
+    catch_up_task.abort();
+    membership_task.abort();
+    node.shutdown().await;
+    // The internal listener closes last, so that the other coordinators learn of the shutdown from
+    // Raft itself.
+    drop(close_internal);
+    drop(internal.await);
+    result
+}
+
+/// Binds `address`, retrying while it is in use. A process that was just killed may hold it until
+/// the kernel has cleaned up.
+async fn bind(address: SocketAddr) -> Result<TcpListener, ServeError> {
+    let deadline = Instant::now() + BIND_TIMEOUT;
+    loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => return Ok(listener),
+            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            Err(source) => return Err(ServeError::Listen { address, source }),
+        }
+    }
+}
+
+fn pool_settings(config: &Config, credentials: &Credentials) -> Result<PoolSettings, ConfigError> {
+    Ok(PoolSettings {
+        password: config.postgres_password()?,
+        tls: credentials.postgres.clone(),
+        pool_size: config.postgres.pool_size,
+        max_waiters: config.postgres.queue,
+        statement_timeout: config.statement_timeout(),
+    })
+}
+
+fn import_settings(config: &Config) -> ImportSettings {
+    let ImportLimits { batch_rows, batch_bytes, parallel } = config.import;
+    ImportSettings { batch_rows, batch_bytes, parallel, max_line_bytes: limits::MAX_IMPORT_LINE_BYTES }
+}
+
+fn raft_settings(config: &Config, options: ServeOptions, credentials: &Credentials) -> RaftSettings {
+    let first_start = match config.cluster.bootstrap {
+        true => {
+            let ClusterSettings { shards, initial_groups, replicas, .. } = config.cluster;
+            FirstStart::Bootstrap { shard_count: shards, initial_groups, replicas }
+        }
+        false => FirstStart::Join(config.cluster.join.clone()),
+    };
+    RaftSettings {
+        data_dir: config.cluster.data_dir.clone(),
+        first_start,
+        force_new_cluster_after: options.force_new_cluster.then_some(FORCE_NEW_CLUSTER_DELAY),
+        secret: credentials.cluster.clone(),
+        tls: credentials.peers.clone(),
+        http: config.http_url(),
+        internal: config.internal_url(),
+    }
+}
+
+/// Opens a listener. If `tls` is set, the listener yields connections only after their TLS
+/// handshake.
+async fn open_listener(
+    address: SocketAddr,
+    tls: Option<impl Fn() -> Arc<ServerConfig> + Send + Sync + 'static>,
+    handshake_timeout: Duration,
+    log_level: LogLevel,
+) -> Result<HttpListener, ServeError> {
+    let listener = bind(address).await?;
+    let Some(tls) = tls else { return Ok(listener.into()) };
+    let listener = TlsListener::new(listener, tls, handshake_timeout, log_level);
+    listener.map(HttpListener::from).map_err(|source| ServeError::Listen { address, source })
+}
+
+/// Reloads certificates, keys and secrets on every SIGHUP.
+async fn reload_on_sighup(mut sighup: Signal, credentials: Credentials, workers: Arc<WorkerPools>, metrics: Metrics) {
+    while sighup.recv().await.is_some() {
+        tracing::info!("received SIGHUP; reloading certificates, keys and secrets");
+        credentials.reload(|password| workers.change_password(password));
+        record_certificate_expiry(&credentials, &metrics);
+    }
+}
+
+fn record_certificate_expiry(credentials: &Credentials, metrics: &Metrics) {
+    for (setting, expires_at) in credentials.expiry_times() {
+        match expires_at {
+            Some(expires_at) => {
+                metrics.certificate_expires_at.with_label_values(&[setting]).set(expires_at.as_secs() as i64)
+            }
+            // Remove the previous certificate's series. The call fails harmlessly if there is none.
+            None => drop(metrics.certificate_expires_at.remove_label_values(&[setting])),
+        }
+    }
+}
+
+/// Closes the pools of removed workers, and interrupts the requests that wait for a replaced
+/// primary. Runs until the catalog node shuts down.
+async fn sync_pools_with_catalog(node: CatalogNode, workers: Arc<WorkerPools>) {
+    let mut routing_watch = node.watch_routing();
+    let mut previous = routing_watch.borrow_and_update().catalog.clone();
+    while routing_watch.changed().await.is_ok() {
+        let catalog = routing_watch.borrow_and_update().catalog.clone();
+        workers.retain(|worker| catalog.workers.contains_key(&worker));
+        for (id, group) in &previous.groups {
+            // Only the primary's identity matters: a worker that is promoted again can still serve
+            // the requests that waited for it.
+            if catalog.groups.get(id).is_some_and(|current| current.primary != group.primary) {
+                workers.supersede(group.primary);
+            }
+        }
+        previous = catalog;
+    }
+}
+
+/// The shared components from which `build_app` builds the search, read and write paths.
+struct BaseParts {
+    workers: Arc<WorkerPools>,
+    node: CatalogNode,
+    status_cache: AgentStatusCache,
+    freshness: FreshnessTracker,
+    metrics: Metrics,
+    redis: Option<shared::RedisConnector>,
+}
+
+fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> AppState {
+    let BaseParts { workers, node, status_cache, freshness, metrics, redis } = parts;
+    let secret = credentials.cluster.clone();
+    let cursors = CursorSigner::new(move || secret.accepted());
+    let routing_watch = node.watch_routing();
+    let table_stats: Arc<dyn PlannerStatistics> = Arc::new(status_cache.clone());
+    // Requests that wait for a group's new primary must not use up the whole concurrency limit.
+    let (max_waiting_reads, max_waiting_writes) = max_waiting_requests(config.limits.concurrency);
+    let read_waiter =
+        FailoverWaiter::new(routing_watch.clone(), workers.clone(), Arc::new(Semaphore::new(max_waiting_reads)));
+    let cipher = CacheCipher::new(&credentials.cluster.active(), node.cluster_id());
+    let shared = redis.map(|server| SharedCache::start(server, cipher, metrics.clone()));
+    let cache = ResultCache::new(&config.cache, shared.clone(), freshness.clone(), metrics.clone());
+    let searcher = Searcher::new(SearcherDeps {
+        routing_watch: routing_watch.clone(),
+        workers: workers.clone(),
+        agents: AgentClient::new(node.client().clone()),
+        statistics: table_stats.clone(),
+        metrics: metrics.clone(),
+        cache,
+        failover: read_waiter.clone(),
+    });
+    let recall = Arc::new(RecallMonitor::new(RecallMonitorDeps {
+        searcher: searcher.clone(),
+        routing_watch: routing_watch.clone(),
+        workers: workers.clone(),
+        statistics: table_stats,
+        metrics: metrics.clone(),
+        recheck_share: config.search.recheck_share,
+    }));
+    AppState::new(AppComponents {
+        findings: Diagnostics::start(node.clone(), status_cache.clone(), recall.clone(), credentials.clone(), shared),
+        rebalancer: Rebalancer::new(node.clone(), status_cache.clone()),
+        searcher,
+        recall,
+        writer: Writer::new(
+            node.clone(),
+            workers.clone(),
+            freshness,
+            import_settings(config),
+            status_cache.clone(),
+            max_waiting_writes,
+        ),
+        reader: EntryReader::new(routing_watch, workers.clone(), cursors, read_waiter),
+        node,
+        status_cache,
+        pools: workers,
+        metrics,
+        data_dir: config.cluster.data_dir.clone(),
+        limits: config.limits.clone(),
+        requires_api_keys: config.requires_api_keys(),
+        request_permits: Semaphore::new(config.limits.concurrency),
+        // The budget always fits one body of the maximum size, unless that body expands into many
+        // JSON objects.
+        body_budget: BodyBudget::new(config.limits.bodies_bytes.max(config.limits.body_bytes)),
+        shutting_down: AtomicBool::new(false),
+        stream_permits: Arc::new(Semaphore::new(config.limits.streams)),
+    })
+}
+
+/// Catches up with the leader's catalog, then warns if API keys are required but none exists.
+///
+/// Until the catalog has caught up, an empty key list proves nothing, so the API returns a
+/// retryable error in that case.
+async fn catch_up(node: CatalogNode, requires_api_keys: bool) {
+    while !node.has_caught_up() {
+        if let Err(error) = node.catch_up(Instant::now() + CATCH_UP_TIMEOUT).await {
+            tracing::debug!(%error, "failed to catch up with the catalog; will retry");
+            tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
+        }
+    }
+    if requires_api_keys && node.routing_table().catalog.keys.is_empty() {
+        tracing::warn!(
+            "this coordinator is reachable from the network and rejects all requests until an API key \
+             exists; create the first key with the cluster secret: atoll key recover"
+        );
+    }
+}

@@ -1,0 +1,136 @@
+//! Commits an import's batches with bounded concurrency.
+//!
+//! If several lines have the same entry ID, the last one must win. Batches that share an ID
+//! therefore never run concurrently: the earlier one could commit last, especially if it is
+//! retried.
+
+use super::import::ImportState;
+use crate::routing::error::RequestError;
+use atoll_proto::api::entry::NewEntry;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+use std::pin::Pin;
+
+/// The batches in flight. The callback `P` runs after each commit.
+pub(super) struct CommitPipeline<'a, P> {
+    pub(super) state: &'a mut ImportState,
+    on_progress: P,
+    max_in_flight: usize,
+    in_flight: FuturesUnordered<CommitFuture<'a>>,
+    in_flight_ids: HashSet<u64>,
+    hasher: RandomState,
+}
+
+type CommitFuture<'a> = Pin<Box<dyn Future<Output = (IdHashes, Result<CommitOutcome, RequestError>)> + Send + 'a>>;
+
+/// The number of committed rows, and the result of propagating them to the other groups' copies if
+/// the collection is a reference collection. The rows count as written even if propagation failed.
+pub(super) type CommitOutcome = (u64, Result<(), RequestError>);
+
+/// The hashes of a batch's entry IDs. A collision only makes a batch wait unnecessarily.
+#[derive(Debug, Default)]
+pub(super) struct IdHashes(HashSet<u64>);
+
+impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
+    pub(super) fn new(max_in_flight: usize, state: &'a mut ImportState, on_progress: P) -> Self {
+        let (in_flight, ids, hasher) = (FuturesUnordered::new(), HashSet::new(), RandomState::new());
+        Self { state, on_progress, max_in_flight: max_in_flight.max(1), in_flight, in_flight_ids: ids, hasher }
+    }
+
+    /// Adds an entry's ID to its batch's `ids`.
+    pub(super) fn add_entry_id(&self, ids: &mut IdHashes, entry: &NewEntry) {
+        ids.0.insert(self.hasher.hash_one((&entry.namespace, &entry.key)));
+    }
+
+    /// Starts a batch once a slot is free and no batch in flight shares an ID with it. Fails if an
+    /// earlier batch fails during the wait.
+    pub(super) async fn submit(
+        &mut self,
+        ids: IdHashes,
+        commit: impl Future<Output = Result<CommitOutcome, RequestError>> + Send + 'a,
+    ) -> Result<(), RequestError> {
+        while self.in_flight.len() >= self.max_in_flight || !self.in_flight_ids.is_disjoint(&ids.0) {
+            self.wait_for_commit().await?;
+        }
+        self.in_flight_ids.extend(&ids.0);
+        self.in_flight.push(Box::pin(async move { (ids, commit.await) }));
+        Ok(())
+    }
+
+    /// Waits for the next batch to finish. Never returns if none is in flight. Cancel safe.
+    pub(super) async fn wait_for_commit(&mut self) -> Result<(), RequestError> {
+        let Some((ids, result)) = self.in_flight.next().await else { return std::future::pending().await };
+        self.in_flight_ids.retain(|id| !ids.0.contains(id));
+        let (rows, propagation) = result?;
+        self.state.written += rows;
+        (self.on_progress)(self.state);
+        propagation
+    }
+
+    /// Waits for all batches, even after a failure, so that every committed row is counted. Returns
+    /// the first error.
+    pub(super) async fn drain(mut self) -> Result<(), RequestError> {
+        let mut result = Ok(());
+        while !self.in_flight.is_empty() {
+            result = result.and(self.wait_for_commit().await);
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use futures::FutureExt;
+    use serde_json::json;
+    use tokio::sync::oneshot;
+
+    fn entry(key: &str) -> NewEntry {
+        serde_json::from_value(json!({"namespace": "n", "key": key})).unwrap()
+    }
+
+    #[test]
+    fn batches_run_concurrently_unless_they_share_an_id() {
+        let (mut state, mut reported) = (ImportState::default(), Vec::new());
+        let mut pipeline = CommitPipeline::new(3, &mut state, |state: &ImportState| reported.push(state.written));
+        let batch = |pipeline: &CommitPipeline<'_, _>, keys: [&str; 2]| {
+            let mut ids = IdHashes::default();
+            keys.iter().for_each(|key| pipeline.add_entry_id(&mut ids, &entry(key)));
+            let (finish, finished) = oneshot::channel::<u64>();
+            (ids, finish, async move { Ok((finished.await.unwrap(), Ok(()))) })
+        };
+        let (ids, finish_first, first) = batch(&pipeline, ["a", "b"]);
+        assert_eq!(pipeline.submit(ids, first).now_or_never().map(|submitted| submitted.is_ok()), Some(true));
+        let (ids, _finish_second, second) = batch(&pipeline, ["c", "d"]);
+        assert!(pipeline.submit(ids, second).now_or_never().is_some(), "the batches share no ID");
+        let (ids, _finish_third, third) = batch(&pipeline, ["b", "e"]);
+        let mut submitted = Box::pin(pipeline.submit(ids, third));
+        assert!(submitted.as_mut().now_or_never().is_none(), "the first batch may still write b");
+        finish_first.send(2).unwrap();
+        assert!(submitted.now_or_never().is_some());
+        let (ids, _finish_fourth, fourth) = batch(&pipeline, ["f", "g"]);
+        assert!(pipeline.submit(ids, fourth).now_or_never().is_some());
+        let (ids, _finish_fifth, fifth) = batch(&pipeline, ["h", "i"]);
+        assert!(pipeline.submit(ids, fifth).now_or_never().is_none(), "at most three batches may be in flight");
+        drop(pipeline);
+        assert_eq!((state.written, reported), (2, vec![2]));
+    }
+
+    #[tokio::test]
+    async fn rows_committed_after_a_failure_are_counted() {
+        let mut state = ImportState::default();
+        let mut pipeline = CommitPipeline::new(3, &mut state, |_: &ImportState| {});
+        let (finish, finished) = oneshot::channel::<u64>();
+        pipeline.submit(IdHashes::default(), async { Err(RequestError::DeadlineExceeded) }).await.unwrap();
+        pipeline.submit(IdHashes::default(), async { Ok((finished.await.unwrap(), Ok(()))) }).await.unwrap();
+        pipeline.submit(IdHashes::default(), async { Ok((2, Err(RequestError::DeadlineExceeded))) }).await.unwrap();
+        let mut draining = Box::pin(pipeline.drain());
+        assert!(draining.as_mut().now_or_never().is_none(), "the second batch is still in flight");
+        finish.send(5).unwrap();
+        assert!(draining.await.is_err(), "the first error must be returned");
+        assert_eq!(state.written, 7, "rows must count even if their propagation failed");
+    }
+}

@@ -1,0 +1,378 @@
+//! Writes to reference collections, of which every group has a full copy.
+//!
+//! Under the collection's writer lock (an advisory lock on the authoritative copy's server), a
+//! write goes to the authoritative copy, which serves reads, and is then propagated to the
+//! secondary copies. A copy that misses it is marked stale in the catalog, and the leader repairs
+//! it (`repair`). The protocol is described in
+//! `coordinator/core/src/catalog/apply/reference_copies.rs`.
+
+mod repair;
+
+use super::Writer;
+use crate::postgres::pool::ShardError;
+use crate::postgres::sql::reference::WriterLock;
+use crate::postgres::sql::{delete, read, reference};
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CollectionScope, ShardTarget, read_with_retry};
+use atoll_core::catalog::{CatalogCommand, CommandOutcome};
+use atoll_core::filter::Expr;
+use atoll_proto::api::entry::EntryId;
+use atoll_proto::api::problem::ShardFailure;
+use atoll_proto::{CatalogVersion, CollectionId, Distribution, GroupId, Namespace};
+use futures::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum wait for a secondary copy. The writer lock is held meanwhile.
+const COPY_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout for a copy that is already stale, so that a hung copy does not delay every write. It
+/// is extended if the authoritative write was slow.
+const STALE_COPY_TIMEOUT: Duration = Duration::from_millis(250);
+/// A stale copy is skipped for this long after a failure.
+const STALE_COPY_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The minimum time for propagation, even past the request's deadline. One client's short timeout
+/// must not leave a copy stale.
+const MIN_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Holds a reference collection's writer lock, and tracks which copies the write has reached.
+pub(super) struct ReferenceWriteGuard<'a> {
+    writer: &'a Writer,
+    collection: CollectionId,
+    authoritative: ShardTarget,
+    /// The secondary copies that have not failed during this write.
+    secondaries: Vec<ShardTarget>,
+    /// The secondary copies that missed the write. `cause` is the first of their errors.
+    missed: Vec<(GroupId, ShardFailure)>,
+    cause: Option<ShardError>,
+    writer_lock: WriterLock,
+    locked_at: Instant,
+    _mutex_guard: OwnedMutexGuard<()>,
+}
+
+/// The IDs of the entries that match a delete.
+pub(super) struct MatchingIds {
+    /// The matches in the authoritative copy.
+    pub(super) authoritative: Vec<EntryId>,
+    /// The matches in any copy. After an interrupted delete, a secondary copy may have rows that
+    /// the authoritative one no longer has.
+    pub(super) any_copy: Vec<EntryId>,
+}
+
+/// The time at which each group's copy last failed an operation.
+#[derive(Debug, Default)]
+pub(super) struct CopyFailures(Mutex<BTreeMap<GroupId, Instant>>);
+
+impl CopyFailures {
+    fn record(&self, group: GroupId) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(group, Instant::now());
+    }
+
+    fn failed_recently(&self, group: GroupId) -> bool {
+        let failure_times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        failure_times.get(&group).is_some_and(|failed_at| failed_at.elapsed() < STALE_COPY_RETRY_DELAY)
+    }
+}
+
+impl Writer {
+    /// Acquires the writer lock for a client's write, or returns `None` for a sharded collection.
+    /// Checks the quorum first, so that a write that cannot succeed does not block others.
+    pub(super) async fn begin_reference_write(
+        &self,
+        scope: &mut CollectionScope,
+        deadline: Instant,
+    ) -> Result<Option<ReferenceWriteGuard<'_>>, RequestError> {
+        if scope.collection.settings.distribution == Distribution::Reference
+            && let Some(authoritative) = scope.routing.reference()
+        {
+            self.check_quorum(&scope.shard_target(&self.workers, authoritative))?;
+        }
+        self.lock_reference_collection(scope, deadline).await
+    }
+
+    /// Acquires the writer lock. Returns `None` for a sharded collection, or for one that was
+    /// dropped in the meantime.
+    ///
+    /// Also updates `scope` to the latest routing table, because groups may have been added,
+    /// removed or failed over during the wait.
+    pub(super) async fn lock_reference_collection(
+        &self,
+        scope: &mut CollectionScope,
+        deadline: Instant,
+    ) -> Result<Option<ReferenceWriteGuard<'_>>, RequestError> {
+        if scope.collection.settings.distribution == Distribution::Hash {
+            return Ok(None);
+        }
+        let mutex_wait = timeout_at(deadline, self.reference_mutex.clone().lock_owned());
+        let Ok(mutex_guard) = mutex_wait.await else { return Err(RequestError::DeadlineExceeded) };
+        let expected_id = scope.collection_id();
+        scope.routing = self.routing_watch.borrow().clone();
+        let current = scope.routing.catalog.collection(&scope.name);
+        let (Some((collection, _)), Some(authoritative)) = (current, scope.routing.reference()) else {
+            return Ok(None);
+        };
+        if Some(collection) != expected_id {
+            // The collection was dropped and recreated, and the write was validated against the old
+            // one.
+            return Err(RequestError::CollectionNotFound(scope.name.clone()));
+        }
+        let authoritative = scope.shard_target(&self.workers, authoritative);
+        // A standby would grant the advisory lock too, so use the path for primary-only reads. The
+        // future is boxed because most writes do not need it.
+        let lock = |target: ShardTarget| async move { WriterLock::acquire(&target.pool, collection.0, deadline).await };
+        let (authoritative, writer_lock) =
+            Box::pin(self.failover.read_with_failover(&authoritative, deadline, &Default::default(), lock)).await;
+        let writer_lock = writer_lock.map_err(|error| authoritative.read_error(error))?;
+        // Use the latest routing table, so that a group that joined during the wait gets this
+        // write.
+        let copies = self.routing_watch.borrow().reference_copies();
+        let secondaries = copies.iter().filter(|copy| copy.group != authoritative.route.group);
+        let secondaries = secondaries.map(|copy| scope.shard_target(&self.workers, copy)).collect();
+        let (missed, cause, locked_at) = (Vec::new(), None, Instant::now());
+        Ok(Some(ReferenceWriteGuard {
+            writer: self,
+            collection,
+            authoritative,
+            secondaries,
+            missed,
+            cause,
+            writer_lock,
+            locked_at,
+            _mutex_guard: mutex_guard,
+        }))
+    }
+
+    /// Marks copies as stale in the catalog, and returns the catalog version at which they were
+    /// marked.
+    async fn mark_copies_stale(
+        &self,
+        collection: CollectionId,
+        groups: BTreeSet<GroupId>,
+        deadline: Instant,
+    ) -> Result<CatalogVersion, Box<dyn Error + Send + Sync>> {
+        let proposed = self.node.propose(CatalogCommand::MarkCopiesStale { collection, groups }, deadline).await?;
+        if let CommandOutcome::Rejected(rejection) = proposed.outcome {
+            return Err(rejection.into());
+        }
+        Ok(CatalogVersion(self.node.routing_table().catalog.version_at(proposed.index)))
+    }
+}
+
+impl ReferenceWriteGuard<'_> {
+    /// Returns the copy that is written first and serves reads.
+    pub(super) fn authoritative(&self) -> &ShardTarget {
+        &self.authoritative
+    }
+
+    /// Releases the writer lock.
+    async fn release(self) {
+        let Self { writer_lock, _mutex_guard, .. } = self;
+        writer_lock.release().await;
+    }
+
+    /// Lists the IDs of a namespace's entries that match `filter`, with at most `limit` per copy.
+    pub(super) async fn matching_ids(
+        &mut self,
+        namespace: &Namespace,
+        filter: Option<&Expr>,
+        limit: Option<u32>,
+        deadline: Instant,
+    ) -> Result<MatchingIds, RequestError> {
+        let list_ids = |target: ShardTarget, until: Instant| async move {
+            read::list_ids(&target.pool, &target.table, namespace, filter, limit, until).await
+        };
+        let list_authoritative = |target: ShardTarget| list_ids(target, deadline);
+        let (target, result) = read_with_retry(
+            &self.writer.routing_watch,
+            &self.writer.workers,
+            &self.authoritative,
+            deadline,
+            list_authoritative,
+        )
+        .await;
+        let authoritative = result.map_err(|error| target.read_error(error))?;
+        let secondaries = self.run_on_secondaries(deadline, list_ids).await;
+        let any_copy: BTreeSet<EntryId> =
+            secondaries.into_iter().flatten().chain(authoritative.iter().cloned()).collect();
+        Ok(MatchingIds { authoritative, any_copy: any_copy.into_iter().collect() })
+    }
+
+    /// Copies the authoritative rows for `ids` to every secondary copy, marks the copies that fail
+    /// as stale, and releases the lock.
+    pub(super) async fn propagate(mut self, ids: &[EntryId], deadline: Instant) -> Result<(), RequestError> {
+        let deadline = deadline.max(Instant::now() + MIN_PROPAGATION_TIMEOUT);
+        if !self.secondaries.is_empty() {
+            self.sync_secondaries(ids, deadline).await;
+        }
+        self.finish(deadline).await
+    }
+
+    /// Like `propagate`, but for a namespace that was just deleted from the authoritative copy.
+    /// Deletes it from the secondary copies without listing its IDs.
+    pub(super) async fn propagate_namespace_delete(
+        mut self,
+        namespace: &Namespace,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let deadline = deadline.max(Instant::now() + MIN_PROPAGATION_TIMEOUT);
+        if !self.secondaries.is_empty() && self.verify_lock() {
+            let delete_namespace = |secondary: ShardTarget, until: Instant| async move {
+                delete::by_filter(&secondary.pool, &secondary.table, namespace, None, None, None, until).await
+            };
+            self.run_on_secondaries(deadline, delete_namespace).await;
+        }
+        self.finish(deadline).await
+    }
+
+    /// Marks the copies that missed the write as stale, and releases the lock.
+    async fn finish(mut self, deadline: Instant) -> Result<(), RequestError> {
+        let result = match self.cause.take() {
+            None => Ok(()),
+            // This rare path is boxed. Otherwise every write's future would be as large as that of
+            // a catalog proposal.
+            Some(cause) => Box::pin(self.mark_missed_stale(cause, deadline)).await,
+        };
+        self.release().await;
+        result
+    }
+
+    /// Returns true if the writer lock is still held. Otherwise records that all secondary copies
+    /// missed the write.
+    ///
+    /// The lock is lost with its server. The write may have been retried on a new primary, where
+    /// another writer holds the lock by now.
+    fn verify_lock(&mut self) -> bool {
+        // Compare only the group's generation. The shard in a copy's route is a placeholder and may
+        // move.
+        let route = &self.authoritative.route;
+        let generation =
+            self.writer.routing_watch.borrow().catalog.groups.get(&route.group).map(|group| group.generation);
+        let is_lost = self.writer_lock.is_lost() || generation != Some(route.group_generation);
+        if is_lost {
+            self.record_all_missed(ShardError::Superseded { worker: self.authoritative.pool.worker().to_owned() });
+        }
+        !is_lost
+    }
+
+    /// Copies the authoritative rows for `ids` to every secondary copy.
+    async fn sync_secondaries(&mut self, ids: &[EntryId], deadline: Instant) {
+        if !self.verify_lock() {
+            return;
+        }
+        match reference::read_rows(&self.authoritative.pool, &self.authoritative.table, ids, deadline).await {
+            Ok(rows) => {
+                let rows = &rows;
+                let sync = |secondary: ShardTarget, until: Instant| async move {
+                    reference::sync_rows(&secondary.pool, &secondary.table, ids, rows, until).await
+                };
+                self.run_on_secondaries(deadline, sync).await;
+            }
+            // The authoritative copy has committed, so no later error may claim that nothing was
+            // written.
+            Err(error) => self.record_all_missed(error),
+        }
+    }
+
+    /// Runs `operation` on all secondary copies concurrently, and returns the successful results. A
+    /// copy that fails or is skipped is recorded as having missed the write.
+    async fn run_on_secondaries<T, F: Future<Output = Result<T, ShardError>>>(
+        &mut self,
+        deadline: Instant,
+        operation: impl Fn(ShardTarget, Instant) -> F,
+    ) -> Vec<T> {
+        let (now, failures) = (Instant::now(), &self.writer.copy_failures);
+        let catalog = self.writer.routing_watch.borrow().catalog.clone();
+        let requests = self.secondaries.iter().map(|secondary| {
+            let group = secondary.route.group;
+            let is_stale = catalog.is_copy_stale(self.collection, group);
+            let remaining = deadline.saturating_duration_since(now);
+            let until =
+                now + secondary_timeout(remaining, now - self.locked_at, is_stale, failures.failed_recently(group));
+            // The group may have failed over since the lock was acquired.
+            let response = operation(self.writer.refresh_target(secondary.clone()), until);
+            async move {
+                if until == now {
+                    return Err(ShardError::DeadlineExceeded { worker: secondary.pool.worker().to_owned() });
+                }
+                response.await.inspect_err(|_| failures.record(group))
+            }
+        });
+        let responses = join_all(requests).await;
+        let mut values = Vec::with_capacity(responses.len());
+        for (secondary, response) in std::mem::take(&mut self.secondaries).into_iter().zip(responses) {
+            match response {
+                Ok(response) => {
+                    values.push(response);
+                    self.secondaries.push(secondary);
+                }
+                Err(error) => self.record_missed(&[secondary], error),
+            }
+        }
+        values
+    }
+
+    fn record_all_missed(&mut self, error: ShardError) {
+        let secondaries = std::mem::take(&mut self.secondaries);
+        self.record_missed(&secondaries, error);
+    }
+
+    fn record_missed(&mut self, copies: &[ShardTarget], error: ShardError) {
+        self.missed.extend(copies.iter().map(|copy| (copy.route.group, copy.failure(&error))));
+        self.cause = self.cause.take().or(Some(error));
+    }
+
+    /// Marks the copies that missed the write as stale. If that fails, the client must retry the
+    /// write.
+    async fn mark_missed_stale(&mut self, cause: ShardError, deadline: Instant) -> Result<(), RequestError> {
+        let total = self.secondaries.len() + self.missed.len();
+        let (groups, failures) = std::mem::take(&mut self.missed).into_iter().unzip();
+        let Err(error) = self.writer.mark_copies_stale(self.collection, groups, deadline).await else { return Ok(()) };
+        tracing::warn!(collection = %self.collection, %error, "failed to mark reference copies as stale");
+        Err(RequestError::ReferenceCopiesStale { failures, total, cause: Box::new(cause) })
+    }
+}
+
+/// Returns the timeout for a secondary copy. `elapsed` is the time since the lock was acquired.
+///
+/// A quarter of the remaining time is reserved for marking the copy stale. A stale copy's timeout
+/// grows with `elapsed`, or it would miss every large batch and never catch up. A zero timeout
+/// means that the copy is skipped.
+fn secondary_timeout(remaining: Duration, elapsed: Duration, is_stale: bool, failed_recently: bool) -> Duration {
+    let max_timeout = match (is_stale, failed_recently) {
+        (false, _) => COPY_WRITE_TIMEOUT,
+        (true, false) => STALE_COPY_TIMEOUT.max(elapsed * 2).min(COPY_WRITE_TIMEOUT),
+        (true, true) => Duration::ZERO,
+    };
+    max_timeout.min(remaining * 3 / 4)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_for_hung_copy_is_bounded() {
+        let timeout_ms = |seconds, is_stale, failed_recently| {
+            secondary_timeout(Duration::from_secs(seconds), Duration::from_millis(9), is_stale, failed_recently)
+                .as_millis()
+        };
+        assert_eq!(
+            (timeout_ms(2, false, false), timeout_ms(2, false, true)),
+            (1_500, 1_500),
+            "time must remain to mark the copy stale"
+        );
+        assert_eq!(timeout_ms(300, false, false), 20_000, "the limit also applies to imports");
+        assert_eq!((timeout_ms(2, true, false), timeout_ms(0, true, false)), (250, 0));
+        assert_eq!(timeout_ms(2, true, true), 0, "a stale copy that failed recently is skipped");
+    }
+
+    #[test]
+    fn stale_copy_timeout_grows_with_write_duration() {
+        let timeout_after =
+            |elapsed| secondary_timeout(Duration::from_secs(300), Duration::from_secs(elapsed), true, false).as_secs();
+        assert_eq!((timeout_after(3), timeout_after(30)), (6, 20));
+    }
+}

@@ -1,0 +1,140 @@
+//! Updates by filter. A namespace is on one shard, so an update is a single transaction.
+
+use super::reference::MatchingIds;
+use super::single::merge_patch;
+use super::validate::{self, EntryFields};
+use super::{WriteOptions, Writer, unwrap_idempotent};
+use crate::postgres::sql::update::{self, FilterUpdate, MergeMetadata, UpdateRejection};
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CollectionScope, ShardTarget};
+use atoll_core::consistency::CounterSet;
+use atoll_core::filter;
+use atoll_proto::api::entry::Metadata;
+use atoll_proto::api::problem::FieldError;
+use atoll_proto::api::update::{UpdateEntriesRequest, UpdatePatch};
+use atoll_proto::types::limits::MAX_UPDATE_ENTRIES;
+use atoll_proto::{CollectionName, CollectionSettings};
+
+impl Writer {
+    /// Patches all of a namespace's entries that match a filter, and returns how many changed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is invalid or not authorized, or if the shard fails. Also fails, and
+    /// changes nothing, if too many entries match or the patch would make one of them invalid.
+    pub async fn update_entries(
+        &self,
+        collection: &CollectionName,
+        request: &UpdateEntriesRequest,
+        options: &WriteOptions,
+    ) -> Result<u64, RequestError> {
+        let UpdateEntriesRequest { namespace, filter, patch } = request;
+        let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        scope.authorize_namespaces(std::iter::once(namespace))?;
+        let collection = scope.collection.clone();
+        let settings = &collection.settings;
+        let filter = &filter::check(filter, "/filter").map_err(RequestError::Invalid)?;
+        if filter::is_vacuous(filter) {
+            let detail = "an update requires a filter with at least one condition; to update all entries in the \
+                 namespace, use {\"must\":[{\"field\":\"created_at\",\"range\":{\"lt\":\"9999-01-01T00:00:00Z\"}}]}";
+            return Err(RequestError::invalid("/filter", detail));
+        }
+        check_patch(patch, settings)?;
+        self.claim_idempotency_key(&scope, options).await?;
+
+        // Every copy of a reference collection must get the same rows, so list them first.
+        // `any_copy` adds the matches that an interrupted update left in the other copies.
+        let mut copies = self.begin_reference_write(&mut scope, options.deadline).await?;
+        let matches = match &mut copies {
+            Some(copies) => Some(
+                copies.matching_ids(namespace, Some(filter), Some(MAX_UPDATE_ENTRIES + 1), options.deadline).await?,
+            ),
+            None => None,
+        };
+        let merge = patch
+            .metadata
+            .as_ref()
+            .map(|changes| move |key: &str, stored: Metadata| merge_metadata(key, stored, changes, settings));
+        let update = &FilterUpdate {
+            namespace,
+            filter,
+            candidates: matches.as_ref().map(|matches| matches.authoritative.as_slice()),
+            max_entries: MAX_UPDATE_ENTRIES,
+            merge: merge.as_ref().map(|merge| merge as MergeMetadata<'_>),
+            tags: patch.tags.as_deref(),
+        };
+        let target = scope.shard_target(&self.workers, scope.route(namespace)?);
+        let counters = CounterSet::for_write(&scope.name, [namespace.as_str()]);
+        let write = |target: ShardTarget| async move {
+            update::by_filter(&target.pool, &target.table, update, options.idempotency(), options.deadline).await
+        };
+        let result = self.write_shard(options, counters, &target, write).await?;
+        let updated = unwrap_idempotent(result.map_err(rejection_error)?)?;
+        if let (Some(copies), Some(MatchingIds { any_copy, .. })) = (copies, &matches) {
+            copies.propagate(any_copy, options.deadline).await?;
+        }
+        Ok(updated)
+    }
+}
+
+fn check_patch(patch: &UpdatePatch, settings: &CollectionSettings) -> Result<(), RequestError> {
+    if patch.metadata.is_none() && patch.tags.is_none() {
+        return Err(RequestError::invalid("/patch", "the patch must have metadata, tags or both"));
+    }
+    let mut errors = Vec::new();
+    let fields =
+        EntryFields { value: None, metadata: patch.metadata.as_ref(), tags: patch.tags.as_deref(), vector: None };
+    validate::check_fields(&fields, settings, "/patch", &mut errors);
+    if errors.is_empty() { Ok(()) } else { Err(RequestError::Invalid(errors)) }
+}
+
+/// Applies the merge patch `changes` to one entry's metadata, and validates the result.
+fn merge_metadata(
+    key: &str,
+    mut metadata: Metadata,
+    changes: &Metadata,
+    settings: &CollectionSettings,
+) -> Result<Metadata, Vec<FieldError>> {
+    merge_patch(&mut metadata, changes);
+    let mut errors = Vec::new();
+    let fields = EntryFields { value: None, metadata: Some(&metadata), tags: None, vector: None };
+    validate::check_fields(&fields, settings, "/patch", &mut errors);
+    for error in &mut errors {
+        error.detail = format!("no entry was updated, because after patching entry {key:?}, {}", error.detail);
+    }
+    if errors.is_empty() { Ok(metadata) } else { Err(errors) }
+}
+
+fn rejection_error(rejection: UpdateRejection) -> RequestError {
+    match rejection {
+        UpdateRejection::TooManyEntries => {
+            let detail = format!(
+                "no entry was updated, because the filter matches more than {MAX_UPDATE_ENTRIES} entries; split the \
+                 update, for example by ranges of key"
+            );
+            RequestError::invalid("/filter", detail)
+        }
+        UpdateRejection::InvalidMetadata(errors) => RequestError::Invalid(errors),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use atoll_proto::types::limits::MAX_METADATA_BYTES;
+    use serde_json::{Value, json};
+
+    #[test]
+    fn size_limit_applies_to_the_merged_metadata() {
+        let half = "x".repeat(MAX_METADATA_BYTES / 2);
+        let merge = |changes: Value| {
+            let stored = json!({"a": half}).as_object().unwrap().clone();
+            merge_metadata("k", stored, changes.as_object().unwrap(), &CollectionSettings::memory_entries())
+        };
+        assert_eq!(Value::Object(merge(json!({"a": null, "b": half})).unwrap()), json!({"b": half}));
+        let errors = merge(json!({"b": half})).unwrap_err();
+        assert_eq!(errors[0].pointer, "/patch/metadata");
+        assert!(errors[0].detail.contains("entry \"k\""), "{errors:?}");
+    }
+}

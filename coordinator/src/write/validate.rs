@@ -1,0 +1,179 @@
+//! Validates entries against the limits and collection settings that the request types cannot
+//! enforce.
+
+use crate::routing::vectors;
+use atoll_proto::api::entry::Metadata;
+use atoll_proto::api::problem::FieldError;
+use atoll_proto::types::limits;
+use atoll_proto::{CollectionSettings, EntryKey, Namespace, Vector};
+use serde_json::Value;
+
+/// The error for a new entry whose `vector` field is omitted.
+pub(super) const VECTOR_REQUIRED: &str =
+    "a new entry in this collection requires a vector; send `\"vector\": null` to store it without one";
+
+/// The fields to validate. `None` skips a field.
+pub(super) struct EntryFields<'a> {
+    pub(super) value: Option<&'a str>,
+    pub(super) metadata: Option<&'a Metadata>,
+    pub(super) tags: Option<&'a [String]>,
+    pub(super) vector: Option<&'a Vector>,
+}
+
+/// Appends every violation to `errors`. `pointer` is the entry's JSON Pointer in the request body.
+pub(super) fn check_fields(
+    fields: &EntryFields<'_>,
+    settings: &CollectionSettings,
+    pointer: &str,
+    errors: &mut Vec<FieldError>,
+) {
+    if let Some(metadata) = fields.metadata {
+        check_metadata_text(metadata, pointer, errors);
+    }
+    let mut add_error = |field: &str, detail: String| {
+        errors.push(FieldError { pointer: format!("{pointer}/{field}"), detail });
+    };
+    if let Some(value) = fields.value {
+        if value.len() > limits::MAX_VALUE_BYTES {
+            add_error(
+                "value",
+                format!("the value is {} bytes long, but at most {} are allowed", value.len(), limits::MAX_VALUE_BYTES),
+            );
+        }
+        if value.contains('\0') {
+            add_error("value", "text must not contain NUL".to_owned());
+        }
+    }
+    if let Some(metadata) = fields.metadata {
+        let bytes = serde_json::to_string(metadata).map_or(usize::MAX, |text| text.len());
+        if bytes > limits::MAX_METADATA_BYTES {
+            add_error(
+                "metadata",
+                format!("the metadata is {bytes} bytes long, but at most {} are allowed", limits::MAX_METADATA_BYTES),
+            );
+        } else if metadata.values().map(count_padding_zeros).sum::<usize>() > limits::MAX_METADATA_ZEROS {
+            add_error(
+                "metadata",
+                "the metadata's numbers are too long when written without exponents; send them as strings".to_owned(),
+            );
+        }
+    }
+    if let Some(tags) = fields.tags {
+        if tags.len() > limits::MAX_TAGS {
+            add_error("tags", format!("got {} tags, but at most {} are allowed", tags.len(), limits::MAX_TAGS));
+        }
+        if tags.iter().any(|tag| tag.is_empty() || tag.len() > limits::MAX_TAG_BYTES || tag.contains('\0')) {
+            add_error(
+                "tags",
+                format!("a tag must be 1 to {} bytes long and must not contain NUL", limits::MAX_TAG_BYTES),
+            );
+        }
+    }
+    match (fields.vector, settings.dimensions) {
+        (Some(vector), Some(dimensions)) => {
+            if let Err(detail) = vectors::validate(vector, dimensions, settings) {
+                add_error("vector", detail);
+            }
+        }
+        (Some(_), None) => add_error("vector", "this collection has no vectors".to_owned()),
+        (None, _) => {}
+    }
+}
+
+/// Appends an error if the metadata contains NUL, which PostgreSQL's `jsonb` rejects.
+pub(super) fn check_metadata_text(metadata: &Metadata, pointer: &str, errors: &mut Vec<FieldError>) {
+    if metadata.iter().any(|(name, value)| name.contains('\0') || has_nul(value)) {
+        let detail = "text must not contain NUL".to_owned();
+        errors.push(FieldError { pointer: format!("{pointer}/metadata"), detail });
+    }
+}
+
+/// Appends an error if the namespace or key is `.` or `..`.
+///
+/// Many HTTP clients normalize these path segments, even if they are percent-encoded, so a request
+/// to delete such an entry would delete its whole namespace. The check is here rather than in the
+/// name types, so that existing entries can still be read and deleted.
+pub(super) fn check_names(namespace: &Namespace, key: &EntryKey, pointer: &str, errors: &mut Vec<FieldError>) {
+    for (field, name) in [("namespace", namespace.as_str()), ("key", key.as_str())] {
+        if matches!(name, "." | "..") {
+            let detail = format!("a {field} must not be `.` or `..`, because HTTP clients remove these from paths");
+            errors.push(FieldError { pointer: format!("{pointer}/{field}"), detail });
+        }
+    }
+}
+
+/// Estimates the number of leading and trailing zeros that a value's numbers have when written
+/// without exponents.
+fn count_padding_zeros(value: &Value) -> usize {
+    match value {
+        Value::Number(number) => number.as_f64().filter(|x| *x != 0.0).map_or(0, |x| x.abs().log10().abs() as usize),
+        Value::Array(values) => values.iter().map(count_padding_zeros).sum(),
+        Value::Object(members) => members.values().map(count_padding_zeros).sum(),
+        Value::Null | Value::Bool(_) | Value::String(_) => 0,
+    }
+}
+
+fn has_nul(value: &Value) -> bool {
+    match value {
+        Value::String(text) => text.contains('\0'),
+        Value::Array(values) => values.iter().any(has_nul),
+        Value::Object(members) => members.iter().any(|(name, value)| name.contains('\0') || has_nul(value)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use serde_json::json;
+
+    fn error_count(value: &str, metadata: Value, tags: Vec<String>) -> usize {
+        let metadata = metadata.as_object().unwrap().clone();
+        let mut errors = Vec::new();
+        let fields = EntryFields { value: Some(value), metadata: Some(&metadata), tags: Some(&tags), vector: None };
+        check_fields(&fields, &CollectionSettings::memory_entries(), "", &mut errors);
+        errors.len()
+    }
+
+    #[test]
+    fn size_limits_are_inclusive() {
+        assert_eq!(error_count(&"x".repeat(limits::MAX_VALUE_BYTES), json!({}), vec![]), 0);
+        assert_eq!(error_count(&"x".repeat(limits::MAX_VALUE_BYTES + 1), json!({}), vec![]), 1);
+        // The JSON around the string, `{"a":""}`, takes 8 bytes.
+        let metadata = |bytes: usize| json!({"a": "x".repeat(bytes - 8)});
+        assert_eq!(error_count("", metadata(limits::MAX_METADATA_BYTES), vec![]), 0);
+        assert_eq!(error_count("", metadata(limits::MAX_METADATA_BYTES + 1), vec![]), 1);
+        assert_eq!(error_count("", json!({}), vec!["t".to_owned(); limits::MAX_TAGS]), 0);
+        assert_eq!(error_count("", json!({}), vec!["t".to_owned(); limits::MAX_TAGS + 1]), 1);
+        assert_eq!(error_count("", json!({}), vec!["t".repeat(limits::MAX_TAG_BYTES)]), 0);
+        assert_eq!(error_count("", json!({}), vec!["t".repeat(limits::MAX_TAG_BYTES + 1)]), 1);
+    }
+
+    #[test]
+    fn input_that_expands_in_responses_is_rejected() {
+        assert_eq!(error_count("", json!({}), vec![String::new(); 1_000]), 2, "the tags are both too many and empty");
+        // Each 5e-324 expands to 323 zeros, so 900 exceed `MAX_METADATA_ZEROS` and 800 do not.
+        assert_eq!(error_count("", json!({"a": [{"b": vec![5e-324; 900]}]}), vec![]), 1);
+        assert_eq!(error_count("", json!({"a": vec![5e-324; 800], "b": vec![0.0; 9_000]}), vec![]), 0);
+    }
+
+    #[test]
+    fn dot_segment_names_are_rejected() {
+        let error_count = |namespace: &str, key: &str| {
+            let mut errors = Vec::new();
+            check_names(&Namespace::parse(namespace).unwrap(), &EntryKey::parse(key).unwrap(), "", &mut errors);
+            errors.len()
+        };
+        assert_eq!((error_count(".", ".."), error_count("..", "k"), error_count("n", ".")), (2, 1, 1));
+        assert_eq!((error_count("...", "../.."), error_count("a.b", ".a")), (0, 0));
+    }
+
+    #[test]
+    fn nul_is_rejected_in_every_text_field() {
+        assert_eq!(error_count("a\0", json!({}), vec![]), 1);
+        assert_eq!(error_count("", json!({"a": [{"b": "\0"}]}), vec![]), 1);
+        assert_eq!(error_count("", json!({"a\0": 1}), vec![]), 1);
+        assert_eq!(error_count("", json!({}), vec!["\0".to_owned()]), 1);
+    }
+}

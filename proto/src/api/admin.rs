@@ -1,0 +1,278 @@
+//! Request and response types of the cluster administration and health endpoints.
+
+use crate::api::index_build::HnswBuild;
+use crate::{CatalogVersion, CoordinatorId, Generation, ShardId};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Response of `GET /v1/admin/cluster`: the cluster's state as seen by the coordinator that served
+/// the request.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ClusterInfo {
+    /// The cluster's unique ID. Null until the cluster is initialized.
+    pub cluster_id: Option<String>,
+    /// The current Raft leader. Null if this coordinator is not aware of one.
+    pub leader: Option<CoordinatorId>,
+    /// The current Raft term.
+    pub term: u64,
+    /// The index of the last Raft log entry that this coordinator has applied.
+    pub applied_index: u64,
+    /// The latest catalog version on this coordinator.
+    pub catalog_version: CatalogVersion,
+    /// The number of shards on the hash ring.
+    pub shard_count: u32,
+    /// The number of groups that must register before shards are first placed.
+    pub initial_groups: u32,
+    /// The coordinator that served this request.
+    pub served_by: CoordinatorId,
+    /// The Atoll version that this coordinator runs.
+    pub build: String,
+    /// All coordinators of the cluster.
+    pub coordinators: Vec<CoordinatorInfo>,
+}
+
+/// A coordinator and its Raft membership.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CoordinatorInfo {
+    /// The coordinator's ID.
+    pub id: CoordinatorId,
+    /// The base URL of the public API.
+    pub http: String,
+    /// The base URL of the internal API, used by other coordinators and by agents.
+    pub internal: String,
+    /// The Raft role: `voter` or `learner`.
+    pub role: String,
+    /// Whether the coordinator that served the request has recently reached this one.
+    pub up: bool,
+}
+
+/// Body of `POST /v1/admin/coordinators`, which promotes a coordinator to a Raft voter. The
+/// coordinator must already have requested to join.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AddCoordinatorRequest {
+    /// The ID of the coordinator to promote.
+    pub id: CoordinatorId,
+}
+
+/// Response of `GET /v1/admin/workers`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WorkerList {
+    /// All workers of the cluster.
+    pub workers: Vec<WorkerInfo>,
+}
+
+/// A worker: one PostgreSQL server and its agent.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WorkerInfo {
+    /// The worker's name.
+    pub worker: String,
+    /// The name of the worker's group.
+    pub group: String,
+    /// The replication role: `primary` or `standby`.
+    pub role: String,
+    /// Whether the agent manages the PostgreSQL server.
+    pub mode: WorkerMode,
+    /// Whether both the agent and PostgreSQL have responded recently.
+    pub up: bool,
+    /// The PostgreSQL version.
+    pub postgres: String,
+    /// The pgvector version.
+    pub pgvector: String,
+    /// The size of the worker's database, in bytes.
+    pub bytes: u64,
+}
+
+/// Response of `GET /v1/admin/groups`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct GroupList {
+    /// All groups of the cluster.
+    pub groups: Vec<GroupInfo>,
+}
+
+/// A group: a primary and the standbys that replicate it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct GroupInfo {
+    /// The group's name.
+    pub group: String,
+    /// Whether the group accepts shards or is being drained.
+    pub state: GroupState,
+    /// The fencing token of the primary role. It increases when the primary changes.
+    pub generation: Generation,
+    /// The name of the primary worker.
+    pub primary: String,
+    /// The failover phase: `steady`, `handing_over`, `fencing` or `promoting`. Omitted if the
+    /// cluster has one worker per group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub phase: Option<String>,
+    /// The in-sync members, which count towards the write quorum. An individual one may lack the
+    /// latest acknowledged writes.
+    pub in_sync: Vec<String>,
+    /// All members, including the primary.
+    pub members: Vec<MemberInfo>,
+    /// The number of shards that the group owns.
+    pub shards: u32,
+    /// The total size of the group's shards, in bytes. Null until every shard has been measured.
+    pub bytes: Option<u64>,
+}
+
+/// The party that operates a worker's PostgreSQL server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum WorkerMode {
+    /// The agent initializes, configures, starts and stops the server.
+    Managed,
+    /// The server is operated outside Atoll. The agent only connects to it.
+    External,
+}
+
+/// The administrative state of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum GroupState {
+    /// The group owns shards and accepts more.
+    #[default]
+    Active,
+    /// The group accepts no new shards, and its shards are to be moved to other groups.
+    Draining,
+}
+
+impl fmt::Display for GroupState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Active => "active",
+            Self::Draining => "draining",
+        })
+    }
+}
+
+/// The replication status of one group member.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct MemberInfo {
+    /// The worker's name.
+    pub worker: String,
+    /// The replication role: `primary` or `standby`.
+    pub role: String,
+    /// Whether the worker has responded recently.
+    pub up: bool,
+    /// The bytes of the primary's WAL that the member has not replayed yet. Null if the primary's
+    /// agent cannot measure the lag.
+    pub lag_bytes: Option<u64>,
+    /// The age of the oldest WAL that the member has not replayed yet, in seconds. Null if the
+    /// primary's agent cannot measure the lag.
+    #[serde(default)]
+    pub lag_seconds: Option<f64>,
+    /// The end of the member's WAL, as last reported by its agent. Null if unknown, or if the
+    /// cluster has one worker per group.
+    #[serde(default)]
+    pub position: Option<WalPositionInfo>,
+    /// The seconds since this coordinator last received a report from the member's agent. Null if
+    /// unknown.
+    #[serde(default)]
+    pub last_seen_seconds_ago: Option<u64>,
+    /// Whether the member's data directory was restored from an older snapshot or backup. Such a
+    /// member is not used, and is rebuilt from the primary once one is serving.
+    #[serde(default)]
+    pub restored: bool,
+}
+
+/// The end of a member's WAL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WalPositionInfo {
+    /// The latest group generation recorded in the WAL. It increases when the primary changes. When
+    /// comparing members, a higher generation is further ahead, regardless of `lsn`.
+    pub generation: Generation,
+    /// The LSN in PostgreSQL's notation, such as `16/B374D848`.
+    pub lsn: String,
+}
+
+/// Body of `POST /v1/admin/groups/{group}/failover`, which makes a standby the primary.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SwitchoverRequest {
+    /// The worker to promote. Defaults to the standby with the least WAL left to replay.
+    #[serde(default)]
+    pub to: Option<String>,
+}
+
+/// Body of `POST /v1/admin/groups/{group}/accept-loss`, which recovers a group at the risk of
+/// losing acknowledged writes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AcceptLossRequest {
+    /// The worker whose data becomes authoritative. Writes that it has not received are lost.
+    pub survivor: String,
+}
+
+/// Response of `GET /v1/admin/shards`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ShardList {
+    /// All shards that are placed on a group.
+    pub shards: Vec<ShardInfo>,
+}
+
+/// The placement and size of a shard.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ShardInfo {
+    /// The shard's ID.
+    pub shard: ShardId,
+    /// The group that owns the shard.
+    pub group: String,
+    /// The fencing token of the shard's assignment to its group. It increases when the shard moves.
+    pub generation: Generation,
+    /// The PostgreSQL schema that contains the shard's tables.
+    pub schema: String,
+    /// The rows in the shard's tables at the last count. Null until every table has been counted.
+    pub rows: Option<u64>,
+    /// The size of the shard's tables, in bytes. Null until every table has been counted.
+    pub bytes: Option<u64>,
+    /// The ID of the shard's move in progress, if any.
+    #[serde(rename = "move")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub move_id: Option<u64>,
+}
+
+/// Response of `GET /v1/admin/builds`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct IndexBuildList {
+    /// The running and queued HNSW index builds, the running ones first.
+    pub builds: Vec<HnswBuild>,
+    /// The workers whose agents did not respond. Their builds are missing from `builds`.
+    pub unresponsive_workers: Vec<String>,
+}
+
+/// Response of `GET /version`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct VersionInfo {
+    /// The name of the server software.
+    pub name: String,
+    /// The version of the server software.
+    pub version: String,
+}
+
+/// Response of `GET /readyz`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ReadinessResponse {
+    /// Whether the coordinator can serve requests.
+    pub ready: bool,
+    /// The reasons why the coordinator is not ready.
+    pub reasons: Vec<String>,
+}

@@ -1,0 +1,151 @@
+//! Findings: problems and risks that the cluster's diagnostics detect, each with a recommended
+//! action. `docs/reference/findings.md` describes the codes.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Response of `GET /v1/admin/findings`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct FindingList {
+    /// The current findings, most severe first.
+    pub findings: Vec<Finding>,
+}
+
+/// A problem or risk in the cluster, with a recommended action.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Finding {
+    /// The finding's severity.
+    pub severity: Severity,
+    /// The machine-readable kind of finding.
+    pub code: FindingCode,
+    /// The affected object, such as `worker w1` or `collection notes`.
+    pub subject: String,
+    /// A human-readable description of this occurrence.
+    pub detail: String,
+    /// The recommended action.
+    pub action: String,
+}
+
+/// The severity of a finding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Something is failing, or data is at risk.
+    Error,
+    /// Something is degraded.
+    Warning,
+    /// Informational only.
+    Info,
+}
+
+/// The kinds of finding. Clients can match on these codes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum FindingCode {
+    /// The catalog has no Raft leader.
+    NoLeader,
+    /// A coordinator has not responded recently.
+    CoordinatorDown,
+    /// A coordinator cannot reach workers that other coordinators can reach.
+    CoordinatorPartitioned,
+    /// Shards are not placed yet, because too few groups have registered or the catalog has not
+    /// assigned them.
+    NotPlaced,
+    /// A worker's agent or PostgreSQL server does not respond.
+    WorkerDown,
+    /// A worker is up, but the coordinator cannot connect to its PostgreSQL server.
+    WorkerUnreachable,
+    /// A group has no primary.
+    NoPrimary,
+    /// A group cannot acknowledge writes, because too few of its workers are up and connected to
+    /// the primary.
+    WritesBlocked,
+    /// Losing one more worker would block a group's writes.
+    GroupDegraded,
+    /// A standby is not in sync, so it cannot be promoted.
+    StandbyNotInSync,
+    /// A worker's data directory was restored from an older snapshot or backup.
+    DataDirectoryRestored,
+    /// A worker's server does not meet Atoll's requirements, for example because `fsync` is off.
+    WorkerMisconfigured,
+    /// A setting that durability, fencing or promotion depends on is or was overridden.
+    SettingOverridden,
+    /// A standby runs with its primary's value of a setting, because its own value is too low.
+    SettingRaised,
+    /// PostgreSQL cannot reload its configuration files.
+    ConfigFileInvalid,
+    /// A standby does not replay WAL.
+    ReplayStopped,
+    /// A worker's PostgreSQL exited and is not running again.
+    ServerExited,
+    /// One of Atoll's tables was changed manually.
+    SchemaDrift,
+    /// A worker has rows of a shard in a location that the catalog does not route to.
+    OrphanedRows,
+    /// A worker lost a shard's schema or one of its tables, and serves empty tables instead.
+    ShardEmptied,
+    /// A worker's pgvector version is too old or is not recognized.
+    PgvectorOld,
+    /// A worker's disk is nearly full.
+    DiskFilling,
+    /// A TLS certificate expires soon.
+    CertificateExpiring,
+    /// The row counts and sizes of a worker's tables are out of date.
+    StatisticsStale,
+    /// The creation, change or removal of a collection has not been applied on every worker yet.
+    CollectionNotConverged,
+    /// A group's copy of a reference collection (one that every group stores in full) has been out
+    /// of date for a long time.
+    ReferenceCopyStale,
+    /// A quantized index is far behind its table.
+    IndexLag,
+    /// A worker's quantized indexes are near or over their memory budget.
+    IndexMemory,
+    /// An agent cannot maintain a quantized index.
+    IndexUnavailable,
+    /// An HNSW index build failed, or is blocked by an old transaction.
+    IndexBuildStuck,
+    /// The estimated recall of live searches is significantly below the profile's target.
+    RecallBelowTarget,
+    /// One shard is much larger than the others.
+    ShardSkew,
+    /// A move has stalled, or repeatedly fails to verify or cut over.
+    MoveStuck,
+    /// A move has ended, but a server still has objects that the move left behind.
+    MoveCleanupPending,
+    /// A worker's server lacks the settings or privileges that shard moves require.
+    CannotMoveShards,
+    /// `max_slot_wal_keep_size` is unlimited, so a stalled move could fill a worker's disk with
+    /// WAL.
+    SlotsUnbounded,
+    /// The coordinator cannot connect to the shared result cache and is running without it.
+    SharedCacheUnused,
+}
+
+/// Formats the severity as it appears in JSON.
+impl fmt::Display for Severity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// Formats the code as it appears in JSON.
+impl fmt::Display for FindingCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn display_matches_json_names() {
+        assert_eq!(format!("{} {}", Severity::Error, FindingCode::WritesBlocked), "error writes-blocked");
+    }
+}

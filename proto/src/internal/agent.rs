@@ -1,0 +1,328 @@
+//! Worker registration, desired state and agent status. Messages are JSON over HTTP, authenticated
+//! with `Authorization: Bearer <cluster secret>`.
+//!
+//! The protocol is level-triggered, like a Kubernetes controller: a coordinator sends the complete
+//! desired state, and the agent reconciles its server with it. Applying a state is idempotent. The
+//! agent rejects an older catalog version, so a delayed message cannot recreate a dropped table.
+//! Agents re-register every few seconds and receive the desired state in the response, which
+//! repairs a lost push.
+
+use crate::api::admin::WorkerMode;
+use crate::api::index_build::HnswBuild;
+use crate::api::problem::Problem;
+use crate::internal::moves::MoveProgress;
+use crate::internal::quantized::QuantizedIndexStatus;
+use crate::internal::replication::{Incarnation, MemberStatus};
+use crate::internal::server_issue::ServerIssue;
+use crate::{
+    CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, GroupName, Lsn, MoveId,
+    ShardId, WorkerId, WorkerName,
+};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Agent endpoint: `GET` returns [`AgentStatus`].
+pub const STATUS_PATH: &str = "/agent/v1/status";
+/// Agent endpoint: `GET` recounts the changed tables, replans the HNSW indexes and returns
+/// [`AgentStatus`]. After [`FRESH_STATUS_TIMEOUT`] it returns the previous figures.
+pub const FRESH_STATUS_PATH: &str = "/agent/v1/status/fresh";
+/// The longest time that an agent delays its response to [`FRESH_STATUS_PATH`].
+pub const FRESH_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Agent endpoint: `PUT` takes a [`DesiredState`] and returns a [`DesiredStateAck`].
+pub const DESIRED_STATE_PATH: &str = "/agent/v1/desired";
+/// Internal coordinator endpoint: `POST` takes a [`RegistrationRequest`] and returns a
+/// [`RegistrationResponse`].
+pub const REGISTER_PATH: &str = "/internal/v1/workers/register";
+
+/// The address of a worker's PostgreSQL server. The password is never sent: each process reads it
+/// from its own configuration.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PostgresAddress {
+    /// A host name or IP address.
+    pub host: String,
+    pub port: u16,
+    /// The database name, normally `atoll`.
+    pub database: String,
+}
+
+/// The versions and capacity of a PostgreSQL server, as reported by its agent.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PostgresInfo {
+    /// The version for display, such as `18.4`.
+    pub version: String,
+    /// `server_version_num`, such as 180004.
+    pub version_num: u32,
+    /// The version of the `vector` extension, such as `0.8.5`.
+    pub pgvector: String,
+    /// The system identifier that `initdb` generated for the data directory.
+    pub system_identifier: String,
+    pub max_connections: u32,
+    /// The CPU cores of the agent's machine. An external server may run on a different machine.
+    pub cores: u32,
+}
+
+/// The prerequisites of shard moves that a server meets. A managed server meets all of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveCapabilities {
+    /// True if `wal_level` is `logical`. Required on the source.
+    pub logical_wal: bool,
+    /// True if [`MOVE_ROLE`] exists and may replicate. Required on the source.
+    pub has_move_role: bool,
+    /// True if the agent's user may create replication slots. Required on the source.
+    pub can_create_slots: bool,
+    /// True if the agent's user may create subscriptions. Required on the target.
+    pub can_create_subscriptions: bool,
+    /// True if a slot can retain unlimited WAL (`max_slot_wal_keep_size` is -1). This does not
+    /// prevent moves.
+    pub slots_unbounded: bool,
+}
+
+impl MoveCapabilities {
+    /// Returns true if shards can move away from this server.
+    pub fn can_be_source(self) -> bool {
+        self.logical_wal && self.has_move_role && self.can_create_slots
+    }
+
+    /// Returns true if shards can move to this server.
+    pub fn can_be_target(self) -> bool {
+        self.can_create_subscriptions
+    }
+}
+
+/// An agent's request to register its worker. Periodic re-registration serves as a heartbeat.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegistrationRequest {
+    /// The cluster that the worker's data belongs to, or `None` before the first registration. The
+    /// receiving coordinator checks it; it is not part of the catalog command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
+    #[serde(flatten)]
+    pub worker: WorkerRegistration,
+}
+
+/// The description of a worker that the catalog stores.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerRegistration {
+    /// A random ID, generated once and persisted with the agent's data. Distinguishes workers that
+    /// use the same name.
+    pub uid: String,
+    pub name: WorkerName,
+    /// The group to join. `None` means a separate group with the worker's name.
+    pub group: Option<GroupName>,
+    /// Whether the agent manages the server or only connects to it.
+    pub mode: WorkerMode,
+    /// The agent's base URL, such as `http://127.0.0.1:7801`.
+    pub agent_url: String,
+    pub postgres: PostgresAddress,
+    pub server_info: PostgresInfo,
+    /// The relative capacity for shard placement. The default is 100.
+    pub capacity: u32,
+    /// The current incarnation of the data directory, a number that increases whenever the data is
+    /// lost or replaced by a base backup. `None` if the worker cannot be a member of a group with
+    /// standbys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub incarnation: Option<Incarnation>,
+    /// True if the agent follows the primary of an externally managed cluster, such as Patroni's. A
+    /// change of `postgres` then means that a failover has happened.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_primary: bool,
+}
+
+/// The response to a [`RegistrationRequest`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct RegistrationResponse {
+    /// The cluster that the worker now belongs to. The agent persists this ID and rejects other
+    /// clusters.
+    pub cluster_id: String,
+    pub worker: WorkerId,
+    pub group: GroupId,
+    pub desired: DesiredState,
+}
+
+/// The shards and collections that should exist on a group's servers.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DesiredState {
+    /// The sender's cluster. An agent of another cluster rejects the state.
+    pub cluster_id: String,
+    /// The catalog version that this state was read from. An agent that has applied a later version
+    /// rejects the state.
+    pub catalog_version: CatalogVersion,
+    pub group: GroupId,
+    /// The shards that the group owns.
+    pub shards: Vec<DesiredShard>,
+    /// The collections that need a table in each shard. A reference collection, of which every
+    /// group has a full copy, needs one table for the whole group.
+    pub collections: Vec<DesiredCollection>,
+    /// The collections whose tables must be dropped. The agent never drops a table merely because
+    /// it is missing from `collections`.
+    pub dropping: Vec<DesiredCollection>,
+    /// The moves that involve this group and are in progress or still need cleanup.
+    pub moves: Vec<MoveId>,
+}
+
+impl DesiredState {
+    /// Returns the schema names of the group's shards.
+    pub fn shard_schemas(&self) -> Vec<String> {
+        self.shards.iter().map(|shard| shard_schema(shard.shard, shard.generation)).collect()
+    }
+
+    /// Returns true if a move has ended and needs no more cleanup.
+    ///
+    /// A move's ID is the catalog version that started it. A move with an ID above
+    /// `catalog_version` is unknown to this state and does not count as finished.
+    pub fn is_move_finished(&self, id: MoveId) -> bool {
+        id.0 <= self.catalog_version.0 && !self.moves.contains(&id)
+    }
+}
+
+/// A shard that a group owns. [`shard_schema`] returns the name of its schema.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct DesiredShard {
+    pub shard: ShardId,
+    /// The generation of the shard's placement, which increases when the shard moves.
+    pub generation: Generation,
+}
+
+/// A collection whose tables the agent creates or drops.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DesiredCollection {
+    pub id: CollectionId,
+    /// The name of the collection and of its tables.
+    pub name: CollectionName,
+    pub settings: CollectionSettings,
+    /// The number of reindex commands so far. An HNSW index that was built at a lower count is
+    /// rebuilt.
+    pub reindex_epoch: u64,
+}
+
+/// Confirms that the agent has applied a [`DesiredState`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredStateAck {
+    /// The catalog version of the applied state.
+    pub catalog_version: CatalogVersion,
+}
+
+/// An agent's report on its PostgreSQL server, tables, indexes and moves.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct AgentStatus {
+    pub name: WorkerName,
+    /// The worker's ID. `None` before the first registration.
+    pub worker: Option<WorkerId>,
+    /// A random ID that each agent process generates. Shows whether two addresses lead to the same
+    /// agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<String>,
+    /// True if PostgreSQL responds.
+    pub postgres_up: bool,
+    /// `None` until PostgreSQL has responded once.
+    pub server_info: Option<PostgresInfo>,
+    /// `None` until PostgreSQL has responded once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_capabilities: Option<MoveCapabilities>,
+    /// The process ID of a managed server's postmaster.
+    pub postgres_pid: Option<u32>,
+    /// The data directory of a managed server.
+    pub data_dir: Option<String>,
+    /// The catalog version of the last applied desired state. `None` before the first.
+    pub applied_version: Option<CatalogVersion>,
+    /// The error from applying the last desired state, if that failed.
+    pub apply_error: Option<String>,
+    /// The reason why the server is not a reliable standby, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby_problem: Option<String>,
+    /// Current and recently corrected problems of the server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub issues: Vec<ServerIssue>,
+    /// Non-empty shard schemas that belong neither to the desired state nor to a move in progress.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unplaced_schemas: Vec<String>,
+    /// Shard schemas that a move had delivered, but that were missing and were recreated empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub emptied_schemas: Vec<String>,
+    /// The size of the database.
+    pub bytes: u64,
+    pub tables: Vec<TableStats>,
+    /// The age of the oldest figures in `tables`. `None` before the first count.
+    pub stats_age_seconds: Option<u64>,
+    /// The quantized index of each served table whose collection has the index kind `quantized`.
+    pub quantized_indexes: Vec<QuantizedIndexStatus>,
+    /// The memory that all quantized indexes of the agent may use together.
+    pub index_memory_limit_bytes: u64,
+    /// The running and queued HNSW index builds.
+    pub builds: Vec<HnswBuild>,
+    /// True if a [`FRESH_STATUS_PATH`] request timed out while a burst of writes was still uncounted.
+    pub stats_pending: bool,
+    /// Every write below this LSN is visible to reads that start now. `None` if unknown, for
+    /// example on a standby.
+    pub visible_lsn: Option<Lsn>,
+    /// The progress of the moves that involve this server.
+    pub moves: Vec<MoveProgress>,
+    /// The replication status. `None` in a group without standbys, and before the first check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member: Option<MemberStatus>,
+    /// The space on the data directory's file system. `None` for an external server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskSpace>,
+}
+
+/// The total and free space of a file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskSpace {
+    pub bytes: u64,
+    pub free_bytes: u64,
+}
+
+/// The size of one collection's table in one shard.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TableStats {
+    /// `None` for a reference collection.
+    pub shard: Option<ShardId>,
+    pub collection: CollectionName,
+    /// The latest row count. Above 1,000,000 rows it is PostgreSQL's estimate.
+    pub rows: u64,
+    /// The size of the table, including TOAST and indexes.
+    pub bytes: u64,
+    pub vector_index_bytes: u64,
+    /// Up to 1,000 namespaces with at least [`LARGE_NAMESPACE_ROWS`] rows, largest first. For a
+    /// table above 1,000,000 rows the list comes from PostgreSQL's statistics and can miss a large
+    /// namespace.
+    pub large_namespaces: Vec<NamespaceRows>,
+    /// Whether the collection's index kind is `hnsw` and the table has a valid HNSW index.
+    pub hnsw_ready: bool,
+}
+
+/// The row count of one namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamespaceRows {
+    pub namespace: String,
+    pub rows: u64,
+}
+
+/// The minimum row count of a namespace in [`TableStats::large_namespaces`].
+pub const LARGE_NAMESPACE_ROWS: u64 = 500;
+
+/// A table of index kind `hnsw` gets its index at this many rows. An exact scan of fewer is as fast.
+pub const HNSW_MIN_ROWS: u64 = 1_000;
+
+/// The body of an agent's error response.
+pub type AgentProblem = Problem;
+
+/// Returns the name of the schema that holds a shard's tables, such as `s0007_g3`.
+///
+/// The name contains the placement's generation, so a statement that was routed by an outdated
+/// placement finds no table.
+pub fn shard_schema(shard: ShardId, generation: Generation) -> String {
+    format!("s{:04}_g{}", shard.0, generation.0)
+}
+
+/// The schema of the reference collections.
+pub const REFERENCE_SCHEMA: &str = "atoll_reference";
+/// The table in each shard's schema that stores the outcomes of requests with an `Idempotency-Key`.
+pub const IDEMPOTENCY_TABLE: &str = "_idempotency";
+/// The role that coordinators connect as. It can read and write rows, and owns no objects.
+pub const COORDINATOR_ROLE: &str = "atoll_rw";
+/// The role that a move's target uses to connect to the source. It can replicate, and read the
+/// tables of moves in progress.
+pub const MOVE_ROLE: &str = "atoll_move";
+/// The oldest supported pgvector version. Older versions corrupt HNSW indexes during vacuum.
+pub const MIN_PGVECTOR_VERSION: (u32, u32, u32) = (0, 8, 4);

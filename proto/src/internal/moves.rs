@@ -1,0 +1,224 @@
+//! Commands that the leader sends to agents during a shard move, and their responses.
+//! `docs/explanation/moves.md` describes the protocol.
+//!
+//! A move copies a shard's schema by logical replication. To track its progress, the source writes
+//! numbered *markers* to a replicated table. Changes arrive in commit order, so a marker on the
+//! target proves that all earlier changes have arrived too.
+//!
+//! In the *cutover*, the source blocks writes (the *fence*) and *retires* its schema by renaming
+//! it. The target then gives its copy the final name, and the catalog makes the target the owner.
+
+use crate::api::moves::MoveIndexProgress;
+use crate::internal::agent::{DesiredCollection, PostgresAddress, shard_schema};
+use crate::{CatalogVersion, Durability, Generation, MoveId, ShardId};
+use serde::{Deserialize, Serialize};
+
+/// Agent endpoint: `PUT` takes a [`MoveCommand`] and returns a [`MoveResponse`].
+pub const MOVE_PATH: &str = "/agent/v1/move";
+
+/// A command from the leader to the source or target agent of a move. The leader can safely repeat
+/// a command.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct MoveCommand {
+    /// The sender's cluster.
+    pub cluster_id: String,
+    /// The catalog version at which the move entered its current phase. This is a fencing token: an
+    /// agent that has seen a higher version for this move rejects the command.
+    pub phase_version: CatalogVersion,
+    pub spec: MoveSpec,
+    pub operation: MoveOperation,
+}
+
+/// The description of a move, from which both agents derive the names of all its objects.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct MoveSpec {
+    pub id: MoveId,
+    pub shard: ShardId,
+    /// The generation of the shard's placement on the source. It is part of the schema's name.
+    pub source_generation: Generation,
+    /// The generation that the placement gets on the target.
+    pub target_generation: Generation,
+    /// The collections that have a table in the shard.
+    pub collections: Vec<DesiredCollection>,
+    /// The address at which the target connects to the source.
+    pub source: PostgresAddress,
+    /// The target's system identifier. PostgreSQL uses it in the names of table synchronization
+    /// slots (`pg_<subscription>_sync_<table>_<system>`).
+    pub target_system_id: String,
+    /// The subscription's OID, which is also part of those slot names. `None` until the target has
+    /// reported it.
+    pub subscription_oid: Option<u32>,
+    /// If true, the tables of ephemeral collections are recreated empty on the target, because
+    /// PostgreSQL does not replicate unlogged tables.
+    pub empties_ephemeral: bool,
+    /// True once the catalog has made the target the shard's owner.
+    pub has_switched: bool,
+}
+
+/// Returns the name that a move gives to the source's schema at the cutover.
+pub fn retired_schema(id: MoveId, schema: &str) -> String {
+    format!("retired_{id}_{schema}")
+}
+
+/// Returns the name of a move's publication, replication slot and subscription.
+pub fn replication_name(id: MoveId) -> String {
+    format!("atoll_move_{id}")
+}
+
+impl MoveSpec {
+    /// Returns true if the move copies this collection's rows.
+    pub fn is_copied(&self, collection: &DesiredCollection) -> bool {
+        !self.empties_ephemeral || collection.settings.durability != Durability::Ephemeral
+    }
+
+    /// Returns the collections whose rows the move copies.
+    pub fn copied_collections(&self) -> impl Iterator<Item = &DesiredCollection> {
+        self.collections.iter().filter(move |collection| self.is_copied(collection))
+    }
+
+    /// Returns the shard's schema name on the source. The copy has the same name until the cutover,
+    /// because logical replication matches tables by name.
+    pub fn source_schema(&self) -> String {
+        shard_schema(self.shard, self.source_generation)
+    }
+
+    /// Returns the copy's schema name after the cutover.
+    pub fn target_schema(&self) -> String {
+        shard_schema(self.shard, self.target_generation)
+    }
+
+    /// Returns the source's schema name after the cutover.
+    pub fn retired_schema(&self) -> String {
+        retired_schema(self.id, &self.source_schema())
+    }
+
+    /// Returns the name of the move's publication, replication slot and subscription.
+    pub fn replication_name(&self) -> String {
+        replication_name(self.id)
+    }
+
+    /// Returns the name of the marker table, which is in the schema `atoll`.
+    pub fn marker_table(&self) -> String {
+        format!("move_{}", self.id)
+    }
+}
+
+/// An operation that the source or the target executes. Each can be repeated.
+///
+/// The serialized names also name the agent's failpoints, such as `before-fence`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(tag = "do", rename_all = "snake_case")]
+pub enum MoveOperation {
+    /// Source: create the marker table, the publication and the replication slot, and grant access.
+    CreatePublication,
+    /// Target: create the schema, the tables without secondary indexes, the marker table and the
+    /// subscription.
+    CreateSubscription,
+    /// Target: wait briefly for the initial copy of all tables.
+    WaitForCopy,
+    /// Target: build the missing indexes and warm up the vector indexes. Responds when finished.
+    BuildIndexes,
+    /// Source: write the next marker and return its number.
+    WriteMarker,
+    /// Target: wait briefly for a marker to arrive.
+    WaitForMarker { marker: u64 },
+    /// Target: pause the subscription at the next marker, take a snapshot there, resume, and
+    /// checksum the snapshot in the background. Responds as soon as the pause is set up.
+    PauseAtMarker,
+    /// Source: write a marker and checksum the tables as of that marker. Returns both.
+    Checksum {
+        /// The limit on how long writes are blocked while the marker is written.
+        max_pause_ms: u32,
+    },
+    /// Target: return the checksums that `PauseAtMarker` started. Fails if the subscription paused
+    /// at a different marker.
+    ChecksumAt { marker: u64 },
+    /// Source: lock the tables against writes, and write the final marker. The lock is held until
+    /// `RetireSchema`.
+    Fence {
+        /// The agent releases the lock after this time, even without `RetireSchema`.
+        max_pause_ms: u32,
+    },
+    /// Source: rename the locked schema to its retired name, and release the lock.
+    RetireSchema,
+    /// Target: check that the final marker has arrived, rename the copy to the target schema, and
+    /// commit synchronously.
+    TakeOver {
+        marker: u64,
+        /// The limit on the write pause. The agent spends a part of it waiting for a standby.
+        max_pause_ms: u32,
+    },
+    /// Source: roll back a cutover by renaming the retired schema to its original name.
+    UndoRetire,
+    /// Target: roll back a cutover by renaming the copy to the source's schema name.
+    UndoTakeOver,
+    /// Target: drop the subscription and the marker table.
+    DropSubscription,
+    /// Target: drop the copy of a cancelled move.
+    DropCopy,
+    /// Source: drop the publication, the slot and the marker table, and revoke access.
+    DropPublication,
+    /// Source: drop the retired schema.
+    DropRetiredSchema,
+}
+
+/// An agent's response to a [`MoveCommand`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct MoveResponse {
+    /// False if the operation is incomplete, in which case the leader repeats the command.
+    pub done: bool,
+    /// The marker that the operation wrote, or that the checksums refer to.
+    pub marker: Option<u64>,
+    /// The checksum of each table, in response to `Checksum` and `ChecksumAt`.
+    pub checksums: Option<Vec<TableChecksum>>,
+    /// A human-readable reason why the operation is incomplete.
+    pub wait_reason: Option<String>,
+    /// How long the fence has blocked writes so far, in response to `Fence`.
+    pub lock_held_ms: Option<u64>,
+    /// The subscription's OID, in response to `CreateSubscription`.
+    pub subscription_oid: Option<u32>,
+}
+
+impl MoveResponse {
+    /// Returns the response for a completed operation that has no result.
+    pub fn done() -> Self {
+        Self { done: true, ..Self::default() }
+    }
+
+    /// Returns the response for an incomplete operation.
+    pub fn pending(wait_reason: Option<String>) -> Self {
+        Self { wait_reason, ..Self::default() }
+    }
+}
+
+/// A table's row count and order-independent checksum.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TableChecksum {
+    pub table: String,
+    pub rows: u64,
+    /// The sum of the rows' 64-bit hashes, as a decimal number.
+    pub hash_sum: String,
+}
+
+/// The progress of a move, as reported by its source or target agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveProgress {
+    pub id: MoveId,
+    /// The copy's row count. `None` on the source.
+    pub rows: Option<u64>,
+    /// The copy's size. `None` on the source.
+    pub bytes: Option<u64>,
+    /// The progress of the copy's index builds. `None` on the source, and before the builds start.
+    pub indexes: Option<MoveIndexProgress>,
+    /// The WAL that the target has not confirmed yet. `None` on the target.
+    pub lag_bytes: Option<u64>,
+    /// A human-readable reason why this side is not making progress.
+    pub wait_reason: Option<String>,
+}
+
+impl MoveProgress {
+    /// Returns a report without any figures.
+    pub const fn empty(id: MoveId) -> Self {
+        Self { id, rows: None, bytes: None, indexes: None, lag_bytes: None, wait_reason: None }
+    }
+}

@@ -1,0 +1,46 @@
+//! The state of an agent's quantized indexes.
+
+use crate::{CollectionName, ShardId};
+use serde::{Deserialize, Serialize};
+
+/// The quantized index of one table that the agent's group serves.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct QuantizedIndexStatus {
+    /// The table's shard. `None` for a reference collection, which has a copy on every group.
+    pub shard: Option<ShardId>,
+    pub collection: CollectionName,
+    /// Whether searches can use the index.
+    pub state: QuantizedIndexState,
+    /// The indexed rows. During the initial build, the rows indexed so far.
+    pub rows: u64,
+    /// The memory that the index uses.
+    pub bytes: u64,
+    /// How long the index has been waiting to apply changes. Zero if it is up to date.
+    pub lag_seconds: f64,
+}
+
+/// Whether searches can use a quantized index. In every state but `Ready` they scan the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum QuantizedIndexState {
+    /// The index serves searches.
+    Ready,
+    /// The initial build is queued or in progress.
+    Building,
+    /// The index does not fit into the agent's `index.memory_limit_mb`.
+    OverBudget,
+    /// The agent cannot read the table, or the table's change-tracking trigger is disabled.
+    Unavailable,
+}
+
+impl QuantizedIndexState {
+    /// Returns the state's name in JSON and in metric labels.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Building => "building",
+            Self::OverBudget => "over_budget",
+            Self::Unavailable => "unavailable",
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! The replication status that every coordinator polls from an agent each second, for display,
+//! metrics and diagnostics. It may be stale, because the safety of failover does not depend on it.
+
+use super::report::MemberReport;
+use crate::WorkerId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A member's replication status, as last observed by its agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberStatus {
+    pub report: MemberReport,
+    /// Primary only: the lag of each standby that this agent has seen, including disconnected ones.
+    pub lags: BTreeMap<WorkerId, ReplayLag>,
+}
+
+/// The part of the primary's WAL that a standby has not replayed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplayLag {
+    pub bytes: u64,
+    /// The age of the oldest unreplayed WAL. This is a lower bound if the lag is longer than the
+    /// agent's history of LSNs.
+    pub ms: u64,
+}

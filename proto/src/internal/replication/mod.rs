@@ -1,0 +1,22 @@
+//! The replication protocol of a group with standbys. `docs/explanation/failover.md` describes it.
+//!
+//! The catalog holds each group's [`ReplicationState`]. Coordinators send it to the members in a
+//! [`StateUpdate`], each member follows [`next_action`], and responds with a [`MemberReport`]. The
+//! member rules are in this crate because they are a contract: coordinators rely on them to decide
+//! which members are *fenced*: certain to neither accept nor stream an old primary's writes.
+
+mod member_rules;
+mod member_status;
+mod report;
+mod restore_nonce;
+mod state;
+mod state_update;
+
+pub use member_rules::{
+    LocalState, MemberAction, PRIMARY_LEASE_MS, PostgresState, WalCompatibility, next_action, should_accept_state,
+};
+pub use member_status::{MemberStatus, ReplayLag};
+pub use report::MemberReport;
+pub use restore_nonce::{LocalNonces, RestoreNonce};
+pub use state::{GroupPhase, Incarnation, ReplicaId, ReplicationState, WalPosition};
+pub use state_update::{STATE_UPDATE_PATH, StateUpdate};

@@ -1,0 +1,95 @@
+//! Problems that an agent found on its PostgreSQL server. Coordinators turn them into findings.
+
+use serde::{Deserialize, Serialize};
+
+/// Agent endpoint: `GET` checks the schema now and returns a list of [`ServerIssue`].
+pub const ISSUES_PATH: &str = "/agent/v1/issues";
+
+/// The custom PostgreSQL setting that holds the hexadecimal SHA-256 of the
+/// `synchronous_standby_names` that the agent configured. Agents and coordinators compare it with
+/// the effective value's hash to detect an override. It is a hash and not a copy, so that a
+/// search-and-replace in the configuration file cannot keep the two settings consistent.
+pub const STANDBYS_CHECKSUM_SETTING: &str = "atoll.standbys_checksum";
+
+/// The SQL expression that computes [`STANDBYS_CHECKSUM_SETTING`] from the effective value.
+pub const STANDBYS_CHECKSUM_SQL: &str =
+    "encode(sha256(convert_to(current_setting('synchronous_standby_names'), 'UTF8')), 'hex')";
+
+/// The custom PostgreSQL setting that the agent sets while it removes an override of
+/// `synchronous_standby_names`, which may have released commits that no standby confirmed. A
+/// coordinator counts a `quorum` commit as replicated only if this setting is empty or unset.
+pub const RESTORING_STANDBYS_SETTING: &str = "atoll.restoring_standby_names";
+
+/// A current or recently corrected problem.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerIssue {
+    pub kind: IssueKind,
+    /// Seconds since the agent corrected the problem. `None` while the problem persists.
+    pub corrected_seconds_ago: Option<u64>,
+}
+
+/// The kinds of problems.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum IssueKind {
+    /// A setting that durability, fencing or promotion depends on was overridden.
+    SettingOverride {
+        /// The PostgreSQL setting.
+        name: String,
+        /// The file, role, database or command line that the override comes from.
+        source: String,
+    },
+    /// A standby was started with its primary's value, because the configured value is too low.
+    SettingRaised {
+        /// The PostgreSQL setting.
+        name: String,
+        /// The value in this server's configuration.
+        configured: u32,
+        /// The value that the server runs with.
+        effective: u32,
+    },
+    /// A configuration file has an error that makes a reload or the next start fail.
+    ConfigFileError {
+        /// The file and line.
+        source: String,
+        /// PostgreSQL's message.
+        error: String,
+    },
+    /// `pg_wal_replay_pause()` paused WAL replay on a standby.
+    ReplayPaused,
+    /// A standby has WAL to replay and makes no progress.
+    ReplayStalled {
+        /// The startup process's wait event, or `none`.
+        wait_event: String,
+    },
+    /// The server exited and has not accepted a connection since.
+    ServerExited {
+        /// The end of the server's log.
+        log: String,
+    },
+    /// One of Atoll's tables differs from the definition that the agent created.
+    SchemaDrift {
+        /// The schema-qualified table.
+        table: String,
+        /// The difference, as a predicate of the table: "has row-level security enabled".
+        difference: String,
+        /// The operator's next step.
+        remedy: String,
+        /// True if requests can fail or return wrong results. False if they only get slower.
+        affects_results: bool,
+    },
+}
+
+impl IssueKind {
+    /// Returns true if a standby with this problem cannot be fenced (detached from its old primary)
+    /// or promoted. Paused replay does not count, because the agent resumes it during a failover.
+    pub fn blocks_promotion(&self) -> bool {
+        matches!(self, Self::SettingOverride { .. } | Self::ConfigFileError { .. } | Self::ReplayStalled { .. })
+    }
+
+    /// Returns true if a primary with this problem could lose a `quorum` write after its commit.
+    pub fn blocks_quorum_writes(&self) -> bool {
+        let durability = ["fsync", "full_page_writes", "synchronous_standby_names"];
+        matches!(self, Self::SettingOverride { name, .. } if durability.contains(&name.as_str()))
+    }
+}

@@ -1,0 +1,78 @@
+//! The size and settings of a test cluster.
+
+/// Options for starting a test cluster.
+#[derive(Debug, Clone)]
+pub struct ClusterOptions {
+    /// The test's name, which becomes part of the name of the cluster's directory.
+    pub test_name: &'static str,
+    /// The total number of workers in all groups.
+    pub workers: u16,
+    /// The number of workers in each group, including the primary.
+    pub replicas: u16,
+    pub coordinators: u16,
+    pub shards: u16,
+    /// Whether `atoll dev` restarts agents and coordinators that die.
+    pub restarts: bool,
+    /// Whether all connections except those to PostgreSQL use TLS, with a CA generated for the
+    /// cluster. See [`Cluster::cert_dir`](super::Cluster::cert_dir).
+    pub encrypted: bool,
+    /// Environment variables for all processes.
+    pub environment: Vec<(&'static str, String)>,
+}
+
+impl ClusterOptions {
+    /// Returns the defaults: 3 workers without standbys, 1 coordinator and 12 shards.
+    pub fn new(test_name: &'static str) -> Self {
+        Self {
+            test_name,
+            workers: 3,
+            replicas: 1,
+            coordinators: 1,
+            shards: 12,
+            restarts: false,
+            encrypted: false,
+            environment: Vec::new(),
+        }
+    }
+
+    pub fn coordinators(self, coordinators: u16) -> Self {
+        Self { coordinators, ..self }
+    }
+
+    /// Sets the total number of workers.
+    pub fn workers(self, workers: u16) -> Self {
+        Self { workers, ..self }
+    }
+
+    /// Sets the number of workers in each group, including the primary.
+    pub fn replicas(self, replicas: u16) -> Self {
+        Self { replicas, ..self }
+    }
+
+    /// Lets `atoll dev` restart processes that die, as it does by default outside tests.
+    pub fn with_restarts(self) -> Self {
+        Self { restarts: true, ..self }
+    }
+
+    /// Enables TLS for all connections except those to PostgreSQL.
+    pub fn encrypted(self) -> Self {
+        Self { encrypted: true, ..self }
+    }
+
+    /// Disables the result cache, so that every search queries the workers.
+    pub fn without_cache(self) -> Self {
+        self.env("ATOLL__CACHE__MAX_BYTES", "0")
+    }
+
+    /// Shortens the agents' periodic checks and the retry delay of moves. This costs CPU, so it is
+    /// for tests that wait for these intervals.
+    pub fn short_intervals(self) -> Self {
+        self.env("ATOLL_AGENT__STATS__INTERVAL_SECONDS", "1").env("ATOLL__MOVES__RETRY_DELAY_MS", "100")
+    }
+
+    /// Adds an environment variable for all processes.
+    pub fn env(mut self, name: &'static str, value: impl Into<String>) -> Self {
+        self.environment.push((name, value.into()));
+        self
+    }
+}

@@ -1,0 +1,83 @@
+//! A small tmpfs that tests can fill to provoke "No space left on device" errors.
+
+use crate::support::processes;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// Mount points are named `<prefix><pid>-<number>`.
+const MOUNT_PREFIX: &str = "small-disk-";
+
+/// Gives each disk of this process its own mount point.
+static NEXT_DISK_NUMBER: AtomicU32 = AtomicU32::new(0);
+
+/// A tmpfs of limited size. Dropping it unmounts it.
+#[derive(Debug)]
+pub struct SmallDisk {
+    mount_point: PathBuf,
+}
+
+impl SmallDisk {
+    /// Mounts a new tmpfs. Returns `None` if the process lacks the privilege to mount.
+    pub fn mount(megabytes: u32) -> Option<Self> {
+        unmount_orphans();
+        let number = NEXT_DISK_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let mount_point = std::env::temp_dir().join(format!("{MOUNT_PREFIX}{}-{number}", std::process::id()));
+        std::fs::create_dir(&mount_point).expect("failed to create the mount point");
+        let size = format!("size={megabytes}m");
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(&mount_point).output();
+        if mounted.is_ok_and(|mounted| mounted.status.success()) {
+            std::fs::set_permissions(&mount_point, PermissionsExt::from_mode(0o755))
+                .expect("failed to set the mount point's mode");
+            return Some(Self { mount_point });
+        }
+        std::fs::remove_dir(&mount_point).expect("failed to remove the mount point");
+        None
+    }
+
+    /// Moves `directory` with its contents onto this disk, and leaves a symlink in its place.
+    pub fn move_directory(&self, directory: &Path) {
+        let metadata = std::fs::metadata(directory).expect("the directory exists");
+        let destination = self.mount_point.join("moved");
+        let copied = Command::new("cp").arg("-a").arg(directory).arg(&destination).status();
+        assert!(
+            copied.is_ok_and(|copied| copied.success()),
+            "failed to copy {} to the small disk",
+            directory.display()
+        );
+        std::fs::set_permissions(&destination, metadata.permissions()).expect("failed to set the copy's mode");
+        std::fs::remove_dir_all(directory).expect("failed to remove the original directory");
+        std::os::unix::fs::symlink(&destination, directory).expect("failed to create the symlink");
+    }
+
+    /// Fills the disk completely, and returns the path of the filler file.
+    pub fn fill(&self) -> PathBuf {
+        let path = self.mount_point.join("filler");
+        let mut file = std::fs::File::create(&path).expect("failed to create the filler file");
+        let block = [7_u8; 4096];
+        while file.write_all(&block).is_ok() {}
+        path
+    }
+}
+
+/// Unmounts the disks of test processes that were killed, which would otherwise keep using memory.
+fn unmount_orphans() {
+    let entries = std::fs::read_dir(std::env::temp_dir()).expect("failed to read the temporary directory");
+    for entry in entries.flatten() {
+        let name = entry.file_name();
+        let pid = name.to_str().and_then(|name| name.strip_prefix(MOUNT_PREFIX)?.split('-').next()?.parse().ok());
+        if pid.is_some_and(|pid| !processes::is_running(pid)) {
+            drop(SmallDisk { mount_point: entry.path() });
+        }
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // Unmount lazily, because a process may still have files open on the disk.
+        let _ = Command::new("umount").arg("-l").arg(&self.mount_point).status();
+        let _ = std::fs::remove_dir(&self.mount_point);
+    }
+}

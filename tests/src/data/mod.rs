@@ -1,0 +1,5 @@
+//! Test data, and a brute-force oracle for nearest-neighbour searches.
+
+pub mod oracle;
+pub mod seeded;
+pub mod wordnet;

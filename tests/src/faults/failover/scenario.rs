@@ -1,0 +1,279 @@
+//! Runs failover cases on one group of 3 workers. Each case writes to its own namespaces.
+
+use super::case::{Direction, FailoverCase, Peers, Victim};
+use super::group::{self, FAILOVER_TIMEOUT, Members, WORKERS};
+use super::rolling_restart;
+use crate::cluster::ClusterOptions;
+use crate::faults::harness::{COORDINATORS, Harness};
+use crate::faults::injectors::network::Network;
+use crate::faults::injectors::processes::{Injection, Target, WorkerPart};
+use crate::faults::injectors::{coordinator_name, kill_workers};
+use crate::faults::report::CaseReport;
+use crate::faults::runner::Scenario;
+use crate::history::{self, CheckOptions, Operation, OperationCounts, ReadGuarantee};
+use crate::support::poll;
+use crate::workload::failover_client::REQUEST_TIMEOUT;
+use crate::workload::recorded::Workload;
+use crate::workload::recorded::mixed::{self, COLLECTION};
+use http::Method;
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+/// The number of requests of each client that must succeed before, during and after a fault.
+const REQUIRED_SUCCESSES: usize = 30;
+/// The duration of a fault that requires neither an election nor a failover.
+const FAULT_DURATION: Duration = Duration::from_secs(6);
+
+/// The grace period covers a stopped coordinator that executes an abandoned write when it resumes.
+const CHECK_OPTIONS: CheckOptions = CheckOptions {
+    grace_period: Duration::from_secs(15),
+    min_counts: OperationCounts {
+        upserts: 60,
+        deletes: 8,
+        batches: 12,
+        session_reads: 20,
+        eventual_reads: 20,
+        final_entries: 10,
+    },
+};
+
+/// Warnings and errors that these cases may cause, in addition to the harness's list.
+const EXPECTED_LOG_LINES: [&str; 7] = [
+    r#""code":"no-leader""#,
+    r#""code":"not-enough-replicas""#,
+    "a statement could not be cancelled in time",
+    "failed to count a table",
+    "failed to collect some PostgreSQL metrics",
+    "failed to apply the group's replication state",
+    "failed to commit a replication state change",
+];
+
+pub(super) struct FailoverScenario {
+    harness: Harness,
+    /// The error explains why this machine cannot create partitions. This field must be dropped
+    /// after `harness`, because only empty cgroups can be removed.
+    network: Result<Network, String>,
+    /// The history of each case so far. Its index determines its namespaces.
+    histories: Vec<Vec<Operation>>,
+}
+
+/// The state of a case just before its fault.
+struct CaseContext<'a> {
+    case: FailoverCase,
+    members: &'a Members,
+    leader: u16,
+    workload: &'a Workload,
+}
+
+impl Scenario for FailoverScenario {
+    type Case = FailoverCase;
+
+    async fn start() -> Self {
+        let options = ClusterOptions { shards: 4, ..ClusterOptions::new("failover_faults") };
+        let mut harness = Harness::start(options.workers(WORKERS).replicas(WORKERS)).await;
+        let network = Network::set_up(&harness.cluster);
+        if let Ok(network) = &network {
+            harness.cluster.use_cgroups(network.cgroups());
+        }
+        let client = harness.cluster.client();
+        client.put(&format!("/v1/collections/{COLLECTION}"), &json!({"dimensions": 3})).await.expect(201);
+        client.wait_until_active(COLLECTION).await;
+        group::wait_until_healthy(&harness).await.unwrap_or_else(|error| panic!("{error}"));
+        Self { harness, network, histories: Vec::new() }
+    }
+
+    fn harness(&mut self) -> &mut Harness {
+        &mut self.harness
+    }
+
+    fn skip_reason(&self, case: FailoverCase) -> Option<String> {
+        self.network.as_ref().err().filter(|_| case.is_partition()).cloned()
+    }
+
+    async fn run(&mut self, case: FailoverCase) -> CaseReport {
+        if case.is_partition() && !self.network().covers(&self.harness.cluster) {
+            rolling_restart::run(&mut self.harness).await.unwrap_or_else(|error| panic!("{error}"));
+        }
+        let run = self.histories.len() as u32;
+        let workload = self.harness.start_workload(mixed::roles(run));
+        let mut problems = Vec::new();
+        problems.extend(wait_until_served(&workload).await.err());
+
+        let members = group::members(&self.harness).await.unwrap_or_else(|error| panic!("{error}"));
+        let leader = self.harness.cluster.leader().await;
+        let fault_started = self.harness.now();
+        let context = CaseContext { case, members: &members, leader, workload: &workload };
+        problems.extend(Box::pin(self.inject_and_recover(&context)).await.err());
+        let fault_ended = Instant::now();
+        let healthy = group::wait_until_healthy(&self.harness).await;
+        let recovery_time = healthy.is_ok().then(|| fault_ended.elapsed());
+        problems.extend(healthy.err());
+        problems.extend(wait_until_served(&workload).await.err());
+        let (recording, _) = workload.stop().await;
+
+        let mut report = CaseReport { recovery_time, ..CaseReport::new(case, &recording, fault_started) };
+        let mut operations = recording.into_history();
+        match self.read_back(run).await {
+            Ok(reads) => operations.extend(reads),
+            Err(problem) => problems.push(problem),
+        }
+        let status = group::status(&self.harness).await;
+        report.failed_over = status.is_ok_and(|group| group["primary"] != members.primary.name.as_str());
+        report.violations = history::check(&operations, &CHECK_OPTIONS);
+        report.problems.extend(problems);
+        self.histories.push(operations);
+        report
+    }
+
+    /// Reads the data of every case again, because a later fault could have destroyed it.
+    async fn final_check(&self) -> Vec<String> {
+        let options = CheckOptions { min_counts: OperationCounts::default(), ..CHECK_OPTIONS };
+        let mut failures = Vec::new();
+        for (run, operations) in (0..).zip(&self.histories) {
+            match self.read_back(run).await {
+                Ok(reads) => {
+                    let violations = history::check(&[operations.as_slice(), &reads].concat(), &options);
+                    failures.extend(violations.iter().map(ToString::to_string));
+                }
+                Err(problem) => {
+                    failures.push(problem);
+                    break;
+                }
+            }
+        }
+        failures
+    }
+
+    async fn finish(self) {
+        self.harness.finish(&EXPECTED_LOG_LINES).await;
+    }
+}
+
+impl FailoverScenario {
+    /// Injects the fault, waits for the cluster to react, and ends the fault even after an error.
+    async fn inject_and_recover(&mut self, context: &CaseContext<'_>) -> Result<(), String> {
+        let Members { primary, standbys } = context.members;
+        match context.case {
+            FailoverCase::Process(victim, fault) => {
+                let leader = Target::Coordinator(context.leader);
+                let targets = match victim {
+                    Victim::Primary(part) => vec![Target::Worker(primary, part)],
+                    Victim::Standby(part) => vec![Target::Worker(&standbys[0], part)],
+                    Victim::Leader => vec![leader],
+                    Victim::LeaderAndPrimary => vec![Target::Worker(primary, WorkerPart::Host), leader],
+                };
+                let injection = Injection::inject(&self.harness.cluster, fault, &targets);
+                injection.wait_for_exit(&mut self.harness.cluster).await;
+                let reacted = self.wait_for_reaction(context).await;
+                injection.recover(&mut self.harness.cluster);
+                reacted
+            }
+            FailoverCase::PartitionPrimary(peers, direction) => {
+                self.partition_primary(context.members, peers, direction);
+                let reacted = self.wait_for_reaction(context).await;
+                self.network().heal();
+                reacted
+            }
+            FailoverCase::PartitionLeader { kill_primary } => self.partition_leader(context, kill_primary).await,
+            FailoverCase::UnacknowledgedWrites => self.diverge_primary(context).await,
+            FailoverCase::RollingRestart => rolling_restart::run(&mut self.harness).await,
+        }
+    }
+
+    fn partition_primary(&self, members: &Members, peers: Peers, direction: Direction) {
+        let coordinators = (1..=COORDINATORS).map(coordinator_name);
+        let standbys = members.standbys.iter().map(|standby| standby.name.clone());
+        let peers: Vec<String> = match peers {
+            Peers::Coordinators => coordinators.collect(),
+            Peers::Standbys => standbys.collect(),
+            Peers::All => coordinators.chain(standbys).collect(),
+        };
+        for peer in &peers {
+            if direction != Direction::ToPeers {
+                self.network().drop_packets(peer, &members.primary.name);
+            }
+            if direction != Direction::FromPeers {
+                self.network().drop_packets(&members.primary.name, peer);
+            }
+        }
+    }
+
+    async fn partition_leader(&mut self, context: &CaseContext<'_>, kill_primary: bool) -> Result<(), String> {
+        let (Members { primary, standbys }, leader) = (context.members, coordinator_name(context.leader));
+        for worker in standbys.iter().chain([primary]) {
+            self.network().drop_packets(&leader, &worker.name);
+            self.network().drop_packets(&worker.name, &leader);
+        }
+        if kill_primary {
+            kill_workers(&mut self.harness.cluster, &[primary]).await;
+        }
+        let reacted = self.wait_for_reaction(context).await;
+        let diagnosed = group::wait_for_partition_diagnosis(&self.harness, context.leader).await;
+        self.network().heal();
+        if kill_primary {
+            self.harness.cluster.start_member(&primary.name);
+        }
+        reacted.and(diagnosed)
+    }
+
+    /// Runs [`FailoverCase::UnacknowledgedWrites`].
+    async fn diverge_primary(&mut self, context: &CaseContext<'_>) -> Result<(), String> {
+        let Members { primary, standbys } = context.members;
+        kill_workers(&mut self.harness.cluster, &[&standbys[0], &standbys[1]]).await;
+        let blocked = group::wait_for_blocked_commit(primary).await;
+        kill_workers(&mut self.harness.cluster, &[primary]).await;
+        for standby in standbys {
+            self.harness.cluster.start_member(&standby.name);
+        }
+        let reacted = self.wait_for_reaction(context).await;
+        let repairs = group::repair_count(&self.harness, &primary.name);
+        self.harness.cluster.start_member(&primary.name);
+        blocked.and(reacted)?;
+        group::wait_for_repair(&self.harness, &primary.name, repairs).await
+    }
+
+    /// Waits for the election and failover that the case requires, and until clients are served.
+    async fn wait_for_reaction(&self, context: &CaseContext<'_>) -> Result<(), String> {
+        let (case, old_primary) = (context.case, &context.members.primary.name);
+        if case.requires_election() {
+            group::wait_for_new_leader(&self.harness, context.leader).await?;
+        }
+        if case.requires_failover() {
+            group::wait_for_new_primary(&self.harness, old_primary, FAILOVER_TIMEOUT).await?;
+        } else if !case.requires_election() {
+            // The cluster gets time to detect the fault. A failover is allowed, but not required.
+            let _ = group::wait_for_new_primary(&self.harness, old_primary, FAULT_DURATION).await;
+        }
+        wait_until_served(context.workload).await
+    }
+
+    /// Reads all namespaces of a run from the primary. `run` is an index into `histories`.
+    async fn read_back(&self, run: u32) -> Result<Vec<Operation>, String> {
+        let (harness, path) = (&self.harness, format!("/v1/collections/{COLLECTION}/search"));
+        let mut reads = Vec::new();
+        for namespace in mixed::namespaces(run) {
+            let body = mixed::search_body(&namespace, "primary");
+            let read = poll::try_until("the final read", FAILOVER_TIMEOUT, async || {
+                let invoked = harness.now();
+                let sending =
+                    harness.client.try_send(REQUEST_TIMEOUT, |client| client.request(Method::POST, &path).json(&body));
+                let response = sending.await?;
+                if response.status != 200 {
+                    return Err(response.text());
+                }
+                let read = mixed::search_result(&namespace, ReadGuarantee::Latest, &response.json());
+                Ok(harness.read_operation(invoked, read))
+            });
+            reads.push(read.await?);
+        }
+        Ok(reads)
+    }
+
+    fn network(&self) -> &Network {
+        self.network.as_ref().expect("the runner skips partition cases if the setup failed")
+    }
+}
+
+async fn wait_until_served(workload: &Workload) -> Result<(), String> {
+    workload.wait_for_successes(REQUIRED_SUCCESSES, FAILOVER_TIMEOUT).await
+}

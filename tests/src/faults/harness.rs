@@ -1,0 +1,56 @@
+//! The cluster, client and clock that consecutive fault cases share.
+
+use crate::cluster::logs::WORKER_LOSS_LOGS;
+use crate::cluster::{Cluster, ClusterOptions};
+use crate::history::{Operation, OperationKind, ReadOperation};
+use crate::workload::failover_client::FailoverClient;
+use crate::workload::recorded::{Role, Workload};
+use std::time::{Duration, Instant};
+
+pub(super) const COORDINATORS: u16 = 3;
+/// The history's session ID for the harness's own reads. No workload client has it.
+const HARNESS_SESSION: u64 = 1_000;
+
+/// Warnings and errors that any fault may cause, in addition to [`WORKER_LOSS_LOGS`].
+const EXPECTED_LOG_LINES: [&str; 6] = [
+    r#""target":"openraft::"#,
+    "the coordinator is unreachable",
+    r#""code":"shard-unavailable""#,
+    r#""code":"write-outcome-unknown""#,
+    r#""code":"deadline-exceeded""#,
+    "failed to write a batch to a shard",
+];
+
+pub(super) struct Harness {
+    pub(super) cluster: Cluster,
+    pub(super) client: FailoverClient,
+    epoch: Instant,
+}
+
+impl Harness {
+    /// Starts a cluster with 3 coordinators and no result cache.
+    pub(super) async fn start(options: ClusterOptions) -> Self {
+        let cluster = Cluster::start(options.coordinators(COORDINATORS).without_cache()).await;
+        let client = FailoverClient::new((1..=COORDINATORS).map(|number| cluster.client_for(number)).collect());
+        Self { cluster, client, epoch: Instant::now() }
+    }
+
+    /// Returns the current time on the clock of all histories.
+    pub(super) fn now(&self) -> Duration {
+        self.epoch.elapsed()
+    }
+
+    pub(super) fn start_workload(&self, roles: Vec<Role>) -> Workload {
+        Workload::start(roles, &self.client, self.epoch)
+    }
+
+    /// Turns a read by the harness, which started at `invoked` and ends now, into an operation.
+    pub(super) fn read_operation(&self, invoked: Duration, read: ReadOperation) -> Operation {
+        Operation { session: HARNESS_SESSION, invoked, ended: self.now(), kind: OperationKind::Read(read) }
+    }
+
+    /// Stops the cluster. Panics if the shutdown is unclean or a log has an unexpected warning.
+    pub(super) async fn finish(self, expected_log_lines: &[&str]) {
+        self.cluster.finish(&[expected_log_lines, &EXPECTED_LOG_LINES, &WORKER_LOSS_LOGS].concat()).await;
+    }
+}

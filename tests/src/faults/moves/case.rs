@@ -1,0 +1,140 @@
+//! The matrix of move cases: a moment of the move, and the action taken at that moment.
+//!
+//! A *marker* is a numbered row that the source writes. Its arrival on the target proves that all
+//! earlier changes have arrived.
+//!
+//! In the cutover, the source blocks writes and *retires* the shard's schema: it renames the
+//! schema, so that later writes fail there. The target then gives its copy the final name.
+
+use crate::faults::injectors::processes::ProcessFault;
+use clap::ValueEnum;
+use std::fmt;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct MoveCase {
+    pub(super) moment: Moment,
+    pub(super) action: Action,
+}
+
+/// A point in the move protocol (`docs/explanation/moves.md`) at which the harness pauses the move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Moment {
+    /// The move is in the catalog, and the leader is about to start it
+    Planned,
+    /// The source has its publication, and the target has nothing yet
+    Preparing,
+    /// Some rows are copied
+    Copying,
+    /// The target has built its first index, but not the others
+    Indexing,
+    /// The target is about to wait for a replication marker
+    CatchingUp,
+    /// The source is about to write the marker at which both sides compute checksums
+    Verifying,
+    /// The source holds its write lock, and has not reported that
+    Locked,
+    /// The source has received the command to rename its schema, and has not executed it
+    Retiring,
+    /// The source has renamed its schema, and has not reported that
+    Retired,
+    /// The target has given its schema the final name, and has not reported that
+    TakenOver,
+    /// The leader is about to make the target the shard's owner
+    BeforeSwitch,
+    /// The target owns the shard, and the cleanup has not started
+    Switched,
+    /// The publication is about to be dropped
+    Cleaning,
+    /// The harness has cancelled the move during catch-up, and the publication is about to be
+    /// dropped
+    Cancelling,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    Inject(Victim, ProcessFault),
+    /// Cancels the move through the API.
+    Cancel,
+    /// Changes a row of the target's copy with SQL.
+    CorruptCopy,
+}
+
+/// A process that a move depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Victim {
+    /// The leading coordinator
+    Leader,
+    /// PostgreSQL on the worker that the shard leaves
+    SourcePostgres,
+    /// The agent on the worker that the shard leaves
+    SourceAgent,
+    /// PostgreSQL on the worker that receives the shard
+    TargetPostgres,
+    /// The agent on the worker that receives the shard
+    TargetAgent,
+}
+
+impl MoveCase {
+    pub(super) fn all() -> Vec<Self> {
+        let mut all = Vec::new();
+        for &moment in Moment::value_variants() {
+            for &victim in Victim::value_variants() {
+                for &fault in ProcessFault::value_variants() {
+                    all.push(Self { moment, action: Action::Inject(victim, fault) });
+                }
+            }
+            if moment != Moment::Cancelling {
+                all.push(Self { moment, action: Action::Cancel });
+            }
+        }
+        all.push(Self { moment: Moment::CatchingUp, action: Action::CorruptCopy });
+        all
+    }
+}
+
+impl Moment {
+    /// Returns the failpoint that pauses a move at this moment. The failpoint of `Copying` precedes
+    /// the copy, which the harness then throttles.
+    pub(super) fn failpoint(self) -> &'static str {
+        match self {
+            Self::Planned => "record-preparing",
+            Self::Preparing => "before-create_subscription",
+            Self::Copying => "subscribe",
+            Self::Indexing => "index",
+            Self::CatchingUp => "before-wait_for_marker",
+            Self::Verifying => "before-checksum",
+            Self::Locked => "after-fence",
+            Self::Retiring => "before-retire_schema",
+            Self::Retired => "after-retire_schema",
+            Self::TakenOver => "after-take_over",
+            Self::BeforeSwitch => "record-switching",
+            Self::Switched => "record-cleaning",
+            Self::Cleaning | Self::Cancelling => "before-drop_publication",
+        }
+    }
+
+    /// Returns true if the target owns the shard.
+    pub(super) fn is_past_switch(self) -> bool {
+        matches!(self, Self::Switched | Self::Cleaning)
+    }
+
+    /// Returns true if writes are blocked: from the lock until the target owns the shard.
+    pub(super) fn is_in_cutover(self) -> bool {
+        matches!(self, Self::Locked | Self::Retiring | Self::Retired | Self::TakenOver | Self::BeforeSwitch)
+    }
+}
+
+impl fmt::Display for MoveCase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let moment = name(self.moment);
+        match self.action {
+            Action::Inject(victim, fault) => write!(f, "{moment:<14}{:<6}{:<16}", name(fault), name(victim)),
+            Action::Cancel => write!(f, "{moment:<14}{:<22}", "cancel"),
+            Action::CorruptCopy => write!(f, "{moment:<14}{:<22}", "corrupt-copy"),
+        }
+    }
+}
+
+fn name(value: impl ValueEnum) -> String {
+    value.to_possible_value().expect("no variant is skipped").get_name().to_owned()
+}

@@ -1,0 +1,7 @@
+//! Low-level helpers: polling, ports, processes, certificates and temporary directories.
+
+pub mod certificates;
+pub mod poll;
+pub mod ports;
+pub mod processes;
+pub mod temp;

@@ -1,0 +1,134 @@
+//! Verifies that the names and files that applications have are accepted and stored unaltered, and
+//! that a rejection points at the offending member.
+
+#![allow(clippy::unwrap_used)]
+
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
+use http::Method;
+use serde_json::{Value, json};
+
+const COLLECTION: &str = "/v1/collections/c";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn common_input_is_stored_exactly_or_rejected_with_a_pointer() {
+    let cluster = Cluster::start(ClusterOptions::new("accepted_input")).await;
+    let client = cluster.client();
+    client.put(COLLECTION, &json!({"dimensions": 3})).await.expect(201);
+
+    check_namespaces(&client).await;
+    check_wide_vectors(&client).await;
+    check_import_files(&client).await;
+    check_empty_batches(&client).await;
+    check_rejections(&client).await;
+    cluster.finish(&[]).await;
+}
+
+async fn post(client: &TestClient, action: &str, body: Value) -> Value {
+    client.post(&format!("{COLLECTION}/{action}"), &body).await.expect(200).json()
+}
+
+fn namespaces_of(entries: &Value) -> Vec<&str> {
+    entries.as_array().unwrap().iter().map(|entry| entry["namespace"].as_str().unwrap()).collect()
+}
+
+fn percent_encode(text: &str) -> String {
+    text.bytes().map(|byte| format!("%{byte:02X}")).collect()
+}
+
+async fn check_namespaces(client: &TestClient) {
+    let last = "\u{10ffff}".repeat(64);
+    // In byte order, which is also the order of hits at equal distances.
+    let names = ["a'; --\"\\{,}", "mira@example.org", "t/ %2F?#*", "t/é", "t/\u{10ffff}x", "t0", "日本語", &last];
+    let entries = names.map(|name| json!({"namespace": name, "key": "k", "vector": "[1,0,0]"}));
+    assert_eq!(post(client, "entries", json!({"entries": entries})).await["written"], names.len());
+
+    for (prefix, expected) in [("t/", &names[2..5]), ("日", &names[6..7]), ("\u{10ffff}", &names[7..])] {
+        for exact in [false, true] {
+            let found = post(client, "search", json!({"prefix": prefix, "vector": "[1,0,0]", "exact": exact})).await;
+            assert_eq!(namespaces_of(&found["hits"]), expected);
+        }
+        let listed = client.get(&format!("{COLLECTION}/namespaces?prefix={}", percent_encode(prefix))).await;
+        assert_eq!(listed.expect(200).json()["namespaces"], json!(expected));
+    }
+    let listed = client.get(&format!("{COLLECTION}/namespaces")).await.expect(200).json();
+    assert_eq!(listed["namespaces"], json!(names));
+
+    let exported: String = client.export("c", None).await.iter().map(|line| format!("{line}\n")).collect();
+    assert_eq!(client.import("c", exported).await["written"], names.len());
+    for name in names {
+        let page = post(client, "entries/list", json!({"namespace": name})).await;
+        assert_eq!(namespaces_of(&page["entries"]), [name]);
+        let path = format!("{COLLECTION}/namespaces/{}", percent_encode(name));
+        assert_eq!(client.get(&format!("{path}/entries/k")).await.expect(200).json()["namespace"], name);
+        assert_eq!(client.delete(&path).await.expect(200).json()["deleted"], 1);
+    }
+}
+
+async fn check_wide_vectors(client: &TestClient) {
+    let path = "/v1/collections/wide";
+    client.put(path, &json!({"dimensions": 4_096, "vector_type": "float16"})).await.expect(201);
+    let axis = |axis: usize| (0..4_096).map(|i| u8::from(i == axis)).collect::<Vec<_>>();
+    let entries = [0, 4_094, 4_095].map(|i| json!({"namespace": "n", "key": i.to_string(), "vector": axis(i)}));
+    client.post(&format!("{path}/entries"), &json!({"entries": entries})).await.expect(200);
+    let found = client.post(&format!("{path}/search"), &json!({"all": true, "vector": axis(4_095)})).await;
+    assert_eq!(found.expect(200).json()["hits"][0]["key"], "4095");
+}
+
+async fn check_import_files(client: &TestClient) {
+    let lines = [
+        "\u{feff}{\"namespace\":\"n\",\"key\":\"a\",\"vector\":[1,0,0],\"metadata\":null,\"tags\":null}",
+        "",
+        r#"{"namespace":"n","key":"b","vector":"[0,1,0]","text":"kelp","version":7,"title":null}"#,
+        r#"{"namespace":"n","key":"c","vector":[1,0,0],"text":"","metadata":{"id":18446744073709551617}}"#,
+    ];
+    let summary = client.import("c", lines.join("\r\n")).await;
+    assert_eq!((&summary["written"], &summary["failed"]), (&json!(2), &json!(1)), "{summary}");
+    let failure = &summary["first_failures"][0];
+    assert_eq!((&failure["line"], &failure["problem"]["errors"][0]["pointer"]), (&json!(4), &json!("/metadata/id")));
+
+    let path = format!("{COLLECTION}/namespaces/n/entries/b");
+    let entry = client.get(&path).await.expect(200).json();
+    assert_eq!((&entry["value"], &entry["vector"]), (&json!("kelp"), &json!([0.0, 1.0, 0.0])));
+    client.put(&path, &json!({"metadata": {"a": 1}, "tags": ["t"]})).await.expect(200);
+    client.put(&path, &json!({"metadata": null, "tags": null})).await.expect(200);
+    let entry = client.get(&path).await.expect(200).json();
+    assert_eq!((&entry["metadata"], &entry["tags"]), (&json!({}), &json!([])));
+}
+
+async fn check_empty_batches(client: &TestClient) {
+    let search = json!({"namespaces": [], "vector": [1, 0, 0]});
+    for (action, body, field, expected) in [
+        ("entries", json!({"entries": []}), "written", json!(0)),
+        ("entries/get", json!({"ids": []}), "entries", json!([])),
+        ("entries/delete", json!({"ids": []}), "deleted", json!(0)),
+        ("search/batch", json!({"searches": []}), "answers", json!([])),
+        ("search", search.clone(), "hits", json!([])),
+    ] {
+        assert_eq!(post(client, action, body).await[field], expected, "{action}");
+    }
+    post(client, "search/explain", search).await;
+}
+
+async fn check_rejections(client: &TestClient) {
+    let cases: [(&[u8], &str, &str); 8] = [
+        (br#""value":"see you \ud83d""#, "/value", "surrogate"),
+        (br#""metadata":{"a":["\ude00"]}"#, "/metadata/a/0", "surrogate"),
+        (b"\"tags\":[\"\xff\"]", "/tags/0", "UTF-8"),
+        (br#""value":"\u0000""#, "/value", "NUL"),
+        (br#""metdata":{}"#, "/metdata", "did you mean `metadata`"),
+        (br#""metadata":{"a":[1,0.1234567890123456789]}"#, "/metadata/a/1", "exactly"),
+        (br#""metadata":{"a":-9223372036854775809}"#, "/metadata/a", "exactly"),
+        (br#""metadata":{"a":{"b":1,"b":2}}"#, "/metadata/a", "duplicate key `b`"),
+    ];
+    for (member, pointer, word) in cases {
+        let assert_error = |problem: &Value, parent: &str| {
+            assert_eq!(problem["errors"][0]["pointer"], format!("{parent}{pointer}"), "{problem}");
+            assert!(problem["errors"][0]["detail"].as_str().unwrap().contains(word), "{problem}");
+        };
+        let entry = [br#"{"namespace":"n","key":"bad","vector":[1,0,0],"#, member, b"}"].concat();
+        let batch = [br#"{"entries":[{"namespace":"n","key":"fine","vector":[1,0,0]},"#, &entry[..], b"]}"].concat();
+        let request = client.request(Method::POST, &format!("{COLLECTION}/entries")).body("application/json", batch);
+        assert_error(&request.send().await.expect_problem(422, "validation-failed"), "/entries/1");
+        assert_error(&client.import("c", entry).await["first_failures"][0]["problem"], "");
+    }
+}

@@ -1,0 +1,9 @@
+//! The HTTP API: input validation, listing, export and the OpenAPI document.
+
+mod accepted_input;
+mod input_validation;
+mod list_across_namespaces;
+mod list_and_export;
+mod openapi;
+mod primary_key_lookup;
+mod response_fields;

@@ -1,0 +1,7 @@
+//! Coordinators and the Raft-replicated catalog.
+
+mod coordinator_disk_full;
+mod coordinator_membership;
+mod interrupted_collection_creation;
+mod leader_loss;
+mod stale_catalog_restore;

@@ -1,0 +1,5 @@
+//! The `atoll` command line.
+
+mod bench;
+mod commands;
+mod dev_restart;

@@ -1,0 +1,115 @@
+//! Verifies failover when the primary's disk fills up and PostgreSQL crashes because it cannot
+//! write WAL. Writes continue on the new primary and no acknowledged write is lost. Once space is
+//! freed, the old primary rejoins as a standby automatically.
+//!
+//! The test is skipped without the privilege to mount a file system.
+
+#![allow(clippy::unwrap_used)]
+
+use cluster_tests::api::client::TestRequest;
+use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
+use cluster_tests::cluster::small_disk::SmallDisk;
+use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, assert_no_lost_writes, wait_until_healthy};
+use cluster_tests::cluster::{sql, standbys};
+use cluster_tests::support::poll;
+use cluster_tests::workload::traffic::{RequestRecord, TrafficGenerator};
+use cluster_tests::{Cluster, ClusterOptions, TestClient, report_skipped};
+use http::Method;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const WRITERS: u64 = 3;
+const WRITES_PER_STEP: usize = 40;
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Enough space for a server and for a base backup that replaces it.
+const DISK_MB: u32 = 700;
+/// More WAL segments than the server has preallocated.
+const WAL_SEGMENTS: usize = 64;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn group_fails_over_when_the_primary_disk_is_full() {
+    let Some(disk) = SmallDisk::mount(DISK_MB) else {
+        return report_skipped("no privilege to mount a file system");
+    };
+    let mut cluster = Cluster::start(ClusterOptions::new("full_primary_disk").workers(3).replicas(3)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
+    wait_until_healthy(&client).await;
+    let worker = cluster.layout().workers.into_iter().next().unwrap();
+    cluster.kill_worker(&worker).await;
+    disk.move_directory(&cluster.dev_dir().join(&worker.name));
+    cluster.start_member(&worker.name);
+    wait_until_healthy(&client).await;
+    switch_over_to(&client, &worker.name).await;
+
+    let start_writer = |writer| {
+        (writer, TrafficGenerator::start(cluster.client(), move |client, number| write_request(client, writer, number)))
+    };
+    let writers: Vec<(u64, TrafficGenerator)> = (0..WRITERS).map(start_writer).collect();
+    for (_, traffic) in &writers {
+        traffic.wait_for_successes(WRITES_PER_STEP, TIMEOUT).await;
+    }
+    let filler = disk.fill();
+    let owner_dsn = worker.owner_dsn();
+    let mut crashed = false;
+    for _ in 0..WAL_SEGMENTS {
+        crashed = crashed || sql::try_rows(&owner_dsn, "select pg_switch_wal()").await.is_err();
+    }
+    assert!(crashed, "the server survived {WAL_SEGMENTS} WAL switches on a full disk");
+    poll::until("a new primary", TIMEOUT, async || {
+        let group = standbys::group(&client, "g1").await;
+        let has_failed_over = group["primary"] != worker.name.as_str() && group["phase"] == "steady";
+        if has_failed_over { Ok(()) } else { Err(group.to_string()) }
+    })
+    .await;
+    let mut acknowledged = BTreeSet::new();
+    for (writer, traffic) in writers {
+        traffic.wait_for_successes(WRITES_PER_STEP, TIMEOUT).await;
+        let requests = traffic.stop().await;
+        let unexpected = requests.iter().find(|request| !request.succeeded() && !is_unknown_outcome(request));
+        assert!(unexpected.is_none(), "writer {writer}: {unexpected:?}");
+        acknowledged
+            .extend(requests.iter().filter(|request| request.succeeded()).map(|request| key(writer, request.number)));
+    }
+    assert_no_lost_writes(&client, "c", &acknowledged).await;
+
+    std::fs::remove_file(filler).unwrap();
+    wait_until_healthy(&client).await;
+    switch_over_to(&client, &worker.name).await;
+    assert_no_lost_writes(&client, "c", &acknowledged).await;
+    println!("{} acknowledged writes survived a full disk", acknowledged.len());
+    // A switchover may be requested before all standbys are reported as in sync.
+    let full_disk_log_lines = ["No space left on device", r#""code":"not-enough-replicas""#];
+    cluster.finish(&[&full_disk_log_lines[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
+}
+
+async fn switch_over_to(client: &TestClient, worker: &str) {
+    poll::until("the worker to become the primary", TIMEOUT, async || {
+        let group = standbys::group(client, "g1").await;
+        if group["phase"] != "steady" {
+            return Err(group.to_string());
+        }
+        if group["primary"] == worker {
+            return Ok(());
+        }
+        let response = client.post("/v1/admin/groups/g1/failover", &json!({"to": worker})).await;
+        Err(format!("{group}: {}", response.text()))
+    })
+    .await;
+    wait_until_healthy(client).await;
+}
+
+fn key(writer: u64, number: u64) -> String {
+    format!("{writer}-{number}")
+}
+
+fn write_request(client: &TestClient, writer: u64, number: u64) -> TestRequest<'_> {
+    let path = format!("/v1/collections/c/namespaces/n{writer}/entries/{}", key(writer, number));
+    let request = client.request(Method::PUT, &path).header("x-timeout-ms", "15000");
+    request.json(&json!({"vector": [writer + 1, number, 1]}))
+}
+
+fn is_unknown_outcome(request: &RequestRecord) -> bool {
+    request.outcome == Ok(504) && request.body.contains("write-outcome-unknown")
+}

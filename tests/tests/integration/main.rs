@@ -1,0 +1,11 @@
+//! All integration tests in one binary. Linking one binary per file would add minutes to the build.
+
+mod api;
+mod catalog;
+mod cli;
+mod failover;
+mod moves;
+mod operations;
+mod search;
+mod security;
+mod writes;

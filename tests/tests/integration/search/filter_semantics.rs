@@ -1,0 +1,230 @@
+//! Verifies which entries a filter matches: in fixed examples, and for random filters against a
+//! reference evaluator.
+
+#![allow(clippy::unwrap_used)]
+
+use cluster_tests::data::seeded::SeededRng;
+use cluster_tests::fixtures::quantized;
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
+use serde_json::{Value, json};
+use std::cmp::Ordering;
+
+const ENTRIES: &str = "/v1/collections/c/entries";
+const RANDOM_ENTRIES: usize = 60;
+const RANDOM_FILTERS: usize = 300;
+
+/// RFC 3339 times, each with its rank in time. Their byte order is different.
+const INSTANTS: [(&str, u8); 6] = [
+    ("0000-02-29T00:00:00Z", 0),
+    ("2026-06-10t05:00:00+23:59", 1),
+    ("2026-06-09T21:30:00-07:00", 2),
+    ("2026-06-10T04:30:00Z", 2),
+    ("2026-06-10 04:30:00.000000001z", 3),
+    ("9999-12-31T23:59:60-00:30", 4),
+];
+const OTHER_STRINGS: [&str; 7] = ["", "x", "xy", "é%", "2026-06-10", "2026-02-31T00:00:00Z", "2100-02-29T00:00:00Z"];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn filters_match_the_documented_entries() {
+    let options = ClusterOptions::new("filter_semantics").workers(1).without_cache();
+    let cluster = Cluster::start(ClusterOptions { shards: 2, ..options }).await;
+    let client = cluster.client();
+    quantized::create(&client).await;
+    random_filters_agree_with_reference(&client).await;
+    examples_match(&client).await;
+    cluster.finish(&[]).await;
+}
+
+async fn examples_match(client: &TestClient) {
+    let entries = [
+        ("call", json!({"at": "2026-06-09T21:30:00-07:00", "to": [{"name": "Ines"}, {"name": "Tomek"}]})),
+        ("menu", json!({"labels": ["canteen"], "at": "2026-02-31T00:00:00Z", "source": "/handbook/menu"})),
+        ("salaries", json!({"labels": ["hr", "secret"], "service.name": "billing", "levels": [1, 9]})),
+    ]
+    .map(|(key, metadata)| {
+        json!({"namespace": "wiki", "key": key, "metadata": metadata, "tags": [key], "vector": quantized::far()})
+    });
+    client.post(ENTRIES, &json!({"entries": entries})).await.expect(200);
+    for (condition, keys) in [
+        (json!({"field": "metadata.labels", "not_in": ["secret"]}), vec!["call", "menu"]),
+        (json!({"field": "metadata.labels", "eq": "hr"}), vec!["salaries"]),
+        (json!({"field": "metadata.levels", "range": {"gt": 8}}), vec!["salaries"]),
+        (json!({"field": "metadata.levels", "range": {"gt": 1, "lt": 9}}), vec![]),
+        (json!({"field": "metadata.at", "range": {"gte": "2026-06-10T00:00:00Z"}}), vec!["call"]),
+        (json!({"field": "metadata.\"service.name\"", "eq": "billing"}), vec!["salaries"]),
+        (json!({"field": "metadata.to[].name", "eq": "Tomek"}), vec!["call"]),
+        (json!({"field": "metadata.to[].name", "all": ["Ines", "Tomek"]}), vec!["call"]),
+        (json!({"field": "metadata.doc", "in": []}), vec![]),
+        (json!({"field": "metadata.doc", "not_in": []}), vec!["call", "menu", "salaries"]),
+        (json!({"field": "metadata.source", "contains": "/handbook/"}), vec!["menu"]),
+        (json!({"field": "tags", "contains": "al"}), vec!["call", "salaries"]),
+        (json!({"field": "key", "contains": "en"}), vec!["menu"]),
+    ] {
+        assert_eq!(list(client, "wiki", &json!({"must": [condition]})).await, keys, "{condition}");
+    }
+    let vacuous = json!({"namespace": "wiki", "filter": {"must": [{"field": "key", "contains": ""}]}});
+    client.post(&format!("{ENTRIES}/delete"), &vacuous).await.expect(422);
+}
+
+async fn random_filters_agree_with_reference(client: &TestClient) {
+    let mut rng = SeededRng::new(7);
+    let entries: Vec<Value> = (0..RANDOM_ENTRIES).map(|number| random_entry(&mut rng, number)).collect();
+    client.post(ENTRIES, &json!({"entries": entries})).await.expect(200);
+    quantized::wait_until_indexed(client, "c", &quantized::near()).await;
+    for _ in 0..RANDOM_FILTERS {
+        let filter = random_filter(&mut rng, 1);
+        let matching = entries.iter().filter(|entry| filter_matches(&filter, entry));
+        let expected: Vec<&str> = matching.map(|entry| entry["key"].as_str().unwrap()).collect();
+        assert_eq!(list(client, "random", &filter).await, expected, "list: {filter}");
+        // The random entries are nearer than all background entries, so every match must be a hit.
+        let search = json!({"vector": quantized::near(), "all": true, "k": 100, "include": [], "filter": filter});
+        let response = client.post(quantized::SEARCH_PATH, &search).await.expect(200).json();
+        assert_eq!(quantized::foreground_keys(&response), expected, "search: {filter}");
+    }
+}
+
+async fn list(client: &TestClient, namespace: &str, filter: &Value) -> Vec<String> {
+    let body = json!({"namespace": namespace, "filter": filter, "limit": 100});
+    let page = client.post(&format!("{ENTRIES}/list"), &body).await.expect(200).json();
+    page["entries"].as_array().unwrap().iter().map(|entry| entry["key"].as_str().unwrap().to_owned()).collect()
+}
+
+fn pick<T: Copy>(rng: &mut SeededRng, choices: &[T]) -> T {
+    choices[rng.below(choices.len())]
+}
+
+fn random_list(rng: &mut SeededRng, mut element: impl FnMut(&mut SeededRng) -> Value) -> Value {
+    (0..rng.below(4)).map(|_| element(rng)).collect()
+}
+
+fn random_string(rng: &mut SeededRng) -> Value {
+    json!(if rng.below(2) == 0 { pick(rng, &INSTANTS).0 } else { pick(rng, &OTHER_STRINGS) })
+}
+
+fn random_number(rng: &mut SeededRng) -> Value {
+    json!(rng.below(4))
+}
+
+fn random_scalar(rng: &mut SeededRng) -> Value {
+    match rng.below(8) {
+        0 => json!(pick(rng, &[None, Some(true)])),
+        1..4 => random_number(rng),
+        _ => random_string(rng),
+    }
+}
+
+/// Returns a string that may be a tag, a key, or a part of one.
+fn random_label(rng: &mut SeededRng) -> Value {
+    json!(pick(rng, &["k0", "k01", "k12", "1"]))
+}
+
+fn random_value(rng: &mut SeededRng, depth: usize) -> Value {
+    match rng.below(3) {
+        0 if depth > 0 => random_list(rng, |rng| random_value(rng, depth - 1)),
+        1 if depth > 0 => json!({pick(rng, &["a", "a", "b.c"]): random_value(rng, depth - 1)}),
+        _ => random_scalar(rng),
+    }
+}
+
+fn random_entry(rng: &mut SeededRng, number: usize) -> Value {
+    let metadata = json!({"a": random_value(rng, 3), "b.c": random_list(rng, |rng| random_value(rng, 2))});
+    let tags: Vec<&str> = ["k0", "k12"].into_iter().filter(|_| rng.below(2) == 0).collect();
+    let vector: Vec<f32> = quantized::near().iter().map(|x| x + 0.02 * rng.unit()).collect();
+    json!({"namespace": "random", "key": format!("k{number:02}"), "metadata": metadata, "tags": tags, "vector": vector})
+}
+
+fn random_filter(rng: &mut SeededRng, depth: usize) -> Value {
+    let mut filter = json!({});
+    for _ in 0..=rng.below(2) {
+        let clauses = (0..pick(rng, &[0, 1, 1, 1, 1, 2])).map(|_| match rng.below(5) {
+            0 if depth > 0 => json!({"filter": random_filter(rng, depth - 1)}),
+            _ => random_condition(rng),
+        });
+        let clauses: Value = clauses.collect();
+        filter[pick(rng, &["must", "should", "must_not"])] = clauses;
+    }
+    filter
+}
+
+fn random_condition(rng: &mut SeededRng) -> Value {
+    if rng.below(6) == 0 {
+        let operator = pick(rng, &["eq", "ne", "prefix", "contains"]);
+        return json!({"field": pick(rng, &["key", "tags"]), operator: random_label(rng)});
+    }
+    let operators = ["eq", "ne", "in", "not_in", "any", "all", "range", "range", "exists", "prefix", "contains"];
+    let operator = pick(rng, &operators);
+    let operand = match operator {
+        "eq" | "ne" => random_scalar(rng),
+        "exists" => json!(rng.below(2) == 0),
+        "prefix" | "contains" => json!(pick(rng, &["", "x", "y", "%", "2026", "-06"])),
+        "range" => {
+            let bound = if rng.below(3) == 0 { random_number } else { random_string };
+            (0..=rng.below(2)).map(|_| (pick(rng, &["gt", "gte", "lt", "lte"]), bound(rng))).collect()
+        }
+        _ => random_list(rng, random_scalar),
+    };
+    let (first, rest) = (pick(rng, &["a", "\"b.c\""]), pick(rng, &["", "", "[]", ".a", "[].a", "[][]", ".\"b.c\"[]"]));
+    json!({"field": format!("metadata.{first}{rest}"), operator: operand})
+}
+
+fn filter_matches(filter: &Value, entry: &Value) -> bool {
+    let matches = |clause: &Value| match clause.get("filter") {
+        Some(nested) => filter_matches(nested, entry),
+        None => condition_matches(clause, entry),
+    };
+    elements(&filter["must"]).iter().all(matches)
+        && !elements(&filter["must_not"]).iter().any(matches)
+        && filter.get("should").is_none_or(|should| elements(should).iter().any(matches))
+}
+
+fn condition_matches(condition: &Value, entry: &Value) -> bool {
+    let field = condition["field"].as_str().unwrap();
+    let (operator, operand) = condition.as_object().unwrap().iter().find(|(name, _)| *name != "field").unwrap();
+    let values = values_at(entry, field);
+    let scalars: Vec<&Value> = values.iter().flat_map(|value| elements(value).iter().chain([*value])).collect();
+    let has = |wanted: &Value| scalars.contains(&wanted);
+    let is_list = field.contains("[]") || values.iter().any(|value| value.is_array());
+    let mut strings = scalars.iter().filter_map(|scalar| scalar.as_str());
+    match operator.as_str() {
+        "eq" => has(operand),
+        "ne" => !has(operand),
+        "in" => elements(operand).iter().any(has),
+        "not_in" => !elements(operand).iter().any(has),
+        "any" => is_list && elements(operand).iter().any(has),
+        "all" => elements(operand).iter().all(|wanted| is_list && has(wanted)),
+        "exists" => values.is_empty() != operand.as_bool().unwrap(),
+        "prefix" => strings.any(|string| string.starts_with(operand.as_str().unwrap())),
+        "contains" => strings.any(|string| string.contains(operand.as_str().unwrap())),
+        _ => scalars.iter().any(|scalar| is_in_range(scalar, operand)),
+    }
+}
+
+fn values_at<'a>(entry: &'a Value, field: &str) -> Vec<&'a Value> {
+    let steps = field.replace("[]", ".[]").replace('.', "/").replace("\"b/c\"", "b.c");
+    steps.split('/').fold(vec![entry], |values, step| match step {
+        "[]" => values.into_iter().flat_map(elements).collect(),
+        name => values.into_iter().filter_map(|value| value.get(name)).collect(),
+    })
+}
+
+fn elements(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn is_in_range(value: &Value, range: &Value) -> bool {
+    range.as_object().unwrap().iter().all(|(name, bound)| match compare(value, bound) {
+        Some(Ordering::Less) => name.starts_with("lt"),
+        Some(Ordering::Equal) => name.ends_with('e'),
+        Some(Ordering::Greater) => name.starts_with("gt"),
+        None => false,
+    })
+}
+
+fn compare(value: &Value, bound: &Value) -> Option<Ordering> {
+    let rank = |value: &Value| INSTANTS.iter().find(|(text, _)| value == text).map(|(_, rank)| *rank);
+    match (rank(value), rank(bound)) {
+        (Some(value), Some(bound)) => Some(value.cmp(&bound)),
+        _ if bound.is_number() => Some(value.as_u64()?.cmp(&bound.as_u64()?)),
+        _ => Some(value.as_str()?.cmp(bound.as_str()?)),
+    }
+}

@@ -1,0 +1,117 @@
+//! Verifies that a search without a usable index is exact, or fails with a retryable error that
+//! names the cause.
+
+#![allow(clippy::unwrap_used)]
+
+use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
+use cluster_tests::cluster::sql;
+use cluster_tests::data::seeded::SeededRng;
+use cluster_tests::fixtures::quantized;
+use cluster_tests::fixtures::quantized::{SEARCH_PATH, foreground_keys, near};
+use cluster_tests::support::poll;
+use cluster_tests::support::processes::signal;
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
+use http::Method;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Makes each distance take 5 ms, so that a scan of a table exceeds any deadline.
+const SLOW_DISTANCE: &str = "
+    create or replace function public.cosine_distance(public.vector, public.vector) returns float8
+        language plpgsql immutable strict cost 1 as
+        $$ begin
+            perform pg_sleep(0.005);
+            return 1 - public.inner_product($1, $2) / (public.vector_norm($1) * public.vector_norm($2));
+        end $$";
+
+/// Asserts that a default search returns the hits of an exact one, and that every shard reports
+/// `cause` as the reason for its fallback. Returns the response.
+async fn assert_exact_fallback(client: &TestClient, collection: &str, vector: &[f32], cause: &str) -> Value {
+    let path = format!("/v1/collections/{collection}/search");
+    let response = client.post(&path, &quantized::request(vector)).await.expect(200).json();
+    let exact = client.post(&path, &json!({"vector": vector, "all": true, "exact": true})).await.expect(200).json();
+    assert_eq!((&response["hits"], &response["complete"]), (&exact["hits"], &json!(true)));
+    assert!(quantized::shards(&response).iter().all(|shard| shard["run"]["fallback"] == cause), "{response}");
+    response
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn search_falls_back_to_exact_scan_if_agent_hangs_or_dies() {
+    let mut cluster =
+        Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::new("index_agent_down").workers(1) }).await;
+    let client = cluster.client();
+    quantized::create(&client).await;
+    let (worker, table) = quantized::table_of_n0(&cluster, &client).await;
+    // The planner assumes that an exact scan is large until the table's rows have been counted.
+    sql::rows(
+        &worker.owner_dsn(),
+        &format!(
+            "insert into {table} (namespace, key, embedding, version, created_at, updated_at) \
+             select namespace, key || '-' || copy, embedding + embedding * embedding, 1, now(), now() \
+             from {table}, generate_series(1, 3) as copy"
+        ),
+    )
+    .await;
+    poll::until("the rows to be counted", TIMEOUT, async || {
+        let response = quantized::search(&client).await;
+        let rows: u64 = quantized::shards(&response).iter().filter_map(|shard| shard["rows"].as_u64()).sum();
+        if rows > 7_000 { Ok(()) } else { Err(rows.to_string()) }
+    })
+    .await;
+
+    signal(worker.agent_pid, Signal::STOP);
+    quantized::put(&client, "while-hung", &near()).await;
+    assert_eq!(
+        foreground_keys(&assert_exact_fallback(&client, "c", &near(), "agent_unavailable").await),
+        ["while-hung"]
+    );
+    cluster.kill(worker.agent_pid).await;
+    quantized::put(&client, "while-dead", &near()).await;
+    assert_eq!(
+        foreground_keys(&assert_exact_fallback(&client, "c", &near(), "agent_unavailable").await),
+        ["while-dead", "while-hung"]
+    );
+
+    sql::rows(&worker.owner_dsn(), SLOW_DISTANCE).await;
+    let too_slow =
+        client.request(Method::POST, SEARCH_PATH).header("X-Timeout-Ms", "500").json(&quantized::request(&near()));
+    let problem = too_slow.send().await.expect_problem(503, "shard-unavailable");
+    assert_eq!((&problem["retryable"], &problem["failures"][0]["reason"]), (&json!(true), &json!("index_unavailable")));
+    assert!(problem["detail"].as_str().unwrap().contains("agent_unavailable"), "{problem}");
+
+    cluster.start_member(&worker.name);
+    assert_eq!(
+        foreground_keys(&quantized::wait_until_indexed(&client, "c", &near()).await),
+        ["while-dead", "while-hung"]
+    );
+    cluster.finish(&[&WORKER_LOSS_LOGS[..], &["could not use its vector index"]].concat()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn table_over_the_memory_limit_is_scanned_until_it_fits() {
+    let options = ClusterOptions::new("index_over_budget").workers(1).env("ATOLL_AGENT__INDEX__MEMORY_LIMIT_MB", "1");
+    let cluster = Cluster::start(ClusterOptions { shards: 1, ..options }).await;
+    let client = cluster.client();
+    quantized::create(&client).await;
+    client.put("/v1/collections/wide", &json!({"dimensions": 1_024})).await.expect(201);
+    let mut random = SeededRng::new(3);
+    let query = random.vector(1_024);
+    let entry =
+        |key: usize| format!("{}\n", json!({"namespace": "n", "key": key.to_string(), "vector": random.vector(1_024)}));
+    assert_eq!(client.import("wide", (0..1_500).map(entry).collect::<String>()).await["written"], 1_500);
+    poll::until("the index to exceed its limit", TIMEOUT, async || {
+        let status = client.get("/v1/collections/wide").await.expect(200).json()["index_status"].take();
+        if status["state"] == "unavailable" { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+    assert_exact_fallback(&client, "wide", &query, "index_over_budget").await;
+    assert!(quantized::is_fully_indexed(&quantized::search(&client).await), "the other collection keeps its index");
+
+    client.delete("/v1/collections/c").await.expect(200);
+    let dsn = cluster.layout().workers[0].owner_dsn();
+    sql::rows(&dsn, "delete from s0000_g1.wide where key::int >= 500; analyze s0000_g1.wide").await;
+    quantized::wait_until_indexed(&client, "wide", &query).await;
+    cluster.finish(&["failed to build a quantized index"]).await;
+}

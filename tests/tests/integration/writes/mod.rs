@@ -1,0 +1,11 @@
+//! Writes: durability, deletes, imports and reference collections.
+
+mod crash_durability;
+mod delete_validation;
+mod entries;
+mod entry_fields;
+mod import_into_dropped_collection;
+mod quorum_durability;
+mod reference_collections;
+mod stale_etags;
+mod update_and_aliases;

@@ -1,0 +1,192 @@
+//! Verifies that every group holds an identical, complete copy of a reference collection after
+//! every kind of write, including a group that was down and one that joined later. The test
+//! compares the rows directly in each PostgreSQL server.
+
+#![allow(clippy::unwrap_used)]
+
+use cluster_tests::api::entries::entry_path;
+use cluster_tests::cluster::layout::WorkerLayout;
+use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
+use cluster_tests::cluster::sql;
+use cluster_tests::fixtures::fourth_worker;
+use cluster_tests::support::poll;
+use cluster_tests::support::processes::signal;
+use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
+use http::Method;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const ENTRIES_PATH: &str = "/v1/collections/countries/entries";
+/// Selects every row as text. Omits `written`, because every server has its own transaction IDs.
+const ROWS_SQL: &str =
+    "select (to_jsonb(e) - 'written')::text from atoll_reference.countries as e order by namespace, key";
+/// Selects the sessions that hold the writer lock, which serializes a reference collection's
+/// writes. It is an advisory lock whose class ID is `atol` in ASCII.
+const WRITER_LOCKS_SQL: &str =
+    "select pid::text from pg_locks where locktype = 'advisory' and classid = x'61746f6c'::int and objsubid = 2";
+/// Long, because the checks of a stale copy back off while its group is down.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reference_copies_stay_identical_on_all_groups() {
+    let mut cluster = Cluster::start(ClusterOptions::new("reference_collections")).await;
+    let client = cluster.client();
+    let settings = json!({"dimensions": 2, "distribution": "reference"});
+    client.put("/v1/collections/countries", &settings).await.expect(201);
+    every_write_reaches_every_copy(&cluster, &client).await;
+    frozen_coordinator_loses_the_writer_lock(&cluster, &client).await;
+    copy_catches_up_after_an_outage(&mut cluster, &client).await;
+    new_group_receives_a_full_copy(&mut cluster).await;
+    let atoll = CommandLine::new(client.base_url());
+    poll::until("atoll doctor to report no findings", CATCH_UP_TIMEOUT, async || match atoll.run(&["doctor"]).await {
+        run if run.code == 0 => Ok(()),
+        run => Err(run.stderr),
+    })
+    .await;
+    let frozen_coordinator_logs =
+        ["the coordinator is unreachable", r#""code":"write-outcome-unknown""#, r#""code":"deadline-exceeded""#];
+    cluster.finish(&[&frozen_coordinator_logs[..], &WORKER_LOSS_LOGS].concat()).await;
+}
+
+/// Asserts that all copies are identical and have `rows` rows. Waits for any copy that was briefly
+/// slow to catch up. `after` names the preceding operation in failure messages.
+async fn assert_copies(cluster: &Cluster, rows: usize, after: &str) {
+    let workers = cluster.layout().workers;
+    let first = sql::rows(&workers[0].dsn, ROWS_SQL).await;
+    assert_eq!(first.len(), rows, "after {after}: row count on {}", workers[0].name);
+    for other in &workers[1..] {
+        wait_until_copies_match(other, &workers[0]).await;
+    }
+}
+
+fn entry(i: u32) -> Value {
+    json!({
+        "namespace": format!("r{}", i % 7), "key": format!("k{i}"), "value": "v", "vector": [i, 1],
+        "metadata": {"i": i}, "tags": ["t"]
+    })
+}
+
+async fn every_write_reaches_every_copy(cluster: &Cluster, client: &TestClient) {
+    let entries: Vec<Value> = (0..40).map(entry).collect();
+    client.post(ENTRIES_PATH, &json!({"entries": entries})).await.expect(200);
+    assert_copies(cluster, 40, "a batch").await;
+    client.put(&entry_path("countries", "put", "k"), &json!({"vector": [1, 2]})).await.expect(201);
+    assert_copies(cluster, 41, "a put").await;
+    client.patch(&entry_path("countries", "put", "k"), &json!({"value": "x", "metadata": {"a": 1}})).await.expect(200);
+    assert_copies(cluster, 41, "a patch").await;
+    // This key has a special meaning to `serde_json`.
+    for metadata in
+        [json!({"$serde_json::private::RawValue": "x"}), json!({"a": {"$serde_json::private::RawValue": "[1]"}})]
+    {
+        let path = entry_path("countries", "put", "k");
+        client.put(&path, &json!({"vector": [1, 2], "metadata": metadata})).await.expect(200);
+        client.patch(&path, &json!({"metadata": {"b": 2}})).await.expect(200);
+        assert_copies(cluster, 41, "metadata with a reserved serde_json key").await;
+        let read = client.get(&path).await.expect(200).text();
+        assert!(read.contains("$serde_json::private::RawValue"), "{read}");
+    }
+    client.delete(&entry_path("countries", "put", "k")).await.expect(200);
+    assert_copies(cluster, 40, "a delete").await;
+
+    let ids = json!({"ids": [{"namespace": "r0", "key": "k0"}, {"namespace": "r1", "key": "k1"}]});
+    assert_eq!(client.post(&format!("{ENTRIES_PATH}/delete"), &ids).await.expect(200).json(), json!({"deleted": 2}));
+    assert_copies(cluster, 38, "a delete by IDs").await;
+    let filter = json!({"namespace": "r2", "filter": {"must": [{"field": "metadata.i", "range": {"gte": 16}}]}});
+    assert_eq!(client.post(&format!("{ENTRIES_PATH}/delete"), &filter).await.expect(200).json(), json!({"deleted": 4}));
+    assert_copies(cluster, 34, "a delete by filter").await;
+    let limited = json!({"namespace": "r3", "filter": {"must": [{"field": "metadata.i", "exists": true}]}, "limit": 2});
+    assert_eq!(
+        client.post(&format!("{ENTRIES_PATH}/delete"), &limited).await.expect(200).json(),
+        json!({"deleted": 2})
+    );
+    assert_copies(cluster, 32, "a delete with a limit").await;
+    client.delete("/v1/collections/countries/namespaces/r4").await.expect(200);
+    assert_copies(cluster, 26, "a namespace delete").await;
+
+    // Import 60 new entries, a changed one and an unchanged one.
+    let changed = json!({"namespace": "r5", "key": "k5", "value": "changed", "vector": [9, 9]});
+    let lines: Vec<Value> = (100..160).map(entry).chain([changed, entry(12)]).collect();
+    let lines: String = lines.iter().map(|line| format!("{line}\n")).collect();
+    assert_eq!(client.import("countries", lines).await["written"], 62);
+    assert_copies(cluster, 86, "an import").await;
+}
+
+/// Waits until `worker` has the same rows as `other`.
+async fn wait_until_copies_match(worker: &WorkerLayout, other: &WorkerLayout) {
+    poll::until("the copy to catch up", CATCH_UP_TIMEOUT, async || {
+        let (copy, expected) = (sql::try_rows(&worker.dsn, ROWS_SQL).await?, sql::rows(&other.dsn, ROWS_SQL).await);
+        if copy == expected { Ok(()) } else { Err(format!("{} of {} rows", copy.len(), expected.len())) }
+    })
+    .await;
+}
+
+/// A coordinator that freezes while it holds the writer lock must lose the lock. Otherwise it would
+/// block the writes of all other coordinators.
+async fn frozen_coordinator_loses_the_writer_lock(cluster: &Cluster, client: &TestClient) {
+    let layout = cluster.layout();
+    let mut holders = Vec::new();
+    for worker in &layout.workers {
+        let (holder, connection) = tokio_postgres::connect(&worker.dsn, tokio_postgres::NoTls).await.unwrap();
+        tokio::spawn(connection);
+        let lock =
+            "set idle_in_transaction_session_timeout = 0; begin; lock table atoll_reference.countries in share mode";
+        holder.batch_execute(lock).await.unwrap();
+        holders.push(holder);
+    }
+    let wait_for_lock_count = async |expected: usize| {
+        poll::until("the writer lock to be acquired or released", Duration::from_secs(60), async || {
+            let mut locks = 0;
+            for worker in &layout.workers {
+                locks += sql::rows(&worker.dsn, WRITER_LOCKS_SQL).await.len();
+            }
+            if locks == expected { Ok(()) } else { Err(format!("{locks} writer locks are held")) }
+        })
+        .await;
+    };
+    let path = entry_path("countries", "put", "frozen");
+    let put = || client.request(Method::PUT, &path).header("x-timeout-ms", "4000").json(&json!({"vector": [1, 2]}));
+    let freeze = async {
+        wait_for_lock_count(1).await;
+        signal(layout.coordinators[0].pid, Signal::STOP);
+        drop(holders);
+        wait_for_lock_count(0).await;
+        signal(layout.coordinators[0].pid, Signal::CONT);
+    };
+    let _ = tokio::join!(put().try_send(), freeze);
+    poll::until("the write to succeed", CATCH_UP_TIMEOUT, async || match put().try_send().await? {
+        response if response.status == 200 || response.status == 201 => Ok(()),
+        response => Err(response.text()),
+    })
+    .await;
+    assert_copies(cluster, client.export("countries", None).await.len(), "a coordinator freeze").await;
+}
+
+async fn copy_catches_up_after_an_outage(cluster: &mut Cluster, client: &TestClient) {
+    let shards = client.get("/v1/admin/shards").await.expect(200).json();
+    let first_group = shards["shards"][0]["group"].as_str().unwrap().to_owned();
+    let (first, others): (Vec<WorkerLayout>, Vec<WorkerLayout>) =
+        cluster.layout().workers.into_iter().partition(|worker| worker.group == first_group);
+    let (first, stopped) = (&first[0], &others[0]);
+    cluster.kill_worker(stopped).await;
+    let written = client.post(ENTRIES_PATH, &json!({"entries": [entry(5), entry(200), entry(201)]})).await.expect(200);
+    assert_eq!(written.json()["written"], 3);
+    let by_filter = json!({"namespace": "r6", "filter": {"must": [{"field": "metadata.i", "exists": true}]}});
+    client.post(&format!("{ENTRIES_PATH}/delete"), &by_filter).await.expect(200);
+    client.put(&entry_path("countries", "put", "k"), &json!({"vector": [1, 2]})).await.expect(201);
+
+    cluster.start_member(&stopped.name);
+    wait_until_copies_match(stopped, first).await;
+    let exported = client.export("countries", None).await;
+    assert_copies(cluster, exported.len(), "a group outage").await;
+}
+
+async fn new_group_receives_a_full_copy(cluster: &mut Cluster) {
+    let first = cluster.layout().workers.remove(0);
+    // The workers' PostgreSQL ports start 200 above the cluster's first port.
+    let port = |worker: u16| format!(":{}/", cluster.first_port() + 200 + worker);
+    let dsn = first.dsn.replace(&port(0), &port(3));
+    assert_ne!(dsn, first.dsn);
+    cluster.start_with_config("w4", &fourth_worker::write_config(cluster));
+    wait_until_copies_match(&WorkerLayout { name: "w4".to_owned(), dsn, ..first.clone() }, &first).await;
+}

@@ -1,0 +1,134 @@
+//! Rules that confine I/O, libraries, SQL and unchecked table access to certain modules.
+
+use crate::assert_no_violations;
+use crate::source::{dependencies, production_sources, word_start_offsets, workspace_root};
+
+const COORDINATOR: &str = "coordinator/src";
+const CLI: &str = "coordinator/cli/src";
+const AGENT: &str = "worker-agent/src";
+
+/// Names of I/O, the environment, threads and clocks.
+const IMPURE: &[&str] = &["tokio", "std::fs", "std::net", "std::env", "std::thread", "Instant", "SystemTime"];
+
+const POSTGRES_DRIVER: &[&str] = &["tokio_postgres", "deadpool_postgres", "deadpool::", "postgres_types", "pgvector::"];
+
+/// The beginnings of string literals that are SQL statements.
+const SQL_STATEMENTS: &[&str] = &[
+    "\"select ",
+    "\"insert into ",
+    "\"update ",
+    "\"delete from ",
+    "\"create ",
+    "\"drop ",
+    "\"alter ",
+    "\"begin;",
+    "\"begin ",
+    "\"with ",
+    "\"copy ",
+    "\"set ",
+    "\"lock ",
+    "\"truncate ",
+];
+
+/// Fails if production code under `directory` contains one of `words` outside the `allowed` files
+/// and directories, which are relative to `directory`.
+#[track_caller]
+fn assert_confined(directory: &str, words: &[&str], allowed: &[&str]) {
+    let allowed: Vec<String> = allowed.iter().map(|path| format!("{directory}/{path}")).collect();
+    let missing = allowed.iter().filter(|path| !workspace_root().join(path).exists());
+    let mut violations: Vec<String> = missing.map(|path| format!("{path}: is allowed but does not exist")).collect();
+    for source in production_sources(directory) {
+        if allowed.iter().any(|path| source.path.starts_with(path)) {
+            continue;
+        }
+        // A quote may follow a letter, as in the raw string `r"select 1"`.
+        let contains = |line: &str, word: &str| match word.starts_with('"') {
+            true => line.contains(word),
+            false => word_start_offsets(line, word).next().is_some(),
+        };
+        let line = source.code.lines().find(|line| words.iter().any(|word| contains(line, word)));
+        violations.extend(line.map(|line| format!("{}: {}", source.path, line.trim())));
+    }
+    assert_no_violations(&format!("in {directory}, only {allowed:?} may use {words:?}"), &violations);
+}
+
+#[test]
+fn index_library_has_no_io_or_clock() {
+    assert_confined("worker-agent/index/src", IMPURE, &[]);
+}
+
+#[test]
+fn core_has_no_io_clock_or_randomness() {
+    assert_confined("coordinator/core/src", IMPURE, &[]);
+    assert_confined("coordinator/core/src", &["rand::"], &[]);
+    let forbidden = ["tokio", "rand", "reqwest", "hyper", "axum", "tokio-postgres"];
+    let mut violations = dependencies("coordinator/core");
+    violations.retain(|name| forbidden.contains(&name.as_str()));
+    assert_no_violations("atoll-core must not depend on these crates", &violations);
+}
+
+#[test]
+fn libraries_are_used_only_by_their_modules() {
+    assert_confined(COORDINATOR, &["axum::", "axum_"], &["http/"]);
+    assert_confined(COORDINATOR, &["redis::"], &["cache/shared/connection.rs"]);
+    assert_confined(COORDINATOR, &["openraft::"], &["raft/"]);
+    assert_confined(COORDINATOR, POSTGRES_DRIVER, &["postgres/"]);
+    assert_confined(CLI, &["axum::", "axum_", "redis::", "openraft::"], &[]);
+    assert_confined(CLI, POSTGRES_DRIVER, &["bench/baseline/"]);
+    assert_confined(AGENT, &["axum"], &["http/"]);
+    assert_confined(AGENT, POSTGRES_DRIVER, &["postgres/"]);
+}
+
+#[test]
+fn sql_is_written_only_in_database_modules() {
+    assert_confined(COORDINATOR, SQL_STATEMENTS, &["postgres/"]);
+    assert_confined(CLI, SQL_STATEMENTS, &["bench/baseline/"]);
+    assert_confined(
+        AGENT,
+        SQL_STATEMENTS,
+        &[
+            "postgres/",
+            "indexes/sql/",
+            "indexes/quantized/change_feed/",
+            "moves/sql/",
+            "replication/replica/",
+            "schema/sql/",
+            "server/",
+            "stats/",
+        ],
+    );
+}
+
+/// Requests get their routes from `CollectionScope`, which checks the API key's grant (the
+/// namespaces that it may access). Code that bypasses this check must be listed here, and must not
+/// act for a request that was not authorized.
+///
+/// The search is textual, and relies on the convention that a `RoutingTable` is named `routing`.
+#[test]
+fn only_listed_modules_bypass_the_grant_check() {
+    let may_grant_everything = [
+        "auth/",
+        // Looks up the new location of a table that the request was already authorized for.
+        "routing/scope.rs",
+        // Background tasks, which serve no request.
+        "write/reference/repair.rs",
+    ];
+    assert_confined(COORDINATOR, &["NamespaceGrant::unrestricted"], &may_grant_everything);
+
+    let may_read_routes = [
+        "routing/scope.rs",
+        // Writes all copies of a reference collection, after the first one passed the check.
+        "write/reference/mod.rs",
+        "write/reference/repair.rs",
+        // Report on shards in findings, admin responses and metrics.
+        "control/diagnostics.rs",
+        "http/routes/admin/cluster.rs",
+        "http/routes/admin/groups.rs",
+        "http/routes/service.rs",
+    ];
+    assert_confined(
+        COORDINATOR,
+        &["routing.route(", "routing.reference(", "reference_copies(", "routing.shards("],
+        &may_read_routes,
+    );
+}

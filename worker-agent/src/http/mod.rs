@@ -1,0 +1,308 @@
+//! The agent's HTTP API, and the only module that depends on axum.
+//!
+//! Coordinators use it to read the worker's status, request search candidates, and send the desired
+//! state, move commands and replication state. All routes except `/healthz` and `/metrics` require
+//! the cluster secret. Errors are returned as `application/problem+json`.
+//!
+//! The *desired state* lists the collections and shards that the server must hold. A *member* is a
+//! managed server's part in its replication group.
+
+use crate::config::machine::MachineResources;
+use crate::indexes::quantized::{ScanError, Scanner};
+use crate::moves::{MoveCommandError, MoveExecutor};
+use crate::postgres::connect::PgError;
+use crate::replication::{GroupMember, MemberError};
+use crate::schema::DriftMonitor;
+use crate::schema::apply::{ApplyError, SchemaApplier};
+use crate::state::worker::WorkerContext;
+use crate::stats;
+use crate::stats::postgres_metrics;
+use atoll_common::{LogLevel, TlsListener, TlsStream};
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::error_chain;
+use atoll_proto::internal::agent::{
+    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
+};
+use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse};
+use atoll_proto::internal::quantized;
+use atoll_proto::internal::quantized::CANDIDATES_PATH;
+use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
+use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
+use axum::extract::rejection::JsonRejection;
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post, put};
+use axum::serve::Listener;
+use axum::{Json, Router};
+use bytes::Bytes;
+use std::future::Future;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_BODY_BYTES: usize = 64 * 1024 * 1024;
+
+/// The components that the request handlers share.
+#[derive(Clone)]
+pub struct AgentApiState {
+    pub worker: Arc<WorkerContext>,
+    /// Applies the desired state to PostgreSQL.
+    pub applier: Arc<SchemaApplier>,
+    /// Executes this worker's steps of shard moves.
+    pub mover: Arc<MoveExecutor>,
+    /// The worker's failover logic. `None` for an external server.
+    pub member: Option<Arc<GroupMember>>,
+    /// Checks the tables for manual changes.
+    pub drift: Arc<DriftMonitor>,
+    /// Serves candidate requests.
+    pub scanner: Arc<Scanner>,
+}
+
+/// Serves the API until `shutdown` completes, then waits for in-flight requests. Uses TLS if it is
+/// configured.
+///
+/// # Errors
+///
+/// Fails if the TLS listener cannot be set up.
+pub async fn serve(
+    listener: TcpListener,
+    state: AgentApiState,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    let peer_tls = state.worker.credentials.peer_tls.clone();
+    let routes = Router::new()
+        .route(STATUS_PATH, get(get_status))
+        .route(FRESH_STATUS_PATH, get(get_fresh_status))
+        .route(CANDIDATES_PATH, post(find_candidates))
+        .route(ISSUES_PATH, get(get_issues))
+        .route(DESIRED_STATE_PATH, put(put_desired_state))
+        .route(MOVE_PATH, put(put_move_command))
+        .route(STATE_UPDATE_PATH, put(put_replication_state).get(get_member_report))
+        .layer(from_fn_with_state(state.clone(), require_cluster_secret))
+        .route("/healthz", get(get_health))
+        .route("/metrics", get(get_metrics))
+        .fallback(route_not_found)
+        .method_not_allowed_fallback(method_not_allowed)
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .with_state(state);
+    let Some(peer_tls) = peer_tls else {
+        return axum::serve(listener, routes).with_graceful_shutdown(shutdown).await;
+    };
+    let server_config = move || Arc::clone(&peer_tls.current().server);
+    let listener = AgentTlsListener(TlsListener::new(listener, server_config, TLS_HANDSHAKE_TIMEOUT, LogLevel::Warn)?);
+    axum::serve(listener, routes).with_graceful_shutdown(shutdown).await
+}
+
+/// Adapts [`TlsListener`] to axum. Accepted connections have completed their TLS handshake.
+struct AgentTlsListener(TlsListener);
+
+impl Listener for AgentTlsListener {
+    type Io = TlsStream<TcpStream>;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (TlsStream<TcpStream>, SocketAddr) {
+        self.0.accept().await
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.0.local_addr())
+    }
+}
+
+async fn get_status(State(state): State<AgentApiState>) -> Json<AgentStatus> {
+    let WorkerContext { status, config, .. } = &*state.worker;
+    let member = state.member.as_ref().and_then(|member| member.status());
+    let indexes = &state.worker.indexes;
+    let (quantized_indexes, index_memory_limit_bytes) = (indexes.status(), indexes.memory_limit_bytes());
+    Json(AgentStatus { member, quantized_indexes, index_memory_limit_bytes, ..status.report(config) })
+}
+
+/// Returns the status after recounting the tables' rows. Sets `stats_pending` if the recount did
+/// not finish and a burst of writes is still uncounted.
+async fn get_fresh_status(State(state): State<AgentApiState>) -> Json<AgentStatus> {
+    let stats_pending = !stats::refresh(&state.worker).await && state.worker.status.has_uncounted_burst();
+    let Json(status) = get_status(State(state)).await;
+    Json(AgentStatus { stats_pending, ..status })
+}
+
+/// Scans the quantized indexes for a search. The request and the response are binary, not JSON.
+async fn find_candidates(State(state): State<AgentApiState>, body: Bytes) -> Result<Vec<u8>, ProblemResponse> {
+    let malformed =
+        || ProblemResponse(Problem::new(ProblemCode::ValidationFailed, "the body is not a valid candidate request"));
+    let response = state.scanner.scan(quantized::decode(&body).ok_or_else(malformed)?).await.map_err(|error| {
+        let code = match error {
+            ScanError::Overloaded => ProblemCode::Overloaded,
+            ScanError::Timeout => ProblemCode::DeadlineExceeded,
+            ScanError::InvalidQuery(_) => ProblemCode::ValidationFailed,
+        };
+        ProblemResponse(Problem::new(code, error_chain(&error)))
+    })?;
+    Ok(quantized::encode(&response))
+}
+
+/// Checks the tables for manual changes, and returns the server's issues.
+async fn get_issues(State(state): State<AgentApiState>) -> Json<Vec<ServerIssue>> {
+    state.drift.check_now().await;
+    Json(state.worker.status.issues.report())
+}
+
+async fn put_desired_state(
+    State(state): State<AgentApiState>,
+    body: Result<Json<DesiredState>, JsonRejection>,
+) -> Result<Json<DesiredStateAck>, ProblemResponse> {
+    let Json(desired) = body?;
+    let ack = state.applier.apply(desired).await;
+    ack.map(Json).map_err(|error| ProblemResponse(apply_problem(&error)))
+}
+
+/// Accepts the group's replication state from a coordinator, and returns the member's report.
+async fn put_replication_state(
+    State(state): State<AgentApiState>,
+    body: Result<Json<StateUpdate>, JsonRejection>,
+) -> Result<Json<MemberReport>, ProblemResponse> {
+    let Json(update) = body?;
+    let report =
+        state.member.as_ref().ok_or_else(not_a_managed_server)?.handle_update(update, state.worker.membership()).await;
+    report.map(Json).map_err(|error| ProblemResponse(member_problem(&error)))
+}
+
+/// Returns the member's report, even if it has no replication state yet. A group's initial state is
+/// created from the replica ID in this report.
+async fn get_member_report(State(state): State<AgentApiState>) -> Result<Json<MemberReport>, ProblemResponse> {
+    let not_registered =
+        || ProblemResponse(Problem::new(ProblemCode::ShardUnavailable, "the worker has not registered yet"));
+    let membership = state.worker.membership().ok_or_else(not_registered)?;
+    state
+        .member
+        .as_ref()
+        .ok_or_else(not_a_managed_server)?
+        .report(membership.worker)
+        .await
+        .map(Json)
+        .map_err(|error| ProblemResponse(member_problem(&error)))
+}
+
+fn not_a_managed_server() -> ProblemResponse {
+    ProblemResponse(Problem::new(ProblemCode::Forbidden, "an external server is not a replication group member"))
+}
+
+fn member_problem(error: &MemberError) -> Problem {
+    let code = match error {
+        MemberError::MembershipMismatch => ProblemCode::Forbidden,
+        MemberError::NotObserved(_) => ProblemCode::ShardUnavailable,
+        MemberError::Persist(_) | MemberError::ReadNonce(_) | MemberError::WriteNonce(_) => ProblemCode::Internal,
+    };
+    Problem::new(code, error_chain(error))
+}
+
+/// Executes one step of a shard move.
+async fn put_move_command(
+    State(state): State<AgentApiState>,
+    body: Result<Json<MoveCommand>, JsonRejection>,
+) -> Result<Json<MoveResponse>, ProblemResponse> {
+    let Json(command) = body?;
+    state.mover.execute(command).await.map(Json).map_err(|error| ProblemResponse(move_problem(&error)))
+}
+
+async fn get_metrics(State(state): State<AgentApiState>) -> Response {
+    let metrics = &state.worker.metrics;
+    metrics.resident_bytes.set(MachineResources::process_memory_bytes().unwrap_or_default() as i64);
+    metrics.open_fds.set(MachineResources::process_open_files().unwrap_or_default() as i64);
+    crate::indexes::quantized::update_gauges(metrics, &state.worker.indexes);
+    let text = metrics.render(&postgres_metrics::scrape_time_samples(&state.worker));
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
+}
+
+async fn get_health(State(state): State<AgentApiState>) -> Json<serde_json::Value> {
+    Json(serde_json::json!({ "status": "ok", "postgres_up": state.worker.status.postgres_up() }))
+}
+
+async fn route_not_found(uri: Uri) -> ProblemResponse {
+    ProblemResponse(Problem::new(ProblemCode::RouteNotFound, format!("no route matches {}", uri.path())))
+}
+
+async fn method_not_allowed() -> ProblemResponse {
+    ProblemResponse(Problem::new(ProblemCode::MethodNotAllowed, "this method is not allowed for this path"))
+}
+
+/// Middleware that rejects a request unless its bearer token is the cluster secret.
+async fn require_cluster_secret(
+    State(state): State<AgentApiState>,
+    headers: HeaderMap,
+    request: Request,
+    next: Next,
+) -> Response {
+    let header_value = headers.get(header::AUTHORIZATION);
+    if header_value
+        .is_some_and(|header_value| state.worker.credentials.cluster_secret.accepts_header(header_value.as_bytes()))
+    {
+        return next.run(request).await;
+    }
+    let problem =
+        Problem::new(ProblemCode::Unauthenticated, "the request must carry the cluster secret as a bearer token");
+    ProblemResponse(problem).into_response()
+}
+
+fn apply_problem(error: &ApplyError) -> Problem {
+    let code = match error {
+        ApplyError::Stale { .. } => ProblemCode::StalePlan,
+        ApplyError::MembershipMismatch { .. } => ProblemCode::Forbidden,
+        ApplyError::NotReady { .. } | ApplyError::WrongDatabase { .. } => ProblemCode::ShardUnavailable,
+        ApplyError::Conflict { .. } => ProblemCode::AlreadyExists,
+        ApplyError::Postgres { source } => postgres_problem_code(source),
+    };
+    let detail = match error {
+        ApplyError::Conflict { source } => source.to_string(),
+        ApplyError::Stale { .. }
+        | ApplyError::MembershipMismatch { .. }
+        | ApplyError::WrongDatabase { .. }
+        | ApplyError::NotReady { .. }
+        | ApplyError::Postgres { .. } => error.to_string(),
+    };
+    Problem::new(code, detail)
+}
+
+fn move_problem(error: &MoveCommandError) -> Problem {
+    let code = match error {
+        MoveCommandError::Stale { .. } => ProblemCode::StalePlan,
+        MoveCommandError::WrongCluster => ProblemCode::Forbidden,
+        MoveCommandError::NotReady { .. } => ProblemCode::ShardUnavailable,
+        MoveCommandError::Secret(_) => ProblemCode::Internal,
+        MoveCommandError::Postgres { source } => postgres_problem_code(source),
+    };
+    // The leader shows this detail to operators, so it includes the error's causes.
+    Problem::new(code, error_chain(error))
+}
+
+fn postgres_problem_code(error: &PgError) -> ProblemCode {
+    if error.is_connection_unusable() { ProblemCode::ShardUnavailable } else { ProblemCode::Internal }
+}
+
+/// An error response whose body is a problem document.
+struct ProblemResponse(Problem);
+
+impl From<JsonRejection> for ProblemResponse {
+    fn from(rejection: JsonRejection) -> Self {
+        let code = match rejection.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => ProblemCode::BodyTooLarge,
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => ProblemCode::UnsupportedMediaType,
+            StatusCode::UNPROCESSABLE_ENTITY => ProblemCode::ValidationFailed,
+            _ => ProblemCode::MalformedJson,
+        };
+        Self(Problem::new(code, rejection.body_text()))
+    }
+}
+
+impl IntoResponse for ProblemResponse {
+    fn into_response(self) -> Response {
+        let status = StatusCode::from_u16(self.0.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response = (status, Json(self.0)).into_response();
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        response
+    }
+}

@@ -1,0 +1,281 @@
+//! Validates the leader's move commands, rejects stale ones, and dispatches the rest to the source
+//! or target side.
+//!
+//! A *marker* is a numbered row that the source writes to a replicated table. Its arrival on the
+//! target proves that all earlier changes have arrived. The *fence* is the set of table locks that
+//! blocks the shard's writes during the cutover. The source then *retires* the shard's schema by
+//! renaming it.
+
+use super::subscription_health::SubscriptionHealth;
+use super::{source, target};
+use crate::config::secret::{Secret, SecretError};
+use crate::moves::sql;
+use crate::moves::sql::connection_pair::ConnectionPair;
+use crate::moves::sql::fence::WriteFence;
+use crate::postgres::connect::PgError;
+use crate::schema::apply::{ApplyPauseGuard, SchemaApplier};
+use crate::server::idle_connection::IdleConnection;
+use crate::state::worker::WorkerContext;
+use atoll_common::failpoint;
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec, TableChecksum};
+use atoll_proto::{CatalogVersion, MoveId, error_chain};
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, oneshot};
+use tokio::task::JoinHandle;
+
+/// Executes move commands on this worker's PostgreSQL server.
+///
+/// Commands for one move run one at a time, and different moves run concurrently. A command runs
+/// only if its `phase_version`, the fencing token, is at least the highest one that the server has
+/// recorded for the move.
+pub struct MoveExecutor {
+    pub(super) worker: Arc<WorkerContext>,
+    pub(super) applier: Arc<SchemaApplier>,
+    /// The CA file with which this server verifies a move's source. `None` without TLS.
+    pub(super) ca_file: Option<PathBuf>,
+    resources: StdMutex<HashMap<MoveId, Arc<Mutex<MoveResources>>>>,
+}
+
+/// The in-memory state of one move between commands. Dropping it releases a held fence.
+#[derive(Default)]
+pub(super) struct MoveResources {
+    /// Reused between commands, because connecting takes longer than the cutover's statements.
+    idle_connection: IdleConnection,
+    pub(super) connections: ConnectionPair,
+    pub(super) fence: Option<HeldFence>,
+    pub(super) checksum_task: Option<ChecksumTask>,
+    pub(super) health: SubscriptionHealth,
+}
+
+/// Computes the target's checksums. Returns them with the last marker that their snapshot contains.
+type ChecksumTask = JoinHandle<Result<(u64, Vec<TableChecksum>), PgError>>;
+
+/// A fence that a background task holds until `RetireSchema` arrives or the write pause limit
+/// expires.
+pub(super) struct HeldFence {
+    pub(super) marker: u64,
+    /// The time of the lock request, which starts the write pause.
+    pub(super) requested_at: Instant,
+    pub(super) phase_version: CatalogVersion,
+    /// Sending makes the task retire the schema. Dropping the sender releases the lock.
+    pub(super) retire_tx: oneshot::Sender<()>,
+    pub(super) task: JoinHandle<Result<(), MoveCommandError>>,
+}
+
+/// The reason that a move command was not executed.
+#[derive(Debug, thiserror::Error)]
+pub enum MoveCommandError {
+    /// The server has recorded a newer `phase_version`, or the move has finished.
+    #[error("the command is stale: this server has seen a later phase of move {id}")]
+    Stale { id: MoveId },
+    #[error("this worker belongs to another cluster or has not joined one yet")]
+    WrongCluster,
+    /// The server is unavailable, or a precondition of the command does not hold.
+    #[error("not ready: {reason}")]
+    NotReady { reason: String },
+    #[error("failed to read the cluster's PostgreSQL password")]
+    Secret(#[from] SecretError),
+    #[error("a move step failed in PostgreSQL")]
+    Postgres {
+        #[from]
+        source: PgError,
+    },
+}
+
+impl MoveExecutor {
+    /// Creates an executor. It pauses `applier` while it retires a schema or undoes a rename.
+    pub fn new(worker: Arc<WorkerContext>, applier: Arc<SchemaApplier>, ca_file: Option<PathBuf>) -> Self {
+        Self { worker, applier, ca_file, resources: StdMutex::default() }
+    }
+
+    /// Executes a command and publishes the outcome in the agent's status.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command is stale or for another cluster, if the server is not ready, or if the
+    /// step itself fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// The command runs in its own task and continues if the caller is dropped, so a lost
+    /// connection to the leader cannot leave a step half done.
+    pub async fn execute(self: &Arc<Self>, command: MoveCommand) -> Result<MoveResponse, MoveCommandError> {
+        let executor = Arc::clone(self);
+        let (id, operation) = (command.spec.id, command.operation);
+        let task = tokio::spawn(async move {
+            let result = executor.execute_serialized(command).await;
+            executor.publish_wait_reason(id, &result);
+            result
+        });
+        let result = task
+            .await
+            .unwrap_or_else(|_| Err(MoveCommandError::NotReady { reason: "the command's task panicked".to_owned() }));
+        match &result {
+            Ok(response) => tracing::debug!(%id, ?operation, done = response.done, "executed a move command"),
+            Err(error) => {
+                tracing::info!(%id, ?operation, error = error_chain(error), "failed to execute a move command")
+            }
+        }
+        result
+    }
+
+    /// Publishes the reason that the move is waiting. The leader retries a failed command for
+    /// minutes before it fails the move, and operators need the cause sooner.
+    fn publish_wait_reason(&self, id: MoveId, result: &Result<MoveResponse, MoveCommandError>) {
+        let wait_reason = match result {
+            Ok(response) => response.wait_reason.clone(),
+            Err(MoveCommandError::Stale { .. } | MoveCommandError::WrongCluster) => return,
+            Err(MoveCommandError::NotReady { reason }) => Some(reason.clone()),
+            Err(error @ (MoveCommandError::Secret(_) | MoveCommandError::Postgres { .. })) => {
+                Some(format!("the last attempt failed: {}", error_chain(error)))
+            }
+        };
+        self.worker.status.set_move_wait_reason(id, wait_reason);
+    }
+
+    async fn execute_serialized(&self, command: MoveCommand) -> Result<MoveResponse, MoveCommandError> {
+        self.validate(&command)?;
+        let is_cleanup = matches!(
+            command.operation,
+            MoveOperation::DropSubscription | MoveOperation::DropCopy | MoveOperation::DropPublication
+        );
+        if is_cleanup {
+            // An earlier command may still be running and holding the move's mutex. Its work is
+            // obsolete, so terminate its sessions.
+            sql::terminate_sessions(&self.worker.connect_options(), &command.spec).await?;
+        }
+        let resources = self.resources_for(command.spec.id);
+        let mut resources = resources.lock().await;
+        let session = if is_cleanup {
+            (resources.idle_connection, resources.connections) = Default::default();
+            sql::connect_for_cleanup(&self.worker.connect_options(), &command.spec).await?
+        } else {
+            let connect = async { sql::connect(&self.worker.connect_options(), &command.spec).await };
+            resources.idle_connection.take_or_connect(&self.worker, connect).await?
+        };
+        if !sql::advance_phase_version(&session, command.spec.id, command.phase_version).await? {
+            return Err(MoveCommandError::Stale { id: command.spec.id });
+        }
+        failpoint::pause_at(|| failpoint_name("before", command.operation)).await;
+        let result = match command.operation {
+            MoveOperation::CreatePublication
+            | MoveOperation::WriteMarker
+            | MoveOperation::Checksum { .. }
+            | MoveOperation::Fence { .. }
+            | MoveOperation::RetireSchema
+            | MoveOperation::DropPublication
+            | MoveOperation::DropRetiredSchema => source::execute(self, &mut resources, &session, &command).await,
+            MoveOperation::CreateSubscription
+            | MoveOperation::WaitForCopy
+            | MoveOperation::BuildIndexes
+            | MoveOperation::WaitForMarker { .. }
+            | MoveOperation::PauseAtMarker
+            | MoveOperation::ChecksumAt { .. }
+            | MoveOperation::TakeOver { .. }
+            | MoveOperation::DropSubscription
+            | MoveOperation::DropCopy => target::execute(self, &mut resources, &session, &command).await,
+            MoveOperation::UndoRetire | MoveOperation::UndoTakeOver => {
+                // Release the fence first. The schema then either keeps its name or gets it back
+                // below.
+                *resources = MoveResources::default();
+                let _apply_guard = self.pause_schema_applier().await?;
+                sql::schemas::undo_renames(&session, &command.spec).await?;
+                Ok(MoveResponse::done())
+            }
+        };
+        failpoint::pause_at(|| failpoint_name("after", command.operation)).await;
+        if result.is_ok() && !is_cleanup && command.operation != MoveOperation::DropRetiredSchema {
+            resources.idle_connection.store(session);
+        }
+        result
+    }
+
+    fn validate(&self, command: &MoveCommand) -> Result<(), MoveCommandError> {
+        let membership = self.worker.membership().ok_or(MoveCommandError::WrongCluster)?;
+        if membership.cluster_id != command.cluster_id {
+            return Err(MoveCommandError::WrongCluster);
+        }
+        self.worker.server.check_ready().map_err(|reason| MoveCommandError::NotReady { reason })?;
+        let Some(desired) = self.applier.current().borrow().clone() else {
+            return Err(MoveCommandError::NotReady {
+                reason: "the agent has not received a desired state yet".to_owned(),
+            });
+        };
+        // The fencing token of a finished move is deleted from `atoll.moves`, so only the desired
+        // state can reject that move's delayed commands.
+        if desired.catalog_version >= command.phase_version && desired.is_move_finished(command.spec.id) {
+            return Err(MoveCommandError::Stale { id: command.spec.id });
+        }
+        Ok(())
+    }
+
+    /// Returns the move's resources, and evicts those of finished moves that are not in use.
+    fn resources_for(&self, id: MoveId) -> Arc<Mutex<MoveResources>> {
+        let desired = self.applier.current().borrow().clone();
+        let is_finished = |move_id: MoveId| desired.as_ref().is_some_and(|desired| desired.is_move_finished(move_id));
+        let mut resources = self.resources.lock().unwrap_or_else(PoisonError::into_inner);
+        resources.retain(|move_id, entry| *move_id == id || !is_finished(*move_id) || Arc::strong_count(entry) > 1);
+        Arc::clone(resources.entry(id).or_default())
+    }
+
+    /// Returns true if this server takes part in no other move.
+    pub(super) fn is_only_move(&self, id: MoveId) -> bool {
+        let desired = self.applier.current().borrow().clone();
+        let is_other = |other: &MoveId| *other != id;
+        let resources = self.resources.lock().unwrap_or_else(PoisonError::into_inner);
+        !resources.keys().any(is_other) && !desired.iter().flat_map(|desired| &desired.moves).any(is_other)
+    }
+
+    /// Returns true if the desired state places the shard on this server, at the move's target
+    /// generation. A generation numbers the shard's placements.
+    pub(super) fn is_placed_here(&self, spec: &MoveSpec) -> bool {
+        let desired = self.applier.current().borrow().clone();
+        let mut placed = desired.iter().flat_map(|desired| &desired.shards);
+        placed.any(|placed| (placed.shard, placed.generation) == (spec.shard, spec.target_generation))
+    }
+
+    /// Waits briefly for a running apply to finish. No desired state is applied while the returned
+    /// guard is held.
+    pub(super) async fn pause_schema_applier(&self) -> Result<ApplyPauseGuard, MoveCommandError> {
+        let busy = || MoveCommandError::NotReady { reason: "a desired state is being applied".to_owned() };
+        self.applier.pause().await.ok_or_else(busy)
+    }
+
+    /// Reads the password of the role that the subscription connects as.
+    pub(super) fn read_password(&self) -> Result<Secret, MoveCommandError> {
+        Ok(Secret::read(&self.worker.config.postgres_password_file)?)
+    }
+}
+
+impl HeldFence {
+    /// Spawns a task that holds the fence and `apply_guard`. Unless the task is signalled to retire
+    /// the schema within `max_hold`, it releases both and changes nothing.
+    pub(super) fn new(
+        fence: WriteFence,
+        apply_guard: ApplyPauseGuard,
+        phase_version: CatalogVersion,
+        max_hold: Duration,
+    ) -> Self {
+        let (marker, requested_at) = (fence.marker, fence.requested_at);
+        let (retire_tx, retire_rx) = oneshot::channel();
+        let task = tokio::spawn(async move {
+            let _apply_guard = apply_guard;
+            match tokio::time::timeout(max_hold, retire_rx).await {
+                Ok(Ok(())) => Ok(fence.retire().await?),
+                Ok(Err(_)) | Err(_) => {
+                    Err(MoveCommandError::NotReady { reason: "the write lock was released".to_owned() })
+                }
+            }
+        });
+        Self { marker, requested_at, phase_version, retire_tx, task }
+    }
+}
+
+/// Returns the name of the failpoint before or after a step, such as `before-fence`.
+fn failpoint_name(when: &str, operation: MoveOperation) -> String {
+    let operation = serde_json::to_value(operation).unwrap_or_default();
+    format!("{when}-{}", operation["do"].as_str().unwrap_or_default())
+}

@@ -1,0 +1,69 @@
+//! Two extra connections per move. One locks the shard or the marker table while the other writes
+//! a marker or takes a snapshot for checksums. The target also uses both to build its indexes.
+//!
+//! The source opens them while it creates the replication slot, and the target during the initial
+//! copy. Steps that block writes therefore need not wait for a backend to start or warm its caches.
+//!
+//! A *marker* is a numbered row that the source writes to a replicated table, to track replication.
+
+use super::{STATEMENT_TIMEOUT, connect};
+use crate::postgres::connect::PgError;
+use crate::postgres::session::PgSession;
+use crate::server::idle_connection::IdleConnection;
+use crate::state::worker::WorkerContext;
+use atoll_proto::error_chain;
+use atoll_proto::internal::moves::MoveSpec;
+use std::time::Duration;
+
+/// The two connections while they are idle. A missing or broken one is replaced on demand.
+#[derive(Debug, Default)]
+pub struct ConnectionPair([IdleConnection; 2]);
+
+impl ConnectionPair {
+    /// Opens the connections ahead of time. A failure is only logged, because `take` connects
+    /// again.
+    pub async fn preconnect(&mut self, worker: &WorkerContext, spec: &MoveSpec) {
+        match self.take(worker, spec, [STATEMENT_TIMEOUT; 2]).await {
+            Ok(sessions) => self.store(sessions),
+            Err(error) => {
+                tracing::debug!(id = %spec.id, error = error_chain(&error), "failed to connect ahead of time")
+            }
+        }
+    }
+
+    /// Returns both sessions, with their settings reset and the given statement timeouts. Zero
+    /// disables a timeout.
+    pub async fn take(
+        &mut self,
+        worker: &WorkerContext,
+        spec: &MoveSpec,
+        statement_timeouts: [Duration; 2],
+    ) -> Result<[PgSession; 2], PgError> {
+        let [first, second] = &mut self.0;
+        let sessions = tokio::try_join!(
+            take_one(first, worker, spec, statement_timeouts[0]),
+            take_one(second, worker, spec, statement_timeouts[1])
+        );
+        sessions.map(Into::into)
+    }
+
+    /// Stores the sessions for reuse. Neither may be in a transaction, or have a statement timeout
+    /// so short that [`Self::take`] times out while resetting the session's settings.
+    pub fn store(&mut self, sessions: [PgSession; 2]) {
+        for (idle, session) in self.0.iter_mut().zip(sessions) {
+            idle.store(session);
+        }
+    }
+}
+
+async fn take_one(
+    idle: &mut IdleConnection,
+    worker: &WorkerContext,
+    spec: &MoveSpec,
+    statement_timeout: Duration,
+) -> Result<PgSession, PgError> {
+    // Box the future. Otherwise the future of every step that may connect would grow by the size of
+    // two handshakes.
+    let connecting = Box::pin(async { connect(&worker.connect_options(), spec).await });
+    idle.take_or_connect(worker, connecting).await?.reset(statement_timeout).await
+}

@@ -1,0 +1,112 @@
+//! The write fence: table locks that block writes to a shard during the cutover, while the target
+//! applies the last changes. Reads continue.
+//!
+//! A *marker* is a numbered row that the source writes to a replicated table. Its arrival on the
+//! target proves that all earlier changes have arrived.
+
+use super::connection_pair::ConnectionPair;
+use super::{schemas, shard_tables, write_marker};
+use crate::postgres::connect::PgError;
+use crate::postgres::session::PgSession;
+use crate::state::worker::WorkerContext;
+use atoll_proto::CatalogVersion;
+use atoll_proto::internal::moves::MoveSpec;
+use std::time::{Duration, Instant};
+
+/// Lower bound of the timeout for statements under the lock. Writers wait for these statements.
+const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Lower bound of the time after which PostgreSQL ends the lock's transaction if the agent hangs. A
+/// running agent releases the lock itself, at the write pause limit.
+const MIN_IDLE_IN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An open transaction that holds EXCLUSIVE locks on all of a shard's tables. Dropping it closes
+/// the connection, which releases the locks and leaves the schema unchanged.
+pub struct WriteFence {
+    session: PgSession,
+    spec: MoveSpec,
+    phase_version: CatalogVersion,
+    /// The marker committed under the lock. Every write to the shard precedes it.
+    pub marker: u64,
+    /// The time of the lock request. Writers queue behind the request even before it is granted.
+    pub requested_at: Instant,
+}
+
+impl WriteFence {
+    /// Locks the shard against writes, then commits a marker on a second connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the locks are not all granted within `lock_timeout`, or if the move's replication
+    /// slot is lost.
+    pub async fn acquire(
+        connections: &mut ConnectionPair,
+        worker: &WorkerContext,
+        spec: &MoveSpec,
+        phase_version: CatalogVersion,
+        lock_timeout: Duration,
+    ) -> Result<Self, PgError> {
+        let statement_timeout = (lock_timeout * 4).max(MIN_STATEMENT_TIMEOUT);
+        // Connect before locking, so that connection setup does not extend the write pause.
+        let [lock_session, marker_session] = connections.take(worker, spec, [statement_timeout; 2]).await?;
+        cancel_maintenance(&marker_session, &spec.source_schema()).await?;
+        let requested_at = Instant::now();
+        lock_shard(&lock_session, spec, "exclusive", lock_timeout).await?;
+        let marker = write_marker(&marker_session, spec).await?;
+        Ok(Self { session: lock_session, spec: spec.clone(), phase_version, marker, requested_at })
+    }
+
+    /// Renames the schema to its retired name and commits. Writers that were waiting for the lock
+    /// then fail with "undefined table", having written nothing.
+    pub async fn retire(self) -> Result<(), PgError> {
+        let statements = schemas::retire_statements(&self.spec, self.phase_version, self.marker);
+        self.session.run("retire a shard", &statements).await
+    }
+}
+
+/// Begins a transaction and locks all of the shard's tables in `mode`. The idempotency table comes
+/// first, which matches the writers' lock order.
+pub(super) async fn lock_shard(
+    session: &PgSession,
+    spec: &MoveSpec,
+    mode: &str,
+    lock_timeout: Duration,
+) -> Result<(), PgError> {
+    let tables = shard_tables(&spec.source_schema(), spec.collections.iter()).join(", ");
+    // PostgreSQL's `lock_timeout` applies to each table separately, while the tables already locked
+    // block writers. `statement_timeout` bounds the total wait.
+    let statements = format!(
+        "begin;
+         set local idle_in_transaction_session_timeout = {};
+         set local statement_timeout = {};
+         lock table {tables} in {mode} mode;
+         set local statement_timeout = {}",
+        // Only this timeout releases the locks of an agent that is suspended.
+        (lock_timeout * 8).max(MIN_IDLE_IN_TRANSACTION_TIMEOUT).as_millis(),
+        lock_timeout.as_millis().max(1),
+        session.statement_timeout().as_millis()
+    );
+    session.run("lock a shard", &statements).await
+}
+
+/// Cancels restartable work that could block a lock on the schema's tables: autovacuum and the
+/// agent's own statements, such as index builds.
+pub(super) async fn cancel_maintenance(session: &PgSession, schema: &str) -> Result<(), PgError> {
+    let statement = "select pg_cancel_backend(a.pid)
+                       from pg_stat_activity a
+                      where (a.backend_type = 'autovacuum worker' or a.application_name = 'atoll-agent')
+                        and exists (select
+                                      from pg_locks l
+                                      join pg_class c on c.oid = l.relation
+                                      join pg_namespace n on n.oid = c.relnamespace
+                                     where l.pid = a.pid and l.locktype = 'relation' and n.nspname = $1
+                                       and l.mode <> 'AccessShareLock'
+                                       and l.database = (select oid from pg_database \
+                                       where datname = current_database()))";
+    match session.query("cancel maintenance on a shard", statement, &[&schema]).await {
+        Ok(_) => Ok(()),
+        // On an external server the agent may lack this privilege. The lock request then has to
+        // wait.
+        Err(error) if error.is_permission_denied() => Ok(()),
+        Err(error) => Err(error),
+    }
+}

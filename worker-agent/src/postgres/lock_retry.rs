@@ -1,0 +1,95 @@
+//! Runs DDL that needs an exclusive lock on a busy table.
+//!
+//! A waiting request for an exclusive lock blocks every statement that queues behind it. Each
+//! attempt but the last therefore uses a short `lock_timeout`, with exponential backoff between
+//! attempts.
+
+use crate::postgres::connect::PgError;
+use crate::postgres::session::PgSession;
+use atoll_common::backoff::Backoff;
+use atoll_proto::internal::agent::COORDINATOR_ROLE;
+use std::time::Duration;
+
+/// The `lock_timeout` of every attempt but the last.
+const LOCK_TIMEOUT_MS: u32 = 200;
+/// The `lock_timeout` of the last attempt. It exceeds PostgreSQL's `deadlock_timeout` of 1 second,
+/// after which PostgreSQL cancels a blocking autovacuum.
+const FINAL_LOCK_TIMEOUT_MS: u32 = 1_500;
+/// The number of attempts before the last, longer one.
+const SHORT_ATTEMPTS: u32 = 5;
+/// Blockers are cancelled only after this many attempts, because most statements finish quickly.
+const ATTEMPTS_BEFORE_CANCEL: u32 = 2;
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(1_600);
+
+/// Selects the sessions to cancel when a table stays locked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CancelPolicy {
+    /// Leaves all sessions running.
+    Never,
+    /// Cancels the agent's own background work, which is retried later.
+    Agent,
+    /// Also terminates the coordinators' backends. Used for a table that the catalog has dropped.
+    AgentAndCoordinators,
+}
+
+/// Runs `statements` in one transaction, and retries while other sessions block it.
+///
+/// `table` is the quoted, qualified name of the table that the statements lock exclusively.
+///
+/// # Errors
+///
+/// Fails if the last attempt is still blocked, or on any error other than a lock timeout or a
+/// transient conflict.
+pub async fn run(
+    session: &PgSession,
+    operation: &str,
+    statements: &str,
+    table: &str,
+    cancel_policy: CancelPolicy,
+) -> Result<(), PgError> {
+    let attempt = async |lock_timeout_ms: u32| {
+        session.run(operation, &format!("set local lock_timeout = {lock_timeout_ms};\n{statements}")).await
+    };
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+    for attempts in 1..=SHORT_ATTEMPTS {
+        match attempt(LOCK_TIMEOUT_MS).await {
+            Err(error) if error.is_lock_timeout() || error.is_transient_conflict() => {}
+            result => return result,
+        }
+        tokio::time::sleep(backoff.next_delay()).await;
+        if attempts >= ATTEMPTS_BEFORE_CANCEL {
+            cancel_blockers(session, table, cancel_policy).await?;
+        }
+    }
+    attempt(FINAL_LOCK_TIMEOUT_MS).await
+}
+
+async fn cancel_blockers(session: &PgSession, table: &str, cancel_policy: CancelPolicy) -> Result<(), PgError> {
+    let role_to_terminate = match cancel_policy {
+        CancelPolicy::Never => return Ok(()),
+        CancelPolicy::Agent => None,
+        CancelPolicy::AgentAndCoordinators => Some(COORDINATOR_ROLE),
+    };
+    match session
+        .query(
+            "cancel the sessions that block a table",
+            include_str!("cancel_blockers.sql"),
+            &[&table, &role_to_terminate],
+        )
+        .await
+    {
+        Ok(cancelled) if cancelled.is_empty() => Ok(()),
+        Ok(cancelled) => {
+            tracing::info!(table, sessions = cancelled.len(), "cancelled the sessions that blocked a table");
+            Ok(())
+        }
+        // On an external server the agent may lack the privilege. The blockers must then finish or
+        // time out on their own.
+        Err(error) if error.is_permission_denied() => {
+            tracing::debug!(table, %error, "no privilege to cancel the sessions that block a table");
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,16 @@
+//! PostgreSQL connections, sessions, quoting, and the statements that several higher layers share.
+//!
+//! Only this module imports `tokio_postgres`. It re-exports the driver types that other modules
+//! need.
+
+pub mod applied_version;
+pub(crate) mod bigint;
+pub mod connect;
+pub mod lock_retry;
+pub mod move_slots;
+pub(crate) mod parameter;
+pub mod quoting;
+pub mod session;
+pub mod wal_position;
+
+pub(crate) use tokio_postgres::{Row, RowStream, Statement, types};

@@ -1,0 +1,145 @@
+//! A PostgreSQL connection with a client-side statement timeout.
+//!
+//! The server's `statement_timeout` is not enough: a hung server, or a network that drops packets,
+//! never returns an error.
+
+use crate::postgres::connect::PgError;
+use crate::postgres::parameter::TypedParameter;
+use std::time::Duration;
+use tokio::task::AbortHandle;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Row};
+
+/// The client waits this much longer than `statement_timeout`, so that the server's error arrives
+/// first.
+const TIMEOUT_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// Disables a `transaction_timeout` set on the database, which would abort long index builds. It
+/// cannot be a connection option, because PostgreSQL before 17 rejects the setting.
+pub(super) const DISABLE_TRANSACTION_TIMEOUT: &str =
+    "select set_config('transaction_timeout', '0', false) where current_setting('transaction_timeout', true) <> '0'";
+
+/// A connection to PostgreSQL. Discard it after an error for which
+/// [`PgError::is_connection_unusable`] is true.
+///
+/// The `operation` argument of each method is a verb phrase that completes the error message
+/// "PostgreSQL could not …".
+pub struct PgSession {
+    client: Client,
+    /// `None` if statements may run indefinitely.
+    statement_timeout: Option<Duration>,
+    connection_task: AbortHandle,
+}
+
+impl std::fmt::Debug for PgSession {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PgSession").finish_non_exhaustive()
+    }
+}
+
+impl Drop for PgSession {
+    fn drop(&mut self) {
+        // The connection task would otherwise wait indefinitely for a hung server.
+        self.connection_task.abort();
+    }
+}
+
+impl PgSession {
+    pub(crate) fn new(client: Client, timeout: Option<Duration>, connection_task: AbortHandle) -> Self {
+        Self { client, statement_timeout: timeout, connection_task }
+    }
+
+    /// Resets all session settings and sets a new statement timeout. Zero disables the timeout.
+    pub async fn reset(mut self, timeout: Duration) -> Result<Self, PgError> {
+        // If the new timeout is zero, the previous one still bounds the reset itself.
+        self.statement_timeout = Some(timeout).filter(|timeout| !timeout.is_zero()).or(self.statement_timeout);
+        self.run(
+            "reset the session",
+            &format!("reset all; {DISABLE_TRANSACTION_TIMEOUT}; set statement_timeout = {}", timeout.as_millis()),
+        )
+        .await?;
+        self.statement_timeout = self.statement_timeout.filter(|_| !timeout.is_zero());
+        Ok(self)
+    }
+
+    /// Returns the statement timeout, or zero if there is none.
+    pub fn statement_timeout(&self) -> Duration {
+        self.statement_timeout.unwrap_or_default()
+    }
+
+    /// Returns the driver's client, for prepared or streamed statements. The caller must bound each
+    /// wait.
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Returns true if the connection is closed.
+    pub fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
+    /// Runs statements without parameters as one simple query, and thus in one implicit
+    /// transaction.
+    pub async fn run(&self, operation: impl Into<String>, statements: &str) -> Result<(), PgError> {
+        self.with_timeout(operation, self.client.batch_execute(statements)).await
+    }
+
+    /// Executes a statement and returns the number of affected rows.
+    pub async fn execute(
+        &self,
+        operation: impl Into<String>,
+        statement: &str,
+        parameters: &[&dyn TypedParameter],
+    ) -> Result<u64, PgError> {
+        self.with_timeout(operation, self.client.execute_typed(statement, &with_types(parameters))).await
+    }
+
+    /// Runs a query and returns all of its rows.
+    pub async fn query(
+        &self,
+        operation: impl Into<String>,
+        statement: &str,
+        parameters: &[&dyn TypedParameter],
+    ) -> Result<Vec<Row>, PgError> {
+        self.with_timeout(operation, self.client.query_typed(statement, &with_types(parameters))).await
+    }
+
+    /// Runs a query that must return exactly one row.
+    pub async fn query_one(
+        &self,
+        operation: impl Into<String>,
+        statement: &str,
+        parameters: &[&dyn TypedParameter],
+    ) -> Result<Row, PgError> {
+        self.with_timeout(operation, self.client.query_typed_one(statement, &with_types(parameters))).await
+    }
+
+    /// Runs a query that must return at most one row.
+    pub async fn query_opt(
+        &self,
+        operation: impl Into<String>,
+        statement: &str,
+        parameters: &[&dyn TypedParameter],
+    ) -> Result<Option<Row>, PgError> {
+        self.with_timeout(operation, self.client.query_typed_opt(statement, &with_types(parameters))).await
+    }
+
+    /// Awaits a driver call under the client-side timeout, and classifies its error.
+    pub(crate) async fn with_timeout<T>(
+        &self,
+        operation: impl Into<String>,
+        response: impl Future<Output = Result<T, tokio_postgres::Error>>,
+    ) -> Result<T, PgError> {
+        let result = match self.statement_timeout {
+            Some(timeout) => tokio::time::timeout(timeout + TIMEOUT_GRACE_PERIOD, response)
+                .await
+                .map_err(|_| PgError::Timeout { timeout })?,
+            None => response.await,
+        };
+        result.map_err(PgError::classify(operation))
+    }
+}
+
+fn with_types<'a>(parameters: &[&'a dyn TypedParameter]) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
+    parameters.iter().map(|&parameter| (parameter as &(dyn ToSql + Sync), parameter.sql_type())).collect()
+}

@@ -1,0 +1,43 @@
+//! Reads the LSN below which every write is visible. Coordinators use it to validate cached
+//! results.
+
+use crate::postgres::connect::PgError;
+use crate::postgres::session::PgSession;
+use atoll_proto::{Lsn, error_chain};
+use tokio_postgres::types::PgLsn;
+
+/// Returns the LSN below which every write is visible to a statement that starts now.
+///
+/// Returns `None` on a standby, and on a server that rejects the queries.
+///
+/// # Errors
+///
+/// Fails only if the server did not respond, which includes a cancellation by `statement_timeout`.
+pub async fn visible_lsn(session: &PgSession) -> Result<Option<Lsn>, PgError> {
+    match read_visible_lsn(session).await {
+        Err(error) if !error.is_connection_unusable() && !error.is_cancelled() => {
+            tracing::debug!(error = error_chain(&error), "failed to read the WAL position");
+            Ok(None)
+        }
+        result => result,
+    }
+}
+
+/// Reads the flush LSN, and then checks whether any transaction is writing.
+///
+/// A commit is flushed before it becomes visible, and a transaction holds the lock on its ID until
+/// it is visible. If no such lock exists, every commit up to and including the flush LSN is
+/// visible, and later commits get higher LSNs.
+///
+/// Otherwise the bound excludes the flush LSN. A writer reads its LSN only after its commit is
+/// visible, so a write with a lower LSN is still known to be visible.
+async fn read_visible_lsn(session: &PgSession) -> Result<Option<Lsn>, PgError> {
+    let flush_lsn_query = "select case when pg_is_in_recovery() then null else pg_current_wal_flush_lsn() end";
+    let row = session.query_one("read the WAL flush position", flush_lsn_query, &[]).await?;
+    let Some(flushed) = row.get::<_, Option<PgLsn>>(0) else { return Ok(None) };
+    let flushed = Lsn(flushed.into());
+    let writers_query =
+        "select exists (select from pg_locks where locktype = 'transactionid' and mode = 'ExclusiveLock')";
+    let row = session.query_one("check for writing transactions", writers_query, &[]).await?;
+    Ok(Some(if row.get(0) { flushed } else { flushed.next() }))
+}

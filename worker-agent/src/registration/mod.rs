@@ -1,0 +1,237 @@
+//! Registers the worker with a coordinator periodically.
+//!
+//! Each registration is also a heartbeat. The response carries the desired state (the collections
+//! and shards that the server must hold), so a lost push from the coordinator is repaired here.
+//! Standbys register too, because coordinators have no other source for their addresses.
+
+pub mod client;
+
+use crate::registration::client::RegistrationError;
+use crate::replication::GroupMember;
+use crate::schema::apply::SchemaApplier;
+use crate::state::identity::ClusterMembership;
+use crate::state::worker::{ServerState, WorkerContext};
+use atoll_common::http::client::InternalClient;
+use atoll_proto::api::problem::ProblemCode;
+use atoll_proto::error_chain;
+use atoll_proto::internal::agent::{
+    PostgresAddress, PostgresInfo, RegistrationRequest, RegistrationResponse, WorkerRegistration,
+};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The delay after every coordinator has failed once, or while there is no server information to
+/// register.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay between a failed attempt and the attempt at the next coordinator.
+const NEXT_COORDINATOR_DELAY: Duration = Duration::from_millis(100);
+
+/// Registers the worker periodically until `stop` is cancelled. After a failure, the next attempt
+/// goes to the next configured coordinator.
+pub async fn run_registration_loop(
+    worker: Arc<WorkerContext>,
+    applier: Arc<SchemaApplier>,
+    member: Option<Arc<GroupMember>>,
+    stop: CancellationToken,
+) {
+    let http_client = InternalClient::new(&worker.credentials.cluster_secret, worker.credentials.peer_tls.clone());
+    let mut registrar = WorkerRegistrar {
+        worker,
+        applier,
+        member,
+        http_client,
+        coordinator_index: 0,
+        consecutive_failures: 0,
+        has_registered: false,
+        last_logged_error: String::new(),
+    };
+    let mut server_state = registrar.worker.server.watch();
+    let mut connect_options = registrar.worker.watch_connect_options();
+    loop {
+        let delay = tokio::select! {
+            delay = registrar.attempt(&mut server_state) => delay,
+            () = stop.cancelled() => return,
+        };
+        tokio::select! {
+            _ = tokio::time::sleep(delay) => {}
+            // Coordinators cannot reach the server until they have its new address.
+            _ = connect_options.changed() => {}
+            // A server that was promoted to primary needs the desired state at once.
+            _ = server_state.changed() => {}
+            () = stop.cancelled() => return,
+        }
+    }
+}
+
+/// The state of the registration loop.
+struct WorkerRegistrar {
+    worker: Arc<WorkerContext>,
+    applier: Arc<SchemaApplier>,
+    /// The worker's failover logic. `None` for an external server.
+    member: Option<Arc<GroupMember>>,
+    http_client: InternalClient,
+    /// The index in `config.coordinators` for the next attempt.
+    coordinator_index: usize,
+    consecutive_failures: usize,
+    /// Whether this process has registered successfully at least once.
+    has_registered: bool,
+    /// Suppresses repeated log lines. Empty after a success.
+    last_logged_error: String,
+}
+
+impl WorkerRegistrar {
+    /// Waits until the server is ready or a standby, then registers with one coordinator. Returns
+    /// the delay before the next attempt.
+    async fn attempt(&mut self, server_state: &mut watch::Receiver<ServerState>) -> Duration {
+        let can_register = |state: &ServerState| matches!(state, ServerState::Ready(_) | ServerState::Standby);
+        let state = server_state.wait_for(can_register).await.map(|state| state.clone());
+        let Some(request) = state.ok().and_then(|state| self.build_request(&state)) else {
+            return RETRY_DELAY;
+        };
+        let urls = &self.worker.config.coordinators;
+        let url = urls[self.coordinator_index % urls.len()].trim_end_matches('/').to_owned();
+        let result = client::register(&self.http_client, &url, &request).await;
+        match result.and_then(|response| self.check_cluster_id(response)) {
+            Ok(response) => {
+                self.consecutive_failures = 0;
+                self.handle_response(&url, response);
+                self.worker.config.poll_interval()
+            }
+            Err(error) => {
+                self.coordinator_index = (self.coordinator_index + 1) % urls.len();
+                self.consecutive_failures += 1;
+                self.handle_failure(&url, &error)
+            }
+        }
+    }
+
+    fn check_cluster_id(&self, response: RegistrationResponse) -> Result<RegistrationResponse, RegistrationError> {
+        match self.worker.membership() {
+            Some(membership) if membership.cluster_id != response.cluster_id => {
+                Err(RegistrationError::ClusterMismatch {
+                    coordinator_cluster: response.cluster_id,
+                    worker_cluster: membership.cluster_id,
+                })
+            }
+            Some(_) | None => Ok(response),
+        }
+    }
+
+    fn build_request(&self, state: &ServerState) -> Option<RegistrationRequest> {
+        let server_info = self.server_info(state)?;
+        let (config, connect_options) = (&self.worker.config, self.worker.connect_options());
+        let worker = WorkerRegistration {
+            uid: self.worker.uid(),
+            name: config.name.clone(),
+            group: config.group.clone(),
+            mode: config.mode,
+            agent_url: config.agent_url(),
+            postgres: PostgresAddress {
+                host: config.advertised_host(&connect_options.host).to_owned(),
+                port: connect_options.port,
+                database: config.postgres.database.clone(),
+            },
+            server_info,
+            capacity: config.capacity,
+            incarnation: self.member.as_ref().map(|member| member.incarnation()),
+            follows_primary: !config.postgres.endpoints.is_empty(),
+        };
+        Some(RegistrationRequest {
+            cluster_id: self.worker.membership().map(|membership| membership.cluster_id),
+            worker,
+        })
+    }
+
+    /// Returns the server information to register, or `None` if there is none.
+    ///
+    /// A server that is a standby, or that must not start yet, cannot be queried, so its last
+    /// persisted information is used. Such a member must still register: after an address change,
+    /// coordinators cannot send it the replication state until they have the new address.
+    fn server_info(&self, state: &ServerState) -> Option<PostgresInfo> {
+        match state {
+            ServerState::Ready(server_info) => {
+                let server_info = server_info.to_postgres_info();
+                // Persist first, because the coordinator may accept the registration even if the
+                // response is lost. A failure, such as a full disk, must not prevent the
+                // registration.
+                if let Err(error) = self.worker.save_server_info(server_info.clone()) {
+                    tracing::debug!(error = error_chain(&error), "failed to persist the server information");
+                }
+                Some(server_info)
+            }
+            ServerState::Standby => self.worker.identity().server_info,
+            ServerState::Down { .. } | ServerState::Rejected { .. } => None,
+        }
+    }
+
+    /// Persists the cluster membership, and starts applying the desired state.
+    fn handle_response(&mut self, url: &str, response: RegistrationResponse) {
+        let RegistrationResponse { cluster_id, worker, group, desired } = response;
+        if let Err(error) =
+            self.worker.save_membership(ClusterMembership { cluster_id: cluster_id.clone(), worker, group })
+        {
+            tracing::error!(error = error_chain(&error), "failed to persist the cluster membership");
+            return;
+        }
+        if !self.has_registered || !self.last_logged_error.is_empty() {
+            tracing::info!(coordinator = url, cluster_id, worker = worker.0, group = group.0, "registered");
+        }
+        self.has_registered = true;
+        self.last_logged_error.clear();
+        self.worker.indexes.set_desired(&desired);
+        // Apply in the background, so that slow DDL does not delay the next heartbeat. If the
+        // applier is busy, the next response carries the state again. A standby receives its schema
+        // through replication.
+        if !self.worker.is_passive() && !self.applier.is_busy() {
+            let applier = Arc::clone(&self.applier);
+            // The applier logs and records its own errors.
+            tokio::spawn(async move { applier.apply(desired).await });
+        }
+    }
+
+    /// Logs a failed attempt, and returns the delay before the next one.
+    fn handle_failure(&mut self, url: &str, error: &RegistrationError) -> Duration {
+        let all_attempted = self.consecutive_failures.is_multiple_of(self.worker.config.coordinators.len());
+        let message = error.to_string();
+        // Log only when the error changes. A retryable rejection, such as during a coordinator's
+        // startup or an election, is routine.
+        if self.last_logged_error != message {
+            match error {
+                RegistrationError::Rejected(problem) if problem.retryable => {
+                    tracing::info!(coordinator = url, reason = problem.detail, "not registered yet");
+                }
+                RegistrationError::Rejected(problem) if problem.code == ProblemCode::RouteNotFound => {
+                    let reason = "this is the client address: set `coordinators` to `server.internal_listen`";
+                    tracing::error!(coordinator = url, reason, "registration rejected");
+                }
+                RegistrationError::Rejected(problem) => {
+                    tracing::error!(
+                        coordinator = url, code = %problem.code, reason = problem.detail, "registration rejected"
+                    );
+                }
+                RegistrationError::ClusterMismatch { coordinator_cluster, worker_cluster } => {
+                    tracing::error!(
+                        coordinator = url,
+                        coordinator_cluster,
+                        worker_cluster,
+                        "the coordinator belongs to another cluster"
+                    );
+                }
+                RegistrationError::Unreachable { .. } | RegistrationError::UnexpectedResponse { .. } => {
+                    tracing::warn!(coordinator = url, %error, "not registered");
+                }
+            }
+            self.last_logged_error = message;
+        }
+        match error {
+            _ if !all_attempted => NEXT_COORDINATOR_DELAY,
+            RegistrationError::ClusterMismatch { .. } => self.worker.config.poll_interval(),
+            RegistrationError::Rejected(problem) if !problem.retryable => self.worker.config.poll_interval(),
+            RegistrationError::Rejected(_)
+            | RegistrationError::Unreachable { .. }
+            | RegistrationError::UnexpectedResponse { .. } => RETRY_DELAY,
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Decides whether a standby can stream from a primary: its WAL must be a prefix of the primary's,
+//! and the primary must still have the next segment.
+//!
+//! Timeline IDs alone cannot prove this, because two servers that are promoted independently choose
+//! the same ID. A generation, like a Raft term, has only one primary, so a generation and its
+//! timeline together identify a history. A promoted server inserts that pair into the table
+//! `atoll.generation`, as a *generation record*.
+//!
+//! A timeline without a generation record counts as diverged, at worst causing a needless rewind or
+//! base backup. The exception is a standby with no records at all, on a timeline older than every
+//! one that the primary has recorded.
+
+use super::status::ServerObservation;
+use super::{CURRENT_TIMELINE_SQL, REPLICA_ROLE, ReplicaError, ReplicaServer};
+use crate::config::secret::Secret;
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::session::PgSession;
+use crate::postgres::types::PgLsn;
+use crate::server::init;
+use atoll_proto::Lsn;
+use atoll_proto::internal::agent::PostgresAddress;
+use atoll_proto::internal::replication::WalCompatibility;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The end of the local WAL.
+#[derive(Debug, Clone, Copy)]
+struct LocalWalEnd {
+    timeline: i32,
+    lsn: Lsn,
+    /// The newest generation record, as (generation, timeline). `None` if there is none.
+    last_generation: Option<(i64, i32)>,
+}
+
+/// The newest timeline history file in the local `pg_wal`.
+#[derive(Debug)]
+struct TimelineHistory {
+    timeline: i32,
+    /// The LSN at which each ancestor timeline ended.
+    switch_points: BTreeMap<i32, Lsn>,
+}
+
+/// The primary's current position and history.
+#[derive(Debug, Default)]
+struct PrimaryWal {
+    timeline: i32,
+    lsn: u64,
+    /// The LSN at which each ancestor timeline ended.
+    switch_points: BTreeMap<i32, Lsn>,
+    /// The timeline of each generation, from `atoll.generation`.
+    generations: BTreeMap<i64, i32>,
+    /// True if the primary has removed the WAL segment that the standby needs next.
+    next_segment_removed: bool,
+}
+
+impl ReplicaServer {
+    /// Compares the WAL position in `observed` with the WAL of the primary at `address`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the local position is unknown, `pg_wal` is unreadable, or the primary cannot be
+    /// queried.
+    pub async fn compare_wal(
+        &self,
+        observed: &ServerObservation,
+        address: &PostgresAddress,
+    ) -> Result<WalCompatibility, ReplicaError> {
+        let Some(position) = observed.position else {
+            return Err(ReplicaError::NotReady("the local WAL position is not known"));
+        };
+        let generation = i64::try_from(position.generation.0).unwrap_or(i64::MAX);
+        let last_generation = observed.timeline.map(|timeline| (generation, timeline));
+        let history = self.read_history()?;
+        let primary = self.query_primary(address, position.lsn).await?;
+        let timeline =
+            history.timeline_at(position.lsn, &primary).max(last_generation.map_or(1, |(_, timeline)| timeline));
+        Ok(match has_diverged(LocalWalEnd { timeline, lsn: position.lsn, last_generation }, &primary) {
+            true => WalCompatibility::Diverged,
+            false if primary.next_segment_removed => WalCompatibility::WalRemoved,
+            false => WalCompatibility::Compatible,
+        })
+    }
+
+    /// Reads the newest timeline history file. Timeline 1 has none.
+    fn read_history(&self) -> Result<TimelineHistory, ReplicaError> {
+        let wal_dir = self.layout.data_dir().join("pg_wal");
+        let names =
+            std::fs::read_dir(&wal_dir).map_err(init::file_error(&wal_dir))?.flatten().map(|entry| entry.file_name());
+        let parse_timeline =
+            |name: std::ffi::OsString| i32::from_str_radix(name.to_str()?.strip_suffix(".history")?, 16).ok();
+        let Some(timeline) = names.filter_map(parse_timeline).max() else {
+            return Ok(TimelineHistory { timeline: 1, switch_points: BTreeMap::new() });
+        };
+        let file = wal_dir.join(format!("{timeline:08X}.history"));
+        Ok(TimelineHistory {
+            timeline,
+            switch_points: parse_history(&std::fs::read_to_string(&file).map_err(init::file_error(&file))?),
+        })
+    }
+
+    /// Connects to another server of the group as the replication role.
+    pub(super) async fn connect_to_peer(&self, address: &PostgresAddress) -> Result<PgSession, ReplicaError> {
+        let file = self.password_file.clone();
+        let options = ConnectOptions {
+            host: address.host.clone(),
+            address: None,
+            port: address.port,
+            user: REPLICA_ROLE.to_owned(),
+            password: Some(atoll_common::Reloadable::new(move || Secret::read(&file))?),
+            database: address.database.clone(),
+            maintenance_database: None,
+            tls: self.tls.clone(),
+        };
+        Ok(options.connect(QUERY_TIMEOUT).await?)
+    }
+
+    async fn query_primary(&self, address: &PostgresAddress, from: Lsn) -> Result<PrimaryWal, ReplicaError> {
+        let session = self.connect_to_peer(address).await?;
+        let statement = format!("select {CURRENT_TIMELINE_SQL}, pg_current_wal_flush_lsn()");
+        let row = session.query_one("report its WAL position", &statement, &[]).await?;
+        let mut primary =
+            PrimaryWal { timeline: row.get(0), lsn: row.get::<_, PgLsn>(1).into(), ..PrimaryWal::default() };
+        if primary.timeline > 1 {
+            let statement = "select convert_from(pg_read_binary_file(
+                                 'pg_wal/' || lpad(upper(to_hex($1::integer)), 8, '0') || '.history'), 'UTF8')";
+            let text: String =
+                session.query_one("read its timeline history", statement, &[&primary.timeline]).await?.get(0);
+            primary.switch_points = parse_history(&text);
+        }
+        let statement = "select generation, timeline from atoll.generation";
+        let rows = session.query("list its generation records", statement, &[]).await?;
+        primary.generations = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        // Skip the first 8 digits of a segment's name, which are the timeline ID.
+        let statement =
+            "select coalesce(substr(pg_walfile_name($1), 9) collate \"C\" < min(substr(name, 9) collate \"C\"), false)
+                           from pg_ls_dir('pg_wal', true, false) as name where name ~ '^[0-9A-F]{24}$'";
+        primary.next_segment_removed =
+            session.query_one("list its WAL segments", statement, &[&PgLsn::from(from.0)]).await?.get(0);
+        Ok(primary)
+    }
+}
+
+impl TimelineHistory {
+    /// Returns the timeline of local WAL that ends at `lsn`.
+    ///
+    /// A standby fetches a history file before any WAL of that timeline, so it may still be on an
+    /// ancestor. That applies only if the file matches the primary's history. Otherwise the standby
+    /// counts as being on the file's timeline, because it cannot continue with two conflicting
+    /// histories.
+    fn timeline_at(&self, lsn: Lsn, primary: &PrimaryWal) -> i32 {
+        let is_known = self.timeline == primary.timeline || primary.switch_points.contains_key(&self.timeline);
+        let is_shared = is_known && primary.switch_points.range(..self.timeline).eq(&self.switch_points);
+        let ancestor = self.switch_points.iter().find(|(_, end)| is_shared && lsn <= **end);
+        ancestor.map_or(self.timeline, |(timeline, _)| *timeline)
+    }
+}
+
+/// Parses a timeline history file. Each line has a timeline ID, the LSN at which that timeline
+/// ended, and a reason.
+fn parse_history(text: &str) -> BTreeMap<i32, Lsn> {
+    let line = |line: &str| {
+        let mut fields = line.split_whitespace();
+        Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+    };
+    text.lines().filter_map(line).collect()
+}
+
+/// Returns false only if the local timeline is provably one of the primary's, and the local WAL
+/// does not extend beyond that timeline's end on the primary.
+fn has_diverged(local: LocalWalEnd, primary: &PrimaryWal) -> bool {
+    let same_history = match local.last_generation {
+        Some((generation, timeline)) => {
+            primary.generations.get(&generation) == Some(&timeline) && timeline == local.timeline
+        }
+        None => primary.generations.values().all(|timeline| *timeline > local.timeline),
+    };
+    let end = match local.timeline == primary.timeline {
+        true => Some(Lsn(primary.lsn)),
+        false => primary.switch_points.get(&local.timeline).copied(),
+    };
+    !same_history || end.is_none_or(|end| local.lsn > end)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn wal_has_diverged_unless_it_is_a_prefix_of_the_primarys() {
+        let primary = PrimaryWal {
+            timeline: 3,
+            lsn: 900,
+            switch_points: parse_history("1\t0/64\tno recovery target specified\n\n2\t0/C8\tno\n"),
+            generations: [(2, 2), (4, 3)].into(),
+            next_segment_removed: false,
+        };
+        let diverges = |timeline, lsn, last_generation| {
+            has_diverged(LocalWalEnd { timeline, lsn: Lsn(lsn), last_generation }, &primary)
+        };
+        assert!(!diverges(1, 100, None) && diverges(1, 101, None), "timeline 1 ended at 100");
+        assert!(!diverges(2, 200, Some((2, 2))) && diverges(2, 201, Some((2, 2))));
+        assert!(!diverges(3, 900, Some((4, 3))) && diverges(3, 901, Some((4, 3))));
+        assert!(diverges(3, 300, Some((3, 3))), "same timeline ID from an independent promotion");
+        assert!(diverges(2, 150, None), "promoted without a generation record");
+        assert!(diverges(4, 150, Some((2, 2))));
+    }
+
+    #[test]
+    fn standby_with_newer_history_file_may_be_on_older_timeline() {
+        let primary =
+            PrimaryWal { timeline: 4, switch_points: [(1, Lsn(100)), (2, Lsn(200))].into(), ..PrimaryWal::default() };
+        let at = |timeline, text, lsn| {
+            TimelineHistory { timeline, switch_points: parse_history(text) }.timeline_at(Lsn(lsn), &primary)
+        };
+        assert_eq!([100, 101].map(|lsn| at(2, "1 0/64", lsn)), [1, 2]);
+        assert_eq!([100, 101, 200, 201].map(|lsn| at(4, "1 0/64\n2 0/C8", lsn)), [1, 2, 2, 4]);
+        assert_eq!(at(2, "1 0/65", 50), 2, "same timeline ID from an independent promotion");
+        assert_eq!(at(3, "1 0/64\n2 0/C8", 50), 3, "timeline of an abandoned candidate");
+        assert_eq!(at(1, "", 50), 1);
+    }
+
+    #[test]
+    fn single_timeline_diverges_only_beyond_the_primarys_lsn() {
+        let primary = PrimaryWal { timeline: 1, lsn: 500, ..PrimaryWal::default() };
+        assert!(!has_diverged(LocalWalEnd { timeline: 1, lsn: Lsn(500), last_generation: None }, &primary));
+        assert!(has_diverged(LocalWalEnd { timeline: 1, lsn: Lsn(501), last_generation: None }, &primary));
+    }
+}

@@ -1,0 +1,245 @@
+//! Repairs a data directory from the primary, with `pg_rewind` or `pg_basebackup`.
+//!
+//! The caller must durably mark the data as unusable first, and clear the mark only after success.
+//! Both repairs end by starting a standby of the source, because the data is consistent only after
+//! it has replayed the WAL written during the repair.
+
+use super::settings::{self, ReplicaConfig};
+use super::{CURRENT_TIMELINE_SQL, ReplicaError, ReplicaServer, disk_space};
+use crate::config::secret::Secret;
+use crate::server::init::clean_environment;
+use crate::server::{init, stale_processes};
+use atoll_common::fs::rename_durably;
+use atoll_proto::WorkerId;
+use atoll_proto::internal::agent::PostgresAddress;
+use atoll_proto::internal::replication::{PostgresState, ReplicaId};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// Time for a rewound standby to reach consistency. It would wait indefinitely if the source has
+/// removed WAL that it needs. A base backup includes that WAL, so its recovery has no time limit.
+const REWIND_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// A starting server responds to connections with "starting up". One that does not respond for this
+/// long is considered hung.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// `pg_rewind` prints this and succeeds if both servers have the same timeline ID. Independently
+/// promoted servers can share an ID despite different histories, so this counts as a failure and
+/// leads to a base backup.
+const NO_REWIND_MESSAGE: &str = "no rewind required";
+
+impl ReplicaServer {
+    /// Checks that worker `from` has completed a checkpoint on its current timeline.
+    ///
+    /// Before PostgreSQL 16, `pg_rewind` reads the source's timeline from its last checkpoint, so
+    /// it would see the old timeline for some time after a promotion.
+    pub async fn check_rewind_source(
+        &self,
+        from: WorkerId,
+        servers: &BTreeMap<WorkerId, PostgresAddress>,
+    ) -> Result<(), ReplicaError> {
+        let session = self.connect_to_peer(settings::address_of(servers, from)?).await?;
+        let statement = format!("select {CURRENT_TIMELINE_SQL} = timeline_id from pg_control_checkpoint()");
+        match session.query_one("report its last checkpoint", &statement, &[]).await?.get::<_, bool>(0) {
+            true => Ok(()),
+            false => Err(ReplicaError::NotReady("the primary has not completed a checkpoint since its promotion")),
+        }
+    }
+
+    /// Rewinds the data directory to the history of worker `from`, and waits until the server is a
+    /// consistent standby.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancelling kills `pg_rewind` and can leave the data partly rewound. Only a base backup can
+    /// repair that.
+    pub async fn rewind(
+        &self,
+        replica_id: ReplicaId,
+        from: WorkerId,
+        servers: &BTreeMap<WorkerId, PostgresAddress>,
+    ) -> Result<(), ReplicaError> {
+        let address = settings::address_of(servers, from)?;
+        self.stop().await;
+        // `pg_rewind` runs crash recovery in single-user mode, which does not support standby mode.
+        init::remove_file(&self.layout.standby_signal())?;
+        let source =
+            settings::build_conninfo(address, &[], settings::REPAIR_APPLICATION_NAME, None, self.ca_file.as_deref());
+        let arguments = [
+            OsStr::new("--target-pgdata"),
+            self.layout.data_dir().as_os_str(),
+            OsStr::new("--source-server"),
+            OsStr::new(&source),
+        ];
+        let stderr = self.run_tool("pg_rewind", &arguments).await?;
+        if stderr.contains(NO_REWIND_MESSAGE) {
+            return Err(ReplicaError::ToolFailed { program: "pg_rewind", stderr });
+        }
+        let timed_out = |_| ReplicaError::NotReady("the rewound server did not reach a consistent state in time");
+        timeout(REWIND_RECOVERY_TIMEOUT, self.start_and_recover(replica_id, from, address)).await.map_err(timed_out)?
+    }
+
+    /// Replaces the data directory with a base backup of worker `from`, and waits until the server
+    /// is a consistent standby.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancelling kills `pg_basebackup` and can leave the data incomplete. The next call starts
+    /// over.
+    pub async fn base_backup(
+        &self,
+        replica_id: ReplicaId,
+        from: WorkerId,
+        servers: &BTreeMap<WorkerId, PostgresAddress>,
+    ) -> Result<(), ReplicaError> {
+        let address = settings::address_of(servers, from)?;
+        let (staging_dir, data_dir) = (self.layout.staging_dir(), self.layout.data_dir());
+        self.stop().await;
+        let backup_bytes = match self.check_backup_source(from, servers).await {
+            Ok(session) => disk_space::database_size(&session).await,
+            Err(error @ ReplicaError::MajorVersionMismatch { primary, .. }) => {
+                // The data is already unusable. Write the source's version to `PG_VERSION`, so that
+                // the agent selects matching binaries at its next start.
+                std::fs::create_dir_all(data_dir).map_err(init::file_error(data_dir))?;
+                self.write_file(self.layout.version_file(), &format!("{primary}\n"))?;
+                return Err(error);
+            }
+            // `pg_basebackup` will report any other problem.
+            Err(_) => None,
+        };
+        init::remove_tree(&staging_dir)?;
+        std::fs::create_dir(&staging_dir).map_err(init::file_error(&staging_dir))?;
+        std::fs::set_permissions(&staging_dir, Permissions::from_mode(0o755))
+            .map_err(init::file_error(&staging_dir))?;
+        if let Some(backup_bytes) = backup_bytes {
+            disk_space::make_room(&self.layout, &staging_dir, backup_bytes)?;
+        }
+        let (backup_dir, old_dir) = (staging_dir.join("copy"), staging_dir.join("old"));
+        std::fs::create_dir(&backup_dir).map_err(init::file_error(&backup_dir))?;
+        std::fs::set_permissions(&backup_dir, Permissions::from_mode(0o700)).map_err(init::file_error(&backup_dir))?;
+        init::set_owner(self.account.as_ref(), &backup_dir)?;
+        let source =
+            settings::build_conninfo(address, &[], settings::REPAIR_APPLICATION_NAME, None, self.ca_file.as_deref());
+        let arguments = [
+            OsStr::new("--pgdata"),
+            backup_dir.as_os_str(),
+            OsStr::new("--wal-method=stream"),
+            OsStr::new("--checkpoint=fast"),
+            OsStr::new("--dbname"),
+            OsStr::new(&source),
+        ];
+        self.run_tool("pg_basebackup", &arguments).await?;
+        if data_dir.exists() {
+            std::fs::rename(data_dir, &old_dir).map_err(init::file_error(data_dir))?;
+        }
+        rename_durably(&backup_dir, data_dir).map_err(init::file_error(data_dir))?;
+        init::remove_tree(&staging_dir)?;
+        self.start_and_recover(replica_id, from, address).await
+    }
+
+    /// Replaces the copied configuration with this server's own, starts the server as a standby,
+    /// and waits until it accepts connections.
+    async fn start_and_recover(
+        &self,
+        replica_id: ReplicaId,
+        from: WorkerId,
+        address: &PostgresAddress,
+    ) -> Result<(), ReplicaError> {
+        let conninfo = self.primary_conninfo(replica_id, address, &self.resolve(address).await)?;
+        self.configure_standby(&ReplicaConfig::Following { worker: from, conninfo: &conninfo })?;
+        init::write_settings(&self.layout, self.account.as_ref(), &self.settings)?;
+        self.run_control.start();
+        let mut last_response = Instant::now();
+        loop {
+            match self.observe().await {
+                Ok(observed) if matches!(observed.server, PostgresState::Following { .. }) => return Ok(()),
+                Ok(observed) if matches!(observed.server, PostgresState::Stopped { .. }) => {
+                    return Err(ReplicaError::NotReady("the server failed to start on the repaired data"));
+                }
+                Err(error) if is_starting(&error) => last_response = Instant::now(),
+                Ok(_) | Err(_) if last_response.elapsed() > UNRESPONSIVE_TIMEOUT => {
+                    return Err(ReplicaError::NotReady(
+                        "the server does not respond after starting on the repaired data",
+                    ));
+                }
+                Ok(_) | Err(_) => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs a PostgreSQL tool as the server's account and returns its stderr. The server must be
+    /// stopped.
+    ///
+    /// Processes left by an interrupted run may still be writing, so they are killed first. The
+    /// password is passed in the environment, which other users cannot read.
+    async fn run_tool(&self, program: &'static str, arguments: &[&OsStr]) -> Result<String, ReplicaError> {
+        stale_processes::terminate_all(&self.layout).await;
+        let path = self.install.bin.join(program);
+        let password = Secret::read(&self.password_file)?;
+        let mut command = std::process::Command::new(&path);
+        command.args(arguments);
+        clean_environment(&mut command);
+        command.env("PGPASSWORD", password.expose());
+        stale_processes::ignore_stale_pid(&self.layout, &mut command);
+        if let Some(account) = &self.account {
+            account.apply_to(&mut command);
+        }
+        let mut command = tokio::process::Command::from(command);
+        let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.map_err(init::file_error(&path))?;
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        if output.status.success() {
+            return Ok(stderr);
+        }
+        if is_source_unreachable(program, &stderr) {
+            return Err(ReplicaError::SourceUnreachable { program, stderr });
+        }
+        let stderr = format!("{}: {stderr}", output.status);
+        Err(ReplicaError::ToolFailed { program, stderr })
+    }
+}
+
+/// Returns true if the server rejected the connection because it is not accepting connections yet.
+pub fn is_starting(error: &ReplicaError) -> bool {
+    matches!(error, ReplicaError::Postgres(error) if error.is_starting_or_stopping())
+}
+
+/// Returns true if the tool's first output is an error that the source is down or not ready. The
+/// tools connect before they do anything else, so the data is unchanged. Other rejections, such as
+/// a wrong password, may be permanent and do not count.
+fn is_source_unreachable(program: &str, stderr: &str) -> bool {
+    let reason = stderr.strip_prefix(program).and_then(|rest| rest.strip_prefix(": error: ")).unwrap_or_default();
+    let is_connect_error =
+        ["connection to server at ", "could not translate host name "].iter().any(|prefix| reason.starts_with(prefix));
+    is_connect_error && (!reason.contains("FATAL:") || reason.contains("the database system is "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connect_failure_is_distinguished_from_later_failure() {
+        let is_source_unreachable = |stderr: &str| is_source_unreachable("pg_rewind", &format!("pg_rewind: {stderr}"));
+        let failed = "error: connection to server at \"db\" (192.0.2.1), port 5432 failed: ";
+        assert!(is_source_unreachable(&format!("{failed}Connection refused\n\tIs the server running on that host?")));
+        assert!(is_source_unreachable(&format!("{failed}FATAL:  the database system is starting up")));
+        assert!(is_source_unreachable(
+            "error: could not translate host name \"db\" to address: Name or service not known"
+        ));
+        assert!(!is_source_unreachable(&format!(
+            "{failed}FATAL:  password authentication failed for user \"atoll_replica\""
+        )));
+        assert!(!is_source_unreachable(&format!(
+            "servers diverged at WAL location 0/3000000 on timeline 1\npg_rewind: {failed}"
+        )));
+        assert!(!is_source_unreachable(
+            "error: could not fetch remote file \"global/pg_control\": no connection to the server"
+        ));
+    }
+}

@@ -1,0 +1,160 @@
+//! Observes a server's replication role, WAL position and standbys.
+//!
+//! A group's *generation* is its failover epoch. Each promoted primary commits a *generation
+//! record*, a row in `atoll.generation`. A standby is *fenced* once it is reported as `Detached`.
+
+use super::{QUERY_TIMEOUT, ReplicaError, ReplicaServer, settings};
+use crate::postgres::Row;
+use crate::postgres::connect::PgError;
+use crate::postgres::session::PgSession;
+use crate::postgres::types::PgLsn;
+use crate::server::init;
+use crate::server::run_state::ServerRunState;
+use atoll_proto::internal::replication::{PostgresState, ReplicaId, WalPosition};
+use atoll_proto::{Generation, Lsn, WorkerId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+/// A group's initial generation, which applies to WAL without a generation record.
+pub(super) const FIRST_GENERATION: Generation = Generation(1);
+
+/// The replication status of a server at one point in time.
+#[derive(Debug, Clone)]
+pub struct ServerObservation {
+    pub server: PostgresState,
+    /// The end of the WAL. `None` while the server is stopped.
+    pub position: Option<WalPosition>,
+    /// True if the server is a standby whose WAL receiver is streaming.
+    pub connected: bool,
+    /// The timeline in the newest generation record. `None` if there is no record.
+    pub(super) timeline: Option<i32>,
+    /// The synchronous set in the server's effective settings. `None` in a standby's configuration,
+    /// which lists no real standby.
+    pub synchronous_set: Option<BTreeSet<ReplicaId>>,
+    /// The standbys that stream from this server. Empty unless it is a primary.
+    pub streaming: BTreeMap<ReplicaId, StandbyProgress>,
+}
+
+/// A standby's positions, from the primary's `pg_stat_replication`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StandbyProgress {
+    /// WAL up to this LSN is durable on the standby.
+    pub flushed: Lsn,
+    /// WAL up to this LSN is visible to the standby's queries.
+    pub replayed: Lsn,
+}
+
+impl ReplicaServer {
+    /// Observes the server. Resumes paused WAL replay if it delays fencing.
+    ///
+    /// The result is `Detached` only if the WAL position can no longer advance: the server has no
+    /// WAL receiver, no upstream in effect or in its file, and no WAL left to replay.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server cannot be queried, or is between following and detached.
+    pub async fn observe(&self) -> Result<ServerObservation, ReplicaError> {
+        if matches!(self.run_control.current(), ServerRunState::Stopping | ServerRunState::Stopped) {
+            let standby = self.layout.standby_signal().exists();
+            let server = PostgresState::Stopped { standby };
+            return Ok(ServerObservation {
+                server,
+                position: None,
+                connected: false,
+                timeline: None,
+                synchronous_set: None,
+                streaming: BTreeMap::new(),
+            });
+        }
+        let mut cached = self.status_session.lock().await;
+        let session = match cached.take().filter(|session| !session.is_closed()) {
+            Some(session) => session,
+            None => self.owner_options()?.connect(QUERY_TIMEOUT).await?,
+        };
+        let result = query_status(&session).await?;
+        // A failed query has returned above and dropped the connection.
+        *cached = Some(session);
+        self.account_for_pending_config(result?)
+    }
+
+    /// Reports a detached server as following if its configuration file names an upstream. Any
+    /// reload could start streaming, so the agent must rewrite the file before it reports the
+    /// server as fenced.
+    fn account_for_pending_config(&self, observed: ServerObservation) -> Result<ServerObservation, ReplicaError> {
+        if observed.server != PostgresState::Detached {
+            return Ok(observed);
+        }
+        let path = self.layout.replica_settings_file();
+        let text = match std::fs::read_to_string(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(observed),
+            Err(error) => return Err(init::file_error(&path)(error).into()),
+        };
+        let server =
+            settings::parse_upstream(&text).map_or(observed.server, |worker| PostgresState::Following { worker });
+        Ok(ServerObservation { server, ..observed })
+    }
+}
+
+/// Queries the server. The outer error is a failed query. The inner error means that the server is
+/// in transition, and the session is still usable.
+async fn query_status(session: &PgSession) -> Result<Result<ServerObservation, ReplicaError>, PgError> {
+    let row = session.query_one("report its replication status", include_str!("status.sql"), &[]).await?;
+    let lsn = |name: &str| row.get::<_, Option<PgLsn>>(name).map_or(Lsn(0), |lsn| Lsn(lsn.into()));
+    let (complete, received) = (lsn("complete_lsn"), lsn("received"));
+    let last_generation = match row.get("has_generations") {
+        true => {
+            let statement = "select generation, timeline from atoll.generation order by generation desc limit 1";
+            session.query_opt("read its generation record", statement, &[]).await?
+        }
+        false => None,
+    };
+    let upstream = row.get::<_, Option<String>>("follows").and_then(|text| text.parse().ok()).map(WorkerId);
+    let server = match (row.get("in_recovery"), row.get("receives"), upstream) {
+        (false, _, _) => PostgresState::Primary,
+        (true, true, Some(worker)) => PostgresState::Following { worker },
+        // The WAL receiver has not exited yet, or `primary_conninfo` was set manually.
+        (true, true, None) => return Ok(Err(ReplicaError::NotReady("the standby has not stopped streaming yet"))),
+        (true, false, _) if row.get("has_replayed") => PostgresState::Detached,
+        (true, false, _) => {
+            // A manual `pg_wal_replay_pause()` would block the failover indefinitely.
+            if row.get("paused") {
+                session.run("resume WAL replay", "select pg_wal_replay_resume()").await?;
+            }
+            return Ok(Err(ReplicaError::NotReady("the standby is still replaying received WAL")));
+        }
+    };
+    // A detached standby has replayed every complete record. Anything received beyond that is a
+    // partial record, which cannot contain an acknowledged commit.
+    let lsn = if matches!(server, PostgresState::Following { .. }) { complete.max(received) } else { complete };
+    let generation = last_generation
+        .as_ref()
+        .map_or(FIRST_GENERATION, |row| Generation(u64::try_from(row.get::<_, i64>(0)).unwrap_or(0)));
+    let streaming = match server {
+        PostgresState::Primary => streaming_standbys(session).await?,
+        PostgresState::Stopped { .. }
+        | PostgresState::Detached
+        | PostgresState::Following { .. }
+        | PostgresState::Unusable { .. } => BTreeMap::new(),
+    };
+    Ok(Ok(ServerObservation {
+        server,
+        position: Some(WalPosition { generation, lsn }),
+        connected: row.get("connected"),
+        timeline: last_generation.map(|row| row.get(1)),
+        synchronous_set: row
+            .get::<_, Option<String>>("synchronous_set")
+            .and_then(|text| settings::parse_synchronous_set(&text)),
+        streaming,
+    }))
+}
+
+async fn streaming_standbys(session: &PgSession) -> Result<BTreeMap<ReplicaId, StandbyProgress>, PgError> {
+    let statement = "select application_name, flush_lsn, replay_lsn from pg_stat_replication where state = 'streaming'";
+    let rows = session.query("list its streaming standbys", statement, &[]).await?;
+    let parse_row = |row: &Row| {
+        let lsn = |column: usize| row.get::<_, Option<PgLsn>>(column).map_or(Lsn(0), |lsn| Lsn(lsn.into()));
+        Some((settings::parse_replica_name(row.get(0))?, StandbyProgress { flushed: lsn(1), replayed: lsn(2) }))
+    };
+    Ok(rows.iter().filter_map(parse_row).collect())
+}

@@ -1,0 +1,19 @@
+-- Reads a server's replication status.
+--
+-- has_replayed: the startup process enters RecoveryRetrieveRetryInterval only after it has tried
+-- every WAL source, so at that point it has replayed all the WAL that it ever received.
+select pg_is_in_recovery() as in_recovery,
+       current_setting('primary_conninfo') <> '' or exists (select from pg_stat_wal_receiver) as receives,
+       exists (select from pg_stat_wal_receiver where status = 'streaming') as connected,
+       current_setting('atoll.follows', true) as follows,
+       current_setting('atoll.synchronous_set', true) as synchronous_set,
+       exists (select from pg_stat_activity
+                where backend_type = 'startup' and wait_event = 'RecoveryRetrieveRetryInterval') as has_replayed,
+       -- Ignore a pause if a recovery target is set, because resuming there promotes the server.
+       case when not pg_is_in_recovery() then false
+            when concat(current_setting('recovery_target'), current_setting('recovery_target_lsn'), current_setting('recovery_target_name'),
+                        current_setting('recovery_target_time'), current_setting('recovery_target_xid')) <> '' then false
+            else pg_is_wal_replay_paused() end as paused,
+       case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_flush_lsn() end as complete_lsn,
+       case when pg_is_in_recovery() then pg_last_wal_receive_lsn() end as received,
+       to_regclass('atoll.generation') is not null as has_generations

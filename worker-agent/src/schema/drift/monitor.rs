@@ -1,0 +1,161 @@
+//! Runs the drift check on the primary, periodically and on request, and executes its repairs.
+//!
+//! *Drift* is a difference between a table and the definition that Atoll created it with.
+
+use super::compare::{DriftRemedy, SchemaDrift, compare};
+use crate::postgres::connect::PgError;
+use crate::schema::apply::SchemaApplier;
+use crate::schema::plan;
+use crate::schema::sql::definitions;
+use crate::schema::sql::definitions::ActualTable;
+use crate::schema::sql::table_spec::TableSpec;
+use crate::server::idle_connection::IdleConnection;
+use crate::state::issues::IssueSource;
+use crate::state::worker::WorkerContext;
+use atoll_proto::internal::agent::DesiredState;
+use atoll_proto::internal::server_issue::IssueKind;
+use atoll_proto::{Distribution, error_chain};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// With many tables, the pause between checks grows to this multiple of a check's duration.
+const PAUSE_PER_CHECK_TIME: u32 = 100;
+/// A request waits this long for a new check, and then gets the previous result.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// A failed repair is retried after this delay, plus [`PAUSE_PER_CHECK_TIME`] times its duration.
+const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Checks a worker's tables for drift.
+#[derive(Debug)]
+pub struct DriftMonitor {
+    worker: Arc<WorkerContext>,
+    applier: Arc<SchemaApplier>,
+    requested: Notify,
+    /// The start time of the last completed check.
+    checked: watch::Sender<Option<Instant>>,
+}
+
+impl DriftMonitor {
+    /// Creates a monitor, which does nothing until [`Self::run`] is called.
+    pub fn new(worker: Arc<WorkerContext>, applier: Arc<SchemaApplier>) -> Self {
+        Self { worker, applier, requested: Notify::new(), checked: watch::Sender::new(None) }
+    }
+
+    /// Requests a check and waits up to a second for its result to reach the worker's status.
+    pub async fn check_now(&self) {
+        let (now, mut checked) = (Some(Instant::now()), self.checked.subscribe());
+        self.requested.notify_one();
+        let _ = tokio::time::timeout(REQUEST_TIMEOUT, checked.wait_for(|started| *started >= now)).await;
+    }
+
+    /// Checks for drift and repairs it until `stop` is cancelled.
+    pub async fn run(&self, stop: CancellationToken) {
+        let checks = async {
+            let (mut idle_connection, mut failed_repairs) = (IdleConnection::default(), BTreeMap::new());
+            loop {
+                let started = Instant::now();
+                let drift = self.check(&mut idle_connection).await.unwrap_or_else(|error| {
+                    // The health check reports a server that is down.
+                    tracing::debug!(error = error_chain(&error), "failed to check for schema drift");
+                    Vec::new()
+                });
+                self.checked.send_replace(Some(started));
+                let pause = self.worker.config.stats_interval().max(started.elapsed() * PAUSE_PER_CHECK_TIME);
+                if !self.repair(&drift, &mut failed_repairs).await {
+                    let _ = tokio::time::timeout(pause, self.requested.notified()).await;
+                }
+            }
+        };
+        tokio::select! {
+            () = checks => {}
+            () = stop.cancelled() => {}
+        }
+    }
+
+    /// Publishes and returns the drift. Keeps the previous result while a desired state is being
+    /// applied.
+    async fn check(&self, idle_connection: &mut IdleConnection) -> Result<Vec<SchemaDrift>, PgError> {
+        let issues = &self.worker.status.issues;
+        if self.worker.server.check_ready().is_err() {
+            issues.set(IssueSource::Schema, Vec::new());
+            return Ok(Vec::new());
+        }
+        let Some((desired, converged)) = self.applier.last_attempt().await else { return Ok(Vec::new()) };
+        let session = idle_connection.take(&self.worker, STATEMENT_TIMEOUT).await?;
+        let schemas: Vec<String> = plan::desired_schemas(&desired).into_iter().map(|(schema, _)| schema).collect();
+        let tables = definitions::read_tables(&session, &schemas).await?;
+        idle_connection.store(session);
+        if self.applier.last_attempt().await.is_none_or(|(latest, _)| latest.catalog_version != desired.catalog_version)
+        {
+            return Ok(Vec::new());
+        }
+        let drift = find_drift(&desired, converged, &tables);
+        issues.set(IssueSource::Schema, drift.iter().map(SchemaDrift::issue).collect());
+        Ok(drift)
+    }
+
+    /// Executes the safe repairs. Returns true if one succeeded. `failed` holds the retry time of
+    /// each repair that failed.
+    async fn repair(&self, drift: &[SchemaDrift], failed: &mut BTreeMap<IssueKind, Instant>) -> bool {
+        failed.retain(|_, retry_at| Instant::now() < *retry_at);
+        let mut repaired = false;
+        for difference in drift {
+            let repair = match &difference.remedy {
+                DriftRemedy::Repair(repair) if !failed.contains_key(&difference.issue()) => repair,
+                DriftRemedy::Reapply => {
+                    self.applier.invalidate().await;
+                    continue;
+                }
+                DriftRemedy::Repair(_) | DriftRemedy::Manual(_) => continue,
+            };
+            let started = Instant::now();
+            let result = async {
+                let session = self.worker.connect_options().connect(Duration::ZERO).await?;
+                definitions::repair(session, &difference.schema, &difference.table, repair).await
+            };
+            match result.await {
+                Ok(false) => {}
+                Ok(true) => {
+                    self.worker.status.issues.record_correction(difference.issue());
+                    repaired = true;
+                }
+                Err(error) => {
+                    tracing::warn!(error = error_chain(&error), "failed to repair schema drift");
+                    let delay = REPAIR_RETRY_DELAY + started.elapsed() * PAUSE_PER_CHECK_TIME;
+                    failed.insert(difference.issue(), Instant::now() + delay);
+                }
+            }
+        }
+        repaired
+    }
+}
+
+/// Compares all tables with their specifications. A missing table counts as drift only if the
+/// server has `converged`, because it may otherwise not have been created yet.
+fn find_drift(desired: &DesiredState, converged: bool, tables: &[ActualTable]) -> Vec<SchemaDrift> {
+    let by_name: HashMap<(&str, &str), &ActualTable> =
+        tables.iter().map(|table| ((table.schema.as_str(), table.name.as_str()), table)).collect();
+    let specs = |distribution: Distribution| -> Vec<TableSpec> {
+        let collections =
+            desired.collections.iter().filter(|collection| collection.settings.distribution == distribution);
+        collections.map(TableSpec::for_collection).chain([TableSpec::idempotency()]).collect()
+    };
+    let mut drift = Vec::new();
+    for (schema, distribution) in plan::desired_schemas(desired) {
+        // A move renames the source schema before the desired state drops the shard.
+        if !desired.moves.is_empty() && tables.iter().all(|table| table.schema != schema) {
+            continue;
+        }
+        for spec in specs(distribution) {
+            let actual = by_name.get(&(schema.as_str(), spec.name.as_str())).copied();
+            if converged || actual.is_some() {
+                drift.extend(compare(&schema, &spec, actual));
+            }
+        }
+    }
+    drift
+}

@@ -1,0 +1,66 @@
+//! The background task that deletes expired rows (TTL expiry).
+//!
+//! It runs periodically and apart from applying the desired state, because its duration is
+//! unbounded.
+
+use crate::postgres::connect::PgError;
+use crate::schema::apply::SchemaApplier;
+use crate::schema::sql::expired_rows;
+use crate::state::worker::WorkerContext;
+use atoll_proto::error_chain;
+use atoll_proto::internal::agent::{DesiredState, REFERENCE_SCHEMA};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The delay after a round that may have left expired rows. Without it, a table whose rows expire
+/// faster than the regular rounds delete them would grow indefinitely.
+const BACKLOG_DELAY: Duration = Duration::from_secs(1);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the shard schemas in `desired`, plus the schema of the reference (unsharded)
+/// collections. Other schemas, such as those of shards that moved away, are excluded.
+pub fn served_schemas(desired: &DesiredState) -> Vec<String> {
+    desired.shard_schemas().into_iter().chain([REFERENCE_SCHEMA.to_owned()]).collect()
+}
+
+/// Deletes expired rows every minute, or sooner while there is a backlog, until `stop` is
+/// cancelled.
+pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaApplier>, stop: CancellationToken) {
+    let current = applier.current();
+    let mut delay = EXPIRY_INTERVAL;
+    loop {
+        tokio::select! {
+            _ = tokio::time::sleep(delay) => delay = EXPIRY_INTERVAL,
+            () = stop.cancelled() => return,
+        }
+        let desired = current.borrow().clone();
+        let Some(desired) = desired else {
+            continue;
+        };
+        if worker.server.check_ready().is_err() {
+            continue;
+        }
+        match expire_once(&worker, &desired).await {
+            Ok(0) => {}
+            Ok(rows) => {
+                tracing::debug!(rows, "deleted expired rows");
+                if rows >= expired_rows::MAX_ROWS_PER_ROUND {
+                    delay = BACKLOG_DELAY;
+                }
+            }
+            Err(error) if error.is_undefined_object() => {
+                tracing::debug!(error = error_chain(&error), "a table was dropped during TTL expiry")
+            }
+            // The health check reports a server that is down.
+            Err(error) if error.is_starting_or_stopping() => {}
+            Err(error) => tracing::warn!(error = error_chain(&error), "failed to delete expired rows; will retry"),
+        }
+    }
+}
+
+async fn expire_once(worker: &WorkerContext, desired: &DesiredState) -> Result<u64, PgError> {
+    let session = worker.connect_options().connect(STATEMENT_TIMEOUT).await?;
+    expired_rows::delete_expired(&session, &served_schemas(desired)).await
+}

@@ -1,0 +1,246 @@
+//! Generates the DDL for Atoll's schemas and tables. The functions return SQL text and do no I/O.
+
+use crate::postgres::quoting::qualified;
+use crate::schema::sql::table_spec::TableSpec;
+use atoll_proto::internal::agent::{COORDINATOR_ROLE, DesiredCollection, IDEMPOTENCY_TABLE};
+use atoll_proto::{CollectionId, CollectionName, Durability, VectorType};
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+
+/// Embeddings up to this size are stored inline. TOAST makes an exact scan 2.7 times slower.
+const MAX_INLINE_EMBEDDING_BYTES: u64 = 6_000;
+/// Precedes the collection's ID in a table's comment.
+pub const COMMENT_PREFIX: &str = "atoll collection ";
+
+/// Returns the name of one of a table's indexes.
+///
+/// Tables and indexes share a namespace. Collection names start with a letter, so the leading
+/// underscore avoids collisions with tables. The indexes of `_idempotency` get two underscores.
+pub(super) fn index_name(table: &str, purpose: &str) -> String {
+    format!("_{table}_{purpose}")
+}
+
+/// Returns the table comment that holds a collection's ID. The table's name is not enough, because
+/// a new collection can reuse it after a drop.
+pub fn comment(id: CollectionId) -> String {
+    format!("{COMMENT_PREFIX}{id}")
+}
+
+/// Parses the collection ID from a table comment. Returns `None` for any other comment.
+pub fn parse_collection_id(comment: &str) -> Option<CollectionId> {
+    comment.strip_prefix(COMMENT_PREFIX)?.parse().ok().map(CollectionId)
+}
+
+/// Returns the statements that create a schema and its idempotency table.
+pub fn create_schema(schema: &str) -> String {
+    let spec = TableSpec::idempotency();
+    let table = qualified(schema, IDEMPOTENCY_TABLE);
+    let indexes = spec.indexes.iter().map(|index| create_index(&table, &index.name, &index.sql()));
+    format!(
+        "create schema if not exists {};\n{}create table {table} {};\n{}{}",
+        escape_identifier(schema),
+        grant_schema(schema),
+        table_body(&spec),
+        indexes.collect::<String>(),
+        grant_table(schema, IDEMPOTENCY_TABLE),
+    )
+}
+
+/// Returns the statements that create a collection's table and all indexes but the vector index.
+pub fn create_table(schema: &str, collection: &DesiredCollection) -> String {
+    let indexes: String = secondary_indexes(schema, collection).into_iter().map(|(_, statement)| statement).collect();
+    table_definition(schema, collection) + &indexes + &grant_table(schema, collection.name.as_str())
+}
+
+/// Returns the statements that create a collection's table with only its primary key, for a bulk
+/// copy.
+pub fn create_bare_table(schema: &str, collection: &DesiredCollection) -> String {
+    table_definition(schema, collection) + &grant_table(schema, collection.name.as_str())
+}
+
+/// Returns the name and `CREATE INDEX` statement of each B-tree and GIN index of a collection's
+/// table, except the primary key.
+pub fn secondary_indexes(schema: &str, collection: &DesiredCollection) -> Vec<(String, String)> {
+    let table = qualified(schema, collection.name.as_str());
+    let indexes = TableSpec::for_collection(collection).indexes.into_iter();
+    indexes.map(|index| (index.name.clone(), create_index(&table, &index.name, &index.sql()))).collect()
+}
+
+fn create_index(table: &str, name: &str, definition: &str) -> String {
+    format!("create index {} on {table} {definition};\n", escape_identifier(name))
+}
+
+/// Returns the statement that grants the coordinators' role usage of a schema.
+pub(super) fn grant_schema(schema: &str) -> String {
+    format!("grant usage on schema {} to {};\n", escape_identifier(schema), escape_identifier(COORDINATOR_ROLE))
+}
+
+/// Returns the statement that grants the coordinators' role read and write access to a table.
+pub(crate) fn grant_table(schema: &str, table: &str) -> String {
+    format!(
+        "grant select, insert, update, delete on {} to {};\n",
+        qualified(schema, table),
+        escape_identifier(COORDINATOR_ROLE)
+    )
+}
+
+/// Returns the parenthesized columns and primary key of `CREATE TABLE`.
+fn table_body(TableSpec { columns, primary_key, .. }: &TableSpec) -> String {
+    let columns: String = columns.iter().map(|column| format!("  {},\n", column.sql())).collect();
+    format!(
+        "(\n{columns}  constraint {} primary key {}\n)",
+        escape_identifier(&primary_key.name),
+        primary_key.definition
+    )
+}
+
+/// Returns `CREATE TABLE` with the table's comment, column settings and triggers.
+fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
+    let DesiredCollection { id, name, settings, .. } = collection;
+    let (table, spec) = (qualified(schema, name.as_str()), TableSpec::for_collection(collection));
+    let (unlogged, body) = (if spec.logged { "" } else { "unlogged " }, table_body(&spec));
+    let mut sql = format!(
+        "create {unlogged}table {table} {body} with (autovacuum_vacuum_scale_factor = 0.05, \
+         autovacuum_analyze_scale_factor = 0.02);\n\
+         comment on table {table} is {};\n\
+         alter table {table} alter column namespace set statistics 1000;\n",
+        escape_literal(&comment(*id))
+    );
+    if let Some(dimensions) = settings.dimensions {
+        let storage = embedding_storage(dimensions, settings.vector_type);
+        sql.push_str(&format!("alter table {table} alter column embedding set storage {storage};\n"));
+    }
+    sql.extend(spec.triggers.iter().map(|trigger| trigger.sql(&table)));
+    sql
+}
+
+/// Returns the statement that makes a table logged or unlogged.
+pub fn set_durability(schema: &str, collection: &CollectionName, logged: bool) -> String {
+    let persistence = if logged { "logged" } else { "unlogged" };
+    format!("alter table {} set {persistence};\n", qualified(schema, collection.as_str()))
+}
+
+/// Returns the statement that drops a collection's table, if it exists.
+pub fn drop_table(schema: &str, collection: &CollectionName) -> String {
+    format!("drop table if exists {};\n", qualified(schema, collection.as_str()))
+}
+
+/// Returns the statement that drops an index without blocking reads or writes.
+pub fn drop_index(schema: &str, name: &str) -> String {
+    format!("drop index concurrently if exists {}", qualified(schema, name))
+}
+
+/// Returns true if tables with this durability are WAL-logged, and thus survive a crash.
+pub fn is_logged(durability: Durability) -> bool {
+    match durability {
+        Durability::Quorum | Durability::Local => true,
+        Durability::Ephemeral => false,
+    }
+}
+
+/// Returns the name of the pgvector column type.
+pub fn type_name(vector_type: VectorType) -> &'static str {
+    match vector_type {
+        VectorType::Float32 => "vector",
+        VectorType::Float16 => "halfvec",
+    }
+}
+
+fn embedding_storage(dimensions: u32, vector_type: VectorType) -> &'static str {
+    let element_bytes = match vector_type {
+        VectorType::Float32 => 4,
+        VectorType::Float16 => 2,
+    };
+    if u64::from(dimensions) * element_bytes <= MAX_INLINE_EMBEDDING_BYTES { "plain" } else { "external" }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use atoll_proto::CollectionSettings;
+
+    fn memories() -> DesiredCollection {
+        DesiredCollection {
+            id: CollectionId(7),
+            name: CollectionName::parse("memories").unwrap(),
+            settings: CollectionSettings::memory_entries(),
+            reindex_epoch: 0,
+        }
+    }
+
+    #[test]
+    fn create_table_matches_expected_ddl() {
+        let expected = r#"create table "s0003_g2"."memories" (
+  namespace text collate "C" not null,
+  key text collate "C" not null,
+  value text,
+  metadata jsonb not null default '{}',
+  tags text[] not null default '{}',
+  embedding vector(384),
+  version bigint not null,
+  created_at timestamptz not null,
+  updated_at timestamptz not null,
+  expires_at timestamptz,
+  ttl_seconds bigint,
+  written xid8 not null default pg_current_xact_id(),
+  constraint "_memories_pkey" primary key (namespace, key)
+) with (autovacuum_vacuum_scale_factor = 0.05, autovacuum_analyze_scale_factor = 0.02);
+comment on table "s0003_g2"."memories" is 'atoll collection 7';
+alter table "s0003_g2"."memories" alter column namespace set statistics 1000;
+alter table "s0003_g2"."memories" alter column embedding set storage plain;
+create or replace trigger atoll_written before insert or update on "s0003_g2"."memories" for each row when (new.written is distinct from pg_current_xact_id()) execute function atoll.set_written();
+alter table "s0003_g2"."memories" enable always trigger atoll_written;
+create or replace trigger atoll_deleted after delete on "s0003_g2"."memories" referencing old table as old_rows for each statement execute function atoll.record_deletes();
+alter table "s0003_g2"."memories" enable trigger atoll_deleted;
+create or replace trigger atoll_deleted_by_replication after delete on "s0003_g2"."memories" for each row execute function atoll.record_deletes();
+alter table "s0003_g2"."memories" enable replica trigger atoll_deleted_by_replication;
+create index "_memories_created" on "s0003_g2"."memories" (namespace, created_at, key);
+create index "_memories_updated" on "s0003_g2"."memories" (namespace, updated_at, key);
+create index "_memories_tags" on "s0003_g2"."memories" using gin (tags);
+create index "_memories_meta" on "s0003_g2"."memories" using gin (metadata jsonb_path_ops);
+create index "_memories_expires" on "s0003_g2"."memories" (expires_at) where expires_at is not null;
+create index "_memories_written" on "s0003_g2"."memories" (written);
+grant select, insert, update, delete on "s0003_g2"."memories" to "atoll_rw";
+"#;
+        assert_eq!(create_table("s0003_g2", &memories()), expected);
+    }
+
+    #[test]
+    fn collection_settings_affect_table_ddl() {
+        let mut collection = memories();
+        collection.settings.durability = Durability::Ephemeral;
+        collection.settings.vector_type = VectorType::Float16;
+        collection.settings.dimensions = Some(3_001);
+        let sql = create_table("s0000_g1", &collection);
+        assert!(sql.starts_with("create unlogged table"));
+        assert!(sql.contains("embedding halfvec(3001),"));
+        assert!(sql.contains("set storage external"));
+        collection.settings.dimensions = None;
+        let sql = create_table("s0000_g1", &collection);
+        assert!(!sql.contains("embedding"));
+    }
+
+    #[test]
+    fn embedding_is_stored_inline_up_to_limit() {
+        assert_eq!(embedding_storage(1_500, VectorType::Float32), "plain");
+        assert_eq!(embedding_storage(1_501, VectorType::Float32), "external");
+        assert_eq!(embedding_storage(3_000, VectorType::Float16), "plain");
+        assert_eq!(embedding_storage(3_001, VectorType::Float16), "external");
+    }
+
+    #[test]
+    fn identifiers_are_quoted_and_comments_parsed() {
+        assert_eq!(escape_identifier("a\"b"), "\"a\"\"b\"");
+        assert_eq!(parse_collection_id(&comment(CollectionId(9))), Some(CollectionId(9)));
+        assert_eq!(parse_collection_id("my own table"), None);
+    }
+
+    #[test]
+    fn create_schema_includes_idempotency_table() {
+        let sql = create_schema("s0003_g2");
+        assert!(sql.contains("create table \"s0003_g2\".\"_idempotency\" ("));
+        // These must differ from the index names of a collection called `idempotency`.
+        assert!(sql.contains("\"__idempotency_pkey\"") && sql.contains("\"__idempotency_created\""));
+        assert!(sql.contains("grant usage on schema \"s0003_g2\" to \"atoll_rw\";"));
+    }
+}

@@ -1,0 +1,11 @@
+//! The statements that read and change Atoll's schemas and tables.
+
+pub mod build_session;
+pub mod ddl;
+pub mod definitions;
+pub mod existing;
+pub mod expired_rows;
+pub mod move_records;
+pub mod orphans;
+pub mod provision;
+pub mod table_spec;

@@ -1,0 +1,85 @@
+//! Reads and cleans up what shard moves record on a server: the rows of `atoll.moves`, retired
+//! schemas, and the comment that marks a schema as a move's copy.
+//!
+//! A move builds a *copy* of a shard's schema on its target, and *retires* the original on its
+//! source by renaming it.
+
+use crate::postgres::bigint::{from_bigint, to_bigint};
+use crate::postgres::connect::PgError;
+use crate::postgres::session::PgSession;
+use atoll_proto::internal::agent::DesiredState;
+use atoll_proto::internal::moves::retired_schema;
+use atoll_proto::{CatalogVersion, MoveId};
+use postgres_protocol::escape::escape_identifier;
+
+/// The start of the comment that marks a schema as a move's copy. The move's ID follows.
+pub(crate) const COPY_COMMENT_PREFIX: &str = "atoll move";
+
+/// Returns the original names of the schemas that moves have retired here. They must not be
+/// recreated.
+pub async fn retired_schemas(session: &PgSession) -> Result<Vec<String>, PgError> {
+    let statement = "select retired from atoll.moves where retired is not null";
+    let rows = session.query("list the retired schemas", statement, &[]).await?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
+/// Deletes the records of the moves that are finished as of catalog version `as_of`.
+pub async fn delete_finished(session: &PgSession, open_moves: &[MoveId], as_of: CatalogVersion) -> Result<(), PgError> {
+    let open_moves: Vec<i64> = open_moves.iter().map(|id| to_bigint(id.0)).collect();
+    let statement = "delete from atoll.moves where move_id <> all ($1) and phase_version < $2";
+    session
+        .execute("delete the records of finished moves", statement, &[&open_moves, &to_bigint(as_of.0)])
+        .await
+        .map(drop)
+}
+
+/// Removes the comment that marks a move's copy from `schemas`, which now serve their shards.
+///
+/// Otherwise, a catalog restored to the middle of the move would abort it and drop the live shard
+/// as its copy.
+pub async fn clear_copy_comments(session: &PgSession, schemas: &[String]) -> Result<(), PgError> {
+    let operation = "remove the move's comment from a shard schema";
+    let statement = "select nspname::text from pg_namespace
+                      where nspname = any ($1) and starts_with(obj_description(oid, 'pg_namespace'), $2)";
+    for row in session.query(operation, statement, &[&schemas, &COPY_COMMENT_PREFIX]).await? {
+        session.run(operation, &format!("comment on schema {} is null", escape_identifier(row.get(0)))).await?;
+    }
+    Ok(())
+}
+
+/// Renames retired schemas back if their move is finished and the desired state still places the
+/// shard here.
+///
+/// A promoted standby may have the WAL that retired a schema, but not the WAL that undid it. Once
+/// the move's record is deleted, the shard would be recreated empty.
+pub async fn restore_retired_schemas(session: &PgSession, desired: &DesiredState) -> Result<(), PgError> {
+    let operation = "rename a retired schema back";
+    let statement = "select move_id, retired from atoll.moves where retired = any ($1) and phase_version < $2";
+    for row in
+        session.query(operation, statement, &[&desired.shard_schemas(), &to_bigint(desired.catalog_version.0)]).await?
+    {
+        let (id, schema): (_, &str) = (MoveId(from_bigint(row.get(0))), row.get(1));
+        if !desired.is_move_finished(id) {
+            continue;
+        }
+        let retired_name = retired_schema(id, schema);
+        let mut statements = format!("update atoll.moves set retired = null, marker = null where move_id = {id};\n");
+        // The retired schema is missing if the catalog was restored to before a completed move.
+        // Clearing the record recreates that shard now, instead of at some later change.
+        if schema_exists(session, &retired_name).await? {
+            statements.push_str(&format!(
+                "alter schema {} rename to {}",
+                escape_identifier(&retired_name),
+                escape_identifier(schema)
+            ));
+        }
+        session.run(operation, &statements).await?;
+    }
+    Ok(())
+}
+
+/// Returns true if the schema exists.
+pub(crate) async fn schema_exists(session: &PgSession, name: &str) -> Result<bool, PgError> {
+    let statement = "select exists (select from pg_namespace where nspname = $1)";
+    Ok(session.query_one("check whether a schema exists", statement, &[&name]).await?.get(0))
+}

@@ -1,0 +1,83 @@
+//! Executes the steps of a schema plan.
+
+use crate::postgres::connect::PgError;
+use crate::postgres::lock_retry;
+use crate::postgres::lock_retry::CancelPolicy;
+use crate::postgres::quoting::qualified;
+use crate::postgres::session::PgSession;
+use crate::schema::plan::{SchemaPlan, SchemaStep};
+use crate::schema::sql::{ddl, orphans};
+
+/// The most creation steps in one transaction. The limit balances the number of commits against the
+/// number of locks held at once. A table and its indexes are always created in the same
+/// transaction.
+const MAX_CREATIONS_PER_TRANSACTION: usize = 16;
+/// The first key of the advisory lock that every running step holds in shared mode. The second key
+/// is 0. Index builds and coordinators use different first keys.
+const STEP_LOCK_CLASS: i32 = 0x6174_6f73;
+
+/// Terminates the backends that still run steps of an earlier attempt, and waits for them to exit.
+///
+/// PostgreSQL runs and commits a statement even if its client has died. A table could otherwise
+/// become unlogged after the next agent process has seen it as logged.
+pub async fn terminate_orphaned_steps(session: &PgSession) -> Result<(), PgError> {
+    let statements = format!(
+        "select pg_terminate_backend(pid) from pg_locks
+          where locktype = 'advisory' and classid = {STEP_LOCK_CLASS} and objid = 0 and pid <> pg_backend_pid()
+            and database = (select oid from pg_database where datname = current_database());
+         select pg_advisory_xact_lock({STEP_LOCK_CLASS}, 0)"
+    );
+    session.run("terminate unfinished schema changes of an earlier attempt", &statements).await
+}
+
+/// Executes the plan's steps in order.
+///
+/// Creations are batched, and every other step runs in its own transaction.
+///
+/// # Errors
+///
+/// Returns the first error. A failed step does not stop the later ones, unless the connection is
+/// lost.
+pub async fn execute_plan(session: &PgSession, plan: &SchemaPlan) -> Result<(), PgError> {
+    let operation = format!("provision the schema `{}`", plan.schema);
+    let batches = plan.steps.chunk_by(|step, next| cancel_policy(step).is_none() && cancel_policy(next).is_none());
+    let mut first_error = None;
+    for steps in batches.flat_map(|batch| batch.chunks(MAX_CREATIONS_PER_TRANSACTION)) {
+        let mut statements = format!("select pg_advisory_xact_lock_shared({STEP_LOCK_CLASS}, 0);\n");
+        statements.extend(steps.iter().map(|step| step_sql(&plan.schema, step)));
+        let table = qualified(&plan.schema, steps[0].table());
+        let policy = cancel_policy(&steps[0]).unwrap_or(CancelPolicy::Never);
+        match lock_retry::run(session, &operation, &statements, &table, policy).await {
+            Ok(()) if steps.contains(&SchemaStep::MarkEmptied) => {
+                tracing::error!(schema = plan.schema, "a shard's tables were missing and were recreated empty");
+            }
+            Ok(()) => {}
+            Err(error) if error.is_connection_unusable() => return Err(error),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    first_error.map_or(Ok(()), Err)
+}
+
+/// Returns the sessions that a step may cancel to lock its table, or `None` if it only creates
+/// objects.
+fn cancel_policy(step: &SchemaStep) -> Option<CancelPolicy> {
+    match step {
+        SchemaStep::CreateSchema | SchemaStep::MarkEmptied | SchemaStep::CreateTable(_) => None,
+        SchemaStep::SetDurability { .. } => Some(CancelPolicy::Agent),
+        SchemaStep::ReplaceTable(_) | SchemaStep::DropTable(_) => Some(CancelPolicy::AgentAndCoordinators),
+    }
+}
+
+fn step_sql(schema: &str, step: &SchemaStep) -> String {
+    match step {
+        SchemaStep::CreateSchema => ddl::create_schema(schema),
+        SchemaStep::MarkEmptied => orphans::mark_emptied(schema),
+        SchemaStep::CreateTable(collection) => ddl::create_table(schema, collection),
+        SchemaStep::ReplaceTable(collection) => {
+            ddl::drop_table(schema, &collection.name) + &ddl::create_table(schema, collection)
+        }
+        SchemaStep::SetDurability { collection, logged } => ddl::set_durability(schema, collection, *logged),
+        SchemaStep::DropTable(collection) => ddl::drop_table(schema, collection),
+    }
+}

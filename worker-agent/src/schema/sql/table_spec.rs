@@ -1,0 +1,188 @@
+//! The columns, indexes and triggers of Atoll's tables. Both the DDL and the drift check derive
+//! from them.
+//!
+//! Vector indexes are not included, because the agent builds and drops them separately.
+
+use crate::schema::sql::ddl::{comment, index_name, is_logged, type_name};
+use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE};
+
+/// A table's definition.
+#[derive(Debug, Clone)]
+pub struct TableSpec {
+    /// The unqualified name.
+    pub name: String,
+    /// The comment that ties the table to its collection. `None` if any comment is allowed.
+    pub comment: Option<String>,
+    /// False for an `UNLOGGED` table.
+    pub logged: bool,
+    /// The columns, in order.
+    pub columns: Vec<ColumnSpec>,
+    /// The index of the primary key. The constraint has the same name.
+    pub primary_key: IndexSpec,
+    /// The secondary indexes.
+    pub indexes: Vec<IndexSpec>,
+    /// The triggers.
+    pub triggers: &'static [TriggerSpec],
+}
+
+/// A trigger's definition.
+#[derive(Debug, Clone)]
+pub struct TriggerSpec {
+    pub name: &'static str,
+    /// The part of `CREATE TRIGGER` before the table name.
+    pub events: &'static str,
+    /// The part of `CREATE TRIGGER` after the table name.
+    pub action: &'static str,
+    /// The sessions in which the trigger fires: `always`, `replica`, or empty for ordinary sessions.
+    pub mode: &'static str,
+}
+
+/// The triggers that let agents find changed and deleted rows. Logical replication, which applies a
+/// move's changes, fires only row-level triggers in mode `always` or `replica`.
+const CHANGE_TRACKING: [TriggerSpec; 3] = [
+    TriggerSpec {
+        name: "atoll_written",
+        events: "before insert or update",
+        // Most inserts take the column's default, which saves the function call.
+        action: "for each row when (new.written is distinct from pg_current_xact_id()) \
+                 execute function atoll.set_written()",
+        mode: "always",
+    },
+    TriggerSpec {
+        name: "atoll_deleted",
+        events: "after delete",
+        action: "referencing old table as old_rows for each statement execute function atoll.record_deletes()",
+        mode: "",
+    },
+    TriggerSpec {
+        name: "atoll_deleted_by_replication",
+        events: "after delete",
+        action: "for each row execute function atoll.record_deletes()",
+        mode: "replica",
+    },
+];
+
+/// A column's definition.
+#[derive(Debug, Clone)]
+pub struct ColumnSpec {
+    pub name: &'static str,
+    /// The type, collation and nullability, as `definitions.sql` prints them.
+    pub definition: String,
+    /// The default expression.
+    pub default: Option<&'static str>,
+}
+
+/// An index's definition.
+#[derive(Debug, Clone)]
+pub struct IndexSpec {
+    /// The unqualified name.
+    pub name: String,
+    /// The access method and the columns, as `definitions.sql` prints them.
+    pub definition: &'static str,
+    /// The `WHERE` condition of a partial index.
+    pub predicate: Option<&'static str>,
+}
+
+impl TableSpec {
+    /// Returns the table that stores a collection's entries.
+    pub fn for_collection(DesiredCollection { id, name, settings, .. }: &DesiredCollection) -> Self {
+        let embedding = settings
+            .dimensions
+            .map(|dimensions| column("embedding", &format!("{}({dimensions})", type_name(settings.vector_type))));
+        let mut columns = vec![
+            column("namespace", "text collate \"C\" not null"),
+            column("key", "text collate \"C\" not null"),
+            column("value", "text"),
+            ColumnSpec { default: Some("'{}'"), ..column("metadata", "jsonb not null") },
+            ColumnSpec { default: Some("'{}'"), ..column("tags", "text[] not null") },
+        ];
+        columns.extend(embedding);
+        columns.extend([
+            column("version", "bigint not null"),
+            column("created_at", "timestamptz not null"),
+            column("updated_at", "timestamptz not null"),
+            column("expires_at", "timestamptz"),
+            column("ttl_seconds", "bigint"),
+        ]);
+        let index = |purpose, definition| index(name.as_str(), purpose, definition);
+        let mut spec = Self {
+            name: name.to_string(),
+            comment: Some(comment(*id)),
+            logged: is_logged(settings.durability),
+            columns,
+            primary_key: index("pkey", "(namespace, key)"),
+            indexes: vec![
+                index("created", "(namespace, created_at, key)"),
+                index("updated", "(namespace, updated_at, key)"),
+                index("tags", "using gin (tags)"),
+                index("meta", "using gin (metadata jsonb_path_ops)"),
+                IndexSpec { predicate: Some("expires_at is not null"), ..index("expires", "(expires_at)") },
+            ],
+            triggers: &[],
+        };
+        // The `written` column (the last writer's transaction ID) and the triggers track changes
+        // for the quantized index. Tables of every index kind have them, because the kind can
+        // change online.
+        if settings.dimensions.is_some() {
+            spec.columns
+                .push(ColumnSpec { default: Some("pg_current_xact_id()"), ..column("written", "xid8 not null") });
+            spec.indexes.push(index("written", "(written)"));
+            spec.triggers = &CHANGE_TRACKING;
+        }
+        spec
+    }
+
+    /// Returns the table that stores the outcomes of idempotent requests.
+    pub fn idempotency() -> Self {
+        Self {
+            name: IDEMPOTENCY_TABLE.to_owned(),
+            comment: None,
+            logged: true,
+            columns: vec![
+                column("key", "text collate \"C\" not null"),
+                column("request_hash", "bytea not null"),
+                column("outcome", "jsonb"),
+                ColumnSpec { default: Some("now()"), ..column("created_at", "timestamptz not null") },
+            ],
+            primary_key: index(IDEMPOTENCY_TABLE, "pkey", "(key)"),
+            indexes: vec![index(IDEMPOTENCY_TABLE, "created", "(created_at)")],
+            triggers: &[],
+        }
+    }
+}
+
+impl ColumnSpec {
+    /// Returns the column as `CREATE TABLE` takes it.
+    pub fn sql(&self) -> String {
+        let default = self.default.map(|default| format!(" default {default}")).unwrap_or_default();
+        format!("{} {}{default}", self.name, self.definition)
+    }
+}
+
+impl TriggerSpec {
+    /// Returns the statements that create or restore the trigger on a quoted table.
+    pub fn sql(&self, table: &str) -> String {
+        let Self { name, events, action, mode } = self;
+        let enable = ["enable", mode].join(" ");
+        format!(
+            "create or replace trigger {name} {events} on {table} {action};\nalter table {table} {} trigger {name};\n",
+            enable.trim_end()
+        )
+    }
+}
+
+impl IndexSpec {
+    /// Returns the part of `CREATE INDEX` that follows the table name.
+    pub fn sql(&self) -> String {
+        let predicate = self.predicate.map(|predicate| format!(" where {predicate}")).unwrap_or_default();
+        format!("{}{predicate}", self.definition)
+    }
+}
+
+fn column(name: &'static str, definition: &str) -> ColumnSpec {
+    ColumnSpec { name, definition: definition.to_owned(), default: None }
+}
+
+fn index(table: &str, purpose: &str, definition: &'static str) -> IndexSpec {
+    IndexSpec { name: index_name(table, purpose), definition, predicate: None }
+}

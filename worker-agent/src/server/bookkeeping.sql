@@ -1,0 +1,51 @@
+create schema if not exists atoll;
+create table if not exists atoll.applied (
+    only_row boolean primary key default true check (only_row),
+    cluster_id text not null,
+    begun bigint not null,
+    applied bigint,
+    changed_at timestamptz not null default now()
+);
+create table if not exists atoll.moves (
+    move_id bigint primary key,
+    phase_version bigint not null,
+    retired text,
+    marker bigint,
+    changed_at timestamptz not null default now()
+);
+create table if not exists atoll.worker (
+    only_row boolean primary key default true check (only_row),
+    uid text not null
+);
+comment on table atoll.worker is 'UID of the worker that owns this external database; maintained by atoll-agent';
+comment on table atoll.moves is 'latest command and retired schema of each move; maintained by atoll-agent';
+comment on table atoll.applied is 'catalog version applied to this server; maintained by atoll-agent';
+
+-- Change tracking for the quantized index. See docs/explanation/indexes.md.
+create table if not exists atoll.deleted_rows (
+    table_oid oid not null,
+    namespace text collate "C" not null,
+    key text collate "C" not null,
+    written xid8 not null default pg_current_xact_id(),
+    deleted_at timestamptz not null default now()
+);
+create index if not exists deleted_rows_written on atoll.deleted_rows (table_oid, written);
+comment on table atoll.deleted_rows is 'keys of recently deleted entries, which agents remove from their indexes';
+
+create or replace function atoll.set_written() returns trigger language plpgsql as $$
+begin
+    new.written := pg_catalog.pg_current_xact_id();
+    return new;
+end $$;
+
+create or replace function atoll.record_deletes() returns trigger language plpgsql
+    security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    if tg_level = 'ROW' then
+        insert into atoll.deleted_rows (table_oid, namespace, key) values (tg_relid, old.namespace, old.key);
+    else
+        insert into atoll.deleted_rows (table_oid, namespace, key) select tg_relid, namespace, key from old_rows;
+    end if;
+    return null;
+end $$;
+revoke all on function atoll.record_deletes() from public;

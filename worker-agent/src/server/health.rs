@@ -1,0 +1,247 @@
+//! The PostgreSQL health check. It connects to the server, validates and bootstraps it, and then
+//! polls it once per second. Other tasks read the result from the worker's shared server state.
+
+use crate::config::secret::{Secret, SecretError};
+use crate::postgres::connect::PgError;
+use crate::postgres::session::PgSession;
+use crate::postgres::{applied_version, wal_position};
+use crate::server::endpoints::{EndpointSelector, NoPrimaryError};
+use crate::server::validation::{ServerRejection, validate_server};
+use crate::server::{bootstrap, endpoints, info};
+use crate::state::server_info::ServerInfo;
+use crate::state::worker::{ServerState, WorkerContext};
+use atoll_proto::api::admin::WorkerMode;
+use atoll_proto::error_chain;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for checking in-process state, which needs no query.
+const STATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay after a failed connection. Short, so that a starting server is detected quickly.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// For this long after the agent starts, connection failures are expected and are logged at debug
+/// level.
+const STARTUP_WINDOW: Duration = Duration::from_secs(10);
+
+#[derive(Debug, thiserror::Error)]
+enum NotReadyReason {
+    #[error("the server does not meet the requirements for a worker")]
+    Rejected(#[from] ServerRejection),
+    #[error("the server is unavailable")]
+    Postgres(#[from] PgError),
+    #[error("failed to read the coordinators' password")]
+    Password(#[from] SecretError),
+    #[error("the server is not its group's primary")]
+    Standby,
+    #[error("no usable endpoint")]
+    NoPrimary(#[from] NoPrimaryError),
+    #[error("the primary has changed or is changing")]
+    PrimaryChanged,
+}
+
+/// Runs the health check until `stop` is cancelled.
+pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
+    let mut last_logged = String::new();
+    let mut endpoints = match worker.config.mode {
+        WorkerMode::External => Some(EndpointSelector::new(worker.config.postgres.server_endpoints())),
+        WorkerMode::Managed => None,
+    };
+    let started_at = Instant::now();
+    loop {
+        if worker.is_passive() {
+            worker.server.set(ServerState::Standby);
+            tokio::select! {
+                () = tokio::time::sleep(STATE_POLL_INTERVAL) => continue,
+                () = stop.cancelled() => return,
+            }
+        }
+        let reason = tokio::select! {
+            reason = monitor_until_unready(&worker, &mut endpoints, &mut last_logged) => reason,
+            () = stop.cancelled() => return,
+        };
+        let message = error_chain(&reason);
+        let retry_delay = match &reason {
+            NotReadyReason::Rejected(rejection) => {
+                log_if_changed(
+                    &mut last_logged,
+                    &message,
+                    || tracing::error!(reason = %rejection, "the server does not meet the requirements for a worker"),
+                );
+                worker.server.set(ServerState::Rejected { reason: rejection.to_string() });
+                worker.config.poll_interval()
+            }
+            NotReadyReason::NoPrimary(NoPrimaryError::ForeignServers { details }) => {
+                log_if_changed(&mut last_logged, &message, || {
+                    tracing::error!(reason = details, "no usable PostgreSQL endpoint")
+                });
+                worker.status.set_postgres_up(false);
+                worker.status.set_rejection(message.clone());
+                worker.server.set(ServerState::Rejected { reason: message.clone() });
+                RECONNECT_DELAY
+            }
+            NotReadyReason::Postgres(_)
+            | NotReadyReason::NoPrimary(NoPrimaryError::NoneWritable { .. })
+            | NotReadyReason::PrimaryChanged => {
+                if reason.is_postgres_down() {
+                    worker.status.set_postgres_up(false);
+                }
+                if started_at.elapsed() < STARTUP_WINDOW {
+                    tracing::debug!(error = message, "PostgreSQL is not ready yet");
+                } else {
+                    log_if_changed(&mut last_logged, &message, || {
+                        tracing::warn!(error = message, "PostgreSQL is unavailable")
+                    });
+                }
+                worker.server.set(ServerState::Down { reason: message.clone() });
+                RECONNECT_DELAY
+            }
+            NotReadyReason::Standby => STATE_POLL_INTERVAL,
+            NotReadyReason::Password(_) => {
+                log_if_changed(&mut last_logged, &message, || {
+                    tracing::error!(error = message, "failed to bootstrap PostgreSQL")
+                });
+                worker.server.set(ServerState::Down { reason: message.clone() });
+                worker.config.poll_interval()
+            }
+        };
+        tokio::select! {
+            _ = tokio::time::sleep(retry_delay) => {}
+            () = stop.cancelled() => return,
+        }
+    }
+}
+
+/// Prepares the server, marks it ready, and monitors it. Returns the reason when it is no longer
+/// ready.
+async fn monitor_until_unready(
+    worker: &WorkerContext,
+    endpoints: &mut Option<EndpointSelector>,
+    last_logged: &mut String,
+) -> NotReadyReason {
+    if let Some(endpoints) = endpoints
+        && let Err(reason) = endpoints.select_primary(worker).await
+    {
+        return reason.into();
+    }
+    match prepare_server(worker).await {
+        Ok((session, server_info)) => {
+            tracing::info!(
+                version = server_info.version,
+                pgvector = server_info.pgvector().unwrap_or_default(),
+                port = worker.connect_options().port,
+                "PostgreSQL is ready"
+            );
+            last_logged.clear();
+            worker.server.set(ServerState::Ready(Box::new(server_info)));
+            let selector = endpoints.as_mut().filter(|endpoints| endpoints.has_multiple());
+            match check_periodically(worker, &session, selector).await {
+                Ok(never) => match never {},
+                Err(reason) => reason,
+            }
+        }
+        Err(reason) => reason,
+    }
+}
+
+async fn prepare_server(worker: &WorkerContext) -> Result<(PgSession, ServerInfo), NotReadyReason> {
+    let options = &worker.connect_options();
+    let first_database = options.maintenance_database.as_deref().unwrap_or(&options.database);
+    validate(worker, &options.connect_to(first_database, STATEMENT_TIMEOUT).await?, ValidationStage::BeforeBootstrap)
+        .await?;
+    bootstrap::ensure_database(options).await?;
+    bootstrap::prepare_database(options, &Secret::read(&worker.config.postgres_password_file)?).await?;
+    let session = options.connect(STATEMENT_TIMEOUT).await?;
+    // Validate again, now that the installed pgvector version is known.
+    let server_info = validate(worker, &session, ValidationStage::AfterBootstrap).await?;
+    if let (WorkerMode::Managed, Some(settings)) = (worker.config.mode, &server_info.pending_restart) {
+        tracing::warn!(settings, "some PostgreSQL settings take effect only after a restart");
+    }
+    worker.status.set_applied_version(applied_version::read(&session).await?.and_then(|row| row.applied));
+    Ok((session, server_info))
+}
+
+#[derive(Debug, Clone, Copy)]
+enum ValidationStage {
+    AfterBootstrap,
+    /// An outdated or inaccessible pgvector is tolerated, because bootstrapping may fix it.
+    BeforeBootstrap,
+}
+
+async fn validate(
+    worker: &WorkerContext,
+    session: &PgSession,
+    stage: ValidationStage,
+) -> Result<ServerInfo, NotReadyReason> {
+    let mut server_info = info::read(session, &worker.identity()).await?;
+    worker.status.set_postgres_up(true);
+    let pgvector = match stage {
+        ValidationStage::AfterBootstrap => server_info.pgvector(),
+        ValidationStage::BeforeBootstrap => {
+            server_info.pgvector_inaccessible_schema = None;
+            server_info.pgvector_after_update()
+        }
+    };
+    let result = validate_server(&server_info, pgvector, worker.config.allow_old_pgvector);
+    worker.status.set_server_info(&server_info, result.as_ref().err().map(ToString::to_string));
+    result?;
+    Ok(server_info)
+}
+
+/// Polls the server and publishes its visible LSN (below which every write is visible) until a
+/// check fails. `selector` is set only if there are multiple endpoints.
+async fn check_periodically(
+    worker: &WorkerContext,
+    session: &PgSession,
+    mut selector: Option<&mut EndpointSelector>,
+) -> Result<std::convert::Infallible, NotReadyReason> {
+    loop {
+        // Settings can change at run time, so the server is validated again after each poll
+        // interval.
+        for _ in 0..worker.config.poll_interval().as_secs() {
+            let waiting_since = Instant::now();
+            // A crash closes the connection, which is detected without waiting for the next query.
+            while !session.is_closed() && waiting_since.elapsed() < HEALTH_CHECK_INTERVAL {
+                tokio::time::sleep(STATE_POLL_INTERVAL).await;
+            }
+            if worker.is_passive() {
+                return Err(NotReadyReason::Standby);
+            }
+            if selector.is_some() && !endpoints::accepts_writes(session).await? {
+                return Err(NotReadyReason::PrimaryChanged);
+            }
+            let visible_lsn = wal_position::visible_lsn(session).await?;
+            worker.status.set_postgres_up(true);
+            worker.status.set_visible_lsn(visible_lsn);
+        }
+        validate(worker, session, ValidationStage::AfterBootstrap).await?;
+        // After a failover, the old primary may still accept writes, so probe the other endpoints
+        // too.
+        if let Some(endpoints) = &mut selector
+            && endpoints.has_primary_changed(worker).await
+        {
+            return Err(NotReadyReason::PrimaryChanged);
+        }
+    }
+}
+
+impl NotReadyReason {
+    /// Returns true if the server did not respond, or is no longer the one to use.
+    fn is_postgres_down(&self) -> bool {
+        match self {
+            Self::Postgres(error) => error.is_connection_unusable() || error.is_cancelled(),
+            Self::NoPrimary(_) | Self::PrimaryChanged => true,
+            Self::Rejected(_) | Self::Password(_) | Self::Standby => false,
+        }
+    }
+}
+
+/// Calls `log` unless `message` equals the last logged message.
+fn log_if_changed(last_logged: &mut String, message: &str, log: impl FnOnce()) {
+    if last_logged != message {
+        message.clone_into(last_logged);
+        log();
+    }
+}

@@ -1,0 +1,394 @@
+//! Creates a managed server's data directory and writes its configuration files.
+//!
+//! `initdb` runs in a staging directory that is renamed into place when it is complete, so a crash
+//! never leaves a partially initialized cluster.
+
+use crate::config::secret::{Secret, SecretError, random_hex};
+use crate::server::account::{AccountError, ServerAccount};
+use crate::server::install::find::PostgresInstall;
+use crate::server::layout::ServerLayout;
+use crate::server::settings::conf::ServerSettings;
+use crate::state::lock_file::try_lock_file;
+use atoll_common::fs::{rename_durably, write_atomically};
+use rustix::fs::{Mode, OFlags};
+use std::fs::{File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// The managed server's superuser. Only the agent uses it.
+pub const OWNER_ROLE: &str = "atoll_owner";
+/// The role that standbys connect as. It can stream WAL and read the server's files, which base
+/// backups and `pg_rewind` require.
+pub const REPLICA_ROLE: &str = "atoll_replica";
+
+const MAX_REMOVE_ATTEMPTS: u32 = 50;
+const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(super) const INCLUDE_ATOLL_CONF: &str = "include 'atoll.conf'";
+
+/// The data directory could not be created or used.
+#[derive(Debug, thiserror::Error)]
+pub enum InitError {
+    #[error("failed to read, create or write {}", path.display())]
+    File { path: PathBuf, source: io::Error },
+    /// PostgreSQL's operating system user cannot access the directory.
+    #[error("the data directory is not usable")]
+    Account {
+        #[from]
+        source: AccountError,
+    },
+    #[error("{} is not empty and is not a PostgreSQL data directory: choose an empty directory", path.display())]
+    NotEmpty { path: PathBuf },
+    /// The path is a symbolic link whose target holds no cluster, possibly because a volume is not
+    /// mounted.
+    #[error("{} is a symbolic link to a location without PostgreSQL data: mount the volume that holds the data, \
+         or remove the link", path.display())]
+    SymlinkWithoutData { path: PathBuf },
+    /// The staging directory cannot be renamed onto a mount point.
+    #[error(
+        "{} is a mount point and cannot be the data directory: mount the volume at the parent directory, or \
+         use a subdirectory", path.display()
+    )]
+    MountPoint { path: PathBuf },
+    #[error("another agent is already using {}", path.display())]
+    Locked { path: PathBuf },
+    #[error(
+        "{} was initialized by PostgreSQL {data_version}, and PostgreSQL {binary_version} cannot read it",
+        path.display()
+    )]
+    VersionMismatch { path: PathBuf, data_version: u32, binary_version: u32 },
+    /// The superuser's password file is missing or invalid.
+    #[error("failed to read the password of role `{OWNER_ROLE}`")]
+    Secret {
+        #[from]
+        source: SecretError,
+    },
+    #[error("initdb failed: {details}")]
+    Initdb {
+        /// The exit status and standard error.
+        details: String,
+    },
+}
+
+/// Locks the data directory until the returned file is dropped. Without the lock, two agents would
+/// start and stop the same server against each other.
+pub fn lock_data_dir(layout: &ServerLayout) -> Result<File, InitError> {
+    let path = layout.lock_file();
+    try_lock_file(&path)
+        .map_err(file_error(&path))?
+        .ok_or_else(|| InitError::Locked { path: layout.data_dir().to_owned() })
+}
+
+/// Creates the data directory if necessary, writes the configuration files, and returns the
+/// superuser's password. Blocks for several seconds.
+///
+/// A new data directory is a new worker, so an existing `identity_file` is archived.
+///
+/// # Errors
+///
+/// Fails if the data is from another major version, if the path is unsuitable, or if `initdb` or a
+/// file operation fails.
+pub fn prepare_data_dir(
+    layout: &ServerLayout,
+    identity_file: &Path,
+    install: &PostgresInstall,
+    account: Option<&ServerAccount>,
+    settings: &ServerSettings,
+) -> Result<Secret, InitError> {
+    let data_dir = layout.data_dir();
+    if let Some(account) = account {
+        account.check_path_access(data_dir)?;
+    }
+    match data_major(layout)? {
+        Some(major) if major == install.major => {}
+        Some(major) => {
+            return Err(InitError::VersionMismatch {
+                path: data_dir.to_owned(),
+                data_version: major,
+                binary_version: install.major,
+            });
+        }
+        None => create_data_dir(layout, identity_file, install, account)?,
+    }
+    write_settings(layout, account, settings)?;
+    Ok(Secret::read(&layout.owner_password_file())?)
+}
+
+/// Returns the PostgreSQL major version of the data directory, or `None` if it is not initialized.
+pub fn data_major(layout: &ServerLayout) -> Result<Option<u32>, InitError> {
+    layout.data_major().map_err(file_error(&layout.version_file()))
+}
+
+fn create_data_dir(
+    layout: &ServerLayout,
+    identity_file: &Path,
+    install: &PostgresInstall,
+    account: Option<&ServerAccount>,
+) -> Result<(), InitError> {
+    let data_dir = layout.data_dir();
+    // The final rename cannot replace a symbolic link, so fail before running initdb.
+    if data_dir.is_symlink() {
+        return Err(InitError::SymlinkWithoutData { path: data_dir.to_owned() });
+    }
+    let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    if data_dir.exists() && data_dir.parent().is_some_and(|parent| device(parent) != device(data_dir)) {
+        return Err(InitError::MountPoint { path: data_dir.to_owned() });
+    }
+    match std::fs::read_dir(data_dir).map(|mut entries| entries.next().is_some()) {
+        Ok(true) => return Err(InitError::NotEmpty { path: data_dir.to_owned() }),
+        Ok(false) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(file_error(data_dir)(error)),
+    }
+    tracing::info!(data_dir = %data_dir.display(), postgres = install.major, "creating the data directory");
+    // An initdb that outlived a killed agent may still be writing. Remove its directory, and use a
+    // new random name.
+    let parent = layout.staging_dir();
+    remove_tree(&parent)?;
+    std::fs::create_dir(&parent).map_err(file_error(&parent))?;
+    std::fs::set_permissions(&parent, Permissions::from_mode(0o755)).map_err(file_error(&parent))?;
+    let staging_dir = parent.join(random_hex::<8>());
+    std::fs::create_dir(&staging_dir).map_err(file_error(&staging_dir))?;
+    std::fs::set_permissions(&staging_dir, Permissions::from_mode(0o700)).map_err(file_error(&staging_dir))?;
+    set_owner(account, &staging_dir)?;
+
+    let password = Secret::random();
+    let password_file = layout.initdb_password_file();
+    write_atomically(&password_file, password.expose().as_bytes(), 0o600).map_err(file_error(&password_file))?;
+    set_owner(account, &password_file)?;
+
+    let result = run_initdb(&staging_dir, &password_file, install, account);
+    remove_file(&password_file)?;
+    result?;
+
+    let postgresql_conf = staging_dir.join("postgresql.conf");
+    append_line(&postgresql_conf, INCLUDE_ATOLL_CONF).map_err(file_error(&postgresql_conf))?;
+    let atoll_conf = staging_dir.join("atoll.conf");
+    write_atomically(&atoll_conf, b"", 0o600).map_err(file_error(&atoll_conf))?;
+    set_owner(account, &atoll_conf)?;
+    // Archive the previous files only after the steps that are likely to fail.
+    archive_previous_identity(layout, identity_file)?;
+    write_atomically(&layout.owner_password_file(), password.expose().as_bytes(), 0o600)
+        .map_err(file_error(&layout.owner_password_file()))?;
+    rename_durably(&staging_dir, data_dir).map_err(file_error(data_dir))?;
+    remove_tree(&parent)
+}
+
+/// Appends a line to a configuration file. Symbolic links are not followed, because the agent may
+/// run as root and the directory belongs to PostgreSQL's user.
+pub(super) fn append_line(path: &Path, line: &str) -> io::Result<()> {
+    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    writeln!(file, "\n{line}")?;
+    file.sync_all()
+}
+
+/// Renames the password, group state and identity files of a previous data directory, which the new
+/// worker must not inherit. They are not deleted, because the previous data may be on a volume that
+/// is not mounted yet.
+///
+/// The identity file, which holds the worker's ID and cluster membership, is renamed last. If it is
+/// absent, the other files are treated as leftovers of an interrupted attempt and are not archived:
+/// the group state file is deleted, and the caller overwrites the password file.
+fn archive_previous_identity(layout: &ServerLayout, identity_file: &Path) -> Result<(), InitError> {
+    if !identity_file.exists() {
+        return remove_file(&layout.group_file());
+    }
+    for path in [layout.owner_password_file(), layout.group_file(), identity_file.to_owned()] {
+        let archived = unused_archive_path(&path);
+        match std::fs::rename(&path, &archived) {
+            // An operator who recovers the previous data needs these paths.
+            Ok(()) => {
+                tracing::info!(
+                    path = %path.display(),
+                    archived_as = %archived.display(),
+                    "archived a file of the previous data directory"
+                );
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(file_error(&path)(error)),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the first unused name of `PATH.before`, `PATH.before.2` and so on. Earlier archives are
+/// never overwritten, because the oldest may be the one that is needed.
+fn unused_archive_path(path: &Path) -> PathBuf {
+    let with_suffix = |suffix: String| PathBuf::from(format!("{}.before{suffix}", path.display()));
+    let mut names = std::iter::once(String::new()).chain((2..).map(|number| format!(".{number}"))).map(with_suffix);
+    names.find(|name| !name.exists()).expect("the sequence of names is infinite")
+}
+
+fn run_initdb(
+    data_dir: &Path,
+    password_file: &Path,
+    install: &PostgresInstall,
+    account: Option<&ServerAccount>,
+) -> Result<(), InitError> {
+    let binary = install.bin.join("initdb");
+    let mut command = Command::new(&binary);
+    command.args(["--encoding=UTF8", "--locale=C", "--auth=scram-sha-256", "--data-checksums", "--no-instructions"]);
+    command.arg(format!("--username={OWNER_ROLE}"));
+    command.arg("--pwfile").arg(password_file).arg("--pgdata").arg(data_dir);
+    clean_environment(&mut command);
+    if let Some(account) = account {
+        account.apply_to(&mut command);
+    }
+    let output = command.stdin(Stdio::null()).output().map_err(file_error(&binary))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let details = format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+    Err(InitError::Initdb { details })
+}
+
+/// Writes `atoll.conf`, `pg_hba.conf` and `pg_ident.conf`, and creates the log and socket
+/// directories. The replication settings are written separately.
+pub(crate) fn write_settings(
+    layout: &ServerLayout,
+    account: Option<&ServerAccount>,
+    settings: &ServerSettings,
+) -> Result<(), InitError> {
+    let logs = layout.log_dir();
+    std::fs::create_dir_all(&logs).map_err(file_error(&logs))?;
+    set_owner(account, &logs)?;
+    let sockets = layout.socket_dir();
+    if let Some(directory) = &sockets {
+        std::fs::create_dir_all(directory).map_err(file_error(directory))?;
+        std::fs::set_permissions(directory, Permissions::from_mode(0o700)).map_err(file_error(directory))?;
+        set_owner(account, directory)?;
+    }
+    let in_data_dir = |name| layout.data_dir().join(name);
+    let files = [
+        (layout.settings_file(), settings.atoll_conf(&logs, sockets.as_deref())),
+        (in_data_dir("pg_hba.conf"), settings.pg_hba_conf()),
+        (in_data_dir("pg_ident.conf"), settings.pg_ident_conf(ServerAccount::current_user_name().as_deref())),
+    ];
+    for (path, text) in files {
+        write_atomically(&path, text.as_bytes(), 0o600).map_err(file_error(&path))?;
+        set_owner(account, &path)?;
+    }
+    // Only standbys have a passfile. The data directory's owner may have changed since the file was
+    // written.
+    let passfile = layout.passfile();
+    if passfile.exists() { set_owner(account, &passfile) } else { Ok(()) }
+}
+
+/// Isolates a PostgreSQL binary from the agent's environment: removes the `PG*` variables, sets the
+/// C locale, and uses `/` as the home and working directory.
+pub(crate) fn clean_environment(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("PG") {
+            command.env_remove(name);
+        }
+    }
+    // As a logical replication subscriber, PostgreSQL looks for a client certificate in `$HOME`. It
+    // may have no access to the agent user's home directory.
+    command.env("LC_ALL", "C").env("HOME", "/").current_dir("/");
+}
+
+/// Makes `account` the owner of `path`. Does nothing if PostgreSQL runs as the agent's user.
+pub(crate) fn set_owner(account: Option<&ServerAccount>, path: &Path) -> Result<(), InitError> {
+    match account {
+        Some(account) => account.chown(path).map_err(file_error(path)),
+        None => Ok(()),
+    }
+}
+
+/// Removes a directory recursively, if it exists. Retries for about 5 s while another process
+/// creates files in it.
+pub(crate) fn remove_tree(path: &Path) -> Result<(), InitError> {
+    let mut attempts_left = MAX_REMOVE_ATTEMPTS;
+    loop {
+        attempts_left -= 1;
+        match std::fs::remove_dir_all(path) {
+            Ok(()) => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            // Another process is still creating files in the directory.
+            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty && attempts_left > 0 => {
+                std::thread::sleep(REMOVE_RETRY_DELAY);
+            }
+            Err(error) => return Err(file_error(path)(error)),
+        }
+    }
+}
+
+pub(crate) fn remove_file(path: &Path) -> Result<(), InitError> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error(path)(error)),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns a `map_err` closure that attaches `path` to an I/O error.
+pub(crate) fn file_error(path: &Path) -> impl FnOnce(io::Error) -> InitError {
+    let path = path.to_owned();
+    move |source| InitError::File { path, source }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::config::machine::MachineResources;
+    use crate::server::install::version::PgvectorVersion;
+
+    #[test]
+    fn failed_initdb_leaves_password_and_identity_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let layout = ServerLayout::new(&directory.path().join("w1"));
+        let identity_file = directory.path().join("elsewhere.identity");
+        std::fs::write(layout.owner_password_file(), "old").unwrap();
+        std::fs::write(&identity_file, "old").unwrap();
+        // The directory contains no `initdb`.
+        let install =
+            PostgresInstall { bin: directory.path().join("bin"), major: 18, pgvector: PgvectorVersion::MIN_SAFE };
+        let host = "127.0.0.1".parse().unwrap();
+        let settings = ServerSettings::for_machine(host, 1, 16, true, MachineResources::default());
+        assert!(prepare_data_dir(&layout, &identity_file, &install, None, &settings).is_err());
+        for path in [layout.owner_password_file(), identity_file] {
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), "old", "{}", path.display());
+        }
+    }
+
+    #[test]
+    fn archived_files_survive_an_interrupted_attempt() {
+        let directory = tempfile::tempdir().unwrap();
+        let layout = ServerLayout::new(&directory.path().join("w1"));
+        for path in [layout.owner_password_file(), layout.group_file(), layout.identity_file()] {
+            std::fs::write(path, "old").unwrap();
+        }
+        archive_previous_identity(&layout, &layout.identity_file()).unwrap();
+        assert!(!layout.group_file().exists() && !layout.identity_file().exists());
+        std::fs::write(layout.owner_password_file(), "from an interrupted attempt").unwrap();
+        archive_previous_identity(&layout, &layout.identity_file()).unwrap();
+        for name in ["w1.secret.before", "w1.group.before", "w1.identity.before"] {
+            assert_eq!(std::fs::read_to_string(directory.path().join(name)).unwrap(), "old", "{name}");
+        }
+    }
+
+    #[test]
+    fn append_line_does_not_follow_symlinks() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, link) = (directory.path().join("file"), directory.path().join("link"));
+        std::fs::write(&file, "# settings").unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        assert!(append_line(&link, INCLUDE_ATOLL_CONF).is_err());
+        append_line(&file, INCLUDE_ATOLL_CONF).unwrap();
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "# settings\ninclude 'atoll.conf'\n");
+    }
+
+    #[test]
+    fn dangling_symlink_is_rejected_as_data_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let layout = ServerLayout::new(&directory.path().join("w1"));
+        std::os::unix::fs::symlink(directory.path().join("disk/w1"), layout.data_dir()).unwrap();
+        let install =
+            PostgresInstall { bin: directory.path().join("bin"), major: 18, pgvector: PgvectorVersion::MIN_SAFE };
+        let result = create_data_dir(&layout, &layout.identity_file(), &install, None);
+        assert!(matches!(result, Err(InitError::SymlinkWithoutData { .. })), "{result:?}");
+    }
+}

@@ -1,0 +1,5 @@
+//! Finds or downloads a PostgreSQL installation with a supported pgvector.
+
+pub mod fetch;
+pub mod find;
+pub mod version;

@@ -1,0 +1,106 @@
+//! The desired run state of a managed server, shared by the supervisor and the replication control
+//! loop.
+//!
+//! A standalone server always runs. A member of a replicated group is started only by the control
+//! loop, because an automatic restart could bring a demoted primary back as a primary.
+
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// The desired state of the server, or the supervisor's confirmation that it has stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServerRunState {
+    /// Run the server, and restart it if it exits.
+    Always,
+    /// Run the server, but do not restart it if it exits.
+    Once,
+    /// A stop was requested or the server exited, and the supervisor has not confirmed it yet.
+    Stopping,
+    /// The server is not running and will not be started. Only the supervisor sets this state.
+    Stopped,
+}
+
+/// A cloneable handle to the run state. Every transition is an atomic compare-and-set.
+#[derive(Debug, Clone)]
+pub struct RunControl(Arc<watch::Sender<ServerRunState>>);
+
+impl RunControl {
+    /// For a group member, the supervisor adopts a running server but does not start one until
+    /// [`Self::start`] is called.
+    pub fn new(is_group_member: bool) -> Self {
+        Self(Arc::new(watch::Sender::new(if is_group_member { ServerRunState::Once } else { ServerRunState::Always })))
+    }
+
+    pub fn current(&self) -> ServerRunState {
+        *self.0.borrow()
+    }
+
+    /// Stops the supervisor from restarting the server after an exit. Called when the server joins
+    /// a replicated group.
+    pub fn disable_auto_restart(&self) {
+        self.transition(ServerRunState::Always, ServerRunState::Once);
+    }
+
+    /// Requests a start without waiting for it. The caller must connect to find out whether the
+    /// server is up.
+    pub fn start(&self) {
+        self.0.send_if_modified(|state| {
+            let is_stopped = matches!(state, ServerRunState::Stopping | ServerRunState::Stopped);
+            if is_stopped {
+                *state = ServerRunState::Once;
+            }
+            is_stopped
+        });
+    }
+
+    /// Requests a stop and waits until it is complete. No server process then uses the data
+    /// directory until [`Self::start`] is called.
+    pub async fn stop(&self) {
+        self.0.send_if_modified(|state| {
+            let should_run = matches!(state, ServerRunState::Always | ServerRunState::Once);
+            if should_run {
+                *state = ServerRunState::Stopping;
+            }
+            should_run
+        });
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.0.subscribe().wait_for(|state| *state == ServerRunState::Stopped).await;
+    }
+
+    /// Called by the supervisor when the server has exited or failed to start.
+    pub(super) fn record_exit(&self) {
+        self.transition(ServerRunState::Once, ServerRunState::Stopping);
+    }
+
+    /// Called by the supervisor when no server is running. Completes a pending stop, and returns
+    /// the resulting state.
+    pub(super) fn confirm_not_running(&self) -> ServerRunState {
+        self.transition(ServerRunState::Stopping, ServerRunState::Stopped);
+        self.current()
+    }
+
+    /// Waits until the server is stopping or stopped. Cancel safe.
+    pub async fn wait_until_stop_requested(&self) {
+        let _ = self
+            .0
+            .subscribe()
+            .wait_for(|state| matches!(state, ServerRunState::Stopping | ServerRunState::Stopped))
+            .await;
+    }
+
+    /// Waits until the server should run. Cancel safe.
+    pub(super) async fn wait_until_start_requested(&self) {
+        let _ =
+            self.0.subscribe().wait_for(|state| matches!(state, ServerRunState::Always | ServerRunState::Once)).await;
+    }
+
+    fn transition(&self, from: ServerRunState, to: ServerRunState) {
+        self.0.send_if_modified(|state| {
+            let matches_from = *state == from;
+            if matches_from {
+                *state = to;
+            }
+            matches_from
+        });
+    }
+}

@@ -1,0 +1,260 @@
+//! Generates a managed server's `atoll.conf`, `pg_hba.conf` and `pg_ident.conf` at each agent
+//! start.
+//!
+//! An adopted server reloads the files, and the agent warns about changes that need a restart.
+
+use crate::config::machine::MachineResources;
+use crate::server::init::{OWNER_ROLE, REPLICA_ROLE};
+use crate::server::tls;
+use postgres_protocol::escape::escape_identifier;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+/// The variable part of a managed server's configuration.
+#[derive(Debug, Clone)]
+pub struct ServerSettings {
+    /// The listen address.
+    pub host: IpAddr,
+    pub port: u16,
+    pub shared_buffers_mb: u64,
+    pub maintenance_work_mem_mb: u64,
+    pub fsync: bool,
+    /// The value of `max_parallel_maintenance_workers`.
+    pub parallel_workers: u32,
+    /// The directory with the server's certificate. If set, all TCP connections require TLS.
+    pub tls_dir: Option<PathBuf>,
+}
+
+/// The name of the user name map in `pg_ident.conf`.
+const AGENT_IDENT_MAP: &str = "atoll_agent";
+const MEBIBYTE: u64 = 1024 * 1024;
+
+impl ServerSettings {
+    /// Sizes the settings for `machine`, which can be one server's share of a host. Unknown memory
+    /// counts as 512 MiB.
+    ///
+    /// A `shared_buffers_mb` of 0 selects a quarter of the memory, from 128 MiB to 8 GiB.
+    /// `maintenance_work_mem` is an eighth of the memory, from 64 MiB to 1 GiB.
+    pub fn for_machine(
+        host: IpAddr,
+        port: u16,
+        shared_buffers_mb: u32,
+        fsync: bool,
+        machine: MachineResources,
+    ) -> Self {
+        let memory_mb = machine.memory_bytes.map_or(512, |bytes| bytes / MEBIBYTE);
+        let shared_buffers_mb = match shared_buffers_mb {
+            0 => (memory_mb / 4).clamp(128, 8 * 1024),
+            configured => u64::from(configured),
+        };
+        let maintenance_work_mem_mb = (memory_mb / 8).clamp(64, 1024);
+        // A parallel index build allocates its memory in /dev/shm and fails if that is too small,
+        // as it is by default in containers.
+        let needed_bytes = maintenance_work_mem_mb * MEBIBYTE;
+        let parallel_workers = match machine.shared_memory_bytes {
+            Some(bytes) if bytes < needed_bytes => 0,
+            // This is the upper limit, used by a move's builds. Each build chooses its own number
+            // when it starts. CPU time is shared per process, so four workers per core give a build
+            // most of the machine despite concurrent searches and writes. PostgreSQL allows eight
+            // parallel workers in total.
+            Some(_) | None => (4 * machine.cores).min(7),
+        };
+        Self { host, port, shared_buffers_mb, maintenance_work_mem_mb, fsync, parallel_workers, tls_dir: None }
+    }
+
+    /// Returns the contents of `atoll.conf`. The agent uses the socket in `socket_dir` to log in to
+    /// data that was copied from another worker. The file ends by including the replication
+    /// settings, which take precedence.
+    pub fn atoll_conf(&self, log_dir: &Path, socket_dir: Option<&Path>) -> String {
+        let Self { host, port, shared_buffers_mb, maintenance_work_mem_mb, fsync, parallel_workers, tls_dir } = self;
+        let tls = tls_dir.as_deref().map(tls::conf_lines).unwrap_or_default();
+        let fsync = if *fsync { "on" } else { "off" };
+        let log_dir = quote_conf_value(&log_dir.to_string_lossy());
+        let socket_dir = quote_conf_value(&socket_dir.map(directory_list).unwrap_or_default());
+        format!(
+            "# Written by atoll-agent at each start; changes here are lost.\n\
+             listen_addresses = '{host}'\n\
+             port = {port}\n\
+             unix_socket_directories = {socket_dir}\n\
+             max_connections = 100\n\
+             password_encryption = scram-sha-256\n\
+             tcp_keepalives_idle = 30\n\
+             tcp_keepalives_interval = 10\n\
+             tcp_keepalives_count = 3\n\
+             shared_buffers = {shared_buffers_mb}MB\n\
+             maintenance_work_mem = {maintenance_work_mem_mb}MB\n\
+             max_parallel_maintenance_workers = {parallel_workers}\n\
+             random_page_cost = 1.1\n\
+             jit = off\n\
+             fsync = {fsync}\n\
+             full_page_writes = on\n\
+             wal_level = logical\n\
+             max_wal_size = 2GB\n\
+             max_wal_senders = 20\n\
+             max_replication_slots = 20\n\
+             max_worker_processes = 24\n\
+             max_logical_replication_workers = 12\n\
+             max_sync_workers_per_subscription = 3\n\
+             wal_retrieve_retry_interval = 1s\n\
+             max_slot_wal_keep_size = 4GB\n\
+             hot_standby = on\n\
+             autovacuum = on\n\
+             autovacuum_naptime = 30s\n\
+             statement_timeout = 0\n\
+             idle_in_transaction_session_timeout = 10s\n\
+             timezone = 'UTC'\n\
+             log_timezone = 'UTC'\n\
+             logging_collector = on\n\
+             log_directory = {log_dir}\n\
+             log_filename = 'postgresql-%a.log'\n\
+             log_rotation_age = 1d\n\
+             log_rotation_size = 0\n\
+             log_truncate_on_rotation = on\n\
+             log_checkpoints = off\n\
+             log_line_prefix = '%m [%p] %q%a '\n\
+             {tls}\
+             include_if_exists 'atoll.replica.conf'\n"
+        )
+    }
+
+    /// Returns the contents of `pg_ident.conf`, which maps the agent's operating system user to the
+    /// superuser on the Unix socket. Peer authentication is needed because data that was copied
+    /// from another worker has that worker's superuser password.
+    pub fn pg_ident_conf(&self, agent_user: Option<&str>) -> String {
+        let line = agent_user
+            .map(|agent_user| format!("{AGENT_IDENT_MAP} \"{agent_user}\" {OWNER_ROLE}\n"))
+            .unwrap_or_default();
+        format!("# Written by atoll-agent at each start; changes here are lost.\n{line}")
+    }
+
+    /// Returns the contents of `pg_hba.conf`.
+    ///
+    /// TCP connections need a password, and only the agent can use the Unix socket. Remote clients
+    /// are allowed only if the server listens on a non-loopback address. Physical replication
+    /// connections are limited to this host and to the standbys' role.
+    pub fn pg_hba_conf(&self) -> String {
+        let host = if self.tls_dir.is_some() { "hostssl" } else { "host" };
+        // The last rule allows local backups with pg_basebackup.
+        let mut text = format!(
+            "# Written by atoll-agent at each start; changes here are lost.\n\
+             local all {OWNER_ROLE} peer map={AGENT_IDENT_MAP}\n\
+             {host} all all 127.0.0.1/32 scram-sha-256\n\
+             {host} all all ::1/128 scram-sha-256\n\
+             {host} replication all samehost scram-sha-256\n"
+        );
+        if !self.host.is_loopback() {
+            text.push_str(&format!("{host} replication {REPLICA_ROLE} all scram-sha-256\n"));
+            text.push_str(&format!("{host} all all all scram-sha-256\n"));
+        }
+        text
+    }
+
+    /// Returns the address for connecting from this machine, which is loopback if the server
+    /// listens on all addresses.
+    pub fn local_connect_host(&self) -> IpAddr {
+        match self.host {
+            IpAddr::V4(address) if address.is_unspecified() => IpAddr::V4(std::net::Ipv4Addr::LOCALHOST),
+            IpAddr::V6(address) if address.is_unspecified() => IpAddr::V6(std::net::Ipv6Addr::LOCALHOST),
+            IpAddr::V4(_) | IpAddr::V6(_) => self.host,
+        }
+    }
+}
+
+/// Formats one directory as a value of `unix_socket_directories`. Double quotes are added only if
+/// necessary: a server that was started without them would treat them as a change, and report a
+/// pending restart at each reload.
+fn directory_list(directory: &Path) -> String {
+    let name = directory.to_string_lossy();
+    if name.contains([',', '"']) || name.trim() != name {
+        return escape_identifier(&name);
+    }
+    name.into_owned()
+}
+
+/// Quotes a value for `postgresql.conf`, which does not accept the `E'..'` form of SQL literals.
+pub(crate) fn quote_conf_value(text: &str) -> String {
+    format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn settings(host: &str, shared_buffers_mb: u32) -> ServerSettings {
+        let machine = MachineResources { memory_bytes: Some(16 << 30), shared_memory_bytes: Some(8 << 30), cores: 8 };
+        ServerSettings::for_machine(host.parse().unwrap(), 7900, shared_buffers_mb, true, machine)
+    }
+
+    #[test]
+    fn shared_buffers_default_to_a_quarter_of_memory() {
+        assert_eq!(settings("127.0.0.1", 0).shared_buffers_mb, 4096);
+        assert_eq!(settings("127.0.0.1", 32).shared_buffers_mb, 32);
+        let small =
+            ServerSettings::for_machine("127.0.0.1".parse().unwrap(), 7900, 0, true, MachineResources::default());
+        assert_eq!((small.shared_buffers_mb, small.parallel_workers), (128, 4));
+    }
+
+    #[test]
+    fn maintenance_work_mem_is_an_eighth_of_memory() {
+        let large = settings("127.0.0.1", 0);
+        assert_eq!((large.maintenance_work_mem_mb, large.parallel_workers), (1024, 7));
+        let machine = MachineResources { memory_bytes: Some(4 << 30), shared_memory_bytes: None, cores: 2 };
+        let small = ServerSettings::for_machine("127.0.0.1".parse().unwrap(), 7900, 0, true, machine);
+        assert_eq!((small.maintenance_work_mem_mb, small.parallel_workers), (512, 7));
+    }
+
+    #[test]
+    fn servers_on_one_machine_share_its_memory() {
+        let machine = MachineResources { memory_bytes: Some(24 << 30), shared_memory_bytes: Some(12 << 30), cores: 2 };
+        let one_of_three =
+            ServerSettings::for_machine("127.0.0.1".parse().unwrap(), 7900, 0, true, machine.shared_by(3));
+        assert_eq!((one_of_three.shared_buffers_mb, one_of_three.maintenance_work_mem_mb), (2048, 1024));
+        assert_eq!(one_of_three.parallel_workers, 7);
+    }
+
+    #[test]
+    fn small_dev_shm_disables_parallel_builds() {
+        let container =
+            MachineResources { memory_bytes: Some(16 << 30), shared_memory_bytes: Some(64 << 20), cores: 8 };
+        let settings = ServerSettings::for_machine("127.0.0.1".parse().unwrap(), 7900, 0, true, container);
+        assert!(settings.atoll_conf(Path::new("/x"), None).contains("max_parallel_maintenance_workers = 0\n"));
+    }
+
+    #[test]
+    fn atoll_conf_contains_the_computed_settings() {
+        let text = settings("127.0.0.1", 32).atoll_conf(Path::new("/x/it's.logs"), None);
+        for line in ["port = 7900\n", "shared_buffers = 32MB\n", "fsync = on\n", "log_directory = '/x/it''s.logs'\n"] {
+            assert!(text.contains(line), "{line}");
+        }
+    }
+
+    #[test]
+    fn socket_directory_is_quoted_only_if_necessary() {
+        let text = |socket_dir| settings("127.0.0.1", 32).atoll_conf(Path::new("/x"), socket_dir);
+        let unusual = text(Some(Path::new("/a, b/it's.sock")));
+        assert!(unusual.contains("unix_socket_directories = '\"/a, b/it''s.sock\"'\n"), "{unusual}");
+        assert!(
+            text(Some(Path::new("/a b/c"))).contains("unix_socket_directories = '/a b/c'\n"),
+            "a space alone needs no double quotes"
+        );
+        assert!(text(None).contains("unix_socket_directories = ''\n"));
+    }
+
+    #[test]
+    fn remote_clients_are_allowed_only_on_non_loopback_address() {
+        assert!(!settings("127.0.0.1", 0).pg_hba_conf().contains("all all all"));
+        assert!(settings("10.0.0.5", 0).pg_hba_conf().contains("host replication all samehost scram-sha-256\n"));
+        assert!(settings("10.0.0.5", 0).pg_hba_conf().contains("host all all all scram-sha-256"));
+        assert!(!settings("0.0.0.0", 0).pg_hba_conf().contains("trust"));
+        let encrypted = ServerSettings { tls_dir: Some("/x/w1.tls".into()), ..settings("10.0.0.5", 0) };
+        let hba = encrypted.pg_hba_conf();
+        let (by_socket, by_tcp): (Vec<&str>, Vec<&str>) =
+            hba.lines().skip(1).partition(|line| line.starts_with("local"));
+        assert_eq!(by_socket, ["local all atoll_owner peer map=atoll_agent"], "only the agent can use the socket");
+        assert!(by_tcp.iter().all(|line| line.starts_with("hostssl ")), "{hba}");
+        assert!(encrypted.atoll_conf(Path::new("/x"), None).contains("ssl_key_file = '/x/w1.tls/server.key'\n"));
+        assert!(!settings("10.0.0.5", 0).atoll_conf(Path::new("/x"), None).contains("ssl"));
+        assert_eq!(settings("0.0.0.0", 0).local_connect_host().to_string(), "127.0.0.1");
+    }
+}

@@ -1,0 +1,70 @@
+//! The current and recently corrected problems of the worker's PostgreSQL server.
+
+use atoll_proto::internal::server_issue::{IssueKind, ServerIssue};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A corrected problem is reported for this long.
+const CORRECTION_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+/// Bounds the size of the agent's status when thousands of tables have the same problem.
+const MAX_REPORTED_ISSUES: usize = 50;
+
+/// The check that found a problem. Each run replaces the check's previous result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum IssueSource {
+    /// The supervisor, when the server exits.
+    Exit,
+    /// The periodic check of settings and WAL replay.
+    Settings,
+    /// The check before the server starts.
+    Startup,
+    /// The periodic check for schema drift. It is last, so that the report limit applies to it first.
+    Schema,
+}
+
+/// Collects problems in memory. A restart of the agent forgets the corrected ones.
+#[derive(Debug, Default)]
+pub struct IssueLog(Mutex<Issues>);
+
+#[derive(Debug, Default)]
+struct Issues {
+    current: BTreeMap<IssueSource, Vec<IssueKind>>,
+    corrected: BTreeMap<IssueKind, Instant>,
+}
+
+impl IssueLog {
+    /// Replaces the problems that `source` found.
+    pub fn set(&self, source: IssueSource, found: Vec<IssueKind>) {
+        self.lock().current.insert(source, found);
+    }
+
+    /// Records and logs that the agent corrected a problem.
+    pub fn record_correction(&self, issue: IssueKind) {
+        tracing::warn!(?issue, "corrected a manual change to PostgreSQL");
+        self.lock().corrected.insert(issue, Instant::now());
+    }
+
+    /// Returns true if a current problem prevents fencing this standby (stopping its WAL stream) or
+    /// promoting it.
+    pub fn blocks_promotion(&self) -> bool {
+        self.lock().current.values().flatten().any(IssueKind::blocks_promotion)
+    }
+
+    /// Returns the current problems, followed by the corrected ones.
+    pub fn report(&self) -> Vec<ServerIssue> {
+        let Issues { current, corrected } = &mut *self.lock();
+        corrected.retain(|_, at| at.elapsed() < CORRECTION_RETENTION);
+        let current = || current.values().flatten();
+        let corrected = corrected.iter().filter(|(kind, _)| !current().any(|other| other == *kind));
+        let all =
+            current().map(|kind| (kind, None)).chain(corrected.map(|(kind, at)| (kind, Some(at.elapsed().as_secs()))));
+        all.take(MAX_REPORTED_ISSUES)
+            .map(|(kind, corrected_seconds_ago)| ServerIssue { kind: kind.clone(), corrected_seconds_ago })
+            .collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Issues> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,9 @@
+//! The status and identity that the agent's tasks share.
+
+pub mod identity;
+pub mod index_registry;
+pub mod issues;
+pub(crate) mod lock_file;
+pub mod server_info;
+pub mod status;
+pub mod worker;

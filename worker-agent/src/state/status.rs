@@ -1,0 +1,291 @@
+//! The in-memory status that the agent's tasks update and that coordinators poll.
+//!
+//! Building a report never queries PostgreSQL, so it adds no load and works while the server is
+//! down. Only the disk space is read on demand, from the operating system.
+
+use crate::config::AgentConfig;
+use crate::config::machine::disk_space;
+use crate::config::secret::random_hex;
+use crate::state::issues::{IssueLog, IssueSource};
+use crate::state::server_info::ServerInfo;
+use atoll_proto::api::index_build::HnswBuild;
+use atoll_proto::internal::agent::{AgentStatus, MoveCapabilities, PostgresInfo, TableStats};
+use atoll_proto::internal::moves::MoveProgress;
+use atoll_proto::{CatalogVersion, CollectionName, Lsn, MoveId, ShardId, WorkerId};
+use std::collections::{BTreeMap, HashSet};
+use std::sync::{LazyLock, PoisonError, RwLock};
+use std::time::Instant;
+use tokio::sync::{Notify, watch};
+
+/// This much WAL since the last count is a write burst. It corresponds to a few hundred rows.
+const BURST_WAL_BYTES: u64 = 256 * 1024;
+
+/// A random ID that distinguishes this agent process from all others.
+static INSTANCE_ID: LazyLock<String> = LazyLock::new(random_hex::<16>);
+
+/// Identifies a collection's table. The shard is `None` for a reference (unsharded) collection.
+pub type TableKey = (Option<ShardId>, CollectionName);
+
+/// The result of one count, which measures the rows and bytes of all tables.
+#[derive(Debug)]
+pub struct StatsSnapshot {
+    /// The start time of the count.
+    pub started_at: Instant,
+    /// The visible LSN at the start of the count, if it was known.
+    pub lsn: Option<Lsn>,
+    pub database_bytes: u64,
+    pub tables: Vec<TableStats>,
+    /// The time since which some table has failed to be counted. `None` if all were counted.
+    pub failing_since: Option<Instant>,
+    /// See [`AgentStatus::unplaced_schemas`].
+    pub unplaced_schemas: Vec<String>,
+    /// See [`AgentStatus::emptied_schemas`].
+    pub emptied_schemas: Vec<String>,
+}
+
+/// The state of all HNSW indexes.
+#[derive(Debug, Clone, Default)]
+pub struct HnswStatus {
+    /// The tables of index kind `hnsw` that have a valid index.
+    pub ready: HashSet<TableKey>,
+    /// The running and queued builds.
+    pub builds: Vec<HnswBuild>,
+}
+
+/// Holds the last observed state of the worker.
+#[derive(Debug, Default)]
+pub struct StatusStore {
+    /// The PostgreSQL server's current and recently corrected problems.
+    pub issues: IssueLog,
+    /// Starts a count ahead of schedule.
+    pub recount: Notify,
+    observed: RwLock<ObservedStatus>,
+    /// The start time of the last count.
+    counted: watch::Sender<Option<Instant>>,
+    /// The start time of the count that the HNSW state is based on.
+    hnsw_planned: watch::Sender<Option<Instant>>,
+}
+
+#[derive(Debug, Default)]
+struct ObservedStatus {
+    worker: Option<WorkerId>,
+    postgres_up: bool,
+    server_info: Option<PostgresInfo>,
+    move_capabilities: Option<MoveCapabilities>,
+    postgres_pid: Option<u32>,
+    rejection: Option<String>,
+    standby_problem: Option<String>,
+    unplaced_schemas: Vec<String>,
+    emptied_schemas: Vec<String>,
+    applied_version: Option<CatalogVersion>,
+    apply_error: Option<String>,
+    bytes: u64,
+    tables: Vec<TableStats>,
+    hnsw: HnswStatus,
+    counted_at: Option<Instant>,
+    counted_lsn: Option<Lsn>,
+    /// The time since which some table's statistics have been stale because its count fails.
+    stats_failing_since: Option<Instant>,
+    visible_lsn: Option<Lsn>,
+    moves: BTreeMap<MoveId, MoveProgress>,
+}
+
+impl ObservedStatus {
+    fn with_hnsw_state(&self, table: &TableStats) -> TableStats {
+        let hnsw_ready = self.hnsw.ready.contains(&(table.shard, table.collection.clone()));
+        TableStats { hnsw_ready, ..table.clone() }
+    }
+}
+
+impl StatusStore {
+    /// Builds the status report for coordinators.
+    pub fn report(&self, config: &AgentConfig) -> AgentStatus {
+        let disk = config.data_dir().and_then(disk_space);
+        self.read(|observed| AgentStatus {
+            name: config.name.clone(),
+            worker: observed.worker,
+            instance_id: Some(INSTANCE_ID.clone()),
+            postgres_up: observed.postgres_up,
+            server_info: observed.server_info.clone(),
+            move_capabilities: observed.move_capabilities,
+            postgres_pid: observed.postgres_pid,
+            data_dir: config.data_dir().map(|path| path.display().to_string()),
+            applied_version: observed.applied_version,
+            apply_error: observed.rejection.clone().or_else(|| observed.apply_error.clone()),
+            standby_problem: observed.standby_problem.clone(),
+            issues: self.issues.report(),
+            unplaced_schemas: observed.unplaced_schemas.clone(),
+            emptied_schemas: observed.emptied_schemas.clone(),
+            bytes: observed.bytes,
+            tables: observed.tables.iter().map(|table| observed.with_hnsw_state(table)).collect(),
+            stats_age_seconds: observed
+                .counted_at
+                .iter()
+                .chain(&observed.stats_failing_since)
+                .map(|at| at.elapsed().as_secs())
+                .max(),
+            quantized_indexes: Vec::new(),
+            index_memory_limit_bytes: 0,
+            builds: observed.hnsw.builds.clone(),
+            visible_lsn: observed.visible_lsn,
+            moves: observed.moves.values().cloned().collect(),
+            disk,
+            // The caller fills in these two, and the two quantized index fields above.
+            member: None,
+            stats_pending: false,
+        })
+    }
+
+    /// Updates a move's progress, and preserves its wait reason.
+    pub fn set_move_progress(&self, progress: MoveProgress) {
+        self.write(|observed| {
+            let wait_reason = observed.moves.remove(&progress.id).and_then(|previous| previous.wait_reason);
+            observed.moves.insert(progress.id, MoveProgress { wait_reason, ..progress });
+        });
+    }
+
+    /// Sets the bytes of WAL by which the target of an outgoing move lags.
+    pub fn set_move_lag(&self, id: MoveId, bytes: Option<u64>) {
+        self.write(|observed| observed.moves.entry(id).or_insert(MoveProgress::empty(id)).lag_bytes = bytes);
+    }
+
+    /// Sets or clears the reason why a move is waiting.
+    pub fn set_move_wait_reason(&self, id: MoveId, wait_reason: Option<String>) {
+        self.write(|observed| observed.moves.entry(id).or_insert(MoveProgress::empty(id)).wait_reason = wait_reason);
+    }
+
+    /// Discards the progress of all moves but those in `open`.
+    pub fn retain_moves(&self, open: &[MoveId]) {
+        self.write(|observed| observed.moves.retain(|id, _| open.contains(id)));
+    }
+
+    /// Returns true if PostgreSQL responded to the last health check.
+    pub fn postgres_up(&self) -> bool {
+        self.read(|observed| observed.postgres_up)
+    }
+
+    pub fn set_worker_id(&self, worker: Option<WorkerId>) {
+        self.write(|observed| observed.worker = worker);
+    }
+
+    /// Sets the managed server's postmaster PID. A new process counts as down until it responds.
+    pub fn set_postgres_pid(&self, pid: Option<u32>) {
+        self.write(|observed| {
+            if observed.postgres_pid != pid {
+                (observed.postgres_pid, observed.postgres_up, observed.visible_lsn) = (pid, false, None);
+            }
+        });
+    }
+
+    /// Records whether PostgreSQL responded to a health check.
+    pub fn set_postgres_up(&self, up: bool) {
+        if up {
+            self.issues.set(IssueSource::Exit, Vec::new());
+        }
+        self.write(|observed| {
+            observed.postgres_up = up;
+            // The server that comes back may be a different one, so its LSN must be read again.
+            observed.visible_lsn = observed.visible_lsn.filter(|_| up);
+        });
+    }
+
+    /// Sets the LSN below which every write is visible.
+    pub fn set_visible_lsn(&self, lsn: Option<Lsn>) {
+        self.write(|observed| observed.visible_lsn = lsn);
+    }
+
+    /// Records the server's properties and, if it failed validation, the reason.
+    pub fn set_server_info(&self, info: &ServerInfo, rejection: Option<String>) {
+        self.write(|observed| {
+            (observed.server_info, observed.move_capabilities) =
+                (Some(info.to_postgres_info()), Some(info.move_capabilities));
+            observed.rejection = rejection;
+        });
+    }
+
+    /// Sets or clears the problem with the role password that this standby would set after a
+    /// promotion.
+    pub fn set_standby_problem(&self, problem: Option<String>) {
+        self.write(|observed| observed.standby_problem = problem);
+    }
+
+    /// Records why none of the configured endpoints can be used.
+    pub fn set_rejection(&self, rejection: String) {
+        self.write(|observed| observed.rejection = Some(rejection));
+    }
+
+    /// Sets the applied catalog version, as read from the server.
+    pub fn set_applied_version(&self, version: Option<CatalogVersion>) {
+        self.write(|observed| observed.applied_version = version);
+    }
+
+    /// Records that a desired state was applied, and clears the last error.
+    pub fn record_apply_success(&self, version: CatalogVersion) {
+        self.write(|observed| (observed.applied_version, observed.apply_error) = (Some(version), None));
+    }
+
+    /// Records why a desired state could not be applied.
+    pub fn record_apply_failure(&self, error: String) {
+        self.write(|observed| observed.apply_error = Some(error));
+    }
+
+    /// Watches the start time of the last completed count.
+    pub fn counted_watch(&self) -> watch::Receiver<Option<Instant>> {
+        self.counted.subscribe()
+    }
+
+    /// Returns the last count's start time and table statistics, or `None` before the first count.
+    pub fn tables(&self) -> Option<(Instant, Vec<TableStats>)> {
+        self.read(|observed| Some((observed.counted_at?, observed.tables.clone())))
+    }
+
+    /// Publishes the result of a count.
+    pub fn set_stats(&self, stats: StatsSnapshot) {
+        let StatsSnapshot { started_at, lsn, database_bytes, tables, failing_since, unplaced_schemas, emptied_schemas } =
+            stats;
+        self.write(|observed| {
+            (observed.counted_at, observed.counted_lsn, observed.stats_failing_since) =
+                (Some(started_at), lsn, failing_since);
+            (observed.bytes, observed.tables, observed.unplaced_schemas, observed.emptied_schemas) =
+                (database_bytes, tables, unplaced_schemas, emptied_schemas);
+        });
+        self.counted.send_replace(Some(started_at));
+    }
+
+    /// Publishes the state of the HNSW indexes, as planned from the count that started at
+    /// `counted_at`.
+    pub fn set_hnsw(&self, hnsw: HnswStatus, counted_at: Option<Instant>) {
+        self.write(|observed| observed.hnsw = hnsw);
+        self.hnsw_planned.send_replace(counted_at);
+    }
+
+    /// Watches the start time of the count that the HNSW state is based on.
+    pub fn hnsw_planned_watch(&self) -> watch::Receiver<Option<Instant>> {
+        self.hnsw_planned.subscribe()
+    }
+
+    /// Returns the WAL position below which every write is visible.
+    pub fn visible_lsn(&self) -> Option<Lsn> {
+        self.read(|observed| observed.visible_lsn)
+    }
+
+    /// Returns the bytes of WAL since the last count started, or 0 if they are unknown.
+    pub fn uncounted_wal_bytes(&self) -> u64 {
+        self.read(|observed| {
+            observed.visible_lsn.zip(observed.counted_lsn).map_or(0, |(now, then)| now.0.saturating_sub(then.0))
+        })
+    }
+
+    /// Returns true if a burst of writes happened since the last count started.
+    pub fn has_uncounted_burst(&self) -> bool {
+        self.uncounted_wal_bytes() >= BURST_WAL_BYTES
+    }
+
+    fn read<T>(&self, read_fields: impl FnOnce(&ObservedStatus) -> T) -> T {
+        read_fields(&self.observed.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn write(&self, change: impl FnOnce(&mut ObservedStatus)) {
+        change(&mut self.observed.write().unwrap_or_else(PoisonError::into_inner));
+    }
+}

@@ -1,0 +1,163 @@
+//! Counts the rows and bytes of the tables that this worker serves, in the background.
+//!
+//! A count runs at each `stats.interval_seconds`, after a new desired state, on request, and when a
+//! burst of writes ends. Bursts are detected from the WAL position that the health check already
+//! reads, so an idle server gets no additional queries.
+
+pub mod postgres_metrics;
+pub mod row_counts;
+
+use crate::postgres::connect::PgError;
+use crate::postgres::move_slots;
+use crate::schema::expiry::served_schemas;
+use crate::schema::sql::orphans;
+use crate::server::idle_connection::IdleConnection;
+use crate::state::status::StatsSnapshot;
+use crate::state::worker::WorkerContext;
+use crate::stats::row_counts::{RecountPolicy, RowCounter, TableSize};
+use atoll_proto::internal::agent::{DesiredState, FRESH_STATUS_TIMEOUT, REFERENCE_SCHEMA, TableStats, shard_schema};
+use atoll_proto::{CollectionName, ShardId, error_chain};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+const COUNT_STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval for checking whether a burst has ended. Longer than the health check's interval, so
+/// that each check sees a new WAL position.
+const BURST_CHECK_INTERVAL: Duration = Duration::from_millis(1_500);
+/// A requested count waits this many times the duration of the last count. That limits the load
+/// from clients that poll.
+const REQUEST_DELAY_FACTOR: u32 = 3;
+
+/// Runs the counting loop until `stop` is cancelled.
+pub async fn run(
+    worker: Arc<WorkerContext>,
+    mut current: watch::Receiver<Option<Arc<DesiredState>>>,
+    stop: CancellationToken,
+) {
+    let (mut counter, mut idle_connection) = (RowCounter::default(), IdleConnection::default());
+    let mut server_start = None;
+    let mut was_disconnected = false;
+    let mut recount = RecountPolicy::Outdated;
+    loop {
+        let started_at = Instant::now();
+        let desired = current.borrow_and_update().clone();
+        if let Some(desired) = desired
+            && let Ok(started_at_us) = worker.server.check_ready()
+        {
+            // The server may have been a standby, and replayed changes are not in its statistics.
+            if server_start.replace(started_at_us) != Some(started_at_us) {
+                counter = RowCounter::default();
+            }
+            match count(&worker, &desired, &mut counter, &mut idle_connection, recount, started_at).await {
+                Ok(()) => was_disconnected = false,
+                // A table or schema was dropped during the count.
+                Err(error) if error.is_undefined_object() || error.is_starting_or_stopping() => {}
+                // The agent terminates its own sessions when the server's role changes.
+                Err(error) if error.is_disconnected() && !was_disconnected => was_disconnected = true,
+                Err(error) => {
+                    tracing::warn!(error = error_chain(&error), "failed to count rows and bytes, will retry");
+                }
+            }
+        }
+        let request_delay = started_at.elapsed() * REQUEST_DELAY_FACTOR;
+        let requested = async { tokio::join!(sleep(request_delay), worker.status.recount.notified()) };
+        recount = tokio::select! {
+            () = sleep(worker.config.stats_interval()) => RecountPolicy::Outdated,
+            changed = current.changed() => if changed.is_ok() { RecountPolicy::Outdated } else { return },
+            _ = requested => RecountPolicy::Changed,
+            () = end_of_burst(&worker) => RecountPolicy::Changed,
+            () = stop.cancelled() => return,
+        };
+    }
+}
+
+/// Requests a count, and waits for it and for the decision on which HNSW indexes to build. Returns
+/// false if that takes longer than [`FRESH_STATUS_TIMEOUT`] or the server is not a running primary.
+/// Cancel safe.
+pub async fn refresh(worker: &WorkerContext) -> bool {
+    if worker.server.check_ready().is_err() {
+        return false;
+    }
+    let requested_at = Instant::now();
+    let mut planned = worker.status.hnsw_planned_watch();
+    worker.status.recount.notify_one();
+    let refreshed = planned.wait_for(|counted_at| *counted_at >= Some(requested_at));
+    matches!(timeout(FRESH_STATUS_TIMEOUT, refreshed).await, Ok(Ok(_)))
+}
+
+/// Returns when a burst of WAL was written since the last count, and under 10 % of it since the
+/// previous check. Steady writes need over 10 checks for that, longer than the default interval.
+async fn end_of_burst(worker: &WorkerContext) {
+    let mut previous = 0;
+    loop {
+        sleep(BURST_CHECK_INTERVAL).await;
+        let uncounted = worker.status.uncounted_wal_bytes();
+        if worker.status.has_uncounted_burst() && uncounted.saturating_sub(previous) < uncounted / 10 {
+            return;
+        }
+        previous = uncounted;
+    }
+}
+
+/// Publishes the table sizes, the replication lag of outgoing moves, and the shard schemas that are
+/// orphaned (`unplaced`) or were recreated without their rows (`emptied`).
+async fn count(
+    worker: &WorkerContext,
+    desired: &DesiredState,
+    counter: &mut RowCounter,
+    idle_connection: &mut IdleConnection,
+    recount: RecountPolicy,
+    started_at: Instant,
+) -> Result<(), PgError> {
+    let lsn = worker.status.visible_lsn();
+    let session = idle_connection.take(worker, COUNT_STATEMENT_TIMEOUT).await?;
+    // Move commands also update the lag, but the source receives none while the target copies the
+    // shard and builds its indexes.
+    for id in &desired.moves {
+        worker.status.set_move_lag(*id, move_slots::lag_bytes(&session, *id).await?);
+    }
+    let database_bytes = RowCounter::database_bytes(&session).await?;
+    let tables = by_shard(desired, counter.count(&session, &served_schemas(desired), recount).await?);
+    let (unplaced, emptied) =
+        (orphans::unplaced_schemas(&session, desired).await?, orphans::emptied_schemas(&session, desired).await?);
+    idle_connection.store(session);
+    let failing_since = counter.failing_since();
+    worker.status.set_stats(StatsSnapshot {
+        started_at,
+        lsn,
+        database_bytes,
+        tables,
+        failing_since,
+        unplaced_schemas: unplaced,
+        emptied_schemas: emptied,
+    });
+    Ok(())
+}
+
+fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
+    let mut shards: BTreeMap<String, Option<ShardId>> =
+        desired.shards.iter().map(|s| (shard_schema(s.shard, s.generation), Some(s.shard))).collect();
+    shards.insert(REFERENCE_SCHEMA.to_owned(), None);
+    let mut tables = Vec::with_capacity(sizes.len());
+    for size in sizes {
+        let TableSize { schema, name, rows, bytes, vector_index_bytes, large_namespaces } = size;
+        // A manually created table may have a name that is invalid for a collection.
+        if let (Some(shard), Ok(collection)) = (shards.get(&schema), CollectionName::parse(&name)) {
+            tables.push(TableStats {
+                shard: *shard,
+                collection,
+                rows,
+                bytes,
+                vector_index_bytes,
+                large_namespaces,
+                // The status store fills this in when it builds a report.
+                hnsw_ready: false,
+            });
+        }
+    }
+    tables
+}

@@ -1,0 +1,166 @@
+//! Exports PostgreSQL's statistics as Prometheus metrics, in place of a separate
+//! `postgres_exporter`.
+//!
+//! Queries run at an interval and not per scrape, so frequent scrapes add no load. Each query has
+//! its own timeout, and a failure omits only that query's metrics unless the connection is lost.
+//! Metrics that need no query are computed per scrape, so they stay current while the server is
+//! slow.
+
+mod aggregation;
+mod statements;
+
+use crate::config::machine::disk_space;
+use crate::postgres::Row;
+use crate::postgres::connect::PgError;
+use crate::server::idle_connection::IdleConnection;
+use crate::state::worker::WorkerContext;
+use crate::telemetry::{PgMetric, PgSample, postgres};
+use aggregation::{ObjectAggregator, ObjectSample};
+use atoll_proto::error_chain;
+use atoll_proto::internal::agent::DiskSpace;
+use statements::{MetricsQuery, for_version};
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay after reading the metrics is this many times the duration, up to
+/// `MAX_COLLECTION_DELAY`. That keeps the load near 5 % of one connection's time on a server with
+/// many tables.
+const COLLECTION_DELAY_FACTOR: u32 = 19;
+/// Caps the extra delay, because a slow server still needs monitoring.
+const MAX_COLLECTION_DELAY: Duration = Duration::from_secs(60);
+
+/// Collects the metrics periodically until `stop` is cancelled.
+pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
+    tokio::select! {
+        () = collect_periodically(&worker) => {}
+        () = stop.cancelled() => {}
+    }
+}
+
+/// Returns the metrics that need no query: whether the server is up, and its disk usage. If the
+/// server is not ready, also discards the cached query results.
+pub fn scrape_time_samples(worker: &WorkerContext) -> Vec<PgSample> {
+    let up = worker.server.version_num().is_some();
+    if !up {
+        // The cached statistics are stale.
+        worker.metrics.set_postgres_samples(Vec::new());
+    }
+    let mut samples = vec![unlabeled_sample(&postgres::UP, f64::from(u8::from(up)))];
+    if let Some(DiskSpace { bytes, free_bytes }) = worker.config.data_dir().and_then(disk_space) {
+        samples.push(unlabeled_sample(&postgres::DISK_BYTES, bytes as f64));
+        samples.push(unlabeled_sample(&postgres::DISK_FREE_BYTES, free_bytes as f64));
+    }
+    samples
+}
+
+async fn collect_periodically(worker: &WorkerContext) {
+    let mut collector = MetricsCollector::default();
+    loop {
+        let started_at = Instant::now();
+        let samples = collector.collect(worker).await;
+        worker.metrics.set_postgres_samples(samples);
+        tokio::time::sleep(collection_delay(worker.config.stats_interval(), started_at.elapsed())).await;
+    }
+}
+
+/// Returns the delay after a collection that took `elapsed`.
+fn collection_delay(interval: Duration, elapsed: Duration) -> Duration {
+    (elapsed * COLLECTION_DELAY_FACTOR).min(MAX_COLLECTION_DELAY).max(interval)
+}
+
+/// Runs the metrics queries and holds the state between collections.
+#[derive(Debug, Default)]
+struct MetricsCollector {
+    idle_connection: IdleConnection,
+    aggregator: ObjectAggregator,
+    /// The queries whose last run failed. Only the first failure is logged as a warning.
+    failing: HashSet<&'static str>,
+}
+
+impl MetricsCollector {
+    async fn collect(&mut self, worker: &WorkerContext) -> Vec<PgSample> {
+        let mut samples = Vec::new();
+        if let Some(version) = worker.server.version_num()
+            && let Err(error) = self.run_queries(worker, version, &mut samples).await
+        {
+            // The health check reports connection problems.
+            tracing::debug!(error = error_chain(&error), "failed to collect PostgreSQL metrics");
+        }
+        samples
+    }
+
+    /// Appends the results of all queries to `samples`. Fails only if no usable connection is
+    /// available.
+    async fn run_queries(
+        &mut self,
+        worker: &WorkerContext,
+        version: u32,
+        samples: &mut Vec<PgSample>,
+    ) -> Result<(), PgError> {
+        let session = self.idle_connection.take(worker, STATEMENT_TIMEOUT).await?;
+        for query in for_version(version) {
+            match session.query(query.operation, query.sql, &[]).await {
+                Ok(rows) => {
+                    self.failing.remove(query.operation);
+                    samples.extend(self.samples_from_rows(&query, &rows));
+                }
+                Err(error) if error.is_connection_unusable() => return Err(error),
+                Err(error) => {
+                    let (operation, error) = (query.operation, error_chain(&error));
+                    if self.failing.insert(operation) {
+                        tracing::warn!(operation, error, "failed to collect some PostgreSQL metrics");
+                    } else {
+                        tracing::debug!(operation, error, "still failing to collect some PostgreSQL metrics");
+                    }
+                }
+            }
+        }
+        self.idle_connection.store(session);
+        Ok(())
+    }
+
+    fn samples_from_rows(&mut self, query: &MetricsQuery, rows: &[Row]) -> Vec<PgSample> {
+        if !query.is_per_object {
+            return rows.iter().flat_map(|row| samples_from_row(query, row)).collect();
+        }
+        let object_samples = rows.iter().flat_map(|row| {
+            let oid: i64 = row.get("object");
+            samples_from_row(query, row).map(move |sample| ObjectSample { oid, sample })
+        });
+        self.aggregator.aggregate(object_samples)
+    }
+}
+
+/// Returns a sample for each of the query's metrics whose column is not null.
+fn samples_from_row(query: &MetricsQuery, row: &Row) -> impl Iterator<Item = PgSample> {
+    query.metrics.iter().filter_map(|metric| {
+        let value = row.get::<_, Option<f64>>(metric.name)?;
+        let labels = metric.labels.iter().map(|label| row.get::<_, String>(*label)).collect();
+        Some(PgSample { metric, labels, value })
+    })
+}
+
+fn unlabeled_sample(metric: &'static PgMetric, value: f64) -> PgSample {
+    PgSample { metric, labels: Vec::new(), value }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delay_grows_with_collection_time_up_to_a_limit() {
+        let (interval, seconds) = (Duration::from_secs(10), Duration::from_secs);
+        assert_eq!(collection_delay(interval, Duration::from_millis(20)), interval);
+        assert_eq!(collection_delay(interval, seconds(2)), seconds(38));
+        assert_eq!(collection_delay(interval, seconds(25)), seconds(60));
+        assert_eq!(
+            collection_delay(seconds(300), seconds(25)),
+            seconds(300),
+            "the delay is never below the configured interval"
+        );
+    }
+}

@@ -1,0 +1,8 @@
+//! Tests of PostgreSQL supervision, connections, roles and privileges.
+
+mod connection_reuse;
+mod coordinator_privileges;
+mod hosted_database;
+mod limited_privileges;
+mod supervision;
+mod visible_lsn;

@@ -1,0 +1,73 @@
+//! Tests that the agent counts or estimates the rows of its tables.
+#![allow(clippy::unwrap_used)]
+
+use crate::support::{WorkerFixture, collection, desired_state};
+use atoll_proto::internal::agent::AgentStatus;
+use std::time::Duration;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The planner statistics claim 2 million rows, so the agent uses them instead of counting the
+/// table. It checks only the namespaces that they show as large.
+#[tokio::test(flavor = "multi_thread")]
+async fn huge_table_is_estimated_from_planner_statistics() {
+    let fixture = WorkerFixture::new("estimates").await;
+    fixture.coordinator.set_desired(desired_state(5, vec![collection(5, "memories")], Vec::new()));
+    let agent = fixture.start_agent();
+    fixture.wait_until_applied(&agent, 5).await;
+    let writer = fixture.connect_as_coordinator().await;
+    let owner = fixture.owner_options().connect(WAIT_TIMEOUT).await.unwrap();
+    let disable_autovacuum = "alter table s0000_g1.memories set (autovacuum_enabled = false)";
+    owner.run("disable autovacuum", disable_autovacuum).await.unwrap();
+    for (namespace, rows) in [("large", 3_000), ("small", 300)] {
+        insert_rows(&writer, "s0000_g1", namespace, rows).await;
+    }
+    let fake_huge_stats = "analyze s0000_g1.memories;
+                update pg_class set reltuples = 2e6 where oid = 's0000_g1.memories'::regclass";
+    owner.run("fake the statistics of a huge table", fake_huge_stats).await.unwrap();
+    insert_rows(&writer, "s0000_g1", "one more", 1).await;
+    let estimated = |status: &AgentStatus| {
+        let table = status.tables.iter().find(|table| table.rows == 2_000_000)?;
+        Some(table.large_namespaces.iter().map(|large| large.namespace.clone()).collect::<Vec<_>>())
+    };
+    assert_eq!(fixture.wait_for_status(&agent, "an estimate", estimated).await, ["large"]);
+
+    // These rows are too few to trigger a new estimate. The next `ANALYZE` reveals them.
+    insert_rows(&writer, "s0000_g1", "late", 2_000).await;
+    owner.run("analyze the table again", fake_huge_stats).await.unwrap();
+    let has_new_namespace = |status: &AgentStatus| estimated(status).filter(|large| large.len() > 1);
+    assert_eq!(fixture.wait_for_status(&agent, "a new estimate", has_new_namespace).await, ["large", "late"]);
+    agent.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locked_table_does_not_block_the_count_of_others() {
+    let fixture = WorkerFixture::new("locked-count").await;
+    fixture.coordinator.set_desired(desired_state(5, vec![collection(5, "memories")], Vec::new()));
+    let agent = fixture.start_agent();
+    fixture.wait_until_applied(&agent, 5).await;
+    let locker = fixture.owner_options().connect(WAIT_TIMEOUT).await.unwrap();
+    locker.run("disable the idle timeout", "set idle_in_transaction_session_timeout = 0").await.unwrap();
+    locker.run("lock", "begin; lock table s0000_g1.memories in access exclusive mode").await.unwrap();
+    insert_rows(&fixture.connect_as_coordinator().await, "s0001_g1", "n", 300).await;
+    let is_counted = |status: &AgentStatus| status.tables.iter().any(|table| table.rows == 300).then_some(());
+    fixture.wait_for_status(&agent, "the other table's count", is_counted).await;
+    fixture
+        .wait_for_status(&agent, "stale statistics", |status| (status.stats_age_seconds >= Some(5)).then_some(()))
+        .await;
+    locker.run("unlock", "rollback").await.unwrap();
+    fixture
+        .wait_for_status(&agent, "fresh statistics", |status| (status.stats_age_seconds < Some(5)).then_some(()))
+        .await;
+    agent.stop();
+}
+
+/// Inserts the keys `k1` to `k{rows}`, except those that exist.
+pub(crate) async fn insert_rows(client: &tokio_postgres::Client, schema: &str, namespace: &str, rows: i32) {
+    let statement = format!(
+        "insert into {schema}.memories (namespace, key, embedding, version, created_at, updated_at)
+         select $1, 'k' || n, array[1, n % 97, n % 89]::vector, 1, now(), now() from generate_series(1, $2::int) n
+         on conflict do nothing"
+    );
+    client.execute(&statement, &[&namespace, &rows]).await.unwrap();
+}
