@@ -69,6 +69,8 @@ nav:
           - how-to/shared-cache.md
       - Use:
           - how-to/import.md
+          - how-to/embedders.md
+          - how-to/search-by-text.md
           - how-to/tune-recall.md
           - how-to/benchmark.md
       - Operate:
@@ -99,6 +101,7 @@ nav:
   - Explanation:
       - explanation/architecture.md
       - explanation/search.md
+      - explanation/keyword-search.md
       - explanation/indexes.md
       - explanation/consistency.md
       - explanation/moves.md

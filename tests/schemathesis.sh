@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Starts a temporary cluster and fuzzes its API with Schemathesis, using the OpenAPI document. Fails
-# on any 5xx response. Requires python3 and the debug binaries (cargo build --workspace).
+# on any 5xx response. Requires curl, python3 and the debug binaries (cargo build --workspace).
 #
 # usage: tests/schemathesis.sh [SECONDS]      SECONDS defaults to 120
 set -euo pipefail
@@ -50,8 +50,16 @@ export ATOLL_KEY
 
 # Give the fuzzer entries to read and modify. Reimport them regularly, because it also deletes them.
 printf '{"namespace":"%s","key":"%s","value":"an entry","vector":[1]}\n' 0 0 0 1 0 2 1 0 1 1 2 0 3 0 >"$work_dir/entries"
-atoll collection create a --dimensions 1 --metric l2
-while sleep 2; do atoll import --collection a "$work_dir/entries" || true; done >"$work_dir/import.log" 2>&1 &
+put() {
+    curl -fsS -o /dev/null -X PUT "$url$1" -H "Authorization: Bearer $ATOLL_KEY" -H 'Content-Type: application/json' -d "$2"
+}
+# The fuzzer also changes the collection's settings and removes the alias, so they are restored too.
+configure() {
+    put /v1/collections/a '{"dimensions":1,"metric":"l2","text_index":{"language":"english"}}' &&
+        put /v1/aliases/b '{"collection":"a"}'
+}
+configure
+while sleep 2; do configure || true; atoll import --collection a "$work_dir/entries" || true; done >"$work_dir/import.log" 2>&1 &
 importer_pid=$!
 
 # Use --max-time instead of a signal, because an interrupted Schemathesis run prints no report.

@@ -9,8 +9,9 @@ import zlib
 
 import schemathesis
 
-# Each dict is a set of mutually exclusive search fields. The one with a value is the fallback.
-EXCLUSIVE_FIELDS = [{"vector": [1], "like": None}, {"all": True, "namespaces": None, "prefix": None}]
+# Each dict is a set of mutually exclusive fields. The one with a value is the fallback.
+QUERY_FIELDS = {"vector": [1], "like": None}
+SCOPE_FIELDS = {"all": True, "namespaces": None, "prefix": None}
 OPERATORS = ["eq", "ne", "in", "not_in", "range", "exists", "any", "all", "prefix", "contains"]
 GROUP_BY = ["namespace", "metadata.a", "metadata.a.b"]
 FIELDS = ["metadata.a", "metadata.a.b", 'metadata.a[]."b.c"', "tags", "key", "created_at", "updated_at"]
@@ -23,17 +24,36 @@ def map_body(context, body):
         for search in searches if isinstance(searches, list) else []:
             if isinstance(search, dict):
                 fix_search(search)
+    if context.operation.path.endswith(("/list", "/count")) and isinstance(body, dict):
+        keep_one(body, {"namespace": None, **SCOPE_FIELDS})
     fix_conditions(body)
     return body
 
 
+def keep_one(body, fields):
+    present = [field for field in fields if body.get(field)]
+    for field in present[1:]:
+        del body[field]
+    if not present:
+        body.update({field: value for field, value in fields.items() if value})
+
+
 def fix_search(search):
-    for fields in EXCLUSIVE_FIELDS:
-        present = [field for field in fields if search.get(field)]
-        for field in present[1:]:
-            del search[field]
-        if not present:
-            search.update({field: value for field, value in fields.items() if value})
+    keep_one(search, SCOPE_FIELDS)
+    mode = search.get("mode")
+    if mode == "keyword":
+        for field in QUERY_FIELDS:
+            search.pop(field, None)
+    else:
+        keep_one(search, QUERY_FIELDS)
+    if mode in ("keyword", "hybrid"):
+        # Add a word that the test entries contain, so that the search has hits.
+        search["text"] = f"{search.get('text') or ''} entry"
+    else:
+        # The test collection has no embedder.
+        search.pop("text", None)
+    if mode != "hybrid":
+        search.pop("fusion", None)
     if "namespaces" in search:
         search.pop("exclude", None)
     if isinstance(search.get("group_by"), str):

@@ -6,6 +6,7 @@
 //! - [`ClusterSecret`]: the bearer token of internal requests, with support for rotation.
 //! - [`Reloadable`]: credentials that can be reloaded from their files at run time. New connections
 //!   use the reloaded value, and existing connections are not affected.
+//! - [`FailureStreak`]: the log level of a failure that is retried.
 //! - [`backoff`], [`failpoint`], [`fs`] and [`logging`]: retry delays, test hooks, atomic file
 //!   writes and logger setup.
 //!
@@ -22,6 +23,7 @@
 
 pub mod backoff;
 pub mod failpoint;
+pub mod failure_streak;
 pub mod fs;
 pub mod http;
 pub mod logging;
@@ -29,6 +31,7 @@ mod reloadable;
 mod secret;
 pub mod tls;
 
+pub use failure_streak::FailureStreak;
 pub use http::connector::{HttpsSettings, MaybeTlsConnector, MaybeTlsStream};
 pub use http::dns::DnsCache;
 pub use reloadable::{Reloadable, log_reload};

@@ -18,7 +18,7 @@
 //! 3. [`control`]: the leader's background tasks, and diagnostics.
 //! 4. [`recall`]: on-demand recall measurement, and estimates from sampled live searches.
 //! 5. [`search`], [`write`](mod@write), [`read`]: the request paths.
-//! 6. [`cache`]: the search result cache.
+//! 6. [`cache`], [`embedding`]: the search result cache; the client that turns text into vectors.
 //! 7. [`routing`]: validates requests, maps them to shards, and retries across moves and failovers.
 //! 8. [`raft`], [`agents`]: the replicated catalog; the agent client and status cache.
 //! 9. [`postgres::sql`]: the SQL statements.
@@ -46,6 +46,7 @@ pub mod cache;
 pub mod config;
 pub mod consistency;
 pub mod control;
+pub mod embedding;
 pub mod http;
 pub mod postgres;
 pub mod raft;

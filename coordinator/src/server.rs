@@ -10,6 +10,7 @@ use crate::control::failover::DowntimeMonitor;
 use crate::control::rebalance::{PlanRunner, RebalanceScheduler, Rebalancer};
 use crate::control::reconcile::CollectionReconciler;
 use crate::control::{failover, moves};
+use crate::embedding::Embedders;
 use crate::http::{self, AppComponents, AppState, BodyBudget, HttpListener, ServeTimeouts};
 use crate::postgres::pool::{PoolSettings, WorkerPools};
 use crate::raft::{CatalogNode, FirstStart, NodeStopReason, REJOIN_HINT, RaftSettings, RaftStartError};
@@ -170,9 +171,10 @@ async fn serve_until(
         .map_err(ConfigError::Tls)?;
     record_certificate_expiry(&credentials, &metrics);
     let workers = Arc::new(WorkerPools::new(pool_settings(&config, &credentials)?));
+    let embedders = Arc::new(Embedders::load(&config.embedders, &metrics)?);
     let sighup = signal(SignalKind::hangup()).map_err(ServeError::Signals)?;
-    let reload_task = tokio::spawn(reload_on_sighup(sighup, credentials.clone(), workers.clone(), metrics.clone()));
-    let _reload_task = AbortOnDropHandle::new(reload_task);
+    let reload = reload_on_sighup(sighup, credentials.clone(), workers.clone(), embedders.clone(), metrics.clone());
+    let _reload_task = AbortOnDropHandle::new(tokio::spawn(reload));
     let _eviction_task = AbortOnDropHandle::new(tokio::spawn(workers.clone().run_idle_eviction()));
     let header_timeout = Duration::from_millis(config.limits.idle_ms);
     let handshake_timeout = header_timeout.min(MAX_HANDSHAKE_TIMEOUT);
@@ -217,8 +219,15 @@ async fn serve_until(
     let pool_sync = tokio::spawn(sync_pools_with_catalog(node.clone(), workers.clone()));
     let catch_up_task = tokio::spawn(catch_up(node.clone(), config.requires_api_keys()));
     let membership_task = tokio::spawn(node.clone().run_membership_maintenance());
-    let parts =
-        BaseParts { workers, node: node.clone(), status_cache: status_cache.clone(), freshness, metrics, redis };
+    let parts = BaseParts {
+        workers,
+        node: node.clone(),
+        status_cache: status_cache.clone(),
+        freshness,
+        metrics,
+        redis,
+        embedders,
+    };
     let app = build_app(&config, &credentials, parts);
     let scheduler = RebalanceScheduler::start(node.clone(), app.rebalancer.clone());
     let downtime_monitor = DowntimeMonitor::start(node.clone(), status_cache, app.metrics.clone());
@@ -328,10 +337,17 @@ async fn open_listener(
 }
 
 /// Reloads certificates, keys and secrets on every SIGHUP.
-async fn reload_on_sighup(mut sighup: Signal, credentials: Credentials, workers: Arc<WorkerPools>, metrics: Metrics) {
+async fn reload_on_sighup(
+    mut sighup: Signal,
+    credentials: Credentials,
+    workers: Arc<WorkerPools>,
+    embedders: Arc<Embedders>,
+    metrics: Metrics,
+) {
     while sighup.recv().await.is_some() {
         tracing::info!("received SIGHUP; reloading certificates, keys and secrets");
         credentials.reload(|password| workers.change_password(password));
+        embedders.reload();
         record_certificate_expiry(&credentials, &metrics);
     }
 }
@@ -375,10 +391,11 @@ struct BaseParts {
     freshness: FreshnessTracker,
     metrics: Metrics,
     redis: Option<shared::RedisConnector>,
+    embedders: Arc<Embedders>,
 }
 
 fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> AppState {
-    let BaseParts { workers, node, status_cache, freshness, metrics, redis } = parts;
+    let BaseParts { workers, node, status_cache, freshness, metrics, redis, embedders } = parts;
     let secret = credentials.cluster.clone();
     let cursors = CursorSigner::new(move || secret.accepted());
     let routing_watch = node.watch_routing();
@@ -398,6 +415,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         metrics: metrics.clone(),
         cache,
         failover: read_waiter.clone(),
+        embedders: embedders.clone(),
     });
     let recall = Arc::new(RecallMonitor::new(RecallMonitorDeps {
         searcher: searcher.clone(),
@@ -418,8 +436,10 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
             freshness,
             import_settings(config),
             status_cache.clone(),
+            embedders.clone(),
             max_waiting_writes,
         ),
+        embedders,
         reader: EntryReader::new(routing_watch, workers.clone(), cursors, read_waiter),
         node,
         status_cache,

@@ -9,7 +9,7 @@ use crate::config::machine::MachineResources;
 use crate::config::secret::{Secret, SecretError};
 use crate::config::{AgentConfig, ConfigError, Endpoint, PostgresSection};
 use crate::indexes::hnsw;
-use crate::indexes::quantized::{self, Scanner};
+use crate::indexes::memory::{self, Scanner};
 use crate::moves::MoveExecutor;
 use crate::postgres::connect::ConnectOptions;
 use crate::replication::replica::{ReplicaError, ReplicaServer};
@@ -29,6 +29,7 @@ use crate::server::supervisor::ServerSupervisor;
 use crate::server::tls::{ServerTls, ServerTlsError};
 use crate::server::{credential_reload, health};
 use crate::state::identity::{IdentityError, WorkerIdentity};
+use crate::state::memory_index::MemoryIndexKind;
 use crate::state::worker::WorkerContext;
 use crate::stats::postgres_metrics;
 use crate::{http, registration, stats};
@@ -183,7 +184,9 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     tasks.spawn(postgres_metrics::run(Arc::clone(&worker), stop.clone()));
     tasks.spawn(hnsw::run(Arc::clone(&worker), applier.current(), stop.clone()));
     let socket = member.as_ref().and_then(|member| member.replica.owner_options().ok());
-    tasks.spawn(quantized::maintain(Arc::clone(&worker), socket, stop.clone()));
+    for kind in MemoryIndexKind::ALL {
+        tasks.spawn(memory::maintain(Arc::clone(&worker), kind, socket.clone(), stop.clone()));
+    }
     tasks.spawn(expiry::run_expiry_loop(Arc::clone(&worker), Arc::clone(&applier), stop.clone()));
     tasks.spawn({
         let (worker, stop) = (Arc::clone(&worker), stop.clone());

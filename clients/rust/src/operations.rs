@@ -66,7 +66,8 @@ impl Client {
         self.delete(&path::alias(name)).await?.json()
     }
 
-    /// Creates or replaces an entry. An existing entry keeps its vector if `entry` has none.
+    /// Creates or replaces an entry. If `entry` has no vector, the collection's embedder computes
+    /// one from the value. Without an embedder, an existing entry keeps its vector.
     ///
     /// # Errors
     ///
@@ -144,7 +145,7 @@ impl Client {
         self.post(&path::collection(collection, "/entries/update"), request).await?.json()
     }
 
-    /// Returns the entries nearest to a vector or to a stored entry.
+    /// Runs a vector, keyword or hybrid search.
     pub async fn search(&self, collection: &CollectionName, request: &SearchRequest) -> Result<SearchResponse, Error> {
         self.post(&path::collection(collection, "/search"), request).await?.json()
     }

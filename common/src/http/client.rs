@@ -4,7 +4,7 @@
 
 use crate::{ClusterSecret, DnsCache, MaybeTlsConnector, PeerTls, Reloadable, explain_tls_error};
 use atoll_proto::api::problem::Problem;
-use atoll_proto::internal::quantized;
+use atoll_proto::internal::index;
 use bytes::Bytes;
 use http::{Method, Request, Response, header};
 use http_body_util::{BodyExt, Full, Limited};
@@ -129,7 +129,7 @@ impl InternalClient {
         self.send_json(self.json_request(Method::POST, base_url, path), base_url, path, body, deadline).await
     }
 
-    /// Sends a `POST` request in the quantized index's binary encoding, and decodes the response.
+    /// Sends a `POST` request in the index protocol's binary encoding, and decodes the response.
     pub async fn post_binary<T: DeserializeOwned>(
         &self,
         base_url: &str,
@@ -137,11 +137,9 @@ impl InternalClient {
         body: &impl Serialize,
         deadline: Instant,
     ) -> Result<T, CallError> {
-        let request =
-            self.authorized_request(Method::POST, base_url, path).body(Full::new(quantized::encode(body).into()));
+        let request = self.authorized_request(Method::POST, base_url, path).body(Full::new(index::encode(body).into()));
         let response = self.call(base_url, path, request, deadline).await?;
-        quantized::decode(&response)
-            .ok_or_else(|| CallError::UnexpectedResponse { url: url(base_url, path), status: 200 })
+        index::decode(&response).ok_or_else(|| CallError::UnexpectedResponse { url: url(base_url, path), status: 200 })
     }
 
     /// Like [`Self::post`], but sets [`FORWARDED_HEADER`], so that the receiver does not forward

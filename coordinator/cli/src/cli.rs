@@ -15,6 +15,7 @@ const AFTER_HELP: &str = "\
 Examples:
   atoll dev --sample                                  Run a local cluster with 5,000 sample entries
   atoll status                                        Show the cluster's nodes and readiness
+  atoll search \"a wild cat with a short tail\"         Search by text
   atoll search --like noun.animal:n-01901828 -k 5     Find the 5 entries nearest to a stored entry
   atoll import notes.jsonl.gz --vectors notes.f16bin  Import entries in bulk
   atoll bench --baseline postgres://user@host/db      Benchmark against pgvector or Citus
@@ -83,7 +84,7 @@ pub(crate) enum Command {
     Put(data::entry::PutArgs),
     /// Read entries by key.
     Get(data::entry::GetArgs),
-    /// Find the entries nearest to a vector or to a stored entry.
+    /// Search by text, by a vector or by a stored entry.
     Search(data::search::SearchArgs),
     /// Measure search recall and latency.
     Recall(data::recall::RecallArgs),
@@ -236,6 +237,8 @@ mod tests {
             &["atoll", "collection", "show", "Upper"],
             &["atoll", "search"],
             &["atoll", "search", "--like", "nocolon"],
+            &["atoll", "search", "cat", "--vector-weight", "1.5"],
+            &["atoll", "collection", "create", "c", "--text-index", "klingon"],
             &["atoll", "search", "--vector", "[1]", "--like", "a:b"],
             &["atoll", "search", "--vector", "[1]", "--namespace", "a", "--prefix", "b"],
             &["atoll", "search", "--vector", "[1]", "--namespace", "a", "--exclude", "b"],

@@ -4,8 +4,10 @@ use atoll_common::http::client::{CallError, InternalClient};
 use atoll_proto::internal::agent::{
     AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
 };
+use atoll_proto::internal::index::{
+    CANDIDATES_PATH, CandidateRequest, CandidateResponse, StatisticsRequest, StatisticsResponse, TERM_STATISTICS_PATH,
+};
 use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse};
-use atoll_proto::internal::quantized::{CANDIDATES_PATH, CandidateRequest, CandidateResponse};
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
 use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
 use tokio::time::Instant;
@@ -33,7 +35,7 @@ impl AgentClient {
         self.client.get(agent_url, FRESH_STATUS_PATH, deadline).await
     }
 
-    /// Requests k-NN candidates from the agent's quantized indexes.
+    /// Requests a search's candidates from the agent's indexes.
     pub async fn candidates(
         &self,
         agent_url: &str,
@@ -41,6 +43,16 @@ impl AgentClient {
         deadline: Instant,
     ) -> Result<CandidateResponse, CallError> {
         self.client.post_binary(agent_url, CANDIDATES_PATH, request, deadline).await
+    }
+
+    /// Requests the positions and term statistics of the agent's text indexes.
+    pub async fn term_statistics(
+        &self,
+        agent_url: &str,
+        request: &StatisticsRequest,
+        deadline: Instant,
+    ) -> Result<StatisticsResponse, CallError> {
+        self.client.post_binary(agent_url, TERM_STATISTICS_PATH, request, deadline).await
     }
 
     /// Makes the agent check for schema drift, and returns all known problems of its server. The

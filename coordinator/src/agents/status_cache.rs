@@ -5,6 +5,7 @@
 
 use super::client::AgentClient;
 use crate::consistency::FreshnessTracker;
+use atoll_common::failure_streak::WARNING_THRESHOLD;
 use atoll_common::http::client::CallError;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::consistency::GroupPosition;
@@ -370,11 +371,12 @@ async fn poll_agents(
 }
 
 /// Returns true if a failed poll warrants a warning. Each outage is logged once, and an agent that
-/// has never responded causes no warning. A single timeout is normal on a busy machine, so only the
-/// second in a row counts.
+/// has never responded causes no warning. Timeouts are normal on a busy machine, so they count only
+/// if they repeat and the last response is older than [`WARNING_THRESHOLD`].
 fn should_warn(previous: &AgentStatusEntry, error: &CallError) -> bool {
-    let is_first_timeout = previous.error.is_none() && matches!(error, CallError::Timeout { .. });
-    !previous.failure_logged && !is_first_timeout
+    let is_brief = previous.error.is_none() || previous.last_seen_at.is_some_and(|at| at.elapsed() < WARNING_THRESHOLD);
+    let is_brief_stall = is_brief && matches!(error, CallError::Timeout { .. });
+    !previous.failure_logged && !is_brief_stall
 }
 
 /// Returns the visible LSNs that primaries reported in this round. Each is paired with the group's

@@ -59,6 +59,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         tables: tables.collect(),
         stats_age_seconds,
         quantized_indexes: Vec::new(),
+        text_indexes: Vec::new(),
         index_memory_limit_bytes: 0,
         builds: Vec::new(),
         stats_pending: false,
@@ -190,14 +191,15 @@ async fn worker_is_up_only_if_agent_and_postgres_are_up() {
 }
 
 #[test]
-fn poll_failure_warns_once_except_for_first_timeout() {
+fn poll_failure_warns_once_except_for_brief_timeouts() {
     let timeout = || CallError::Timeout { url: String::new() };
     let healthy = entry(1, None, true);
     let timed_out_once = AgentStatusEntry { error: Some(Arc::new(timeout())), ..healthy.clone() };
-    let logged = AgentStatusEntry { failure_logged: true, ..timed_out_once.clone() };
+    let hung = AgentStatusEntry { last_seen_at: Some(Instant::now() - WARNING_THRESHOLD), ..timed_out_once.clone() };
+    let logged = AgentStatusEntry { failure_logged: true, ..hung.clone() };
     assert_eq!(
-        [&healthy, &timed_out_once, &logged].map(|previous| should_warn(previous, &timeout())),
-        [false, true, false]
+        [&healthy, &timed_out_once, &hung, &logged].map(|previous| should_warn(previous, &timeout())),
+        [false, false, true, false]
     );
     let server_error = CallError::UnexpectedResponse { url: String::new(), status: 500 };
     assert_eq!(

@@ -56,5 +56,7 @@ fn totals(
         status: status.as_deref(),
         is_up: fresh.get(&table.primary).map_or_else(|| cache.is_up(table.primary), |status| status.postgres_up),
     });
-    CollectionTotals::from_reports(&collection.name, collection.settings.index_kind(), &reports.collect::<Vec<_>>())
+    let reports: Vec<_> = reports.collect();
+    let totals = CollectionTotals::from_reports(&collection.name, collection.settings.index_kind(), &reports);
+    if collection.settings.text_index.is_some() { totals.with_text_index(&collection.name, &reports) } else { totals }
 }

@@ -256,8 +256,13 @@ impl ResultCache {
 /// collisions, even deliberate ones.
 fn cache_key(collection_scope: &CollectionScope, search: &ValidatedSearch, vector: &Vector) -> CacheKey {
     let ValidatedSearch {
-        // The `vector` argument replaces this field, because `like` searches have no vector yet.
+        // The `vector` argument replaces these fields, because it may come from `like` or `text`.
         vector: _,
+        text: _,
+        // Only the mode `vector` is cached.
+        mode: _,
+        language: _,
+        fusion: _,
         like,
         k,
         scope,

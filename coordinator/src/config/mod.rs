@@ -3,17 +3,20 @@
 
 mod cache;
 mod credentials;
+mod embedder;
 mod validation;
 
 pub(crate) use cache::RedisAddress;
 pub use cache::{CacheSettings, SharedCacheSettings};
 pub(crate) use credentials::Credentials;
+pub use embedder::EmbedderSettings;
 
 use atoll_common::{PeerTlsFiles, PostgresTlsMode, ServerTlsFiles, TlsError};
 use atoll_proto::types::limits;
 use schemars::JsonSchema;
 use secrecy::SecretString;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -72,6 +75,9 @@ pub struct Config {
     /// The search result cache.
     #[serde(default)]
     pub cache: CacheSettings,
+    /// The endpoints that compute vectors from text, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub embedders: BTreeMap<String, EmbedderSettings>,
     /// Failover of groups with standbys.
     #[serde(default)]
     pub failover: FailoverSettings,

@@ -141,3 +141,27 @@ fn missing_shared_cache_password_fails_at_startup() {
         Err(ConfigError::SecretFile { key: "cache.shared.password_file", .. })
     ));
 }
+
+#[test]
+fn invalid_embedder_is_reported_by_name_and_key() {
+    let load_embedder = |name: &str, url: &str, extra: &str| {
+        load(&format!("{VALID_CONFIG}\n[embedders.{name}]\nmodel = 'm'\nurl = '{url}'\n{extra}"))
+    };
+    let url = "http://host/v1/embeddings";
+    let config = load_embedder("e5-small", url, "query_prefix = 'query: '").unwrap();
+    assert_eq!(config.embedders["e5-small"].query_prefix, "query: ");
+    assert_eq!(load(&toml::to_string(&config).unwrap()).unwrap(), config);
+    for (name, url, extra, expected) in [
+        ("'a b'", url, "", "lowercase letters"),
+        ("e", "http://host:11434", "", "e.url must be the endpoint's full URL"),
+        ("e", "ftp://host/v1/embeddings", "", "e.url"),
+        ("e", "https://user:hunter2@host/v1/embeddings", "", "use api_key_file"),
+        ("e", url, "ca_file = 'ca.pem'", "e.ca_file"),
+        ("e", url, "batch_size = 0", "e.batch_size"),
+        ("e", url, "concurrency = 0", "e.concurrency"),
+        ("e", url, "timeout_ms = 0", "e.timeout_ms"),
+    ] {
+        let error = load_embedder(name, url, extra).unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+    }
+}

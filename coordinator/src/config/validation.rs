@@ -15,7 +15,7 @@ const MAX_REPLICAS: u32 = 5;
 impl Config {
     /// Returns an error for the first invalid setting.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let Self { server, cluster, postgres, tls, limits, import, search, cache, failover, moves } = self;
+        let Self { server, cluster, postgres, tls, limits, import, search, cache, embedders, failover, moves } = self;
         let invalid = |key, detail: &str| Err(ConfigError::InvalidValue { key, detail: detail.to_owned() });
         for (key, listen, has_tls, section) in [
             ("server.listen", server.listen, server.tls.is_some(), "server.tls"),
@@ -81,6 +81,7 @@ impl Config {
                 );
             }
         }
+        embedders.iter().try_for_each(|(name, embedder)| embedder.validate(name))?;
         if !(0.0..=1.0).contains(&search.recheck_share) {
             return invalid("search.recheck_share", "must be 0 to 1");
         }

@@ -165,6 +165,7 @@ mod tests {
             entries: None,
             bytes: None,
             index_status: IndexStatus::default(),
+            text_index_status: None,
         };
         let fields = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
         assert_eq!(fields(&schema_json["properties"]), fields(&serde_json::to_value(info).unwrap()), "{schema_json}");

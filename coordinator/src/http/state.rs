@@ -5,6 +5,7 @@ use crate::agents::AgentStatusCache;
 use crate::config::RequestLimits;
 use crate::control::diagnostics::Diagnostics;
 use crate::control::rebalance::Rebalancer;
+use crate::embedding::Embedders;
 use crate::postgres::pool::WorkerPools;
 use crate::raft::CatalogNode;
 use crate::read::EntryReader;
@@ -39,6 +40,7 @@ pub struct AppComponents {
     pub recall: Arc<RecallMonitor>,
     pub writer: Writer,
     pub reader: EntryReader,
+    pub embedders: Arc<Embedders>,
     pub metrics: Metrics,
     /// The directory that stores the catalog.
     pub data_dir: PathBuf,

@@ -8,6 +8,7 @@
 use super::peer_health::{HEALTH_PATH, PeerHealth};
 use super::types::RaftMetrics;
 use atoll_common::http::client::{CallError, InternalClient};
+use atoll_common::{FailureStreak, log_failure};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::error_chain;
@@ -76,7 +77,7 @@ impl RemovalDetector {
     /// is no leader.
     async fn is_member(&self) -> bool {
         let mut removal_reports = 0;
-        let mut logged_errors = BTreeSet::new();
+        let mut failures = FailureStreak::default();
         while !self.is_leader() {
             for peer in self.peer_urls() {
                 let ready = JoinReady { id: self.local.id };
@@ -87,10 +88,9 @@ impl RemovalDetector {
                     removal_reports += 1;
                     break;
                 }
-                let reason = error_chain(&error);
                 // Do not warn on a voter: the loss of its peers is reported elsewhere.
-                if !self.is_voter() && logged_errors.insert(reason.clone()) {
-                    tracing::warn!(error = reason, "cannot join the cluster yet");
+                if !self.is_voter() {
+                    log_failure!(failures, error_chain(&error), "cannot join the cluster yet");
                 }
             }
             if removal_reports == REQUIRED_REMOVAL_REPORTS {

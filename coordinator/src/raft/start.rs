@@ -16,15 +16,14 @@ use super::storage::log_store::{LogStore, OpenLogError};
 use super::storage::snapshot_file::ReadSnapshotError;
 use super::storage::state_machine::CatalogStateMachine;
 use super::types::{Raft, RaftMember, RaftMetrics, StorageError};
-use atoll_common::http::client::{CallError, InternalClient};
-use atoll_common::{ClusterSecret, PeerTls, Reloadable};
+use atoll_common::http::client::InternalClient;
+use atoll_common::{ClusterSecret, FailureStreak, PeerTls, Reloadable, log_failure};
 use atoll_core::catalog::{CatalogCommand, CommandOutcome, CommandRejection};
-use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::internal::join::{JOIN_PATH, JoinRequest, JoinResponse};
 use atoll_proto::{CoordinatorId, error_chain};
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Config, ServerState, SnapshotPolicy};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -345,23 +344,16 @@ async fn new_identity(
     }
 }
 
-/// Sends `request` to each seed in turn until one accepts it. Logs each distinct error once.
+/// Sends `request` to each seed in turn until one accepts it.
 async fn join(client: &InternalClient, seed_urls: &[String], request: &JoinRequest) -> JoinResponse {
-    let mut logged_errors = BTreeSet::new();
+    let mut failures = FailureStreak::default();
     loop {
         for url in seed_urls {
             let error = match client.post(url, JOIN_PATH, request, Instant::now() + JOIN_TIMEOUT).await {
                 Ok(response) => return response,
                 Err(error) => error,
             };
-            let reason = error_chain(&error);
-            if logged_errors.insert(reason.clone()) {
-                // `NoLeader` is expected while the peer is starting or an election is in progress.
-                match matches!(&error, CallError::Rejected { problem, .. } if problem.code == ProblemCode::NoLeader) {
-                    true => tracing::info!(reason, "cannot join the cluster yet"),
-                    false => tracing::warn!(error = reason, "cannot join the cluster yet"),
-                }
-            }
+            log_failure!(failures, error_chain(&error), "cannot join the cluster yet");
         }
         sleep(JOIN_RETRY_DELAY).await;
     }

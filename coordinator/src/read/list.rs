@@ -5,6 +5,7 @@ use crate::postgres::sql::knn::SearchScope;
 use crate::postgres::sql::list::{ListOrder, ListedEntry, PageQuery, SortField};
 use crate::postgres::sql::{list, read};
 use crate::routing::error::RequestError;
+use crate::routing::namespace_selection;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::filter;
 use atoll_core::routing::grants::AccessScope;
@@ -14,7 +15,7 @@ use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace, ShardId};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Maximum number of shards that one list or count reads concurrently. It bounds the connections
 /// that the request takes, and the pages that it holds in memory.
@@ -174,24 +175,14 @@ fn parse_scope(
     prefix: Option<&str>,
     all: Option<bool>,
 ) -> Result<Option<SearchScope>, RequestError> {
-    Ok(Some(match (namespace, namespaces, prefix, all) {
-        (None, None, None, None) => return Ok(None),
-        (Some(namespace), None, None, None) => SearchScope::Namespaces(vec![namespace.clone()]),
-        (None, Some(namespaces), None, None) => {
-            if namespaces.len() > limits::MAX_SEARCH_NAMESPACES {
-                let detail =
-                    format!("expected at most {} namespaces, got {}", limits::MAX_SEARCH_NAMESPACES, namespaces.len());
-                return Err(RequestError::invalid("/namespaces", detail));
-            }
-            SearchScope::Namespaces(BTreeSet::from_iter(namespaces).into_iter().cloned().collect())
-        }
-        (None, None, Some(prefix), None) => {
-            Namespace::parse(prefix).map_err(|error| RequestError::invalid("/prefix", error.to_string()))?;
-            SearchScope::Prefix(prefix.to_owned())
-        }
-        (None, None, None, Some(true)) => SearchScope::All,
-        _ => return Err(RequestError::invalid("", ONE_SCOPE)),
-    }))
+    match (namespace, namespaces.is_some() || prefix.is_some() || all.is_some()) {
+        (None, false) => Ok(None),
+        (Some(namespace), false) => Ok(Some(SearchScope::Namespaces(vec![namespace.clone()]))),
+        (None, true) => namespace_selection::parse(namespaces, prefix, all)
+            .map(Some)
+            .map_err(|error| RequestError::Invalid(vec![error])),
+        (Some(_), true) => Err(RequestError::invalid("/namespace", ONE_SCOPE)),
+    }
 }
 
 /// Parses a field and a direction, such as `metadata.at:desc`.

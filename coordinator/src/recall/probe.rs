@@ -34,7 +34,7 @@ impl RecallMonitor {
         deadline: Instant,
     ) -> Result<ProbeResult, RequestError> {
         let response = self.searcher.search_uncached(scope, search, vector, deadline).await?;
-        let hits = HitDistances::new(response.hits.iter().map(|hit| hit.distance));
+        let hits = HitDistances::new(response.hits.iter().filter_map(|hit| hit.distance));
         Ok(ProbeResult { hits, duration_ms: response.timings.total_ms, ef: response.plan.ef })
     }
 

@@ -41,7 +41,7 @@ impl RecallMonitor {
         let Ok(permit) = self.recheck_permit.clone().try_acquire_owned() else { return };
         let class = SearchClass { profile, filtered: search.filter.is_some() };
         let monitor = Arc::clone(self);
-        let found = HitDistances::new(response.hits.iter().map(|hit| hit.distance));
+        let found = HitDistances::new(response.hits.iter().filter_map(|hit| hit.distance));
         tokio::spawn(async move {
             let (_permit, started) = (permit, Instant::now());
             match monitor.ground_truth(&scope, &search, &vector, started + RECHECK_TIMEOUT).await {

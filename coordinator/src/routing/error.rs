@@ -95,6 +95,16 @@ pub enum RequestError {
         #[source]
         cause: Box<ShardError>,
     },
+    /// The collection's embedder did not produce the request's vectors.
+    #[error("failed to embed text")]
+    Embedding {
+        code: ProblemCode,
+        /// The message for the client.
+        detail: String,
+        /// The cause, for the log.
+        #[source]
+        cause: Box<dyn std::error::Error + Send + Sync>,
+    },
     #[error("the deadline was exceeded")]
     DeadlineExceeded,
     /// The client neither sent nor read any data within the idle timeout.
@@ -188,6 +198,7 @@ impl RequestError {
                 "the write was not confirmed: it may or may not be applied and durable; retry with the same \
                  Idempotency-Key",
             ),
+            RequestError::Embedding { code, detail, .. } => Problem::new(*code, detail),
             RequestError::DeadlineExceeded => {
                 Problem::new(ProblemCode::DeadlineExceeded, "the deadline was exceeded; raise it with X-Timeout-Ms")
             }

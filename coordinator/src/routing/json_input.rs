@@ -11,6 +11,8 @@ const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
 const MIN_SUGGESTION_SIMILARITY: f64 = 0.8;
 /// A longer unknown name gets no suggestion.
 const MAX_MISSPELLED_BYTES: usize = 64;
+/// A longer key is left out of a JSON pointer.
+const MAX_ECHOED_KEY_BYTES: usize = 500;
 /// The length to which the start of a message is abbreviated.
 const HEAD_CHARS: usize = 100;
 
@@ -89,12 +91,19 @@ fn error_pointer<T: DeserializeOwned>(json: &[u8]) -> String {
     for segment in error.path().iter() {
         match segment {
             Segment::Seq { index } => pointer.push_str(&format!("/{index}")),
-            Segment::Map { key } if key.len() > 500 => break,
-            Segment::Map { key } => pointer.push_str(&format!("/{}", key.replace('~', "~0").replace('/', "~1"))),
+            Segment::Map { key } => match pointer_segment(key) {
+                Some(segment) => pointer.push_str(&segment),
+                None => break,
+            },
             Segment::Enum { .. } | Segment::Unknown => {}
         }
     }
     pointer
+}
+
+/// Returns the JSON pointer segment for an object's key, or `None` if it is too long to echo back.
+pub(crate) fn pointer_segment(key: &str) -> Option<String> {
+    (key.len() <= MAX_ECHOED_KEY_BYTES).then(|| format!("/{}", key.replace('~', "~0").replace('/', "~1")))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 pub mod error;
 pub mod failover_retry;
 pub(crate) mod json_input;
+pub(crate) mod namespace_selection;
 pub mod scope;
 pub(crate) mod search_request;
 pub(crate) mod vectors;

@@ -3,7 +3,7 @@
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
-use crate::routing::vectors;
+use crate::routing::{namespace_selection, vectors};
 use atoll_core::filter::{self, Expr};
 use atoll_core::search::grouping::GroupBy;
 use atoll_core::search::merge::MergeLimits;
@@ -11,15 +11,21 @@ use atoll_core::search::params::{SearchParams, resolve_profile};
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::api::search::{CachePolicy, Consistency, PartialResultPolicy, SearchProfile, SearchRequest};
+use atoll_proto::api::text::{Fusion, SearchMode, TextLanguage};
 use atoll_proto::types::limits;
-use atoll_proto::{Durability, IndexKind, Metric, Namespace, Vector};
+use atoll_proto::{CollectionSettings, Durability, IndexKind, Metric, Namespace, Vector};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A search request that is valid for its collection and authorized.
 #[derive(Debug, Clone)]
 pub(crate) struct ValidatedSearch {
-    /// `None` if `like` is set, or if the caller supplies the vector, as recall measurement does.
+    pub(crate) mode: SearchMode,
+    pub(crate) text: Option<String>,
+    /// The language of the keyword ranking. `None` in the mode `vector`.
+    pub(crate) language: Option<TextLanguage>,
+    pub(crate) fusion: Fusion,
+    /// The vector in the request. Recall measurement supplies its vector separately.
     pub(crate) vector: Option<Vector>,
     /// The stored entry whose vector is the query. It is excluded from the hits.
     pub(crate) like: Option<EntryId>,
@@ -65,19 +71,11 @@ pub(crate) fn validate(
     let mut errors = Vec::new();
     let mut add_error = |pointer: &str, detail: String| errors.push(FieldError { pointer: pointer.to_owned(), detail });
 
-    let Some(dimensions) = settings.dimensions else {
-        return Err(RequestError::invalid("", "this collection has no vectors to search"));
-    };
-    match (&request.vector, &request.like) {
-        (Some(vector), None) => {
-            if let Err(detail) = vectors::validate(vector, dimensions, settings) {
-                add_error("/vector", detail);
-            }
-        }
-        (None, Some(_)) => {}
-        (Some(_), Some(_)) => add_error("/like", "specify either vector or like, not both".to_owned()),
-        (None, None) => add_error("/vector", "either vector or like is required".to_owned()),
+    if settings.dimensions.is_none() && request.mode != SearchMode::Keyword {
+        return Err(RequestError::invalid("", "this collection has no vectors to search; use the mode keyword"));
     }
+    check_vector_query(&mut add_error, request, settings);
+    check_text_query(&mut add_error, request, settings);
     check_range(&mut add_error, "/k", request.k, 1, limits::MAX_K);
     if let Some(ef) = request.ef {
         check_range(&mut add_error, "/ef", ef, 1, limits::MAX_EF);
@@ -106,10 +104,11 @@ pub(crate) fn validate(
     if request.max_staleness_ms.is_some() && request.consistency != Consistency::Eventual {
         add_error("/max_staleness_ms", "max_staleness_ms requires eventual consistency".to_owned());
     }
-    let scope = match parse_scope(request) {
+    let scope = match namespace_selection::parse(request.namespaces.as_deref(), request.prefix.as_deref(), request.all)
+    {
         Ok(scope) => scope,
-        Err((pointer, detail)) => {
-            add_error(pointer, detail);
+        Err(error) => {
+            add_error(&error.pointer, error.detail);
             SearchScope::All
         }
     };
@@ -134,6 +133,10 @@ pub(crate) fn validate(
     let other_namespaces = request.like.iter().map(|entry| &entry.namespace).chain(request.exclude.iter().flatten());
     collection_scope.authorize_namespaces(other_namespaces)?;
     Ok(ValidatedSearch {
+        mode: request.mode,
+        text: request.text.clone(),
+        language: settings.text_index.filter(|_| request.mode != SearchMode::Vector).map(|index| index.language),
+        fusion: request.fusion.unwrap_or_default(),
         vector: request.vector.clone(),
         like: request.like.clone(),
         k: request.k as usize,
@@ -153,10 +156,68 @@ pub(crate) fn validate(
         consistency: effective_consistency(request, collection_scope),
         max_staleness: max_staleness(request),
         partial: request.partial,
-        cache: request.cache,
+        cache: if request.mode == SearchMode::Vector { request.cache } else { CachePolicy::Bypass },
         explain: request.explain,
         is_background: false,
     })
+}
+
+/// Checks that the request has one source for its query vector, or none in a keyword search.
+fn check_vector_query(
+    add_error: &mut impl FnMut(&str, String),
+    request: &SearchRequest,
+    settings: &CollectionSettings,
+) {
+    let (pointer, detail) = match (request.mode, &request.vector, &request.like, &request.text) {
+        (SearchMode::Keyword, None, None, _) => return,
+        (SearchMode::Keyword, Some(_), _, _) => ("/vector", "a keyword search takes no vector; use the mode hybrid"),
+        (SearchMode::Keyword, None, Some(_), _) => ("/like", "a keyword search takes no like; use the mode hybrid"),
+        (_, Some(_), Some(_), _) => ("/like", "specify either vector or like, not both"),
+        (SearchMode::Vector, Some(_), None, Some(_)) | (SearchMode::Vector, None, Some(_), Some(_)) => {
+            ("/text", "a vector search takes only one of vector, like and text; use the mode hybrid to combine them")
+        }
+        (_, Some(vector), None, _) => {
+            if let Err(detail) = vectors::validate(vector, settings.dimensions.unwrap_or_default(), settings) {
+                add_error("/vector", detail);
+            }
+            return;
+        }
+        (SearchMode::Vector, None, None, None) => ("/vector", "one of vector, like and text is required"),
+        (_, None, None, Some(_)) if settings.embedder.is_none() => (
+            "/text",
+            "the collection has no embedder to compute a vector from text; add a vector, use the mode keyword, or \
+             set the collection's embedder",
+        ),
+        (_, None, None, Some(text)) if text.trim().is_empty() => ("/text", "an empty text cannot be embedded"),
+        (_, None, _, _) => return,
+    };
+    add_error(pointer, detail.to_owned());
+}
+
+fn check_text_query(add_error: &mut impl FnMut(&str, String), request: &SearchRequest, settings: &CollectionSettings) {
+    match &request.text {
+        Some(text) if text.len() > limits::MAX_SEARCH_TEXT_BYTES => {
+            add_error("/text", format!("text must be at most {} bytes", limits::MAX_SEARCH_TEXT_BYTES));
+        }
+        Some(text) if text.contains('\0') => add_error("/text", "text must not contain U+0000".to_owned()),
+        None if request.mode != SearchMode::Vector => {
+            add_error("/text", "the modes keyword and hybrid require text".to_owned());
+        }
+        Some(_) | None => {}
+    }
+    if request.mode != SearchMode::Vector && settings.text_index.is_none() {
+        let advice = r#"add "text_index": {"language": "english"} to its settings"#;
+        add_error("/mode", format!("the collection has no text index; {advice}"));
+    }
+    match request.fusion {
+        Some(_) if request.mode != SearchMode::Hybrid => {
+            add_error("/fusion", "fusion requires the mode hybrid".to_owned())
+        }
+        Some(fusion) if !(0.0..=1.0).contains(&fusion.vector_weight) => {
+            add_error("/fusion/vector_weight", "vector_weight must be 0 to 1".to_owned());
+        }
+        Some(_) | None => {}
+    }
 }
 
 /// Returns the requested consistency, or `Primary` if only primaries have the data: groups of one
@@ -188,32 +249,15 @@ fn check_range(add_error: &mut impl FnMut(&str, String), pointer: &str, value: u
     }
 }
 
-fn parse_scope(request: &SearchRequest) -> Result<SearchScope, (&'static str, String)> {
-    match (&request.namespaces, &request.prefix, request.all) {
-        (Some(namespaces), None, None) => {
-            if namespaces.len() > limits::MAX_SEARCH_NAMESPACES {
-                let detail =
-                    format!("expected at most {} namespaces, got {}", limits::MAX_SEARCH_NAMESPACES, namespaces.len());
-                return Err(("/namespaces", detail));
-            }
-            Ok(SearchScope::Namespaces(sorted_unique(namespaces)))
-        }
-        (None, Some(prefix), None) => {
-            if Namespace::parse(prefix).is_err() {
-                return Err(("/prefix", "prefix must be 1 to 256 bytes without control characters".to_owned()));
-            }
-            Ok(SearchScope::Prefix(prefix.clone()))
-        }
-        (None, None, Some(true)) => Ok(SearchScope::All),
-        _ => Err(("/namespaces", "specify exactly one of namespaces, prefix and \"all\": true".to_owned())),
-    }
-}
-
 impl ValidatedSearch {
     /// Returns a search with default settings for measuring recall. Its results exclude the entry
     /// `like`.
     pub(crate) fn for_recall_measurement(like: Option<EntryId>, scope: SearchScope, k: usize) -> Self {
         Self {
+            mode: SearchMode::Vector,
+            text: None,
+            language: None,
+            fusion: Fusion::default(),
             vector: None,
             like,
             k,
@@ -246,6 +290,8 @@ impl ValidatedSearch {
 
     /// Returns the planner's parameters. `is_overloaded` resolves the profile `auto`.
     pub(crate) fn params(&self, is_overloaded: bool) -> SearchParams {
+        // A group limit of at least the number of hits has no effect.
+        let group_by = self.group_by.as_ref().filter(|_| (self.group_size as usize) < self.offset + self.k);
         SearchParams {
             k: (self.offset + self.k) as u32,
             overfetch: self.overfetch,
@@ -253,8 +299,8 @@ impl ValidatedSearch {
             target_recall: self.target_recall,
             ef: self.ef,
             exact: self.exact,
-            per_group: self.group_by.as_ref().map(|_| self.group_size),
-            groups_by_namespace: self.group_by == Some(GroupBy::Namespace),
+            per_group: group_by.map(|_| self.group_size),
+            groups_by_namespace: group_by == Some(&GroupBy::Namespace),
         }
     }
 

@@ -1,13 +1,13 @@
 //! Explains a search: each shard's plan and run, the phases, PostgreSQL's plans, and warnings.
 
-use super::Searcher;
-use super::execute::{self, RowRef, SearchContext, SearchPlan, ShardBatch, ShardSearch};
+use super::execute::{self, ExecutionResult, RowRef, SearchContext, SearchPlan, SearchQuery, ShardBatch, ShardSearch};
 use super::replicas::ReplicaReader;
+use super::{Searcher, hybrid, queries};
 use crate::postgres::sql::knn;
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
-use crate::routing::search_request;
+use crate::routing::search_request::{self, ValidatedSearch};
 use crate::telemetry::{millis, millis_since};
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
@@ -18,9 +18,10 @@ use atoll_proto::api::explain::{
     ExplainRequest, ExplainResponse, PhaseExplain, SearchExplanation, SearchWarning, ShardExplain, ShardRunStats,
     WarningCode,
 };
-use atoll_proto::api::search::SearchResponse;
+use atoll_proto::api::search::{PlanSummary, SearchResponse};
+use atoll_proto::api::text::SearchMode;
 use atoll_proto::{CollectionName, IndexKind, error_chain};
-use futures::future::join_all;
+use futures::future::{join_all, try_join};
 use tokio::time::Instant;
 
 impl Searcher {
@@ -48,34 +49,68 @@ impl Searcher {
         search.explain = request.analyze;
         let reader = ReplicaReader::new(self, &search, scope.routing.version, session.clone());
         let vector = self.query_vector(&scope, &search, &reader, deadline).await?;
-        let context = SearchContext {
-            searcher: self,
-            scope: &scope,
-            search: &search,
-            reader: &reader,
-            vector: &vector,
-            started,
-            deadline,
-        };
-        let (plan, mut response) = match request.analyze {
-            true => {
-                let outcome = execute::search(&context).await?;
-                (outcome.plan, Some(SearchResponse { session: reader.session_token().encode(), ..outcome.response }))
+        let (query, second_query) = queries(&search, vector.as_ref());
+        let context =
+            SearchContext { searcher: self, scope: &scope, search: &search, reader: &reader, query, started, deadline };
+        let (plan, explanation, response) = match second_query {
+            None => {
+                let ranking = explain_ranking(&context, request).await?;
+                (ranking.plan, ranking.explanation, ranking.result.map(|result| result.response))
             }
-            false => (execute::plan(&context)?, None),
+            Some(keyword) => Box::pin(explain_hybrid(&context, keyword, request)).await?,
         };
-        let analyzed = response.as_mut().and_then(|response| response.explain.take());
-        let mut explanation = analyzed.unwrap_or_else(|| explain_plan(&context, &plan, &[], Vec::new()));
-        if request.pg_plan {
-            add_pg_plans(&context, &plan, &mut explanation, request.analyze).await;
-        }
-        Ok(ExplainResponse {
-            plan: execute::summarize(&plan),
-            catalog_version: scope.routing.version,
-            explanation,
-            answer: response,
-        })
+        let answer = response.map(|response| SearchResponse { session: reader.session_token().encode(), ..response });
+        Ok(ExplainResponse { plan, catalog_version: scope.routing.version, explanation, answer })
     }
+}
+
+/// Explains both rankings of a hybrid search, and fuses their results if the search runs.
+async fn explain_hybrid(
+    context: &SearchContext<'_>,
+    keyword: SearchQuery<'_>,
+    request: &ExplainRequest,
+) -> Result<(PlanSummary, SearchExplanation, Option<SearchResponse>), RequestError> {
+    let run = async |search: &ValidatedSearch| {
+        let by_vector = SearchContext { search, ..*context };
+        let by_keyword = SearchContext { query: keyword, ..by_vector };
+        let (vector, keyword) =
+            try_join(explain_ranking(&by_vector, request), explain_ranking(&by_keyword, request)).await?;
+        Ok::<_, RequestError>((
+            hybrid::combine_plans(vector.plan, &keyword.plan),
+            hybrid::combine_explanations(vector.explanation, keyword.explanation),
+            vector.result.zip(keyword.result).map(|(vector, keyword)| hybrid::fuse(context, vector, keyword)),
+        ))
+    };
+    let (mut plan, mut explanation, mut fused) = run(&hybrid::ranking_search(context.search)).await?;
+    if fused.as_ref().is_some_and(|fused| fused.lacks_groups) {
+        (plan, explanation, fused) = run(&hybrid::grouped_ranking_search(context.search)).await?;
+    }
+    Ok((plan, explanation, fused.map(|fused| fused.response)))
+}
+
+/// The explanation of a vector ranking or a keyword ranking.
+struct ExplainedRanking {
+    plan: PlanSummary,
+    explanation: SearchExplanation,
+    /// `None` if the search was only planned.
+    result: Option<ExecutionResult>,
+}
+
+async fn explain_ranking(
+    context: &SearchContext<'_>,
+    request: &ExplainRequest,
+) -> Result<ExplainedRanking, RequestError> {
+    let mut result = if request.analyze { Some(execute::search(context).await?) } else { None };
+    let analyzed = result.as_mut().and_then(|result| result.response.explain.take());
+    let plan = match &result {
+        Some(result) => &result.plan,
+        None => &execute::plan(context)?,
+    };
+    let mut explanation = analyzed.unwrap_or_else(|| explain_plan(context, plan, &[], Vec::new()));
+    if request.pg_plan {
+        add_pg_plans(context, plan, &mut explanation, request.analyze).await;
+    }
+    Ok(ExplainedRanking { plan: execute::summarize(plan), explanation, result })
 }
 
 /// Explains a plan. `hits` and `phases` are empty if the search did not run.
@@ -89,43 +124,71 @@ pub(super) fn explain_plan(
     for (batch_index, batch) in plan.batches.iter().enumerate() {
         let hit_rows: Vec<usize> = hits.iter().filter(|hit| hit.batch == batch_index).map(|hit| hit.row).collect();
         for (table, shard) in batch.shards.iter().enumerate() {
-            explained.push((shard, explain_shard(plan, shard, shard_run_stats(context, batch, table, &hit_rows))));
+            explained
+                .push((shard, explain_shard(context, plan, shard, shard_run_stats(context, batch, table, &hit_rows))));
         }
     }
     explained.sort_by_key(|(_, shard)| shard.shard);
+    let is_restricted = context.scope.grant.namespaces().is_some();
+    if is_restricted {
+        explained.iter_mut().for_each(|(_, shard)| hide_other_namespaces(shard));
+    }
     let wants_hnsw = context.scope.collection.settings.index.kind == IndexKind::Hnsw && !context.search.exact;
     let evidence = explained.iter().map(|(shard, explained)| ShardEvidence {
         explained,
         statistics_age_seconds: context.searcher.statistics.statistics_age_seconds(shard.target.route.primary.worker),
         lacks_hnsw_index: wants_hnsw && shard.input.index == UsableIndex::None,
     });
-    let warnings = warnings(&SearchEvidence {
+    let mut warnings = warnings(&SearchEvidence {
         shards: evidence.collect(),
         // In a grouped search, few fetched rows do not imply a selective filter.
         filtered: context.search.filter.is_some() && context.search.group_by.is_none(),
         deadline_ms: millis(context.deadline.saturating_duration_since(context.started)),
         total_ms: (!phases.is_empty()).then(|| millis_since(context.started)),
     });
-    SearchExplanation { shards: explained.into_iter().map(|(_, shard)| shard).collect(), phases, warnings }
+    warnings.retain(|warning| !is_restricted || warning.code != WarningCode::StatisticsMissing);
+    SearchExplanation {
+        shards: explained.into_iter().map(|(_, shard)| shard).collect(),
+        phases,
+        warnings,
+        keyword: None,
+    }
 }
 
-fn explain_shard(plan: &SearchPlan, shard: &ShardSearch, run: Option<ShardRunStats>) -> ShardExplain {
+/// Removes the figures that depend on rows outside the scope, for an API key that is limited to
+/// some namespaces. The planner's estimates derive from the whole table, and so do the tail (rows too
+/// new for the index) and the score bounds with which the text index skips rows.
+fn hide_other_namespaces(explained: &mut ShardExplain) {
+    (explained.rows, explained.exact_cost_us, explained.index_cost_us) = (None, None, None);
+    if let Some(run) = &mut explained.run {
+        run.tail_rows = None;
+        run.refined = run.refined.filter(|_| explained.mode == SearchMode::Vector);
+    }
+}
+
+fn explain_shard(
+    context: &SearchContext<'_>,
+    plan: &SearchPlan,
+    shard: &ShardSearch,
+    run: Option<ShardRunStats>,
+) -> ShardExplain {
     let target = &shard.target;
     ShardExplain {
         shard: target.route.shard,
+        mode: if context.is_keyword() { SearchMode::Keyword } else { SearchMode::Vector },
         group: target.route.group_name.to_string(),
         worker: target.pool.worker().to_owned(),
         role: if target.is_primary() { "primary" } else { "standby" }.to_owned(),
         generation: target.route.generation,
-        strategy: if shard.fallback.is_some() { "exact_fallback" } else { shard.plan.strategy.as_str() }.to_owned(),
+        strategy: if shard.fallback.is_some() { "exact_fallback" } else { shard.strategy_name() }.to_owned(),
         why: shard.plan.reason.to_owned(),
         ef: match shard.plan.strategy {
             SearchStrategy::Hnsw { ef } => Some(ef),
-            SearchStrategy::Exact | SearchStrategy::Quantized { .. } => None,
+            SearchStrategy::Exact | SearchStrategy::AgentIndex { .. } => None,
         },
         rows_by: (shard.strategy() == SearchStrategy::Exact).then(|| shard.plan.row_path.as_str().to_owned()),
         candidates_wanted: match shard.strategy() {
-            SearchStrategy::Quantized { .. } => plan.neighbours,
+            SearchStrategy::AgentIndex { .. } => plan.neighbours,
             SearchStrategy::Exact | SearchStrategy::Hnsw { .. } => plan.params.row_limit(shard.strategy()),
         },
         rows: shard.input.rows,
@@ -146,10 +209,7 @@ fn shard_run_stats(
 ) -> Option<ShardRunStats> {
     let (fetched, shard) = (batch.fetched()?, &batch.shards[table]);
     let (nearest, scan) = (&fetched.nearest, fetched.scans[table].as_ref().and_then(|scan| scan.as_ref().ok()));
-    // The tail (rows too new for the quantized index) includes other tenants' writes, which must be
-    // hidden from an API key that is restricted to some namespaces.
-    let tail_size =
-        nearest.tail_sizes.iter().find(|(index, _)| *index == table && context.scope.grant.namespaces().is_none());
+    let tail_size = nearest.tail_sizes.iter().find(|(index, _)| *index == table);
     Some(ShardRunStats {
         started_ms: millis(fetched.started.saturating_duration_since(context.started)),
         queued_ms: millis(nearest.queue_time),

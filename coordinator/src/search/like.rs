@@ -27,5 +27,5 @@ pub(super) async fn fetch_entry_vector(
     let (target, result) = reader.read(&target, ReplicaPreference::Any, deadline, look_up).await;
     let entries = result.map_err(|error| target.read_error(error))?;
     let entry = entries.into_iter().next().ok_or(RequestError::EntryNotFound)?;
-    entry.vector.ok_or_else(|| RequestError::invalid("/like", "the entry has no vector to search with"))
+    entry.vector.flatten().ok_or_else(|| RequestError::invalid("/like", "the entry has no vector to search with"))
 }

@@ -1,12 +1,13 @@
-//! The search path: fans a k-nearest-neighbour query out to the shards and merges their results.
+//! The search path: fans a vector or keyword query out to the shards and merges their results.
 //!
 //! [`Searcher`] validates the request and consults the result cache. `execute` runs the phases,
-//! `replicas` chooses the replica for each read, and `samples` estimates filter selectivity for the
-//! planner. See `docs/explanation/search.md`.
+//! `hybrid` fuses two rankings, `replicas` chooses the replica for each read, and `samples`
+//! estimates filter selectivity for the planner. See `docs/explanation/search.md`.
 
 mod execute;
 mod explain;
 mod hedge;
+mod hybrid;
 mod like;
 mod replicas;
 mod sample_cache;
@@ -18,6 +19,7 @@ pub use statistics::PlannerStatistics;
 
 use crate::agents::AgentClient;
 use crate::cache::results::ResultCache;
+use crate::embedding::Embedders;
 use crate::postgres::pool::WorkerPools;
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::FailoverWaiter;
@@ -29,8 +31,9 @@ use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::NamespaceGrant;
 use atoll_core::routing::replicas::HedgeBudget;
 use atoll_proto::api::search::{SearchRequest, SearchResponse};
+use atoll_proto::api::text::SearchMode;
 use atoll_proto::{CollectionName, Vector};
-use execute::SearchContext;
+use execute::{SearchContext, SearchQuery};
 use replicas::ReplicaReader;
 use samples::TableSamples;
 use std::sync::{Arc, Mutex};
@@ -42,6 +45,7 @@ pub struct Searcher {
     routing_watch: RoutingWatch,
     workers: Arc<WorkerPools>,
     agents: AgentClient,
+    embedders: Arc<Embedders>,
     statistics: Arc<dyn PlannerStatistics>,
     samples: Arc<TableSamples>,
     metrics: Metrics,
@@ -57,6 +61,7 @@ pub struct SearcherDeps {
     pub workers: Arc<WorkerPools>,
     /// The client for candidate requests.
     pub agents: AgentClient,
+    pub embedders: Arc<Embedders>,
     pub statistics: Arc<dyn PlannerStatistics>,
     pub metrics: Metrics,
     pub cache: ResultCache,
@@ -67,7 +72,7 @@ pub struct SearcherDeps {
 /// The result of [`Searcher::search`].
 pub(crate) struct SearchOutput {
     pub(crate) response: SearchResponse,
-    /// `None` if the result came from the cache.
+    /// `None` if the result came from the cache, or if the mode is not `vector`.
     pub(crate) executed: Option<ExecutedSearch>,
 }
 
@@ -80,9 +85,9 @@ pub(crate) struct ExecutedSearch {
 
 impl Searcher {
     pub fn new(deps: SearcherDeps) -> Self {
-        let SearcherDeps { routing_watch, workers, agents, statistics, metrics, cache, failover } = deps;
+        let SearcherDeps { routing_watch, workers, agents, embedders, statistics, metrics, cache, failover } = deps;
         let (samples, cache, hedge_budget) = (TableSamples::new(), Arc::new(cache), Arc::default());
-        Self { routing_watch, workers, agents, statistics, samples, metrics, cache, hedge_budget, failover }
+        Self { routing_watch, workers, agents, embedders, statistics, samples, metrics, cache, hedge_budget, failover }
     }
 
     /// Runs a search, or returns a cached result that includes the session's writes.
@@ -106,8 +111,20 @@ impl Searcher {
         let search = search_request::validate(request, &scope)?;
         let reader = ReplicaReader::new(self, &search, scope.routing.version, session.clone());
         let vector = self.query_vector(&scope, &search, &reader, deadline).await?;
+        let (query, second_query) = queries(&search, vector.as_ref());
+        let context =
+            SearchContext { searcher: self, scope: &scope, search: &search, reader: &reader, query, started, deadline };
+        let (SearchQuery::Vector(query_vector), None) = (query, second_query) else {
+            // Every write in the scope changes the BM25 scores, so these results are not cached.
+            let response = match second_query {
+                Some(keyword) => Box::pin(hybrid::search(&context, keyword)).await?,
+                None => Box::pin(execute::search(&context)).await?.response,
+            };
+            let response = SearchResponse { session: reader.session_token().encode(), ..response };
+            return Ok(SearchOutput { response, executed: None });
+        };
 
-        let mut lookup = self.cache.prepare_lookup(&scope, &search, &vector);
+        let mut lookup = self.cache.prepare_lookup(&scope, &search, query_vector);
         if let Some(lookup) = &mut lookup
             && let Some(response) = self.cache.get(lookup, session, started, deadline).await
         {
@@ -116,21 +133,12 @@ impl Searcher {
         }
         let cache_entry = lookup.map(|lookup| self.cache.begin_search(&lookup, &scope, &search)).transpose()?.flatten();
 
-        let context = SearchContext {
-            searcher: self,
-            scope: &scope,
-            search: &search,
-            reader: &reader,
-            vector: &vector,
-            started,
-            deadline,
-        };
         let outcome = execute::search(&context).await?;
         if let Some(entry) = cache_entry.filter(|_| outcome.response.complete) {
             self.cache.insert(entry, &outcome.response, outcome.expires_at);
         }
         let response = SearchResponse { session: reader.session_token().encode(), ..outcome.response };
-        Ok(SearchOutput { response, executed: Some(ExecutedSearch { scope, search, vector }) })
+        Ok(SearchOutput { response, executed: vector.map(|vector| ExecutedSearch { scope, search, vector }) })
     }
 
     /// Runs a validated search for `vector`, without the cache and without a session.
@@ -144,8 +152,8 @@ impl Searcher {
         deadline: Instant,
     ) -> Result<SearchResponse, RequestError> {
         let reader = &ReplicaReader::new(self, search, scope.routing.version, SessionToken::default());
-        let started = Instant::now();
-        let context = SearchContext { searcher: self, scope, search, reader, vector, started, deadline };
+        let (query, started) = (SearchQuery::Vector(vector), Instant::now());
+        let context = SearchContext { searcher: self, scope, search, reader, query, started, deadline };
         Ok(execute::search(&context).await?.response)
     }
 
@@ -160,22 +168,36 @@ impl Searcher {
         self.cache.bytes()
     }
 
-    /// Returns the request's vector rounded to storage precision, or the vector of the entry that
-    /// `like` refers to.
+    /// Returns the query vector at storage precision: the request's vector, that of the entry that
+    /// `like` refers to, or the embedded text. Returns `None` for a keyword search.
     async fn query_vector(
         &self,
         scope: &CollectionScope,
         search: &ValidatedSearch,
         reader: &ReplicaReader<'_>,
         deadline: Instant,
-    ) -> Result<Vector, RequestError> {
-        match &search.like {
-            // Boxed, so that the future of the common case stays small.
-            Some(id) => Box::pin(like::fetch_entry_vector(reader, &self.workers, scope, id, deadline)).await,
-            None => {
-                let vector = search.vector.as_ref().expect("a validated search has a vector or `like`");
-                Ok(vectors::round_to_storage(vector, scope.collection.settings.vector_type))
+    ) -> Result<Option<Vector>, RequestError> {
+        let round = |vector: &Vector| vectors::round_to_storage(vector, scope.collection.settings.vector_type);
+        // The futures are boxed, so that the future of the common case stays small.
+        Ok(match (&search.vector, &search.like, &search.text) {
+            (Some(vector), _, _) => Some(round(vector)),
+            (None, Some(id), _) => {
+                Some(Box::pin(like::fetch_entry_vector(reader, &self.workers, scope, id, deadline)).await?)
             }
-        }
+            (None, None, Some(text)) if search.mode != SearchMode::Keyword => {
+                Some(round(&Box::pin(self.embedders.embed_query(scope, text, deadline)).await?))
+            }
+            (None, None, _) => None,
+        })
+    }
+}
+
+/// Returns a search's query, and the keyword query that follows it in a hybrid search.
+fn queries<'a>(search: &'a ValidatedSearch, vector: Option<&'a Vector>) -> (SearchQuery<'a>, Option<SearchQuery<'a>>) {
+    let keyword = search.text.as_deref().zip(search.language);
+    let keyword = keyword.map(|(text, language)| SearchQuery::Keyword { text, language });
+    match vector {
+        Some(vector) => (SearchQuery::Vector(vector), keyword),
+        None => (keyword.expect("a validated search has a vector or a keyword query"), None),
     }
 }

@@ -35,6 +35,9 @@ pub mod names {
     pub const HTTP_REQUESTS: &str = "atoll_http_requests_total";
     pub const HTTP_SECONDS: &str = "atoll_http_request_duration_seconds";
     pub const ENTRIES_WRITTEN: &str = "atoll_entries_written_total";
+    pub const EMBEDDER_REQUESTS: &str = "atoll_embedder_requests_total";
+    pub const EMBEDDER_SECONDS: &str = "atoll_embedder_request_duration_seconds";
+    pub const EMBEDDER_TEXTS: &str = "atoll_embedder_texts_total";
     pub const CONNECTIONS_ACTIVE: &str = "db_connections_active";
     pub const CONNECTIONS_IDLE: &str = "db_connections_idle";
     pub const CONNECTIONS_MAX: &str = "db_connections_max";
@@ -106,6 +109,12 @@ pub struct Metrics {
     pub http_seconds: HistogramVec,
     /// [`names::ENTRIES_WRITTEN`] by `outcome`.
     pub entries_written: IntCounterVec,
+    /// [`names::EMBEDDER_REQUESTS`] by `embedder` and `outcome`.
+    pub embedder_requests: IntCounterVec,
+    /// [`names::EMBEDDER_SECONDS`] by `embedder`.
+    pub embedder_seconds: HistogramVec,
+    /// [`names::EMBEDDER_TEXTS`] by `embedder` and `kind`.
+    pub embedder_texts: IntCounterVec,
     /// [`names::CONNECTIONS_ACTIVE`] by `worker`.
     pub connections_active: IntGaugeVec,
     /// [`names::CONNECTIONS_IDLE`] by `worker`.
@@ -231,6 +240,9 @@ impl Metrics {
             http_requests: counter(names::HTTP_REQUESTS, "HTTP requests served.", &["method", "route", "status"]),
             http_seconds: histogram(names::HTTP_SECONDS, "HTTP request latency.", &["method", "route"]),
             entries_written: counter(names::ENTRIES_WRITTEN, "Entries written, by outcome.", &["outcome"]),
+            embedder_requests: counter(names::EMBEDDER_REQUESTS, "Requests to embedders.", &["embedder", "outcome"]),
+            embedder_seconds: histogram(names::EMBEDDER_SECONDS, "Latency of requests to embedders.", &["embedder"]),
+            embedder_texts: counter(names::EMBEDDER_TEXTS, "Texts converted to vectors.", &["embedder", "kind"]),
             connections_active: gauge(names::CONNECTIONS_ACTIVE, "PostgreSQL connections in use.", &["worker"]),
             connections_idle: gauge(names::CONNECTIONS_IDLE, "Idle PostgreSQL connections.", &["worker"]),
             connections_max: gauge(names::CONNECTIONS_MAX, "Connection pool size limit.", &["worker"]),

@@ -1,6 +1,7 @@
 //! Batch writes. Entries are grouped by shard, and each shard is written concurrently in its own
 //! transaction.
 
+use super::embed::VectorSlot;
 use super::validate::EntryFields;
 use super::{WriteOptions, Writer, merge_errors, unwrap_idempotent, validate};
 use crate::postgres::sql::write;
@@ -36,19 +37,23 @@ impl Writer {
     ///
     /// # Errors
     ///
-    /// Rejects the whole batch if any entry is invalid or not authorized. Also fails if no entry
-    /// was written. For a reference collection, of which every group has a full copy, fails if a
-    /// copy could be neither updated nor marked stale.
+    /// Rejects the whole batch if any entry is invalid or not authorized, or if the embedder
+    /// fails. Also fails if no entry was written. For a reference collection, of which every group
+    /// has a full copy, fails if a copy could be neither updated nor marked stale.
     pub async fn write_batch(
         &self,
         collection: &CollectionName,
-        batch: WriteBatchRequest,
-        options: &WriteOptions,
+        mut batch: WriteBatchRequest,
+        options: &mut WriteOptions,
     ) -> Result<WriteResponse, RequestError> {
         let started = Instant::now();
         let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_namespaces(batch.entries.iter().map(|entry| &entry.namespace))?;
         validate_batch(&batch, &scope)?;
+        let slots = batch.entries.iter_mut();
+        let slots =
+            slots.map(|entry| VectorSlot { value: entry.value.as_deref(), vector: &mut entry.vector }).collect();
+        self.fill_request_vectors(&mut scope, slots, options).await?;
         self.claim_idempotency_key(&scope, options).await?;
 
         let rule = match batch.mode {

@@ -7,6 +7,7 @@
 
 use super::batch::to_write_row;
 use super::commit_pipeline::{CommitOutcome, CommitPipeline, IdHashes};
+use super::embed::VectorSlot;
 use super::import_line;
 use super::lines::{InputLine, LineSplitter};
 use super::validate::EntryFields;
@@ -237,8 +238,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a batch, retrying transient failures. A random batch ID ensures that it is applied
-    /// only once.
+    /// Embeds the rows that omit their vector, and writes the batch, retrying transient failures. A
+    /// random batch ID ensures that it is applied only once.
     ///
     /// A reference collection has a full copy in every group. Its batch is written to the
     /// authoritative copy under the collection's writer lock, and then propagated to the other
@@ -248,12 +249,19 @@ impl Writer {
         scope: &CollectionScope,
         session: &WriteSession,
         mut target: ShardTarget,
-        rows: Vec<WriteRow>,
+        mut rows: Vec<WriteRow>,
     ) -> Result<CommitOutcome, RequestError> {
+        let omits_vectors = rows.iter().any(|row| row.vector.is_none());
+        let slots = rows.iter_mut().map(|row| VectorSlot { value: row.value.as_deref(), vector: &mut row.vector });
+        let slots = slots.collect();
+        self.fill_vectors(scope, slots, None).await?;
         // The import may have outlived its routing snapshot and the collection's settings.
         // `refresh` also fails if the collection was dropped or recreated.
         let original = scope;
         let scope = &mut original.refresh(&self.routing_watch)?;
+        if omits_vectors && scope.collection.settings.embedder != original.collection.settings.embedder {
+            return Err(RequestError::invalid("", "the collection's embedder has changed; run the import again"));
+        }
         // `None` for a sharded collection, which takes no lock.
         let copies = self.lock_reference_collection(scope, Instant::now() + BATCH_TIMEOUT).await?;
         // Check that the collection still exists, because the wait for the lock may have been long.
@@ -343,7 +351,9 @@ fn parse_line(scope: &CollectionScope, format: ImportFormat, line: &[u8]) -> Res
         Some(_) => validate::check_metadata_text(&entry.metadata, "", &mut errors),
     }
     validate::check_fields(&fields, &scope.collection.settings, "", &mut errors);
-    if scope.collection.settings.dimensions.is_some() && entry.vector.is_none() {
+    // A restore never embeds, because it must reproduce the backup exactly.
+    let is_embedded = scope.collection.settings.embedder.is_some() && restored.is_none();
+    if scope.collection.settings.dimensions.is_some() && entry.vector.is_none() && !is_embedded {
         let detail = "an imported entry requires a vector; send `\"vector\": null` to store it without one".to_owned();
         errors.push(FieldError { pointer: "/vector".to_owned(), detail });
     }

@@ -11,6 +11,7 @@
 mod batch;
 mod commit_pipeline;
 mod delete;
+mod embed;
 mod import;
 mod import_line;
 pub(crate) mod json_size;
@@ -25,6 +26,7 @@ mod validate;
 
 use crate::agents::AgentStatusCache;
 use crate::consistency::FreshnessTracker;
+use crate::embedding::Embedders;
 use crate::postgres::pool::{ShardError, TCP_USER_TIMEOUT, WorkerPools, WriteOutput};
 use crate::postgres::sql::idempotency;
 use crate::postgres::sql::idempotency::IdempotentOutcome;
@@ -68,6 +70,7 @@ pub struct Writer {
     freshness: FreshnessTracker,
     import_settings: ImportSettings,
     status_cache: AgentStatusCache,
+    embedders: Arc<Embedders>,
     /// Writers to reference collections queue here first, so that only one of them occupies a
     /// connection while waiting for the writer lock.
     reference_mutex: Arc<Mutex<()>>,
@@ -89,6 +92,7 @@ impl Writer {
         freshness: FreshnessTracker,
         import_settings: ImportSettings,
         status_cache: AgentStatusCache,
+        embedders: Arc<Embedders>,
         max_waiting: usize,
     ) -> Self {
         let (routing_watch, wait_permits) = (node.watch_routing(), Arc::new(Semaphore::new(max_waiting)));
@@ -101,6 +105,7 @@ impl Writer {
             freshness,
             import_settings,
             status_cache,
+            embedders,
             reference_mutex,
             copy_failures,
             wait_permits,

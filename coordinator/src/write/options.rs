@@ -16,6 +16,8 @@ pub struct WriteOptions {
     /// The idempotency key and request fingerprint, if the client sent a key.
     pub idempotency: Option<IdempotentRequest>,
     pub deadline: Instant,
+    /// False if `deadline` is the default, which is extended by the time spent embedding text.
+    pub has_client_deadline: bool,
     pub session: WriteSession,
     /// The namespaces that the request may write.
     pub grant: NamespaceGrant,

@@ -1,5 +1,6 @@
 //! Single-entry writes: put, patch and delete, each with an optional HTTP precondition.
 
+use super::embed::VectorSlot;
 use super::validate::EntryFields;
 use super::{WriteOptions, Writer, unwrap_idempotent, validate};
 use crate::postgres::sql::delete::DeleteOutcome;
@@ -32,17 +33,17 @@ impl Writer {
     /// # Errors
     ///
     /// Fails if the entry is invalid or not authorized, the precondition does not hold, or the
-    /// shard fails.
+    /// embedder or the shard fails.
     pub async fn put(
         &self,
         collection: &CollectionName,
         id: &EntryId,
         body: EntryBody,
         precondition: Precondition,
-        options: &WriteOptions,
+        options: &mut WriteOptions,
     ) -> Result<(WriteStatus, ETag), RequestError> {
         let mut scope = self.authorized_scope(collection, id, options)?;
-        let EntryBody { value, vector, metadata, tags, ttl_seconds } = body;
+        let EntryBody { value, mut vector, metadata, tags, ttl_seconds } = body;
         let mut errors = Vec::new();
         let fields = EntryFields {
             value: value.as_deref(),
@@ -55,6 +56,8 @@ impl Writer {
         if !errors.is_empty() {
             return Err(RequestError::Invalid(errors));
         }
+        let slot = VectorSlot { value: value.as_deref(), vector: &mut vector };
+        self.fill_request_vectors(&mut scope, vec![slot], options).await?;
         self.claim_idempotency_key(&scope, options).await?;
         let (namespace, key) = (id.namespace.to_string(), id.key.to_string());
         let row =
@@ -88,9 +91,9 @@ impl Writer {
         &self,
         collection: &CollectionName,
         id: &EntryId,
-        patch: EntryPatch,
+        mut patch: EntryPatch,
         precondition: Precondition,
-        options: &WriteOptions,
+        options: &mut WriteOptions,
     ) -> Result<(WriteStatus, ETag), RequestError> {
         let mut scope = self.authorized_scope(collection, id, options)?;
         let collection_info = scope.collection.clone();
@@ -114,6 +117,12 @@ impl Writer {
                 return Err(RequestError::invalid("", "If-None-Match is not supported for a patch"));
             }
         };
+        // A patch that leaves the value alone also keeps the vector.
+        if patch.value.is_some() {
+            let slot = VectorSlot { value, vector: &mut patch.vector };
+            self.fill_request_vectors(&mut scope, vec![slot], options).await?;
+        }
+        let options = &*options;
         self.claim_idempotency_key(&scope, options).await?;
         let apply_patch = &|stored: StoredFields| {
             let row = build_patched_row(id, stored, &patch);

@@ -1,7 +1,7 @@
 //! Validates entries against the limits and collection settings that the request types cannot
 //! enforce.
 
-use crate::routing::vectors;
+use crate::routing::{json_input, vectors};
 use atoll_proto::api::entry::Metadata;
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::types::limits;
@@ -62,9 +62,10 @@ pub(super) fn check_fields(
         if tags.len() > limits::MAX_TAGS {
             add_error("tags", format!("got {} tags, but at most {} are allowed", tags.len(), limits::MAX_TAGS));
         }
-        if tags.iter().any(|tag| tag.is_empty() || tag.len() > limits::MAX_TAG_BYTES || tag.contains('\0')) {
+        let is_invalid = |tag: &String| tag.is_empty() || tag.len() > limits::MAX_TAG_BYTES || tag.contains('\0');
+        if let Some(index) = tags.iter().position(is_invalid) {
             add_error(
-                "tags",
+                &format!("tags/{index}"),
                 format!("a tag must be 1 to {} bytes long and must not contain NUL", limits::MAX_TAG_BYTES),
             );
         }
@@ -82,9 +83,9 @@ pub(super) fn check_fields(
 
 /// Appends an error if the metadata contains NUL, which PostgreSQL's `jsonb` rejects.
 pub(super) fn check_metadata_text(metadata: &Metadata, pointer: &str, errors: &mut Vec<FieldError>) {
-    if metadata.iter().any(|(name, value)| name.contains('\0') || has_nul(value)) {
+    if let Some(path) = find_nul_in_members(metadata) {
         let detail = "text must not contain NUL".to_owned();
-        errors.push(FieldError { pointer: format!("{pointer}/metadata"), detail });
+        errors.push(FieldError { pointer: format!("{pointer}/metadata{path}"), detail });
     }
 }
 
@@ -113,13 +114,27 @@ fn count_padding_zeros(value: &Value) -> usize {
     }
 }
 
-fn has_nul(value: &Value) -> bool {
+/// Returns the JSON Pointer, relative to `value`, of the first text that contains NUL.
+fn find_nul(value: &Value) -> Option<String> {
     match value {
-        Value::String(text) => text.contains('\0'),
-        Value::Array(values) => values.iter().any(has_nul),
-        Value::Object(members) => members.iter().any(|(name, value)| name.contains('\0') || has_nul(value)),
-        Value::Null | Value::Bool(_) | Value::Number(_) => false,
+        Value::String(text) => text.contains('\0').then(String::new),
+        Value::Array(values) => {
+            values.iter().enumerate().find_map(|(i, value)| Some(format!("/{i}{}", find_nul(value)?)))
+        }
+        Value::Object(members) => find_nul_in_members(members),
+        Value::Null | Value::Bool(_) | Value::Number(_) => None,
     }
+}
+
+/// Like [`find_nul`]. The pointer ends at the object if the name has NUL or is too long to echo.
+fn find_nul_in_members(members: &Metadata) -> Option<String> {
+    members.iter().find_map(|(name, value)| {
+        if name.contains('\0') {
+            return Some(String::new());
+        }
+        let rest = find_nul(value)?;
+        Some(json_input::pointer_segment(name).map(|segment| segment + &rest).unwrap_or_default())
+    })
 }
 
 #[cfg(test)]

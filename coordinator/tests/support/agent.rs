@@ -74,6 +74,7 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
         tables: Vec::new(),
         stats_age_seconds: None,
         quantized_indexes: Vec::new(),
+        text_indexes: Vec::new(),
         index_memory_limit_bytes: 0,
         builds: Vec::new(),
         stats_pending: false,

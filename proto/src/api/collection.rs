@@ -1,5 +1,6 @@
 //! Collection settings and status. A collection is a table that is distributed over the groups.
 
+use crate::api::text::TextIndexSettings;
 use crate::types::limits;
 use crate::types::schedule::{CronSchedule, ScheduleError};
 use crate::{CollectionName, Metric, VectorType};
@@ -103,6 +104,13 @@ pub struct CollectionSettings {
     /// Settings of the vector index.
     #[serde(default)]
     pub index: IndexSettings,
+    /// Settings of the index that keyword and hybrid searches need. Null disables those searches.
+    #[serde(default)]
+    pub text_index: Option<TextIndexSettings>,
+    /// The name of an `[embedders.NAME]` section in the coordinators' configuration. The embedder
+    /// computes the vectors of entries and searches that only have text. Requires `dimensions`.
+    #[serde(default)]
+    pub embedder: Option<String>,
     /// Entries expire this many seconds after their last write. Null disables expiry.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
@@ -137,6 +145,9 @@ pub enum CollectionSettingsError {
     /// With a TTL of 0, entries would expire as soon as they are written.
     #[error("ttl_seconds must be at least 1")]
     ZeroTtl,
+    /// A collection without vectors has nothing to embed.
+    #[error("an embedder requires dimensions; set them to the size of its model's vectors")]
+    EmbedderWithoutDimensions,
 }
 
 impl CollectionSettingsError {
@@ -146,6 +157,7 @@ impl CollectionSettingsError {
             Self::Dimensions { .. } | Self::HnswNeedsFloat16 { .. } | Self::HnswDimensions { .. } => "/dimensions",
             Self::ReindexSchedule(_) => "/index/reindex_schedule",
             Self::ZeroTtl => "/ttl_seconds",
+            Self::EmbedderWithoutDimensions => "/embedder",
         }
     }
 }
@@ -154,7 +166,17 @@ impl CollectionSettings {
     /// Returns the name of the first immutable setting that differs in `requested`. Changing such a
     /// setting would require rewriting the tables.
     pub fn changed_immutable_field(&self, requested: &Self) -> Option<&'static str> {
-        let Self { dimensions, metric, vector_type, distribution, durability: _, index: _, ttl_seconds: _ } = self;
+        let Self {
+            dimensions,
+            metric,
+            vector_type,
+            distribution,
+            durability: _,
+            index: _,
+            text_index: _,
+            embedder: _,
+            ttl_seconds: _,
+        } = self;
         if *dimensions != requested.dimensions {
             return Some("dimensions");
         }
@@ -180,6 +202,8 @@ impl CollectionSettings {
             distribution: Distribution::Hash,
             durability: Durability::Quorum,
             index: IndexSettings::default(),
+            text_index: None,
+            embedder: None,
             ttl_seconds: None,
         }
     }
@@ -195,7 +219,7 @@ impl CollectionSettings {
     /// # Errors
     ///
     /// Fails if the dimensions are out of range for the index kind, the reindex schedule is
-    /// invalid, or the TTL is 0.
+    /// invalid, the TTL is 0, or an embedder is set without dimensions.
     pub fn validate(&self) -> Result<(), CollectionSettingsError> {
         if let Some(dimensions) = self.dimensions {
             self.validate_dimensions(dimensions)?;
@@ -205,6 +229,9 @@ impl CollectionSettings {
         }
         if self.ttl_seconds == Some(0) {
             return Err(CollectionSettingsError::ZeroTtl);
+        }
+        if self.embedder.is_some() && self.dimensions.is_none() {
+            return Err(CollectionSettingsError::EmbedderWithoutDimensions);
         }
         Ok(())
     }
@@ -269,9 +296,12 @@ pub struct CollectionInfo {
     /// The status of the vector index.
     #[serde(default)]
     pub index_status: IndexStatus,
+    /// The status of the text index. Null without the `text_index` setting.
+    #[serde(default)]
+    pub text_index_status: Option<IndexStatus>,
 }
 
-/// The state of a collection's vector index on the primaries.
+/// The state of a collection's vector index or text index on the primaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IndexStatus {
@@ -279,12 +309,12 @@ pub struct IndexStatus {
     pub state: IndexState,
     /// The number of indexed entries. Null if the API key is limited to some namespaces.
     pub indexed_entries: Option<u64>,
-    /// The index's size in bytes: memory for `quantized`, disk for `hnsw`. Null if
+    /// The index's size in bytes: disk for `hnsw`, and memory otherwise. Null if
     /// `indexed_entries` is null.
     pub bytes: Option<u64>,
 }
 
-/// The state of a vector index, from best to worst.
+/// The state of an index, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]

@@ -46,8 +46,9 @@ pub struct NewEntry {
     /// The entry's text, if any.
     #[serde(default)]
     pub value: Option<String>,
-    /// The embedding, or null for an entry without one. If omitted, an existing entry keeps its
-    /// vector, and a new entry in a collection with vectors is rejected.
+    /// The embedding, or null for an entry without one. If omitted, the collection's embedder
+    /// computes it from `value`. Without an embedder, an existing entry keeps its vector, and a new
+    /// entry in a collection with vectors is rejected.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vector>))]
     pub vector: Option<Option<Vector>>,
@@ -76,8 +77,9 @@ pub struct EntryBody {
     /// The entry's text, if any.
     #[serde(default)]
     pub value: Option<String>,
-    /// The embedding, or null for an entry without one. If omitted, an existing entry keeps its
-    /// vector, and a new entry in a collection with vectors is rejected.
+    /// The embedding, or null for an entry without one. If omitted, the collection's embedder
+    /// computes it from `value`. Without an embedder, an existing entry keeps its vector, and a new
+    /// entry in a collection with vectors is rejected.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vector>))]
     pub vector: Option<Option<Vector>>,
@@ -104,7 +106,8 @@ pub struct EntryPatch {
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub value: Option<Option<String>>,
-    /// Replaces the vector. Null removes it.
+    /// Replaces the vector. Null removes it. If omitted while `value` is present, the collection's
+    /// embedder, if any, computes it.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vector>))]
     pub vector: Option<Option<Vector>>,
@@ -210,7 +213,7 @@ pub struct WriteResponse {
     pub took_ms: f64,
 }
 
-/// An optional entry field to return. Fields that are not requested are null.
+/// An optional entry field to return. If not requested, `vector` is omitted and the others are null.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
@@ -259,8 +262,11 @@ pub struct Entry {
     pub metadata: Option<StoredMetadata>,
     /// The entry's tags. Null if not requested.
     pub tags: Option<Vec<String>>,
-    /// The entry's vector. Null if it has none, or if not requested.
-    pub vector: Option<Vector>,
+    /// The entry's vector, or null if it has none. Omitted if not requested, because writing a null
+    /// back would remove the vector.
+    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vector>))]
+    pub vector: Option<Option<Vector>>,
     /// The entry's version, which starts at 1 and increases by 1 with each change.
     pub version: i64,
     /// Identifies this revision of the entry, for `If-Match`. No later revision has the same ETag.

@@ -1,6 +1,7 @@
 //! Types of the search explain endpoint: each shard's plan, the timing of each phase, and warnings.
 
 use crate::api::search::{PlanSummary, SearchRequest, SearchResponse};
+use crate::api::text::{KeywordExplain, SearchMode};
 use crate::types::object::FromObject;
 use crate::{CatalogVersion, Generation, ShardId};
 use serde::de::value::MapAccessDeserializer;
@@ -45,13 +46,17 @@ pub struct ExplainResponse {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SearchExplanation {
-    /// The plan of each shard, sorted by shard ID.
+    /// The plan of each shard, sorted by shard ID. A hybrid search lists the shards of its vector
+    /// ranking, and then those of its keyword ranking.
     pub shards: Vec<ShardExplain>,
     /// The phases in execution order. Phases repeat if the search needed several rounds. Empty if
     /// the search was only planned.
     pub phases: Vec<PhaseExplain>,
     /// Likely performance problems that were detected.
     pub warnings: Vec<SearchWarning>,
+    /// The terms and statistics of the keyword ranking. Null if the search has none, or did not run.
+    #[serde(default)]
+    pub keyword: Option<KeywordExplain>,
 }
 
 /// The search plan of one shard.
@@ -60,6 +65,9 @@ pub struct SearchExplanation {
 pub struct ShardExplain {
     /// The shard's ID.
     pub shard: ShardId,
+    /// The ranking that this plan serves: `vector` or `keyword`.
+    #[serde(default)]
+    pub mode: SearchMode,
     /// The group that owns the shard.
     pub group: String,
     /// The worker that served the query, or would serve it.
@@ -68,7 +76,8 @@ pub struct ShardExplain {
     pub role: String,
     /// The generation of the shard's placement, which increases when the shard moves.
     pub generation: Generation,
-    /// `quantized`, `hnsw`, `exact`, or `exact_fallback` if an exact scan replaced the index.
+    /// `quantized`, `hnsw`, `text_index`, `exact`, or `exact_fallback` if an exact scan replaced the
+    /// index.
     pub strategy: String,
     /// The planner's reason for its choice.
     pub why: String,
@@ -79,11 +88,12 @@ pub struct ShardExplain {
     pub rows_by: Option<String>,
     /// The number of neighbours requested from the agent, or the `LIMIT` of the statement.
     pub candidates_wanted: u32,
-    /// An upper estimate of the rows in the scope; null until the agent has counted them.
+    /// An upper estimate of the rows in the scope; null until the agent has counted them. This and the
+    /// costs are also null if the API key is limited to some namespaces.
     pub rows: Option<u64>,
     /// The estimated cost of an exact scan, in microseconds; null without row counts.
     pub exact_cost_us: Option<f64>,
-    /// The estimated cost of using the vector index, in microseconds; null if that was not possible.
+    /// The estimated cost of using the index, in microseconds; null if that was not possible.
     pub index_cost_us: Option<f64>,
     /// Execution statistics. Null if the search was only planned, or if the shard did not respond.
     pub run: Option<ShardRunStats>,
@@ -103,13 +113,14 @@ pub struct ShardRunStats {
     pub queued_ms: f64,
     /// The duration of the fetch including that wait, in milliseconds.
     pub ms: f64,
-    /// Rows whose coarse code (1 bit per dimension) the agent scanned; null unless the strategy is
-    /// `quantized`.
+    /// With `quantized`, the rows whose coarse code (1 bit per dimension) the agent scanned. With
+    /// `text_index`, the postings of the query's terms in the scope. Otherwise null.
     pub scanned: Option<u64>,
-    /// Rows whose finer 4-bit code the agent read; null unless the strategy is `quantized`.
+    /// With `quantized`, the rows whose finer 4-bit code the agent read. With `text_index`, the rows
+    /// that it scored. Otherwise null.
     pub refined: Option<u64>,
     /// Rows that were written too recently to be in the index; null unless the strategy is
-    /// `quantized` and the API key may access all namespaces.
+    /// `quantized` or `text_index`, and the API key may access all namespaces.
     pub tail_rows: Option<u64>,
     /// Rows that PostgreSQL returned.
     pub fetched: u32,
@@ -121,7 +132,7 @@ pub struct ShardRunStats {
     pub fallback_timed_out: bool,
 }
 
-/// The reason why an exact scan replaced a vector index.
+/// The reason why an exact scan replaced an index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -170,7 +181,9 @@ pub struct PhaseExplain {
 pub enum SearchPhase {
     /// The coordinator chooses each shard's strategy.
     Plan,
-    /// The agents scan their quantized indexes.
+    /// A keyword search counts the documents that contain its terms.
+    Statistics,
+    /// The agents scan their indexes.
     Candidates,
     /// PostgreSQL returns the rows.
     Fetch,
@@ -183,6 +196,7 @@ impl SearchPhase {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Plan => "plan",
+            Self::Statistics => "statistics",
             Self::Candidates => "candidates",
             Self::Fetch => "fetch",
             Self::Rerank => "rerank",
@@ -213,9 +227,9 @@ pub enum WarningCode {
     StatisticsOld,
     /// The collection's HNSW index is not built yet.
     IndexMissing,
-    /// The quantized index lacks many recent writes.
+    /// The agent's index lacks many recent writes.
     IndexLagging,
-    /// An exact scan replaced the vector index.
+    /// An exact scan replaced the index.
     FellBack,
     /// The filter matches so few rows that most of the scan is wasted.
     FilterSelective,

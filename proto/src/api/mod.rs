@@ -20,4 +20,5 @@ pub mod problem;
 pub mod rebalance;
 pub mod recall;
 pub mod search;
+pub mod text;
 pub mod update;

@@ -25,8 +25,8 @@ macro_rules! codes {
                 match self { $(Self::$name => $code,)* }
             }
 
-            /// Returns the HTTP status: 4xx for a client error, 500 for a bug in Atoll, and 503 or
-            /// 504 for a transient failure.
+            /// Returns the HTTP status: 4xx for a client error, 500 for a bug in Atoll, 502 for a
+            /// faulty embedder, and 503 or 504 for a transient failure.
             pub fn status(self) -> u16 {
                 match self { $(Self::$name => $status,)* }
             }
@@ -103,12 +103,18 @@ codes! {
     ValidationFailed = "validation-failed", 422, "Validation failed", false;
     /// The idempotency key was already used for a different request.
     IdempotencyKeyReused = "idempotency-key-reused", 422, "Idempotency key reused", false;
+    /// The collection's embedder rejected a text, for example because it is too long.
+    TextRejected = "text-rejected", 422, "Text rejected", false;
     /// The client has exceeded its rate limit.
     RateLimited = "rate-limited", 429, "Rate limited", true;
     /// The service is at capacity.
     Overloaded = "overloaded", 429, "Overloaded", true;
     /// An unexpected error occurred in Atoll.
     Internal = "internal", 500, "Internal error", false;
+    /// The collection's embedder is misconfigured, or returned vectors that do not fit.
+    EmbedderFailed = "embedder-failed", 502, "Embedder failed", false;
+    /// The collection's embedder did not respond, or this coordinator does not have it.
+    EmbedderUnavailable = "embedder-unavailable", 503, "Embedder unavailable", true;
     /// A shard did not respond.
     ShardUnavailable = "shard-unavailable", 503, "Shard unavailable", true;
     /// Writes are blocked while a move switches the shard to another group.

@@ -1,20 +1,31 @@
-//! Request and response types of the vector search endpoints.
+//! Request and response types of the search endpoints.
 
 use crate::api::entry::{EntryId, IncludeField};
 use crate::api::filter::{Filter, deserialize_bounded};
 use crate::api::problem::ShardFailure;
+use crate::api::text::{Fusion, SearchMode};
 use crate::types::limits;
 use crate::{CatalogVersion, Namespace, StoredMetadata, Vector};
 use serde::{Deserialize, Deserializer, Serialize};
 
 crate::types::object::only_objects!(SearchRequest, PartialResultPolicy, SearchBatchRequest);
 
-/// Body of `POST …/search`: a k-nearest-neighbour query.
+/// Body of `POST …/search`: a vector, keyword or hybrid query.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct SearchRequest {
-    /// The query vector. Set exactly one of `vector` and `like`.
+    /// The way entries are ranked. Defaults to `vector`.
+    #[serde(default)]
+    pub mode: SearchMode,
+    /// The query text. The modes `keyword` and `hybrid` require it. If the search needs a vector and
+    /// has neither `vector` nor `like`, the collection's embedder computes one from this text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// The way the mode `hybrid` combines its two rankings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fusion: Option<Fusion>,
+    /// The query vector. The mode `vector` takes exactly one of `vector`, `like` and `text`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vector: Option<Vector>,
     /// A stored entry whose vector is used as the query. The entry itself is excluded from the
@@ -58,7 +69,7 @@ pub struct SearchRequest {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub ef: Option<u32>,
-    /// Scan every matching entry instead of using the vector index. Overrides `ef`.
+    /// Scan every matching entry instead of using an index. Overrides `ef`.
     #[serde(default)]
     pub exact: bool,
     /// The minimum `hnsw.ef_search` as a multiple of `k`: 1 to 10, default 2. The quantized index
@@ -184,7 +195,7 @@ impl PartialResultPolicy {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SearchResponse {
-    /// The hits, nearest first. Ties are ordered by namespace, then by key.
+    /// The hits, best first. Ties are ordered by namespace, then by key.
     pub hits: Vec<Hit>,
     /// Whether every queried shard returned complete results.
     pub complete: bool,
@@ -215,11 +226,13 @@ pub struct Hit {
     pub namespace: String,
     /// The entry's key.
     pub key: String,
-    /// The similarity to the query, where higher is better: 1 - distance for `cosine`, the inner
-    /// product for `dot`, and 1 / (1 + distance) for `l2`.
+    /// The relevance, where higher is better. In a vector search, it is 1 - distance for `cosine`,
+    /// the inner product for `dot`, and 1 / (1 + distance) for `l2`. It is the BM25 score in a
+    /// keyword search, and the fused score in a hybrid search.
     pub score: f64,
     /// The distance to the query, as defined by the metric's pgvector operator. Lower is better.
-    pub distance: f64,
+    /// Null for a hit that only the keyword ranking found.
+    pub distance: Option<f64>,
     /// The entry's version.
     pub version: i64,
     /// The entry's text. Null if it has none, or if not requested.
@@ -229,7 +242,7 @@ pub struct Hit {
     pub metadata: Option<StoredMetadata>,
     /// The entry's tags. Null if not requested.
     pub tags: Option<Vec<String>>,
-    /// The entry's vector. Null if not requested.
+    /// The entry's vector. Null if it has none, or if not requested.
     pub vector: Option<Vector>,
 }
 
@@ -284,7 +297,7 @@ pub struct PlanSummary {
     pub strategies: StrategyCounts,
 }
 
-/// The number of shards that used each search strategy.
+/// The number of shards that used each search strategy. A hybrid search counts each shard twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StrategyCounts {
@@ -294,6 +307,9 @@ pub struct StrategyCounts {
     pub quantized: u32,
     /// PostgreSQL scanned an HNSW index.
     pub hnsw: u32,
+    /// The agent's text index proposed the candidates.
+    #[serde(default)]
+    pub text_index: u32,
     /// An exact scan replaced an index that was unavailable or gave too few matches.
     pub exact_fallback: u32,
 }

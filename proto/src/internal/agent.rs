@@ -10,8 +10,8 @@
 use crate::api::admin::WorkerMode;
 use crate::api::index_build::HnswBuild;
 use crate::api::problem::Problem;
+use crate::internal::index::AgentIndexStatus;
 use crate::internal::moves::MoveProgress;
-use crate::internal::quantized::QuantizedIndexStatus;
 use crate::internal::replication::{Incarnation, MemberStatus};
 use crate::internal::server_issue::ServerIssue;
 use crate::{
@@ -245,8 +245,11 @@ pub struct AgentStatus {
     /// The age of the oldest figures in `tables`. `None` before the first count.
     pub stats_age_seconds: Option<u64>,
     /// The quantized index of each served table whose collection has the index kind `quantized`.
-    pub quantized_indexes: Vec<QuantizedIndexStatus>,
-    /// The memory that all quantized indexes of the agent may use together.
+    pub quantized_indexes: Vec<AgentIndexStatus>,
+    /// The text index of each served table whose collection has the setting `text_index`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub text_indexes: Vec<AgentIndexStatus>,
+    /// The memory that all quantized and text indexes of the agent may use together.
     pub index_memory_limit_bytes: u64,
     /// The running and queued HNSW index builds.
     pub builds: Vec<HnswBuild>,

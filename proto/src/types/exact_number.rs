@@ -6,6 +6,8 @@ use memchr::memmem;
 const METADATA_NAME: &[u8] = b"\"metadata\"";
 /// Every decimal with this many digits survives the conversion to `f64` and back.
 const SAFE_DIGITS: usize = 15;
+/// This many digits identify any `f64`, so exporters commonly print with `%.17g`.
+const ROUND_TRIP_DIGITS: usize = 17;
 
 /// The reason why an inexact number is rejected.
 pub const INEXACT_NUMBER: &str =
@@ -60,14 +62,22 @@ fn scan_object(json: &[u8]) -> Result<usize, usize> {
     Ok(json.len())
 }
 
-/// Returns whether a number has the same decimal value after it is parsed and serialized.
+/// Returns whether a number has the same decimal value after it is parsed and serialized, or is a
+/// longer spelling of a double, such as `0.10000000000000001`. An integer must keep its digits.
 fn is_exact(number: &str) -> bool {
     if number.len() <= SAFE_DIGITS && !number.contains(['e', 'E']) {
         return true;
     }
+    let Ok(parsed) = number.parse::<serde_json::Number>() else { return false };
+    let digits = significant_digits(number);
     // Rounding cannot change the exponent without changing the digits.
-    let parsed = number.parse::<serde_json::Number>();
-    parsed.is_ok_and(|parsed| significant_digits(&parsed.to_string()) == significant_digits(number))
+    if significant_digits(&parsed.to_string()) == digits {
+        return true;
+    }
+    let prints_alike = |double: f64| significant_digits(&format!("{double:.*e}", digits.len() - 1)) == digits;
+    number.contains(['.', 'e', 'E'])
+        && (1..=ROUND_TRIP_DIGITS).contains(&digits.len())
+        && parsed.as_f64().is_some_and(prints_alike)
 }
 
 fn significant_digits(number: &str) -> String {
@@ -87,6 +97,17 @@ mod tests {
         }
         assert!(is_exact("18446744073709551615") && is_exact("-9223372036854775808"));
         for inexact in ["18446744073709551617", "-9223372036854775809", "0.1234567890123456789", "1e-999"] {
+            assert!(!is_exact(inexact), "{inexact}");
+        }
+    }
+
+    #[test]
+    fn double_printed_with_17_digits_is_exact() {
+        for exact in ["0.10000000000000001", "-2.6749999999999998", "9.9999999999999992e+22", "4.9406564584124654E-324"]
+        {
+            assert!(is_exact(exact), "{exact}");
+        }
+        for inexact in ["0.30000000000000001", "9007199254740993.0", "99999999999999992000000"] {
             assert!(!is_exact(inexact), "{inexact}");
         }
     }

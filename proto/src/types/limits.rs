@@ -21,6 +21,11 @@ pub const MAX_BODY_BYTES: usize = 32 * 1024 * 1024;
 pub const MAX_BATCH_ENTRIES: usize = 1_000;
 /// Maximum length of an entry's text in UTF-8.
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
+/// Keyword search sees this many characters of a value. Any text of this length fits into
+/// PostgreSQL's limit of 1 MiB for a `tsvector`.
+pub const MAX_INDEXED_TEXT_CHARS: usize = 100_000;
+/// Maximum length of a search's `text` in UTF-8.
+pub const MAX_SEARCH_TEXT_BYTES: usize = 16 * 1024;
 /// Maximum size of an entry's metadata as compact JSON.
 pub const MAX_METADATA_BYTES: usize = 64 * 1024;
 /// Maximum number of tags per entry.

@@ -31,6 +31,15 @@ pub async fn wait_for(client: &TestClient, code: &str, details: &[&str]) -> Valu
     .await
 }
 
+/// Waits until there are no findings. A busy machine causes brief ones, such as a missed status.
+pub async fn wait_for_none(client: &TestClient) {
+    poll::until("all findings to clear", FINDING_TIMEOUT, async || {
+        let findings = list(client).await;
+        if findings.is_empty() { Ok(()) } else { Err(format!("{findings:#?}")) }
+    })
+    .await;
+}
+
 /// Waits until no finding has the severity `error`.
 pub async fn wait_for_no_errors(client: &TestClient) {
     poll::until("all errors to clear", FINDING_TIMEOUT, async || {

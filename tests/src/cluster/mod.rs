@@ -15,7 +15,7 @@ pub mod sql;
 pub mod standbys;
 pub mod tls_proxy;
 
-pub use options::ClusterOptions;
+pub use options::{ClusterOptions, REQUEST_DEADLINE};
 
 use crate::api::client::TestClient;
 use crate::cluster::layout::{ClusterLayout, WorkerLayout};
@@ -35,9 +35,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(240);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 const TAIL_LINES: usize = 25;
-/// The warning that an agent logs if its periodic registration happens while a coordinator is down.
-/// Registration runs only every few seconds, so a test that briefly stops a coordinator triggers
-/// the warning only occasionally.
+/// The warning that an agent logs if it cannot register for several seconds. Whether a test that
+/// stops a coordinator triggers the warning depends on the machine's speed.
 const REGISTRATION_FAILED_LOG: &str = r#""message":"not registered""#;
 
 /// A coordinator or agent that the test spawned directly, rather than through `atoll dev`.

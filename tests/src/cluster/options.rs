@@ -1,5 +1,12 @@
 //! The size and settings of a test cluster.
 
+use std::time::Duration;
+
+/// The deadline of a request without `X-Timeout-Ms`. It exceeds the coordinator's default, so that
+/// a busy machine does not fail requests.
+pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
+const DEADLINE_VARIABLE: &str = "ATOLL__LIMITS__DEADLINE_MS";
+
 /// Options for starting a test cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterOptions {
@@ -31,7 +38,7 @@ impl ClusterOptions {
             shards: 12,
             restarts: false,
             encrypted: false,
-            environment: Vec::new(),
+            environment: vec![(DEADLINE_VARIABLE, REQUEST_DEADLINE.as_millis().to_string())],
         }
     }
 
@@ -62,6 +69,13 @@ impl ClusterOptions {
     /// Disables the result cache, so that every search queries the workers.
     pub fn without_cache(self) -> Self {
         self.env("ATOLL__CACHE__MAX_BYTES", "0")
+    }
+
+    /// Uses the coordinator's default deadline of 2 s instead of [`REQUEST_DEADLINE`]. This is for
+    /// tests whose requests are meant to reach their deadline.
+    pub fn short_deadline(mut self) -> Self {
+        self.environment.retain(|(name, _)| *name != DEADLINE_VARIABLE);
+        self
     }
 
     /// Shortens the agents' periodic checks and the retry delay of moves. This costs CPU, so it is

@@ -1,5 +1,6 @@
-//! Test data, and a brute-force oracle for nearest-neighbour searches.
+//! Test data, and brute-force oracles for vector and keyword searches.
 
+pub mod bm25;
 pub mod oracle;
 pub mod seeded;
 pub mod wordnet;

@@ -54,18 +54,20 @@ pub fn ndjson(entries: &[SampleEntry]) -> String {
     entries.iter().map(|entry| format!("{}\n", entry.to_json())).collect()
 }
 
-/// Reads entries from a plain or gzipped JSON Lines file, and their vectors, in the same order,
-/// from an `.f16bin` file: the count and the dimensions as `u32`, then the `f16` components, all
+/// Reads an `.f16bin` file: the count and the dimensions as `u32`, then the `f16` components, all
 /// little-endian.
+pub fn read_vectors(path: &Path) -> Vec<Vec<f32>> {
+    let bytes = std::fs::read(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let dimensions = u32::from_le_bytes(bytes[4..8].try_into().expect("the slice has 4 bytes")) as usize;
+    let rows = bytes[8..].chunks_exact(dimensions * 2);
+    rows.map(|row| row.chunks_exact(2).map(|pair| f16::from_le_bytes([pair[0], pair[1]]).to_f32()).collect()).collect()
+}
+
+/// Reads entries from a plain or gzipped JSON Lines file, and their vectors, in the same order,
+/// from an `.f16bin` file.
 pub fn read(entries: &Path, vectors: &Path) -> Vec<SampleEntry> {
-    let vectors = std::fs::read(vectors).unwrap_or_else(|error| panic!("{}: {error}", vectors.display()));
-    let header_field = |offset: usize| {
-        u32::from_le_bytes(vectors[offset..offset + 4].try_into().expect("the slice has 4 bytes")) as usize
-    };
-    let (count, dimensions) = (header_field(0), header_field(4));
-    let mut rows = vectors[8..].chunks_exact(dimensions * 2).map(|row| {
-        row.chunks_exact(2).map(|bytes| f16::from_le_bytes([bytes[0], bytes[1]]).to_f32()).collect::<Vec<f32>>()
-    });
+    let mut rows = read_vectors(vectors).into_iter();
+    let count = rows.len();
     let file = std::fs::File::open(entries).unwrap_or_else(|error| panic!("{}: {error}", entries.display()));
     let reader: Box<dyn Read> = match entries.extension().is_some_and(|extension| extension == "gz") {
         true => Box::new(GzDecoder::new(file)),

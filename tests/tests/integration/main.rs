@@ -8,4 +8,5 @@ mod moves;
 mod operations;
 mod search;
 mod security;
+mod text;
 mod writes;

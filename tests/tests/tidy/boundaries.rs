@@ -89,7 +89,7 @@ fn sql_is_written_only_in_database_modules() {
         &[
             "postgres/",
             "indexes/sql/",
-            "indexes/quantized/change_feed/",
+            "indexes/memory/change_feed/",
             "moves/sql/",
             "replication/replica/",
             "schema/sql/",

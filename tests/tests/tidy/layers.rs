@@ -42,7 +42,7 @@ const MODULE_LAYERS: &[(&str, Layers)] = &[
             &["control"],
             &["recall"],
             &["search", "write", "read"],
-            &["cache"],
+            &["cache", "embedding"],
             &["routing"],
             &["raft", "agents"],
             &["postgres::sql"],

@@ -1,15 +1,18 @@
 //! Benchmarks of encoding, scanning and updating, on random 384-dimensional vectors.
 //!
-//! `scan/exact-f32` is the baseline: a brute-force scan of the uncompressed vectors.
+//! `scan/exact-f32` is the baseline: a brute-force scan of the uncompressed vectors. `text/top-11`
+//! is a keyword search of 10,000 short rows.
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
-use atoll_index::{Index, Quantizer, Scope, Search, SearchParams};
+use atoll_index::{Index, Quantizer, Scope, Search, SearchParams, TextIndex, TextSearch};
 use atoll_proto::Metric;
-use atoll_proto::internal::quantized::Signature;
+use atoll_proto::api::text::TextLanguage;
+use atoll_proto::internal::index::{KeywordQuery, Signature, WeightedTerm};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use std::collections::BTreeSet;
 use std::hint::black_box;
 
 const DIMENSIONS: usize = 384;
@@ -97,5 +100,28 @@ fn benchmarks(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, benchmarks);
+fn text_benchmark(criterion: &mut Criterion) {
+    let (mut rng, mut index) = (Xoshiro256PlusPlus::seed_from_u64(3), TextIndex::default());
+    let mut writer = index.writer();
+    for row in 0..10_000 {
+        // The terms follow Zipf's law.
+        let terms: BTreeSet<_> = (0..rng.random_range(4..20))
+            .map(|_| (20_000_f64.powf(rng.random_range(0.0..1.0)) as u32).to_string())
+            .collect();
+        let terms: Vec<_> = terms.iter().map(|term| (term.as_str(), 1)).collect();
+        writer.upsert(&format!("user{}", row % 1_000), &format!("key-{row}"), &terms, Signature::FULL);
+    }
+    writer.commit();
+    let terms = [("2", 1.0), ("30", 3.3), ("400", 5.8)].map(|(term, idf)| WeightedTerm { term: term.to_owned(), idf });
+    let query = KeywordQuery { language: TextLanguage::Simple, terms: terms.into(), average_length: 11.0 };
+    criterion.bench_function("text/top-11", |bencher| {
+        bencher.iter(|| {
+            let mut search = TextSearch::new(&query, 11, &[], None);
+            search.scan(&index, Scope::All);
+            search.finish()
+        });
+    });
+}
+
+criterion_group!(benches, benchmarks, text_benchmark);
 criterion_main!(benches);

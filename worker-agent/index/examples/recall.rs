@@ -9,7 +9,7 @@
 
 use atoll_index::{Index, Quantizer, Scope, Search, SearchParams};
 use atoll_proto::Metric;
-use atoll_proto::internal::quantized::Signature;
+use atoll_proto::internal::index::Signature;
 use half::f16;
 use std::error::Error;
 use std::time::{Duration, Instant};

@@ -84,7 +84,7 @@ pub struct AgentConfig {
     /// Collection of table statistics and PostgreSQL metrics.
     #[serde(default)]
     pub stats: StatsSection,
-    /// The quantized vector indexes.
+    /// The quantized and text indexes.
     #[serde(default)]
     pub index: IndexSection,
     /// Shard moves to this worker.
@@ -107,7 +107,7 @@ pub struct StatsSection {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IndexSection {
-    /// Memory in MiB that all quantized indexes may use together. 0 means a quarter of this
+    /// Memory in MiB that all in-memory indexes may use together. 0 means a quarter of this
     /// worker's share of the machine's memory. A table whose index does not fit is searched by
     /// exact scans.
     #[serde(default)]
@@ -275,7 +275,7 @@ impl AgentConfig {
         self.postgres.data_dir.as_deref()
     }
 
-    /// Returns the memory that all quantized indexes may use together. The default is 1 GiB if the
+    /// Returns the memory that all in-memory indexes may use together. The default is 1 GiB if the
     /// machine's memory is unknown.
     pub fn index_memory_limit_bytes(&self) -> u64 {
         let machine_bytes = || MachineResources::detect().shared_by(self.postgres.servers_on_machine).memory_bytes;

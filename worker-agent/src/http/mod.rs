@@ -8,12 +8,13 @@
 //! managed server's part in its replication group.
 
 use crate::config::machine::MachineResources;
-use crate::indexes::quantized::{ScanError, Scanner};
+use crate::indexes::memory::{ScanError, Scanner};
 use crate::moves::{MoveCommandError, MoveExecutor};
 use crate::postgres::connect::PgError;
 use crate::replication::{GroupMember, MemberError};
 use crate::schema::DriftMonitor;
 use crate::schema::apply::{ApplyError, SchemaApplier};
+use crate::state::memory_index::MemoryIndexKind;
 use crate::state::worker::WorkerContext;
 use crate::stats;
 use crate::stats::postgres_metrics;
@@ -23,9 +24,8 @@ use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{
     AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
 };
+use atoll_proto::internal::index::{self, CANDIDATES_PATH, TERM_STATISTICS_PATH};
 use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse};
-use atoll_proto::internal::quantized;
-use atoll_proto::internal::quantized::CANDIDATES_PATH;
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
 use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
 use axum::extract::rejection::JsonRejection;
@@ -59,7 +59,7 @@ pub struct AgentApiState {
     pub member: Option<Arc<GroupMember>>,
     /// Checks the tables for manual changes.
     pub drift: Arc<DriftMonitor>,
-    /// Serves candidate requests.
+    /// Serves requests for candidates and term statistics.
     pub scanner: Arc<Scanner>,
 }
 
@@ -79,6 +79,7 @@ pub async fn serve(
         .route(STATUS_PATH, get(get_status))
         .route(FRESH_STATUS_PATH, get(get_fresh_status))
         .route(CANDIDATES_PATH, post(find_candidates))
+        .route(TERM_STATISTICS_PATH, post(count_terms))
         .route(ISSUES_PATH, get(get_issues))
         .route(DESIRED_STATE_PATH, put(put_desired_state))
         .route(MOVE_PATH, put(put_move_command))
@@ -118,8 +119,13 @@ async fn get_status(State(state): State<AgentApiState>) -> Json<AgentStatus> {
     let WorkerContext { status, config, .. } = &*state.worker;
     let member = state.member.as_ref().and_then(|member| member.status());
     let indexes = &state.worker.indexes;
-    let (quantized_indexes, index_memory_limit_bytes) = (indexes.status(), indexes.memory_limit_bytes());
-    Json(AgentStatus { member, quantized_indexes, index_memory_limit_bytes, ..status.report(config) })
+    Json(AgentStatus {
+        member,
+        quantized_indexes: indexes.status(MemoryIndexKind::Quantized),
+        text_indexes: indexes.status(MemoryIndexKind::Text),
+        index_memory_limit_bytes: indexes.memory_limit_bytes(),
+        ..status.report(config)
+    })
 }
 
 /// Returns the status after recounting the tables' rows. Sets `stats_pending` if the recount did
@@ -130,19 +136,20 @@ async fn get_fresh_status(State(state): State<AgentApiState>) -> Json<AgentStatu
     Json(AgentStatus { stats_pending, ..status })
 }
 
-/// Scans the quantized indexes for a search. The request and the response are binary, not JSON.
+/// Scans the in-memory indexes for a search. The request and the response are binary, not JSON.
 async fn find_candidates(State(state): State<AgentApiState>, body: Bytes) -> Result<Vec<u8>, ProblemResponse> {
-    let malformed =
-        || ProblemResponse(Problem::new(ProblemCode::ValidationFailed, "the body is not a valid candidate request"));
-    let response = state.scanner.scan(quantized::decode(&body).ok_or_else(malformed)?).await.map_err(|error| {
-        let code = match error {
-            ScanError::Overloaded => ProblemCode::Overloaded,
-            ScanError::Timeout => ProblemCode::DeadlineExceeded,
-            ScanError::InvalidQuery(_) => ProblemCode::ValidationFailed,
-        };
-        ProblemResponse(Problem::new(code, error_chain(&error)))
-    })?;
-    Ok(quantized::encode(&response))
+    let request = index::decode(&body).ok_or_else(|| malformed_request("candidate"))?;
+    Ok(index::encode(&state.scanner.scan(request).await?))
+}
+
+/// Counts terms in the text indexes. The request and the response are binary, not JSON.
+async fn count_terms(State(state): State<AgentApiState>, body: Bytes) -> Result<Vec<u8>, ProblemResponse> {
+    let request = index::decode(&body).ok_or_else(|| malformed_request("statistics"))?;
+    Ok(index::encode(&state.scanner.statistics(request).await?))
+}
+
+fn malformed_request(kind: &str) -> ProblemResponse {
+    ProblemResponse(Problem::new(ProblemCode::ValidationFailed, format!("the body is not a valid {kind} request")))
 }
 
 /// Checks the tables for manual changes, and returns the server's issues.
@@ -213,7 +220,7 @@ async fn get_metrics(State(state): State<AgentApiState>) -> Response {
     let metrics = &state.worker.metrics;
     metrics.resident_bytes.set(MachineResources::process_memory_bytes().unwrap_or_default() as i64);
     metrics.open_fds.set(MachineResources::process_open_files().unwrap_or_default() as i64);
-    crate::indexes::quantized::update_gauges(metrics, &state.worker.indexes);
+    crate::indexes::memory::update_gauges(metrics, &state.worker.indexes);
     let text = metrics.render(&postgres_metrics::scrape_time_samples(&state.worker));
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
 }
@@ -295,6 +302,17 @@ impl From<JsonRejection> for ProblemResponse {
             _ => ProblemCode::MalformedJson,
         };
         Self(Problem::new(code, rejection.body_text()))
+    }
+}
+
+impl From<ScanError> for ProblemResponse {
+    fn from(error: ScanError) -> Self {
+        let code = match error {
+            ScanError::Overloaded => ProblemCode::Overloaded,
+            ScanError::Timeout => ProblemCode::DeadlineExceeded,
+            ScanError::InvalidQuery(_) => ProblemCode::ValidationFailed,
+        };
+        Self(Problem::new(code, error_chain(&error)))
     }
 }
 

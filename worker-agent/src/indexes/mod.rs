@@ -1,8 +1,8 @@
-//! Builds and maintains the vector indexes of the worker's tables.
+//! Builds and maintains the vector and text indexes of the worker's tables.
 //!
-//! A collection's index kind selects [`quantized`], an index in the agent's memory, or [`hnsw`], a
+//! The quantized index and the text index are in the agent's [`memory`]. The [`hnsw`] index is a
 //! pgvector index in PostgreSQL. See `docs/explanation/indexes.md`.
 
 pub mod hnsw;
-pub mod quantized;
+pub mod memory;
 pub mod sql;

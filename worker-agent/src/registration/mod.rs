@@ -12,6 +12,7 @@ use crate::schema::apply::SchemaApplier;
 use crate::state::identity::ClusterMembership;
 use crate::state::worker::{ServerState, WorkerContext};
 use atoll_common::http::client::InternalClient;
+use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{
@@ -46,6 +47,7 @@ pub async fn run_registration_loop(
         consecutive_failures: 0,
         has_registered: false,
         last_logged_error: String::new(),
+        unanswered: FailureStreak::default(),
     };
     let mut server_state = registrar.worker.server.watch();
     let mut connect_options = registrar.worker.watch_connect_options();
@@ -79,6 +81,8 @@ struct WorkerRegistrar {
     has_registered: bool,
     /// Suppresses repeated log lines. Empty after a success.
     last_logged_error: String,
+    /// The attempts that no coordinator has answered since the last success.
+    unanswered: FailureStreak,
 }
 
 impl WorkerRegistrar {
@@ -96,6 +100,7 @@ impl WorkerRegistrar {
         match result.and_then(|response| self.check_cluster_id(response)) {
             Ok(response) => {
                 self.consecutive_failures = 0;
+                self.unanswered.reset();
                 self.handle_response(&url, response);
                 self.worker.config.poll_interval()
             }
@@ -195,36 +200,35 @@ impl WorkerRegistrar {
     fn handle_failure(&mut self, url: &str, error: &RegistrationError) -> Duration {
         let all_attempted = self.consecutive_failures.is_multiple_of(self.worker.config.coordinators.len());
         let message = error.to_string();
-        // Log only when the error changes. A retryable rejection, such as during a coordinator's
-        // startup or an election, is routine.
-        if self.last_logged_error != message {
-            match error {
-                RegistrationError::Rejected(problem) if problem.retryable => {
-                    tracing::info!(coordinator = url, reason = problem.detail, "not registered yet");
-                }
-                RegistrationError::Rejected(problem) if problem.code == ProblemCode::RouteNotFound => {
-                    let reason = "this is the client address: set `coordinators` to `server.internal_listen`";
-                    tracing::error!(coordinator = url, reason, "registration rejected");
-                }
-                RegistrationError::Rejected(problem) => {
-                    tracing::error!(
-                        coordinator = url, code = %problem.code, reason = problem.detail, "registration rejected"
-                    );
-                }
-                RegistrationError::ClusterMismatch { coordinator_cluster, worker_cluster } => {
-                    tracing::error!(
-                        coordinator = url,
-                        coordinator_cluster,
-                        worker_cluster,
-                        "the coordinator belongs to another cluster"
-                    );
-                }
-                RegistrationError::Unreachable { .. } | RegistrationError::UnexpectedResponse { .. } => {
-                    tracing::warn!(coordinator = url, %error, "not registered");
-                }
+        match error {
+            RegistrationError::Unreachable { .. } | RegistrationError::UnexpectedResponse { .. } => {
+                log_failure!(self.unanswered, message, coordinator = url, "not registered");
             }
-            self.last_logged_error = message;
+            _ if self.last_logged_error == message => {}
+            // A retryable rejection, such as during a coordinator's startup or an election, is
+            // routine.
+            RegistrationError::Rejected(problem) if problem.retryable => {
+                tracing::info!(coordinator = url, reason = problem.detail, "not registered yet");
+            }
+            RegistrationError::Rejected(problem) if problem.code == ProblemCode::RouteNotFound => {
+                let reason = "this is the client address: set `coordinators` to `server.internal_listen`";
+                tracing::error!(coordinator = url, reason, "registration rejected");
+            }
+            RegistrationError::Rejected(problem) => {
+                tracing::error!(
+                    coordinator = url, code = %problem.code, reason = problem.detail, "registration rejected"
+                );
+            }
+            RegistrationError::ClusterMismatch { coordinator_cluster, worker_cluster } => {
+                tracing::error!(
+                    coordinator = url,
+                    coordinator_cluster,
+                    worker_cluster,
+                    "the coordinator belongs to another cluster"
+                );
+            }
         }
+        self.last_logged_error = message;
         match error {
             _ if !all_attempted => NEXT_COORDINATOR_DELAY,
             RegistrationError::ClusterMismatch { .. } => self.worker.config.poll_interval(),

@@ -7,6 +7,7 @@ use crate::postgres::connect::PgError;
 use crate::schema::apply::SchemaApplier;
 use crate::schema::sql::expired_rows;
 use crate::state::worker::WorkerContext;
+use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{DesiredState, REFERENCE_SCHEMA};
 use std::sync::Arc;
@@ -30,6 +31,7 @@ pub fn served_schemas(desired: &DesiredState) -> Vec<String> {
 pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaApplier>, stop: CancellationToken) {
     let current = applier.current();
     let mut delay = EXPIRY_INTERVAL;
+    let mut failures = FailureStreak::default();
     loop {
         tokio::select! {
             _ = tokio::time::sleep(delay) => delay = EXPIRY_INTERVAL,
@@ -43,8 +45,9 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
             continue;
         }
         match expire_once(&worker, &desired).await {
-            Ok(0) => {}
+            Ok(0) => failures.reset(),
             Ok(rows) => {
+                failures.reset();
                 tracing::debug!(rows, "deleted expired rows");
                 if rows >= expired_rows::MAX_ROWS_PER_ROUND {
                     delay = BACKLOG_DELAY;
@@ -55,7 +58,7 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
             }
             // The health check reports a server that is down.
             Err(error) if error.is_starting_or_stopping() => {}
-            Err(error) => tracing::warn!(error = error_chain(&error), "failed to delete expired rows; will retry"),
+            Err(error) => log_failure!(failures, error_chain(&error), "failed to delete expired rows; will retry"),
         }
     }
 }

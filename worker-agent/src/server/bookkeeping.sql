@@ -21,7 +21,7 @@ comment on table atoll.worker is 'UID of the worker that owns this external data
 comment on table atoll.moves is 'latest command and retired schema of each move; maintained by atoll-agent';
 comment on table atoll.applied is 'catalog version applied to this server; maintained by atoll-agent';
 
--- Change tracking for the quantized index. See docs/explanation/indexes.md.
+-- Change tracking for the in-memory indexes. See docs/explanation/indexes.md.
 create table if not exists atoll.deleted_rows (
     table_oid oid not null,
     namespace text collate "C" not null,

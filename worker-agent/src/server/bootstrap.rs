@@ -59,6 +59,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
     }
     grant_database_privileges(&session, options).await?;
     grant_extension_schema(&session).await?;
+    grant_deleted_rows(&session).await?;
     disable_role_timeouts(&session).await?;
     // Only a managed server has a maintenance database, and only a replicated one has this role.
     if options.maintenance_database.is_some() && query_exists(&session, ROLE_EXISTS_SQL, REPLICA_ROLE).await? {
@@ -209,6 +210,19 @@ async fn grant_extension_schema(session: &PgSession) -> Result<(), PgError> {
     };
     let schema: String = row.get(0);
     grant_or_warn(session, &format!("grant usage on schema {schema} to {}", escape_identifier(COORDINATOR_ROLE))).await
+}
+
+/// Lets coordinators read the keys of recently deleted entries, which a keyword search subtracts
+/// from the text index's statistics.
+async fn grant_deleted_rows(session: &PgSession) -> Result<(), PgError> {
+    let is_granted_sql = "select has_schema_privilege($1::text::name, 'atoll', 'usage')
+                             and has_table_privilege($1::text::name, 'atoll.deleted_rows', 'select')";
+    if query_exists(session, is_granted_sql, COORDINATOR_ROLE).await? {
+        return Ok(());
+    }
+    let role = escape_identifier(COORDINATOR_ROLE);
+    grant_or_warn(session, &format!("grant usage on schema atoll to {role}")).await?;
+    grant_or_warn(session, &format!("grant select on atoll.deleted_rows to {role}")).await
 }
 
 /// Disables timeouts for Atoll's roles. A database-wide or server-wide timeout would abort long

@@ -10,6 +10,7 @@ use crate::server::validation::{ServerRejection, validate_server};
 use crate::server::{bootstrap, endpoints, info};
 use crate::state::server_info::ServerInfo;
 use crate::state::worker::{ServerState, WorkerContext};
+use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::error_chain;
 use std::sync::Arc;
@@ -22,9 +23,6 @@ const STATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay after a failed connection. Short, so that a starting server is detected quickly.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-/// For this long after the agent starts, connection failures are expected and are logged at debug
-/// level.
-const STARTUP_WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 enum NotReadyReason {
@@ -49,9 +47,10 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
         WorkerMode::External => Some(EndpointSelector::new(worker.config.postgres.server_endpoints())),
         WorkerMode::Managed => None,
     };
-    let started_at = Instant::now();
+    let mut outage = FailureStreak::default();
     loop {
         if worker.is_passive() {
+            outage.reset();
             worker.server.set(ServerState::Standby);
             tokio::select! {
                 () = tokio::time::sleep(STATE_POLL_INTERVAL) => continue,
@@ -59,7 +58,7 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
             }
         }
         let reason = tokio::select! {
-            reason = monitor_until_unready(&worker, &mut endpoints, &mut last_logged) => reason,
+            reason = monitor_until_unready(&worker, &mut endpoints, &mut last_logged, &mut outage) => reason,
             () = stop.cancelled() => return,
         };
         let message = error_chain(&reason);
@@ -88,13 +87,7 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
                 if reason.is_postgres_down() {
                     worker.status.set_postgres_up(false);
                 }
-                if started_at.elapsed() < STARTUP_WINDOW {
-                    tracing::debug!(error = message, "PostgreSQL is not ready yet");
-                } else {
-                    log_if_changed(&mut last_logged, &message, || {
-                        tracing::warn!(error = message, "PostgreSQL is unavailable")
-                    });
-                }
+                log_failure!(outage, message, "PostgreSQL is unavailable");
                 worker.server.set(ServerState::Down { reason: message.clone() });
                 RECONNECT_DELAY
             }
@@ -120,6 +113,7 @@ async fn monitor_until_unready(
     worker: &WorkerContext,
     endpoints: &mut Option<EndpointSelector>,
     last_logged: &mut String,
+    outage: &mut FailureStreak,
 ) -> NotReadyReason {
     if let Some(endpoints) = endpoints
         && let Err(reason) = endpoints.select_primary(worker).await
@@ -135,6 +129,7 @@ async fn monitor_until_unready(
                 "PostgreSQL is ready"
             );
             last_logged.clear();
+            outage.reset();
             worker.server.set(ServerState::Ready(Box::new(server_info)));
             let selector = endpoints.as_mut().filter(|endpoints| endpoints.has_multiple());
             match check_periodically(worker, &session, selector).await {

@@ -222,7 +222,26 @@ fn unused_archive_path(path: &Path) -> PathBuf {
     names.find(|name| !name.exists()).expect("the sequence of names is infinite")
 }
 
+/// Runs `initdb` with the collation C and, if the system has it, the character classes of C.UTF-8.
+/// Under plain C, text search neither lowercases nor separates words outside ASCII.
 fn run_initdb(
+    data_dir: &Path,
+    password_file: &Path,
+    install: &PostgresInstall,
+    account: Option<&ServerAccount>,
+) -> Result<(), InitError> {
+    match run_initdb_with_ctype("C.UTF-8", data_dir, password_file, install, account) {
+        // `initdb` checks the locale before it creates any file.
+        Err(InitError::Initdb { details }) if details.contains("invalid locale name") => {
+            tracing::info!("the system lacks the locale C.UTF-8: keyword search ignores case only in ASCII letters");
+            run_initdb_with_ctype("C", data_dir, password_file, install, account)
+        }
+        result => result,
+    }
+}
+
+fn run_initdb_with_ctype(
+    ctype: &str,
     data_dir: &Path,
     password_file: &Path,
     install: &PostgresInstall,
@@ -231,6 +250,7 @@ fn run_initdb(
     let binary = install.bin.join("initdb");
     let mut command = Command::new(&binary);
     command.args(["--encoding=UTF8", "--locale=C", "--auth=scram-sha-256", "--data-checksums", "--no-instructions"]);
+    command.arg(format!("--lc-ctype={ctype}"));
     command.arg(format!("--username={OWNER_ROLE}"));
     command.arg("--pwfile").arg(password_file).arg("--pgdata").arg(data_dir);
     clean_environment(&mut command);

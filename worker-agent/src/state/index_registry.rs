@@ -1,14 +1,13 @@
-//! The published state of the quantized indexes, which searches, moves and status reports read.
+//! The published state of the in-memory indexes, which searches, moves and status reports read.
 //!
-//! A *quantized index* is the agent's in-memory vector index of one table. The *maintainer* is the
-//! task that builds and updates these indexes.
+//! Each kind of index has its own *maintainer*, the task that builds and updates the indexes.
 
-use atoll_index::Index;
+use super::memory_index::{IndexDefinition, MemoryIndex, MemoryIndexKind};
 use atoll_proto::internal::agent::{DesiredCollection, DesiredState, REFERENCE_SCHEMA, shard_schema};
-use atoll_proto::internal::quantized::{Cursor, Epoch, QuantizedIndexState, QuantizedIndexStatus};
-use atoll_proto::{CollectionId, Distribution, IndexKind};
+use atoll_proto::internal::index::{AgentIndexState, AgentIndexStatus, Epoch, IndexPosition};
+use atoll_proto::{CollectionId, Distribution};
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -17,15 +16,24 @@ const WARM_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long, `wait_until_built` skips tables that are unknown or unavailable.
 const WARM_START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The current version of each table's index.
+/// The current version of each table's indexes.
 #[derive(Debug)]
 pub struct IndexRegistry {
     memory_limit_bytes: u64,
     desired: Mutex<Option<Arc<DesiredState>>>,
+    quantized: IndexSet,
+    text: IndexSet,
+}
+
+/// The indexes of one kind.
+#[derive(Debug, Default)]
+pub(crate) struct IndexSet {
     published: RwLock<PublishedIndexes>,
     refresh_requested: AtomicBool,
     /// Wakes the maintainer.
     pub(crate) wake: Notify,
+    /// The memory that indexes of the other kind must leave to these.
+    pub(crate) reserved_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -41,8 +49,9 @@ pub(crate) struct PublishedIndexes {
 /// One table's index, as of the last change.
 #[derive(Debug)]
 pub(crate) struct PublishedTable {
+    pub(crate) definition: IndexDefinition,
     /// The index, or the reason that there is none.
-    pub(crate) version: Result<Arc<IndexVersion>, QuantizedIndexState>,
+    pub(crate) version: Result<Arc<IndexVersion>, AgentIndexState>,
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
     /// The time since which the table has changes that are not applied.
@@ -51,12 +60,11 @@ pub(crate) struct PublishedTable {
     pub(crate) searched: Arc<AtomicBool>,
 }
 
-/// An immutable index that contains all writes that its cursor, a set of finished transactions,
-/// covers.
+/// An immutable index that contains all writes up to its position.
 #[derive(Debug)]
 pub(crate) struct IndexVersion {
-    pub(crate) index: Index,
-    pub(crate) cursor: Cursor,
+    pub(crate) index: MemoryIndex,
+    pub(crate) position: IndexPosition,
 }
 
 impl IndexRegistry {
@@ -65,9 +73,8 @@ impl IndexRegistry {
         Self {
             memory_limit_bytes,
             desired: Mutex::default(),
-            published: RwLock::default(),
-            refresh_requested: AtomicBool::new(false),
-            wake: Notify::new(),
+            quantized: IndexSet::default(),
+            text: IndexSet::default(),
         }
     }
 
@@ -85,10 +92,10 @@ impl IndexRegistry {
         }
     }
 
-    /// Makes the maintainer list the tables now, because one may have been created or renamed.
+    /// Makes the maintainers list the tables now, because one may have been created or renamed.
     pub fn request_refresh(&self) {
-        self.refresh_requested.store(true, Ordering::Relaxed);
-        self.wake.notify_one();
+        self.quantized.request_refresh();
+        self.text.request_refresh();
     }
 
     /// Waits until the collections' indexes in a schema are ready, or cannot be built.
@@ -97,21 +104,26 @@ impl IndexRegistry {
     pub async fn wait_until_built<'a>(&self, schema: &str, collections: impl Iterator<Item = &'a DesiredCollection>) {
         let started = Instant::now();
         self.request_refresh();
-        for collection in collections.filter(|collection| is_quantized(collection)) {
+        let mut wanted = Vec::new();
+        for collection in collections {
+            let kinds = MemoryIndexKind::ALL.into_iter().filter(|kind| kind.definition(collection).is_some());
+            wanted.extend(kinds.map(|kind| (collection.id, kind)));
+        }
+        for (collection, kind) in wanted {
             loop {
-                let state = self.read().table(collection.id, schema).map(PublishedTable::state);
+                let state = self.of_kind(kind).read().table(collection, schema).map(PublishedTable::state);
                 match state {
-                    Some(QuantizedIndexState::Ready | QuantizedIndexState::OverBudget) => break,
-                    Some(QuantizedIndexState::Unavailable) | None if started.elapsed() > WARM_START_TIMEOUT => break,
-                    Some(QuantizedIndexState::Building | QuantizedIndexState::Unavailable) | None => {}
+                    Some(AgentIndexState::Ready | AgentIndexState::OverBudget) => break,
+                    Some(AgentIndexState::Unavailable) | None if started.elapsed() > WARM_START_TIMEOUT => break,
+                    Some(AgentIndexState::Building | AgentIndexState::Unavailable) | None => {}
                 }
                 tokio::time::sleep(WARM_POLL_INTERVAL).await;
             }
         }
     }
 
-    /// Returns the index status of each quantized collection's table that the group serves.
-    pub fn status(&self) -> Vec<QuantizedIndexStatus> {
+    /// Returns the status of each index of one kind that the group's tables should have.
+    pub fn status(&self, kind: MemoryIndexKind) -> Vec<AgentIndexStatus> {
         let Some(desired) = self.desired() else { return Vec::new() };
         let shards: Vec<_> = desired
             .shards
@@ -119,16 +131,18 @@ impl IndexRegistry {
             .map(|placed| (Some(placed.shard), shard_schema(placed.shard, placed.generation)))
             .collect();
         let reference = [(None, REFERENCE_SCHEMA.to_owned())];
-        let (published, mut statuses) = (self.read(), Vec::new());
-        for collection in desired.collections.iter().filter(|collection| is_quantized(collection)) {
+        let (published, mut statuses) = (self.of_kind(kind).read(), Vec::new());
+        for collection in &desired.collections {
+            let Some(definition) = kind.definition(collection) else { continue };
             let schemas = match collection.settings.distribution {
                 Distribution::Hash => &shards[..],
                 Distribution::Reference => &reference,
             };
             for (shard, schema) in schemas {
-                let table = published.table(collection.id, schema);
+                // An index of the previous language is about to be discarded.
+                let table = published.table(collection.id, schema).filter(|table| table.definition == definition);
                 let pending_since = table.and_then(|table| table.pending_since);
-                statuses.push(QuantizedIndexStatus {
+                statuses.push(AgentIndexStatus {
                     shard: *shard,
                     collection: collection.name.clone(),
                     state: table.map_or(published.state_of_unknown_table(), PublishedTable::state),
@@ -143,6 +157,30 @@ impl IndexRegistry {
 
     pub(crate) fn desired(&self) -> Option<Arc<DesiredState>> {
         self.desired.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn of_kind(&self, kind: MemoryIndexKind) -> &IndexSet {
+        match kind {
+            MemoryIndexKind::Quantized => &self.quantized,
+            MemoryIndexKind::Text => &self.text,
+        }
+    }
+
+    /// Returns the memory that the indexes of one kind may use together.
+    pub(crate) fn budget_bytes(&self, kind: MemoryIndexKind) -> u64 {
+        let other = match kind {
+            MemoryIndexKind::Quantized => &self.text,
+            MemoryIndexKind::Text => &self.quantized,
+        };
+        self.memory_limit_bytes.saturating_sub(other.reserved_bytes.load(Ordering::Relaxed))
+    }
+}
+
+impl IndexSet {
+    /// Makes the maintainer list the tables now.
+    pub(crate) fn request_refresh(&self) {
+        self.refresh_requested.store(true, Ordering::Relaxed);
+        self.wake.notify_one();
     }
 
     pub(crate) fn take_refresh_request(&self) -> bool {
@@ -163,18 +201,13 @@ impl PublishedIndexes {
         self.tables.get(&collection)?.get(schema)
     }
 
-    pub(crate) fn state_of_unknown_table(&self) -> QuantizedIndexState {
-        if self.disconnected { QuantizedIndexState::Unavailable } else { QuantizedIndexState::Building }
+    pub(crate) fn state_of_unknown_table(&self) -> AgentIndexState {
+        if self.disconnected { AgentIndexState::Unavailable } else { AgentIndexState::Building }
     }
 }
 
 impl PublishedTable {
-    fn state(&self) -> QuantizedIndexState {
-        self.version.as_ref().map_or_else(|state| *state, |_| QuantizedIndexState::Ready)
+    fn state(&self) -> AgentIndexState {
+        self.version.as_ref().map_or_else(|state| *state, |_| AgentIndexState::Ready)
     }
-}
-
-/// Returns true if the agent keeps an index of the collection's tables.
-pub(crate) fn is_quantized(collection: &DesiredCollection) -> bool {
-    collection.settings.index_kind() == IndexKind::Quantized
 }

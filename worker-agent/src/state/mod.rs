@@ -4,6 +4,7 @@ pub mod identity;
 pub mod index_registry;
 pub mod issues;
 pub(crate) mod lock_file;
+pub mod memory_index;
 pub mod server_info;
 pub mod status;
 pub mod worker;

@@ -125,12 +125,13 @@ impl StatusStore {
                 .map(|at| at.elapsed().as_secs())
                 .max(),
             quantized_indexes: Vec::new(),
+            text_indexes: Vec::new(),
             index_memory_limit_bytes: 0,
             builds: observed.hnsw.builds.clone(),
             visible_lsn: observed.visible_lsn,
             moves: observed.moves.values().cloned().collect(),
             disk,
-            // The caller fills in these two, and the two quantized index fields above.
+            // The caller fills in these two, and the 3 fields of in-memory indexes above.
             member: None,
             stats_pending: false,
         })

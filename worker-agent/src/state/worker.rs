@@ -23,7 +23,7 @@ pub struct WorkerContext {
     pub server: SharedServerState,
     /// The status that the agent reports to coordinators.
     pub status: StatusStore,
-    /// The quantized indexes.
+    /// The in-memory indexes.
     pub indexes: IndexRegistry,
     pub metrics: AgentMetrics,
     /// True if the server is a member of a replicated group but not its active primary.

@@ -15,6 +15,7 @@ use crate::server::idle_connection::IdleConnection;
 use crate::state::status::StatsSnapshot;
 use crate::state::worker::WorkerContext;
 use crate::stats::row_counts::{RecountPolicy, RowCounter, TableSize};
+use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::internal::agent::{DesiredState, FRESH_STATUS_TIMEOUT, REFERENCE_SCHEMA, TableStats, shard_schema};
 use atoll_proto::{CollectionName, ShardId, error_chain};
 use std::collections::BTreeMap;
@@ -40,7 +41,7 @@ pub async fn run(
 ) {
     let (mut counter, mut idle_connection) = (RowCounter::default(), IdleConnection::default());
     let mut server_start = None;
-    let mut was_disconnected = false;
+    let mut failures = FailureStreak::default();
     let mut recount = RecountPolicy::Outdated;
     loop {
         let started_at = Instant::now();
@@ -51,15 +52,14 @@ pub async fn run(
             // The server may have been a standby, and replayed changes are not in its statistics.
             if server_start.replace(started_at_us) != Some(started_at_us) {
                 counter = RowCounter::default();
+                failures.reset();
             }
             match count(&worker, &desired, &mut counter, &mut idle_connection, recount, started_at).await {
-                Ok(()) => was_disconnected = false,
+                Ok(()) => failures.reset(),
                 // A table or schema was dropped during the count.
                 Err(error) if error.is_undefined_object() || error.is_starting_or_stopping() => {}
-                // The agent terminates its own sessions when the server's role changes.
-                Err(error) if error.is_disconnected() && !was_disconnected => was_disconnected = true,
                 Err(error) => {
-                    tracing::warn!(error = error_chain(&error), "failed to count rows and bytes, will retry");
+                    log_failure!(failures, error_chain(&error), "failed to count rows and bytes, will retry");
                 }
             }
         }

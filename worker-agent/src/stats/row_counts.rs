@@ -12,6 +12,7 @@ use crate::postgres::parameter::TypedParameter;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl::COMMENT_PREFIX;
+use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{LARGE_NAMESPACE_ROWS, NamespaceRows};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -42,8 +43,8 @@ const SLOW_COUNT_BACKOFF_FACTOR: u32 = 20;
 #[derive(Debug, Default)]
 pub struct RowCounter {
     cache: HashMap<i64, CachedCount>,
-    /// Tables whose failed count was already logged as a warning.
-    warned: HashSet<i64>,
+    /// The failures of tables that have never been counted.
+    uncounted: HashMap<i64, FailureStreak>,
     /// Collection tables whose last count failed, with the time of the first consecutive failure.
     failing: HashMap<i64, Instant>,
 }
@@ -141,6 +142,7 @@ impl RowCounter {
             match count_table(session, &table, self.cache.get(&table.oid), recount).await {
                 Ok(count) => {
                     self.cache.insert(table.oid, count);
+                    self.uncounted.remove(&table.oid);
                 }
                 Err(error) if error.is_connection_unusable() => return Err(error),
                 Err(error) => {
@@ -168,13 +170,14 @@ impl RowCounter {
         self.failing.values().min().copied()
     }
 
-    /// Warns once if the table has never been counted. Other failures are logged at debug level,
-    /// because older figures exist.
+    /// Warns if the table has never been counted and keeps failing. Other failures are logged at
+    /// debug level, because older figures exist.
     fn log_failure(&mut self, table: &TableActivity, error: &PgError) {
         let (schema, name, error_text) = (&table.schema, &table.name, error_chain(error));
         let never_counted = !self.cache.contains_key(&table.oid) && !error.is_undefined_object();
-        if never_counted && self.warned.insert(table.oid) {
-            tracing::warn!(schema, table = name, error = error_text, "failed to count a table, will retry");
+        if never_counted {
+            let failures = self.uncounted.entry(table.oid).or_default();
+            log_failure!(failures, error_text, schema, table = name, "failed to count a table, will retry");
         } else {
             tracing::debug!(schema, table = name, error = error_text, "failed to count a table");
         }

@@ -19,19 +19,19 @@ pub mod names {
     pub const BUILDS_ACTIVE: &str = "hnsw_index_builds_active";
     /// Queued HNSW index builds.
     pub const BUILDS_WAITING: &str = "hnsw_index_builds_waiting";
-    /// Rows in quantized indexes.
+    /// Rows in in-memory indexes.
     pub const INDEX_ROWS: &str = "atoll_agent_index_rows";
-    /// Memory of quantized indexes.
+    /// Memory of in-memory indexes.
     pub const INDEX_BYTES: &str = "atoll_agent_index_bytes";
-    /// Time that changes have been waiting for a quantized index.
+    /// Time that changes have been waiting for an in-memory index.
     pub const INDEX_LAG_SECONDS: &str = "atoll_agent_index_lag_seconds";
-    /// Tables by the state of their quantized index.
+    /// In-memory indexes of tables, by state.
     pub const INDEX_TABLES: &str = "atoll_agent_index_tables";
-    /// Memory that all quantized indexes may use.
+    /// Memory that all in-memory indexes may use.
     pub const INDEX_MEMORY_LIMIT_BYTES: &str = "atoll_agent_index_memory_limit_bytes";
-    /// Time to serve a candidate request, in which a search scans the quantized indexes.
+    /// Time to serve a candidate request, in which a search scans the in-memory indexes.
     pub const INDEX_SCAN_SECONDS: &str = "atoll_agent_index_scan_seconds";
-    /// Finished builds of quantized indexes.
+    /// Finished builds of in-memory indexes.
     pub const INDEX_BUILDS: &str = "atoll_agent_index_builds_total";
     /// Expiry time of a certificate that the agent or its server presents or trusts.
     pub const CERTIFICATE_EXPIRES_AT: &str = "atoll_certificate_expires_at_seconds";
@@ -223,18 +223,18 @@ impl AgentMetrics {
                 "Time to serve a candidate request.",
                 &SCAN_BUCKETS_SECONDS,
             ),
-            index_builds: plain_counter(names::INDEX_BUILDS, "Finished builds of quantized indexes."),
-            index_rows: gauge(names::INDEX_ROWS, "Rows in quantized indexes.", &["collection"]),
-            index_bytes: gauge(names::INDEX_BYTES, "Memory of quantized indexes.", &["collection"]),
+            index_builds: plain_counter(names::INDEX_BUILDS, "Finished builds of in-memory indexes."),
+            index_rows: gauge(names::INDEX_ROWS, "Rows in in-memory indexes.", &["collection"]),
+            index_bytes: gauge(names::INDEX_BYTES, "Memory of in-memory indexes.", &["collection"]),
             index_lag_seconds: real_gauge(
                 names::INDEX_LAG_SECONDS,
                 "Longest time that a table's changes have been waiting.",
                 &["collection"],
             ),
-            index_tables: gauge(names::INDEX_TABLES, "Tables by the state of their quantized index.", &["state"]),
+            index_tables: gauge(names::INDEX_TABLES, "In-memory indexes of tables, by state.", &["state"]),
             index_memory_limit_bytes: plain_gauge(
                 names::INDEX_MEMORY_LIMIT_BYTES,
-                "Memory that all quantized indexes may use.",
+                "Memory that all in-memory indexes may use.",
             ),
             postgres_samples: Mutex::default(),
             registry,

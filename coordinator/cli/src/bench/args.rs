@@ -33,6 +33,7 @@ Examples:
   atoll bench --recall-only --profile balanced,speed     recall of every search scenario, without load
   atoll bench one all --sweep --output sweep.json        recall against throughput
   atoll bench all --background-writes 500                searches during writes, compared with idle
+  atoll bench one all --text --clients 1                 keyword and hybrid latency against vector search
 
 Run `atoll bench import` first: the collection needs entries in the queries' namespaces, and the
 default filter needs the metadata field mod20. With --baseline, the collection is copied to that
@@ -144,6 +145,10 @@ pub(super) struct MeasureArgs {
     /// Also measure Atoll's first search setting while N upserts per second are running.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub(super) background_writes: Option<u32>,
+    /// Also measure keyword and hybrid searches for 4 words of each query's value, and compare
+    /// their median latency with that of the first search setting. Requires a text index.
+    #[arg(long, conflicts_with = "recall_only")]
+    pub(super) text: bool,
     /// Consistency level of Atoll's searches.
     #[arg(long, value_parser = one_of::<Consistency>(CONSISTENCIES), default_value = "primary")]
     pub(super) consistency: Consistency,

@@ -5,8 +5,8 @@ use super::args::MeasureArgs;
 use super::baseline::{Baseline, Statements};
 use super::load::{self, LoadClient, Sample, Sequence};
 use super::recall::{self, Recall};
-use super::report::{BackgroundWrites, LoadSummary, Measurement, System, median_ratio};
-use super::scenario::Scenario;
+use super::report::{BackgroundWrites, LoadSummary, Measurement, System, median_latency_ratio, median_ratio};
+use super::scenario::{Scenario, SearchSetting};
 use super::target::{Requests, Target};
 use super::workload::{self, Query, Search, Upserts};
 use crate::output::error::CommandError;
@@ -43,6 +43,7 @@ struct Variant<'a> {
 /// The system that a variant loads, with its pre-encoded operations.
 enum Driver<'a> {
     Atoll(Requests),
+    AtollText(Requests),
     AtollWithWrites { searches: Requests, upserts: Requests, upsert_sequence: Sequence, rate_per_second: u32 },
     Baseline { baseline: &'a Baseline, statements: Statements, ef: Option<u32> },
 }
@@ -61,11 +62,20 @@ impl<'a> Variant<'a> {
 
     fn measurement(&self, scenario: Scenario, load: Option<LoadSummary>) -> Measurement {
         let system = match self.driver {
-            Driver::Atoll(_) | Driver::AtollWithWrites { .. } => System::Atoll,
+            Driver::Atoll(_) | Driver::AtollText(_) | Driver::AtollWithWrites { .. } => System::Atoll,
             Driver::Baseline { .. } => System::Baseline,
         };
         let (setting, recall) = (self.setting.clone(), self.recall);
-        Measurement { scenario, system, setting, recall, load, ratio: None, background_writes: None }
+        Measurement {
+            scenario,
+            system,
+            setting,
+            recall,
+            load,
+            ratio: None,
+            latency_ratio: None,
+            background_writes: None,
+        }
     }
 }
 
@@ -108,6 +118,12 @@ impl<'a> Benchmark<'a> {
             let requests = self.target.search_requests(searches, setting, args);
             variants.push(Variant::new(Driver::Atoll(requests), Some(setting.to_string())));
         }
+        if args.text {
+            for setting in [SearchSetting::Keyword, SearchSetting::Hybrid] {
+                let requests = self.target.search_requests(searches, setting, args);
+                variants.push(Variant::new(Driver::AtollText(requests), Some(setting.to_string())));
+            }
+        }
         if let Some(rate_per_second) = args.background_writes {
             let upserts = Upserts::generate(self.scratch_prefix, self.queries)?;
             let driver = Driver::AtollWithWrites {
@@ -148,6 +164,8 @@ impl<'a> Benchmark<'a> {
                 Driver::Atoll(requests) => {
                     recall::measure(&mut self.target.clients(requests, RECALL_CLIENTS), &exact).await?
                 }
+                // The exact results are those of a vector search.
+                Driver::AtollText(_) => None,
                 // The writes change the data, so the exact results would not apply.
                 Driver::AtollWithWrites { .. } => None,
                 Driver::Baseline { baseline, statements, ef } => {
@@ -174,7 +192,9 @@ impl<'a> Benchmark<'a> {
     async fn run_variant(&self, variant: &Variant<'_>, count: u32, samples: &mut Samples) -> Result<(), CommandError> {
         let sequence = &variant.sequence;
         let sample = match &variant.driver {
-            Driver::Atoll(requests) => self.sample(self.target.clients(requests, count), sequence, None).await,
+            Driver::Atoll(requests) | Driver::AtollText(requests) => {
+                self.sample(self.target.clients(requests, count), sequence, None).await
+            }
             Driver::AtollWithWrites { searches, upserts, upsert_sequence, rate_per_second } => {
                 let searchers = self.target.clients(searches, count);
                 let writers = self.target.clients(upserts, BACKGROUND_WRITERS);
@@ -206,7 +226,7 @@ fn default_baseline_ef(scenario: Scenario, rows: u64) -> u32 {
     if scenario.is_filtered() || (scenario == Scenario::All && rows < 500_000) { 40 } else { 100 }
 }
 
-/// Builds the report rows. The first variant is Atoll without background writes.
+/// Builds the report rows. The first variant is Atoll's first setting without background writes.
 fn summarize(scenario: Scenario, clients: u32, variants: &[Variant], samples: &[Samples]) -> Vec<Measurement> {
     let reference = variants.iter().position(|variant| matches!(variant.driver, Driver::Baseline { .. }));
     let mut measurements = Vec::new();
@@ -215,6 +235,9 @@ fn summarize(scenario: Scenario, clients: u32, variants: &[Variant], samples: &[
         let mut measurement = variant.measurement(scenario, Some(LoadSummary::new(clients, &own.foreground)));
         match variant.driver {
             Driver::Atoll(_) => measurement.ratio = reference.and_then(ratio_to),
+            Driver::AtollText(_) => {
+                measurement.latency_ratio = median_latency_ratio(&own.foreground, &samples[0].foreground)
+            }
             Driver::AtollWithWrites { rate_per_second, .. } => {
                 measurement.background_writes = Some(BackgroundWrites {
                     requested_per_second: rate_per_second,

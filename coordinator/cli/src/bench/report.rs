@@ -60,6 +60,8 @@ pub(super) struct Measurement {
     pub(super) load: Option<LoadSummary>,
     /// Median ratio of Atoll's throughput to that of the baseline's first setting.
     pub(super) ratio: Option<f64>,
+    /// For keyword and hybrid searches: the median latency divided by that of the vector search.
+    pub(super) latency_ratio: Option<f64>,
     pub(super) background_writes: Option<BackgroundWrites>,
 }
 
@@ -179,6 +181,9 @@ impl Measurement {
         let number = |value: Option<f64>, decimals: usize| or_dash(value.map(|value| format!("{value:.decimals$}")));
         let load = self.load.as_ref();
         let (mut setting, mut ratio) = (or_dash(self.setting.as_ref()), number(self.ratio, 2));
+        if let Some(latency_ratio) = self.latency_ratio {
+            ratio = format!("{latency_ratio:.2} of vector p50");
+        }
         if let Some(writes) = &self.background_writes {
             setting = format!("{setting}, {:.0} writes/s", writes.load.throughput);
             ratio = format!("{} of idle", number(writes.ratio_to_idle, 2));
@@ -219,6 +224,13 @@ pub(super) fn publish(
 pub(super) fn median_ratio(numerators: &[Sample], denominators: &[Sample]) -> Option<f64> {
     let ratios = numerators.iter().zip(denominators).map(|(a, b)| a.throughput() / b.throughput());
     median(ratios.filter(|ratio| ratio.is_finite()).collect())
+}
+
+/// Returns the median of the per-round ratios of median latencies, or `None` if no ratio is defined.
+pub(super) fn median_latency_ratio(numerators: &[Sample], denominators: &[Sample]) -> Option<f64> {
+    let median_us = |sample: &Sample| sample.latencies_us.value_at_quantile(0.5) as f64;
+    let ratios = numerators.iter().zip(denominators).map(|(a, b)| median_us(a) / median_us(b));
+    median(ratios.filter(|ratio| ratio.is_normal()).collect())
 }
 
 fn median(mut values: Vec<f64>) -> Option<f64> {

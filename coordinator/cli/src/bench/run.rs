@@ -9,6 +9,7 @@ use super::report::{Environment, Measurement, Report, publish};
 use super::scenario::Scenario;
 use super::target::Target;
 use super::workload::{Query, SCRATCH_PREFIX, open_entries, read_queries};
+use crate::commands::data::index_status;
 use crate::commands::signals::ShutdownSignals;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, print_stderr};
@@ -41,6 +42,9 @@ async fn run_scenarios(args: &MeasureArgs, client: &Client, output: &CliOutput) 
         None => 0,
     };
     target.wait_for_index(0).await?;
+    if args.text {
+        prepare_text_search(&target, &queries).await?;
+    }
     let environment = Environment::collect(&target, baseline.as_ref().map(Baseline::describe)).await?;
 
     // The prefix is unique, so that concurrent runs do not delete each other's entries.
@@ -79,6 +83,19 @@ async fn run_scenarios(args: &MeasureArgs, client: &Client, output: &CliOutput) 
         return Err(CommandError::Failed("all requests of a measurement failed".to_owned()));
     }
     Ok(())
+}
+
+/// Checks that `--text` can be measured, and waits for the text index.
+async fn prepare_text_search(target: &Target<'_>, queries: &[Query]) -> Result<(), CommandError> {
+    let Target { client, collection, .. } = *target;
+    if queries.iter().any(|query| query.value.is_none()) {
+        return Err(CommandError::Usage("--text requires a `value` or `text` in every query".to_owned()));
+    }
+    if client.get_collection(collection).await?.settings.text_index.is_none() {
+        let message = format!("--text requires a text index; run: atoll collection create {collection} --text-index");
+        return Err(CommandError::Failed(message));
+    }
+    index_status::wait(client, collection).await
 }
 
 /// Appends each scenario's measurements as it completes, so that they survive cancellation.

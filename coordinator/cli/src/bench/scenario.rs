@@ -46,23 +46,29 @@ impl fmt::Display for Scenario {
     }
 }
 
-/// The request field that selects Atoll's trade-off between recall and speed.
+/// The request field that selects Atoll's search mode, or its trade-off between recall and speed.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum SearchSetting {
     Profile(SearchProfile),
     TargetRecall(f64),
     Ef(u32),
     Exact,
+    Keyword,
+    Hybrid,
 }
 
 impl SearchSetting {
-    /// Adds the setting to the body of a search request.
-    pub(super) fn apply(self, body: &mut Value) {
+    /// Adds the setting to the body of a vector search. `text` is the query of the other modes.
+    pub(super) fn apply(self, body: &mut Value, text: &str) {
         match self {
             Self::Profile(profile) => body["profile"] = json!(profile),
             Self::TargetRecall(recall) => body["target_recall"] = json!(recall),
             Self::Ef(ef) => body["ef"] = json!(ef),
             Self::Exact => body["exact"] = json!(true),
+            Self::Keyword => {
+                (body["mode"], body["text"], body["vector"]) = (json!("keyword"), json!(text), Value::Null)
+            }
+            Self::Hybrid => (body["mode"], body["text"]) = (json!("hybrid"), json!(text)),
         }
     }
 }
@@ -74,6 +80,8 @@ impl fmt::Display for SearchSetting {
             Self::TargetRecall(recall) => write!(formatter, "target {recall}"),
             Self::Ef(ef) => write!(formatter, "ef {ef}"),
             Self::Exact => formatter.write_str("exact"),
+            Self::Keyword => formatter.write_str("keyword"),
+            Self::Hybrid => formatter.write_str("hybrid"),
         }
     }
 }

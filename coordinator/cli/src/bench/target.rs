@@ -192,7 +192,7 @@ fn search_body(search: &Search, setting: SearchSetting, args: &MeasureArgs) -> V
     if search.is_filtered {
         body["filter"] = json!(args.filter);
     }
-    setting.apply(&mut body);
+    setting.apply(&mut body, &search.text);
     body
 }
 

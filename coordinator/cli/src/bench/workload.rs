@@ -20,12 +20,17 @@ const UPSERT_NAMESPACES: usize = 64;
 const UPSERT_KEYS: usize = 4_096;
 /// Must be even; see [`upsert_indexes`].
 const PAYLOADS_PER_QUERY: usize = 8;
+/// The number of words in the text of a keyword or hybrid search.
+const QUERY_WORDS: usize = 4;
+/// Shorter words are left out of that text, because most of them are stop words.
+const MIN_WORD_CHARS: usize = 4;
 
-/// A query vector and the namespace that it belongs to.
+/// A query vector, the namespace that it belongs to, and the text that it was computed from.
 #[derive(Debug, Deserialize)]
 pub(super) struct Query {
     pub(super) namespace: String,
     pub(super) vector: Vector,
+    pub(super) value: Option<String>,
 }
 
 /// The namespaces that a search covers.
@@ -40,6 +45,8 @@ pub(super) enum Scope {
 /// One search of a scenario.
 pub(super) struct Search<'a> {
     pub(super) vector: &'a Vector,
+    /// A few words of the query's value. Empty if the query has no value.
+    pub(super) text: String,
     pub(super) scope: Scope,
     /// True if the search applies the benchmark's filter.
     pub(super) is_filtered: bool,
@@ -88,9 +95,17 @@ pub(super) fn read_queries(mut rows: ImportReader, limit: usize) -> Result<Vec<Q
 pub(super) fn searches<'a>(scenario: Scenario, queries: &'a [Query], namespaces: &[String]) -> Vec<Search<'a>> {
     let search = |query: &'a Query| {
         let scope = scope(scenario, &query.namespace, namespaces)?;
-        Some(Search { vector: &query.vector, scope, is_filtered: scenario.is_filtered() })
+        let text = middle_words(query.value.as_deref().unwrap_or_default());
+        Some(Search { vector: &query.vector, text, scope, is_filtered: scenario.is_filtered() })
     };
     queries.iter().filter_map(search).collect()
+}
+
+/// Returns words from the middle of `value`. Its start is often a title, whose words are rare.
+fn middle_words(value: &str) -> String {
+    let words = value.split(|c: char| !c.is_alphanumeric()).filter(|word| word.chars().count() >= MIN_WORD_CHARS);
+    let skipped = words.clone().count().saturating_sub(QUERY_WORDS) / 2;
+    words.skip(skipped).take(QUERY_WORDS).collect::<Vec<_>>().join(" ")
 }
 
 fn scope(scenario: Scenario, namespace: &str, namespaces: &[String]) -> Option<Scope> {

@@ -1,7 +1,7 @@
 //! The global connection options, and the API client that they configure.
 
 use crate::output::error::CommandError;
-use atoll_client::{Client, ClientBuilder};
+use atoll_client::{Client, ClientBuilder, Method, RequestBuilder};
 use atoll_proto::types::limits;
 use http::HeaderValue;
 use secrecy::SecretString;
@@ -10,6 +10,9 @@ use std::time::Duration;
 
 /// The environment variable with the API key. A flag would show the key in the process list.
 const API_KEY_VARIABLE: &str = "ATOLL_KEY";
+
+/// The default deadline of a request that may wait for an embedder, which can be slow to start.
+const EMBEDDING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Global options for the coordinator connection and the output format.
 #[derive(Debug, clap::Args)]
@@ -72,6 +75,13 @@ pub(crate) fn client_builder(url: &str, token: Option<SecretString>) -> ClientBu
         Some(token) => builder.api_key(token),
         None => builder,
     }
+}
+
+/// Starts a request. If the coordinator may have to embed text for it, the request gets a longer
+/// deadline, unless `--timeout-ms` is set.
+pub(crate) fn request(client: &Client, method: Method, path: &str, may_embed: bool) -> RequestBuilder {
+    let request = client.request(method, path);
+    if may_embed && client.timeout().is_none() { request.timeout(EMBEDDING_TIMEOUT) } else { request }
 }
 
 fn read_api_key(file: Option<&Path>) -> Result<Option<SecretString>, CommandError> {

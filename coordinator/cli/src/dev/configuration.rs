@@ -4,10 +4,12 @@
 //! names must match those settings.
 
 use super::directory::{ClusterDirectory, write_file};
+use super::embedder;
 use super::topology::{TlsDirectory, Topology, coordinator_name, worker_name};
 use crate::output::error::CommandError;
 use atoll_common::{PeerTlsFiles, ServerTlsFiles};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// The agents' `stats.interval_seconds`.
@@ -22,6 +24,14 @@ struct CoordinatorConfigFile {
     postgres: CoordinatorPostgresSection,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls: Option<PeerTlsFiles>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    embedders: BTreeMap<&'static str, EmbedderSection>,
+}
+
+#[derive(Debug, Serialize)]
+struct EmbedderSection {
+    url: String,
+    model: &'static str,
 }
 
 #[derive(Debug, Serialize)]
@@ -116,6 +126,8 @@ fn coordinator_config(directory: &ClusterDirectory, topology: &Topology, coordin
     let cluster_exists =
         others().any(|other| directory.root().join(coordinator_name(other)).join("identity.json").exists());
     let should_bootstrap = coordinator == 1 && !cluster_exists;
+    let embedder_url = topology.embedder_port().map(|port| format!("http://127.0.0.1:{port}/v1/embeddings"));
+    let embedder = embedder_url.map(|url| (embedder::NAME, EmbedderSection { url, model: embedder::MODEL }));
     CoordinatorConfigFile {
         server: ServerSection {
             listen: format!("127.0.0.1:{}", topology.client_port(coordinator)),
@@ -136,6 +148,7 @@ fn coordinator_config(directory: &ClusterDirectory, topology: &Topology, coordin
         },
         postgres: CoordinatorPostgresSection { password_file: directory.postgres_password_file() },
         tls: topology.tls.as_ref().map(peer_tls_files),
+        embedders: embedder.into_iter().collect(),
     }
 }
 

@@ -7,6 +7,7 @@
 mod cluster_file;
 mod configuration;
 mod directory;
+mod embedder;
 mod ports;
 mod process;
 mod progress;
@@ -25,6 +26,7 @@ use atoll_proto::types::limits;
 use cluster_file::ClusterFile;
 use directory::ClusterDirectory;
 use process::{Binaries, ProcessSpec};
+use sample::TextSearchSetup;
 use secrecy::SecretString;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -39,7 +41,7 @@ const PID_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const AFTER_HELP: &str = "\
 Examples:
   atoll dev                                   start one coordinator and three workers
-  atoll dev --sample                          also load 5,000 entries to search
+  atoll dev --sample                          also load 5,000 entries, and search them by text
   atoll dev --coordinators 3 --workers 5      start a larger cluster, if none exists yet
 
 When the cluster is up, the command prints `ready: URL` and lists addresses and PIDs in cluster.json in
@@ -51,7 +53,11 @@ those values and reject different ones. For another cluster, pass a new --data-d
 different --port if both run at the same time.
 
 Ports: coordinators start at --port, their internal listeners at +50, agents at +100 and PostgreSQL at +200.
-If PostgreSQL with pgvector is not installed, it is downloaded once.";
+The embedder listens at +99. If PostgreSQL with pgvector is not installed, it is downloaded once.
+
+The embedder needs Python 3.9 or newer. It downloads all-MiniLM-L6-v2 from Hugging Face (or HF_ENDPOINT)
+and ONNX Runtime from PyPI once, about 130 MB, into ATOLL_CACHE_DIR (default: ~/.cache/atoll, or
+/var/cache/atoll for root). Until the embedder is serving, the sample is searched by keyword.";
 
 /// Options of `atoll dev`. On a restart, omitted topology flags keep their values from the first
 /// start.
@@ -91,9 +97,15 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
     /// Load 5,000 WordNet entries with embeddings into `memory_entries`, once per --data-dir, and
-    /// run an example search.
+    /// search them for an example text. Implies --embedder.
     #[arg(long)]
     sample: bool,
+    /// Run a local embedder named `minilm`, which computes vectors with 384 dimensions from text.
+    #[arg(long, overrides_with = "no_embedder")]
+    embedder: bool,
+    /// With --sample: do not download or run the embedder, and search by keyword instead.
+    #[arg(long)]
+    no_embedder: bool,
     /// Do not restart coordinators and agents that exit.
     #[arg(long)]
     no_restart: bool,
@@ -187,6 +199,7 @@ async fn prepare(args: &DevArgs, api_key: Option<SecretString>) -> Result<DevClu
     directory.check_socket_path_length(&topology)?;
     let tls = args.tls.as_deref().map(std::path::absolute).transpose();
     topology.tls = tls.map_err(|error| CommandError::Failed(format!("--tls: {error}")))?.map(TlsDirectory);
+    topology.has_embedder = (args.sample || args.embedder) && !args.no_embedder;
     // Check the ports first, because downloading PostgreSQL below can take minutes.
     ports::wait_until_free(&directory, &topology, is_restart).await?;
     if args.pg_bin.is_some() || !topology.pg_bin.is_dir() {
@@ -240,8 +253,8 @@ async fn find_postgres(
     Ok(PathBuf::from(bin))
 }
 
-/// Starts the cluster, prints `ready: URL`, then reports process exits and keeps `cluster.json`
-/// current. Returns only on error; the caller cancels it on shutdown.
+/// Starts the cluster, prints `ready: URL`, then supervises the processes and follows the
+/// embedder. Returns only on error; the caller cancels it on shutdown.
 async fn start_and_supervise(
     args: &DevArgs,
     cluster: &DevCluster,
@@ -255,6 +268,7 @@ async fn start_and_supervise(
         topology.workers,
         cluster.directory.root().display()
     ));
+    let embedder = embedder::start(&cluster.directory, topology.embedder_port());
     let mut cluster_file = startup::start_cluster(cluster, supervisor).await?;
     let first_coordinator = cluster_file.first_coordinator();
     let url = topology.client_url(first_coordinator);
@@ -268,8 +282,19 @@ async fn start_and_supervise(
     // The first requests can be slow on a busy machine.
     let timeout = Duration::from_millis(limits::MAX_DEADLINE_MS);
     let client = topology.client_builder(&url, cluster.api_key.clone()).timeout(timeout).build()?;
-    let has_example = args.sample && sample::load_and_search(&cluster.directory, &client, &command_prefix).await;
-    print_stderr(next_steps(cluster, &url, &command_prefix, has_example));
+    if args.sample {
+        sample::load(&cluster.directory, &client, &command_prefix).await;
+    }
+    let has_sample = cluster.directory.sample_marker_file().exists();
+    let text_search = TextSearchSetup {
+        client: &client,
+        command_prefix: &command_prefix,
+        embedder,
+        has_sample,
+        shows_question: args.sample,
+    };
+    text_search.prepare().await;
+    print_stderr(next_steps(cluster, &url, &command_prefix, args.sample && has_sample));
     let collections = client.request(Method::GET, "/v1/collections").send_unchecked().await;
     if collections.is_ok_and(|response| response.status == StatusCode::UNAUTHORIZED) {
         print_stderr(api_key_hint(cluster, first_coordinator, &command_prefix));
@@ -277,11 +302,17 @@ async fn start_and_supervise(
     update_cluster_file(cluster, supervisor, &mut cluster_file);
     // The cluster keeps running even if stdout is closed.
     let _ = output.print_line(format_args!("ready: {url}"));
+    tokio::join!(text_search.follow(), supervise(cluster, supervisor, &mut cluster_file));
+    Ok(())
+}
+
+/// Reports process exits and keeps `cluster.json` current, until it is cancelled.
+async fn supervise(cluster: &DevCluster, supervisor: &mut Supervisor, cluster_file: &mut ClusterFile) {
     let mut pid_poll = tokio::time::interval(PID_POLL_INTERVAL);
     loop {
         tokio::select! {
             exit = supervisor.next_exit() => report_exit(&exit),
-            _ = pid_poll.tick() => update_cluster_file(cluster, supervisor, &mut cluster_file),
+            _ = pid_poll.tick() => update_cluster_file(cluster, supervisor, cluster_file),
         }
     }
 }
@@ -317,7 +348,7 @@ fn next_steps(cluster: &DevCluster, url: &str, command_prefix: &str, has_example
     let directory = cluster.directory.root().display();
     let mut lines = vec!["\nnext steps, in another terminal:".to_owned()];
     if has_example {
-        lines.push(format!("  {command_prefix} {}", sample::example_command()));
+        lines.push(format!("  {command_prefix} {}", sample::question_command()));
         lines.push(format!("  curl -s {url}/v1/collections/memory_entries/namespaces"));
     } else {
         lines.push(format!(

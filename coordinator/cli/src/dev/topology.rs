@@ -16,10 +16,12 @@ const FORMAT_VERSION: u32 = 1;
 const INTERNAL_PORT_OFFSET: u16 = 50;
 const AGENT_PORT_OFFSET: u16 = 100;
 const POSTGRES_PORT_OFFSET: u16 = 200;
+/// Offset of the local embedder's port, which follows those of the internal listeners.
+const EMBEDDER_PORT_OFFSET: u16 = 99;
 /// Default base port. The other CLI commands connect to it by default.
 pub(super) const DEFAULT_PORT: u16 = 7700;
 /// Limits on the process counts, so that the port ranges do not overlap.
-pub(super) const MAX_COORDINATORS: u16 = INTERNAL_PORT_OFFSET;
+pub(super) const MAX_COORDINATORS: u16 = EMBEDDER_PORT_OFFSET - INTERNAL_PORT_OFFSET;
 pub(super) const MAX_WORKERS: u16 = POSTGRES_PORT_OFFSET - AGENT_PORT_OFFSET;
 /// Highest base port that leaves room for all derived ports.
 pub(super) const MAX_BASE_PORT: u16 = u16::MAX - POSTGRES_PORT_OFFSET - MAX_WORKERS;
@@ -45,6 +47,9 @@ pub(super) struct Topology {
     /// The current run's `--tls` directory, if any. Connections to PostgreSQL do not use it.
     #[serde(skip)]
     pub(super) tls: Option<TlsDirectory>,
+    /// True if the current run starts the local embedder.
+    #[serde(skip)]
+    pub(super) has_embedder: bool,
 }
 
 /// The `--tls` directory. It contains `ca.pem`, and `cert.pem` and `key.pem` for 127.0.0.1.
@@ -91,6 +96,7 @@ impl Topology {
             port: flags.port.unwrap_or(DEFAULT_PORT),
             pg_bin,
             tls: None,
+            has_embedder: false,
         }
     }
 
@@ -162,6 +168,11 @@ impl Topology {
 
     pub(super) fn postgres_port(&self, worker: u16) -> u16 {
         self.port + POSTGRES_PORT_OFFSET + worker - 1
+    }
+
+    /// Returns the local embedder's port, or `None` if this run has no embedder.
+    pub(super) fn embedder_port(&self) -> Option<u16> {
+        self.has_embedder.then_some(self.port + EMBEDDER_PORT_OFFSET)
     }
 
     /// Returns the base URL of a coordinator's public API.
@@ -238,8 +249,8 @@ mod tests {
             port: Some(MAX_BASE_PORT),
             ..TopologyFlags::default()
         };
-        let topology = Topology::new(&flags, "/pg".into());
-        let mut ports = BTreeSet::new();
+        let topology = Topology { has_embedder: true, ..Topology::new(&flags, "/pg".into()) };
+        let mut ports = BTreeSet::from([topology.embedder_port().unwrap()]);
         for coordinator in topology.coordinators() {
             assert!(ports.insert(topology.client_port(coordinator)));
             assert!(ports.insert(topology.internal_port(coordinator)));

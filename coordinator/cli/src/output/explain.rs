@@ -1,11 +1,12 @@
 //! Renders a search explanation as a waterfall chart: one bar per shard with its details below it,
-//! then one bar per phase, then the warnings.
+//! then one bar per phase, then the terms of a keyword search, then the warnings.
 //!
 //! If standard output is not a terminal, the chart is plain ASCII and no line is truncated.
 
 use super::{format_table, or_dash, pg_plan, to_single_line};
 use atoll_proto::ShardId;
 use atoll_proto::api::explain::{PhaseExplain, SearchExplanation, SearchWarning, ShardExplain};
+use atoll_proto::api::text::{KeywordExplain, SearchMode};
 
 /// Bar width in characters if the terminal width is unknown.
 const DEFAULT_BAR_WIDTH: usize = 40;
@@ -79,6 +80,9 @@ pub(crate) fn render(explanation: &SearchExplanation, width: Option<usize>) -> S
             text.push_str(&to_single_line(&format!("          {line}"), width));
         }
     }
+    if let Some(keyword) = &explanation.keyword {
+        text.push_str(&format!("\n\n{}", format_terms(keyword)));
+    }
     for warning in &explanation.warnings {
         text.push('\n');
         text.push_str(&format_warning(warning));
@@ -107,13 +111,19 @@ fn shard_row(shard: &ShardExplain, executed: bool) -> ChartRow {
 
 /// Returns the lines below a shard's bar. `executed` is false if the search was only planned. For a
 /// quantized index, "scanned" and "refined" count the rows whose 1-bit and 4-bit codes were read,
-/// and "tail" the rows too recent to be in the index.
+/// and "tail" the rows too recent to be in the index. A text index scans postings and scores rows.
 fn shard_details(shard: &ShardExplain, executed: bool) -> Vec<String> {
     let mut details = vec![format_plan_reason(shard)];
     match &shard.run {
         Some(run) => {
             if let (Some(scanned), Some(refined)) = (run.scanned, run.refined) {
-                details.push(format!("scanned {scanned}, refined {refined}, tail {}", or_dash(run.tail_rows)));
+                let tail = or_dash(run.tail_rows);
+                details.push(match shard.mode {
+                    SearchMode::Keyword => format!("postings {scanned}, scored {refined}, tail {tail}"),
+                    SearchMode::Vector | SearchMode::Hybrid => {
+                        format!("scanned {scanned}, refined {refined}, tail {tail}")
+                    }
+                });
             }
             if let Some(cause) = run.fallback {
                 let outcome = if run.fallback_timed_out { " and ran out of time" } else { "" };
@@ -131,7 +141,8 @@ fn shard_details(shard: &ShardExplain, executed: bool) -> Vec<String> {
 
 /// Returns the planner's reason and its estimates.
 fn format_plan_reason(shard: &ShardExplain) -> String {
-    let mut text = shard.why.clone();
+    let ranking = if shard.mode == SearchMode::Keyword { "keyword: " } else { "" };
+    let mut text = format!("{ranking}{}", shard.why);
     if let Some(rows) = shard.rows {
         text.push_str(&format!("; {rows} rows"));
     }
@@ -163,6 +174,19 @@ fn format_bar(span: &TimeSpan, total_ms: f64, width: usize, glyphs: &ChartGlyphs
         _ => glyphs.running,
     };
     (0..width).map(glyph).collect()
+}
+
+/// Formats the query's terms and the statistics that they were scored with.
+fn format_terms(keyword: &KeywordExplain) -> String {
+    let KeywordExplain { documents, average_length, terms } = keyword;
+    if terms.is_empty() {
+        return "the text has no terms other than stop words".to_owned();
+    }
+    let rows = terms
+        .iter()
+        .map(|term| [to_single_line(&term.term, None), term.documents.to_string(), format!("{:.3}", term.idf)]);
+    let table = format_table(&["TERM", "ENTRIES>", "IDF>"], rows);
+    format!("{table}\n{documents} entries with text, {average_length:.1} terms on average")
 }
 
 fn format_warning(warning: &SearchWarning) -> String {

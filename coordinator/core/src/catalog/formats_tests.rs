@@ -15,6 +15,7 @@ use atoll_proto::api::api_key::KeyAccess;
 use atoll_proto::api::key_scope::KeyNamespaces;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::api::rebalance::{BalanceBy, RebalancePolicy};
+use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
 use atoll_proto::internal::agent::WorkerRegistration;
 use atoll_proto::internal::replication::{Incarnation, ReplicaId, RestoreNonce};
 use atoll_proto::{Distribution, Durability, IndexKind, IndexProfile, IndexSettings, Metric, VectorType};
@@ -158,6 +159,8 @@ fn build_sample_log() -> LogBuilder {
         vector_type: VectorType::Float16,
         distribution: Distribution::Reference,
         durability: Durability::Local,
+        text_index: Some(TextIndexSettings { language: TextLanguage::German }),
+        embedder: Some("minilm".to_owned()),
         index: IndexSettings {
             kind: IndexKind::Hnsw,
             profile: IndexProfile::Speed,

@@ -4,10 +4,10 @@ use crate::routing::RoutingTable;
 use atoll_proto::api::collection::{IndexState, IndexStatus};
 use atoll_proto::api::index_build::HnswBuildState;
 use atoll_proto::internal::agent::{AgentStatus, HNSW_MIN_ROWS, TableStats};
-use atoll_proto::internal::quantized::QuantizedIndexState;
+use atoll_proto::internal::index::{AgentIndexState, AgentIndexStatus};
 use atoll_proto::{CollectionName, CollectionSettings, Distribution, IndexKind, ShardId, WorkerId};
 
-/// A quantized index that lags by more than this counts as building.
+/// An in-memory index that lags by more than this counts as building.
 const MAX_READY_LAG_SECONDS: f64 = 1.0;
 
 /// One table of a collection, and the primary that serves it.
@@ -35,10 +35,12 @@ pub struct CollectionTotals {
     pub entries: u64,
     /// The on-disk size of all tables.
     pub bytes: u64,
-    /// The worst state of any table's index.
+    /// The worst state of any table's vector index.
     pub state: IndexState,
     pub indexed_entries: u64,
     pub index_bytes: u64,
+    /// `None` if the collection has no text index.
+    pub text_index: Option<IndexStatus>,
 }
 
 /// Lists a collection's tables. A reference collection has a full copy in every group, and the one
@@ -61,9 +63,29 @@ impl CollectionTotals {
     /// Aggregates `tables`. For a reference collection, only the first copy counts toward the
     /// sizes.
     pub fn from_reports(collection: &CollectionName, kind: IndexKind, tables: &[TableReport<'_>]) -> Self {
+        Self::sum(tables, |report| Self::for_table(collection, kind, report))
+    }
+
+    /// Adds the status of the text indexes, aggregated by the same rules as the vector indexes.
+    #[must_use]
+    pub fn with_text_index(self, collection: &CollectionName, tables: &[TableReport<'_>]) -> Self {
+        let text = Self::sum(tables, |report| {
+            let indexes = report.status.map(|status| status.text_indexes.as_slice()).unwrap_or_default();
+            let totals = Self::for_memory_index(indexes, report.shard, collection);
+            if report.is_up { totals } else { Self { state: IndexState::Unavailable, ..totals } }
+        });
+        Self { text_index: Some(text.index_status()), ..self }
+    }
+
+    /// Converts the index totals to the API type.
+    pub fn index_status(&self) -> IndexStatus {
+        IndexStatus { state: self.state, indexed_entries: Some(self.indexed_entries), bytes: Some(self.index_bytes) }
+    }
+
+    fn sum(tables: &[TableReport<'_>], for_table: impl Fn(&TableReport<'_>) -> Self) -> Self {
         let mut totals = Self::default();
         for (position, report) in tables.iter().enumerate() {
-            let table = Self::for_table(collection, kind, report);
+            let table = for_table(report);
             totals.state = totals.state.max(table.state);
             if report.shard.is_some() || position == 0 {
                 totals.entries += table.entries;
@@ -75,18 +97,15 @@ impl CollectionTotals {
         totals
     }
 
-    /// Converts the index totals to the API type.
-    pub fn index_status(&self) -> IndexStatus {
-        IndexStatus { state: self.state, indexed_entries: Some(self.indexed_entries), bytes: Some(self.index_bytes) }
-    }
-
     fn for_table(collection: &CollectionName, kind: IndexKind, report: &TableReport<'_>) -> Self {
         let mut totals = Self::default();
         if let Some(status) = report.status {
             let stats =
                 status.tables.iter().find(|table| table.shard == report.shard && table.collection == *collection);
             totals = match (kind, stats) {
-                (IndexKind::Quantized, _) => Self::for_quantized(status, report.shard, collection),
+                (IndexKind::Quantized, _) => {
+                    Self::for_memory_index(&status.quantized_indexes, report.shard, collection)
+                }
                 (IndexKind::Hnsw, Some(stats)) => Self::for_hnsw(status, stats),
                 (IndexKind::Hnsw, None) => Self { state: IndexState::Building, ..totals },
                 (IndexKind::None, _) => totals,
@@ -99,15 +118,14 @@ impl CollectionTotals {
         totals
     }
 
-    fn for_quantized(status: &AgentStatus, shard: Option<ShardId>, collection: &CollectionName) -> Self {
-        let mut indexes = status.quantized_indexes.iter();
-        let Some(index) = indexes.find(|index| index.shard == shard && index.collection == *collection) else {
+    fn for_memory_index(indexes: &[AgentIndexStatus], shard: Option<ShardId>, collection: &CollectionName) -> Self {
+        let Some(index) = indexes.iter().find(|index| index.shard == shard && index.collection == *collection) else {
             return Self { state: IndexState::Building, ..Self::default() };
         };
         let state = match index.state {
-            QuantizedIndexState::Ready if index.lag_seconds <= MAX_READY_LAG_SECONDS => IndexState::Ready,
-            QuantizedIndexState::Ready | QuantizedIndexState::Building => IndexState::Building,
-            QuantizedIndexState::OverBudget | QuantizedIndexState::Unavailable => IndexState::Unavailable,
+            AgentIndexState::Ready if index.lag_seconds <= MAX_READY_LAG_SECONDS => IndexState::Ready,
+            AgentIndexState::Ready | AgentIndexState::Building => IndexState::Building,
+            AgentIndexState::OverBudget | AgentIndexState::Unavailable => IndexState::Unavailable,
         };
         Self { state, indexed_entries: index.rows, index_bytes: index.bytes, ..Self::default() }
     }
@@ -174,10 +192,30 @@ mod tests {
     }
 
     #[test]
+    fn text_index_is_ready_only_after_the_agent_reports_it() {
+        let text_index = |status: &AgentStatus, is_up| {
+            let report = TableReport { shard: status.tables[0].shard, status: Some(status), is_up };
+            let totals = CollectionTotals::default().with_text_index(&"c".parse().unwrap(), &[report]);
+            totals.text_index.map(|index| (index.state, index.indexed_entries))
+        };
+        let without = quantized(Some(0), "ready", 0.0);
+        let with = AgentStatus { text_indexes: without.quantized_indexes.clone(), ..without.clone() };
+        assert_eq!(text_index(&without, true), Some((Building, Some(0))));
+        assert_eq!(text_index(&with, true), Some((Ready, Some(90))));
+        assert_eq!(text_index(&with, false), Some((Unavailable, Some(90))));
+    }
+
+    #[test]
     fn reference_copies_are_counted_once() {
         let copies = [quantized(None, "ready", 0.0), quantized(None, "building", 0.0)];
-        let expected =
-            CollectionTotals { entries: 100, bytes: 70, state: Building, indexed_entries: 90, index_bytes: 9 };
+        let expected = CollectionTotals {
+            entries: 100,
+            bytes: 70,
+            state: Building,
+            indexed_entries: 90,
+            index_bytes: 9,
+            text_index: None,
+        };
         assert_eq!(totals(IndexKind::Quantized, &copies, true), expected);
     }
 

@@ -1,10 +1,10 @@
-//! Findings about a worker's vector indexes. Each kind of problem is one finding per worker.
+//! Findings about a worker's indexes. Each kind of problem is one finding per worker.
 
 use super::WorkerHealth;
 use crate::catalog::name_list::format_name_list;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::api::index_build::{HnswBuild, HnswBuildState};
-use atoll_proto::internal::quantized::{QuantizedIndexState, QuantizedIndexStatus};
+use atoll_proto::internal::index::{AgentIndexState, AgentIndexStatus};
 use atoll_proto::{CollectionName, ShardId};
 
 /// The lag at which an index is reported. An index normally catches up within a second.
@@ -14,11 +14,12 @@ const MEMORY_WARNING_PERCENT: u64 = 90;
 /// The age at which a transaction that blocks a build is reported.
 const MAX_BLOCKER_AGE_SECONDS: u64 = 1_800;
 
-/// The vector indexes in a worker's last status.
+/// The indexes in a worker's last status.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct WorkerIndexes {
-    pub quantized: Vec<QuantizedIndexStatus>,
-    /// The memory budget that all quantized indexes share. 0 if unknown.
+    pub quantized: Vec<AgentIndexStatus>,
+    pub text: Vec<AgentIndexStatus>,
+    /// The memory budget that all quantized and text indexes share. 0 if unknown.
     pub memory_limit_bytes: u64,
     /// The running and queued HNSW builds.
     pub hnsw_builds: Vec<HnswBuild>,
@@ -37,12 +38,12 @@ pub(super) fn index_findings(worker: &WorkerHealth) -> Vec<Finding> {
 }
 
 fn unavailable_finding(worker: &WorkerHealth) -> Option<Finding> {
-    let tables = quantized_tables(worker, |index| index.state == QuantizedIndexState::Unavailable)?;
+    let tables = matching_tables(worker, |index| index.state == AgentIndexState::Unavailable)?;
     Some(Finding {
         severity: Severity::Error,
         code: FindingCode::IndexUnavailable,
         subject: format!("worker {}", worker.name),
-        detail: format!("the quantized index of {tables} is unavailable: searches scan the table or fail"),
+        detail: format!("the index of {tables} is unavailable: searches scan the table or fail"),
         action: "see the agent's log and any schema-drift finding: the agent cannot read the table, or the table's \
                  change-tracking trigger is disabled"
             .to_owned(),
@@ -50,18 +51,16 @@ fn unavailable_finding(worker: &WorkerHealth) -> Option<Finding> {
 }
 
 fn memory_finding(worker: &WorkerHealth) -> Option<Finding> {
-    let used_bytes: u64 = worker.indexes.quantized.iter().map(|index| index.bytes).sum();
+    let used_bytes: u64 = worker.indexes.quantized.iter().chain(&worker.indexes.text).map(|index| index.bytes).sum();
     let limit_bytes = worker.indexes.memory_limit_bytes;
     let (used_percent, limit_mib) = ((used_bytes * 100).checked_div(limit_bytes).unwrap_or(0), limit_bytes >> 20);
-    let (severity, detail) = match quantized_tables(worker, |index| index.state == QuantizedIndexState::OverBudget) {
+    let (severity, detail) = match matching_tables(worker, |index| index.state == AgentIndexState::OverBudget) {
         Some(tables) => (
             Severity::Error,
-            format!(
-                "the quantized index of {tables} does not fit into {limit_mib} MiB: searches scan the table or fail"
-            ),
+            format!("the index of {tables} does not fit into {limit_mib} MiB: searches scan the table or fail"),
         ),
         None if used_percent >= MEMORY_WARNING_PERCENT => {
-            (Severity::Warning, format!("quantized indexes use {used_percent} % of their budget of {limit_mib} MiB"))
+            (Severity::Warning, format!("in-memory indexes use {used_percent} % of their budget of {limit_mib} MiB"))
         }
         None => return None,
     };
@@ -75,16 +74,13 @@ fn memory_finding(worker: &WorkerHealth) -> Option<Finding> {
 }
 
 fn lag_finding(worker: &WorkerHealth) -> Option<Finding> {
-    let tables = quantized_tables(worker, |index| {
-        index.state == QuantizedIndexState::Ready && index.lag_seconds >= MAX_LAG_SECONDS
-    })?;
+    let tables =
+        matching_tables(worker, |index| index.state == AgentIndexState::Ready && index.lag_seconds >= MAX_LAG_SECONDS)?;
     Some(Finding {
         severity: Severity::Warning,
         code: FindingCode::IndexLag,
         subject: format!("worker {}", worker.name),
-        detail: format!(
-            "the quantized index of {tables} lags by over {MAX_LAG_SECONDS} s: searches are correct but slower"
-        ),
+        detail: format!("the index of {tables} lags by over {MAX_LAG_SECONDS} s: searches are correct but slower"),
         action: format!(
             "this is normal during a large import; otherwise check the CPU and the agent's log on {}",
             worker.name
@@ -112,11 +108,15 @@ fn stuck_build_finding(worker: &WorkerHealth) -> Option<Finding> {
     })
 }
 
-/// Formats the names of the tables whose quantized index satisfies `matches`. Returns `None` if
-/// there are none.
-fn quantized_tables(worker: &WorkerHealth, matches: impl Fn(&QuantizedIndexStatus) -> bool) -> Option<String> {
-    let indexes = worker.indexes.quantized.iter().filter(|index| matches(index));
-    format_names(indexes.map(|index| table_name(&index.collection, index.shard)).collect())
+/// Formats the names of the tables whose quantized or text index satisfies `matches`. Returns
+/// `None` if there are none.
+fn matching_tables(worker: &WorkerHealth, matches: impl Fn(&AgentIndexStatus) -> bool) -> Option<String> {
+    let mut names = Vec::new();
+    for (kind, indexes) in [("quantized", &worker.indexes.quantized), ("text", &worker.indexes.text)] {
+        let indexes = indexes.iter().filter(|index| matches(index));
+        names.extend(indexes.map(|index| format!("{} ({kind})", table_name(&index.collection, index.shard))));
+    }
+    format_names(names)
 }
 
 fn format_names(names: Vec<String>) -> Option<String> {
@@ -131,13 +131,13 @@ fn table_name(collection: &CollectionName, shard: Option<ShardId>) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use QuantizedIndexState::{Building, OverBudget, Ready, Unavailable};
+    use AgentIndexState::{Building, OverBudget, Ready, Unavailable};
     use atoll_proto::api::index_build::BlockingTransaction;
 
-    fn worker(state: QuantizedIndexState, bytes: u64, lag_seconds: f64) -> WorkerHealth {
+    fn worker(state: AgentIndexState, bytes: u64, lag_seconds: f64) -> WorkerHealth {
         let (shard, collection) = (Some(ShardId(3)), "c".parse().unwrap());
-        let quantized = vec![QuantizedIndexStatus { shard, collection, state, rows: 1, bytes, lag_seconds }];
-        let indexes = WorkerIndexes { quantized, memory_limit_bytes: 100, hnsw_builds: Vec::new() };
+        let quantized = vec![AgentIndexStatus { shard, collection, state, rows: 1, bytes, lag_seconds }];
+        let indexes = WorkerIndexes { quantized, memory_limit_bytes: 100, ..WorkerIndexes::default() };
         WorkerHealth { up: true, indexes, ..WorkerHealth::default() }
     }
 
@@ -154,6 +154,15 @@ mod tests {
         assert_eq!(codes(&worker(OverBudget, 0, 0.0)), [(Severity::Error, FindingCode::IndexMemory)]);
         assert_eq!(codes(&worker(Unavailable, 0, 0.0)), [(Severity::Error, FindingCode::IndexUnavailable)]);
         assert_eq!(codes(&WorkerHealth { up: false, ..worker(Unavailable, 0, 0.0) }), []);
+    }
+
+    #[test]
+    fn text_indexes_count_toward_the_memory_budget() {
+        let mut worker = worker(Ready, 45, 0.0);
+        worker.indexes.text = worker.indexes.quantized.clone();
+        assert_eq!(codes(&worker), [(Severity::Warning, FindingCode::IndexMemory)]);
+        worker.indexes.text[0].state = OverBudget;
+        assert!(index_findings(&worker)[0].detail.contains("c shard 3 (text) does not fit"));
     }
 
     #[test]

@@ -441,7 +441,7 @@ fn metadata_bound(bound: &Value) -> Option<Bound> {
     }
     let text = bound.as_str()?.to_owned();
     Some(match parse_instant(&text) {
-        Some(nanos) => Bound::Instant { text, nanos },
+        Some(nanos) => Bound::Timestamp { text, nanos },
         None => Bound::Text(text),
     })
 }

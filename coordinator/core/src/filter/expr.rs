@@ -96,7 +96,7 @@ pub enum Bound {
     Text(String),
     /// An RFC 3339 timestamp. Other timestamps are compared with `nanos`, which counts from the Unix
     /// epoch. All remaining strings are compared bytewise with `text`.
-    Instant { text: String, nanos: i128 },
+    Timestamp { text: String, nanos: i128 },
 }
 
 /// A comparison operator, with the entry's value on the left.

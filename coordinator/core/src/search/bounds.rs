@@ -8,10 +8,10 @@
 use super::distance::score;
 use super::merge::{MergeCandidate, MergeLimits, MergeResult};
 use super::plan::{CANDIDATE_COST, MAX_NEIGHBOURS};
-use atoll_proto::internal::quantized::CandidateResponse;
+use atoll_proto::internal::index::{Candidate, CandidateResponse};
 
-/// The maximum number of rounds with the quantized index. An exact scan follows the last round.
-const MAX_QUANTIZED_ROUNDS: u32 = 3;
+/// The maximum number of rounds with an agent's index. An exact scan follows the last round.
+const MAX_INDEX_ROUNDS: u32 = 3;
 /// The margin for rounding in PostgreSQL's 32-bit distances: relative, but absolute below 1.
 const SQL_DISTANCE_ERROR: f64 = 1e-4;
 
@@ -66,7 +66,19 @@ pub fn is_complete(merged: &MergeResult<impl MergeCandidate>, limits: MergeLimit
     }
 }
 
-/// A round with the quantized index that did not prove its result complete.
+/// Returns true if there are `k` hits and the last one does not follow `candidate`, whose distance
+/// must be exact. Keyword scores tie often, and a distance bound cannot order tied rows.
+pub fn ends_at_or_before(
+    merged: &MergeResult<impl MergeCandidate>,
+    limits: MergeLimits,
+    candidate: &Candidate,
+) -> bool {
+    let boundary = (candidate.lower_bound, candidate.namespace.as_str(), candidate.key.as_str());
+    let last = merged.hits.get(limits.k.saturating_sub(1));
+    last.is_some_and(|last| (last.distance(), last.namespace(), last.key()) <= boundary)
+}
+
+/// A round with the agent's index that did not prove its result complete.
 #[derive(Debug, Clone, Copy)]
 pub struct IncompleteRound {
     /// The round's number, starting at 1.
@@ -84,7 +96,7 @@ pub fn widen(round: IncompleteRound) -> Option<u32> {
     let factor = (2.0 / round.proven_share).clamp(4.0, 32.0);
     let neighbours = ((f64::from(round.neighbours) * factor) as u32).min(MAX_NEIGHBOURS);
     let is_cheaper = round.exact_cost_us.is_none_or(|exact| f64::from(neighbours) * CANDIDATE_COST < exact);
-    (round.number < MAX_QUANTIZED_ROUNDS && neighbours > round.neighbours && is_cheaper).then_some(neighbours)
+    (round.number < MAX_INDEX_ROUNDS && neighbours > round.neighbours && is_cheaper).then_some(neighbours)
 }
 
 #[cfg(test)]
@@ -92,7 +104,7 @@ mod tests {
     use super::*;
     use crate::search::merge::merge;
     use atoll_proto::Metric;
-    use atoll_proto::internal::quantized::{Candidate, Epoch};
+    use atoll_proto::internal::index::Epoch;
     use proptest::prelude::*;
 
     #[derive(Debug, Clone, PartialEq)]

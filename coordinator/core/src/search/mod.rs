@@ -4,11 +4,14 @@
 //!   [`selectivity`].
 //! - Execution: [`bounds`] selects candidates and decides whether a result is complete;
 //!   [`distance`], [`grouping`] and [`merge`] re-rank.
+//! - Text: [`bm25`] weights the terms of a keyword search, and [`fusion`] scores a hybrid search.
 //! - Diagnostics: [`recall`] and [`recall_estimate`] measure recall; [`warnings`] and [`pg_plan`]
 //!   produce the warnings of an explained search.
 
+pub mod bm25;
 pub mod bounds;
 pub mod distance;
+pub mod fusion;
 pub mod grouping;
 pub mod merge;
 pub mod params;

@@ -25,7 +25,7 @@ pub struct SearchParams {
     pub ef: Option<u32>,
     /// True if no vector index may be used.
     pub exact: bool,
-    /// The maximum number of hits per group. `None` without `group_by`.
+    /// The maximum number of hits per group. `None` if no group limit affects the hits.
     pub per_group: Option<u32>,
     /// True if the groups are namespaces.
     pub groups_by_namespace: bool,
@@ -80,7 +80,7 @@ impl SearchParams {
         match strategy {
             // An HNSW scan cannot skip the rows of a full group, so it returns more of what it found.
             SearchStrategy::Hnsw { ef } if self.per_group.is_some() => limit.max(ef / 2),
-            SearchStrategy::Exact | SearchStrategy::Quantized { .. } | SearchStrategy::Hnsw { .. } => limit,
+            SearchStrategy::Exact | SearchStrategy::AgentIndex { .. } | SearchStrategy::Hnsw { .. } => limit,
         }
     }
 

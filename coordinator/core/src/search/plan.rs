@@ -10,6 +10,11 @@ use atoll_proto::types::limits;
 
 // All costs are CPU microseconds, measured with 384 dimensions and warm caches.
 const EXACT_ROW_COST: f64 = 0.75;
+/// Splitting a value of about 150 bytes into terms, and scoring them.
+const TOKENIZE_ROW_COST: f64 = 50.0;
+/// A keyword search assumes at least this many rows in the scope. Row counts can be seconds old, and
+/// tokenizing a scope that has grown meanwhile can exceed the deadline.
+const MIN_TOKENIZED_ROWS: u64 = 1_000;
 const GIN_SCAN_COST: f64 = 60.0;
 /// Reading a row that a GIN index found, which is a random heap access.
 const GIN_ROW_COST: f64 = 1.8;
@@ -33,7 +38,7 @@ const EF_STEPS: [u32; 12] = [16, 24, 32, 40, 64, 80, 125, 160, 250, 320, 500, li
 /// The planner's input for one shard of a search.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ShardInput {
-    /// The vector index that searches can use.
+    /// The index that the search can use.
     pub index: UsableIndex,
     pub scope: ScopeKind,
     /// An upper estimate of the rows in the searched namespaces. `None` until the agent has counted
@@ -47,7 +52,7 @@ pub struct ShardInput {
     pub shard_count: usize,
 }
 
-/// A table's vector index.
+/// A table's index for one kind of query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UsableIndex {
     /// The collection has none, or its HNSW index is not built.
@@ -56,6 +61,8 @@ pub enum UsableIndex {
     Quantized,
     /// A pgvector HNSW index.
     Hnsw,
+    /// The agent's text index. Every keyword search has this value.
+    Text,
 }
 
 /// The kind of namespace selection in a search.
@@ -98,7 +105,7 @@ pub struct ShardPlan {
     pub row_path: RowPath,
     /// The estimated cost of the exact scan. `None` if the rows have not been counted.
     pub exact_cost_us: Option<f64>,
-    /// The estimated cost of using the vector index, if it was considered.
+    /// The estimated cost of using the index, if it was considered.
     pub index_cost_us: Option<f64>,
 }
 
@@ -107,9 +114,9 @@ pub struct ShardPlan {
 pub enum SearchStrategy {
     /// PostgreSQL computes the distance of every matching row.
     Exact,
-    /// The agent proposes candidates from its quantized index. PostgreSQL returns those rows and
-    /// the tail (recent writes that the index does not have yet).
-    Quantized {
+    /// The agent proposes candidates from its quantized index or its text index. PostgreSQL returns
+    /// those rows and the tail (recent writes that the index does not have yet).
+    AgentIndex {
         /// The number of neighbours to request from the agent.
         neighbours: u32,
     },
@@ -136,10 +143,11 @@ pub enum RowPath {
 
 impl SearchStrategy {
     /// Returns the name in responses and metric labels.
-    pub fn as_str(self) -> &'static str {
+    pub fn as_str(self, index: UsableIndex) -> &'static str {
         match self {
             Self::Exact => "exact",
-            Self::Quantized { .. } => "quantized",
+            Self::AgentIndex { .. } if index == UsableIndex::Text => "text_index",
+            Self::AgentIndex { .. } => "quantized",
             Self::Hnsw { .. } => "hnsw",
         }
     }
@@ -158,17 +166,17 @@ impl RowPath {
 }
 
 /// Chooses the cheapest strategy that the request allows for one shard. A usable index wins
-/// regardless of cost for an unfiltered range (quantized), an explicit `ef` (HNSW), or uncounted
+/// regardless of cost for an unfiltered range (agent's index), an explicit `ef` (HNSW), or uncounted
 /// rows.
 pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
     let (row_path, exact_cost) = cheapest_exact_scan(input);
-    let exact_cost_us = input.rows.map(|_| exact_cost);
+    let exact_cost_us = input.rows.map(|_| exact_cost + tokenizing_cost(input));
     let exact =
         |reason| ShardPlan { strategy: SearchStrategy::Exact, reason, row_path, exact_cost_us, index_cost_us: None };
     let indexed = match input.index {
         _ if params.exact => Err("the request asks for an exact search"),
         UsableIndex::None => Err("the table has no vector index"),
-        UsableIndex::Quantized => quantized_scan(params, input),
+        UsableIndex::Quantized | UsableIndex::Text => agent_scan(params, input),
         UsableIndex::Hnsw => hnsw_scan(params, input),
     };
     let (strategy, cost) = match indexed {
@@ -178,7 +186,7 @@ pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
     let is_forced = match strategy {
         // Always use the index here: one statement then covers all of a worker's shards, and stale
         // row counts cannot cause a bad plan.
-        SearchStrategy::Quantized { .. } => input.scope == ScopeKind::Range && input.filter.is_none(),
+        SearchStrategy::AgentIndex { .. } => input.scope == ScopeKind::Range && input.filter.is_none(),
         SearchStrategy::Hnsw { .. } => params.ef.is_some(),
         SearchStrategy::Exact => false,
     };
@@ -187,8 +195,9 @@ pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
             (SearchStrategy::Exact, "few rows match, and a GIN index finds them")
         }
         (RowPath::Namespaces | RowPath::Any, Some(exact)) if exact < cost && !is_forced => {
-            (SearchStrategy::Exact, "scanning the rows costs less than using the vector index")
+            (SearchStrategy::Exact, "scanning the rows costs less than using the index")
         }
+        _ if input.index == UsableIndex::Text => (strategy, "the text index is preferred to tokenizing the rows"),
         _ => (strategy, "the vector index is preferred to scanning the rows"),
     };
     ShardPlan { strategy, reason, row_path, exact_cost_us, index_cost_us: Some(cost) }
@@ -208,15 +217,24 @@ fn cheapest_exact_scan(input: &ShardInput) -> (RowPath, f64) {
     paths.fold(scan, |best, path| if path.1 < best.1 { path } else { best })
 }
 
-/// Returns the strategy and cost of using the quantized index, or the reason why it cannot be used.
-fn quantized_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrategy, f64), &'static str> {
+/// Returns the cost that a keyword search adds to an exact scan.
+fn tokenizing_cost(input: &ShardInput) -> f64 {
+    if input.index != UsableIndex::Text {
+        return 0.0;
+    }
+    let matching = input.filter.and_then(|filter| filter.selectivity).map_or(1.0, |selectivity| selectivity.matching);
+    input.rows.unwrap_or_default().max(MIN_TOKENIZED_ROWS) as f64 * matching * TOKENIZE_ROW_COST
+}
+
+/// Returns the strategy and cost of using the agent's index, or the reason why it cannot be used.
+fn agent_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrategy, f64), &'static str> {
     let mut pass_rate = match input.filter {
         None | Some(FilterInput { is_covered_by_signatures: true, .. }) => 1.0,
         Some(FilterInput { selectivity: None, .. }) => UNKNOWN_PASS_RATE,
         Some(FilterInput { selectivity: Some(share), .. }) => (share.matching / share.indexed.unwrap_or(1.0)).min(0.9),
     };
-    // A few namespaces rarely fill `k` hits, and only a full scan can prove that.
-    if params.groups_by_namespace && input.scope != ScopeKind::Range {
+    // A few namespaces rarely fill `k` hits, and only a full scan of their vectors can prove that.
+    if params.groups_by_namespace && input.scope != ScopeKind::Range && input.index == UsableIndex::Quantized {
         return Err("hits are limited per namespace");
     }
     pass_rate *= group_pass_rate(params);
@@ -227,7 +245,7 @@ fn quantized_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchSt
     }
     let shared = (QUANTIZED_SEARCH_COST + f64::from(neighbours) * CANDIDATE_COST) / input.shard_count as f64;
     let cost = shared + QUANTIZED_TABLE_COST + input.rows.unwrap_or_default() as f64 * QUANTIZED_ROW_COST;
-    Ok((SearchStrategy::Quantized { neighbours }, cost))
+    Ok((SearchStrategy::AgentIndex { neighbours }, cost))
 }
 
 /// Returns the strategy and cost of using the HNSW index, or the reason why it cannot be used.

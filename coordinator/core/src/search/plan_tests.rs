@@ -26,16 +26,16 @@ fn filtered(matching: f64, is_equality: bool) -> ShardInput {
 fn only_small_counted_namespace_is_scanned_exactly() {
     let one_namespace = |rows| strategy(ShardInput { scope: ScopeKind::One, rows, shard_count: 1, ..LARGE });
     assert_eq!(one_namespace(Some(500)), SearchStrategy::Exact);
-    assert_eq!([one_namespace(Some(2_000)), one_namespace(None)], [SearchStrategy::Quantized { neighbours: 11 }; 2]);
-    assert_eq!(strategy(ShardInput { rows: Some(0), ..LARGE }), SearchStrategy::Quantized { neighbours: 11 });
+    assert_eq!([one_namespace(Some(2_000)), one_namespace(None)], [SearchStrategy::AgentIndex { neighbours: 11 }; 2]);
+    assert_eq!(strategy(ShardInput { rows: Some(0), ..LARGE }), SearchStrategy::AgentIndex { neighbours: 11 });
 }
 
 #[test]
 fn selectivity_chooses_among_gin_signatures_and_over_fetch() {
     let rare = plan_shard(&PARAMS, &filtered(0.001, true));
     assert_eq!((rare.strategy, rare.row_path), (SearchStrategy::Exact, RowPath::Filter));
-    assert_eq!(strategy(filtered(0.05, true)), SearchStrategy::Quantized { neighbours: 11 });
-    assert_eq!(strategy(filtered(0.05, false)), SearchStrategy::Quantized { neighbours: 356 });
+    assert_eq!(strategy(filtered(0.05, true)), SearchStrategy::AgentIndex { neighbours: 11 });
+    assert_eq!(strategy(filtered(0.05, false)), SearchStrategy::AgentIndex { neighbours: 356 });
     let rare_range = plan_shard(&PARAMS, &filtered(0.001, false));
     assert_eq!((rare_range.strategy, rare_range.row_path), (SearchStrategy::Exact, RowPath::Namespaces));
 }
@@ -56,7 +56,7 @@ fn exact_requests_and_tables_without_an_index_are_scanned() {
 fn grouping_by_metadata_uses_either_index_with_more_candidates() {
     let params = SearchParams { per_group: Some(1), ..PARAMS };
     let listed = plan_shard(&params, &ShardInput { scope: ScopeKind::List, ..LARGE }).strategy;
-    assert!(matches!(listed, SearchStrategy::Quantized { neighbours: 40.. }));
+    assert!(matches!(listed, SearchStrategy::AgentIndex { neighbours: 40.. }));
     let hnsw = plan_shard(&params, &ShardInput { index: UsableIndex::Hnsw, ..LARGE }).strategy;
     assert_eq!((hnsw, params.row_limit(hnsw)), (SearchStrategy::Hnsw { ef: 250 }, 125));
 }
@@ -65,7 +65,7 @@ fn grouping_by_metadata_uses_either_index_with_more_candidates() {
 fn grouping_by_namespace_uses_the_quantized_index_only_for_a_range_of_namespaces() {
     let params = SearchParams { per_group: Some(1), groups_by_namespace: true, ..PARAMS };
     let grouped = |input| plan_shard(&params, &input).strategy;
-    assert!(matches!(grouped(LARGE), SearchStrategy::Quantized { neighbours: 40.. }));
+    assert!(matches!(grouped(LARGE), SearchStrategy::AgentIndex { neighbours: 40.. }));
     assert_eq!(grouped(ShardInput { scope: ScopeKind::List, ..LARGE }), SearchStrategy::Exact);
     assert_eq!(grouped(ShardInput { index: UsableIndex::Hnsw, ..LARGE }), SearchStrategy::Exact);
 }

@@ -3,7 +3,7 @@
 //! match, so PostgreSQL still applies the full filter.
 
 use crate::filter::{Expr, PathSegment, Predicate};
-use atoll_proto::internal::quantized::{RowFilter, Signature};
+use atoll_proto::internal::index::{RowFilter, Signature};
 use serde_json::Value;
 
 /// The most values that an `in` or `any` condition may have in a prefilter. More would be slow to

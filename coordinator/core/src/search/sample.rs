@@ -211,7 +211,7 @@ fn compare(value: &Value, bound: &Bound) -> Option<std::cmp::Ordering> {
     match bound {
         Bound::Number(number) => value.as_f64()?.partial_cmp(&number.parse::<f64>().ok()?),
         Bound::Text(text) => Some(value.as_str()?.cmp(text.as_str())),
-        Bound::Instant { text, nanos } => {
+        Bound::Timestamp { text, nanos } => {
             let value = value.as_str()?;
             Some(parse_instant(value).map_or_else(|| value.cmp(text.as_str()), |instant| instant.cmp(nanos)))
         }

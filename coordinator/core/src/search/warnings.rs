@@ -60,11 +60,9 @@ pub fn warnings(evidence: &SearchEvidence<'_>) -> Vec<SearchWarning> {
     warn(WarningCode::IndexMissing, "the HNSW index is not built yet; `atoll status` shows the progress", &|shard| {
         shard.lacks_hnsw_index && is_large(shard)
     });
-    warn(
-        WarningCode::FellBack,
-        "an exact scan replaced the vector index; each shard's details have the cause",
-        &|shard| shard.run().is_some_and(|run| run.fallback.is_some()),
-    );
+    warn(WarningCode::FellBack, "an exact scan replaced the index; each shard's details have the cause", &|shard| {
+        shard.run().is_some_and(|run| run.fallback.is_some())
+    });
     warn(WarningCode::IndexLagging, "many recent writes are not indexed yet, so PostgreSQL scanned them", &|shard| {
         shard.run().is_some_and(|run| run.tail_rows.is_some_and(|rows| rows >= LARGE_SCAN_ROWS))
     });
@@ -113,11 +111,13 @@ fn slow_threshold_ms(evidence: &SearchEvidence<'_>) -> f64 {
 mod tests {
     use super::*;
     use atoll_proto::api::explain::FallbackReason;
+    use atoll_proto::api::text::SearchMode;
     use atoll_proto::{Generation, ShardId};
 
     fn shard(run: ShardRunStats) -> ShardExplain {
         ShardExplain {
             shard: ShardId(1),
+            mode: SearchMode::Vector,
             group: "g1".to_owned(),
             worker: "w1".to_owned(),
             role: "primary".to_owned(),

@@ -13,6 +13,7 @@ use super::relay::{UPDATE_TIMEOUT, build_update, relays, send_via_relay};
 use crate::agents::AgentClient;
 use crate::raft::{CatalogNode, CommittedCommand, ProposeError};
 use atoll_common::http::client::CallError;
+use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group};
 use atoll_core::failover::{FailoverStep, ReplicationChange, next_step};
 use atoll_proto::internal::replication::{GroupPhase, MemberReport, ReplicaId, ReplicationState, StateUpdate};
@@ -70,6 +71,7 @@ struct GroupDriver {
     proposing: bool,
     /// The earliest time for the next proposal.
     next_proposal_at: Instant,
+    proposal_failures: FailureStreak,
 }
 
 /// Runs until the group is removed, the catalog node shuts down or a call panics. In the last case,
@@ -89,6 +91,7 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, n
         next_probe_at: now,
         proposing: false,
         next_proposal_at: now,
+        proposal_failures: FailureStreak::default(),
     };
     loop {
         let catalog = routing_watch.borrow_and_update().catalog.clone();
@@ -229,6 +232,9 @@ impl GroupDriver {
             }
             CallOutcome::Proposed(change, result) => {
                 self.proposing = false;
+                if result.is_ok() {
+                    self.proposal_failures.reset();
+                }
                 match result {
                     Ok(CommittedCommand { outcome: CommandOutcome::Done, .. })
                         if matches!(change, ReplicationChange::RecordNonces { .. }) =>
@@ -244,10 +250,11 @@ impl GroupDriver {
                         tracing::debug!(group = %group.name, ?change, "discarded an outdated replication state change")
                     }
                     Err(error) => {
-                        tracing::warn!(
+                        log_failure!(
+                            self.proposal_failures,
+                            error.to_string(),
                             group = %group.name,
                             ?change,
-                            %error,
                             "failed to commit a replication state change; will retry"
                         );
                     }

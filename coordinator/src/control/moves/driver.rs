@@ -9,8 +9,8 @@
 use super::write_pause::WritePauseTracker;
 use crate::agents::AgentClient;
 use crate::raft::CatalogNode;
-use atoll_common::failpoint;
 use atoll_common::http::client::CallError;
+use atoll_common::{FailureStreak, failpoint, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome};
 use atoll_core::moves::{MoveJob, MoveSide, MoveStep, PhaseProgress, PhaseResult, next_step};
 use atoll_core::routing::RoutingTable;
@@ -61,6 +61,7 @@ struct MoveDriver {
     write_pause: WritePauseTracker,
     /// Used to log a repeated failure only once.
     last_logged_failure: Option<String>,
+    proposal_failures: FailureStreak,
 }
 
 /// Runs until the move and its cleanup are finished, or the catalog node shuts down.
@@ -75,6 +76,7 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: MoveId, re
         phase_start: None,
         write_pause: WritePauseTracker::default(),
         last_logged_failure: None,
+        proposal_failures: FailureStreak::default(),
     };
     loop {
         let routing = routing_watch.borrow_and_update().clone();
@@ -248,11 +250,12 @@ impl MoveDriver {
 
     async fn propose(&mut self, command: CatalogCommand) {
         match self.node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
-            Ok(committed) if committed.outcome == CommandOutcome::Done => {}
+            Ok(committed) if committed.outcome == CommandOutcome::Done => self.proposal_failures.reset(),
             // The move changed concurrently. The next iteration uses the new state.
             Ok(_) => sleep(FAST_RETRY_DELAY).await,
             Err(error) => {
-                tracing::warn!(id = %self.id, %error, "failed to commit a move step to the catalog; will retry");
+                let (failures, error) = (&mut self.proposal_failures, error.to_string());
+                log_failure!(failures, error, id = %self.id, "failed to commit a move step to the catalog; will retry");
                 sleep(RETRY_DELAY).await;
             }
         }

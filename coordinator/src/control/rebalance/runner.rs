@@ -5,6 +5,7 @@
 use super::can_acknowledge_writes;
 use crate::agents::AgentStatusCache;
 use crate::raft::CatalogNode;
+use atoll_common::{FailureStreak, log_failure};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -37,6 +38,7 @@ impl PlanRunner {
 /// Runs until it is cancelled or the catalog node shuts down.
 async fn start_planned_moves(node: &CatalogNode, status_cache: &AgentStatusCache) {
     let mut routing_watch = node.watch_routing();
+    let mut failures = FailureStreak::default();
     loop {
         let next = routing_watch
             .borrow_and_update()
@@ -50,8 +52,10 @@ async fn start_planned_moves(node: &CatalogNode, status_cache: &AgentStatusCache
         };
         // The next routing table's catalog shows the outcome. An outdated command has no effect.
         if let Err(error) = node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
-            tracing::warn!(%error, "failed to start a planned move; will retry");
+            log_failure!(failures, error.to_string(), "failed to start a planned move; will retry");
             sleep(RETRY_DELAY).await;
+        } else {
+            failures.reset();
         }
         if routing_watch.has_changed().is_err() {
             return;

@@ -4,6 +4,7 @@
 
 use super::Rebalancer;
 use crate::raft::CatalogNode;
+use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, ScheduledPlan};
 use atoll_core::rebalance::{BalancePolicy, ScheduleAction, due_action};
 use atoll_proto::api::rebalance::{GroupParticipation, RebalanceReport};
@@ -41,13 +42,20 @@ impl RebalanceScheduler {
 async fn run_schedule(node: &CatalogNode, rebalancer: &Rebalancer) {
     let routing_watch = node.watch_routing();
     let leader_since_s = Timestamp::now().as_second();
+    let mut failures = FailureStreak::default();
     while routing_watch.has_changed().is_ok() {
         let now_s = Timestamp::now().as_second();
         let catalog = routing_watch.borrow().catalog.clone();
         if let Some(command) = next_command(&catalog, rebalancer, leader_since_s, now_s).await {
             match node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
-                Ok(committed) => log_outcome(&committed.outcome),
-                Err(error) => tracing::warn!(%error, "failed to commit a scheduled rebalancing action; will retry"),
+                Ok(committed) => {
+                    failures.reset();
+                    log_outcome(&committed.outcome);
+                }
+                Err(error) => {
+                    let error = error.to_string();
+                    log_failure!(failures, error, "failed to commit a scheduled rebalancing action; will retry");
+                }
             }
         }
         sleep(CHECK_INTERVAL).await;

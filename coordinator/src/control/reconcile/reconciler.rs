@@ -7,11 +7,12 @@ use super::plan::{ReconcilePlan, plan_reconciliation};
 use crate::agents::{AgentClient, AgentStatusCache};
 use crate::raft::{CatalogNode, RECOVERY_VERSION_GAP};
 use atoll_common::http::client::CallError;
+use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Placement};
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::internal::agent::{DesiredState, DesiredStateAck};
 use atoll_proto::{CatalogVersion, GroupId, ShardId, WorkerId, error_chain};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
@@ -63,8 +64,8 @@ struct ReconcilerState {
     /// The version at which this leader first observed `placements`. For a new leader this can be
     /// later than the actual change, which only delays convergence.
     placed_at: CatalogVersion,
-    /// Workers whose last update failed, so that a run of failures is logged once.
-    failing: BTreeSet<WorkerId>,
+    /// Workers whose last update failed.
+    failing: BTreeMap<WorkerId, FailureStreak>,
 }
 
 /// Runs until it is cancelled or the catalog node shuts down.
@@ -78,8 +79,9 @@ async fn reconcile(node: &CatalogNode, status_cache: &AgentStatusCache) {
         calls: JoinSet::new(),
         placements: BTreeMap::new(),
         placed_at: CatalogVersion(0),
-        failing: BTreeSet::new(),
+        failing: BTreeMap::new(),
     };
+    let mut commit_failures = FailureStreak::default();
     loop {
         let catalog = routing_watch.borrow_and_update().catalog.clone();
         state.observe_placements(&catalog);
@@ -89,7 +91,7 @@ async fn reconcile(node: &CatalogNode, status_cache: &AgentStatusCache) {
             // Treat this like a placement change, so that earlier applied versions do not count.
             state.placements.clear();
         }
-        mark_converged(node, &plan).await;
+        mark_converged(node, &plan, &mut commit_failures).await;
         state.send_updates(&catalog, &plan);
         let delay = if plan == ReconcilePlan::default() { IDLE_INTERVAL } else { RETRY_INTERVAL };
         tokio::select! {
@@ -118,7 +120,10 @@ async fn skip_lost_versions(node: &CatalogNode, applied: CatalogVersion) {
     }
 }
 
-async fn mark_converged(node: &CatalogNode, plan: &ReconcilePlan) {
+async fn mark_converged(node: &CatalogNode, plan: &ReconcilePlan, failures: &mut FailureStreak) {
+    if plan.converged.is_empty() {
+        failures.reset();
+    }
     for (id, changed_at) in &plan.converged {
         let command = CatalogCommand::MarkCollectionConverged { id: *id, changed_at: *changed_at };
         match node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
@@ -130,7 +135,12 @@ async fn mark_converged(node: &CatalogNode, plan: &ReconcilePlan) {
                 tracing::debug!(collection = %id, %changed_at, "collection changed before it was marked as converged")
             }
             Err(error) => {
-                tracing::warn!(collection = %id, %error, "failed to mark a collection as converged; will retry")
+                log_failure!(
+                    failures,
+                    error.to_string(),
+                    collection = %id,
+                    "failed to mark a collection as converged; will retry"
+                )
             }
         }
     }
@@ -198,10 +208,9 @@ impl ReconcilerState {
                     tracing::debug!(
                         %group, error = error_chain(&error), "the agent is not ready for the desired state; will retry"
                     );
-                } else if self.failing.insert(worker) {
-                    tracing::warn!(
-                        %group, error = error_chain(&error), "the agent could not apply the desired state; will retry"
-                    );
+                } else {
+                    let (failures, error) = (self.failing.entry(worker).or_default(), error_chain(&error));
+                    log_failure!(failures, error, %group, "the agent could not apply the desired state; will retry");
                 }
             }
         }

@@ -84,7 +84,8 @@ impl RequestOptions {
     pub(crate) fn into_write_options(self, body: &[u8]) -> WriteOptions {
         let idempotency = self.idempotent_request(body);
         let (session, wait_permit) = (WriteSession::new(self.session), Default::default());
-        WriteOptions { idempotency, deadline: self.deadline, session, grant: self.grant, wait_permit }
+        let (deadline, has_client_deadline) = (self.deadline, self.client_deadline.is_some());
+        WriteOptions { idempotency, deadline, has_client_deadline, session, grant: self.grant, wait_permit }
     }
 
     /// Returns the scoped idempotency key and the request's fingerprint, or `None` if the client

@@ -67,7 +67,8 @@ impl Drop for PooledConnection {
         runtime.spawn(async move {
             let cancel = cancel(&session);
             if tokio::time::timeout(Duration::from_secs(2), cancel).await.is_err() {
-                tracing::warn!(worker, "a statement could not be cancelled in time");
+                // The statement still ends at its `statement_timeout`.
+                tracing::info!(worker, "a statement could not be cancelled in time");
             }
         });
     }

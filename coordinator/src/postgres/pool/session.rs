@@ -12,7 +12,7 @@ use super::in_doubt;
 use super::in_doubt::{InDoubtFlag, MonitoredClient};
 use super::prepared::StatementCache;
 use atoll_common::PostgresTls;
-use atoll_proto::internal::quantized::Epoch;
+use atoll_proto::internal::index::Epoch;
 use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
 use std::borrow::Cow;
@@ -41,8 +41,9 @@ pub struct WorkerSession {
     cache_version: AtomicU64,
     /// A pool-wide counter that is incremented to invalidate every session's statement cache.
     pool_cache_version: Arc<AtomicU64>,
-    /// The last epoch that `is_in_epoch` confirmed for this connection, or -1 if there is none.
-    verified_epoch: AtomicI64,
+    /// The last 2 epochs that `is_in_epoch` confirmed for this connection, newest first, or -1. An
+    /// agent's quantized indexes and its text indexes have different epochs.
+    verified_epochs: [AtomicI64; 2],
     tls: PostgresTls,
 }
 
@@ -140,7 +141,7 @@ impl WorkerSession {
             statement_cache,
             cache_version,
             pool_cache_version,
-            verified_epoch: AtomicI64::new(-1),
+            verified_epochs: [AtomicI64::new(-1), AtomicI64::new(-1)],
             tls,
         })
     }
@@ -211,14 +212,15 @@ impl WorkerSession {
     /// A positive result holds for the life of the connection, so only the first call queries the
     /// server.
     pub(crate) async fn is_in_epoch(&self, Epoch(epoch): Epoch) -> Result<bool, Error> {
-        if self.verified_epoch.load(Ordering::Relaxed) == epoch {
+        if self.verified_epochs.iter().any(|verified| verified.load(Ordering::Relaxed) == epoch) {
             return Ok(true);
         }
         let statement = "select exists (select from pg_locks where locktype = 'advisory' and objsubid = 1 and granted \
                          and (classid::int8 << 32 | objid::int8) = $1)";
         let is_locked: bool = self.client.query_typed_one(statement, &[(&epoch, Type::INT8)]).await?.try_get(0)?;
         if is_locked {
-            self.verified_epoch.store(epoch, Ordering::Relaxed);
+            let [newest, previous] = &self.verified_epochs;
+            previous.store(newest.swap(epoch, Ordering::Relaxed), Ordering::Relaxed);
         }
         Ok(is_locked)
     }

@@ -5,7 +5,7 @@ use super::row;
 use crate::postgres::pool::superseded::unless_superseded;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
-use atoll_proto::api::entry::{Entry, IncludeField};
+use atoll_proto::api::entry::Entry;
 use futures::TryStreamExt;
 use std::pin::pin;
 use std::time::Duration;
@@ -44,10 +44,9 @@ async fn stream_table<E>(
     namespace: Option<&str>,
     sender: &mpsc::Sender<Result<Entry, E>>,
 ) -> Result<Option<u64>, ShardError> {
-    let include = [IncludeField::Value, IncludeField::Metadata, IncludeField::Tags, IncludeField::Vector];
     let text = format!(
         "select {} from {} where {NOT_EXPIRED} and ($1::text is null or namespace = $1) order by namespace, key",
-        row::columns(table, &include),
+        row::columns(table, row::ALL_FIELDS),
         table.quoted()
     );
     let open_deadline = Instant::now() + CONTROL_TIMEOUT;
@@ -66,7 +65,7 @@ async fn stream_table<E>(
     let rows = timeout(EXPORT_TIMEOUT, session.query_raw(&statement, [namespace]));
     let Some(rows) = unless_closed(sender, rows).await else { return Ok(None) };
     let rows = rows.map_err(timed_out)?.map_err(|error| pool.handle_error(error))?;
-    let decode = |row: &Row| row::entry(pool.worker(), table, row);
+    let decode = |row: &Row| row::entry(pool.worker(), table, row::ALL_FIELDS, row);
     let Some(count) = send_rows(pool, rows, EXPORT_TIMEOUT, sender, decode).await? else {
         // Dropping the connection cancels the statement.
         return Ok(None);

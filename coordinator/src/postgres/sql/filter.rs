@@ -154,7 +154,7 @@ fn push_bound(sql: &mut SqlBuilder, scalar: &str, comparison: Comparison, bound:
         Bound::Text(text) => {
             sql.push(&format!("{string} {operator} ")).bind(text.clone()).push("::text");
         }
-        Bound::Instant { text, nanos } => {
+        Bound::Timestamp { text, nanos } => {
             sql.push(&format!("(select coalesce({INSTANT_NANOS} {operator} ")).bind(nanos.to_string());
             sql.push(&format!("::text::numeric, string {operator} ")).bind(text.clone());
             // `offset 0` makes PostgreSQL extract the string only once.

@@ -111,7 +111,7 @@ pub async fn page(
 ) -> Result<Vec<ListedEntry>, ShardError> {
     let rows = query(pool, &page_statement(table, scope, page), deadline).await?;
     let decode = |row: &Row| {
-        let entry = row::entry(pool.worker(), table, row)?;
+        let entry = row::entry(pool.worker(), table, page.include, row)?;
         let value = sort_value(&page.order.field, &entry, row)
             .map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
         let position = PageCursor { value, namespace: entry.namespace.clone(), key: entry.key.clone() };

@@ -47,7 +47,7 @@ pub async fn get_with_lsn(
     let sql = get_statement(table, ids, filter, include);
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
     let rows = wal_position::read(pool, &get_settings(deadline), statement, tracking, deadline).await?;
-    rows.and_then(|rows| decode_entries(pool, table, &rows))
+    rows.and_then(|rows| rows.iter().map(|row| row::entry(pool.worker(), table, include, row)).collect())
 }
 
 /// Returns settings that force a primary key lookup, whatever the table statistics are.
@@ -180,10 +180,6 @@ fn name_range(scope: AccessScope<'_>) -> (&str, String) {
         AccessScope::Prefix(prefix) => (prefix, namespace_prefix_end(prefix)),
         AccessScope::All => ("", namespace_prefix_end("")),
     }
-}
-
-fn decode_entries(pool: &WorkerPool, table: &ShardTable, rows: &[Row]) -> Result<Vec<Entry>, ShardError> {
-    rows.iter().map(|row| row::entry(pool.worker(), table, row)).collect()
 }
 
 pub(super) async fn query(pool: &WorkerPool, sql: &SqlBuilder, deadline: Instant) -> Result<Vec<Row>, ShardError> {

@@ -9,6 +9,10 @@ use std::time::SystemTime;
 use tokio_postgres::Row;
 use tokio_postgres::types::{FromSql, Type};
 
+/// The optional fields of a complete entry.
+pub(super) const ALL_FIELDS: &[IncludeField] =
+    &[IncludeField::Value, IncludeField::Metadata, IncludeField::Tags, IncludeField::Vector];
+
 /// Returns the select list that [`entry`] decodes. Fields that are not in `include` are null.
 pub(super) fn columns(table: &ShardTable, include: &[IncludeField]) -> String {
     let column = |field: IncludeField, name: &str, sql_type: &str| match include.contains(&field) {
@@ -27,8 +31,13 @@ pub(super) fn columns(table: &ShardTable, include: &[IncludeField]) -> String {
     )
 }
 
-/// Decodes a row that was selected with [`columns`].
-pub(super) fn entry(worker: &str, table: &ShardTable, row: &Row) -> Result<Entry, ShardError> {
+/// Decodes a row that was selected with [`columns`] and the same `include`.
+pub(super) fn entry(
+    worker: &str,
+    table: &ShardTable,
+    include: &[IncludeField],
+    row: &Row,
+) -> Result<Entry, ShardError> {
     let classify = |error| ShardError::from_postgres(worker, error);
     let vector = match table.has_vectors() {
         true => embedding(worker, table.settings.vector_type, row, 8)?,
@@ -48,7 +57,7 @@ pub(super) fn entry(worker: &str, table: &ShardTable, row: &Row) -> Result<Entry
         value: row.try_get(5).map_err(classify)?,
         metadata: metadata(worker, row, 6)?,
         tags: row.try_get(7).map_err(classify)?,
-        vector,
+        vector: include.contains(&IncludeField::Vector).then_some(vector),
     })
 }
 

@@ -11,7 +11,7 @@ use crate::postgres::pool::connection::PooledConnection;
 use crate::postgres::pool::superseded::unless_superseded;
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
 use crate::postgres::sql::ShardTable;
-use atoll_proto::api::entry::{Entry, IncludeField};
+use atoll_proto::api::entry::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -83,7 +83,7 @@ impl BackupSnapshot {
         }
         let Some(rows) = rows? else { return Ok(None) };
         let (pool, (table, _)) = (&self.pool, &self.tables[table_index]);
-        let make_item = |row: &Row| row::entry(pool.worker(), table, row).map(&make_item);
+        let make_item = |row: &Row| row::entry(pool.worker(), table, row::ALL_FIELDS, row).map(&make_item);
         let Some(count) = send_rows(pool, rows, TABLE_READ_TIMEOUT, sender, make_item).await? else { return Ok(None) };
         self.execute("rollback to savepoint table_read; release savepoint table_read").await?;
         Ok(Some(count))
@@ -126,10 +126,9 @@ async fn prepare(session: &WorkerSession, table: &ShardTable, oid: u32) -> Resul
     // Reading `pg_class` takes one.
     let name_query = "select oid::regclass::text from pg_class where oid = $1";
     let name = session.query_one(&session.prepare_cached(name_query).await?, &[&oid]).await?;
-    let include = [IncludeField::Value, IncludeField::Metadata, IncludeField::Tags, IncludeField::Vector];
     let text = format!(
         "select {} from {} where {NOT_EXPIRED} order by namespace, key",
-        row::columns(table, &include),
+        row::columns(table, row::ALL_FIELDS),
         name.try_get::<_, &str>(0)?
     );
     // The statement is rarely reused, so it is not cached.

@@ -1,27 +1,19 @@
 //! The candidate phase: requests candidates from the agents, and keeps those that could be hits.
 //!
-//! Each worker's agent holds quantized vectors in memory. A candidate is a row that the agent
-//! proposes, with a lower and an upper bound on its distance.
+//! Each worker's agent holds its indexes in memory. A candidate is a row that the agent proposes,
+//! with a lower and an upper bound on its distance.
 
-use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch};
+use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch, agent};
 use crate::postgres::pool::ShardError;
-use crate::postgres::sql::knn::SearchScope;
+use crate::postgres::sql::knn::Ranking;
 use crate::routing::scope::ShardTarget;
-use atoll_common::http::client::CallError;
 use atoll_core::search::bounds;
 use atoll_proto::api::explain::FallbackReason;
-use atoll_proto::api::problem::ProblemCode;
-use atoll_proto::internal::quantized::{
-    Candidate, CandidateRequest, CandidateResponse, NamespaceScope, QuantizedIndexState, ScannedTable, TableScope,
-};
-use atoll_proto::{ShardId, WorkerId, error_chain};
+use atoll_proto::internal::index::{Candidate, CandidateQuery, CandidateRequest, CandidateResponse, ScannedTable};
+use atoll_proto::{ShardId, WorkerId};
 use futures::future::join_all;
-use tokio::time::Instant;
 
-/// An agent gets 1/3 of the remaining time. The rest is reserved for an exact scan.
-const AGENT_TIME_DIVISOR: u32 = 3;
-
-/// One agent's candidates for those shards of a batch that use the quantized index.
+/// One agent's candidates for those shards of a batch that use its index.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentCandidates {
     /// The worker whose agent was queried.
@@ -40,7 +32,7 @@ pub(crate) struct AgentCandidates {
 /// tries, so that a hedged request also covers a slow agent.
 pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut SearchPlan) -> bool {
     let needs_candidates =
-        |batch: &ShardBatch| batch.is_pending && batch.shards.iter().any(ShardSearch::uses_quantized_index);
+        |batch: &ShardBatch| batch.is_pending && batch.shards.iter().any(ShardSearch::uses_agent_index);
     if !context.reader.is_primary_only() || !plan.batches.iter().any(needs_candidates) {
         return false;
     }
@@ -77,61 +69,35 @@ pub(super) async fn request_candidates(
     batch: &ShardBatch,
     target: &ShardTarget,
 ) -> Result<AgentCandidates, ShardError> {
-    let worker = target.pool.worker_id();
-    let unavailable = || AgentCandidates::fallback(worker, FallbackReason::AgentUnavailable);
-    let mut members = std::iter::once(&target.route.primary).chain(target.route.standbys.iter());
-    let (Some(member), Some(collection)) =
-        (members.find(|member| member.worker == worker), context.scope.collection_id())
-    else {
-        return Ok(unavailable());
-    };
-    let timeout = context.deadline.saturating_duration_since(Instant::now()) / AGENT_TIME_DIVISOR;
-    let shards = || batch.shards.iter().filter(|shard| shard.uses_quantized_index());
-    let tables = shards().map(|shard| TableScope {
-        schema: batch.table_at(shard, target).schema().to_owned(),
-        namespaces: match &shard.search_scope {
-            SearchScope::All => NamespaceScope::All,
-            SearchScope::Prefix(prefix) => NamespaceScope::Prefix(prefix.clone()),
-            SearchScope::Namespaces(names) => NamespaceScope::List(names.iter().map(ToString::to_string).collect()),
+    let shards = || batch.shards.iter().filter(|shard| shard.uses_agent_index());
+    let query = match plan.ranking(context) {
+        Ranking::Vector(vector) => CandidateQuery::Vector {
+            vector: vector.as_slice().to_vec(),
+            confidence: plan.params.confidence(),
+            max_candidates: bounds::max_candidates(plan.neighbours),
         },
+        Ranking::Keyword(keyword) => CandidateQuery::Keyword(keyword.clone()),
+    };
+    let response = agent::call(context, target, |call| async move {
+        let request = CandidateRequest {
+            collection: call.collection,
+            query,
+            k: plan.neighbours,
+            tables: shards().map(|shard| agent::table_scope(batch, shard, target)).collect(),
+            exclude: context.search.exclude.iter().map(ToString::to_string).collect(),
+            filter: plan.prefilter.as_ref().map(|prefilter| prefilter.condition.clone()),
+            timeout_ms: call.timeout_ms,
+        };
+        context.searcher.agents.candidates(call.url, &request, call.deadline).await
     });
-    let request = CandidateRequest {
-        collection,
-        query: context.vector.as_slice().to_vec(),
-        k: plan.neighbours,
-        confidence: plan.params.confidence(),
-        max_candidates: bounds::max_candidates(plan.neighbours),
-        tables: tables.collect(),
-        exclude: context.search.exclude.iter().map(ToString::to_string).collect(),
-        filter: plan.prefilter.as_ref().map(|prefilter| prefilter.condition.clone()),
-        // The agent times out first, so that it can still report an overload.
-        timeout_ms: u32::try_from((timeout * 4 / 5).as_millis()).unwrap_or(u32::MAX).max(1),
-    };
-    let result = tokio::select! {
-        biased;
-        result = context.searcher.agents.candidates(&member.agent_url, &request, Instant::now() + timeout) => result,
-        // The worker was replaced as primary. The fetch phase then queries the new one.
-        () = target.pool.superseded() => return Ok(unavailable()),
-    };
-    match result {
-        Ok(response) if response.tables.len() == request.tables.len() => Ok(AgentCandidates {
-            worker,
-            shards: shards().map(|shard| shard.target.route.shard).collect(),
-            response: Ok(response),
-        }),
-        Ok(_) => Ok(unavailable()),
-        Err(CallError::Rejected { problem, .. }) if problem.code == ProblemCode::Overloaded => {
-            Err(ShardError::Overloaded { worker: member.name.clone() })
+    let worker = target.pool.worker_id();
+    Ok(match response.await?.filter(|response| response.tables.len() == shards().count()) {
+        Some(response) => {
+            let shards = shards().map(|shard| shard.target.route.shard).collect();
+            AgentCandidates { worker, shards, response: Ok(response) }
         }
-        Err(error) => {
-            tracing::debug!(
-                worker = member.name,
-                error = error_chain(&error),
-                "failed to get candidates from an agent"
-            );
-            Ok(unavailable())
-        }
-    }
+        None => AgentCandidates::fallback(worker, FallbackReason::AgentUnavailable),
+    })
 }
 
 impl AgentCandidates {
@@ -149,10 +115,13 @@ impl AgentCandidates {
                 scan,
                 response.candidates.iter().filter(|candidate| candidate.table as usize == position).collect(),
             )),
-            Err(QuantizedIndexState::Building) => Err(FallbackReason::IndexBuilding),
-            Err(QuantizedIndexState::OverBudget) => Err(FallbackReason::IndexOverBudget),
-            Err(QuantizedIndexState::Unavailable | QuantizedIndexState::Ready) => Err(FallbackReason::IndexUnavailable),
+            Err(state) => Err(agent::fallback_reason(*state)),
         }
+    }
+
+    /// Returns the last candidate in the agent's order.
+    pub(super) fn last(&self) -> Option<&Candidate> {
+        self.response.as_ref().ok()?.candidates.last()
     }
 
     /// Returns a lower bound of the distance of every indexed row that is not a candidate.

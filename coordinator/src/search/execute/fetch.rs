@@ -1,9 +1,9 @@
 //! The fetch phase: reads each pending batch's rows from PostgreSQL in one round trip. A batch is a
-//! set of shards on one group. A *fallback* is an exact scan that replaces a vector index.
+//! set of shards on one group. A *fallback* is an exact scan that replaces an index.
 
 use super::candidates::{self, AgentCandidates};
 use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch};
-use crate::postgres::pool::{ShardError, unless_superseded};
+use crate::postgres::pool::{ShardError, WorkerPool, unless_superseded};
 use crate::postgres::sql::knn;
 use crate::postgres::sql::knn::{KnnAccess, KnnBatch, KnnQuery, KnnResult, TableRead};
 use crate::postgres::sql::{LsnTracking, ReadOutput, ShardTable};
@@ -12,7 +12,7 @@ use crate::search::replicas::ReplicaPreference;
 use atoll_core::search::bounds;
 use atoll_core::search::plan::SearchStrategy;
 use atoll_proto::api::explain::FallbackReason;
-use atoll_proto::internal::quantized::{Cursor, Epoch, ScannedTable};
+use atoll_proto::internal::index::{Candidate, Cursor, Epoch, ScannedTable};
 use futures::future::join_all;
 use std::borrow::Cow;
 use std::time::Duration;
@@ -29,9 +29,12 @@ static EMPTY_CURSOR: Cursor = Cursor { xmax: 0, in_progress: Vec::new() };
 /// The rows that one batch returned.
 pub(crate) struct FetchResult {
     pub(crate) nearest: KnnResult,
-    /// A lower bound on the distance of every row that the quantized indexes or the tails omitted.
-    /// Infinite if none was omitted. A table's tail is the rows that its index does not cover yet.
+    /// A lower bound on the distance of every row that the agent's indexes or the tails omitted.
+    /// Infinite if all were returned. A table's tail is the rows that its index does not cover yet.
     pub(super) bound: f64,
+    /// In a keyword search, the agent's last candidate. Every omitted row follows it in the order of
+    /// distance, namespace and key.
+    pub(super) last_candidate: Option<Candidate>,
     /// For each shard, the agent's scan or the cause of a fallback. `None` if the agent was not
     /// involved.
     pub(crate) scans: Vec<Option<Result<ScannedTable, FallbackReason>>>,
@@ -44,7 +47,13 @@ pub(crate) struct FetchResult {
 /// Fetches all pending batches concurrently, and stores their results.
 pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan) {
     let pending = plan.batches.iter().filter(|batch| batch.is_pending);
-    let results = join_all(pending.map(|batch| Box::pin(fetch_batch(context, plan, batch))).collect::<Vec<_>>()).await;
+    let fetches = pending.map(|batch| {
+        let plan = &*plan;
+        Box::pin(read_batch(context, batch, move |target, lsn_tracking, deadline| async move {
+            fetch_from_replica(context, plan, batch, &target, lsn_tracking, deadline).await
+        }))
+    });
+    let results = join_all(fetches.collect::<Vec<_>>()).await;
     for (batch, (target, result)) in plan.batches.iter_mut().filter(|batch| batch.is_pending).zip(results) {
         (batch.is_pending, batch.candidates) = (false, None);
         // If the exact scan after an HNSW scan runs out of time, the response is marked as incomplete.
@@ -66,13 +75,13 @@ pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan) {
     }
 }
 
-/// Fetches one batch. Also returns the target that responded, which differs from the planned one
-/// after a move or a failover.
-async fn fetch_batch(
+/// Runs `read` for a batch at a replica that the search may use. Also returns the target that
+/// responded, which differs from the planned one after a move or a failover.
+pub(super) async fn read_batch<T, F: Future<Output = Result<ReadOutput<T>, ShardError>>>(
     context: &SearchContext<'_>,
-    plan: &SearchPlan,
     batch: &ShardBatch,
-) -> (ShardTarget, Result<FetchResult, ShardError>) {
+    read: impl Fn(ShardTarget, LsnTracking, Instant) -> F,
+) -> (ShardTarget, Result<T, ShardError>) {
     let (now, is_multi_shard) = (Instant::now(), batch.shards.len() > 1);
     let remaining = context.deadline.saturating_duration_since(now);
     let deadline = match context.search.partial.allow {
@@ -82,15 +91,15 @@ async fn fetch_batch(
         // This leaves time to respond without the result.
         true | false => now + remaining * 3 / 4,
     };
+    let read = &read;
     let read = |target: ShardTarget, lsn_tracking| async move {
-        let stale_batch = || ShardError::StaleBatch { worker: target.pool.worker().to_owned() };
+        let pool = target.pool.clone();
+        let stale_batch = || ShardError::StaleBatch { worker: pool.worker().to_owned() };
         if is_multi_shard && target.route.schema != batch.lead_target().route.schema {
             return Err(stale_batch());
         }
         // A failover must also end the waits for the agent and for a fallback permit.
-        match unless_superseded(&target.pool, fetch_from_replica(context, plan, batch, &target, lsn_tracking, deadline))
-            .await
-        {
+        match unless_superseded(&pool, read(target, lsn_tracking, deadline)).await {
             Err(ShardError::Stale { .. }) if is_multi_shard => Err(stale_batch()),
             result => result,
         }
@@ -110,7 +119,7 @@ async fn fetch_from_replica(
 ) -> Result<ReadOutput<FetchResult>, ShardError> {
     let (started, pool) = (Instant::now(), &target.pool);
     let mut candidates = match &batch.candidates {
-        _ if !batch.shards.iter().any(ShardSearch::uses_quantized_index) => None,
+        _ if !batch.shards.iter().any(ShardSearch::uses_agent_index) => None,
         Some(prefetched)
             if prefetched.worker == pool.worker_id() && target.route.schema == batch.lead_target().route.schema =>
         {
@@ -120,19 +129,11 @@ async fn fetch_from_replica(
     };
     loop {
         let (knn_batch, scans) = build_knn_batch(context, plan, batch, target, candidates.as_deref());
-        let fallback = large_fallback_cause(batch, &scans);
-        let index_unavailable = |cause| ShardError::IndexUnavailable { worker: pool.worker().to_owned(), cause };
-        let _permit = match fallback {
-            Some(cause) => Some(pool.fallback_permit(deadline).await.ok_or_else(|| index_unavailable(cause))?),
-            None => None,
+        let nearest = async {
+            let sent_at = Instant::now();
+            Ok((knn::nearest(pool, &knn_batch, lsn_tracking, deadline).await?, sent_at))
         };
-        let sent_at = Instant::now();
-        let output = match (knn::nearest(pool, &knn_batch, lsn_tracking, deadline).await, fallback) {
-            (Err(ShardError::DeadlineExceeded { .. } | ShardError::StatementTimeout { .. }), Some(cause)) => {
-                return Err(index_unavailable(cause));
-            }
-            (result, _) => result?,
-        };
+        let (output, sent_at) = limit_fallback(pool, large_fallback_cause(batch, &scans), deadline, nearest).await?;
         let Some(output) = output else {
             // The server has restarted since the agent built its indexes.
             candidates =
@@ -148,6 +149,11 @@ async fn fetch_from_replica(
                     .as_deref()
                     .map_or(f64::INFINITY, AgentCandidates::omitted_bound)
                     .min(nearest.tail_bound),
+                last_candidate: candidates
+                    .as_deref()
+                    .filter(|_| context.is_keyword())
+                    .and_then(AgentCandidates::last)
+                    .cloned(),
                 nearest,
                 scans,
                 candidates: candidates.filter(|_| context.search.explain).map(Cow::into_owned),
@@ -158,11 +164,32 @@ async fn fetch_from_replica(
     }
 }
 
+/// Runs `read`. If it is a large fallback with the given cause, it first waits for one of the
+/// worker's fallback permits, and a timeout is reported as an unavailable index.
+pub(super) async fn limit_fallback<T>(
+    pool: &WorkerPool,
+    cause: Option<FallbackReason>,
+    deadline: Instant,
+    read: impl Future<Output = Result<T, ShardError>>,
+) -> Result<T, ShardError> {
+    let index_unavailable = |cause| ShardError::IndexUnavailable { worker: pool.worker().to_owned(), cause };
+    let _permit = match cause {
+        Some(cause) => Some(pool.fallback_permit(deadline).await.ok_or_else(|| index_unavailable(cause))?),
+        None => None,
+    };
+    match (read.await, cause) {
+        (Err(ShardError::DeadlineExceeded { .. } | ShardError::StatementTimeout { .. }), Some(cause)) => {
+            Err(index_unavailable(cause))
+        }
+        (result, _) => result,
+    }
+}
+
 /// Returns the table reads for a batch at one replica, and each shard's entry of
 /// `FetchResult::scans`.
 pub(crate) fn build_knn_batch<'a>(
     context: &SearchContext<'a>,
-    plan: &SearchPlan,
+    plan: &'a SearchPlan,
     batch: &'a ShardBatch,
     target: &'a ShardTarget,
     candidates: Option<&'a AgentCandidates>,
@@ -173,8 +200,8 @@ pub(crate) fn build_knn_batch<'a>(
         let (access, scan) = match (shard.strategy(), candidates) {
             (SearchStrategy::Exact, _) => (exact, None),
             (SearchStrategy::Hnsw { ef }, _) => (KnnAccess::Hnsw(ef), None),
-            (SearchStrategy::Quantized { .. }, None) => (KnnAccess::Candidates(Vec::new(), &EMPTY_CURSOR), None),
-            (SearchStrategy::Quantized { .. }, Some(candidates)) => {
+            (SearchStrategy::AgentIndex { .. }, None) => (KnnAccess::Candidates(Vec::new(), &EMPTY_CURSOR), None),
+            (SearchStrategy::AgentIndex { .. }, Some(candidates)) => {
                 match candidates.for_shard(shard.target.route.shard) {
                     Ok((scan, rows)) => (KnnAccess::Candidates(rows, &scan.cursor), Some(Ok(scan.clone()))),
                     Err(cause) => (exact, Some(Err(cause))),
@@ -185,7 +212,7 @@ pub(crate) fn build_knn_batch<'a>(
     });
     let (tables, scans) = reads.unzip();
     let query = KnnQuery {
-        vector: context.vector,
+        ranking: plan.ranking(context),
         exclude: &search.exclude,
         filter: search.filter.as_deref(),
         exclude_entry: search.like.as_ref(),

@@ -1,17 +1,20 @@
 //! Executes a validated search in five phases: plan, get candidates, fetch, re-rank and respond.
+//! A keyword search also collects term statistics after planning.
 //!
-//! The agents' quantized indexes only propose candidates. Every hit is read from PostgreSQL and
-//! ranked by its exact distance. See `docs/explanation/search.md`.
+//! The agents' indexes only propose candidates. Every hit is read from PostgreSQL and ranked by its
+//! exact distance, which in a keyword search is the negated BM25 score. See `docs/explanation/search.md`.
 
+mod agent;
 mod candidates;
 mod fetch;
 mod plan;
 mod rerank;
 mod respond;
+mod term_statistics;
 
 pub(super) use fetch::build_knn_batch;
 pub(crate) use plan::{SearchPlan, ShardBatch, ShardSearch, plan, split_scope_by_shard};
-pub(super) use respond::summarize;
+pub(super) use respond::{short_reason, summarize};
 
 use super::replicas::ReplicaReader;
 use super::{Searcher, explain};
@@ -19,27 +22,45 @@ use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis;
+use atoll_core::search::bm25;
 use atoll_proto::Vector;
-use atoll_proto::api::explain::{PhaseExplain, SearchPhase};
+use atoll_proto::api::explain::{PhaseExplain, SearchExplanation, SearchPhase};
 use atoll_proto::api::search::SearchResponse;
+use atoll_proto::api::text::TextLanguage;
 use std::time::SystemTime;
 use tokio::time::Instant;
 
 /// The inputs that all phases share.
+#[derive(Clone, Copy)]
 pub(crate) struct SearchContext<'a> {
     pub(crate) searcher: &'a Searcher,
     pub(crate) scope: &'a CollectionScope,
     pub(crate) search: &'a ValidatedSearch,
     /// Chooses replicas, and retries across moves and failovers.
     pub(crate) reader: &'a ReplicaReader<'a>,
-    pub(crate) vector: &'a Vector,
+    pub(crate) query: SearchQuery<'a>,
     pub(crate) started: Instant,
     pub(crate) deadline: Instant,
+}
+
+/// The query that ranks the rows.
+#[derive(Clone, Copy)]
+pub(crate) enum SearchQuery<'a> {
+    Vector(&'a Vector),
+    Keyword { text: &'a str, language: TextLanguage },
+}
+
+impl SearchContext<'_> {
+    pub(crate) fn is_keyword(&self) -> bool {
+        matches!(self.query, SearchQuery::Keyword { .. })
+    }
 }
 
 /// A finished search.
 pub(crate) struct ExecutionResult {
     pub(crate) response: SearchResponse,
+    /// The key of each hit's group. `None` for a hit that is its own group.
+    pub(crate) groups: Vec<Option<String>>,
     /// The earliest expiry time of a hit.
     pub(crate) expires_at: Option<SystemTime>,
     /// The plan, with the results of each batch's last round.
@@ -54,6 +75,12 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
     let mut plan = plan::plan(context)?;
     plan::check_capacity(context, &plan)?;
     timer.end(SearchPhase::Plan);
+    let mut statistics = None;
+    if let SearchQuery::Keyword { text, language } = context.query {
+        // Boxed, so that the future of a vector search stays small.
+        statistics = Some(Box::pin(term_statistics::collect(context, &mut plan, text, language)).await?);
+        timer.end(SearchPhase::Statistics);
+    }
     let ranking = loop {
         if candidates::get_candidates(context, &mut plan).await {
             timer.end(SearchPhase::Candidates);
@@ -72,8 +99,12 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
     };
     let (mut response, expires_at) = respond::respond(context, &plan, &ranking, &timer.phases)?;
     let returned = ranking.hits.get(context.search.offset..).unwrap_or_default();
-    response.explain = context.search.explain.then(|| explain::explain_plan(context, &plan, returned, timer.phases));
-    Ok(ExecutionResult { response, expires_at, plan })
+    response.explain = context.search.explain.then(|| SearchExplanation {
+        keyword: statistics.as_ref().map(bm25::explain),
+        ..explain::explain_plan(context, &plan, returned, timer.phases)
+    });
+    let groups = returned.iter().map(|hit| plan.row(*hit).group.clone()).collect();
+    Ok(ExecutionResult { response, groups, expires_at, plan })
 }
 
 /// Identifies a fetched row.

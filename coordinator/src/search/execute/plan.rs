@@ -1,21 +1,23 @@
 //! The plan phase: chooses each shard's strategy, and groups the shards into round trips.
 
-use super::SearchContext;
 use super::candidates::AgentCandidates;
 use super::fetch::FetchResult;
+use super::{RowRef, SearchContext, SearchQuery};
 use crate::postgres::pool::{ShardError, WorkerPool};
-use crate::postgres::sql::knn::{MAX_BATCH_TABLES, SearchScope};
+use crate::postgres::sql::knn::{KnnRow, MAX_BATCH_TABLES, Ranking, SearchScope};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::search::samples::SelectivityEstimator;
 use atoll_core::routing::ShardRoute;
 use atoll_core::routing::grants::AccessScope;
+use atoll_core::search::bm25;
 use atoll_core::search::params::SearchParams;
 use atoll_core::search::plan::{
     FilterInput, ScopeKind, SearchStrategy, Selectivity, ShardInput, ShardPlan, UsableIndex, plan_shard,
 };
 use atoll_core::search::prefilter::{Prefilter, prefilter};
 use atoll_proto::api::explain::FallbackReason;
+use atoll_proto::internal::index::{KeywordQuery, TermStatistics};
 use atoll_proto::{GroupId, IndexKind, Namespace, ShardId, WorkerId};
 use std::collections::BTreeMap;
 
@@ -31,6 +33,8 @@ pub(crate) struct SearchPlan {
     /// The part of the filter that agents can test on row signatures, which summarize a row's tags
     /// and metadata. `None` if there is no such part.
     pub(super) prefilter: Option<Prefilter>,
+    /// The weighted terms of a keyword search. The list is empty until the statistics phase.
+    pub(super) keyword_query: Option<KeywordQuery>,
     /// The number of neighbours to request from the agents in the current round.
     pub(crate) neighbours: u32,
     /// The number of the current round, from 1.
@@ -44,10 +48,12 @@ pub(crate) struct ShardBatch {
     pub(crate) shards: Vec<ShardSearch>,
     /// The primary's candidates for the next fetch.
     pub(super) candidates: Option<AgentCandidates>,
-    /// The latest usable fetch result. `None` before the first fetch.
+    /// The latest usable fetch result, or the error of the statistics phase. `None` before both.
     pub(crate) result: Option<Result<FetchResult, ShardError>>,
     /// True if the next round fetches this batch.
     pub(super) is_pending: bool,
+    /// True once the statistics phase has counted this batch.
+    pub(super) is_counted: bool,
 }
 
 /// One shard's share of a search.
@@ -75,12 +81,16 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
     let estimator = searcher.samples.estimator(search.filter.as_deref(), scope.grant.namespaces());
     let is_covered = prefilter.as_ref().is_some_and(|prefilter| prefilter.is_complete);
 
-    let mut plan = SearchPlan { params, prefilter, neighbours: 0, round: 1, batches: Vec::new() };
+    let keyword_query = match context.query {
+        SearchQuery::Vector(_) => None,
+        SearchQuery::Keyword { language, .. } => Some(bm25::keyword_query(language, &TermStatistics::default())),
+    };
+    let mut plan = SearchPlan { params, prefilter, keyword_query, neighbours: 0, round: 1, batches: Vec::new() };
     let (shard_count, mut open_batches) = (targets.len(), BTreeMap::<GroupId, usize>::new());
     for (target, search_scope) in targets {
         let input = shard_input(context, &estimator, &target, &search_scope, is_covered, shard_count);
         let shard_plan = plan_shard(&params, &input);
-        if let SearchStrategy::Quantized { neighbours } = shard_plan.strategy {
+        if let SearchStrategy::AgentIndex { neighbours } = shard_plan.strategy {
             plan.neighbours = plan.neighbours.max(neighbours);
         }
         let shard =
@@ -153,6 +163,7 @@ fn shard_input(
     let SearchContext { searcher, scope, search, .. } = context;
     let (statistics, shard) = (&searcher.statistics, scope.table_shard(&target.route));
     let index = match scope.collection.settings.index.kind {
+        _ if context.is_keyword() => UsableIndex::Text,
         IndexKind::Quantized => UsableIndex::Quantized,
         IndexKind::Hnsw if statistics.has_hnsw_index(shard, &scope.name) => UsableIndex::Hnsw,
         IndexKind::Hnsw | IndexKind::None => UsableIndex::None,
@@ -191,7 +202,7 @@ fn shard_input(
 
 fn can_share_round_trip(context: &SearchContext<'_>, shard: &ShardSearch) -> bool {
     let is_short = match shard.plan.strategy {
-        SearchStrategy::Quantized { .. } => true,
+        SearchStrategy::AgentIndex { .. } => true,
         SearchStrategy::Exact => shard.plan.exact_cost_us.is_some_and(|cost| cost <= MAX_BATCHED_EXACT_COST_US),
         SearchStrategy::Hnsw { .. } => false,
     };
@@ -205,6 +216,21 @@ fn can_share_round_trip(context: &SearchContext<'_>, shard: &ShardSearch) -> boo
 impl SearchPlan {
     pub(crate) fn shards(&self) -> impl Iterator<Item = &ShardSearch> {
         self.batches.iter().flat_map(|batch| &batch.shards)
+    }
+
+    /// Returns the query in the form that agents and PostgreSQL evaluate.
+    pub(super) fn ranking<'a>(&'a self, context: &SearchContext<'a>) -> Ranking<'a> {
+        match context.query {
+            SearchQuery::Vector(vector) => Ranking::Vector(vector),
+            SearchQuery::Keyword { .. } => {
+                Ranking::Keyword(self.keyword_query.as_ref().expect("the plan of a keyword search has its query"))
+            }
+        }
+    }
+
+    /// Returns a row of the last fetch.
+    pub(super) fn row(&self, reference: RowRef) -> &KnnRow {
+        &self.batches[reference.batch].fetched().expect("only fetched rows are referenced").nearest.rows[reference.row]
     }
 
     /// Splits each batch whose failure may be due to a single table into one batch per shard, so
@@ -237,7 +263,7 @@ impl SearchPlan {
 
 impl ShardBatch {
     fn new(shard: ShardSearch) -> Self {
-        Self { shards: vec![shard], candidates: None, result: None, is_pending: true }
+        Self { shards: vec![shard], candidates: None, result: None, is_pending: true, is_counted: false }
     }
 
     /// Returns the first shard's target, which routes the whole batch.
@@ -257,7 +283,12 @@ impl ShardSearch {
         if self.fallback.is_some() { SearchStrategy::Exact } else { self.plan.strategy }
     }
 
-    pub(super) fn uses_quantized_index(&self) -> bool {
-        matches!(self.strategy(), SearchStrategy::Quantized { .. })
+    /// Returns the name of the next fetch's strategy.
+    pub(crate) fn strategy_name(&self) -> &'static str {
+        self.strategy().as_str(self.input.index)
+    }
+
+    pub(super) fn uses_agent_index(&self) -> bool {
+        matches!(self.strategy(), SearchStrategy::AgentIndex { .. })
     }
 }

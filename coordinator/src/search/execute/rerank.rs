@@ -1,16 +1,18 @@
 //! The re-rank phase: orders all fetched rows by exact distance, and decides which batches of
 //! shards must be fetched again.
 //!
-//! A batch's *bound* is a lower bound on the distance of the rows that its quantized search
+//! A batch's *bound* is a lower bound on the distance of the rows that its agent's index
 //! omitted. The batch is complete if no row at or beyond the bound could change the hits. An HNSW
 //! scan has no bound, so it is accepted once it returns `k` rows, even if it missed nearer ones.
 //! In a grouped search, those rows may fill few groups, so its farthest row also serves as a bound.
+//! A keyword batch is also complete if no hit follows the agent's last candidate.
 
 use super::{RowRef, SearchContext, SearchPlan, ShardBatch};
 use crate::postgres::sql::knn::KnnRow;
 use atoll_core::search::bounds::{self, IncompleteRound};
 use atoll_core::search::merge::{MergeCandidate, merge};
 use atoll_core::search::plan::SearchStrategy;
+use atoll_proto::Metric;
 use atoll_proto::api::explain::FallbackReason;
 
 /// The final order of a search's rows.
@@ -29,10 +31,12 @@ struct RankedRow<'a> {
 /// Returns the ranking if every fetched batch is complete. Failed batches are ignored.
 ///
 /// Otherwise marks the incomplete batches as pending and returns `None`. In the next round, their
-/// quantized searches request more neighbours, or become exact scans if `bounds::widen` returns
+/// agents return more neighbours, or their shards are scanned exactly if `bounds::widen` returns
 /// `None`. Their HNSW scans always become exact scans.
 pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Option<HitRanking> {
-    let limits = context.search.merge_limits(context.scope.collection.settings.metric);
+    // The inner product's score is the negated distance, like a keyword search's.
+    let metric = if context.is_keyword() { Metric::Dot } else { context.scope.collection.settings.metric };
+    let limits = context.search.merge_limits(metric);
     let rows = plan.batches.iter().enumerate().flat_map(|(batch, result)| {
         let rows = result.fetched().into_iter().flat_map(|fetched| &fetched.nearest.rows);
         rows.enumerate().map(move |(number, row)| RankedRow { row, reference: RowRef { batch, row: number } })
@@ -49,8 +53,10 @@ pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Opti
             let farthest = || rows.iter().map(|row| row.distance).fold(f64::NEG_INFINITY, f64::max);
             rows.len() < limits.k || (limits.per_group.is_some() && !bounds::is_complete(&merged, limits, farthest()))
         }
-        (Some(fetched), SearchStrategy::Exact | SearchStrategy::Quantized { .. }) => {
+        (Some(fetched), SearchStrategy::Exact | SearchStrategy::AgentIndex { .. }) => {
+            let is_before_omitted_rows = |last| bounds::ends_at_or_before(&merged, limits, last);
             !bounds::is_complete(&merged, limits, fetched.bound)
+                && !fetched.last_candidate.as_ref().is_some_and(is_before_omitted_rows)
         }
     };
     let incomplete: Vec<usize> = (0..plan.batches.len()).filter(|batch| is_incomplete(&plan.batches[*batch])).collect();
@@ -73,7 +79,7 @@ pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Opti
         for shard in &mut plan.batches[batch].shards {
             let keeps_strategy = match shard.strategy() {
                 SearchStrategy::Exact => true,
-                SearchStrategy::Quantized { .. } => neighbours.is_some(),
+                SearchStrategy::AgentIndex { .. } => neighbours.is_some(),
                 SearchStrategy::Hnsw { .. } => false,
             };
             if !keeps_strategy {

@@ -4,7 +4,7 @@ use super::rerank::HitRanking;
 use super::{SearchContext, SearchPlan};
 use crate::routing::error::RequestError;
 use crate::telemetry::{millis, millis_since};
-use atoll_core::search::plan::SearchStrategy;
+use atoll_core::search::plan::{SearchStrategy, UsableIndex};
 use atoll_proto::api::explain::{PhaseExplain, SearchPhase};
 use atoll_proto::api::problem::ShardFailure;
 use atoll_proto::api::search::{
@@ -35,10 +35,10 @@ pub(super) fn respond(
     let SearchContext { scope, search, .. } = context;
     let (mut hits, mut expires_at) = (Vec::with_capacity(ranking.hits.len()), None);
     for reference in &ranking.hits {
-        let batch = &plan.batches[reference.batch];
-        let row = &batch.fetched().expect("only fetched rows are ranked").nearest.rows[reference.row];
-        let target = &batch.shards[row.table].target;
-        let decoded = row.to_hit(target.pool.worker(), &scope.collection.settings, &search.include);
+        let row = plan.row(*reference);
+        let target = &plan.batches[reference.batch].shards[row.table].target;
+        let decoded =
+            row.to_hit(target.pool.worker(), &scope.collection.settings, &search.include, context.is_keyword());
         let (hit, expires) = decoded.map_err(|error| target.read_error(error))?;
         hits.push(hit);
         expires_at = expires_at.into_iter().chain(expires).min();
@@ -49,11 +49,7 @@ pub(super) fn respond(
 
     let (failures, total) = (shard_failures(plan), plan.shards().count() as u32);
     let complete = failures.is_empty() && !plan.shards().any(|shard| shard.fallback_timed_out);
-    let short_reason = (hits.len() < search.k).then_some(match (complete, ranking.cut_by_score) {
-        (false, _) => ShortReason::Deadline,
-        (true, true) => ShortReason::MinScore,
-        (true, false) => ShortReason::FewerMatches,
-    });
+    let short_reason = short_reason(hits.len(), search.k, complete, ranking.cut_by_score);
     let failed = failures.len() as u32;
     let total_ms_of = |selected: &[SearchPhase]| {
         phases.iter().filter(|timing| selected.contains(&timing.phase)).map(|timing| timing.ms).sum()
@@ -73,13 +69,22 @@ pub(super) fn respond(
         session: None,
         timings: SearchTimings {
             total_ms: millis_since(context.started),
-            fanout_ms: total_ms_of(&[SearchPhase::Candidates, SearchPhase::Fetch]),
+            fanout_ms: total_ms_of(&[SearchPhase::Statistics, SearchPhase::Candidates, SearchPhase::Fetch]),
             slowest_shard_ms: millis(slowest),
             merge_ms: total_ms_of(&[SearchPhase::Rerank]),
         },
         explain: None,
     };
     Ok((response, expires_at))
+}
+
+/// Returns the reason why a search has fewer than `k` hits, or `None` if it has `k`.
+pub(crate) fn short_reason(hits: usize, k: usize, complete: bool, cut_by_score: bool) -> Option<ShortReason> {
+    (hits < k).then_some(match (complete, cut_by_score) {
+        (false, _) => ShortReason::Deadline,
+        (true, true) => ShortReason::MinScore,
+        (true, false) => ShortReason::FewerMatches,
+    })
 }
 
 /// Summarizes a plan: the shards by strategy, the fetched rows and the largest `ef`. Failed shards
@@ -92,7 +97,10 @@ pub(crate) fn summarize(plan: &SearchPlan) -> PlanSummary {
             *match shard.plan.strategy {
                 _ if shard.fallback.is_some() => &mut strategies.exact_fallback,
                 SearchStrategy::Exact => &mut strategies.exact,
-                SearchStrategy::Quantized { .. } => &mut strategies.quantized,
+                SearchStrategy::AgentIndex { .. } if shard.input.index == UsableIndex::Text => {
+                    &mut strategies.text_index
+                }
+                SearchStrategy::AgentIndex { .. } => &mut strategies.quantized,
                 SearchStrategy::Hnsw { .. } => &mut strategies.hnsw,
             } += 1;
             if let SearchStrategy::Hnsw { ef: used } = shard.plan.strategy {
@@ -100,7 +108,8 @@ pub(crate) fn summarize(plan: &SearchPlan) -> PlanSummary {
             }
         }
     }
-    PlanSummary { profile: plan.params.profile_used(), ef, overfetch: plan.params.overfetch, candidates, strategies }
+    let profile = plan.params.profile_used().filter(|_| plan.keyword_query.is_none());
+    PlanSummary { profile, ef, overfetch: plan.params.overfetch, candidates, strategies }
 }
 
 fn shard_failures(plan: &SearchPlan) -> Vec<ShardFailure> {
@@ -120,7 +129,7 @@ fn record_metrics(context: &SearchContext<'_>, plan: &SearchPlan) {
             Some(Ok(fetched)) => {
                 metrics.search_tail_rows.inc_by(fetched.nearest.rows.iter().filter(|row| row.is_tail).count() as u64);
                 for shard in &batch.shards {
-                    let labels = [&shard.target.route.shard.to_string(), shard.strategy().as_str()];
+                    let labels = [&shard.target.route.shard.to_string(), shard.strategy_name()];
                     metrics.shard_seconds.with_label_values(&labels).observe(fetched.duration.as_secs_f64());
                     if let Some(cause) = shard.fallback {
                         metrics.search_index_fallbacks.with_label_values(&[cause.as_str()]).inc();

@@ -69,7 +69,7 @@ impl Scenario for FailoverScenario {
     type Case = FailoverCase;
 
     async fn start() -> Self {
-        let options = ClusterOptions { shards: 4, ..ClusterOptions::new("failover_faults") };
+        let options = ClusterOptions { shards: 4, ..ClusterOptions::new("failover_faults").short_deadline() };
         let mut harness = Harness::start(options.workers(WORKERS).replicas(WORKERS)).await;
         let network = Network::set_up(&harness.cluster);
         if let Ok(network) = &network {

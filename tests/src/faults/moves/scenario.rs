@@ -86,7 +86,7 @@ impl Scenario for MoveScenario {
     type Case = MoveCase;
 
     async fn start() -> Self {
-        let harness = Harness::start(ClusterOptions::new("move_faults").with_restarts()).await;
+        let harness = Harness::start(ClusterOptions::new("move_faults").short_deadline().with_restarts()).await;
         let client = harness.cluster.client();
         client.wait_until_active(COLLECTION).await;
         let samples = wordnet::sample().into_iter().take(PRELOADED_ENTRIES);

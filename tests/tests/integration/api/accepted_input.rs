@@ -3,6 +3,9 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::api::command_line::CommandLine;
+use cluster_tests::api::keys;
+use cluster_tests::fixtures::quantized;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
 use serde_json::{Value, json};
@@ -18,8 +21,10 @@ async fn common_input_is_stored_exactly_or_rejected_with_a_pointer() {
     check_namespaces(&client).await;
     check_wide_vectors(&client).await;
     check_import_files(&client).await;
+    check_null_metadata_and_doubles(&client, &CommandLine::new(client.base_url())).await;
     check_empty_batches(&client).await;
     check_rejections(&client).await;
+    check_key_scopes(&client).await;
     cluster.finish(&[]).await;
 }
 
@@ -38,7 +43,8 @@ fn percent_encode(text: &str) -> String {
 async fn check_namespaces(client: &TestClient) {
     let last = "\u{10ffff}".repeat(64);
     // In byte order, which is also the order of hits at equal distances.
-    let names = ["a'; --\"\\{,}", "mira@example.org", "t/ %2F?#*", "t/é", "t/\u{10ffff}x", "t0", "日本語", &last];
+    let names =
+        ["a'; --\"\\{,}", "mira.okafor@example.org", "t/ %2F?#*", "t/é", "t/\u{10ffff}x", "t0", "日本語", &last];
     let entries = names.map(|name| json!({"namespace": name, "key": "k", "vector": "[1,0,0]"}));
     assert_eq!(post(client, "entries", json!({"entries": entries})).await["written"], names.len());
 
@@ -53,11 +59,19 @@ async fn check_namespaces(client: &TestClient) {
     let listed = client.get(&format!("{COLLECTION}/namespaces")).await.expect(200).json();
     assert_eq!(listed["namespaces"], json!(names));
 
+    let mut page = json!({"next_cursor": null});
+    for name in names {
+        page = post(client, "entries/list", json!({"all": true, "limit": 1, "cursor": page["next_cursor"]})).await;
+        assert_eq!(namespaces_of(&page["entries"]), [name]);
+    }
+
     let exported: String = client.export("c", None).await.iter().map(|line| format!("{line}\n")).collect();
     assert_eq!(client.import("c", exported).await["written"], names.len());
     for name in names {
         let page = post(client, "entries/list", json!({"namespace": name})).await;
         assert_eq!(namespaces_of(&page["entries"]), [name]);
+        let found = post(client, "search", json!({"namespaces": [name], "vector": [1, 0, 0]})).await;
+        assert_eq!(namespaces_of(&found["hits"]), [name]);
         let path = format!("{COLLECTION}/namespaces/{}", percent_encode(name));
         assert_eq!(client.get(&format!("{path}/entries/k")).await.expect(200).json()["namespace"], name);
         assert_eq!(client.delete(&path).await.expect(200).json()["deleted"], 1);
@@ -70,8 +84,12 @@ async fn check_wide_vectors(client: &TestClient) {
     let axis = |axis: usize| (0..4_096).map(|i| u8::from(i == axis)).collect::<Vec<_>>();
     let entries = [0, 4_094, 4_095].map(|i| json!({"namespace": "n", "key": i.to_string(), "vector": axis(i)}));
     client.post(&format!("{path}/entries"), &json!({"entries": entries})).await.expect(200);
-    let found = client.post(&format!("{path}/search"), &json!({"all": true, "vector": axis(4_095)})).await;
-    assert_eq!(found.expect(200).json()["hits"][0]["key"], "4095");
+    let mut query = vec![0.0; 4_096];
+    (query[4_094], query[4_095]) = (0.5, 1.0);
+    let exact = client.post(&format!("{path}/search"), &json!({"all": true, "vector": query, "exact": true})).await;
+    for found in [exact.expect(200).json(), quantized::wait_until_indexed(client, "wide", &query).await] {
+        assert_eq!([0, 1, 2].map(|rank| &found["hits"][rank]["key"]), ["4095", "4094", "0"]);
+    }
 }
 
 async fn check_import_files(client: &TestClient) {
@@ -95,6 +113,39 @@ async fn check_import_files(client: &TestClient) {
     assert_eq!((&entry["metadata"], &entry["tags"]), (&json!({}), &json!([])));
 }
 
+/// The API and `atoll import` accept the same lines.
+async fn check_null_metadata_and_doubles(client: &TestClient, atoll: &CommandLine) {
+    let path = format!("{COLLECTION}/namespaces/n/entries/a");
+    for (metadata, stored) in [("null", json!({})), (r#"{"x":0.10000000000000001}"#, json!({"x": 0.1}))] {
+        let line = format!(r#"{{"namespace":"n","key":"a","vector":[1,0,0],"metadata":{metadata}}}"#);
+        let output = atoll.run_with_input(&["import", "-", "--collection", "c"], &line).await;
+        assert_eq!(output.code, 0, "{}", output.stderr);
+        assert_eq!(client.get(&path).await.expect(200).json()["metadata"], stored);
+        client.delete(&path).await.expect(200);
+        assert_eq!(client.import("c", line).await["written"], 1);
+        assert_eq!(client.get(&path).await.expect(200).json()["metadata"], stored);
+    }
+}
+
+/// Turns authentication on, so it must be the last check.
+async fn check_key_scopes(client: &TestClient) {
+    let operator = client.with_key(&keys::create(client, "admin", &[]).await);
+    let tenant = client.with_key(&keys::create(&operator, "write", &["mira@example.org", "t/é*"]).await);
+    // `e\u{301}` looks like `é`, but names are compared as bytes.
+    for (name, status) in [("mira@example.org", 201), ("t/é 日", 201), ("mira@example.org.", 403), ("t/e\u{301}", 403)]
+    {
+        let path = format!("{COLLECTION}/namespaces/{}/entries/scoped", percent_encode(name));
+        tenant.put(&path, &json!({"vector": [1, 0, 0]})).await.expect(status);
+    }
+    let listed = tenant.get(&format!("{COLLECTION}/namespaces")).await.expect(200).json();
+    assert_eq!(listed["namespaces"], json!(["mira@example.org", "t/é 日"]));
+    assert_eq!(post(&tenant, "entries/count", json!({"prefix": "t/é"})).await["count"], 1);
+    let update = json!({"namespace": "n", "filter": {"must": [{"field": "key", "eq": "a"}]}, "patch": {"tags": []}});
+    operator.put("/v1/aliases/live", &json!({"collection": "c"})).await.expect(200);
+    tenant.post("/v1/collections/live/entries/update", &update).await.expect(403);
+    tenant.post("/v1/collections/live/entries/count", &json!({})).await.expect(403);
+}
+
 async fn check_empty_batches(client: &TestClient) {
     let search = json!({"namespaces": [], "vector": [1, 0, 0]});
     for (action, body, field, expected) in [
@@ -110,11 +161,13 @@ async fn check_empty_batches(client: &TestClient) {
 }
 
 async fn check_rejections(client: &TestClient) {
-    let cases: [(&[u8], &str, &str); 8] = [
+    let cases: [(&[u8], &str, &str); 10] = [
         (br#""value":"see you \ud83d""#, "/value", "surrogate"),
         (br#""metadata":{"a":["\ude00"]}"#, "/metadata/a/0", "surrogate"),
         (b"\"tags\":[\"\xff\"]", "/tags/0", "UTF-8"),
         (br#""value":"\u0000""#, "/value", "NUL"),
+        (br#""metadata":{"a/b":[1,"\u0000"]}"#, "/metadata/a~1b/1", "NUL"),
+        (br#""tags":["t",""]"#, "/tags/1", "a tag must be"),
         (br#""metdata":{}"#, "/metdata", "did you mean `metadata`"),
         (br#""metadata":{"a":[1,0.1234567890123456789]}"#, "/metadata/a/1", "exactly"),
         (br#""metadata":{"a":-9223372036854775809}"#, "/metadata/a", "exactly"),

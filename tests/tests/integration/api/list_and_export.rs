@@ -139,8 +139,8 @@ async fn entries_are_listed_counted_and_fetched(client: &TestClient) {
     assert_eq!(keys(&fetched), ["k9", "a", "k1"]);
     assert_eq!(fetched["entries"][0]["value"], "k9");
     assert_eq!(
-        (&fetched["entries"][0]["metadata"], &fetched["entries"][0]["vector"], &fetched["entries"][0]["tags"]),
-        (&Value::Null, &Value::Null, &Value::Null)
+        ["metadata", "vector", "tags"].map(|field| fetched["entries"][0].get(field)),
+        [Some(&Value::Null), None, Some(&Value::Null)]
     );
 }
 
@@ -210,8 +210,8 @@ async fn exports_can_be_imported(client: &TestClient) {
     assert!(summary.get("problem").is_some(), "every progress line must have all fields: {summary}");
 }
 
-/// Asserts that both lists hold the same entries. Order is ignored, because shards are exported
-/// concurrently.
+/// Asserts that both lists hold the same entries, apart from their creation times. Order is ignored,
+/// because shards are exported concurrently.
 #[track_caller]
 fn assert_same_entries(exported: &[Value], entries: &[Value]) {
     let sorted = |entries: &[Value]| {
@@ -221,6 +221,7 @@ fn assert_same_entries(exported: &[Value], entries: &[Value]) {
                 let mut entry = entry.clone();
                 let vector: Vec<f32> = serde_json::from_value(entry["vector"].clone()).unwrap();
                 entry["vector"] = json!(vector);
+                entry["created_at"] = Value::Null;
                 (entry["namespace"].to_string(), entry["key"].to_string(), entry)
             })
             .collect();

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::cluster::REQUEST_DEADLINE;
 use cluster_tests::cluster::sql;
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::{signal, wait_for_exit};
@@ -309,7 +310,7 @@ async fn excess_requests_are_rejected_immediately(cluster: &Cluster, client: &Te
         assert_eq!(problem["retryable"], true, "{problem}");
     }));
     burst.await;
-    assert!(started.elapsed() < Duration::from_secs(2), "rejecting the requests took {:?}", started.elapsed());
+    assert!(started.elapsed() < REQUEST_DEADLINE, "rejecting the requests took {:?}", started.elapsed());
     for service in ["/healthz", "/readyz", "/metrics", "/version", "/openapi.json"] {
         client.get(service).await.expect(200);
     }

@@ -21,7 +21,8 @@ async fn coordinator_exits_on_full_disk_and_loses_no_change() {
     let Some(disk) = SmallDisk::mount(16) else {
         return report_skipped("no privilege to mount a file system");
     };
-    let options = ClusterOptions { workers: 1, shards: 1, ..ClusterOptions::new("coordinator_disk_full") };
+    let options =
+        ClusterOptions { workers: 1, shards: 1, ..ClusterOptions::new("coordinator_disk_full").short_deadline() };
     let mut cluster = Cluster::start(options).await;
     let client = cluster.client();
     cluster.kill(cluster.layout().coordinators[0].pid).await;

@@ -13,7 +13,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_keeps_serving_as_coordinators_join_and_leave() {
-    let mut cluster = Cluster::start(ClusterOptions::new("coordinator_membership").coordinators(3).workers(2)).await;
+    let mut cluster =
+        Cluster::start(ClusterOptions::new("coordinator_membership").short_deadline().coordinators(3).workers(2)).await;
     let first = cluster.client();
     first.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
     first.put("/v1/collections/c/namespaces/n/entries/k", &json!({"vector": [1, 2, 3]})).await.expect(201);

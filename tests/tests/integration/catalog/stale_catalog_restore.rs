@@ -28,7 +28,7 @@ const NO_LEADER: &str = r#""code":"no-leader""#;
 /// the live shard as an unfinished copy, which cancelling the move would normally drop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelling_a_stale_move_preserves_the_moved_rows() {
-    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("stale_catalog_open_move") };
+    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("stale_catalog_open_move").short_deadline() };
     let mut cluster = Cluster::start(options.workers(2)).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
@@ -80,7 +80,7 @@ async fn wait_for_orphaned_rows_finding(client: &TestClient, expected: bool) {
 /// renewed random value. A mismatch with the catalog marks a replica as restored from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_recovers_from_a_stale_catalog_after_accept_loss() {
-    let options = ClusterOptions::new("stale_catalog_standbys").workers(3).replicas(3);
+    let options = ClusterOptions::new("stale_catalog_standbys").short_deadline().workers(3).replicas(3);
     let mut cluster = Cluster::start(options.env("ATOLL__FAILOVER__NONCE_INTERVAL_SECONDS", "1")).await;
     let (client, workers) = (cluster.client(), cluster.layout().workers);
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);

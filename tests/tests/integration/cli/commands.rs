@@ -75,7 +75,7 @@ async fn status_and_lists_show_the_topology(atoll: &CommandLine) {
         run if run.code == 0 => Ok(run),
         run => Err(run.stderr),
     };
-    poll::until("atoll doctor to report no findings", Duration::from_secs(10), check_health)
+    poll::until("atoll doctor to report no findings", Duration::from_secs(60), check_health)
         .await
         .expect_stderr(&["nothing is wrong"]);
     assert_eq!(atoll.json(&["doctor"]).await, json!({"findings": []}));

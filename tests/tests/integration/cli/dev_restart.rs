@@ -44,7 +44,7 @@ async fn dev_survives_hangup_and_keeps_sample_changes_on_restart() {
     let sample = wordnet::sample();
     let path = |entry: &wordnet::SampleEntry| entry_path(COLLECTION, &entry.namespace, &entry.key);
     let (deleted, changed) = (path(&sample[0]), path(&sample[1]));
-    // The entry that `dev` uses for its example search.
+    // The entry that `atoll sample` uses for its example search.
     let example = entry_path(COLLECTION, "noun.animal", "n-01901828");
     client.delete(&deleted).await.expect(200);
     client.delete(&example).await.expect(200);
@@ -64,7 +64,11 @@ async fn dev_survives_hangup_and_keeps_sample_changes_on_restart() {
 /// too.
 async fn start_dev(data_dir: &Path, port: u16) -> Child {
     let mut command = Command::new("sh");
-    command.args(["-c", "trap '' HUP; exec \"$0\" \"$@\""]).arg(binary_path("atoll")).args(["dev", "--sample"]);
+    command.args(["-c", "trap '' HUP; exec \"$0\" \"$@\""]).arg(binary_path("atoll")).args([
+        "dev",
+        "--sample",
+        "--no-embedder",
+    ]);
     command.args(["--workers", "1", "--shards", "1", "--port", &port.to_string()]).arg("--data-dir").arg(data_dir);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut dev = command.spawn().unwrap();
@@ -79,7 +83,8 @@ async fn start_dev(data_dir: &Path, port: u16) -> Child {
     dev
 }
 
-async fn stop_dev(mut dev: Child) {
+/// Stops `atoll dev` with SIGTERM, and asserts that it exits successfully.
+pub(super) async fn stop_dev(mut dev: Child) {
     signal(dev.id().unwrap(), Signal::TERM);
     let status =
         tokio::time::timeout(PROCESS_TIMEOUT, dev.wait()).await.expect("atoll dev stops within the timeout").unwrap();

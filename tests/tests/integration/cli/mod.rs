@@ -2,4 +2,5 @@
 
 mod bench;
 mod commands;
+mod dev_offline;
 mod dev_restart;

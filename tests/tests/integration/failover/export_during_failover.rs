@@ -21,7 +21,9 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_during_failover_is_complete_or_fails() {
     // The single shard exceeds the connection buffers, so the export blocks on its slow reader.
-    let options = ClusterOptions { shards: 1, ..ClusterOptions::new("export_during_failover") }.workers(3).replicas(3);
+    let options = ClusterOptions { shards: 1, ..ClusterOptions::new("export_during_failover").short_deadline() }
+        .workers(3)
+        .replicas(3);
     let mut cluster = Cluster::start(options).await;
     let client = cluster.client();
     wait_until_healthy(&client).await;

@@ -41,7 +41,10 @@ const ALLOWED_LOG_LINES: [&str; 14] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn external_worker_follows_the_promoted_standby() {
-    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("external_primary_failover").short_intervals() };
+    let options = ClusterOptions {
+        shards: 2,
+        ..ClusterOptions::new("external_primary_failover").short_deadline().short_intervals()
+    };
     let mut cluster = Cluster::start(options.coordinators(2).workers(1).without_cache()).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);

@@ -32,7 +32,8 @@ async fn group_fails_over_when_the_primary_disk_is_full() {
     let Some(disk) = SmallDisk::mount(DISK_MB) else {
         return report_skipped("no privilege to mount a file system");
     };
-    let mut cluster = Cluster::start(ClusterOptions::new("full_primary_disk").workers(3).replicas(3)).await;
+    let mut cluster =
+        Cluster::start(ClusterOptions::new("full_primary_disk").short_deadline().workers(3).replicas(3)).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
     wait_until_healthy(&client).await;

@@ -27,7 +27,8 @@ const NO_PROMOTION_WINDOW: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_waits_for_standby_with_latest_writes() {
-    let mut cluster = Cluster::start(ClusterOptions::new("lagging_standby_promotion").workers(3).replicas(3)).await;
+    let mut cluster =
+        Cluster::start(ClusterOptions::new("lagging_standby_promotion").short_deadline().workers(3).replicas(3)).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
     wait_until_healthy(&client).await;

@@ -26,7 +26,8 @@ const NO_QUORUM_WINDOW: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn primary_stops_until_coordinator_quorum_returns() {
-    let options = ClusterOptions::new("primary_lease_expiry").workers(3).replicas(3).coordinators(COORDINATORS);
+    let options =
+        ClusterOptions::new("primary_lease_expiry").short_deadline().workers(3).replicas(3).coordinators(COORDINATORS);
     let mut cluster = Cluster::start(options).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);

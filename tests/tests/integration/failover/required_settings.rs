@@ -37,7 +37,9 @@ struct GroupFixture {
 
 impl GroupFixture {
     async fn start(name: &'static str) -> Self {
-        let cluster = Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::new(name).replicas(3) }).await;
+        let cluster =
+            Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::new(name).short_deadline().replicas(3) })
+                .await;
         let client = cluster.client();
         client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
         wait_until_healthy(&client).await;

@@ -27,7 +27,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_data_directory_is_detected_and_replaced() {
-    let options = ClusterOptions::new("restored_data_directory").coordinators(3).workers(3).replicas(3);
+    let options =
+        ClusterOptions::new("restored_data_directory").short_deadline().coordinators(3).workers(3).replicas(3);
     let mut cluster = Cluster::start(options.env("ATOLL__FAILOVER__NONCE_INTERVAL_SECONDS", "1")).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);

@@ -8,6 +8,7 @@
 
 use cluster_tests::api::client::TestRequest;
 use cluster_tests::api::command_line::CommandLine;
+use cluster_tests::api::findings;
 use cluster_tests::cluster::standbys::{
     assert_no_lost_writes, group, primary, wait_for_in_sync_count, wait_until_healthy,
 };
@@ -68,8 +69,9 @@ async fn switchover_fails_no_write_and_loses_none() {
     wait_for_in_sync_count(&client, "g1", 2).await;
     let rejected = atoll.run(&["group", "failover", "g1", "--to", &old]).await.expect(1);
     rejected.expect_stderr(&["is not in sync and may lack acknowledged writes", "atoll group list"]);
-    let findings = client.get("/v1/admin/findings").await.expect(200).text();
-    assert!(findings.contains("group-degraded") && findings.contains("worker-down"), "{findings}");
+    for code in ["group-degraded", "worker-down"] {
+        findings::wait_for(&client, code, &[]).await;
+    }
     assert_eq!(metric(&client, "atoll_group_in_sync{group=\"g1\"}").await, Some(2.0));
     let writers = ConcurrentWriters::start(&cluster, 1).await;
     let started = Instant::now();

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::api::findings;
 use cluster_tests::cluster::moves::wait_for_cleanup;
 use cluster_tests::fixtures::fourth_worker;
 use cluster_tests::support::poll;
@@ -114,7 +115,7 @@ async fn assert_group_removed(client: &TestClient, atoll: &CommandLine) {
         metrics.contains(r#"atoll_group_size_bytes{group="g4"}"#) && !metrics.contains(r#"group="g3""#),
         "{metrics}"
     );
-    assert_eq!(client.get("/v1/admin/findings").await.expect(200).json(), json!({"findings": []}));
+    findings::wait_for_none(client).await;
 }
 
 /// Waits until the agent of w3 has logged `times` times that it was removed and must be stopped.

@@ -49,11 +49,15 @@ async fn shard_moves_under_load_without_failed_requests() {
         traffic.wait_for_successes(20, Duration::from_secs(60)).await;
     }
 
+    // The failpoint keeps the move from finishing before it is cancelled.
+    let failpoint = cluster.failpoint_dir().join("warm");
+    std::fs::write(&failpoint, "").unwrap();
     let cancelled = start(&client, shard, &to).await;
     wait_for_phase(&client, cancelled, &["copying", "indexing", "catching-up"]).await;
     client.post("/v1/admin/moves", &json!({"shard": shard, "to": to})).await.expect_problem(409, "move-in-progress");
     client.put("/v1/collections/late", &json!({"dimensions": 3})).await.expect_problem(409, "move-in-progress");
     client.post(&format!("/v1/admin/moves/{cancelled}/cancel"), &json!({})).await.expect(200);
+    std::fs::remove_file(failpoint).unwrap();
     assert_eq!(wait_until_finished(&client, cancelled).await["phase"], "cancelled");
     assert_eq!(shard_of(&client, "memory_entries", "moving").await, (shard, from.clone()));
     wait_for_cleanup(&cluster, &client).await;

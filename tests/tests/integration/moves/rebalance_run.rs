@@ -29,17 +29,23 @@ async fn rebalance_fills_new_worker_without_failed_requests() {
 
     // Start a run through the API, pause it after its first move, and cancel it.
     let plan = wait_for_plan(&client, "bytes", |_| true).await;
+    // The failpoint holds the current move, so that the run cannot finish before it is interrupted.
+    let failpoint = cluster.failpoint_dir().join("warm");
+    std::fs::write(&failpoint, "").unwrap();
     apply(&client, &plan["plan_id"]).await.expect(200);
     apply(&client, &old_plan_id).await.expect_problem(409, "move-in-progress");
     rebalance_request(&client, "pause").await;
+    std::fs::remove_file(&failpoint).unwrap();
     let paused = wait_for_status(&client, |status| status["counts"]["in_progress"] == 0).await;
     assert!(paused["state"] == "paused" && paused["counts"]["waiting"].as_u64().unwrap() > 0, "{paused}");
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(rebalance_request(&client, "status").await, paused, "a paused run must not advance");
     atoll.run(&["rebalance", "status"]).await.expect(0).expect_stdout(&["paused", "waiting", "g4"]);
+    std::fs::write(&failpoint, "").unwrap();
     atoll.run(&["rebalance", "resume"]).await.expect(0).expect_stdout(&["running"]);
     wait_for_status(&client, |status| status["counts"]["in_progress"] == 1).await;
     atoll.run(&["rebalance", "cancel"]).await.expect(0);
+    std::fs::remove_file(failpoint).unwrap();
     let cancelled = wait_for_status(&client, |status| status["state"] == "cancelled").await;
     println!("cancelled: {}", cancelled["counts"]);
     apply(&client, &old_plan_id).await.expect_problem(409, "stale-plan");

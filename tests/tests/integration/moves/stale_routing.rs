@@ -20,7 +20,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn coordinator_with_stale_routing_is_fenced_after_a_move() {
-    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("stale_routing") };
+    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("stale_routing").short_deadline() };
     let cluster = Cluster::start(options.coordinators(3).workers(2).without_cache()).await;
     let leader = cluster.leader().await;
     let follower = leader % 3 + 1;

@@ -32,6 +32,11 @@ fn table_rows(schema: &Value, section: &Value, prefix: &str) -> String {
     let mut sections = String::new();
     for (key, setting) in section["properties"].as_object().unwrap() {
         let path = format!("{prefix}{key}");
+        // A map of sections, whose names the operator chooses.
+        let (path, setting) = match setting.get("additionalProperties") {
+            Some(named_section) => (format!("{path}.NAME"), named_section),
+            None => (path, setting),
+        };
         let definition = schema_reference(setting).map(|reference| resolve_reference(schema, reference));
         if let Some(inner) = definition.filter(|definition| definition.get("properties").is_some()) {
             sections.push_str(&self::table_rows(schema, inner, &format!("{path}.")));

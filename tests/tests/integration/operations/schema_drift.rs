@@ -28,8 +28,11 @@ const EXPECTED_LOGS: [&str; 7] = [
 
 /// Starts one worker with one entry. Returns the superuser's DSN as well.
 async fn start(name: &'static str) -> (Cluster, TestClient, String) {
-    let cluster =
-        Cluster::start(ClusterOptions { shards: 1, ..ClusterOptions::new(name).short_intervals().workers(1) }).await;
+    let cluster = Cluster::start(ClusterOptions {
+        shards: 1,
+        ..ClusterOptions::new(name).short_deadline().short_intervals().workers(1)
+    })
+    .await;
     let (client, dsn) = (cluster.client(), cluster.layout().workers[0].owner_dsn());
     client.put("/v1/collections/notes", &json!({"dimensions": 3})).await.expect(201);
     client.put(ENTRY, &json!({"vector": [1, 0, 0]})).await.expect(201);

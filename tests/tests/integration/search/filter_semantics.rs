@@ -5,13 +5,18 @@
 
 use cluster_tests::data::seeded::SeededRng;
 use cluster_tests::fixtures::quantized;
+use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use serde_json::{Value, json};
 use std::cmp::Ordering;
+use std::time::Duration;
 
 const ENTRIES: &str = "/v1/collections/c/entries";
 const RANDOM_ENTRIES: usize = 60;
 const RANDOM_FILTERS: usize = 300;
+const PATH_HEADS: [&str; 2] = ["a", "\"b.c\""];
+const PATH_TAILS: [&str; 6] = ["", "[]", ".a", "[].a", "[][]", ".\"b.c\"[]"];
+const INDEX_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// RFC 3339 times, each with its rank in time. Their byte order is different.
 const INSTANTS: [(&str, u8); 6] = [
@@ -27,12 +32,48 @@ const OTHER_STRINGS: [&str; 7] = ["", "x", "xy", "é%", "2026-06-10", "2026-02-3
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn filters_match_the_documented_entries() {
     let options = ClusterOptions::new("filter_semantics").workers(1).without_cache();
-    let cluster = Cluster::start(ClusterOptions { shards: 2, ..options }).await;
+    let cluster = Cluster::start(ClusterOptions { shards: 1, ..options }).await;
     let client = cluster.client();
-    quantized::create(&client).await;
-    random_filters_agree_with_reference(&client).await;
+    let entries = load(&client).await;
+    random_filters_agree_with_reference(&client, &entries).await;
+    prefilter_passes_every_match(&client, &entries).await;
+    reported_problems_are_solved(&client).await;
     examples_match(&client).await;
     cluster.finish(&[]).await;
+}
+
+/// Checks the inputs with which users of other vector stores got wrong results.
+async fn reported_problems_are_solved(client: &TestClient) {
+    let path = "/v1/collections/cases";
+    client.put(path, &json!({"dimensions": 3})).await.expect(201);
+    let entries = [
+        ("wiki", "salaries", json!({"labels": ["hr", "secret"]})),
+        ("wiki", "menu", json!({"labels": ["canteen"]})),
+        ("diary", "call", json!({"at": "2026-06-09T21:30:00-07:00"})),
+        ("logs", "e1", json!({"service.name": "billing"})),
+        ("mail", "m1", json!({"to": [{"name": "Ines"}, {"name": "Tomek"}]})),
+    ]
+    .map(|(namespace, key, metadata)| json!({"namespace": namespace, "key": key, "metadata": metadata, "vector": [1, 0, 0]}));
+    client.post(&format!("{path}/entries"), &json!({"entries": entries})).await.expect(200);
+    for (namespace, condition, count) in [
+        ("wiki", json!({"field": "metadata.labels", "not_in": ["secret"]}), 1),
+        ("wiki", json!({"field": "metadata.labels", "eq": "hr"}), 1),
+        ("diary", json!({"field": "metadata.at", "range": {"gte": "2026-06-10T00:00:00Z"}}), 1),
+        ("logs", json!({"field": "metadata.\"service.name\"", "eq": "billing"}), 1),
+        ("mail", json!({"field": "metadata.to[].name", "eq": "Tomek"}), 1),
+        ("wiki", json!({"field": "metadata.doc", "in": []}), 0),
+    ] {
+        let filter = json!({"must": [condition]});
+        let search = json!({"namespaces": [namespace], "vector": [1, 0, 0], "filter": filter});
+        let found = client.post(&format!("{path}/search"), &search).await.expect(200).json();
+        assert_eq!(found["hits"].as_array().unwrap().len(), count, "{filter}");
+        let body = json!({"namespace": namespace, "filter": filter});
+        let counted = client.post(&format!("{path}/entries/count"), &body).await.expect(200).json();
+        assert_eq!(counted["count"], count, "{filter}");
+    }
+    let others = json!({"namespace": "wiki", "filter": {"must": [{"field": "metadata.labels", "not_in": ["secret"]}]}});
+    assert_eq!(client.post(&format!("{path}/entries/delete"), &others).await.expect(200).json()["deleted"], 1);
+    client.get(&format!("{path}/namespaces/wiki/entries/salaries")).await.expect(200);
 }
 
 async fn examples_match(client: &TestClient) {
@@ -66,15 +107,55 @@ async fn examples_match(client: &TestClient) {
     client.post(&format!("{ENTRIES}/delete"), &vacuous).await.expect(422);
 }
 
-async fn random_filters_agree_with_reference(client: &TestClient) {
-    let mut rng = SeededRng::new(7);
+/// Writes tagged background entries, and returns random entries that are nearer to the query than
+/// all of them.
+async fn load(client: &TestClient) -> Vec<Value> {
+    let (mut rng, dimensions) = (SeededRng::new(7), quantized::near().len());
+    client.put("/v1/collections/c", &json!({"dimensions": dimensions})).await.expect(201);
+    let background = (0..quantized::BACKGROUND_ENTRIES).map(|key| {
+        let vector = rng.vector(dimensions);
+        format!("{}\n", json!({"namespace": "n", "key": format!("b{key}"), "vector": vector, "tags": ["background"]}))
+    });
+    assert_eq!(client.import("c", background.collect::<String>()).await["written"], quantized::BACKGROUND_ENTRIES);
     let entries: Vec<Value> = (0..RANDOM_ENTRIES).map(|number| random_entry(&mut rng, number)).collect();
     client.post(ENTRIES, &json!({"entries": entries})).await.expect(200);
     quantized::wait_until_indexed(client, "c", &quantized::near()).await;
+    entries
+}
+
+fn matching_keys<'a>(filter: &Value, entries: &'a [Value]) -> Vec<&'a str> {
+    entries.iter().filter(|entry| filter_matches(filter, entry)).map(|entry| entry["key"].as_str().unwrap()).collect()
+}
+
+/// Searches for values that each path has, with the operators that row signatures express.
+async fn prefilter_passes_every_match(client: &TestClient, entries: &[Value]) {
+    for field in PATH_HEADS.iter().flat_map(|head| PATH_TAILS.map(|tail| format!("metadata.{head}{tail}"))) {
+        let stored = entries.iter().map(|entry| scalars_at(entry, &field)).filter(|scalars| !scalars.is_empty());
+        for scalars in stored.take(3) {
+            for operator in ["in", "any", "all"] {
+                let filter = json!({"must": [{"field": field, operator: scalars}]});
+                // The planner scans if few rows match, so let the background entries match too.
+                let mut search = quantized::request(&quantized::near());
+                search["filter"] = json!({"should": [{"filter": filter}, {"field": "tags", "eq": "background"}]});
+                (search["k"], search["include"]) = (json!(100), json!([]));
+                let response = poll::until("the quantized index to serve a search", INDEX_TIMEOUT, async || {
+                    let response = client.post(quantized::SEARCH_PATH, &search).await.expect(200).json();
+                    let is_indexed =
+                        response["plan"]["strategies"]["quantized"] == 1 && quantized::is_fully_indexed(&response);
+                    if is_indexed { Ok(response) } else { Err(format!("{filter}: {}", response["explain"])) }
+                })
+                .await;
+                assert_eq!(quantized::foreground_keys(&response), matching_keys(&filter, entries), "{filter}");
+            }
+        }
+    }
+}
+
+async fn random_filters_agree_with_reference(client: &TestClient, entries: &[Value]) {
+    let mut rng = SeededRng::new(8);
     for _ in 0..RANDOM_FILTERS {
         let filter = random_filter(&mut rng, 1);
-        let matching = entries.iter().filter(|entry| filter_matches(&filter, entry));
-        let expected: Vec<&str> = matching.map(|entry| entry["key"].as_str().unwrap()).collect();
+        let expected = matching_keys(&filter, entries);
         assert_eq!(list(client, "random", &filter).await, expected, "list: {filter}");
         // The random entries are nearer than all background entries, so every match must be a hit.
         let search = json!({"vector": quantized::near(), "all": true, "k": 100, "include": [], "filter": filter});
@@ -163,8 +244,8 @@ fn random_condition(rng: &mut SeededRng) -> Value {
         }
         _ => random_list(rng, random_scalar),
     };
-    let (first, rest) = (pick(rng, &["a", "\"b.c\""]), pick(rng, &["", "", "[]", ".a", "[].a", "[][]", ".\"b.c\"[]"]));
-    json!({"field": format!("metadata.{first}{rest}"), operator: operand})
+    let (head, tail) = (pick(rng, &PATH_HEADS), pick(rng, &PATH_TAILS));
+    json!({"field": format!("metadata.{head}{tail}"), operator: operand})
 }
 
 fn filter_matches(filter: &Value, entry: &Value) -> bool {
@@ -181,7 +262,7 @@ fn condition_matches(condition: &Value, entry: &Value) -> bool {
     let field = condition["field"].as_str().unwrap();
     let (operator, operand) = condition.as_object().unwrap().iter().find(|(name, _)| *name != "field").unwrap();
     let values = values_at(entry, field);
-    let scalars: Vec<&Value> = values.iter().flat_map(|value| elements(value).iter().chain([*value])).collect();
+    let scalars = scalars_at(entry, field);
     let has = |wanted: &Value| scalars.contains(&wanted);
     let is_list = field.contains("[]") || values.iter().any(|value| value.is_array());
     let mut strings = scalars.iter().filter_map(|scalar| scalar.as_str());
@@ -197,6 +278,12 @@ fn condition_matches(condition: &Value, entry: &Value) -> bool {
         "contains" => strings.any(|string| string.contains(operand.as_str().unwrap())),
         _ => scalars.iter().any(|scalar| is_in_range(scalar, operand)),
     }
+}
+
+/// Returns the scalars at `field`, including the elements of arrays.
+fn scalars_at<'a>(entry: &'a Value, field: &str) -> Vec<&'a Value> {
+    let values = values_at(entry, field).into_iter().flat_map(|value| elements(value).iter().chain([value]));
+    values.filter(|value| !value.is_array() && !value.is_object()).collect()
 }
 
 fn values_at<'a>(entry: &'a Value, field: &str) -> Vec<&'a Value> {

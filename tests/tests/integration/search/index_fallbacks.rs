@@ -6,8 +6,8 @@
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::sql;
 use cluster_tests::data::seeded::SeededRng;
-use cluster_tests::fixtures::quantized;
 use cluster_tests::fixtures::quantized::{SEARCH_PATH, foreground_keys, near};
+use cluster_tests::fixtures::{keyword, quantized};
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
@@ -43,6 +43,7 @@ async fn search_falls_back_to_exact_scan_if_agent_hangs_or_dies() {
         Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::new("index_agent_down").workers(1) }).await;
     let client = cluster.client();
     quantized::create(&client).await;
+    keyword::enable(&client).await;
     let (worker, table) = quantized::table_of_n0(&cluster, &client).await;
     // The planner assumes that an exact scan is large until the table's rows have been counted.
     sql::rows(
@@ -67,12 +68,19 @@ async fn search_falls_back_to_exact_scan_if_agent_hangs_or_dies() {
         foreground_keys(&assert_exact_fallback(&client, "c", &near(), "agent_unavailable").await),
         ["while-hung"]
     );
+    // A search waits for a hung agent for a share of its deadline, so this deadline is short.
+    let hung = client.request(Method::POST, SEARCH_PATH).header("X-Timeout-Ms", "15000").json(&keyword::request());
+    let response = hung.send().await.expect(200).json();
+    assert_eq!(keyword::compare(&response, &keyword::documents(&client).await), Ok(()));
     cluster.kill(worker.agent_pid).await;
     quantized::put(&client, "while-dead", &near()).await;
     assert_eq!(
         foreground_keys(&assert_exact_fallback(&client, "c", &near(), "agent_unavailable").await),
         ["while-dead", "while-hung"]
     );
+    let response = keyword::assert_current(&client).await;
+    let shards = quantized::shards(&response);
+    assert!(shards.iter().all(|shard| shard["run"]["fallback"] == "agent_unavailable"), "{response}");
 
     sql::rows(&worker.owner_dsn(), SLOW_DISTANCE).await;
     let too_slow =
@@ -86,7 +94,8 @@ async fn search_falls_back_to_exact_scan_if_agent_hangs_or_dies() {
         foreground_keys(&quantized::wait_until_indexed(&client, "c", &near()).await),
         ["while-dead", "while-hung"]
     );
-    cluster.finish(&[&WORKER_LOSS_LOGS[..], &["could not use its vector index"]].concat()).await;
+    keyword::assert_indexed(&client).await;
+    cluster.finish(&[&WORKER_LOSS_LOGS[..], &["could not use its index"]].concat()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

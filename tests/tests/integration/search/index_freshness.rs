@@ -1,6 +1,6 @@
-//! Verifies that searches miss no write in the cases that are hard for the quantized index, which
-//! tracks changes by transaction ID. Rows that are not indexed yet (the tail) are read from the
-//! table.
+//! Verifies that searches miss no write in the cases that are hard for the agent's indexes, which
+//! track changes by transaction ID. Rows that are not indexed yet (the tail) are read from the
+//! table. A keyword search must also reflect every write in its scores.
 //!
 //! A row with the vector `near()` must be a hit, and one with `far()` must not. `quantized::pause`
 //! stops index maintenance, so that later writes stay in the tail.
@@ -10,8 +10,8 @@
 use cluster_tests::api::findings::DRIFT_CORRECTED_LOG;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::{moves, sql, standbys};
-use cluster_tests::fixtures::quantized;
 use cluster_tests::fixtures::quantized::{BACKGROUND_ENTRIES, SEARCH_PATH, far, foreground_keys, insert_sql, near};
+use cluster_tests::fixtures::{keyword, quantized};
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
@@ -29,11 +29,23 @@ async fn start_single_worker(name: &'static str) -> (Cluster, TestClient) {
         Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::new(name).workers(1).short_intervals() }).await;
     let client = cluster.client();
     quantized::create(&client).await;
+    keyword::enable(&client).await;
     (cluster, client)
 }
 
 async fn assert_indexed(client: &TestClient, keys: &[&str]) {
     assert_eq!(foreground_keys(&quantized::wait_until_indexed(client, "c", &near()).await), keys);
+    keyword::assert_indexed(client).await;
+}
+
+/// Waits until keyword searches reflect a change that the triggers did not record.
+async fn wait_for_text_index_rebuild(client: &TestClient) {
+    let documents = keyword::documents(client).await;
+    poll::until("the text index to be rebuilt", TIMEOUT, async || {
+        let response = keyword::search(client, "c", &keyword::request()).await;
+        if keyword::uses_index(&response) { keyword::compare(&response, &documents) } else { Err(response.to_string()) }
+    })
+    .await;
 }
 
 async fn wait_for_scanned_rows(client: &TestClient, rows: usize) {
@@ -78,7 +90,16 @@ async fn api_and_sql_writes_are_found_before_and_after_indexing() {
         3,
         "{stale}"
     );
+    keyword::assert_current_with_index(&client).await;
+    // These updates add a term, remove a term, change only the length, and remove the value.
+    for value in ["'far near near'", "'filler'", "'filler filler filler'", "null", "'far'"] {
+        sql::rows(&dsn, &format!("update {table} set value = {value} where key = 't0'")).await;
+        keyword::assert_current_with_index(&client).await;
+    }
+    client.delete("/v1/collections/c/namespaces/n1/entries/t1").await.expect(200);
+    let lagging = keyword::assert_current_with_index(&client).await;
     quantized::resume(&cluster);
+    assert_eq!(keyword::assert_indexed(&client).await["hits"], lagging["hits"]);
     assert_indexed(&client, &["comes", "new"]).await;
     wait_for_scanned_rows(&client, BACKGROUND_ENTRIES + 3).await;
 
@@ -89,8 +110,10 @@ async fn api_and_sql_writes_are_found_before_and_after_indexing() {
         sql::rows(&dsn, concurrent_sql).await;
         sql::rows(&dsn, &format!("update {table} set embedding = '{:?}' where key = 'new'", far())).await;
         quantized::wait_until_indexed(&client, "c", &near()).await;
+        keyword::assert_indexed(&client).await;
         quantized::pause(&cluster).await;
         late.run("commit").await;
+        keyword::assert_current_with_index(&client).await;
         assert!(foreground_keys(&quantized::search(&client).await).contains(&key));
         quantized::resume(&cluster);
     }
@@ -99,7 +122,8 @@ async fn api_and_sql_writes_are_found_before_and_after_indexing() {
     // A write that bypasses the trigger is found once the agent has repaired the trigger and
     // rebuilt the index.
     let bypass = format!(
-        "alter table {table} disable trigger all; update {table} set embedding = '{:?}' where key = 'leaves'",
+        "alter table {table} disable trigger all; \
+         update {table} set value = 'near', embedding = '{:?}' where key = 'leaves'",
         near()
     );
     sql::rows(&dsn, &bypass).await;
@@ -112,6 +136,7 @@ async fn api_and_sql_writes_are_found_before_and_after_indexing() {
         }
     })
     .await;
+    wait_for_text_index_rebuild(&client).await;
     cluster.finish(&[DRIFT_CORRECTED_LOG]).await;
 }
 
@@ -125,6 +150,7 @@ async fn deleted_expired_and_truncated_rows_leave_the_index() {
         quantized::put(&client, key, &near()).await;
     }
     wait_for_scanned_rows(&client, BACKGROUND_ENTRIES + 30).await;
+    keyword::assert_indexed(&client).await;
 
     // All candidates of the first fetch round have been deleted, so the search needs another round.
     quantized::pause(&cluster).await;
@@ -136,17 +162,29 @@ async fn deleted_expired_and_truncated_rows_leave_the_index() {
     assert_eq!((&response["hits"], foreground_keys(&response)), (&exact["hits"], vec!["k07"]));
     let fetches = response["explain"]["phases"].as_array().unwrap().iter().filter(|phase| phase["phase"] == "fetch");
     assert!(fetches.count() > 1, "{response}");
+    keyword::assert_current_with_index(&client).await;
     quantized::resume(&cluster);
     wait_for_scanned_rows(&client, BACKGROUND_ENTRIES + 1).await;
     assert_indexed(&client, &["k07"]).await;
 
     sql::rows(&dsn, &format!("update {table} set expires_at = now() + interval '2 seconds' where key = 'k07'")).await;
+    // The row expires without another write, while the paused text index still contains it.
+    keyword::wait_until_indexed(&client, "c", "far").await;
+    quantized::pause(&cluster).await;
+    poll::until("the entry to expire", TIMEOUT, async || {
+        let response = client.get("/v1/collections/c/namespaces/n0/entries/k07").await;
+        if response.status == 404 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    keyword::assert_current_with_index(&client).await;
+    quantized::resume(&cluster);
     wait_for_scanned_rows(&client, BACKGROUND_ENTRIES).await;
 
     let rows: usize =
         sql::rows(&dsn, &format!("select count(*) from {table} where key like 'b%'")).await[0].parse().unwrap();
     sql::rows(&dsn, &format!("truncate {table}")).await;
     wait_for_scanned_rows(&client, BACKGROUND_ENTRIES - rows).await;
+    wait_for_text_index_rebuild(&client).await;
     cluster.finish(&[]).await;
 }
 
@@ -189,6 +227,8 @@ async fn index_is_not_used_after_a_crash_reuses_transaction_ids() {
         quantized::shards(&response).iter().all(|shard| shard["run"]["fallback"] == "index_unavailable"),
         "{response}"
     );
+    let response = keyword::assert_current(&client).await;
+    assert_eq!(response["plan"]["strategies"]["text_index"], 0, "{response}");
     quantized::resume(&cluster);
     assert_indexed(&client, &["new"]).await;
     cluster.finish(&[&WORKER_LOSS_LOGS[..], &standbys::PRIMARY_LOSS_LOGS].concat()).await;
@@ -203,6 +243,7 @@ async fn standby_finds_a_transaction_that_commits_late() {
     let client = cluster.client();
     standbys::wait_until_healthy_with(&client, 2).await;
     quantized::create(&client).await;
+    keyword::enable(&client).await;
     let (primary, table) = quantized::table_of_n0(&cluster, &client).await;
     let mut request = quantized::request(&near());
     request["consistency"] = json!("eventual");
@@ -218,12 +259,33 @@ async fn standby_finds_a_transaction_that_commits_late() {
         })
         .await;
     };
+    let keyword_request = keyword::with(&keyword::request(), json!({"consistency": "eventual"}));
+    let wait_for_keyword_scores = async || {
+        let documents = keyword::documents(&client).await;
+        poll::until("the standby to return the current keyword scores", TIMEOUT, async || {
+            let response = keyword::search(&client, "c", &keyword_request).await;
+            if keyword::uses_index(&response) && quantized::shards(&response)[0]["role"] == "standby" {
+                keyword::compare(&response, &documents)
+            } else {
+                Err(response.to_string())
+            }
+        })
+        .await;
+    };
     let late = sql::SqlSession::open(&primary.owner_dsn()).await;
     late.run(&format!("begin; {}", insert_sql(&table, "late", &near()))).await;
     quantized::put(&client, "early", &near()).await;
     wait_on_standby(&["early"]).await;
+    wait_for_keyword_scores().await;
     late.run("commit").await;
     wait_on_standby(&["early", "late"]).await;
+    wait_for_keyword_scores().await;
+
+    quantized::pause(&cluster).await;
+    quantized::put(&client, "early", &far()).await;
+    client.delete("/v1/collections/c/namespaces/n1/entries/t1").await.expect(200);
+    wait_for_keyword_scores().await;
+    quantized::resume(&cluster);
     cluster.finish(&[]).await;
 }
 
@@ -233,6 +295,7 @@ async fn moved_shard_has_a_warm_index_with_catch_up_writes() {
     let cluster = Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::new("index_move").workers(2) }).await;
     let client = cluster.client();
     quantized::create(&client).await;
+    keyword::enable(&client).await;
     quantized::put(&client, "deleted", &near()).await;
     let (source, _) = quantized::table_of_n0(&cluster, &client).await;
     let target = cluster.layout().workers.into_iter().find(|worker| worker.name != source.name).unwrap();
@@ -250,16 +313,17 @@ async fn moved_shard_has_a_warm_index_with_catch_up_writes() {
     std::fs::write(&failpoint, "").unwrap();
     let id = moves::start(&client, moves::shard_of(&client, "c", "n0").await.0, &target.group).await;
     moves::wait_for_failpoint(&cluster, "after-build_indexes", TIMEOUT).await;
-    // The cluster also has its default collection.
-    assert_eq!(builds().await, builds_before + 2, "the copy must be indexed before the move continues");
+    // The collection has 2 indexes, and the default collection has 1.
+    assert_eq!(builds().await, builds_before + 3, "the copy must be indexed before the move continues");
     quantized::put(&client, "replicated", &near()).await;
     client.delete("/v1/collections/c/namespaces/n0/entries/deleted").await.expect(200);
     std::fs::remove_file(&failpoint).unwrap();
     assert_eq!(moves::wait_until_finished(&client, id).await["phase"], "done");
 
     assert_eq!(foreground_keys(&quantized::search(&client).await), ["replicated"]);
+    keyword::assert_current(&client).await;
     assert_indexed(&client, &["replicated"]).await;
     wait_for_scanned_rows(&client, BACKGROUND_ENTRIES + 1).await;
-    assert_eq!(builds().await, builds_before + 2, "the cutover keeps the index");
+    assert_eq!(builds().await, builds_before + 3, "the cutover keeps the index");
     cluster.finish(&[]).await;
 }

@@ -3,15 +3,16 @@
 //!
 //! A tracked key is *present* if its vector is near the query. Deleting it and moving it far away
 //! both count as deletes, so each change of presence must be seen through the index or through the
-//! scan of rows that are not indexed yet (the tail).
+//! scan of rows that are not indexed yet (the tail). Only a present key's value has the term `near`,
+//! so vector and keyword searches must observe the same history.
 
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::standbys::PRIMARY_LOSS_LOGS;
 use cluster_tests::cluster::{moves, sql, standbys};
-use cluster_tests::fixtures::quantized;
 use cluster_tests::fixtures::quantized::{SEARCH_PATH, far, near};
+use cluster_tests::fixtures::{keyword, quantized};
 use cluster_tests::history::{
     self, CheckOptions, ObservedValue, Operation, OperationCounts, OperationKind, ReadGuarantee, ReadOperation,
     WriteOperation, WriteOutcome,
@@ -31,34 +32,46 @@ const TOKEN: &str = "x-session-token";
 const KEYS: [&str; 4] = ["k0", "k1", "k2", "manual"];
 /// The index in `KEYS` of the key that manual SQL writes, and thus the number of API sessions.
 const MANUAL: usize = 3;
-/// Number of indexed searches that must follow each fault, on primaries and on standbys.
+/// Number of indexed searches that must follow each fault, per mode, on primaries and on standbys.
 const SEARCHES_PER_STEP: usize = 20;
+
+/// The kind of a search.
+#[derive(Clone, Copy)]
+enum Mode {
+    Vector,
+    Keyword,
+}
 
 /// Collects the history of operations, and counts the searches that used the index on every shard.
 struct Recorder {
     started: Instant,
     operations: Mutex<Vec<Operation>>,
     next_content: AtomicUsize,
-    indexed_on_primaries: AtomicUsize,
-    indexed_on_standbys: AtomicUsize,
+    /// One counter per [`Mode`].
+    indexed_on_primaries: [AtomicUsize; 2],
+    /// One counter per [`Mode`].
+    indexed_on_standbys: [AtomicUsize; 2],
     done: AtomicBool,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn searches_reflect_every_acknowledged_write() {
-    let options = ClusterOptions::new("index_history").workers(6).replicas(3).coordinators(2).short_intervals();
+    let options =
+        ClusterOptions::new("index_history").short_deadline().workers(6).replicas(3).coordinators(2).short_intervals();
     let mut cluster = Cluster::start(ClusterOptions { shards: 4, ..options }).await;
     let clients = [cluster.client_for(1), cluster.client_for(2)];
     let client = &clients[0];
     standbys::wait_until_healthy(client).await;
     quantized::create(client).await;
+    keyword::enable(client).await;
     clients[1].wait_until_active("c").await;
+    keyword::wait_until_indexed(&clients[1], "c", "filler").await;
     let recorder = Arc::new(Recorder {
         started: Instant::now(),
         operations: Mutex::default(),
         next_content: AtomicUsize::new(1),
-        indexed_on_primaries: AtomicUsize::new(0),
-        indexed_on_standbys: AtomicUsize::new(0),
+        indexed_on_primaries: Default::default(),
+        indexed_on_standbys: Default::default(),
         done: AtomicBool::new(false),
     });
     let mut sessions: JoinSet<()> =
@@ -67,8 +80,9 @@ async fn searches_reflect_every_acknowledged_write() {
     let (primary, table) = quantized::table_of_n0(&cluster, client).await;
     let manual = sql::SqlSession::open(&primary.owner_dsn()).await;
     let (content, invoked) = (recorder.next_content_id(), recorder.started.elapsed());
-    let set_content =
-        |content| format!("update {table} set value = '{content}', embedding = '{:?}' where key = 'manual'", near());
+    let set_content = |content| {
+        format!("update {table} set value = '{content} near', embedding = '{:?}' where key = 'manual'", near())
+    };
     manual.run(&format!("begin; {}; {}", quantized::insert_sql(&table, "manual", &far()), set_content(content))).await;
     recorder.wait_for_searches("an open transaction").await;
     manual.run("commit").await;
@@ -76,7 +90,8 @@ async fn searches_reflect_every_acknowledged_write() {
     recorder.wait_for_searches("a late commit").await;
 
     let content = recorder.next_content_id();
-    let move_away = format!("update {table} set embedding = '{:?}', version = 2 where key = 'manual'", far());
+    let move_away =
+        format!("update {table} set value = 'far', embedding = '{:?}', version = 2 where key = 'manual'", far());
     for (statement, content, versions) in [(move_away, None, vec![]), (set_content(content), Some(content), vec![2])] {
         let invoked = recorder.started.elapsed();
         manual.run(&statement).await;
@@ -138,9 +153,9 @@ async fn run_session(recorder: Arc<Recorder>, clients: [TestClient; 2], number: 
         let content = (step % 2 == 0).then(|| recorder.next_content_id());
         let request = match (content, step % 4) {
             (Some(content), _) => {
-                writer.request(Method::PUT, &path).json(&json!({"value": content.to_string(), "vector": near()}))
+                writer.request(Method::PUT, &path).json(&json!({"value": format!("{content} near"), "vector": near()}))
             }
-            (None, 1) => writer.request(Method::PUT, &path).json(&json!({"vector": far()})),
+            (None, 1) => writer.request(Method::PUT, &path).json(&json!({"value": "far", "vector": far()})),
             (None, _) => writer.request(Method::DELETE, &path),
         };
         let invoked = recorder.started.elapsed();
@@ -156,8 +171,11 @@ async fn run_session(recorder: Arc<Recorder>, clients: [TestClient; 2], number: 
         recorder.record_write(number, invoked, content, outcome);
         // Sometimes the search waits long enough for the write to leave the tail.
         tokio::time::sleep(Duration::from_millis(if step % 3 == 0 { 150 } else { 0 })).await;
-        recorder.search(reader, number, ReadGuarantee::Session, &mut token).await;
-        recorder.search(reader, number, ReadGuarantee::Latest, &mut String::new()).await;
+        // Each mode regularly comes first after each kind of write.
+        for mode in if step / 8 % 2 == 0 { [Mode::Vector, Mode::Keyword] } else { [Mode::Keyword, Mode::Vector] } {
+            recorder.search(reader, number, mode, ReadGuarantee::Session, &mut token).await;
+            recorder.search(reader, number, mode, ReadGuarantee::Latest, &mut String::new()).await;
+        }
     }
 }
 
@@ -179,8 +197,21 @@ impl Recorder {
         );
     }
 
-    async fn search(&self, client: &TestClient, session: usize, guarantee: ReadGuarantee, token: &mut String) {
-        let mut body = quantized::request(&near());
+    async fn search(
+        &self,
+        client: &TestClient,
+        session: usize,
+        mode: Mode,
+        guarantee: ReadGuarantee,
+        token: &mut String,
+    ) {
+        let (mut body, strategy) = match mode {
+            Mode::Vector => (quantized::request(&near()), "quantized"),
+            // The fixture's entries with the term `filler` score lower, and fill the remaining hits.
+            Mode::Keyword => {
+                (keyword::with(&keyword::request(), json!({"text": "near filler", "k": 10})), "text_index")
+            }
+        };
         body["consistency"] = json!(if guarantee == ReadGuarantee::Session { "session" } else { "primary" });
         let (request, invoked) = (client.request(Method::POST, SEARCH_PATH).json(&body), self.started.elapsed());
         let response = if token.is_empty() { request } else { request.header(TOKEN, &*token) }.send().await;
@@ -194,7 +225,7 @@ impl Recorder {
         let observe = |key: &str| {
             let hit = hits.iter().find(|hit| hit["key"] == key)?;
             Some(ObservedValue {
-                content: hit["value"].as_str().unwrap().parse().unwrap(),
+                content: hit["value"].as_str().unwrap().strip_suffix(" near").unwrap().parse().unwrap(),
                 version: hit["version"].as_i64().unwrap(),
             })
         };
@@ -210,18 +241,20 @@ impl Recorder {
             next.clone_into(token);
         }
         let shards = quantized::shards(&response);
-        if shards.iter().all(|shard| shard["strategy"] == "quantized") {
+        if shards.iter().all(|shard| shard["strategy"] == strategy) {
             let on_standby = shards.iter().any(|shard| shard["role"] == "standby");
-            if on_standby { &self.indexed_on_standbys } else { &self.indexed_on_primaries }.fetch_add(1, Relaxed);
+            let counters = if on_standby { &self.indexed_on_standbys } else { &self.indexed_on_primaries };
+            counters[mode as usize].fetch_add(1, Relaxed);
         }
     }
 
     async fn wait_for_searches(&self, after: &str) {
-        for counter in [&self.indexed_on_primaries, &self.indexed_on_standbys] {
+        let counters = || self.indexed_on_primaries.iter().chain(&self.indexed_on_standbys);
+        for counter in counters() {
             counter.store(0, Relaxed);
         }
         poll::until(&format!("indexed searches after {after}"), TIMEOUT, async || {
-            let counts = [&self.indexed_on_primaries, &self.indexed_on_standbys].map(|counter| counter.load(Relaxed));
+            let counts: Vec<usize> = counters().map(|counter| counter.load(Relaxed)).collect();
             if counts.iter().all(|count| *count >= SEARCHES_PER_STEP) { Ok(()) } else { Err(format!("{counts:?}")) }
         })
         .await;

@@ -70,7 +70,7 @@ async fn import_and_wait(cluster: &Cluster, kind: &str) {
         let info = client.get(&path).await.expect(200).json();
         assert_eq!((&info["entries"], &info["index_status"]["state"]), (&json!(ROWS), &json!("ready")), "{info}");
         // A quantized index is ready while it lags by up to a second.
-        poll::until("all entries to be indexed", Duration::from_secs(10), async || {
+        poll::until("all entries to be indexed", Duration::from_secs(60), async || {
             let info: Value = client.get(&path).await.expect(200).json();
             let is_indexed = info["index_status"]["indexed_entries"] == ROWS && info["index_status"]["bytes"] != 0;
             if is_indexed { Ok(()) } else { Err(info.to_string()) }

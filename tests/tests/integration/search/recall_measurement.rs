@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::api::command_line::CommandLine;
+use cluster_tests::api::findings;
 use cluster_tests::data::seeded::SeededRng;
 use cluster_tests::data::wordnet;
 use cluster_tests::data::wordnet::SampleEntry;
@@ -146,7 +147,7 @@ async fn live_searches_are_estimated(client: &TestClient, entries: &[SampleEntry
     let estimates = client.get(RECALL).await.expect(200).json();
     let estimate = &estimates["estimates"][0];
     assert_eq!((&estimate["profile"], &estimate["target_recall"]), (&json!("balanced"), &json!(0.98)), "{estimates}");
-    assert_eq!(client.get("/v1/admin/findings").await.expect(200).json(), json!({"findings": []}));
+    findings::wait_for_none(client).await;
 }
 
 async fn cli_shows_recall(atoll: &CommandLine) {

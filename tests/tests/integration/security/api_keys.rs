@@ -20,7 +20,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn api_keys_are_enforced_throughout_their_life_cycle() {
-    let mut cluster = Cluster::start(ClusterOptions::new("api_keys").workers(1).coordinators(2)).await;
+    let mut cluster = Cluster::start(ClusterOptions::new("api_keys").short_deadline().workers(1).coordinators(2)).await;
     let (client, other) = (cluster.client(), cluster.client_for(2));
     leaderless_coordinator_rejects_requests(&mut cluster, &other).await;
     client.put(ENTRY_PATH, &json!({"value": "open", "vector": vec![1; 384]})).await.expect(201);

@@ -5,4 +5,5 @@ mod cluster_tls;
 mod key_propagation;
 mod namespace_isolation;
 mod postgres_tls;
+mod tenant_statistics;
 mod tls_rejections;

@@ -4,9 +4,11 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::fixtures::quantized;
+use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
 use serde_json::{Value, json};
+use std::time::Duration;
 
 const ENTRIES_PATH: &str = "/v1/collections/c/entries";
 const SEARCH_PATH: &str = "/v1/collections/c/search";
@@ -18,6 +20,8 @@ async fn null_vectors_own_ttls_and_creation_times_are_stored() {
     client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
 
     check_null_vectors(&client).await;
+    check_write_back(&client).await;
+    check_expiry(&client).await;
     check_own_ttl(&client).await;
     check_import(&client).await;
     check_round_trips(&client).await;
@@ -69,6 +73,39 @@ async fn check_null_vectors(client: &TestClient) {
     assert_eq!(problem["errors"][0]["pointer"], "/like");
 }
 
+/// Writes back an entry that was listed without its vector, on every write path.
+async fn check_write_back(client: &TestClient) {
+    let list = async |key: &str, include: Value| {
+        let filter = json!({"must": [{"field": "key", "eq": key}]});
+        let body = json!({"namespace": "n", "filter": filter, "include": include});
+        client.post(&format!("{ENTRIES_PATH}/list"), &body).await.expect(200).json()["entries"][0].take()
+    };
+    assert_eq!(list("a", json!(["vector"])).await.get("vector"), Some(&Value::Null));
+    let listed = list("f", json!(["value", "metadata", "tags"])).await;
+    assert_eq!(listed.get("vector"), None);
+
+    let summary = client.import("c", listed.to_string()).await;
+    assert_eq!(summary["first_failures"][0]["problem"]["errors"][0]["pointer"], "/vector", "{summary}");
+    let mut body = listed;
+    body.as_object_mut().unwrap().retain(|name, _| ["value", "metadata", "tags", "vector"].contains(&name.as_str()));
+    client.put(&path("c", "f"), &body).await.expect(200);
+    client.patch(&path("c", "f"), &body).await.expect(200);
+    (body["namespace"], body["key"]) = (json!("n"), json!("f"));
+    client.post(ENTRIES_PATH, &json!({"entries": [body]})).await.expect(200);
+    assert_eq!(get(client, "c", "f").await["vector"], json!([1.0, 5.0]));
+}
+
+async fn check_expiry(client: &TestClient) {
+    client.put(&path("c", "brief"), &json!({"vector": [1, 0], "ttl_seconds": 1})).await.expect(201);
+    poll::until("the entry to expire", Duration::from_secs(60), async || {
+        let response = client.get(&path("c", "brief")).await;
+        if response.status == 404 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    assert_hits(client, &["b", "f"]).await;
+    assert_eq!(client.post(&format!("{ENTRIES_PATH}/count"), &json!({})).await.expect(200).json()["count"], 6);
+}
+
 /// Returns the time from the last change of the entry `t` to its expiry, in seconds.
 async fn lifetime(client: &TestClient) -> Option<i64> {
     let entry = get(client, "c", "t").await;
@@ -116,6 +153,8 @@ async fn check_round_trips(client: &TestClient) {
     client.put("/v1/collections/imported", &json!({"dimensions": 2, "distribution": "reference"})).await.expect(201);
     client.import("imported", to_ndjson(&exported)).await;
     assert_eq!(client.export("imported", None).await, exported);
+    let imported = get(client, "imported", "t").await;
+    assert_eq!(json!([imported["created_at"], imported["ttl_seconds"]]), json!(["1969-06-10T04:30:00.000000Z", 900]));
 
     client.put("/v1/collections/restored", &json!({"dimensions": 2})).await.expect(201);
     let restore = client.request(Method::POST, "/v1/collections/restored/restore");

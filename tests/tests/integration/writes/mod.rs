@@ -2,6 +2,7 @@
 
 mod crash_durability;
 mod delete_validation;
+mod embedders;
 mod entries;
 mod entry_fields;
 mod import_into_dropped_collection;

@@ -24,7 +24,7 @@ const EXISTING_KEYS: &[&str] = &["put", "again", "gone", "patched", "keyed"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_write_is_not_acknowledged_without_standby() {
-    let options = ClusterOptions { workers: 1, shards: 1, ..ClusterOptions::new("quorum_durability") };
+    let options = ClusterOptions { workers: 1, shards: 1, ..ClusterOptions::new("quorum_durability").short_deadline() };
     let cluster = Cluster::start(options).await;
     let client = cluster.client();
     let owner_dsn = cluster.layout().workers[0].owner_dsn();
@@ -83,7 +83,7 @@ async fn quorum_write_is_not_acknowledged_without_standby() {
 /// anything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_write_is_rejected_when_all_standbys_are_down() {
-    let options = ClusterOptions::new("quorum_without_standbys").workers(3).replicas(3);
+    let options = ClusterOptions::new("quorum_without_standbys").short_deadline().workers(3).replicas(3);
     let mut cluster = Cluster::start(options).await;
     let client = cluster.client();
     for (collection, durability) in [("careful", "quorum"), ("quick", "local")] {

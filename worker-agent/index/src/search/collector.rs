@@ -4,7 +4,7 @@
 //! row has `k` rows that are nearer, so it cannot be among the `k` nearest.
 
 use crate::codes::Estimate;
-use crate::storage::Segment;
+use crate::storage::VectorSegment;
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
@@ -13,7 +13,7 @@ use std::collections::BinaryHeap;
 pub(super) struct Hit<'a> {
     /// The number of the `Search::scan` call that found the row, from 0.
     pub(super) scan: usize,
-    pub(super) segment: &'a Segment,
+    pub(super) segment: &'a VectorSegment,
     pub(super) row: usize,
     pub(super) estimate: Estimate,
 }

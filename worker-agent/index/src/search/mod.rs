@@ -3,9 +3,9 @@
 mod collector;
 
 use crate::codes::{BLOCK_ROWS, Estimator, VectorError, prepare_vector};
-use crate::storage::{Index, Scope, Segment};
+use crate::storage::{Index, Scope, VectorSegment};
 use atoll_proto::Metric;
-use atoll_proto::internal::quantized::RowFilter;
+use atoll_proto::internal::index::RowFilter;
 use collector::{Collector, Hit};
 use fearless_simd::{Level, Simd, dispatch};
 use std::ops::Range;
@@ -65,9 +65,9 @@ pub struct SearchResult<'a> {
 /// Row counts of a search's stages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScanStats {
-    /// Rows whose 1-bit code was scanned.
+    /// Rows whose 1-bit code was scanned, or the query terms' postings of live rows in the scope.
     pub scanned: usize,
-    /// Rows whose 4-bit code was read.
+    /// Rows whose 4-bit code was read, or whose full BM25 score was computed.
     pub refined: usize,
 }
 
@@ -121,7 +121,7 @@ impl<'a> Search<'a> {
     /// Fails if the index has another metric or number of dimensions than the query.
     pub fn scan(&mut self, index: &'a Index, scope: Scope<'_>) -> Result<(), VectorError> {
         let estimator = Estimator::new(&index.quantizer, self.metric, &self.query, self.confidence)?;
-        for segment in &index.segments {
+        for segment in index.segments.iter() {
             for rows in segment.ranges(scope, self.excluded) {
                 dispatch!(Level::new(), simd => self.scan_rows(simd, &estimator, segment, rows));
             }
@@ -153,7 +153,7 @@ impl<'a> Search<'a> {
     }
 
     #[inline(always)]
-    fn scan_rows<S: Simd>(&mut self, simd: S, estimator: &Estimator, segment: &'a Segment, rows: Range<usize>) {
+    fn scan_rows<S: Simd>(&mut self, simd: S, estimator: &Estimator, segment: &'a VectorSegment, rows: Range<usize>) {
         let mut pending = Vec::with_capacity(REFINE_BATCH + BLOCK_ROWS);
         for block in rows.start / BLOCK_ROWS..rows.end.div_ceil(BLOCK_ROWS) {
             let (live, (signs, factors)) = (segment.live_mask(block, &rows), segment.block(block));
@@ -175,7 +175,7 @@ impl<'a> Search<'a> {
 
     /// Offers the rows to the collector with their 4-bit estimates, and empties `rows`.
     #[inline(always)]
-    fn refine<S: Simd>(&mut self, simd: S, estimator: &Estimator, segment: &'a Segment, rows: &mut Vec<usize>) {
+    fn refine<S: Simd>(&mut self, simd: S, estimator: &Estimator, segment: &'a VectorSegment, rows: &mut Vec<usize>) {
         self.stats.refined += rows.len();
         rows.iter().for_each(|row| segment.prefetch(*row));
         for row in rows.drain(..) {

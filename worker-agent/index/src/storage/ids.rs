@@ -22,7 +22,7 @@ pub(crate) struct RowId<'a> {
 
 /// IDs in ascending order. Each namespace is stored once.
 #[derive(Debug, Default)]
-pub(super) struct SortedIds {
+pub(crate) struct SortedIds {
     namespaces: Strings,
     /// For each namespace, the number of its first row.
     first_rows: Vec<usize>,
@@ -31,7 +31,7 @@ pub(super) struct SortedIds {
 
 impl SortedIds {
     /// Appends an ID that is not less than any earlier one.
-    pub(super) fn push(&mut self, id: RowId<'_>) {
+    pub(crate) fn push(&mut self, id: RowId<'_>) {
         if self.first_rows.is_empty() || self.namespaces.get(self.first_rows.len() - 1) != id.namespace {
             self.namespaces.push(id.namespace);
             self.first_rows.push(self.keys.len());
@@ -39,17 +39,17 @@ impl SortedIds {
         self.keys.push(id.key);
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.keys.len()
     }
 
-    pub(super) fn get(&self, row: usize) -> RowId<'_> {
+    pub(crate) fn get(&self, row: usize) -> RowId<'_> {
         let namespace = self.first_rows.partition_point(|first| *first <= row) - 1;
         RowId { namespace: self.namespaces.get(namespace), key: self.keys.get(row) }
     }
 
     /// Iterates over the IDs in row order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = RowId<'_>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = RowId<'_>> {
         (0..self.namespaces.len()).flat_map(move |number| {
             let namespace = self.namespaces.get(number);
             self.rows_of(number..number + 1).map(move |row| RowId { namespace, key: self.keys.get(row) })
@@ -57,14 +57,12 @@ impl SortedIds {
     }
 
     /// Returns the number of the row with this ID.
-    pub(super) fn find(&self, id: RowId<'_>) -> Option<usize> {
-        let rows = self.namespace_rows(id.namespace);
-        let row = self.keys.partition_point(rows.clone(), |key| key < id.key);
-        (row < rows.end && self.keys.get(row) == id.key).then_some(row)
+    pub(crate) fn find(&self, id: RowId<'_>) -> Option<usize> {
+        self.keys.find(self.namespace_rows(id.namespace), id.key)
     }
 
     /// Returns the rows in a scope, as ascending, disjoint and non-empty ranges.
-    pub(super) fn ranges(&self, scope: Scope<'_>) -> Vec<Range<usize>> {
+    pub(crate) fn ranges(&self, scope: Scope<'_>) -> Vec<Range<usize>> {
         let mut ranges = match scope {
             Scope::All => vec![self.prefix_rows("")],
             Scope::Prefix(prefix) => vec![self.prefix_rows(prefix)],
@@ -76,23 +74,19 @@ impl SortedIds {
         ranges
     }
 
-    pub(super) fn shrink_to_fit(&mut self) {
+    pub(crate) fn shrink_to_fit(&mut self) {
         self.first_rows.shrink_to_fit();
-        for strings in [&mut self.namespaces, &mut self.keys] {
-            strings.text.shrink_to_fit();
-            strings.ends.shrink_to_fit();
-        }
+        self.namespaces.shrink_to_fit();
+        self.keys.shrink_to_fit();
     }
 
-    pub(super) fn memory_bytes(&self) -> usize {
-        let strings = [&self.namespaces, &self.keys].map(|strings| strings.text.len() + size_of_val(&*strings.ends));
-        strings.iter().sum::<usize>() + size_of_val(&*self.first_rows)
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.namespaces.memory_bytes() + self.keys.memory_bytes() + size_of_val(&*self.first_rows)
     }
 
     fn namespace_rows(&self, namespace: &str) -> Range<usize> {
-        let first = self.namespaces.partition_point(0..self.namespaces.len(), |name| name < namespace);
-        let exists = first < self.namespaces.len() && self.namespaces.get(first) == namespace;
-        self.rows_of(first..first + usize::from(exists))
+        let number = self.namespaces.find(0..self.namespaces.len(), namespace);
+        number.map_or(0..0, |number| self.rows_of(number..number + 1))
     }
 
     fn prefix_rows(&self, prefix: &str) -> Range<usize> {
@@ -111,24 +105,39 @@ impl SortedIds {
 
 /// A list of strings in one allocation.
 #[derive(Debug, Default)]
-pub(super) struct Strings {
+pub(crate) struct Strings {
     text: String,
     ends: Vec<usize>,
 }
 
 impl Strings {
-    pub(super) fn push(&mut self, value: &str) {
+    pub(crate) fn push(&mut self, value: &str) {
         self.text.push_str(value);
         self.ends.push(self.text.len());
     }
 
-    pub(super) fn get(&self, number: usize) -> &str {
+    pub(crate) fn get(&self, number: usize) -> &str {
         let start = number.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         &self.text[start..self.ends[number]]
     }
 
-    fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ends.len()
+    }
+
+    /// Returns the number of `value` within a range of strings in ascending order.
+    pub(crate) fn find(&self, range: Range<usize>, value: &str) -> Option<usize> {
+        let number = self.partition_point(range.clone(), |other| other < value);
+        (number < range.end && self.get(number) == value).then_some(number)
+    }
+
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.text.shrink_to_fit();
+        self.ends.shrink_to_fit();
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.text.len() + size_of_val(&*self.ends)
     }
 
     /// Returns the first number in `range` whose string fails `is_before`, by binary search.

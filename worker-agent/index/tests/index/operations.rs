@@ -6,15 +6,15 @@
 use crate::brute_force::{METRICS, Rng, distance, gaussian};
 use atoll_index::{Index, Quantizer, Scope, Search, SearchParams, SearchResult, VectorError};
 use atoll_proto::Metric;
-use atoll_proto::internal::quantized::Signature;
+use atoll_proto::internal::index::Signature;
 use half::f16;
 use proptest::prelude::*;
 use proptest::sample::select;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 
-const NAMESPACES: [&str; 7] = ["a", "a:1", "a:2", "ab", "b", "é", "éa"];
-const SCOPES: [Scope<'_>; 9] = [
+pub(crate) const NAMESPACES: [&str; 7] = ["a", "a:1", "a:2", "ab", "b", "é", "éa"];
+pub(crate) const SCOPES: [Scope<'_>; 9] = [
     Scope::All,
     Scope::Prefix("a"),
     Scope::Prefix("a:"),
@@ -31,7 +31,7 @@ const HIGH_CONFIDENCE: f32 = 7.0;
 
 type Model = BTreeMap<(String, String), Vec<f32>>;
 
-fn contains(scope: Scope<'_>, namespace: &str) -> bool {
+pub(crate) fn contains(scope: Scope<'_>, namespace: &str) -> bool {
     match scope {
         Scope::All => true,
         Scope::Prefix(prefix) => namespace.starts_with(prefix),

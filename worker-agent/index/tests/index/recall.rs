@@ -3,7 +3,7 @@
 use crate::brute_force::{METRICS, Rng, distance, gaussian};
 use atoll_index::{Index, Quantizer, Scope, Search, SearchParams};
 use atoll_proto::Metric;
-use atoll_proto::internal::quantized::Signature;
+use atoll_proto::internal::index::Signature;
 use rand::{RngExt, SeedableRng};
 
 const ROWS: usize = 2_000;

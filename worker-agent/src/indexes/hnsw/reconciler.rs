@@ -14,6 +14,7 @@ use crate::server::idle_connection::IdleConnection;
 use crate::state::status::HnswStatus;
 use crate::state::worker::WorkerContext;
 use atoll_common::backoff::Backoff;
+use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::api::index_build::{HnswBuild, HnswBuildState};
 use atoll_proto::internal::agent::{DesiredState, REFERENCE_SCHEMA, TableStats, shard_schema};
 use atoll_proto::{IndexKind, error_chain};
@@ -44,6 +45,7 @@ pub async fn run(
     // counting fails.
     let idle_interval = 2 * worker.config.stats_interval();
     let mut reconciler = HnswReconciler::new(worker);
+    let mut failures = FailureStreak::default();
     loop {
         row_counts.mark_unchanged();
         let desired = desired_state.borrow_and_update().clone();
@@ -52,12 +54,12 @@ pub async fn run(
             () = stop.cancelled() => return,
         };
         match result {
-            Ok(()) => {}
+            Ok(()) => failures.reset(),
             // The health check reports a server that is down.
             Err(error) if error.is_connection_unusable() || error.is_starting_or_stopping() => {
                 tracing::debug!(error = error_chain(&error), "failed to plan HNSW indexes");
             }
-            Err(error) => tracing::warn!(error = error_chain(&error), "failed to plan HNSW indexes; will retry"),
+            Err(error) => log_failure!(failures, error_chain(&error), "failed to plan HNSW indexes; will retry"),
         }
         let interval = if reconciler.job.is_some() { BUSY_INTERVAL } else { idle_interval };
         tokio::select! {

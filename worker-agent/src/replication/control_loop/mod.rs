@@ -18,6 +18,7 @@ use super::unresponsive;
 use crate::replication::replica::{ReplicaError, ServerObservation, is_starting};
 use crate::state::identity::IdentityError;
 use crate::state::worker::WorkerContext;
+use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::internal::replication::{
     GroupPhase, LocalState, MemberAction, MemberReport, PRIMARY_LEASE_MS, PostgresState, ReplicaId, ReplicationState,
     RestoreNonce, WalCompatibility, WalPosition, next_action,
@@ -82,7 +83,7 @@ struct ControlLoop<'a> {
     failed_starts: u32,
     /// The replica whose server info this process has saved. See `refresh_server_info`.
     server_info_saved_for: Option<ReplicaId>,
-    last_logged_error: String,
+    failures: FailureStreak,
     /// True if the last observation found the server running.
     is_running: bool,
     /// True if the last iteration found the data restored. Prevents repeated warnings.
@@ -106,7 +107,7 @@ impl GroupMember {
             backups_failing_since: None,
             failed_starts: 0,
             server_info_saved_for: None,
-            last_logged_error: String::new(),
+            failures: FailureStreak::default(),
             is_running: false,
             was_restored: false,
         };
@@ -136,19 +137,17 @@ impl ControlLoop<'_> {
         let replica_id = ReplicaId { worker: membership.worker, incarnation: persisted.incarnation };
         match self.observe_and_act(&persisted, nonce, state, replica_id).await {
             Ok(MemberAction::Nothing) => {
-                self.last_logged_error.clear();
+                self.failures.reset();
                 POLL_INTERVAL
             }
             Ok(action) => {
+                self.failures.reset();
                 tracing::info!(?action, generation = state.generation.0, "executed a replication action");
                 Duration::ZERO
             }
             Err(error) => {
                 let message = error_chain(&error);
-                if self.last_logged_error != message {
-                    tracing::warn!(error = message, "failed to apply the group's replication state; retrying");
-                    self.last_logged_error = message;
-                }
+                log_failure!(self.failures, message, "failed to apply the group's replication state; retrying");
                 // These errors usually clear quickly, so retry sooner.
                 if matches!(error, ControlLoopError::Replica(ReplicaError::NotReady(_) | ReplicaError::Postgres(_))) {
                     POLL_INTERVAL

@@ -7,6 +7,7 @@
 use super::settings::{self, ReplicaConfig};
 use super::{CURRENT_TIMELINE_SQL, ReplicaError, ReplicaServer, disk_space};
 use crate::config::secret::Secret;
+use crate::postgres::session::PgSession;
 use crate::server::init::clean_environment;
 use crate::server::{init, stale_processes};
 use atoll_common::fs::rename_durably;
@@ -27,6 +28,8 @@ const REWIND_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A starting server responds to connections with "starting up". One that does not respond for this
 /// long is considered hung.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for the primary of a new group to create the replication role.
+const ROLE_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// `pg_rewind` prints this and succeeds if both servers have the same timeline ID. Independently
 /// promoted servers can share an ID despite different histories, so this counts as a failure and
@@ -100,7 +103,7 @@ impl ReplicaServer {
         let address = settings::address_of(servers, from)?;
         let (staging_dir, data_dir) = (self.layout.staging_dir(), self.layout.data_dir());
         self.stop().await;
-        let backup_bytes = match self.check_backup_source(from, servers).await {
+        let backup_bytes = match self.wait_for_backup_source(from, servers).await {
             Ok(session) => disk_space::database_size(&session).await,
             Err(error @ ReplicaError::MajorVersionMismatch { primary, .. }) => {
                 // The data is already unusable. Write the source's version to `PG_VERSION`, so that
@@ -140,6 +143,26 @@ impl ReplicaServer {
         rename_durably(&backup_dir, data_dir).map_err(init::file_error(data_dir))?;
         init::remove_tree(&staging_dir)?;
         self.start_and_recover(replica_id, from, address).await
+    }
+
+    /// Like [`Self::check_backup_source`], but waits for the source to create the replication role.
+    ///
+    /// All members of a new group receive its first state at the same time, and the primary creates
+    /// the role only then. PostgreSQL reports a missing role as a wrong password.
+    async fn wait_for_backup_source(
+        &self,
+        from: WorkerId,
+        servers: &BTreeMap<WorkerId, PostgresAddress>,
+    ) -> Result<PgSession, ReplicaError> {
+        let deadline = Instant::now() + ROLE_CREATION_TIMEOUT;
+        loop {
+            match self.check_backup_source(from, servers).await {
+                Err(ReplicaError::Postgres(error)) if error.is_wrong_password() && Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Replaces the copied configuration with this server's own, starts the server as a standby,

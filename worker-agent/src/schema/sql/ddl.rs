@@ -218,6 +218,7 @@ grant select, insert, update, delete on "s0003_g2"."memories" to "atoll_rw";
         collection.settings.dimensions = None;
         let sql = create_table("s0000_g1", &collection);
         assert!(!sql.contains("embedding"));
+        assert!(sql.contains("written xid8") && sql.contains("trigger atoll_deleted"));
     }
 
     #[test]

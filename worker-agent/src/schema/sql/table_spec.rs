@@ -103,9 +103,12 @@ impl TableSpec {
             column("updated_at", "timestamptz not null"),
             column("expires_at", "timestamptz"),
             column("ttl_seconds", "bigint"),
+            // The last writer's transaction ID. Together with the triggers, it tracks changes for
+            // the in-memory indexes. Every table has it, because indexes can be enabled online.
+            ColumnSpec { default: Some("pg_current_xact_id()"), ..column("written", "xid8 not null") },
         ]);
         let index = |purpose, definition| index(name.as_str(), purpose, definition);
-        let mut spec = Self {
+        Self {
             name: name.to_string(),
             comment: Some(comment(*id)),
             logged: is_logged(settings.durability),
@@ -117,19 +120,10 @@ impl TableSpec {
                 index("tags", "using gin (tags)"),
                 index("meta", "using gin (metadata jsonb_path_ops)"),
                 IndexSpec { predicate: Some("expires_at is not null"), ..index("expires", "(expires_at)") },
+                index("written", "(written)"),
             ],
-            triggers: &[],
-        };
-        // The `written` column (the last writer's transaction ID) and the triggers track changes
-        // for the quantized index. Tables of every index kind have them, because the kind can
-        // change online.
-        if settings.dimensions.is_some() {
-            spec.columns
-                .push(ColumnSpec { default: Some("pg_current_xact_id()"), ..column("written", "xid8 not null") });
-            spec.indexes.push(index("written", "(written)"));
-            spec.triggers = &CHANGE_TRACKING;
+            triggers: &CHANGE_TRACKING,
         }
-        spec
     }
 
     /// Returns the table that stores the outcomes of idempotent requests.

@@ -16,10 +16,11 @@ use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
 use crate::telemetry::{PgMetric, PgSample, postgres};
 use aggregation::{ObjectAggregator, ObjectSample};
+use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::DiskSpace;
 use statements::{MetricsQuery, for_version};
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -76,8 +77,8 @@ fn collection_delay(interval: Duration, elapsed: Duration) -> Duration {
 struct MetricsCollector {
     idle_connection: IdleConnection,
     aggregator: ObjectAggregator,
-    /// The queries whose last run failed. Only the first failure is logged as a warning.
-    failing: HashSet<&'static str>,
+    /// The queries whose last run failed.
+    failing: HashMap<&'static str, FailureStreak>,
 }
 
 impl MetricsCollector {
@@ -110,11 +111,8 @@ impl MetricsCollector {
                 Err(error) if error.is_connection_unusable() => return Err(error),
                 Err(error) => {
                     let (operation, error) = (query.operation, error_chain(&error));
-                    if self.failing.insert(operation) {
-                        tracing::warn!(operation, error, "failed to collect some PostgreSQL metrics");
-                    } else {
-                        tracing::debug!(operation, error, "still failing to collect some PostgreSQL metrics");
-                    }
+                    let failures = self.failing.entry(operation).or_default();
+                    log_failure!(failures, error, operation, "failed to collect some PostgreSQL metrics");
                 }
             }
         }

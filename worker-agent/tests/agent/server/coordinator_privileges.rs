@@ -21,6 +21,8 @@ async fn coordinator_role_can_only_read_and_write_rows() {
         "update s0001_g1.memories set version = 2",
         "select * from s0001_g1.memories for update",
         "delete from s0001_g1.memories",
+        // Keyword searches read the keys of deleted entries.
+        "select * from atoll.deleted_rows",
         // Bulk loads use a temporary table.
         "create temp table mine (x int)",
     ] {
@@ -71,6 +73,9 @@ async fn coordinator_role_can_only_read_and_write_rows() {
         "copy (select 1) to program 'true'",
         "select * from atoll.applied",
         "select * from atoll.moves",
+        "insert into atoll.deleted_rows (table_oid, namespace, key) values (1, 'n', 'k')",
+        "delete from atoll.deleted_rows",
+        "create table atoll.mine (x int)",
     ] {
         match client.batch_execute(forbidden).await {
             Ok(()) => panic!("{forbidden}: unexpectedly allowed"),

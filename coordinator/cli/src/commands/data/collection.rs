@@ -7,6 +7,7 @@ use crate::output::{CliOutput, format_bytes, format_table, or_dash};
 use atoll_client::{Client, path};
 use atoll_proto::api::collection::{CollectionInfo, CollectionList, CollectionState, DropCollectionResponse};
 use atoll_proto::api::problem::ProblemCode;
+use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
 use atoll_proto::{
     CollectionName, CollectionSettings, Distribution, Durability, IndexKind, IndexProfile, IndexSettings, Metric,
     VectorType,
@@ -32,11 +33,12 @@ pub(crate) const ENUM_OPTIONS: &[(&str, &[&str])] = &[
 ];
 
 const CREATE_HELP: &str = "\
-If the collection already exists, the given durability, index and TTL options are updated and all
-other settings are kept. The dimensions, metric, vector type and distribution cannot be changed.
+If the collection already exists, the given options are updated and all other settings are kept. The
+dimensions, metric, vector type and distribution cannot be changed.
 
 Examples:
   atoll collection create notes --dimensions 384
+  atoll collection create notes --text-index --embedder minilm
   atoll collection create images --dimensions 1024 --metric dot --vector-type float16
   atoll collection create docs --dimensions 768 --index-kind hnsw --reindex-schedule \"0 3 * * 0\"
   atoll collection create settings --no-vectors --distribution reference";
@@ -123,10 +125,28 @@ pub(crate) struct CreateArgs {
     /// the schedule.
     #[arg(long, value_name = "CRON")]
     reindex_schedule: Option<String>,
+    /// Index the entries' values for keyword and hybrid search. LANGUAGE is a PostgreSQL text
+    /// search configuration, such as german or simple (default: the current one, or english).
+    #[arg(long, value_name = "LANGUAGE", value_parser = parse_language)]
+    text_index: Option<Option<TextLanguage>>,
+    /// Remove the text index.
+    #[arg(long, conflicts_with = "text_index")]
+    no_text_index: bool,
+    /// Compute vectors from text with this embedder, which the coordinators' configuration defines.
+    /// Existing entries keep their vectors.
+    #[arg(long, value_name = "NAME")]
+    embedder: Option<String>,
+    /// Remove the embedder.
+    #[arg(long, conflicts_with = "embedder")]
+    no_embedder: bool,
     /// Expire entries this many seconds after their last write. 0 disables expiry (default: 0). A
     /// change applies only to later writes: existing entries keep their expiry time.
     #[arg(long, value_name = "SECONDS")]
     ttl_seconds: Option<u32>,
+}
+
+fn parse_language(text: &str) -> Result<TextLanguage, serde_json::Error> {
+    serde_json::from_value(text.into())
 }
 
 impl CreateArgs {
@@ -134,6 +154,11 @@ impl CreateArgs {
     /// result must be complete.
     fn merge_settings(&self, base: &CollectionSettings) -> CollectionSettings {
         let schedule = self.reindex_schedule.as_ref().or(base.index.reindex_schedule.as_ref());
+        let text_index = match self.text_index {
+            Some(Some(language)) => Some(TextIndexSettings { language }),
+            Some(None) => Some(base.text_index.unwrap_or_default()),
+            None => base.text_index.filter(|_| !self.no_text_index),
+        };
         CollectionSettings {
             dimensions: if self.no_vectors { None } else { self.dimensions.or(base.dimensions) },
             metric: self.metric.unwrap_or(base.metric),
@@ -145,6 +170,8 @@ impl CreateArgs {
                 kind: self.index_kind.unwrap_or(base.index.kind),
                 reindex_schedule: schedule.filter(|schedule| !schedule.is_empty()).cloned(),
             },
+            text_index,
+            embedder: self.embedder.as_ref().or(base.embedder.as_ref()).filter(|_| !self.no_embedder).cloned(),
             ttl_seconds: self.ttl_seconds.or(base.ttl_seconds).filter(|seconds| *seconds > 0),
         }
     }
@@ -251,7 +278,7 @@ fn index_label(settings: &CollectionSettings) -> String {
     }
 }
 
-/// Returns the collection's row of the list, followed by its sizes and its reindex schedule.
+/// Returns the collection's row of the list, followed by its sizes and its optional settings.
 fn format_details(info: &CollectionInfo) -> String {
     let status = info.index_status;
     let mut text = format!(
@@ -263,6 +290,15 @@ fn format_details(info: &CollectionInfo) -> String {
     );
     if let Some(schedule) = &info.settings.index.reindex_schedule {
         text.push_str(&format!("\nreindex schedule  {schedule}"));
+    }
+    if let Some(TextIndexSettings { language }) = info.settings.text_index {
+        let status = info.text_index_status.unwrap_or_default();
+        let (state, entries) = (wire_name(&status.state), or_dash(status.indexed_entries));
+        let (language, size) = (language.name(), or_dash(status.bytes.map(format_bytes)));
+        text.push_str(&format!("\ntext index        {language}, {state}, {entries} entries, {size}"));
+    }
+    if let Some(embedder) = &info.settings.embedder {
+        text.push_str(&format!("\nembedder          {embedder}"));
     }
     text
 }
@@ -335,6 +371,8 @@ mod tests {
                 profile: IndexProfile::Speed,
                 reindex_schedule: Some("0 3 * * 0".to_owned()),
             },
+            text_index: Some(TextIndexSettings { language: TextLanguage::German }),
+            embedder: Some("minilm".to_owned()),
             ttl_seconds: Some(60),
         };
         let name = CollectionName::parse("c").unwrap();
@@ -345,9 +383,16 @@ mod tests {
             entries: None,
             bytes: None,
             index_status: Default::default(),
+            text_index_status: None,
         };
         let existing_json = serde_json::to_string(&info).unwrap();
         assert_eq!(sent_settings(&[], 200, &existing_json).await, settings);
+        assert_eq!(sent_settings(&["--text-index"], 200, &existing_json).await, settings);
+        let removed = sent_settings(&["--no-text-index", "--no-embedder"], 200, &existing_json).await;
+        assert_eq!(removed, CollectionSettings { text_index: None, embedder: None, ..settings.clone() });
+        let replaced = sent_settings(&["--text-index", "simple", "--embedder", "e5"], 200, &existing_json).await;
+        assert_eq!(replaced.text_index, Some(TextIndexSettings { language: TextLanguage::Simple }));
+        assert_eq!(replaced.embedder.as_deref(), Some("e5"));
         let changed = sent_settings(
             &["--index-profile", "accuracy", "--ttl-seconds", "0", "--reindex-schedule", ""],
             200,

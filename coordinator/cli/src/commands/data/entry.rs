@@ -2,7 +2,7 @@
 
 use super::search::INCLUDES;
 use super::vector_input::VectorInput;
-use crate::commands::{CollectionSelector, one_of};
+use crate::commands::{CollectionSelector, connection, one_of};
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, print_stderr};
 use atoll_client::{Client, Method, path};
@@ -18,12 +18,13 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 const PUT_HELP: &str = "\
-A new entry requires a vector, unless you pass --no-vector or the collection has no vectors. All
-other fields are optional.
+If the collection has an embedder and you pass no vector, the vector is computed from the text.
+Otherwise a new entry requires a vector, unless you pass --no-vector or the collection has no
+vectors. All other fields are optional.
 
 An existing entry is replaced: its text, metadata, tags and TTL are cleared unless you pass them
-again. Its vector is kept unless you pass a new one. To update only some fields, use PATCH in the
-HTTP API, which merges metadata and keeps the other fields.
+again. Its vector is kept unless a new one is passed or computed. To update only some fields, use
+PATCH in the HTTP API, which merges metadata and keeps the other fields.
 
 Examples:
   atoll put notes n-1 --value 'buy milk' --vector-file n-1.json --tag todo --metadata '{\"lang\":\"en\"}'
@@ -58,7 +59,8 @@ pub(crate) struct PutArgs {
     /// Row to read if --vector-file is an f16bin file, counting from 0.
     #[arg(long, value_name = "N", default_value_t = 0, requires = "vector_file")]
     vector_row: u32,
-    /// Store the entry without a vector, or remove its vector. Searches do not find such an entry.
+    /// Store the entry without a vector, or remove its vector. Only keyword and hybrid searches
+    /// find such an entry.
     #[arg(long, conflicts_with_all = ["vector", "vector_file"])]
     no_vector: bool,
     /// Expire the entry this long after its last write (default: the collection's TTL).
@@ -132,8 +134,9 @@ pub(crate) async fn put(args: PutArgs, client: &Client, output: &CliOutput) -> R
         headers.push(("if-none-match", "*".to_owned()));
     }
     let request_path = path::entry(&args.collection.collection, &args.namespace, &args.key);
+    let may_embed = body.value.is_some() && body.vector.is_none();
     let send = || {
-        let request = client.request(Method::PUT, &request_path).json(&body);
+        let request = connection::request(client, Method::PUT, &request_path, may_embed).json(&body);
         headers.iter().fold(request, |request, (name, value)| request.header(name, value)).send()
     };
     let response = match send().await {
@@ -218,7 +221,7 @@ fn format_entry(entry: &Entry) -> String {
     if let Some(tags) = &entry.tags {
         lines.push(format!("tags       {}", tags.join(", ")));
     }
-    if let Some(vector) = &entry.vector {
+    if let Some(Some(vector)) = &entry.vector {
         let leading: Vec<String> = vector.as_slice().iter().take(4).map(f32::to_string).collect();
         let ellipsis = if vector.dimensions() > 4 { ", …" } else { "" };
         lines.push(format!(

@@ -1,10 +1,10 @@
-//! Shows the state of vector indexes, and waits for a collection's index.
+//! Shows the state of vector and text indexes, and waits for a collection's indexes.
 
 use crate::commands::poll::get_with_retry;
 use crate::output::error::CommandError;
 use crate::output::{format_bytes, pluralize, print_stderr};
 use atoll_client::{Client, path};
-use atoll_proto::api::collection::{CollectionInfo, IndexState};
+use atoll_proto::api::collection::{CollectionInfo, IndexState, IndexStatus};
 use atoll_proto::api::index_build::{HnswBuild, HnswBuildState};
 use atoll_proto::{CollectionName, IndexKind};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an index may be unavailable before a wait fails. An agent restarts within this time.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Waits with a progress bar until the collection's index is ready. Cancel safe.
+/// Waits with a progress bar until the collection's indexes are ready. Cancel safe.
 ///
 /// # Errors
 /// Fails if the index stays unavailable, or the collection cannot be read.
@@ -37,7 +37,8 @@ async fn poll_until_ready(
     let mut available_at = Instant::now();
     loop {
         let info: CollectionInfo = get_with_retry(client, &path::collection(collection, "")).await?.json()?;
-        match info.index_status.state {
+        let status = worst_status(&info);
+        match status.state {
             IndexState::Ready => return Ok(()),
             IndexState::Building => available_at = Instant::now(),
             IndexState::Unavailable if available_at.elapsed() < unavailable_timeout => {}
@@ -46,7 +47,7 @@ async fn poll_until_ready(
                 return Err(CommandError::Failed(message));
             }
         }
-        if let Some((indexed, entries)) = info.index_status.indexed_entries.zip(info.entries) {
+        if let Some((indexed, entries)) = status.indexed_entries.zip(info.entries) {
             bar.set_length(entries);
             bar.set_position(indexed.min(entries));
         }
@@ -54,11 +55,16 @@ async fn poll_until_ready(
     }
 }
 
-/// Prints a note if the index is not ready after an import. Errors are ignored, because the import
+/// Returns the status of the vector index, or that of the text index if its state is worse.
+fn worst_status(info: &CollectionInfo) -> IndexStatus {
+    info.text_index_status.filter(|text| text.state > info.index_status.state).unwrap_or(info.index_status)
+}
+
+/// Prints a note if an index is not ready after an import. Errors are ignored, because the import
 /// itself succeeded.
 pub(super) async fn note_if_not_ready(client: &Client, collection: &CollectionName) {
     if let Ok(info) = client.get_collection(collection).await
-        && info.index_status.state != IndexState::Ready
+        && worst_status(&info).state != IndexState::Ready
     {
         print_stderr(format_args!(
             "index: {}; searches are slower until it is ready. Run atoll status to see the progress",
@@ -67,12 +73,24 @@ pub(super) async fn note_if_not_ready(client: &Client, collection: &CollectionNa
     }
 }
 
-/// Describes a collection's index status, such as `building (40 %)`.
+/// Describes a collection's index status, such as `building (40 %)`. The text index is mentioned
+/// only if it is not ready.
 pub(crate) fn describe(info: &CollectionInfo) -> String {
-    let indexed = info.index_status.indexed_entries.zip(info.entries);
+    let vector = describe_status(info.index_status, info.entries);
+    match info.text_index_status.filter(|text| text.state != IndexState::Ready) {
+        Some(text) if info.index_status.state == IndexState::Ready => {
+            format!("text index {}", describe_status(text, info.entries))
+        }
+        Some(text) => format!("{vector}, text index {}", describe_status(text, info.entries)),
+        None => vector,
+    }
+}
+
+fn describe_status(status: IndexStatus, entries: Option<u64>) -> String {
+    let indexed = status.indexed_entries.zip(entries);
     let percent =
         indexed.filter(|(indexed, entries)| indexed < entries).map(|(indexed, entries)| 100 * indexed / entries);
-    match (info.index_status.state, percent) {
+    match (status.state, percent) {
         (IndexState::Ready, _) => "ready".to_owned(),
         (IndexState::Building, Some(percent)) => format!("building ({percent} %)"),
         (IndexState::Building, None) => "building".to_owned(),
@@ -83,14 +101,20 @@ pub(crate) fn describe(info: &CollectionInfo) -> String {
 /// Returns the lines for `atoll status`: a summary, each index that is not ready, and each HNSW
 /// build that is running or has failed.
 pub(crate) fn status_lines(collections: &[CollectionInfo], builds: &[HnswBuild]) -> Vec<String> {
-    let indexed: Vec<_> = collections.iter().filter(|info| info.settings.index_kind() != IndexKind::None).collect();
-    let pending: Vec<_> = indexed.iter().filter(|info| info.index_status.state != IndexState::Ready).collect();
-    let entries: u64 = indexed.iter().filter_map(|info| info.index_status.indexed_entries).sum();
-    let size: u64 = indexed.iter().filter_map(|info| info.index_status.bytes).sum();
-    let ready = indexed.len() - pending.len();
+    let with_vector_index = collections.iter().filter(|info| info.settings.index_kind() != IndexKind::None);
+    let text_indexes = collections.iter().filter_map(|info| info.text_index_status);
+    let indexed: Vec<_> = with_vector_index.map(|info| info.index_status).chain(text_indexes).collect();
+    let pending = collections.iter().filter(|info| worst_status(info).state != IndexState::Ready);
+    // A row that is in both indexes of its collection counts once.
+    let rows = |info: &CollectionInfo| {
+        info.index_status.indexed_entries.max(info.text_index_status.and_then(|text| text.indexed_entries))
+    };
+    let entries: u64 = collections.iter().filter_map(rows).sum();
+    let size: u64 = indexed.iter().filter_map(|status| status.bytes).sum();
+    let ready = indexed.iter().filter(|status| status.state == IndexState::Ready).count();
     let mut lines =
         vec![format!("{ready} of {} ready, {}, {}", indexed.len(), pluralize(entries, "row"), format_bytes(size))];
-    lines.extend(pending.iter().map(|info| format!("{}: {}", info.name, describe(info))));
+    lines.extend(pending.map(|info| format!("{}: {}", info.name, describe(info))));
     lines.extend(builds.iter().filter_map(describe_build));
     lines
 }
@@ -140,6 +164,16 @@ mod tests {
         let result =
             poll_until_ready(&fake.client(), &"c".parse().unwrap(), &ProgressBar::hidden(), Duration::ZERO).await;
         assert!(result.unwrap_err().to_string().ends_with("is unavailable; run atoll doctor"));
+    }
+
+    #[test]
+    fn text_index_counts_as_a_second_index() {
+        let mut info: CollectionInfo = serde_json::from_str(&collection("ready")).unwrap();
+        info.text_index_status = Some(IndexStatus { state: IndexState::Building, ..info.index_status });
+        assert_eq!(worst_status(&info).state, IndexState::Building);
+        let lines = status_lines(&[info], &[]);
+        assert!(lines[0].starts_with("1 of 2 ready, 40 rows, "), "{lines:?}");
+        assert_eq!(lines[1], "c: text index building (40 %)");
     }
 
     #[test]

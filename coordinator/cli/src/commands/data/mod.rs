@@ -9,6 +9,7 @@ pub(crate) mod import;
 pub(crate) mod index_status;
 mod like;
 pub(crate) mod namespace;
+mod query_text;
 pub(crate) mod recall;
 pub(crate) mod restore;
 pub(crate) mod search;

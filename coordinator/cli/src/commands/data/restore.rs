@@ -57,6 +57,9 @@ pub(crate) struct RestoreArgs {
     /// cluster.
     #[arg(long)]
     check: bool,
+    /// Create the collections without their embedders. Otherwise, the cluster must define them.
+    #[arg(long)]
+    no_embedder: bool,
 }
 
 /// Validates the backup, then restores the selected collections and namespaces.
@@ -96,11 +99,16 @@ pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &CliOutput) 
     }
     let bar = progress_bar(Some(selected.iter().map(|(_, entries)| entries).sum()));
     let (mut backup, mut processed, mut rejected) = (open()?, 0, 0);
-    while let Some(collection) = backup.next_collection()? {
+    while let Some(mut collection) = backup.next_collection()? {
         if selected.iter().all(|(candidate, _)| candidate.name != collection.name) {
             continue;
         }
-        ensure_collection(client, &collection).await?;
+        collection.settings.embedder.take_if(|_| args.no_embedder);
+        let step = collection.settings.embedder.as_ref().map(|name| {
+            format!("add [embedders.{name}] to every coordinator's configuration, or restore with --no-embedder")
+        });
+        let outcome = ensure_collection(client, &collection).await;
+        outcome.map_err(|error| error.with_next_step(ProblemCode::ValidationFailed, step))?;
         let request_path = path::collection(&collection.name, "/restore");
         let progress = |line: &ImportProgress| bar.set_position(processed + line.written + line.failed);
         let (summary, input) = upload_to(client, &request_path, backup, BackupReader::next_chunk, progress).await?;
@@ -353,7 +361,7 @@ mod tests {
         let file = directory.join("backup.jsonl");
         std::fs::write(&file, text).unwrap();
         let collections = collections.iter().map(|name| name.parse().unwrap()).collect();
-        RestoreArgs { file, collections, namespaces: Vec::new(), check: false }
+        RestoreArgs { file, collections, namespaces: Vec::new(), check: false, no_embedder: false }
     }
 
     #[tokio::test]
@@ -422,7 +430,7 @@ mod tests {
     #[tokio::test]
     async fn standard_input_is_rejected() {
         let fake = FakeCoordinator::with_response(200, "{}").await;
-        let args = RestoreArgs { file: "-".into(), collections: Vec::new(), namespaces: Vec::new(), check: false };
+        let args = RestoreArgs { file: "-".into(), ..args(tempfile::tempdir().unwrap().path(), "", &[]) };
         let error = run(args, &fake.client(), &CliOutput::detect(true)).await.unwrap_err().to_string();
         assert!(error.contains("cannot restore from a pipe"), "{error}");
     }
@@ -436,6 +444,17 @@ mod tests {
         let outcome = run(args(directory.path(), &text, &[]), &fake.client(), &CliOutput::detect(true)).await;
         let error = outcome.unwrap_err().to_string();
         assert!(error.contains("vector_type"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn unknown_embedder_is_reported_with_a_next_step() {
+        let directory = tempfile::tempdir().unwrap();
+        let collection = collection_lines("a", &[]).replace(":3", ":3,\"embedder\":\"e\"");
+        let text = format!("{HEADER}\n{collection}{{\"end\":{{\"entries\":0}}}}\n");
+        let responses = vec![(404, r#"{"code":"collection-not-found"}"#), (422, r#"{"code":"validation-failed"}"#)];
+        let fake = FakeCoordinator::with_responses(responses).await;
+        let outcome = run(args(directory.path(), &text, &[]), &fake.client(), &CliOutput::detect(true)).await;
+        assert!(matches!(outcome, Err(CommandError::WithNextStep { step, .. }) if step.contains("[embedders.e]")));
     }
 
     #[tokio::test]

@@ -1,11 +1,12 @@
-//! `atoll search`: runs a k-nearest-neighbour search, and prints the hits and optionally the plan.
+//! `atoll search`: runs a vector, keyword or hybrid search, and prints the hits and the plan.
 
 use super::like;
+use super::query_text::QueryText;
 use super::vector_input::VectorInput;
-use crate::commands::{CollectionSelector, one_of};
+use crate::commands::{CollectionSelector, connection, one_of};
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, explain, format_table, or_dash, pluralize, print_stderr, to_single_line};
-use atoll_client::{Client, path};
+use atoll_client::{Client, Method, path};
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::api::explain::{ExplainRequest, ExplainResponse};
 use atoll_proto::api::filter::Filter;
@@ -13,6 +14,7 @@ use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::api::search::{
     CachePolicy, Consistency, Hit, PartialResultPolicy, SearchProfile, SearchRequest, SearchResponse, ShortReason,
 };
+use atoll_proto::api::text::SearchMode;
 use atoll_proto::types::limits;
 use atoll_proto::{EntryKey, Namespace};
 use std::num::ParseFloatError;
@@ -24,13 +26,18 @@ pub(crate) const CONSISTENCIES: &[&str] = &["primary", "eventual"];
 /// Values of `--include`.
 pub(crate) const INCLUDES: &[&str] = &["value", "metadata", "tags", "vector"];
 
+/// The arguments of which a search needs at least one.
+const QUERY_ARGUMENTS: [&str; 5] = ["text", "vector", "vector_file", "like", "like_key"];
+
 const AFTER_HELP: &str = "\
-Atoll does not compute embeddings. To search by text, embed the text with the model that produced
-the stored vectors, and pass the result with --vector or --vector-file.
+A vector search for TEXT requires a collection with an embedder. Keyword and hybrid searches require
+a text index. `atoll collection create` sets both.
 
 The search fails if a shard that it needs is unavailable.
 
 Examples:
+  atoll search \"a wild cat with a short tail\"
+  atoll search \"tufted ears\" --mode hybrid --fusion score --vector-weight 0.7
   atoll search --like noun.animal:n-01901828 -k 5
   atoll search --vector-file query.json --namespace team-a:notes --namespace team-b:notes
   atoll search --vector '[0.1, 0.2, 0.3]' --collection points --prefix team-a: --exclude team-a:old
@@ -40,8 +47,11 @@ Examples:
 /// Arguments of `atoll search`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
-#[command(group = clap::ArgGroup::new("query").required(true).args(["vector", "vector_file", "like", "like_key"]))]
+#[command(group = clap::ArgGroup::new("query_vector").args(["vector", "vector_file", "like", "like_key"]))]
+#[command(group = clap::ArgGroup::new("query").required(true).multiple(true).args(QUERY_ARGUMENTS))]
 pub(crate) struct SearchArgs {
+    #[command(flatten)]
+    query: QueryText,
     #[command(flatten)]
     collection: CollectionSelector,
     #[command(flatten)]
@@ -96,7 +106,7 @@ pub(crate) struct SearchArgs {
     /// auto uses balanced, or speed while the workers are overloaded.
     #[arg(long, value_parser = one_of::<SearchProfile>(PROFILES), default_value = "auto")]
     profile: SearchProfile,
-    /// Scan every matching entry instead of using the vector index.
+    /// Scan every matching entry instead of using an index.
     #[arg(long)]
     exact: bool,
     /// Read only from primaries (primary), or also from standbys, which may lag (eventual).
@@ -109,7 +119,7 @@ pub(crate) struct SearchArgs {
     /// Omit hits that score below this value. A higher score means more similar.
     ///
     /// The score is `1 - distance` for cosine, `1 / (1 + distance)` for l2, and the inner product
-    /// for dot.
+    /// for dot. A keyword search has BM25 scores, and a hybrid search has fused scores.
     #[arg(long, value_name = "SCORE", allow_negative_numbers = true, value_parser = parse_finite)]
     min_score: Option<f64>,
     /// Return only entries that match this filter, in the JSON syntax of the HTTP API (see the
@@ -157,6 +167,17 @@ impl SearchArgs {
         if self.include.is_empty() { vec![IncludeField::Value] } else { self.include.clone() }
     }
 
+    /// Returns whether the query has a vector, given directly or as a stored entry.
+    fn has_vector(&self) -> bool {
+        let VectorInput { vector, vector_file } = &self.vector;
+        vector.is_some() || vector_file.is_some() || self.like.is_some() || self.like_key.is_some()
+    }
+
+    /// Returns whether the coordinator has to compute the query vector from the text.
+    fn needs_embedding(&self) -> bool {
+        !self.has_vector() && self.query.mode != Some(SearchMode::Keyword)
+    }
+
     fn into_request(self) -> Result<SearchRequest, CommandError> {
         let like = match (self.like_namespace, self.like_key) {
             (Some(namespace), Some(key)) => Some(EntryId { namespace, key }),
@@ -164,6 +185,9 @@ impl SearchArgs {
         };
         let all_namespaces = self.namespace.is_empty() && self.prefix.is_none();
         Ok(SearchRequest {
+            mode: self.query.mode.unwrap_or_default(),
+            fusion: self.query.fusion(),
+            text: self.query.text,
             vector: self.vector.read(self.vector_row)?,
             like,
             k: self.k,
@@ -192,7 +216,8 @@ impl SearchArgs {
 }
 
 /// Runs the search and prints its hits, its plan or both.
-pub(crate) async fn run(args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+pub(crate) async fn run(mut args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+    args.query.mode = Some(args.query.choose_mode(client, &args.collection.collection, args.has_vector()).await?);
     let split_hint = args.like.as_ref().and_then(like::suggest_other_split);
     let result = if args.plan_only || args.pg_plan {
         run_explained(args, client, output).await
@@ -205,7 +230,8 @@ pub(crate) async fn run(args: SearchArgs, client: &Client, output: &CliOutput) -
 async fn run_plain(args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let request_path = path::collection(&args.collection.collection, "/search");
     let (include, offset) = (args.table_fields(), args.offset);
-    let response = client.post(&request_path, &args.into_request()?).await?;
+    let request = connection::request(client, Method::POST, &request_path, args.needs_embedding());
+    let response = request.json(&args.into_request()?).send().await?;
     if output.json {
         return output.print_line(response.text().trim_end());
     }
@@ -219,8 +245,8 @@ async fn run_explained(args: SearchArgs, client: &Client, output: &CliOutput) ->
     let request_path = path::collection(&args.collection.collection, "/search/explain");
     let (analyze, pg_plan) = (!args.plan_only, args.pg_plan);
     let (include, offset) = (args.table_fields(), args.offset);
-    let response =
-        client.post(&request_path, &ExplainRequest { search: args.into_request()?, analyze, pg_plan }).await?;
+    let request = connection::request(client, Method::POST, &request_path, args.needs_embedding());
+    let response = request.json(&ExplainRequest { search: args.into_request()?, analyze, pg_plan }).send().await?;
     if output.json {
         return output.print_line(response.text().trim_end());
     }
@@ -348,6 +374,7 @@ pub(crate) fn format_summary(response: &SearchResponse) -> String {
         ("quantized", strategies.quantized),
         ("exact", strategies.exact),
         ("hnsw", strategies.hnsw),
+        ("text_index", strategies.text_index),
         ("exact_fallback", strategies.exact_fallback),
     ] {
         if shard_count > 0 {

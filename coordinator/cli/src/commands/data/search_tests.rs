@@ -1,6 +1,8 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::cli::{Cli, Command};
+use atoll_client::testing::FakeCoordinator;
+use atoll_proto::api::text::{Fusion, FusionMethod};
 use clap::Parser;
 
 fn args(options: &[&str]) -> SearchArgs {
@@ -58,6 +60,30 @@ fn options_map_to_request_fields() {
 }
 
 #[test]
+fn text_options_map_to_request_fields() {
+    let actual = request(&["a wild cat", "--mode", "hybrid", "--fusion", "score", "--vector", "[1]"]);
+    assert_eq!((actual.text.as_deref(), actual.mode), (Some("a wild cat"), SearchMode::Hybrid));
+    assert_eq!(actual.fusion, Some(Fusion { method: FusionMethod::Score, vector_weight: 0.5 }));
+    assert_eq!(request(&["cat", "--mode", "keyword"]).fusion, None);
+}
+
+#[tokio::test]
+async fn default_mode_depends_on_the_options_and_the_collection() {
+    let choose = async |options: &[&str], settings: &str| {
+        let info = format!(r#"{{"name":"c","state":"active","dimensions":3{settings}}}"#);
+        let (fake, args) = (FakeCoordinator::with_response(200, &info).await, args(options));
+        args.query.choose_mode(&fake.client(), &args.collection.collection, args.has_vector()).await
+    };
+    assert_eq!(choose(&["cat"], r#","embedder":"e","text_index":{}"#).await.unwrap(), SearchMode::Vector);
+    assert_eq!(choose(&["cat"], r#","text_index":{}"#).await.unwrap(), SearchMode::Keyword);
+    assert_eq!(choose(&["cat", "--like", "a:b"], "").await.unwrap(), SearchMode::Hybrid);
+    assert_eq!(choose(&["cat", "--vector-weight", "1"], "").await.unwrap(), SearchMode::Hybrid);
+    assert_eq!(choose(&["--like", "a:b"], "").await.unwrap(), SearchMode::Vector);
+    let error = choose(&["cat"], "").await.unwrap_err().to_string();
+    assert!(error.ends_with("atoll collection create c --text-index"), "{error}");
+}
+
+#[test]
 fn grouping_and_offset_map_to_request_fields() {
     let actual = request(&["--vector", "[1]", "--offset", "5", "--group-by", "metadata.doc", "--group-size", "2"]);
     assert_eq!((actual.offset, actual.group_by.as_deref(), actual.group_size), (5, Some("metadata.doc"), Some(2)));
@@ -84,7 +110,7 @@ fn sample_response() -> SearchResponse {
             {"namespace":"noun.animal","key":"n-02106030","score":0.521,"distance":0.479,"version":1,
              "value":"collie: a silky-coated sheepdog\nwith a long ruff and long narrow head",
              "metadata":{"lang":"en","note":"herds sheep"},"tags":["dog","herding"],"vector":null},
-            {"namespace":"a","key":"b","score":-1.0,"distance":2.0,"version":1,"value":null,
+            {"namespace":"a","key":"b","score":-1.0,"distance":null,"version":1,"value":null,
              "metadata":null,"tags":null,"vector":null}],
         "complete":true,"short_reason":"fewer_matches",
         "coverage":{"shards":{"total":12,"ok":12,"failed":0},"failures":[]},

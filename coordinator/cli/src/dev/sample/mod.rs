@@ -1,12 +1,16 @@
 //! The sample data set: 5,000 WordNet synsets with embeddings, compiled into the binary. It is used
 //! by `atoll sample`, `atoll dev --sample` and `atoll bench`. See `README.md` in this directory.
 
+mod question;
+
+pub(super) use question::{TextSearchSetup, question_command};
+
 use super::directory::{ClusterDirectory, write_file};
 use crate::commands::data::import::{F16BinReader, ImportReader, progress_bar, upload};
 use crate::commands::data::search::{format_hits, format_summary};
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, print_stderr};
-use atoll_client::{Client, Error, Response};
+use atoll_client::Client;
 use atoll_proto::CollectionName;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::entry::{Entry, EntryList};
@@ -38,25 +42,18 @@ struct SampleEntryId {
     key: String,
 }
 
-/// Returns the `atoll` arguments that run the example search.
-pub(super) fn example_command() -> String {
-    format!("search --like {}:{} -k {EXAMPLE_HITS}", EXAMPLE_ENTRY.0, EXAMPLE_ENTRY.1)
+fn collection_name() -> CollectionName {
+    CollectionName::parse(COLLECTION).expect("the collection name is valid")
 }
 
-/// Implements `atoll dev --sample`: loads the sample and prints the example search. Returns whether
-/// the search succeeded.
+/// Loads the sample for `atoll dev --sample`.
 ///
 /// Failures are not fatal, because the cluster is usable without the sample. The user may have
 /// created API keys, or dropped or replaced the collection.
-pub(super) async fn load_and_search(directory: &ClusterDirectory, client: &Client, command_prefix: &str) -> bool {
+pub(super) async fn load(directory: &ClusterDirectory, client: &Client, command_prefix: &str) {
     if let Err(error) = load_once(directory, client, command_prefix).await {
         print_stderr(format_args!("sample: {}", CommandError::from_chain(&error)));
     }
-    let result: Result<SearchResponse, Error> = search_example(client).await.and_then(|response| response.json());
-    if let Ok(response) = &result {
-        print_stderr(format_args!("\n{}", format_example(response, command_prefix)));
-    }
-    result.is_ok()
 }
 
 /// Loads the sample once per cluster directory, so that entries deleted later stay deleted. A
@@ -76,7 +73,7 @@ async fn load_once(directory: &ClusterDirectory, client: &Client, command_prefix
 /// Imports the sample entries that are not stored. Existing entries are not overwritten, because
 /// the user may have changed them.
 async fn load_missing(client: &Client) -> Result<(), CommandError> {
-    let collection = CollectionName::parse(COLLECTION).expect("the collection name is valid");
+    let collection = collection_name();
     wait_until_active(client, &collection).await?;
     let missing = missing_entries(client).await?;
     if missing.is_empty() {
@@ -108,25 +105,17 @@ async fn load_missing(client: &Client) -> Result<(), CommandError> {
 /// search.
 pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     load_missing(client).await?;
-    output.print_response(&search_example(client).await?, |response: SearchResponse| format_example(&response, "atoll"))
+    let (namespace, key) = EXAMPLE_ENTRY;
+    let query =
+        json!({"like": {"namespace": namespace, "key": key}, "k": EXAMPLE_HITS, "all": true, "include": ["value"]});
+    let response = client.post(&format!("/v1/collections/{COLLECTION}/search"), &query).await?;
+    let command = format!("atoll search --like {namespace}:{key} -k {EXAMPLE_HITS}");
+    output.print_response(&response, |response: SearchResponse| format_example(&command, &response))
 }
 
-async fn search_example(client: &Client) -> Result<Response, Error> {
-    let query = json!({
-        "like": {"namespace": EXAMPLE_ENTRY.0, "key": EXAMPLE_ENTRY.1}, "k": EXAMPLE_HITS, "all": true,
-        "include": ["value"],
-    });
-    client.post(&format!("/v1/collections/{COLLECTION}/search"), &query).await
-}
-
-/// Formats the example search's command line, followed by its hits and a summary.
-fn format_example(response: &SearchResponse, command_prefix: &str) -> String {
-    format!(
-        "$ {command_prefix} {}\n{}\n{}",
-        example_command(),
-        format_hits(response, Some(100)),
-        format_summary(response)
-    )
+/// Formats an example search's command line, followed by its hits and a summary.
+fn format_example(command: &str, response: &SearchResponse) -> String {
+    format!("$ {command}\n{}\n{}", format_hits(response, Some(100)), format_summary(response))
 }
 
 async fn wait_until_active(client: &Client, collection: &CollectionName) -> Result<(), CommandError> {

@@ -83,10 +83,9 @@ fn to_backup_line(item: BackupItem) -> BackupLine {
             let Entry { version, ref created_at, ref updated_at, ref expires_at, .. } = *entry;
             let (created_at, updated_at, expires_at) = (created_at.clone(), updated_at.clone(), expires_at.clone());
             let written = EntrySystemFields { version, created_at, updated_at, expires_at };
-            BackupLine::Entry {
-                entry: to_exported(*entry, |vector: Vector| Base64Vector { b64: vector.to_b64() }),
-                written,
-            }
+            let mut entry = to_exported(*entry, |vector: Vector| Base64Vector { b64: vector.to_b64() });
+            entry.created_at = None;
+            BackupLine::Entry { entry, written }
         }
     }
 }
@@ -105,7 +104,7 @@ mod tests {
             value: None,
             metadata: Some(StoredMetadata::new("{\"a\": 1}".to_owned()).unwrap()),
             tags: Some(vec!["t".to_owned()]),
-            vector: Some(Vector::new(vec![0.5, -1.0]).unwrap()),
+            vector: Some(Some(Vector::new(vec![0.5, -1.0]).unwrap())),
             version: 7,
             etag: "7-a".parse().unwrap(),
             created_at: "2026-01-02T03:04:05.000006Z".to_owned(),

@@ -65,6 +65,9 @@ pub(crate) async fn put(
     if let Err(error) = settings.validate() {
         return Err(Problem::invalid(error.pointer(), error.to_string()).into());
     }
+    if let Some(embedder) = &settings.embedder {
+        app.embedders.check_name(embedder)?;
+    }
     let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
     // Propose even if the local catalog shows no difference, because it may be stale.
     let proposed = app.node.propose(CatalogCommand::PutCollection { name: name.clone(), settings }, deadline).await?;
@@ -203,14 +206,18 @@ async fn fresh_info(app: &AppState, name: &CollectionName, options: &RequestOpti
 fn collection_info(collection: &Collection, totals: CollectionTotals, options: &RequestOptions) -> CollectionInfo {
     let Collection { name, settings, state, .. } = collection;
     let visible = options.grant.covers(AccessScope::All).then_some(totals);
-    let state_only = IndexStatus { state: totals.state, indexed_entries: None, bytes: None };
+    let redact = |status: IndexStatus| match visible {
+        Some(_) => status,
+        None => IndexStatus { state: status.state, indexed_entries: None, bytes: None },
+    };
     CollectionInfo {
         name: name.clone(),
         state: *state,
         settings: settings.clone(),
         entries: visible.map(|totals| totals.entries),
         bytes: visible.map(|totals| totals.bytes),
-        index_status: visible.map_or(state_only, |totals| totals.index_status()),
+        index_status: redact(totals.index_status()),
+        text_index_status: totals.text_index.map(redact),
     }
 }
 

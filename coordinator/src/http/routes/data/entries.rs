@@ -33,8 +33,8 @@ pub(crate) async fn write(
     options: RequestOptions,
     body: JsonBody<WriteBatchRequest>,
 ) -> ApiResult<Response> {
-    let options = options.into_write_options(&body.raw);
-    let result = app.writer.write_batch(&collection, body.value, &options).await?;
+    let mut options = options.into_write_options(&body.raw);
+    let result = app.writer.write_batch(&collection, body.value, &mut options).await?;
     record_write_metrics(&app, &result.results);
     let status = if result.failed == 0 { StatusCode::OK } else { StatusCode::MULTI_STATUS };
     Ok(with_session_token(&options, (status, Json(result))))
@@ -53,8 +53,8 @@ pub(crate) async fn put(
     body: JsonBody<EntryBody>,
 ) -> ApiResult<Response> {
     let started = Instant::now();
-    let options = options.into_write_options(&body.raw);
-    let written = app.writer.put(&collection, &id, body.value, precondition, &options).await?;
+    let mut options = options.into_write_options(&body.raw);
+    let written = app.writer.put(&collection, &id, body.value, precondition, &mut options).await?;
     Ok(single_write_response(&app, id, written, &options, started))
 }
 
@@ -73,8 +73,8 @@ pub(crate) async fn patch(
     body: JsonBody<EntryPatch>,
 ) -> ApiResult<Response> {
     let started = Instant::now();
-    let options = options.into_write_options(&body.raw);
-    let written = app.writer.patch(&collection, &id, body.value, precondition, &options).await?;
+    let mut options = options.into_write_options(&body.raw);
+    let written = app.writer.patch(&collection, &id, body.value, precondition, &mut options).await?;
     Ok(single_write_response(&app, id, written, &options, started))
 }
 

@@ -255,9 +255,13 @@ pub(crate) struct ExportedEntry<V> {
     tags: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_seconds: Option<std::num::NonZeroU32>,
+    /// `None` in a backup, which has the time among the entry's system fields.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) created_at: Option<String>,
 }
 
 pub(super) fn to_exported<V>(entry: Entry, encode_vector: impl Fn(Vector) -> V) -> ExportedEntry<V> {
-    let Entry { namespace, key, value, metadata, tags, vector, ttl_seconds, .. } = entry;
-    ExportedEntry { namespace, key, value, vector: vector.map(encode_vector), metadata, tags, ttl_seconds }
+    let Entry { namespace, key, value, metadata, tags, vector, ttl_seconds, created_at, .. } = entry;
+    let vector = vector.flatten().map(encode_vector);
+    ExportedEntry { namespace, key, value, vector, metadata, tags, ttl_seconds, created_at: Some(created_at) }
 }

@@ -1,16 +1,21 @@
 //! Runs a k-nearest-neighbor (k-NN) search on several tables of one worker in one round trip.
 //!
 //! A table is read by an exact scan, by an HNSW scan, or by fetching the candidates from the
-//! agent's quantized index. The last also scans the *tail*: the rows written by transactions that
+//! agent's index. The last also scans the *tail*: the rows written by transactions that
 //! the index has not seen. A *cursor* is the set of transactions that it has seen.
+//!
+//! A keyword search is a k-NN search whose distance is the negated BM25 score.
 
+mod keyword;
 mod pg_plan;
 mod row;
 mod statements;
+mod term_statistics;
 
 pub use pg_plan::pg_plan;
 pub use row::KnnRow;
 pub(super) use statements::push_scope;
+pub use term_statistics::{CountBatch, CountedRows, TableCount, count_terms};
 
 use super::wal_position;
 use super::wal_position::{LsnTracking, ReadOutput};
@@ -19,16 +24,17 @@ use crate::postgres::pool::session::WorkerSession;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
 use atoll_core::filter::Expr;
-use atoll_core::search::distance;
+use atoll_core::search::distance::QueryVector;
 use atoll_core::search::grouping::GroupBy;
 use atoll_core::search::plan::RowPath;
 use atoll_proto::api::entry::{EntryId, IncludeField};
-use atoll_proto::internal::quantized::{Candidate, Cursor, Epoch};
+use atoll_proto::internal::index::{Candidate, Cursor, Epoch, KeywordQuery};
 use atoll_proto::{Namespace, Vector};
 use futures::future::join_all;
 use statements::PlannedStatement;
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio_postgres::Row;
 
 /// The maximum number of tables in a [`KnnBatch`], which bounds the size of a statement. It also
 /// keeps a pipeline under 31 statements, up to which `join_all` polls, and so sends, strictly in
@@ -46,10 +52,19 @@ pub enum SearchScope {
     All,
 }
 
+/// The source of a row's distance.
+#[derive(Debug, Clone, Copy)]
+pub enum Ranking<'a> {
+    /// The distance between the row's vector and this one.
+    Vector(&'a Vector),
+    /// The negated BM25 score of the row's value.
+    Keyword(&'a KeywordQuery),
+}
+
 /// The parts of a search that all tables share.
 #[derive(Debug, Clone, Copy)]
 pub struct KnnQuery<'a> {
-    pub vector: &'a Vector,
+    pub ranking: Ranking<'a>,
     /// Namespaces to leave out.
     pub exclude: &'a [Namespace],
     pub filter: Option<&'a Expr>,
@@ -61,7 +76,7 @@ pub struct KnnQuery<'a> {
     pub limit: u32,
     /// If set, each row is returned with its group.
     pub group_by: Option<&'a GroupBy>,
-    /// The maximum number of rows per group from an exact scan.
+    /// The maximum number of rows per group from an exact scan or a keyword search's tail.
     pub limit_per_group: Option<u32>,
 }
 
@@ -74,7 +89,7 @@ pub struct KnnBatch<'a> {
     /// The PostgreSQL run (until a restart) to which the cursors of [`KnnAccess::Candidates`]
     /// refer.
     pub epoch: Epoch,
-    /// Tail rows beyond this distance are not returned.
+    /// Rows of a tail or of an exact keyword scan are not returned beyond this distance.
     pub tail_cutoff: f64,
     /// Also counts each table's tail, for explanations.
     pub count_tails: bool,
@@ -103,7 +118,7 @@ pub enum KnnAccess<'a> {
 /// The result of a batch.
 #[derive(Debug)]
 pub struct KnnResult {
-    /// The rows, in no particular order. A candidate that is also in the tail occurs twice.
+    /// The rows, in no particular order. A vector candidate that is also in the tail occurs twice.
     pub rows: Vec<KnnRow>,
     /// A lower bound on the distance of the tail rows that the limit omitted. Infinite if no tail
     /// reached the limit.
@@ -121,6 +136,21 @@ impl SearchScope {
             Self::Namespaces(namespaces) => namespaces.binary_search_by(|name| name.as_str().cmp(namespace)).is_ok(),
             Self::Prefix(prefix) => namespace.starts_with(prefix.as_str()),
             Self::All => true,
+        }
+    }
+
+    /// Returns true for a prefix or all namespaces. Such a scope covers the same tables each time.
+    fn is_range(&self) -> bool {
+        !matches!(self, Self::Namespaces(_))
+    }
+}
+
+impl KnnQuery<'_> {
+    /// Returns true if the statements select the `embedding` column of `table`.
+    fn returns_embedding(&self, table: &ShardTable) -> bool {
+        match self.ranking {
+            Ranking::Vector(_) => true,
+            Ranking::Keyword(_) => table.has_vectors() && self.include.contains(&IncludeField::Vector),
         }
     }
 }
@@ -154,39 +184,43 @@ pub async fn nearest(
             return Ok(None);
         }
         let statements = statements::for_batch(batch, session.major_version, deadline);
-        run_pipeline(session, pool.worker(), batch, &statements, tracking).await.map(Some)
+        let settings = &batch.tables[0].table.settings;
+        let query = match batch.query.ranking {
+            Ranking::Vector(vector) => Some(QueryVector::new(settings.metric, vector.as_slice())),
+            Ranking::Keyword(_) => None,
+        };
+        let decoder = |first_table| {
+            let mut decoder = row::KnnRowDecoder::new(pool.worker(), query.as_ref(), settings.vector_type, first_table);
+            move |row| decoder.decode(row)
+        };
+        run_pipeline(session, &statements, tracking, decoder).await.map(Some)
     };
     let Some(output) = pool.run(deadline, run).await? else { return Ok(None) };
     let nearest = output.and_then(|results| {
         let mut nearest = KnnResult { rows: Vec::new(), tail_bound: f64::INFINITY, tail_sizes: Vec::new(), queue_time };
         for rows in results {
-            nearest.add_statement(rows?, batch.query.limit);
+            nearest.add_statement(rows?, &batch.query);
         }
         Ok(nearest)
     });
     nearest.map(Some)
 }
 
-/// Sends all statements without waiting for a response in between.
-async fn run_pipeline(
+/// Sends all statements without waiting for a response in between. `decoder` takes a statement's
+/// `first_table`, and returns the function that decodes its rows.
+async fn run_pipeline<T, D: FnMut(Row) -> Result<T, ShardError>>(
     session: &WorkerSession,
-    worker: &str,
-    batch: &KnnBatch<'_>,
     statements: &[PlannedStatement],
     tracking: LsnTracking,
-) -> Result<ReadOutput<Vec<pipeline::DecodedRows<row::DecodedRow>>>, tokio_postgres::Error> {
+    decoder: impl Fn(usize) -> D,
+) -> Result<ReadOutput<Vec<pipeline::DecodedRows<T>>>, tokio_postgres::Error> {
     let mut prepared = Vec::with_capacity(statements.len());
     for statement in statements {
         prepared.push(session.prepare_for_read(&statement.sql.text, &statement.settings).await?);
     }
-    let settings = &batch.tables[0].table.settings;
-    let query = distance::QueryVector::new(settings.metric, batch.query.vector.as_slice());
     let reads = statements.iter().zip(&prepared).map(async |(statement, prepared)| {
-        let mut decoder = row::KnnRowDecoder::new(worker, &query, settings.vector_type, statement.first_table);
-        pipeline::read_prepared(session, &statement.settings, prepared, &statement.sql.params(), |row| {
-            decoder.decode(row)
-        })
-        .await
+        let decode = decoder(statement.first_table);
+        pipeline::read_prepared(session, &statement.settings, prepared, &statement.sql.params(), decode).await
     });
     let reads: Vec<_> = reads.collect();
     wal_position::with_tracking(session, &statements[0].settings, tracking, async {
@@ -196,7 +230,7 @@ async fn run_pipeline(
 }
 
 impl KnnResult {
-    fn add_statement(&mut self, decoded: Vec<row::DecodedRow>, limit: u32) {
+    fn add_statement(&mut self, decoded: Vec<row::DecodedRow>, query: &KnnQuery<'_>) {
         let (mut tail_rows, mut farthest) = (0, f64::NEG_INFINITY);
         for item in decoded {
             match item {
@@ -209,7 +243,8 @@ impl KnnResult {
                 }
             }
         }
-        if tail_rows >= limit {
+        // A keyword statement orders and groups its tail exactly, so its limit omits no hit.
+        if tail_rows >= query.limit && matches!(query.ranking, Ranking::Vector(_)) {
             self.tail_bound = self.tail_bound.min(farthest);
         }
     }

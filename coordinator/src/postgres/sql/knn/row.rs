@@ -16,12 +16,12 @@ use tokio_postgres::Row;
 pub struct KnnRow {
     /// The index of the row's table in the batch.
     pub table: usize,
-    /// True if the row came from the scan of recent writes that the quantized index lacks (the
-    /// tail).
+    /// True if the row came from the scan of recent writes that the agent's index lacks (the tail).
     pub is_tail: bool,
     pub namespace: String,
     pub key: String,
-    /// The distance from the query, computed in 64 bits from the stored vector.
+    /// The distance from the query, computed in 64 bits from the stored vector, or the negated BM25
+    /// score.
     pub distance: f64,
     /// The key of the row's group. `None` if the row is its own group, or without `group_by`.
     pub group: Option<String>,
@@ -41,7 +41,8 @@ pub(super) enum DecodedRow {
 /// Decodes the rows of one statement.
 pub(super) struct KnnRowDecoder<'a> {
     worker: &'a str,
-    query: &'a QueryVector<'a>,
+    /// `None` in a keyword search, whose rows end with their distance.
+    query: Option<&'a QueryVector<'a>>,
     vector_type: VectorType,
     first_table: usize,
     /// Reused for each row's vector.
@@ -65,7 +66,7 @@ mod column {
 }
 
 impl KnnRow {
-    /// Returns the row as a hit, with its expiry time.
+    /// Returns the row as a hit, with its expiry time. `is_keyword` is true if BM25 ranked the row.
     ///
     /// # Errors
     ///
@@ -75,18 +76,19 @@ impl KnnRow {
         worker: &str,
         settings: &CollectionSettings,
         include: &[IncludeField],
+        is_keyword: bool,
     ) -> Result<(Hit, Option<SystemTime>), ShardError> {
         let (row, classify) = (&self.row, |error| ShardError::from_postgres(worker, error));
         let hit = Hit {
             namespace: self.namespace.clone(),
             key: self.key.clone(),
-            score: score(settings.metric, self.distance),
-            distance: self.distance,
+            score: if is_keyword { -self.distance } else { score(settings.metric, self.distance) },
+            distance: (!is_keyword).then_some(self.distance),
             version: row.try_get(column::VERSION).map_err(classify)?,
             value: row.try_get(column::VALUE).map_err(classify)?,
             metadata: row::metadata(worker, row, column::METADATA)?,
             tags: row.try_get(column::TAGS).map_err(classify)?,
-            vector: match include.contains(&IncludeField::Vector) {
+            vector: match include.contains(&IncludeField::Vector) && settings.dimensions.is_some() {
                 true => row::embedding(worker, settings.vector_type, row, column::EMBEDDING)?,
                 false => None,
             },
@@ -99,7 +101,7 @@ impl<'a> KnnRowDecoder<'a> {
     /// `first_table` is the position in the batch of the statement's table 0.
     pub(super) fn new(
         worker: &'a str,
-        query: &'a QueryVector<'a>,
+        query: Option<&'a QueryVector<'a>>,
         vector_type: VectorType,
         first_table: usize,
     ) -> Self {
@@ -115,14 +117,20 @@ impl<'a> KnnRowDecoder<'a> {
                 rows: row.try_get::<_, i64>(1).map_err(classify)?.unsigned_abs(),
             });
         }
-        row::read_components(self.worker, self.vector_type, &row, column::EMBEDDING, &mut self.components)?;
+        let (distance, shared_columns) = match self.query {
+            Some(query) => {
+                row::read_components(self.worker, self.vector_type, &row, column::EMBEDDING, &mut self.components)?;
+                (query.distance(&self.components), row.len())
+            }
+            None => (row.try_get(row.len() - 1).map_err(classify)?, row.len() - 1),
+        };
         Ok(DecodedRow::Row(KnnRow {
             table,
             is_tail: row.try_get(column::IS_TAIL).map_err(classify)?,
             namespace: row.try_get(column::NAMESPACE).map_err(classify)?,
             key: row.try_get(column::KEY).map_err(classify)?,
-            distance: self.query.distance(&self.components),
-            group: match row.len() > column::GROUP {
+            distance,
+            group: match shared_columns > column::GROUP {
                 true => row.try_get::<_, Option<&str>>(column::GROUP).map_err(classify)?.map(group_key),
                 false => None,
             },

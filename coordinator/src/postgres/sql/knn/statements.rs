@@ -4,10 +4,10 @@
 //! path. No index supports `(condition) is true`, and no vector index supports
 //! `order by distance + 0`.
 //!
-//! A *cursor* is the set of transactions that the agent's quantized index has seen. The *tail* is
+//! A *cursor* is the set of transactions that the agent's index has seen. The *tail* is
 //! the rows whose writer, recorded in the `written` column, is not in that set.
 
-use super::{KnnAccess, KnnBatch, KnnQuery, SearchScope, TableRead};
+use super::{KnnAccess, KnnBatch, KnnQuery, Ranking, SearchScope, TableRead, keyword};
 use crate::postgres::pool::session::ReadSettings;
 use crate::postgres::pool::statement::{EncodedVector, SqlBuilder, Xid8};
 use crate::postgres::sql::ShardTable;
@@ -16,8 +16,9 @@ use crate::postgres::sql::read::{NOT_EXPIRED, by_id_sql};
 use atoll_core::search::grouping::GroupBy;
 use atoll_core::search::plan::RowPath;
 use atoll_proto::api::entry::IncludeField;
-use atoll_proto::internal::quantized::{Candidate, Cursor};
+use atoll_proto::internal::index::{Candidate, Cursor};
 use atoll_proto::types::name::namespace_prefix_end;
+use atoll_proto::{Namespace, Vector};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
@@ -45,25 +46,26 @@ pub(super) struct PlannedStatement {
 pub(super) fn for_batch(batch: &KnnBatch<'_>, major_version: u32, deadline: Instant) -> Vec<PlannedStatement> {
     let (custom_plan, query) = (ReadSettings::with_deadline(deadline), &batch.query);
     let forced_index = custom_plan.force_index_scan();
-    let is_range = |read: &TableRead<'_>| !matches!(read.scope, SearchScope::Namespaces(_));
-    let is_union = batch.tables.iter().all(|read| read.candidates().is_some() && is_range(read));
+    let is_union = batch.tables.iter().all(|read| read.candidates().is_some() && read.scope.is_range());
     let reads = batch.tables.chunks(if is_union { batch.tables.len().max(1) } else { 1 });
     let planned = reads.enumerate().map(|(first_table, reads)| {
         let TableRead { table, scope, access } = &reads[0];
-        let (sql, settings) = match access {
-            KnnAccess::Candidates(..) => (candidates_and_tail(batch, reads, major_version), forced_index),
-            KnnAccess::Hnsw(ef) => (hnsw_scan(query, table, scope), forced_index.with_ef(*ef)),
-            KnnAccess::Exact(path) => {
-                let settings = match (path, scope) {
-                    (RowPath::Filter | RowPath::Both, _) => forced_index.allow_sort(),
-                    (RowPath::Namespaces, SearchScope::Namespaces(_)) => forced_index,
-                    (RowPath::Namespaces, SearchScope::Prefix(_)) if query.filter.is_some() => forced_index,
-                    // The planner may choose a sequential scan if the scope covers most of the
-                    // table.
-                    (RowPath::Namespaces | RowPath::Any, _) => custom_plan,
-                };
-                (exact_scan(query, table, scope, *path), settings)
+        let sql = match (query.ranking, access) {
+            (Ranking::Keyword(keyword), _) => keyword::statement(batch, keyword, reads),
+            (Ranking::Vector(vector), KnnAccess::Candidates(..)) => {
+                candidates_and_tail(batch, vector, reads, major_version)
             }
+            (Ranking::Vector(vector), KnnAccess::Hnsw(_)) => hnsw_scan(query, vector, table, scope),
+            (Ranking::Vector(vector), KnnAccess::Exact(path)) => exact_scan(query, vector, table, scope, *path),
+        };
+        let settings = match (access, scope) {
+            (KnnAccess::Candidates(..), _) => forced_index,
+            (KnnAccess::Hnsw(ef), _) => forced_index.with_ef(*ef),
+            (KnnAccess::Exact(RowPath::Filter | RowPath::Both), _) => forced_index.allow_sort(),
+            (KnnAccess::Exact(RowPath::Namespaces), SearchScope::Namespaces(_)) => forced_index,
+            (KnnAccess::Exact(RowPath::Namespaces), SearchScope::Prefix(_)) if query.filter.is_some() => forced_index,
+            // The planner may choose a sequential scan if the scope covers most of the table.
+            (KnnAccess::Exact(RowPath::Namespaces | RowPath::Any), _) => custom_plan,
         };
         PlannedStatement { sql, settings, first_table }
     });
@@ -76,16 +78,20 @@ pub(super) fn for_batch(batch: &KnnBatch<'_>, major_version: u32, deadline: Inst
 ///
 /// Starting the executor costs more than the lookups, so the common case uses the fewest plan
 /// nodes.
-fn candidates_and_tail(batch: &KnnBatch<'_>, reads: &[TableRead<'_>], major_version: u32) -> SqlBuilder {
+fn candidates_and_tail(
+    batch: &KnnBatch<'_>,
+    vector: &Vector,
+    reads: &[TableRead<'_>],
+    major_version: u32,
+) -> SqlBuilder {
     let (query, first) = (&batch.query, &reads[0]);
     let tables: Vec<_> = reads.iter().filter_map(|read| Some((read.table, read.candidates()?))).collect();
     let is_array_scan =
         major_version >= MIN_VERSION_FOR_ARRAY_SCAN && tables.iter().all(|(_, (rows, _))| has_small_product(rows));
-    let oldest = |cursor: &Cursor| cursor.in_progress.iter().copied().fold(cursor.xmax, u64::min);
-    let is_range = tables.iter().all(|(_, (_, cursor))| cursor.xmax - oldest(cursor) <= MAX_TAIL_RANGE_SLACK);
+    let is_range = tables.iter().all(|(_, (_, cursor))| is_tail_a_range(cursor));
 
-    let mut sql = with_query_vector(query, first.table);
-    let (columns, distance) = (columns(&mut sql, query), first.table.distance_sql());
+    let mut sql = with_query_vector(vector, first.table);
+    let (columns, distance) = (columns(&mut sql, query, first.table), first.table.distance_sql());
     let matches = sql.fragment(|sql| {
         push_conditions(sql.push("("), query, first.scope, RowPath::Namespaces);
         sql.push(") is true");
@@ -110,7 +116,8 @@ fn candidates_and_tail(batch: &KnnBatch<'_>, reads: &[TableRead<'_>], major_vers
                 by_id_sql(table, "id.n", "id.k")
             ),
         });
-        let in_tail = if is_range { written_since(&mut sql, oldest(cursor)) } else { tail_condition(&mut sql, cursor) };
+        let in_tail =
+            if is_range { written_since(&mut sql, oldest_uncovered(cursor)) } else { tail_condition(&mut sql, cursor) };
         tails.push(format!(
             "select {number}, true, {columns} from {name} where {in_tail} and {matches} and {distance} <= {cutoff}"
         ));
@@ -140,6 +147,24 @@ fn has_small_product(candidates: &[&Candidate]) -> bool {
     namespaces.len() * candidates.len() <= 2 * candidates.len() + 16
 }
 
+fn oldest_uncovered(cursor: &Cursor) -> u64 {
+    cursor.in_progress.iter().copied().fold(cursor.xmax, u64::min)
+}
+
+fn is_tail_a_range(cursor: &Cursor) -> bool {
+    cursor.xmax - oldest_uncovered(cursor) <= MAX_TAIL_RANGE_SLACK
+}
+
+/// Returns a condition that is equivalent to `tail_condition`, but needs only one index range if
+/// the cursor allows it.
+pub(super) fn exact_tail_condition(sql: &mut SqlBuilder, cursor: &Cursor) -> String {
+    let in_tail = tail_condition(sql, cursor);
+    match is_tail_a_range(cursor) {
+        true => format!("{} and {in_tail} is true", written_since(sql, oldest_uncovered(cursor))),
+        false => in_tail,
+    }
+}
+
 /// Returns the condition for rows whose writing transaction `cursor` does not cover.
 fn tail_condition(sql: &mut SqlBuilder, cursor: &Cursor) -> String {
     let in_progress = sql.parameter(cursor.in_progress.iter().copied().map(Xid8).collect::<Vec<_>>());
@@ -154,8 +179,14 @@ fn written_since(sql: &mut SqlBuilder, first: u64) -> String {
 
 /// Returns an exact scan. A sort copies each of its input rows, so the scan sorts only row
 /// addresses and then reads the nearest rows again (ADR 0004).
-fn exact_scan(query: &KnnQuery<'_>, table: &ShardTable, scope: &SearchScope, path: RowPath) -> SqlBuilder {
-    let mut sql = with_query_vector(query, table);
+fn exact_scan(
+    query: &KnnQuery<'_>,
+    vector: &Vector,
+    table: &ShardTable,
+    scope: &SearchScope,
+    path: RowPath,
+) -> SqlBuilder {
+    let mut sql = with_query_vector(vector, table);
     let (name, distance) = (table.quoted(), format!("({}) + 0", table.distance_sql()));
     let matches = sql.fragment(|sql| push_conditions(sql, query, scope, path));
     let nearest = match query.group_by.zip(query.limit_per_group) {
@@ -170,16 +201,16 @@ fn exact_scan(query: &KnnQuery<'_>, table: &ShardTable, scope: &SearchScope, pat
             )
         }
     };
-    let columns = columns(&mut sql, query);
+    let columns = columns(&mut sql, query, table);
     sql.push("select 0, false, ").push(&columns).push(" from ").push(&name);
     sql.push(" where ctid = any(array(select ctid from ").push(&nearest);
     sql.push(", namespace, key limit ").bind(i64::from(query.limit)).push("))");
     sql
 }
 
-fn hnsw_scan(query: &KnnQuery<'_>, table: &ShardTable, scope: &SearchScope) -> SqlBuilder {
-    let mut sql = with_query_vector(query, table);
-    let columns = columns(&mut sql, query);
+fn hnsw_scan(query: &KnnQuery<'_>, vector: &Vector, table: &ShardTable, scope: &SearchScope) -> SqlBuilder {
+    let mut sql = with_query_vector(vector, table);
+    let columns = columns(&mut sql, query, table);
     sql.push("select 0, false, ").push(&columns).push(" from ").push(&table.quoted()).push(" where ");
     push_conditions(&mut sql, query, scope, RowPath::Namespaces);
     sql.push(" order by ").push(&table.distance_sql()).push(" limit ").bind(i64::from(query.limit));
@@ -187,27 +218,28 @@ fn hnsw_scan(query: &KnnQuery<'_>, table: &ShardTable, scope: &SearchScope) -> S
 }
 
 /// Starts a statement whose `$1` is the query vector.
-fn with_query_vector(query: &KnnQuery<'_>, table: &ShardTable) -> SqlBuilder {
+fn with_query_vector(vector: &Vector, table: &ShardTable) -> SqlBuilder {
     let mut sql = SqlBuilder::new("");
-    sql.parameter(EncodedVector::new(query.vector.as_slice(), table.settings.vector_type));
+    sql.parameter(EncodedVector::new(vector.as_slice(), table.settings.vector_type));
     sql
 }
 
 /// Returns the select list that follows the table number and the tail flag.
-fn columns(sql: &mut SqlBuilder, query: &KnnQuery<'_>) -> String {
+pub(super) fn columns(sql: &mut SqlBuilder, query: &KnnQuery<'_>, table: &ShardTable) -> String {
     let optional = |include, column, null| if query.include.contains(&include) { column } else { null };
     let payload = [
+        if query.returns_embedding(table) { "embedding" } else { "null::text as embedding" },
         optional(IncludeField::Value, "value", "null::text as value"),
         optional(IncludeField::Metadata, "metadata", "null::jsonb as metadata"),
         optional(IncludeField::Tags, "tags", "null::text[] as tags"),
     ];
     let group = query.group_by.map(|group_by| format!(", to_jsonb({})::text", group_value(sql, group_by)));
-    format!("namespace, key, version, expires_at, embedding, {}{}", payload.join(", "), group.unwrap_or_default())
+    format!("namespace, key, version, expires_at, {}{}", payload.join(", "), group.unwrap_or_default())
 }
 
 /// Returns an expression for the value that a row shares with its group. It is null if the row is
 /// its own group.
-fn group_value(sql: &mut SqlBuilder, group_by: &GroupBy) -> String {
+pub(super) fn group_value(sql: &mut SqlBuilder, group_by: &GroupBy) -> String {
     match group_by {
         GroupBy::Namespace => "namespace".to_owned(),
         GroupBy::Metadata(path) => {
@@ -217,14 +249,14 @@ fn group_value(sql: &mut SqlBuilder, group_by: &GroupBy) -> String {
     }
 }
 
-/// Appends the conditions on expiry, vector, scope and filter, in a form that only the indexes of
-/// `path` support.
-fn push_conditions(sql: &mut SqlBuilder, query: &KnnQuery<'_>, scope: &SearchScope, path: RowPath) {
-    sql.push(NOT_EXPIRED).push(" and embedding is not null");
-    if !query.exclude.is_empty() {
-        let names: Vec<String> = query.exclude.iter().map(ToString::to_string).collect();
-        sql.push(" and namespace <> all(").bind(names).push(")");
-    }
+/// Appends the conditions on expiry, the ranked column, scope and filter, in a form that only the
+/// indexes of `path` support.
+pub(super) fn push_conditions(sql: &mut SqlBuilder, query: &KnnQuery<'_>, scope: &SearchScope, path: RowPath) {
+    sql.push(NOT_EXPIRED).push(match query.ranking {
+        Ranking::Vector(_) => " and embedding is not null",
+        Ranking::Keyword(_) => " and value is not null",
+    });
+    push_exclusion(sql, query.exclude);
     if let Some(id) = query.exclude_entry {
         sql.push(" and (namespace, key) <> (")
             .bind(id.namespace.to_string())
@@ -246,6 +278,14 @@ fn push_conditions(sql: &mut SqlBuilder, query: &KnnQuery<'_>, scope: &SearchSco
     }
     if let Some(filter) = query.filter {
         push_condition_for_path(sql.push(" and "), filter, path);
+    }
+}
+
+/// Appends `and` with the condition that a row is in none of the namespaces, if there are any.
+pub(super) fn push_exclusion(sql: &mut SqlBuilder, exclude: &[Namespace]) {
+    if !exclude.is_empty() {
+        let names: Vec<String> = exclude.iter().map(ToString::to_string).collect();
+        sql.push(" and namespace <> all(").bind(names).push(")");
     }
 }
 

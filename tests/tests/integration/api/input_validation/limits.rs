@@ -14,15 +14,14 @@ pub(super) async fn check_size_limits(client: &TestClient) {
     let limits_entry = "/v1/collections/limits/namespaces/n/entries/k";
     let entry = |field: &str, value: Value| json!({"vector": [1, 2, 3], field: value});
     let metadata = |bytes: usize| json!({"a": "x".repeat(bytes - 8)});
-    for (field, good, bad) in [
-        ("value", json!("x".repeat(1024 * 1024)), json!("x".repeat(1024 * 1024 + 1))),
-        ("metadata", metadata(64 * 1024), metadata(64 * 1024 + 1)),
-        ("tags", json!(vec!["t"; 256]), json!(vec!["t"; 257])),
-        ("tags", json!(["t".repeat(256)]), json!(["t".repeat(257)])),
+    for (field, pointer, good, bad) in [
+        ("value", "/value", json!("x".repeat(1024 * 1024)), json!("x".repeat(1024 * 1024 + 1))),
+        ("metadata", "/metadata", metadata(64 * 1024), metadata(64 * 1024 + 1)),
+        ("tags", "/tags", json!(vec!["t"; 256]), json!(vec!["t"; 257])),
+        ("tags", "/tags/0", json!(["t".repeat(256)]), json!(["t".repeat(257)])),
     ] {
         assert!(client.put(limits_entry, &entry(field, good)).await.status < 300, "{field}");
-        assert_rejected(client, Method::PUT, ENTRY_PATH, &entry(field, bad).to_string(), INVALID, &format!("/{field}"))
-            .await;
+        assert_rejected(client, Method::PUT, ENTRY_PATH, &entry(field, bad).to_string(), INVALID, pointer).await;
     }
     // A patch cannot grow the metadata beyond its limit either.
     client.put(limits_entry, &entry("metadata", metadata(64 * 1024))).await.expect(200);

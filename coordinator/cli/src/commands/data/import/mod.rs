@@ -34,9 +34,10 @@ Vectors can be inline, or in a separate f16bin file with one row per entry, in t
 f16bin file holds the row count n and the dimension count d as little-endian uint32, followed by
 n*d half-precision floats.
 
-The collection must exist. Every entry requires a vector or `\"vector\":null`, unless the
-collection has no vectors. If the coordinator rejects a line, the others are still imported and the
-exit status is 1.
+The collection must exist. If it has an embedder, entries without a `vector` field get a vector from
+their text, which is much slower. Otherwise every entry requires a vector or `\"vector\":null`, unless
+the collection has no vectors. If the coordinator rejects a line, the others are still imported and
+the exit status is 1.
 
 Existing entries are overwritten, so it is safe to rerun an interrupted import.
 
@@ -62,7 +63,8 @@ pub(crate) struct ImportArgs {
     /// Import at most N entries (default: all).
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// Wait until the vector index is ready. Until then, searches are correct but slower.
+    /// Wait until the vector index and the text index are ready. Until then, searches are correct
+    /// but slower.
     #[arg(long)]
     wait_for_index: bool,
 }
@@ -137,7 +139,7 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -
     if summary.failed > 0 {
         return Err(CommandError::Failed(format!("{} failed", pluralize(summary.failed, "row"))));
     }
-    if info.settings.index_kind() == IndexKind::None {
+    if info.settings.index_kind() == IndexKind::None && info.settings.text_index.is_none() {
         return Ok(());
     }
     if args.wait_for_index {

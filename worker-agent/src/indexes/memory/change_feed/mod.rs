@@ -1,10 +1,10 @@
-//! Reads tables and their changes for the quantized index. `docs/explanation/search.md` describes
+//! Reads tables and their changes for the in-memory indexes. `docs/explanation/search.md` describes
 //! the protocol.
 //!
 //! The feed polls by transaction ID, as PgQ does: a trigger stores the writer's ID in each row, and
 //! a *cursor* is a set of finished transactions. An *epoch* identifies one connection, during which
-//! no ID is reused. A caller takes a [`FeedPosition`] first and reads rows afterwards, so the rows
-//! include every write that the position's cursor covers.
+//! no ID is reused. A caller takes an [`IndexPosition`] first and reads rows afterwards, so the
+//! rows include every write that the position's cursor covers.
 
 mod rows;
 
@@ -16,14 +16,15 @@ use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::ToSql;
 use crate::schema::sql::ddl::parse_collection_id;
+use crate::state::memory_index::IndexDefinition;
 use atoll_proto::CollectionId;
-use atoll_proto::internal::quantized::{Cursor, Epoch};
+use atoll_proto::internal::index::{Cursor, Epoch, IndexPosition};
 use lru::LruCache;
 use std::num::NonZeroUsize;
 use std::ops::Range;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-/// The `application_name` of the feed's connection.
+/// The `application_name` of each feed's connection.
 pub const APPLICATION_NAME: &str = "atoll-index";
 /// Bounds each wait for the server. A streamed statement may take longer in total.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,15 +46,6 @@ pub struct ChangeFeed {
     epoch: Epoch,
     statements: LruCache<String, Statement>,
     cursor: Cursor,
-}
-
-/// A point in the server's history.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FeedPosition {
-    /// The transactions that had finished.
-    pub cursor: Cursor,
-    /// The server's clock.
-    pub time: SystemTime,
 }
 
 /// A collection's table.
@@ -109,7 +101,7 @@ impl ChangeFeed {
     }
 
     /// Returns the current position.
-    pub async fn position(&mut self) -> Result<FeedPosition, PgError> {
+    pub async fn position(&mut self) -> Result<IndexPosition, PgError> {
         let statement = self.prepare(include_str!("cursor.sql")).await?;
         let (xmax, in_progress) = to_sql_parameters(&self.cursor);
         let parameters: [&(dyn ToSql + Sync); 2] = [&xmax, &in_progress];
@@ -117,7 +109,7 @@ impl ChangeFeed {
         let row = self.session.with_timeout("read the running transactions", query).await?;
         let in_progress = row.get::<_, Vec<i64>>(1).into_iter().map(i64::cast_unsigned).collect();
         self.cursor = Cursor { xmax: row.get::<_, i64>(0).cast_unsigned(), in_progress };
-        Ok(FeedPosition { cursor: self.cursor.clone(), time: row.get(2) })
+        Ok(IndexPosition { cursor: self.cursor.clone(), time: row.get(2) })
     }
 
     /// Lists the tables of all collections, including a move's copy on its target and the retired
@@ -152,22 +144,38 @@ impl ChangeFeed {
     }
 
     /// Reads the rows of about `SAMPLE_PAGES` random pages, or all rows of a smaller table.
-    pub async fn sample(&mut self, table: &TableInfo, file: TableFile) -> Result<RowStream, PgError> {
+    pub async fn sample(
+        &mut self,
+        table: &TableInfo,
+        index: IndexDefinition,
+        file: TableFile,
+    ) -> Result<RowStream, PgError> {
         let percent = (100.0 * SAMPLE_PAGES / file.pages.max(1) as f32).min(100.0);
-        let text = format!("select {} from {} tablesample system ($1)", rows::COLUMNS, table.quoted());
+        let text = format!("select {} from {} tablesample system ($1)", rows::columns(index), table.quoted());
         self.stream(&text, &[&percent]).await
     }
 
     /// Reads the rows in a range of pages.
-    pub async fn pages(&mut self, table: &TableInfo, pages: Range<u32>) -> Result<RowStream, PgError> {
-        let (columns, table) = (rows::COLUMNS, table.quoted());
+    pub async fn pages(
+        &mut self,
+        table: &TableInfo,
+        index: IndexDefinition,
+        pages: Range<u32>,
+    ) -> Result<RowStream, PgError> {
+        let (columns, table) = (rows::columns(index), table.quoted());
         let text = format!("select {columns} from {table} where ctid >= $1::text::tid and ctid < $2::text::tid");
         self.stream(&text, &[&format!("({},0)", pages.start), &format!("({},0)", pages.end)]).await
     }
 
     /// Reads the rows that were written, deleted or have expired since a position.
-    pub async fn changes(&mut self, table: &TableInfo, since: &FeedPosition) -> Result<RowStream, PgError> {
-        let text = include_str!("changes.sql").replace("{columns}", rows::COLUMNS).replace("{table}", &table.quoted());
+    pub async fn changes(
+        &mut self,
+        table: &TableInfo,
+        index: IndexDefinition,
+        since: &IndexPosition,
+    ) -> Result<RowStream, PgError> {
+        let text =
+            include_str!("changes.sql").replace("{columns}", &rows::columns(index)).replace("{table}", &table.quoted());
         let (xmax, in_progress) = to_sql_parameters(&since.cursor);
         self.stream(&text, &[&xmax, &in_progress, &since.time, &table.oid]).await
     }

@@ -1,16 +1,16 @@
-//! The state of an agent's quantized indexes.
+//! The state of an agent's in-memory indexes.
 
 use crate::{CollectionName, ShardId};
 use serde::{Deserialize, Serialize};
 
-/// The quantized index of one table that the agent's group serves.
+/// The quantized or text index of one table that the agent's group serves.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct QuantizedIndexStatus {
+pub struct AgentIndexStatus {
     /// The table's shard. `None` for a reference collection, which has a copy on every group.
     pub shard: Option<ShardId>,
     pub collection: CollectionName,
     /// Whether searches can use the index.
-    pub state: QuantizedIndexState,
+    pub state: AgentIndexState,
     /// The indexed rows. During the initial build, the rows indexed so far.
     pub rows: u64,
     /// The memory that the index uses.
@@ -19,10 +19,10 @@ pub struct QuantizedIndexStatus {
     pub lag_seconds: f64,
 }
 
-/// Whether searches can use a quantized index. In every state but `Ready` they scan the table.
+/// Whether searches can use an in-memory index. In every state but `Ready` they scan the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum QuantizedIndexState {
+pub enum AgentIndexState {
     /// The index serves searches.
     Ready,
     /// The initial build is queued or in progress.
@@ -33,7 +33,7 @@ pub enum QuantizedIndexState {
     Unavailable,
 }
 
-impl QuantizedIndexState {
+impl AgentIndexState {
     /// Returns the state's name in JSON and in metric labels.
     pub fn as_str(self) -> &'static str {
         match self {

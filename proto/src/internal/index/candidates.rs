@@ -1,9 +1,9 @@
-//! The request for k-NN candidates and its response.
+//! The request for a search's candidates and its response.
 //!
 //! The bodies use postcard, because formatting and parsing a vector as JSON takes longer than a
 //! small scan. Errors are JSON problem documents.
 
-use super::{QuantizedIndexState, RowFilter};
+use super::{AgentIndexState, KeywordQuery, RowFilter};
 use crate::CollectionId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,13 +15,9 @@ pub const CANDIDATES_PATH: &str = "/agent/v1/candidates";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CandidateRequest {
     pub collection: CollectionId,
-    pub query: Vec<f32>,
+    pub query: CandidateQuery,
     /// The number of neighbours.
     pub k: u32,
-    /// The width of the error bounds in standard deviations.
-    pub confidence: f32,
-    /// The most candidates to return.
-    pub max_candidates: u32,
     /// The tables to scan.
     pub tables: Vec<TableScope>,
     /// Namespaces to skip, in ascending order.
@@ -31,6 +27,25 @@ pub struct CandidateRequest {
     pub filter: Option<RowFilter>,
     /// The agent gives up after this time.
     pub timeout_ms: u32,
+}
+
+/// The query, which also selects the index.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum CandidateQuery {
+    /// Scans the quantized index. Distances are those of pgvector's operator.
+    Vector {
+        vector: Vec<f32>,
+        /// The width of the error bounds in standard deviations.
+        confidence: f32,
+        /// The most candidates to return.
+        max_candidates: u32,
+    },
+    /// Scans the text index. A row's distance is its negated BM25 score, and both of a candidate's
+    /// bounds equal it.
+    ///
+    /// The candidates are exactly the first `k` matching rows, ordered by distance, namespace and
+    /// key. The omitted bound is the last one's distance, or infinite if fewer than `k` rows match.
+    Keyword(KeywordQuery),
 }
 
 /// The part of one table that a request covers.
@@ -59,7 +74,7 @@ pub struct CandidateResponse {
     /// The server run that the cursors refer to.
     pub epoch: Epoch,
     /// For each requested table, what was scanned, or why the table has no usable index.
-    pub tables: Vec<Result<ScannedTable, QuantizedIndexState>>,
+    pub tables: Vec<Result<ScannedTable, AgentIndexState>>,
     /// The candidates, by ascending estimated distance.
     pub candidates: Vec<Candidate>,
     /// A lower bound of the distance of every scanned row that is not a candidate. May be infinite.
@@ -71,13 +86,13 @@ pub struct CandidateResponse {
 pub struct ScannedTable {
     /// The scanned version of the index contains all writes that this cursor covers.
     pub cursor: Cursor,
-    /// Rows whose 1-bit code was scanned.
+    /// Rows whose 1-bit code was scanned, or the query terms' postings within the scope.
     pub scanned: u64,
-    /// Rows whose 4-bit code was read.
+    /// Rows whose 4-bit code was read, or whose BM25 score was computed.
     pub refined: u64,
 }
 
-/// A row that could be among the nearest. Distances are those of pgvector's operator.
+/// A row that could be among the nearest.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Candidate {
     /// The position of the row's table in the request.

@@ -1,12 +1,13 @@
-//! Computes the gauges of the quantized indexes.
+//! Computes the gauges of the in-memory indexes. Each gauge covers all kinds of index together.
 
 use crate::state::index_registry::IndexRegistry;
+use crate::state::memory_index::MemoryIndexKind;
 use crate::telemetry::AgentMetrics;
-use atoll_proto::internal::quantized::QuantizedIndexState::{Building, OverBudget, Ready, Unavailable};
+use atoll_proto::internal::index::AgentIndexState::{Building, OverBudget, Ready, Unavailable};
 
 /// Sets the gauges to the current state of the indexes. The agent calls this at each scrape.
 pub fn update_gauges(metrics: &AgentMetrics, indexes: &IndexRegistry) {
-    let statuses = indexes.status();
+    let statuses = MemoryIndexKind::ALL.map(|kind| indexes.status(kind)).concat();
     metrics.index_rows.reset();
     metrics.index_bytes.reset();
     metrics.index_lag_seconds.reset();

@@ -1,16 +1,21 @@
 //! The maintainer's state for one table, which decides when to poll and when to rebuild its index.
 
-use super::version::{IncrementalBuild, TrackedIndex, UpdateError, VectorSpace};
-use crate::indexes::quantized::change_feed::{FeedPosition, TableInfo};
+use super::version::{IncrementalBuild, TrackedIndex, UpdateError};
+use crate::indexes::memory::change_feed::TableInfo;
 use crate::state::index_registry::{IndexVersion, PublishedTable};
+use crate::state::memory_index::IndexDefinition;
+use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
-use atoll_proto::internal::quantized::QuantizedIndexState;
+use atoll_proto::internal::index::{AgentIndexState, IndexPosition};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(250);
 const OVER_BUDGET_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// A build that ran out of memory is retried only after this many times its duration, which limits
+/// the CPU time of builds that cannot succeed.
+const OVER_BUDGET_PAUSE_FACTOR: u32 = 10;
 /// Retraining waits until one row in this many has changed, which bounds its amortized cost.
 const ROWS_PER_CHANGE_FOR_RETRAINING: usize = 4;
 
@@ -18,14 +23,15 @@ const ROWS_PER_CHANGE_FOR_RETRAINING: usize = 4;
 #[derive(Debug)]
 pub(super) struct TableState {
     pub(super) info: TableInfo,
-    pub(super) space: VectorSpace,
+    pub(super) definition: IndexDefinition,
     pub(super) serving: Option<TrackedIndex>,
     pub(super) build: Option<IncrementalBuild>,
     /// The start of the oldest poll that has not yet succeeded. The reported lag is measured from
     /// it.
     pub(super) pending_since: Option<Instant>,
     /// The state to report while no index serves and the last attempt has failed.
-    failure: Option<QuantizedIndexState>,
+    failure: Option<AgentIndexState>,
+    failures: FailureStreak,
     /// Set by the scanner when a search requests the table, and cleared by a successful poll.
     searched: Arc<AtomicBool>,
     polled_at: Instant,
@@ -36,15 +42,16 @@ pub(super) struct TableState {
 }
 
 impl TableState {
-    pub(super) fn new(info: TableInfo, space: VectorSpace) -> Self {
+    pub(super) fn new(info: TableInfo, definition: IndexDefinition) -> Self {
         let now = Instant::now();
         Self {
             info,
-            space,
+            definition,
             serving: None,
             build: None,
             pending_since: None,
             failure: None,
+            failures: FailureStreak::default(),
             searched: Arc::default(),
             polled_at: now,
             is_active: false,
@@ -63,7 +70,7 @@ impl TableState {
 
     /// Returns true if the serving index should catch up to `position` now. A table that was neither
     /// written nor searched lately is polled only once per `quiet_interval`.
-    pub(super) fn needs_poll(&self, position: &FeedPosition, quiet_interval: Duration, now: Instant) -> bool {
+    pub(super) fn needs_poll(&self, position: &IndexPosition, quiet_interval: Duration, now: Instant) -> bool {
         let Some(serving) = &self.serving else { return false };
         let may_have_changed = serving.position.cursor != position.cursor || serving.has_expiring_rows;
         let is_due = self.is_active || self.searched.load(Ordering::Relaxed) || now >= self.polled_at + quiet_interval;
@@ -81,8 +88,8 @@ impl TableState {
             // A rewritten table may have been truncated, which leaves no record of the deleted
             // rows.
             serving.file.filenode != self.info.filenode
-                || (serving.index.needs_retraining()
-                    && serving.changed_rows * ROWS_PER_CHANGE_FOR_RETRAINING >= serving.index.len())
+                || (serving.index.as_quantized().is_some_and(|index| index.needs_retraining())
+                    && serving.changed_rows * ROWS_PER_CHANGE_FOR_RETRAINING >= serving.index.rows())
         };
         let is_wanted = self.build.is_some() || self.serving.as_ref().is_none_or(is_outdated);
         is_wanted && self.info.tracking_version.is_some() && now >= self.next_build && !self.is_retired()
@@ -96,6 +103,7 @@ impl TableState {
             self.info.filenode = serving.file.filenode;
         }
         (self.failure, self.pending_since) = (None, None);
+        self.failures.reset();
     }
 
     /// Records a failed poll. The index keeps serving unless it has outgrown the memory limit.
@@ -110,18 +118,25 @@ impl TableState {
     /// Records a failed build step. A step that PostgreSQL rejected is repeated.
     pub(super) fn build_failed(&mut self, error: &UpdateError, now: Instant) {
         let (failure, delay) = match error {
-            UpdateError::OverBudget => (Some(QuantizedIndexState::OverBudget), OVER_BUDGET_RETRY_DELAY),
-            UpdateError::Postgres(error) if error.is_lock_timeout() || error.is_undefined_object() => {
+            UpdateError::OverBudget => {
+                let elapsed = self.build.as_ref().map_or(Duration::ZERO, |build| now.duration_since(build.started));
+                (Some(AgentIndexState::OverBudget), OVER_BUDGET_RETRY_DELAY.max(elapsed * OVER_BUDGET_PAUSE_FACTOR))
+            }
+            UpdateError::Postgres(error)
+                if error.is_lock_timeout() || error.is_cancelled() || error.is_undefined_object() =>
+            {
                 (None, FAILURE_RETRY_DELAY)
             }
             UpdateError::Postgres(_) | UpdateError::Interrupted => {
-                (Some(QuantizedIndexState::Unavailable), FAILURE_RETRY_DELAY * 4)
+                (Some(AgentIndexState::Unavailable), FAILURE_RETRY_DELAY * 4)
             }
             UpdateError::Rewritten => (None, Duration::ZERO),
         };
-        if failure.is_some() && failure != self.failure {
-            let (schema, table) = (&self.info.schema, &self.info.name);
-            tracing::warn!(schema, table, error = error_chain(error), "failed to build a quantized index");
+        let (schema, table, kind) = (&self.info.schema, &self.info.name, self.definition.kind().as_str());
+        if failure == Some(AgentIndexState::Unavailable) {
+            log_failure!(self.failures, error_chain(error), schema, table, "failed to build a {kind} index");
+        } else if failure.is_some() && failure != self.failure {
+            tracing::warn!(schema, table, error = error_chain(error), "failed to build a {kind} index");
         }
         if !matches!(error, UpdateError::Postgres(_)) {
             self.build = None;
@@ -134,17 +149,28 @@ impl TableState {
         self.indexes().map(TrackedIndex::bytes).sum()
     }
 
+    /// Returns the memory that indexes of the other kind must leave to this table. A text index's
+    /// build reserves none: its final size is unknown, so it could evict a quantized index and then
+    /// fail anyway.
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        match self.definition {
+            IndexDefinition::Quantized { .. } => self.bytes(),
+            IndexDefinition::Text(_) => self.serving.as_ref().map_or(0, TrackedIndex::bytes),
+        }
+    }
+
     pub(super) fn to_published(&self) -> PublishedTable {
         let version = match (&self.serving, &self.info.tracking_version) {
             (Some(serving), _) => {
-                Ok(Arc::new(IndexVersion { index: serving.index.clone(), cursor: serving.position.cursor.clone() }))
+                Ok(Arc::new(IndexVersion { index: serving.index.clone(), position: serving.position.clone() }))
             }
-            (None, Some(_)) => Err(self.failure.unwrap_or(QuantizedIndexState::Building)),
-            (None, None) => Err(QuantizedIndexState::Unavailable),
+            (None, Some(_)) => Err(self.failure.unwrap_or(AgentIndexState::Building)),
+            (None, None) => Err(AgentIndexState::Unavailable),
         };
         PublishedTable {
+            definition: self.definition,
             version,
-            rows: self.indexes().next().map_or(0, |tracked| tracked.index.len() as u64),
+            rows: self.indexes().next().map_or(0, |tracked| tracked.index.rows() as u64),
             bytes: self.bytes(),
             pending_since: self.pending_since,
             searched: self.searched.clone(),

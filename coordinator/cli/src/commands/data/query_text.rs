@@ -1,0 +1,81 @@
+//! The query text of `atoll search`, and the choice of a search mode for it.
+
+use crate::commands::one_of;
+use crate::output::error::CommandError;
+use crate::output::print_stderr;
+use atoll_client::Client;
+use atoll_proto::CollectionName;
+use atoll_proto::api::text::{Fusion, FusionMethod, SearchMode};
+
+const MODES: &[&str] = &["vector", "keyword", "hybrid"];
+const FUSION_METHODS: &[&str] = &["rrf", "score"];
+
+/// The text of a search, and the options that rank by it.
+#[derive(Debug, clap::Args)]
+pub(super) struct QueryText {
+    /// Text to search for. Quote it if it has several words.
+    pub(super) text: Option<String>,
+    /// Rank by vector distance, by the BM25 score of the entries' values (keyword), or by both
+    /// (hybrid).
+    ///
+    /// For TEXT alone, the default is vector if the collection has an embedder, and keyword
+    /// otherwise. For TEXT with a query vector, --fusion or --vector-weight, it is hybrid.
+    #[arg(long, value_parser = one_of::<SearchMode>(MODES))]
+    pub(super) mode: Option<SearchMode>,
+    /// Combine the rankings of a hybrid search by reciprocal rank, or by scaled score (default:
+    /// rrf).
+    #[arg(long, value_name = "METHOD", requires = "text", value_parser = one_of::<FusionMethod>(FUSION_METHODS))]
+    fusion: Option<FusionMethod>,
+    /// Weight of the vector ranking in a hybrid search, 0 to 1 (default: 0.5).
+    #[arg(long, value_name = "WEIGHT", requires = "text", value_parser = parse_weight)]
+    vector_weight: Option<f64>,
+}
+
+impl QueryText {
+    /// Returns the request's `fusion`, or `None` if neither of its options was given.
+    pub(super) fn fusion(&self) -> Option<Fusion> {
+        let default = Fusion::default();
+        (self.fusion.is_some() || self.vector_weight.is_some()).then(|| Fusion {
+            method: self.fusion.unwrap_or(default.method),
+            vector_weight: self.vector_weight.unwrap_or(default.vector_weight),
+        })
+    }
+
+    /// Returns `--mode` or its default. `has_vector` is true if the query has a vector or an entry.
+    ///
+    /// # Errors
+    /// Fails if the default depends on the collection, and the collection cannot be read or has
+    /// neither an embedder nor a text index.
+    pub(super) async fn choose_mode(
+        &self,
+        client: &Client,
+        collection: &CollectionName,
+        has_vector: bool,
+    ) -> Result<SearchMode, CommandError> {
+        if self.mode.is_some() || self.text.is_none() {
+            return Ok(self.mode.unwrap_or_default());
+        }
+        if has_vector || self.fusion().is_some() {
+            return Ok(SearchMode::Hybrid);
+        }
+        // If `collection` is an alias, `name` is its target.
+        let info = client.get_collection(collection).await?;
+        let name = &info.name;
+        if info.settings.embedder.is_some() {
+            return Ok(SearchMode::Vector);
+        }
+        if info.settings.text_index.is_some() {
+            print_stderr(format_args!("collection {name} has no embedder, so this is a keyword search"));
+            return Ok(SearchMode::Keyword);
+        }
+        Err(CommandError::Failed(format!(
+            "collection {name} has neither an embedder nor a text index; to search it by keyword, run: atoll \
+             collection create {name} --text-index"
+        )))
+    }
+}
+
+fn parse_weight(text: &str) -> Result<f64, String> {
+    let weight = text.parse().ok().filter(|weight| (0.0..=1.0).contains(weight));
+    weight.ok_or_else(|| "expected a number from 0 to 1".to_owned())
+}

@@ -1,0 +1,124 @@
+//! The `[embedders.NAME]` sections of the configuration.
+
+use super::{ConfigError, read_secret};
+use atoll_common::{ClientConfig, TrustRoots, client_config};
+use http::{HeaderValue, Uri};
+use schemars::JsonSchema;
+use secrecy::{ExposeSecret, SecretString};
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// An OpenAI-compatible embeddings endpoint, which collections refer to by name.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EmbedderSettings {
+    /// Full URL of an OpenAI-compatible endpoint, such as `http://127.0.0.1:11434/v1/embeddings`.
+    pub url: String,
+    /// Name of the model, which is sent with each call.
+    pub model: String,
+    /// File that contains the API key, which is sent as a bearer token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_key_file: Option<PathBuf>,
+    /// CA certificates for verifying an `https` URL. Defaults to the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_file: Option<PathBuf>,
+    /// Text that is prepended to each search text.
+    #[serde(default)]
+    pub query_prefix: String,
+    /// Text that is prepended to each entry's value.
+    #[serde(default)]
+    pub document_prefix: String,
+    /// Number of dimensions to request, for models that can shorten their vectors.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dimensions: Option<u32>,
+    /// Maximum number of texts in one call: 1 to 512. A call with several texts also has at most
+    /// 256 KiB of text.
+    #[serde(default = "default_batch_size")]
+    pub batch_size: usize,
+    /// Maximum number of concurrent calls for writes: 1 to 1,024. Searches do not wait for these
+    /// calls, and are limited by `limits.concurrency`.
+    #[serde(default = "default_concurrency")]
+    pub concurrency: usize,
+    /// Timeout of one call including its retries, in milliseconds: 1 to 600,000.
+    #[serde(default = "default_timeout_ms")]
+    pub timeout_ms: u64,
+}
+
+impl EmbedderSettings {
+    /// Returns an error for the first invalid setting of the embedder `name`.
+    pub(super) fn validate(&self, name: &str) -> Result<(), ConfigError> {
+        // The names of environment variables are converted to lowercase, so an override could not
+        // refer to any other name.
+        if name.is_empty() || !name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-')) {
+            let detail = format!("the name {name:?} must consist of lowercase letters, digits, `_` and `-`");
+            return Err(ConfigError::InvalidValue { key: "embedders", detail });
+        }
+        let invalid = |key, detail: &str| Err(invalid_setting(name, key, detail));
+        let url = self.parse_url(name)?;
+        if self.ca_file.is_some() && url.scheme_str() != Some("https") {
+            return invalid("ca_file", "requires an https:// URL");
+        }
+        if self.model.is_empty() {
+            return invalid("model", "must not be empty");
+        }
+        if self.dimensions == Some(0) {
+            return invalid("dimensions", "must be at least 1");
+        }
+        if !(1..=512).contains(&self.batch_size) {
+            return invalid("batch_size", "must be 1 to 512");
+        }
+        if !(1..=1_024).contains(&self.concurrency) {
+            return invalid("concurrency", "must be 1 to 1024");
+        }
+        if !(1..=600_000).contains(&self.timeout_ms) {
+            return invalid("timeout_ms", "must be 1 to 600000");
+        }
+        Ok(())
+    }
+
+    /// Parses `url`. An error does not quote the URL, which may contain a secret.
+    pub(crate) fn parse_url(&self, name: &str) -> Result<Uri, ConfigError> {
+        let is_complete = |url: &Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.path() != "/";
+        let Some(url) = self.url.parse().ok().filter(is_complete) else {
+            let detail = "must be the endpoint's full URL, such as http://127.0.0.1:11434/v1/embeddings";
+            return Err(invalid_setting(name, "url", detail));
+        };
+        if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
+            return Err(invalid_setting(name, "url", "must not contain credentials; use api_key_file"));
+        }
+        Ok(url)
+    }
+
+    /// Reads the API key, if one is configured. The key is valid in an HTTP header.
+    pub(crate) fn api_key(&self, name: &str) -> Result<Option<SecretString>, ConfigError> {
+        let Some(file) = &self.api_key_file else { return Ok(None) };
+        let key = read_secret("embedders.NAME.api_key_file", file)?;
+        if HeaderValue::from_str(key.expose_secret()).is_err() {
+            return Err(invalid_setting(name, "api_key_file", "must contain only the key, on one line"));
+        }
+        Ok(Some(key))
+    }
+
+    /// Reads the CA certificates for an `https` URL.
+    pub(crate) fn tls_config(&self, name: &str) -> Result<Arc<ClientConfig>, ConfigError> {
+        let roots = self.ca_file.clone().map_or(TrustRoots::System, TrustRoots::File);
+        Ok(Arc::new(client_config(roots.read(&format!("embedders.{name}.ca_file"))?, None)))
+    }
+}
+
+fn invalid_setting(name: &str, key: &str, detail: &str) -> ConfigError {
+    ConfigError::InvalidValue { key: "embedders", detail: format!("{name}.{key} {detail}") }
+}
+
+fn default_batch_size() -> usize {
+    32
+}
+
+fn default_concurrency() -> usize {
+    4
+}
+
+fn default_timeout_ms() -> u64 {
+    30_000
+}

@@ -1,0 +1,155 @@
+//! Splits a keyword query into terms, and counts them in the rows that an agent's text index does
+//! not reflect: the rows that were written, deleted or have expired since the index's position.
+
+use super::statements::{PlannedStatement, exact_tail_condition, push_exclusion, push_scope};
+use super::{SearchScope, run_pipeline};
+use crate::postgres::pool::session::{ReadSettings, WorkerSession};
+use crate::postgres::pool::statement::SqlBuilder;
+use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::postgres::sql::read::NOT_EXPIRED;
+use crate::postgres::sql::{LsnTracking, ReadOutput, ShardTable};
+use atoll_proto::Namespace;
+use atoll_proto::api::text::TextLanguage;
+use atoll_proto::internal::index::{Epoch, IndexPosition, RowId, TermStatistics};
+use postgres_protocol::escape::escape_literal;
+use std::sync::{Mutex, PoisonError};
+use tokio::time::Instant;
+use tokio_postgres::Row;
+
+/// The tables to count on one worker.
+#[derive(Debug)]
+pub struct CountBatch<'a> {
+    pub text: &'a str,
+    pub language: TextLanguage,
+    /// Namespaces to leave out.
+    pub exclude: &'a [Namespace],
+    pub tables: Vec<TableCount<'a>>,
+    /// The PostgreSQL run to which the positions refer.
+    pub epoch: Epoch,
+}
+
+/// The rows to count in one table.
+#[derive(Debug)]
+pub struct TableCount<'a> {
+    pub table: &'a ShardTable,
+    pub scope: &'a SearchScope,
+    /// The position of the table's text index. `None` counts every row in the scope.
+    pub since: Option<&'a IndexPosition>,
+}
+
+/// The result of [`count_terms`].
+#[derive(Debug, Default)]
+pub struct CountedRows {
+    /// The statistics of the counted rows. Lists every term of the query, even with a count of 0.
+    pub totals: TermStatistics,
+    /// The rows that changed since a position. Each table is given by its index in the batch.
+    pub changed_rows: Vec<RowId>,
+}
+
+/// Runs a batch. Returns `None` if its positions come from another run of the server.
+///
+/// Cancel safe: dropping the future cancels the running statement.
+///
+/// # Errors
+///
+/// Fails if any statement fails, or if a row cannot be decoded.
+pub async fn count_terms(
+    pool: &WorkerPool,
+    batch: &CountBatch<'_>,
+    tracking: LsnTracking,
+    deadline: Instant,
+) -> Result<Option<ReadOutput<CountedRows>>, ShardError> {
+    let statements = statements(batch, deadline);
+    let run = async |session: &WorkerSession| {
+        if batch.tables.iter().any(|table| table.since.is_some()) && !session.is_in_epoch(batch.epoch).await? {
+            return Ok(None);
+        }
+        // Rows are counted as they arrive, because a table without an index returns all of its rows.
+        let counted = Mutex::new(CountedRows::default());
+        let decoder = |first_table| {
+            let counted = &counted;
+            move |row| {
+                let added = counted.lock().unwrap_or_else(PoisonError::into_inner).add(first_table, &row);
+                added.map_err(|error| ShardError::from_postgres(pool.worker(), error))
+            }
+        };
+        let output = run_pipeline(session, &statements, tracking, decoder).await?;
+        let counted = counted.into_inner().unwrap_or_else(PoisonError::into_inner);
+        Ok(Some(output.and_then(|results| results.into_iter().try_for_each(|rows| rows.map(drop)).map(|()| counted))))
+    };
+    pool.run(deadline, run).await?.transpose()
+}
+
+/// Returns one statement for a range of namespaces if all tables have an index, and otherwise one
+/// per table, which avoids preparing a text for each subset.
+fn statements(batch: &CountBatch<'_>, deadline: Instant) -> Vec<PlannedStatement> {
+    let is_union = batch.tables.iter().all(|table| table.since.is_some() && table.scope.is_range());
+    let chunks = batch.tables.chunks(if is_union { batch.tables.len().max(1) } else { 1 });
+    let custom_plan = ReadSettings::with_deadline(deadline);
+    let planned = chunks.enumerate().map(|(first_table, tables)| PlannedStatement {
+        sql: statement(batch, tables),
+        settings: if tables[0].since.is_some() { custom_plan.force_index_scan() } else { custom_plan },
+        first_table,
+    });
+    planned.collect()
+}
+
+/// Returns a statement whose rows have a table number, a namespace, a key, a length and the query's
+/// terms that the row contains. One row has no table number, and lists all terms of the query.
+fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
+    let mut sql = SqlBuilder::new("");
+    let query = batch.language.tsvector_sql(&sql.parameter(batch.text.to_owned()));
+    let in_scope = sql.fragment(|sql| {
+        push_scope(sql, tables[0].scope);
+        push_exclusion(sql, batch.exclude);
+    });
+    let mut sources = Vec::new();
+    for (number, TableCount { table, since, .. }) in tables.iter().enumerate() {
+        let name = table.quoted();
+        let Some(position) = since else {
+            sources.push(format!(
+                "select {number}, null::text, null::text, value from {name} \
+                 where {in_scope} and {NOT_EXPIRED} and value is not null"
+            ));
+            continue;
+        };
+        let (in_tail, time) = (exact_tail_condition(&mut sql, &position.cursor), sql.parameter(position.time));
+        sources.push(format!(
+            "select {number}, namespace, key, case when {NOT_EXPIRED} then value end from {name} \
+             where {in_tail} and ({in_scope}) is true \
+             union all select {number}, namespace, key, null from {name} \
+             where expires_at > {time} and expires_at <= now() and ({in_scope}) is true \
+             union all select {number}, namespace, key, null from atoll.deleted_rows \
+             where table_oid = {}::regclass and {in_tail} and ({in_scope}) is true",
+            escape_literal(&name)
+        ));
+    }
+    sql.push(&format!(
+        "with query as materialized (select tsvector_to_array({query}) as terms) \
+         select null::int4, null::text, null::text, null::int8, terms from query \
+         union all select number, namespace, key, length, found from ({}) as source (number, namespace, key, value), \
+         lateral (select sum(cardinality(positions)) as length, \
+         array_agg(lexeme) filter (where lexeme = any((select terms from query)::text[])) as found \
+         from unnest({})) as counts",
+        sources.join(" union all "),
+        batch.language.tsvector_sql("value"),
+    ));
+    sql
+}
+
+impl CountedRows {
+    fn add(&mut self, first_table: usize, row: &Row) -> Result<(), tokio_postgres::Error> {
+        let number: Option<i32> = row.try_get(0)?;
+        for term in row.try_get::<_, Option<Vec<String>>>(4)?.into_iter().flatten() {
+            *self.totals.document_frequencies.entry(term).or_default() += u64::from(number.is_some());
+        }
+        if let Some(length) = row.try_get::<_, Option<i64>>(3)? {
+            self.totals.documents += 1;
+            self.totals.total_length += length.unsigned_abs();
+        }
+        if let (Some(number), Some(namespace), Some(key)) = (number, row.try_get(1)?, row.try_get(2)?) {
+            self.changed_rows.push(RowId { table: first_table as u32 + number.unsigned_abs(), namespace, key });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,34 @@
+//! Validates the fields with which a search, a list or a count selects namespaces.
+
+use crate::postgres::sql::knn::SearchScope;
+use atoll_proto::Namespace;
+use atoll_proto::api::problem::FieldError;
+use atoll_proto::types::limits::{MAX_NAMESPACE_BYTES, MAX_SEARCH_NAMESPACES};
+use std::collections::BTreeSet;
+
+/// Returns the selected namespaces. A list is sorted and has no duplicates.
+///
+/// # Errors
+///
+/// Fails unless exactly one of the fields is set and valid.
+pub(crate) fn parse(
+    namespaces: Option<&[Namespace]>,
+    prefix: Option<&str>,
+    all: Option<bool>,
+) -> Result<SearchScope, FieldError> {
+    let (pointer, detail) = match (namespaces, prefix, all) {
+        (Some(names), None, None) if names.len() > MAX_SEARCH_NAMESPACES => {
+            ("/namespaces", format!("expected at most {MAX_SEARCH_NAMESPACES} namespaces, got {}", names.len()))
+        }
+        (Some(names), None, None) => {
+            return Ok(SearchScope::Namespaces(BTreeSet::from_iter(names).into_iter().cloned().collect()));
+        }
+        (None, Some(prefix), None) if Namespace::parse(prefix).is_err() => {
+            ("/prefix", format!("prefix must be 1 to {MAX_NAMESPACE_BYTES} bytes without control characters"))
+        }
+        (None, Some(prefix), None) => return Ok(SearchScope::Prefix(prefix.to_owned())),
+        (None, None, Some(true)) => return Ok(SearchScope::All),
+        _ => ("/namespaces", "specify exactly one of namespaces, prefix and \"all\": true".to_owned()),
+    };
+    Err(FieldError { pointer: pointer.to_owned(), detail })
+}

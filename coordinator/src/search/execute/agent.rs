@@ -1,0 +1,83 @@
+//! Sends a search's requests to the agent of one replica.
+
+use super::{SearchContext, ShardBatch, ShardSearch};
+use crate::postgres::pool::ShardError;
+use crate::postgres::sql::knn::SearchScope;
+use crate::routing::scope::ShardTarget;
+use atoll_common::http::client::CallError;
+use atoll_proto::api::explain::FallbackReason;
+use atoll_proto::api::problem::ProblemCode;
+use atoll_proto::internal::index::{AgentIndexState, NamespaceScope, TableScope};
+use atoll_proto::{CollectionId, error_chain};
+use tokio::time::Instant;
+
+/// An agent gets 1/3 of the remaining time. The rest is reserved for an exact scan.
+const AGENT_TIME_DIVISOR: u32 = 3;
+
+/// The address and time limit of one request.
+pub(super) struct AgentCall<'a> {
+    pub(super) url: &'a str,
+    pub(super) collection: CollectionId,
+    /// The agent's timeout. It ends before `deadline`, so that the agent can still report an
+    /// overload.
+    pub(super) timeout_ms: u32,
+    pub(super) deadline: Instant,
+}
+
+/// Runs `send` for the agent of the replica at `target`. Returns `None` if the agent is unavailable.
+///
+/// # Errors
+///
+/// Fails only if the agent is overloaded, because an exact scan would add to the load.
+pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
+    context: &SearchContext<'_>,
+    target: &'a ShardTarget,
+    send: impl FnOnce(AgentCall<'a>) -> F,
+) -> Result<Option<T>, ShardError> {
+    let mut members = std::iter::once(&target.route.primary).chain(target.route.standbys.iter());
+    let (Some(member), Some(collection)) =
+        (members.find(|member| member.worker == target.pool.worker_id()), context.scope.collection_id())
+    else {
+        return Ok(None);
+    };
+    let timeout = context.deadline.saturating_duration_since(Instant::now()) / AGENT_TIME_DIVISOR;
+    let timeout_ms = u32::try_from((timeout * 4 / 5).as_millis()).unwrap_or(u32::MAX).max(1);
+    let call = AgentCall { url: &member.agent_url, collection, timeout_ms, deadline: Instant::now() + timeout };
+    let result = tokio::select! {
+        biased;
+        result = send(call) => result,
+        // The worker was replaced as primary. The fetch phase then queries the new one.
+        () = target.pool.superseded() => return Ok(None),
+    };
+    match result {
+        Ok(response) => Ok(Some(response)),
+        Err(CallError::Rejected { problem, .. }) if problem.code == ProblemCode::Overloaded => {
+            Err(ShardError::Overloaded { worker: member.name.clone() })
+        }
+        Err(error) => {
+            tracing::debug!(worker = member.name, error = error_chain(&error), "failed to query an agent's index");
+            Ok(None)
+        }
+    }
+}
+
+/// Returns the part of a shard's table that the search covers at the replica `target`.
+pub(super) fn table_scope(batch: &ShardBatch, shard: &ShardSearch, target: &ShardTarget) -> TableScope {
+    TableScope {
+        schema: batch.table_at(shard, target).schema().to_owned(),
+        namespaces: match &shard.search_scope {
+            SearchScope::All => NamespaceScope::All,
+            SearchScope::Prefix(prefix) => NamespaceScope::Prefix(prefix.clone()),
+            SearchScope::Namespaces(names) => NamespaceScope::List(names.iter().map(ToString::to_string).collect()),
+        },
+    }
+}
+
+/// Returns the cause to report for a table whose index the agent could not use.
+pub(super) fn fallback_reason(state: AgentIndexState) -> FallbackReason {
+    match state {
+        AgentIndexState::Building => FallbackReason::IndexBuilding,
+        AgentIndexState::OverBudget => FallbackReason::IndexOverBudget,
+        AgentIndexState::Unavailable | AgentIndexState::Ready => FallbackReason::IndexUnavailable,
+    }
+}

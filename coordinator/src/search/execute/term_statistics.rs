@@ -1,0 +1,209 @@
+//! The statistics phase of a keyword search: counts the documents and the query's terms in the
+//! searched namespaces, so that every shard scores with the same weights.
+//!
+//! The counts include all committed writes, however far an index lags. For each batch:
+//!
+//! 1. The agent reports the position of each text index.
+//! 2. PostgreSQL splits the query into terms, and counts the rows that changed since then.
+//! 3. The agent counts its indexes without those rows.
+//!
+//! An index may advance between the steps. Each row is still counted once, in a version at least as
+//! new as step 2's snapshot. PostgreSQL counts all rows of a table that has no usable index.
+
+use super::{SearchContext, SearchPlan, ShardBatch, agent, fetch, respond};
+use crate::postgres::pool::ShardError;
+use crate::postgres::sql::knn::{self, CountBatch, CountedRows, TableCount};
+use crate::postgres::sql::{LsnTracking, ReadOutput};
+use crate::routing::error::RequestError;
+use crate::routing::scope::ShardTarget;
+use atoll_core::search::bm25;
+use atoll_proto::api::explain::FallbackReason;
+use atoll_proto::api::text::TextLanguage;
+use atoll_proto::internal::index::{
+    Epoch, IndexPosition, RowId, StatisticsRequest, StatisticsResponse, TermStatistics,
+};
+use futures::future::join_all;
+use tokio::time::Instant;
+
+/// Tokenizing more rows than this in place of an index needs one of the worker's fallback permits.
+const MAX_UNLIMITED_FALLBACK_ROWS: u64 = 100;
+
+/// The counts of one batch.
+pub(super) struct BatchStatistics {
+    totals: TermStatistics,
+    /// For each shard, the reason why its index was not used, if any.
+    fallbacks: Vec<Option<FallbackReason>>,
+}
+
+/// Counts one batch.
+struct BatchCounter<'a> {
+    context: &'a SearchContext<'a>,
+    batch: &'a ShardBatch,
+    text: &'a str,
+    language: TextLanguage,
+}
+
+/// The positions of a batch's text indexes at one replica.
+struct IndexPositions {
+    epoch: Epoch,
+    /// For each shard, its position or the reason why it has none.
+    tables: Vec<Result<IndexPosition, FallbackReason>>,
+}
+
+/// Counts all batches, and stores the weighted query in the plan. A batch that fails stays failed.
+///
+/// # Errors
+///
+/// Fails if shards are missing and the request does not accept a result from the remaining ones.
+pub(super) async fn collect(
+    context: &SearchContext<'_>,
+    plan: &mut SearchPlan,
+    text: &str,
+    language: TextLanguage,
+) -> Result<TermStatistics, RequestError> {
+    let mut totals = TermStatistics::default();
+    let needs_count = |batch: &ShardBatch| batch.is_pending && !batch.is_counted;
+    loop {
+        let counts = plan.batches.iter().filter(|batch| needs_count(batch)).map(async |batch| {
+            let counter = &BatchCounter { context, batch, text, language };
+            let count = |target, lsn_tracking, deadline| counter.count(target, lsn_tracking, deadline);
+            fetch::read_batch(context, batch, count).await.1
+        });
+        let results = join_all(counts.map(Box::pin).collect::<Vec<_>>()).await;
+        for (batch, result) in plan.batches.iter_mut().filter(|batch| needs_count(batch)).zip(results) {
+            match result {
+                Ok(statistics) => {
+                    totals.add(statistics.totals);
+                    batch.is_counted = true;
+                    // The later phases skip the agent, so that a hung agent delays a search once.
+                    for (shard, fallback) in batch.shards.iter_mut().zip(statistics.fallbacks) {
+                        shard.fallback = fallback.filter(|_| shard.uses_agent_index());
+                    }
+                }
+                Err(error) => (batch.result, batch.is_pending) = (Some(Err(error)), false),
+            }
+        }
+        if !plan.split_failed_batches(context) {
+            break;
+        }
+    }
+    respond::check_coverage(context, plan)?;
+    plan.keyword_query = Some(bm25::keyword_query(language, &totals));
+    Ok(totals)
+}
+
+impl BatchCounter<'_> {
+    /// Counts the batch at one replica.
+    async fn count(
+        &self,
+        target: ShardTarget,
+        lsn_tracking: LsnTracking,
+        deadline: Instant,
+    ) -> Result<ReadOutput<BatchStatistics>, ShardError> {
+        let mut positions = self.positions(&target).await?;
+        // A second pass uses no index, and so always returns.
+        loop {
+            let Some(mut output) = self.count_rows(&target, &positions, lsn_tracking, deadline).await? else {
+                positions = self.without_indexes(FallbackReason::IndexUnavailable);
+                continue;
+            };
+            let Some(indexed) = self.count_indexes(&target, &positions, &mut output.value).await? else {
+                positions = self.without_indexes(FallbackReason::AgentUnavailable);
+                continue;
+            };
+            return output.and_then(|CountedRows { mut totals, .. }| {
+                totals.add(indexed);
+                Ok(BatchStatistics { totals, fallbacks: positions.tables.into_iter().map(Result::err).collect() })
+            });
+        }
+    }
+
+    async fn positions(&self, target: &ShardTarget) -> Result<IndexPositions, ShardError> {
+        let all_shards: Vec<usize> = (0..self.batch.shards.len()).collect();
+        let response = match self.context.search.exact {
+            true => None,
+            false => self.request(target, &all_shards, None, Vec::new()).await?,
+        };
+        let Some(response) = response else { return Ok(self.without_indexes(FallbackReason::AgentUnavailable)) };
+        let tables = response.tables.into_iter().map(|table| table.map_err(agent::fallback_reason));
+        Ok(IndexPositions { epoch: response.epoch, tables: tables.collect() })
+    }
+
+    /// Counts the rows that the indexes do not reflect. Returns `None` if the server has restarted
+    /// since the agent built them.
+    async fn count_rows(
+        &self,
+        target: &ShardTarget,
+        positions: &IndexPositions,
+        lsn_tracking: LsnTracking,
+        deadline: Instant,
+    ) -> Result<Option<ReadOutput<CountedRows>>, ShardError> {
+        let Self { context, batch, text, language } = *self;
+        let shards = || batch.shards.iter().zip(&positions.tables);
+        let tables = shards().map(|(shard, position)| TableCount {
+            table: batch.table_at(shard, target),
+            scope: &shard.search_scope,
+            since: position.as_ref().ok(),
+        });
+        let (exclude, epoch) = (&context.search.exclude, positions.epoch);
+        let count_batch = CountBatch { text, language, exclude, tables: tables.collect(), epoch };
+        let large_fallback = shards().find_map(|(shard, position)| {
+            let is_large = shard.input.rows.is_none_or(|rows| rows > MAX_UNLIMITED_FALLBACK_ROWS);
+            position.as_ref().err().copied().filter(|_| is_large && !context.search.exact)
+        });
+        let count = knn::count_terms(&target.pool, &count_batch, lsn_tracking, deadline);
+        fetch::limit_fallback(&target.pool, large_fallback, deadline, count).await
+    }
+
+    /// Counts the indexes without the changed rows of `counted`. Returns `None` if the agent can no
+    /// longer use one of them.
+    async fn count_indexes(
+        &self,
+        target: &ShardTarget,
+        positions: &IndexPositions,
+        counted: &mut CountedRows,
+    ) -> Result<Option<TermStatistics>, ShardError> {
+        let indexed: Vec<usize> =
+            (0..positions.tables.len()).filter(|shard| positions.tables[*shard].is_ok()).collect();
+        if indexed.is_empty() {
+            return Ok(Some(TermStatistics::default()));
+        }
+        let mut changed_rows = std::mem::take(&mut counted.changed_rows);
+        for row in &mut changed_rows {
+            // The request lists only the indexed tables.
+            row.table = indexed.partition_point(|shard| *shard < row.table as usize) as u32;
+        }
+        let terms = counted.totals.document_frequencies.keys().cloned().collect();
+        let response = self.request(target, &indexed, Some(terms), changed_rows).await?;
+        Ok(response.filter(|response| response.tables.iter().all(Result::is_ok)).map(|response| response.totals))
+    }
+
+    /// Sends a request for the batch's shards at the given indexes. Returns `None` if the agent is
+    /// unavailable.
+    async fn request(
+        &self,
+        target: &ShardTarget,
+        shards: &[usize],
+        terms: Option<Vec<String>>,
+        changed_rows: Vec<RowId>,
+    ) -> Result<Option<StatisticsResponse>, ShardError> {
+        let Self { context, batch, language, .. } = *self;
+        let response = agent::call(context, target, |call| async move {
+            let request = StatisticsRequest {
+                collection: call.collection,
+                language,
+                terms,
+                tables: shards.iter().map(|shard| agent::table_scope(batch, &batch.shards[*shard], target)).collect(),
+                exclude: context.search.exclude.iter().map(ToString::to_string).collect(),
+                changed_rows,
+                timeout_ms: call.timeout_ms,
+            };
+            context.searcher.agents.term_statistics(call.url, &request, call.deadline).await
+        });
+        Ok(response.await?.filter(|response| response.tables.len() == shards.len()))
+    }
+
+    fn without_indexes(&self, cause: FallbackReason) -> IndexPositions {
+        IndexPositions { epoch: Epoch::default(), tables: vec![Err(cause); self.batch.shards.len()] }
+    }
+}
