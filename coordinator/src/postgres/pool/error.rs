@@ -46,8 +46,8 @@ pub enum ShardError {
     /// One of the tables in a multi-table read is missing. The caller should read them one by one.
     #[error("worker {worker} is missing one of the requested tables")]
     StaleBatch { worker: String },
-    /// The vector index could not serve a search, and an exact scan did not finish in time.
-    #[error("worker {worker} could not use its vector index ({}), and an exact scan ran out of time", cause.as_str())]
+    /// An index could not serve a search, and an exact scan did not finish in time.
+    #[error("worker {worker} could not use its index ({}), and an exact scan ran out of time", cause.as_str())]
     IndexUnavailable {
         worker: String,
         /// The reason that the index was not used.
@@ -57,7 +57,8 @@ pub enum ShardError {
     /// handover took too long or has too many waiting requests. Nothing was written.
     #[error("a shard on worker {worker} is being moved to another group")]
     Fenced { worker: String },
-    /// A deadlock or serialization failure rolled the transaction back. A retry may succeed.
+    /// A deadlock, a serialization failure or concurrent DDL rolled the transaction back. A retry may
+    /// succeed.
     #[error("a transaction on worker {worker} conflicted with a concurrent one")]
     Conflict { worker: String },
     /// A privilege is missing, or row-level security applies to the table. Nothing was written.
@@ -116,7 +117,13 @@ impl ShardError {
         {
             return Self::Stale { worker };
         }
-        if [SqlState::T_R_DEADLOCK_DETECTED, SqlState::T_R_SERIALIZATION_FAILURE].contains(state) {
+        // An UPDATE or DELETE looks up its table's publications without locking them, so it can fail
+        // with an internal error while a cancelled move drops one.
+        let lost_publication = *state == SqlState::INTERNAL_ERROR
+            && error
+                .as_db_error()
+                .is_some_and(|error| error.message().starts_with("cache lookup failed for publication"));
+        if lost_publication || [SqlState::T_R_DEADLOCK_DETECTED, SqlState::T_R_SERIALIZATION_FAILURE].contains(state) {
             return Self::Conflict { worker };
         }
         if [SqlState::ADMIN_SHUTDOWN, SqlState::CRASH_SHUTDOWN].contains(state) {
