@@ -81,9 +81,12 @@ impl EmbedError {
                 format!("responded with status {status}; check its url, model and api_key_file, and {SEE_LOG}"),
             ),
             Self::InputRejected { message } => (ProblemCode::TextRejected, format!("rejected the text: {message}")),
-            Self::InvalidResponse(reason) => {
-                (ProblemCode::EmbedderFailed, format!("returned an unusable response: {reason}"))
-            }
+            Self::InvalidResponse(reason) => (
+                ProblemCode::EmbedderFailed,
+                format!(
+                    "returned an unusable response: {reason}; check that its model fits the collection's dimensions"
+                ),
+            ),
         };
         RequestError::Embedding { code, detail: format!("embedder {name} {failure}"), cause: Box::new(self) }
     }

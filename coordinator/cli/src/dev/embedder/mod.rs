@@ -3,8 +3,10 @@
 
 use super::directory::{ClusterDirectory, file_error, write_file};
 use crate::output::error::CommandError;
+use crate::output::print_stderr;
 use std::fs::File;
 use std::process::Stdio;
+use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -17,6 +19,7 @@ pub(super) const MODEL: &str = "all-MiniLM-L6-v2";
 pub(super) const DIMENSIONS: u32 = 384;
 
 const SCRIPT: &str = include_str!("server.py");
+const RESTART_DELAY: Duration = Duration::from_secs(3);
 
 /// The state of the embedder process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,30 +28,44 @@ pub(super) enum EmbedderState {
     Disabled,
     /// The embedder is downloading or loading the model. Holds the latest progress message.
     Starting(String),
-    /// The embedder accepts requests.
+    /// The embedder has started to accept requests. It is restarted if it exits.
     Serving,
-    /// The embedder could not start or has exited, and is not restarted. Holds the reason.
+    /// The embedder could not start. Holds the reason.
     Failed(String),
 }
 
 /// Starts the embedder on `port` in the background, and returns its state. The channel closes after
 /// the last change. The embedder exits with this process, because its stdin is then closed.
 pub(super) fn start(directory: &ClusterDirectory, port: Option<u16>) -> watch::Receiver<EmbedderState> {
-    let child = match port.map(|port| spawn(directory, port)) {
-        None => return watch::channel(EmbedderState::Disabled).1,
-        Some(Err(error)) => return watch::channel(EmbedderState::Failed(atoll_proto::error_chain(&error))).1,
-        Some(Ok(child)) => child,
+    let Some(port) = port else { return watch::channel(EmbedderState::Disabled).1 };
+    let log_file = directory.log_file("embedder");
+    let started = build_command(directory, port).and_then(|mut command| Ok((spawn(&mut command)?, command)));
+    let (child, mut command) = match started {
+        Ok(started) => started,
+        Err(error) => return watch::channel(EmbedderState::Failed(atoll_proto::error_chain(&error))).1,
     };
     let (sender, receiver) = watch::channel(EmbedderState::Starting(format!("loading {MODEL}")));
-    let log_file = directory.log_file("embedder");
     tokio::spawn(async move {
         let reason = forward_progress(child, &sender).await;
-        sender.send_replace(EmbedderState::Failed(format!("{reason} (see {})", log_file.display())));
+        if *sender.borrow() != EmbedderState::Serving {
+            sender.send_replace(EmbedderState::Failed(format!("{reason} (see {})", log_file.display())));
+            return;
+        }
+        // The state stays `Serving`, so the collection keeps its embedder. Writes then fail until
+        // the restart, instead of leaving the vectors of old values in place.
+        drop(sender);
+        loop {
+            print_stderr(format_args!("embedder: the process exited, restarting it (see {})", log_file.display()));
+            tokio::time::sleep(RESTART_DELAY).await;
+            if let Ok(child) = spawn(&mut command) {
+                forward_progress(child, &watch::Sender::new(EmbedderState::Serving)).await;
+            }
+        }
     });
     receiver
 }
 
-fn spawn(directory: &ClusterDirectory, port: u16) -> Result<Child, CommandError> {
+fn build_command(directory: &ClusterDirectory, port: u16) -> Result<Command, CommandError> {
     let (script, log_file) = (directory.config_dir().join("embedder.py"), directory.log_file("embedder"));
     write_file(&script, SCRIPT.trim_end(), 0o644)?;
     let log = File::create(&log_file).map_err(file_error("create", &log_file))?;
@@ -56,6 +73,10 @@ fn spawn(directory: &ClusterDirectory, port: u16) -> Result<Child, CommandError>
     // `-I` keeps the user's own Python packages and settings out of the process.
     command.arg("-I").arg(script).arg(port.to_string());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).process_group(0);
+    Ok(command)
+}
+
+fn spawn(command: &mut Command) -> Result<Child, CommandError> {
     command.spawn().map_err(|error| CommandError::Failed(format!("failed to run python3: {error}")))
 }
 

@@ -34,7 +34,7 @@ impl TextSearchSetup<'_> {
         let _ = self.update_collection(is_serving).await;
     }
 
-    /// Reports the embedder's progress. Whenever the embedder starts or stops serving, updates the
+    /// Reports the embedder's progress. Once the embedder is serving or has failed to start, updates the
     /// collection and shows the question. Returns when the state can no longer change.
     pub(in crate::dev) async fn follow(mut self) {
         loop {
