@@ -64,7 +64,7 @@ pub enum SortValue {
     None,
     /// Microseconds since the Unix epoch.
     Time(i64),
-    /// A metadata member, as [`push_member_columns`] splits it.
+    /// A metadata member, as `push_member_columns` splits it.
     Member { rank: i32, number: Decimal, text: String },
 }
 
