@@ -3,7 +3,9 @@
 //! This module only parses requests and builds responses, and is the only one that uses axum
 //! outside tests. A request passes from `listener` through `middleware` and `extract` to a handler
 //! in `routes`. `problem` maps errors to responses, and `openapi` lists the routes.
+//! `console` and `swagger_ui` serve the pages for browsers.
 
+mod console;
 pub mod extract;
 mod listener;
 mod middleware;
@@ -12,6 +14,7 @@ mod openapi;
 mod problem;
 pub mod routes;
 mod state;
+mod swagger_ui;
 
 pub use listener::{HttpListener, ServeTimeouts, serve, serve_while};
 pub use middleware::body_budget::BodyBudget;
@@ -46,6 +49,8 @@ pub fn router(app: AppState) -> Router {
     let (router, _) = openapi::routes().with_state(app.clone()).split_for_parts();
     router
         .merge(routes::service::undocumented_routes(app))
+        .merge(console::routes())
+        .merge(swagger_ui::routes())
         .fallback(problem::route_not_found)
         .method_not_allowed_fallback(problem::method_not_allowed)
         .layer(layers)

@@ -1,6 +1,6 @@
 //! Builds the router and the OpenAPI document from a single route list, so that they cannot
-//! diverge. Only `/metrics` and `/openapi.json` are routed elsewhere and left undocumented
-//! ([`service::undocumented_routes`]).
+//! diverge. `/metrics`, `/openapi.json` ([`service::undocumented_routes`]) and the pages for
+//! browsers are routed elsewhere and left undocumented.
 
 use super::routes::admin::{
     cluster, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy, rebalance_run,
@@ -10,11 +10,14 @@ use super::routes::service;
 use super::state::AppState;
 use std::collections::BTreeMap;
 use utoipa::openapi::path::Operation;
+use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{
     Content, InfoBuilder, Object, OpenApi, OpenApiBuilder, Ref, RefOr, ResponseBuilder, Schema, Type,
 };
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
+
+const SECURITY_SCHEME: &str = "api_key";
 
 /// Returns all documented routes.
 pub(super) fn routes() -> OpenApiRouter<AppState> {
@@ -88,11 +91,18 @@ pub fn openapi() -> OpenApi {
             prefix_operation_id(operation);
             if path.starts_with("/v1/") {
                 operation.responses.responses.insert("default".to_owned(), problem_response().into());
+                // The empty requirement makes the key optional, because a cluster may have no keys.
+                let with_key = SecurityRequirement::new(SECURITY_SCHEME, Vec::<String>::new());
+                operation.security = Some(vec![with_key, SecurityRequirement::default()]);
             }
         }
     }
     if let Some(components) = &mut api.components {
         merge_flattened(&mut components.schemas);
+        let bearer = HttpBuilder::new()
+            .scheme(HttpAuthScheme::Bearer)
+            .description(Some("An API key from `atoll key create`. Required once the cluster has any key."));
+        components.add_security_scheme(SECURITY_SCHEME, RefOr::T(SecurityScheme::Http(bearer.build())));
     }
     api
 }

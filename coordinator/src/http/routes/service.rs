@@ -28,7 +28,7 @@ pub(crate) async fn healthz() -> &'static str {
 /// connected to PostgreSQL at least once. It must also reach a member of every group, and every
 /// primary that other coordinators reach. It is not ready while it shuts down.
 #[utoipa::path(get, path = "/readyz", tag = "service",
-    responses((status = 200, body = ReadinessResponse),
+    responses((status = 200, description = "The coordinator is ready", body = ReadinessResponse),
         (status = 503, description = "Not ready; see `reasons`", body = ReadinessResponse)))]
 pub(crate) async fn readyz(State(app): State<AppState>) -> Response {
     let mut reasons = not_ready_reasons(&app);
@@ -70,7 +70,8 @@ fn not_ready_reasons(app: &AppState) -> Vec<String> {
 }
 
 /// Show the server's name and version.
-#[utoipa::path(get, path = "/version", tag = "service", responses((status = 200, body = VersionInfo)))]
+#[utoipa::path(get, path = "/version", tag = "service",
+    responses((status = 200, description = "The server's name and version", body = VersionInfo)))]
 pub(crate) async fn version() -> Json<VersionInfo> {
     Json(VersionInfo { name: "atoll".to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() })
 }

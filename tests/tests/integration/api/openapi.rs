@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use super::browser_pages::browser_pages_are_served;
 use cluster_tests::cluster::REQUEST_DEADLINE;
 use cluster_tests::cluster::sql;
 use cluster_tests::support::poll;
@@ -37,6 +38,7 @@ async fn coordinator_describes_itself_sheds_load_and_drains() {
 
     openapi_routes_match_the_documentation(&client).await;
     service_endpoints_respond(&client).await;
+    browser_pages_are_served(&client).await;
     members_are_listed(&client).await;
     metrics_reflect_requests(&client).await;
     every_response_has_a_request_id(&client).await;
@@ -65,6 +67,8 @@ async fn openapi_routes_match_the_documentation(client: &TestClient) {
                 default.is_object() || !path.starts_with("/v1/"),
                 "{route} documents no error response: {operation}"
             );
+            let has_key = operation["security"][0]["api_key"].is_array();
+            assert_eq!(has_key, path.starts_with("/v1/"), "{route}: {operation}");
             let name = operation["operationId"].as_str().map(str::to_owned);
             assert!(operation_ids.insert(name.clone()), "duplicate operation ID {name:?}");
             described.insert(route);

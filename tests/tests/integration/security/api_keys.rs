@@ -41,7 +41,7 @@ async fn api_keys_are_enforced_throughout_their_life_cycle() {
     rejected.expect_problem(401, "unauthenticated");
     atoll.run(&["get", "n", "k"]).await.expect(1).expect_stderr(&["--key-file"]);
     atoll.run(&["--key-file", path_arg(&key_file), "get", "n", "k"]).await.expect(0).expect_stdout(&["open"]);
-    for public_path in ["/readyz", "/healthz", "/metrics", "/version", "/openapi.json"] {
+    for public_path in ["/readyz", "/healthz", "/metrics", "/version", "/openapi.json", "/", "/docs/"] {
         assert_eq!(
             client.get(public_path).await.status,
             200,

@@ -20,7 +20,7 @@ const DEFAULT_MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Show the coordinators, the leader and the state of the catalog.
 #[utoipa::path(get, path = "/v1/admin/cluster", tag = "admin",
-    responses((status = 200, body = ClusterInfo)))]
+    responses((status = 200, description = "The cluster and its coordinators", body = ClusterInfo)))]
 pub(crate) async fn cluster(State(app): State<AppState>) -> ApiResult<Json<ClusterInfo>> {
     Ok(Json(app.node.cluster_info()))
 }
@@ -30,7 +30,7 @@ pub(crate) async fn cluster(State(app): State<AppState>) -> ApiResult<Json<Clust
 /// The coordinator must already have requested to join the cluster. If the cluster already has 5
 /// voters, the request succeeds but the coordinator stays a learner.
 #[utoipa::path(post, path = "/v1/admin/coordinators", tag = "admin", request_body = AddCoordinatorRequest,
-    responses((status = 200, body = ClusterInfo)))]
+    responses((status = 200, description = "The coordinator is a voter", body = ClusterInfo)))]
 pub(crate) async fn add_coordinator(
     State(app): State<AppState>,
     options: RequestOptions,
@@ -46,7 +46,7 @@ pub(crate) async fn add_coordinator(
 ///
 /// Its ID is never reused.
 #[utoipa::path(delete, path = "/v1/admin/coordinators/{id}", tag = "admin", params(("id" = u64, Path)),
-    responses((status = 200, body = ClusterInfo)))]
+    responses((status = 200, description = "The coordinator was removed", body = ClusterInfo)))]
 pub(crate) async fn remove_coordinator(
     State(app): State<AppState>,
     PathParams(id): PathParams<u64>,
@@ -60,7 +60,7 @@ pub(crate) async fn remove_coordinator(
 
 /// List workers.
 #[utoipa::path(get, path = "/v1/admin/workers", tag = "admin",
-    responses((status = 200, body = WorkerList)))]
+    responses((status = 200, description = "The workers", body = WorkerList)))]
 pub(crate) async fn workers(State(app): State<AppState>) -> ApiResult<Json<WorkerList>> {
     let routing = app.node.routing_table();
     let catalog = &routing.catalog;
@@ -96,7 +96,7 @@ pub(crate) struct ShardListQuery {
 
 /// List shards.
 #[utoipa::path(get, path = "/v1/admin/shards", tag = "admin", params(ShardListQuery),
-    responses((status = 200, body = ShardList)))]
+    responses((status = 200, description = "The shards and their groups", body = ShardList)))]
 pub(crate) async fn shards(
     State(app): State<AppState>,
     QueryParams(ShardListQuery { group }): QueryParams<ShardListQuery>,
@@ -122,7 +122,7 @@ pub(crate) async fn shards(
 
 /// List the cluster's problems and risks, each with a suggested action.
 #[utoipa::path(get, path = "/v1/admin/findings", tag = "admin",
-    responses((status = 200, body = FindingList)))]
+    responses((status = 200, description = "The current findings", body = FindingList)))]
 pub(crate) async fn findings(State(app): State<AppState>) -> ApiResult<Json<FindingList>> {
     let primaries = app.node.routing_table().primaries();
     let probes = primaries.iter().filter(|route| app.status_cache.is_up(route.worker)).map(async |route| {

@@ -24,7 +24,7 @@ const DEFAULT_COMPARE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// List groups.
 #[utoipa::path(get, path = "/v1/admin/groups", tag = "admin",
-    responses((status = 200, body = GroupList)))]
+    responses((status = 200, description = "The groups and their members", body = GroupList)))]
 pub(crate) async fn groups(State(app): State<AppState>) -> ApiResult<Json<GroupList>> {
     Ok(Json(group_list(&app)))
 }
@@ -34,7 +34,7 @@ pub(crate) async fn groups(State(app): State<AppState>) -> ApiResult<Json<GroupL
 /// A draining group receives no new shards, and rebalance plans move its shards away. This call
 /// does not move anything.
 #[utoipa::path(post, path = "/v1/admin/groups/{group}/drain", tag = "admin", params(("group" = String, Path)),
-    responses((status = 200, body = GroupInfo)))]
+    responses((status = 200, description = "The group is draining", body = GroupInfo)))]
 pub(crate) async fn drain(
     State(app): State<AppState>,
     PathParams(name): PathParams<String>,
@@ -48,7 +48,7 @@ pub(crate) async fn drain(
 /// The group can receive shards again. Shards that have already left return only if a rebalance
 /// plan moves them.
 #[utoipa::path(post, path = "/v1/admin/groups/{group}/activate", tag = "admin", params(("group" = String, Path)),
-    responses((status = 200, body = GroupInfo)))]
+    responses((status = 200, description = "The group is active", body = GroupInfo)))]
 pub(crate) async fn activate(
     State(app): State<AppState>,
     PathParams(name): PathParams<String>,
@@ -71,7 +71,8 @@ pub(crate) struct RemoveGroupQuery {
 ///
 /// Returns the remaining groups.
 #[utoipa::path(delete, path = "/v1/admin/groups/{group}", tag = "admin",
-    params(("group" = String, Path), RemoveGroupQuery), responses((status = 200, body = GroupList)))]
+    params(("group" = String, Path), RemoveGroupQuery),
+    responses((status = 200, description = "The remaining groups", body = GroupList)))]
 pub(crate) async fn remove(
     State(app): State<AppState>,
     PathParams(name): PathParams<String>,

@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 
 /// List the running and queued HNSW index builds.
 #[utoipa::path(get, path = "/v1/admin/builds", tag = "admin",
-    responses((status = 200, body = IndexBuildList)))]
+    responses((status = 200, description = "The index builds", body = IndexBuildList)))]
 pub(crate) async fn builds(State(app): State<AppState>) -> ApiResult<Json<IndexBuildList>> {
     let routing = app.node.routing_table();
     let mut list = IndexBuildList { builds: Vec::new(), unresponsive_workers: Vec::new() };

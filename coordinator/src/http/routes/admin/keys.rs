@@ -27,7 +27,8 @@ use tokio::time::Instant;
 /// List API keys.
 ///
 /// Secrets are not stored, and are not part of the response.
-#[utoipa::path(get, path = "/v1/admin/keys", tag = "keys", responses((status = 200, body = KeyList)))]
+#[utoipa::path(get, path = "/v1/admin/keys", tag = "keys",
+    responses((status = 200, description = "The keys, without their secrets", body = KeyList)))]
 pub(crate) async fn list(State(app): State<AppState>) -> ApiResult<Json<KeyList>> {
     Ok(Json(key_list(&app)))
 }
@@ -37,7 +38,7 @@ pub(crate) async fn list(State(app): State<AppState>) -> ApiResult<Json<KeyList>
 /// The secret is returned only once, in this response. The first key must have `admin` access and
 /// must not expire. Once it exists, every API request needs a key.
 #[utoipa::path(post, path = "/v1/admin/keys", tag = "keys", request_body = CreateKeyRequest,
-    responses((status = 200, body = CreateKeyResponse)))]
+    responses((status = 200, description = "The new key, which cannot be shown again", body = CreateKeyResponse)))]
 pub(crate) async fn create(
     State(app): State<AppState>,
     Extension(caller): Extension<ApiCaller>,
@@ -100,7 +101,7 @@ pub(crate) struct RemoveKeyQuery {
 /// Each coordinator rejects the key as soon as the change reaches it. Returns the remaining keys.
 /// The last admin key without an expiry cannot be revoked while other keys exist.
 #[utoipa::path(delete, path = "/v1/admin/keys/{id}", tag = "keys", params(("id" = String, Path), RemoveKeyQuery),
-    responses((status = 200, body = KeyList)))]
+    responses((status = 200, description = "The remaining keys", body = KeyList)))]
 pub(crate) async fn remove(
     State(app): State<AppState>,
     Extension(caller): Extension<ApiCaller>,

@@ -106,7 +106,8 @@ fn missing_capability(
 }
 
 /// List moves, newest first.
-#[utoipa::path(get, path = "/v1/admin/moves", tag = "moves", responses((status = 200, body = MoveList)))]
+#[utoipa::path(get, path = "/v1/admin/moves", tag = "moves",
+    responses((status = 200, description = "The moves", body = MoveList)))]
 pub(crate) async fn list(State(app): State<AppState>) -> ApiResult<Json<MoveList>> {
     let routing = app.node.routing_table();
     let moves = routing.catalog.moves.iter().rev().map(|(id, job)| move_info(&app, &routing, *id, job));
@@ -115,7 +116,7 @@ pub(crate) async fn list(State(app): State<AppState>) -> ApiResult<Json<MoveList
 
 /// Show a move.
 #[utoipa::path(get, path = "/v1/admin/moves/{id}", tag = "moves", params(("id" = u64, Path)),
-    responses((status = 200, body = MoveInfo)))]
+    responses((status = 200, description = "The move's status", body = MoveInfo)))]
 pub(crate) async fn show(State(app): State<AppState>, PathParams(id): PathParams<u64>) -> ApiResult<Json<MoveInfo>> {
     Ok(Json(find_move_info(&app, MoveId(id))?))
 }

@@ -15,7 +15,7 @@ use axum::extract::State;
 /// The plan lists the shard moves that would balance the groups. Nothing moves until the plan is
 /// applied.
 #[utoipa::path(post, path = "/v1/admin/rebalance/plan", tag = "admin", request_body = RebalanceRequest,
-    responses((status = 200, body = RebalancePlan)))]
+    responses((status = 200, description = "The new plan, which is not applied yet", body = RebalancePlan)))]
 pub(crate) async fn plan(
     State(app): State<AppState>,
     body: JsonBody<RebalanceRequest>,
@@ -37,7 +37,7 @@ pub(crate) async fn plan(
 ///
 /// Each coordinator retains only the last few plans that it computed itself.
 #[utoipa::path(get, path = "/v1/admin/rebalance/plan/{id}", tag = "admin", params(("id" = String, Path)),
-    responses((status = 200, body = RebalancePlan)))]
+    responses((status = 200, description = "The plan", body = RebalancePlan)))]
 pub(crate) async fn show_plan(
     State(app): State<AppState>,
     PathParams(id): PathParams<String>,

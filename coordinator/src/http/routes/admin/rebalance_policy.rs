@@ -15,7 +15,7 @@ use jiff::Timestamp;
 
 /// Show the automatic rebalancing policy.
 #[utoipa::path(get, path = "/v1/admin/rebalance/policy", tag = "admin", operation_id = "policy",
-    responses((status = 200, body = RebalancePolicyInfo)))]
+    responses((status = 200, description = "The current policy", body = RebalancePolicyInfo)))]
 pub(crate) async fn show(State(app): State<AppState>) -> ApiResult<Json<RebalancePolicyInfo>> {
     Ok(Json(policy_info(&app)))
 }
@@ -25,7 +25,7 @@ pub(crate) async fn show(State(app): State<AppState>) -> ApiResult<Json<Rebalanc
 /// The policy takes effect at the next scheduled time.
 #[utoipa::path(put, path = "/v1/admin/rebalance/policy", tag = "admin", operation_id = "put_policy",
     request_body = RebalancePolicy,
-    responses((status = 200, body = RebalancePolicyInfo)))]
+    responses((status = 200, description = "The policy was saved", body = RebalancePolicyInfo)))]
 pub(crate) async fn put(
     State(app): State<AppState>,
     options: RequestOptions,

@@ -53,14 +53,14 @@ pub(crate) async fn apply(
 ///
 /// No new moves start. Moves in progress continue.
 #[utoipa::path(post, path = "/v1/admin/rebalance/pause", tag = "admin",
-    responses((status = 200, body = RebalanceStatus)))]
+    responses((status = 200, description = "The run is paused", body = RebalanceStatus)))]
 pub(crate) async fn pause(State(app): State<AppState>, options: RequestOptions) -> ApiResult<Json<RebalanceStatus>> {
     commit_and_report(&app, options, CatalogCommand::RequestRunState { requested: RequestedRunState::Pause }).await
 }
 
 /// Resume a paused rebalance.
 #[utoipa::path(post, path = "/v1/admin/rebalance/resume", tag = "admin",
-    responses((status = 200, body = RebalanceStatus)))]
+    responses((status = 200, description = "The run was resumed", body = RebalanceStatus)))]
 pub(crate) async fn resume(State(app): State<AppState>, options: RequestOptions) -> ApiResult<Json<RebalanceStatus>> {
     commit_and_report(&app, options, CatalogCommand::RequestRunState { requested: RequestedRunState::Run }).await
 }
@@ -70,14 +70,14 @@ pub(crate) async fn resume(State(app): State<AppState>, options: RequestOptions)
 /// No new moves start, and moves in progress are rolled back. Shards that have already moved stay
 /// where they are.
 #[utoipa::path(post, path = "/v1/admin/rebalance/cancel", tag = "admin",
-    responses((status = 200, body = RebalanceStatus)))]
+    responses((status = 200, description = "The cancellation was accepted", body = RebalanceStatus)))]
 pub(crate) async fn cancel(State(app): State<AppState>, options: RequestOptions) -> ApiResult<Json<RebalanceStatus>> {
     commit_and_report(&app, options, CatalogCommand::RequestRunState { requested: RequestedRunState::Cancel }).await
 }
 
 /// Show the progress of the current or most recent rebalance.
 #[utoipa::path(get, path = "/v1/admin/rebalance/status", tag = "admin",
-    responses((status = 200, body = RebalanceStatus)))]
+    responses((status = 200, description = "The current or most recent run", body = RebalanceStatus)))]
 pub(crate) async fn status(State(app): State<AppState>) -> Json<RebalanceStatus> {
     Json(run_status(&app))
 }

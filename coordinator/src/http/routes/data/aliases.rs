@@ -13,7 +13,8 @@ use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::extract::State;
 
 /// List aliases.
-#[utoipa::path(get, path = "/v1/aliases", tag = "aliases", responses((status = 200, body = AliasList)))]
+#[utoipa::path(get, path = "/v1/aliases", tag = "aliases",
+    responses((status = 200, description = "The aliases", body = AliasList)))]
 pub(crate) async fn list(State(app): State<AppState>) -> Json<AliasList> {
     let aliases = app.node.routing_table().catalog.aliases.clone();
     Json(AliasList { aliases: aliases.into_iter().map(|(name, collection)| AliasInfo { name, collection }).collect() })
@@ -21,7 +22,7 @@ pub(crate) async fn list(State(app): State<AppState>) -> Json<AliasList> {
 
 /// Show an alias.
 #[utoipa::path(get, path = "/v1/aliases/{name}", tag = "aliases", params(("name" = CollectionName, Path)),
-    responses((status = 200, body = AliasInfo)))]
+    responses((status = 200, description = "The alias", body = AliasInfo)))]
 pub(crate) async fn show(
     State(app): State<AppState>,
     PathParams(name): PathParams<CollectionName>,
@@ -34,7 +35,7 @@ pub(crate) async fn show(
 /// The change is atomic: each request uses either the old collection or the new one.
 #[utoipa::path(put, path = "/v1/aliases/{name}", tag = "aliases", params(("name" = CollectionName, Path)),
     request_body = PutAliasRequest,
-    responses((status = 200, body = AliasInfo)))]
+    responses((status = 200, description = "The alias was set", body = AliasInfo)))]
 pub(crate) async fn put(
     State(app): State<AppState>,
     PathParams(name): PathParams<CollectionName>,

@@ -26,7 +26,7 @@ const DEFAULT_DDL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// List collections.
 #[utoipa::path(get, path = "/v1/collections", tag = "collections",
-    responses((status = 200, body = CollectionList)))]
+    responses((status = 200, description = "The collections", body = CollectionList)))]
 pub(crate) async fn list(State(app): State<AppState>, options: RequestOptions) -> ApiResult<Json<CollectionList>> {
     let routing = app.node.routing_table();
     let cached_info =
@@ -38,7 +38,7 @@ pub(crate) async fn list(State(app): State<AppState>, options: RequestOptions) -
 
 /// Show a collection, with its current size and index status.
 #[utoipa::path(get, path = "/v1/collections/{c}", tag = "collections", params(("c" = CollectionName, Path)),
-    responses((status = 200, body = CollectionInfo)))]
+    responses((status = 200, description = "The collection's settings, size and index status", body = CollectionInfo)))]
 pub(crate) async fn show(
     State(app): State<AppState>,
     PathParams(name): PathParams<CollectionName>,
@@ -126,7 +126,7 @@ pub(crate) async fn reindex(
 ///
 /// Responds once every server has dropped the collection's tables.
 #[utoipa::path(delete, path = "/v1/collections/{c}", tag = "collections", params(("c" = CollectionName, Path)),
-    responses((status = 200, body = DropCollectionResponse)))]
+    responses((status = 200, description = "The outcome of the drop", body = DropCollectionResponse)))]
 pub(crate) async fn delete(
     State(app): State<AppState>,
     PathParams(name): PathParams<CollectionName>,

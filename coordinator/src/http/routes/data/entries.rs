@@ -65,7 +65,7 @@ pub(crate) async fn put(
 #[utoipa::path(patch, path = "/v1/collections/{c}/namespaces/{ns}/entries/{key}", tag = "entries",
     params(("c" = CollectionName, Path), ("ns" = Namespace, Path), ("key" = EntryKey, Path)),
     request_body = EntryPatch,
-    responses((status = 200, body = WriteResponse)))]
+    responses((status = 200, description = "The entry was updated or already matched", body = WriteResponse)))]
 pub(crate) async fn patch(
     State(app): State<AppState>,
     EntryPath { collection, id }: EntryPath,
@@ -81,7 +81,8 @@ pub(crate) async fn patch(
 /// Read one entry.
 #[utoipa::path(get, path = "/v1/collections/{c}/namespaces/{ns}/entries/{key}", tag = "entries",
     params(("c" = CollectionName, Path), ("ns" = Namespace, Path), ("key" = EntryKey, Path)),
-    responses((status = 200, body = Entry), (status = 304, description = "The ETag matches If-None-Match")))]
+    responses((status = 200, description = "The entry", body = Entry),
+        (status = 304, description = "The ETag matches If-None-Match")))]
 pub(crate) async fn get_one(
     State(app): State<AppState>,
     EntryPath { collection, id }: EntryPath,
@@ -102,7 +103,7 @@ pub(crate) async fn get_one(
 /// Delete one entry.
 #[utoipa::path(delete, path = "/v1/collections/{c}/namespaces/{ns}/entries/{key}", tag = "entries",
     params(("c" = CollectionName, Path), ("ns" = Namespace, Path), ("key" = EntryKey, Path)),
-    responses((status = 200, body = DeleteResponse)))]
+    responses((status = 200, description = "The number of deleted entries", body = DeleteResponse)))]
 pub(crate) async fn delete_one(
     State(app): State<AppState>,
     EntryPath { collection, id }: EntryPath,
@@ -118,7 +119,7 @@ pub(crate) async fn delete_one(
 /// Entries are returned in the requested order. IDs that do not exist are omitted.
 #[utoipa::path(post, path = "/v1/collections/{c}/entries/get", tag = "entries", params(("c" = CollectionName, Path)),
     request_body = GetEntriesRequest,
-    responses((status = 200, body = EntryList)))]
+    responses((status = 200, description = "The entries that exist", body = EntryList)))]
 pub(crate) async fn get_many(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
@@ -134,7 +135,7 @@ pub(crate) async fn get_many(
 /// The update is atomic: it is applied to all matching entries or to none.
 #[utoipa::path(post, path = "/v1/collections/{c}/entries/update", tag = "entries", params(("c" = CollectionName, Path)),
     request_body = UpdateEntriesRequest,
-    responses((status = 200, body = UpdateResponse)))]
+    responses((status = 200, description = "The outcome of the update", body = UpdateResponse)))]
 pub(crate) async fn update_many(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
@@ -149,7 +150,7 @@ pub(crate) async fn update_many(
 /// Delete entries by ID, or by a filter within a namespace.
 #[utoipa::path(post, path = "/v1/collections/{c}/entries/delete", tag = "entries", params(("c" = CollectionName, Path)),
     request_body = DeleteEntriesRequest,
-    responses((status = 200, body = DeleteResponse)))]
+    responses((status = 200, description = "The number of deleted entries", body = DeleteResponse)))]
 pub(crate) async fn delete_many(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
@@ -164,7 +165,7 @@ pub(crate) async fn delete_many(
 /// List the entries of one or more namespaces, one page at a time.
 #[utoipa::path(post, path = "/v1/collections/{c}/entries/list", tag = "entries", params(("c" = CollectionName, Path)),
     request_body = ListEntriesRequest,
-    responses((status = 200, body = EntryPage)))]
+    responses((status = 200, description = "A page of entries", body = EntryPage)))]
 pub(crate) async fn list(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
@@ -177,7 +178,7 @@ pub(crate) async fn list(
 /// Count the entries of some namespaces, or of the collection.
 #[utoipa::path(post, path = "/v1/collections/{c}/entries/count", tag = "entries", params(("c" = CollectionName, Path)),
     request_body = CountEntriesRequest,
-    responses((status = 200, body = CountResponse)))]
+    responses((status = 200, description = "The number of matching entries", body = CountResponse)))]
 pub(crate) async fn count(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,

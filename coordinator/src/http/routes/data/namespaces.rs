@@ -42,7 +42,7 @@ fn default_limit() -> u32 {
 /// Returns the non-empty namespaces that the API key may access.
 #[utoipa::path(get, path = "/v1/collections/{c}/namespaces", tag = "namespaces",
     params(("c" = CollectionName, Path), NamespaceListQuery),
-    responses((status = 200, body = NamespacePage)))]
+    responses((status = 200, description = "A page of namespaces", body = NamespacePage)))]
 pub(crate) async fn list(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
@@ -58,7 +58,7 @@ pub(crate) async fn list(
 /// Show where a namespace is stored and how many entries it has.
 #[utoipa::path(get, path = "/v1/collections/{c}/namespaces/{ns}", tag = "namespaces",
     params(("c" = CollectionName, Path), ("ns" = Namespace, Path)),
-    responses((status = 200, body = NamespaceInfo)))]
+    responses((status = 200, description = "The namespace's location and size", body = NamespaceInfo)))]
 pub(crate) async fn show(
     State(app): State<AppState>,
     PathParams((collection, namespace)): PathParams<(CollectionName, Namespace)>,
@@ -79,7 +79,7 @@ pub(crate) async fn show(
 /// Delete every entry of a namespace.
 #[utoipa::path(delete, path = "/v1/collections/{c}/namespaces/{ns}", tag = "namespaces",
     params(("c" = CollectionName, Path), ("ns" = Namespace, Path)),
-    responses((status = 200, body = DeleteResponse)))]
+    responses((status = 200, description = "The number of deleted entries", body = DeleteResponse)))]
 pub(crate) async fn delete(
     State(app): State<AppState>,
     PathParams((collection, namespace)): PathParams<(CollectionName, Namespace)>,

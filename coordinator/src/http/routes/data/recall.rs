@@ -18,7 +18,7 @@ const DEFAULT_MEASURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns the recall that this coordinator measured for each `ef` value, and the estimated recall
 /// of live searches.
 #[utoipa::path(get, path = "/v1/collections/{c}/recall", tag = "recall", params(("c" = CollectionName, Path)),
-    responses((status = 200, body = RecallEstimateList)))]
+    responses((status = 200, description = "The recall estimates", body = RecallEstimateList)))]
 pub(crate) async fn show(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
@@ -32,7 +32,7 @@ pub(crate) async fn show(
 /// Uses stored entries as queries, and compares the results with those of an exact search.
 #[utoipa::path(post, path = "/v1/collections/{c}/recall", tag = "recall", params(("c" = CollectionName, Path)),
     request_body = RecallRequest,
-    responses((status = 200, body = RecallResponse)))]
+    responses((status = 200, description = "The measured recall", body = RecallResponse)))]
 pub(crate) async fn measure(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,

@@ -27,7 +27,7 @@ const BATCH_CONCURRENCY: usize = 8;
 /// Find the nearest entries in one, several or all namespaces.
 #[utoipa::path(post, path = "/v1/collections/{c}/search", tag = "search", params(("c" = CollectionName, Path)),
     request_body = SearchRequest,
-    responses((status = 200, body = SearchResponse)))]
+    responses((status = 200, description = "The hits, best first", body = SearchResponse)))]
 pub(crate) async fn search(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
@@ -47,7 +47,7 @@ pub(crate) async fn search(
 /// reports how it executed.
 #[utoipa::path(post, path = "/v1/collections/{c}/search/explain", tag = "search", params(("c" = CollectionName, Path)),
     request_body = ExplainRequest,
-    responses((status = 200, body = ExplainResponse)))]
+    responses((status = 200, description = "The search's explanation", body = ExplainResponse)))]
 pub(crate) async fn explain(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
@@ -68,7 +68,7 @@ pub(crate) async fn explain(
 /// response.
 #[utoipa::path(post, path = "/v1/collections/{c}/search/batch", tag = "search", params(("c" = CollectionName, Path)),
     request_body = SearchBatchRequest,
-    responses((status = 200, body = SearchBatchResponse)))]
+    responses((status = 200, description = "The results, in request order", body = SearchBatchResponse)))]
 pub(crate) async fn batch(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,

@@ -335,7 +335,7 @@ async fn check_invalid_searches(client: &TestClient) {
 }
 
 async fn check_headers_and_methods(client: &TestClient) {
-    for path in ["/", "/v1", "/v1/nothing", "/v1/collections/c/nothing", "/v1/collections/c/", "/admin"] {
+    for path in ["/console", "/v1", "/v1/nothing", "/v1/collections/c/nothing", "/v1/collections/c/", "/admin"] {
         assert_problem(&client.get(path).await, path, (404, "route-not-found"), path);
     }
     for (method, path, allowed) in [

@@ -1,0 +1,169 @@
+// The Cluster page: health, findings, the shard map, moves, workers and coordinators.
+
+import { get, poll } from './api.js';
+import { fill, h, patch } from './dom.js';
+import { bytes, count, label, milliseconds, plural, total } from './format.js';
+import { direction, isActive, moveProgress } from './moves.js';
+import { shardMap } from './shard-map.js';
+import { badge, card, empty, failure, href, loading, pageHeader, stat, table } from './ui.js';
+
+const RESOURCES = ['cluster', 'groups', 'workers', 'shards', 'moves', 'findings'];
+const MAX_EVENTS = 8;
+const MAX_FINISHED_MOVES = 5;
+const SEVERITY_TONES = { error: 'bad', warning: 'warn', info: 'info' };
+
+export function clusterPage({ root, signal }) {
+  const indicator = h('span');
+  const content = h('div.stack', loading());
+  fill(root, pageHeader('Cluster', 'Health, data placement and replication.', indicator), content);
+  let state = null;
+  let events = [];
+
+  poll(signal, async () => {
+    // One failing endpoint must not hide the others during an outage.
+    const results = await Promise.allSettled(RESOURCES.map((name) => get(`/v1/admin/${name}`)));
+    const error = results.find(({ reason }) => reason)?.reason;
+    const next = Object.assign({}, state, ...results.map(({ value }) => value));
+    if (state) events = [...changes(state, next), ...events].slice(0, MAX_EVENTS);
+    if (next.coordinators && next.groups && next.shards) state = next;
+    patch(indicator, error ? badge('warn', 'Out of date') : badge('good', 'Live'));
+    patch(content, error && failure(error), state && [
+      summary(state),
+      state.findings?.length > 0 && findingsCard(state.findings),
+      mapCard(state),
+      state.moves?.length > 0 && movesCard(state.moves),
+      workersCard(state),
+      h('div.columns', { 'data-key': 'columns' }, coordinatorsCard(state), eventsCard(events)),
+    ]);
+  });
+}
+
+const byName = (a, b) => a.worker.localeCompare(b.worker, 'en', { numeric: true });
+const members = (state) =>
+  state.groups.flatMap((group) => group.members.map((member) => ({ ...member, group })).sort(byName));
+
+/** Returns the events between two polls. The API has no event log. */
+function changes(before, after) {
+  const events = [];
+  const add = (tone, kind, text) => events.push({ tone, kind, text, at: new Date() });
+  for (const { group, primary } of after.groups) {
+    const old = before.groups.find((other) => other.group === group)?.primary;
+    if (old && primary && old !== primary) add('warn', 'Failover', `${primary} replaced ${old} as the primary of ${group}`);
+  }
+  const wasUp = new Map(members(before).map(({ worker, up }) => [worker, up]));
+  for (const { worker, up } of members(after)) {
+    if (wasUp.get(worker) !== up) add(up ? 'good' : 'bad', 'Worker', `${worker} is ${up ? 'up' : 'down'}`);
+  }
+  if (after.leader && before.leader !== after.leader) add('info', 'Election', `Coordinator ${after.leader} is the leader`);
+  return events;
+}
+
+function health(findings) {
+  if (!findings) return stat('Status', 'Unknown', 'Failed to load the findings');
+  const has = (severity) => findings.some((finding) => finding.severity === severity);
+  const [tone, text] = has('error') ? ['bad', 'Unhealthy'] : has('warning') ? ['warn', 'Degraded'] : ['good', 'Healthy'];
+  return stat('Status', h(`span.tinted.${tone}`, text), findings.length ? plural(findings.length, 'finding') : 'No findings');
+}
+
+function summary(state) {
+  const up = (items) => `${items.filter((item) => item.up).length} of ${items.length} up`;
+  const moving = state.shards.filter(({ move }) => move !== null).length;
+  return h('dl.stats',
+    health(state.findings),
+    stat('Workers', up(members(state)), `in ${plural(state.groups.length, 'group')}`),
+    stat('Coordinators', up(state.coordinators), state.leader ? `Coordinator ${state.leader} leads` : 'No leader'),
+    stat('Shards', count(state.shard_count), moving ? `${moving} moving` : 'None moving'),
+    stat('Entries', count(total(state.shards, 'rows')), `${bytes(total(state.shards, 'bytes'))} on disk`));
+}
+
+/** Renders the parts of a text that are in backticks as code. */
+const withCode = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', part) : part));
+
+function findingsCard(findings) {
+  return card('Findings', h('code', 'atoll doctor'), h('ul.list', findings.map((finding) =>
+    h('li.finding', badge(SEVERITY_TONES[finding.severity], label(finding.severity)),
+      h('div', h('p', h('strong', finding.subject), ' ', h('code.muted', finding.code)),
+        h('p', withCode(finding.detail)), h('p.muted', 'Action: ', withCode(finding.action)))))));
+}
+
+const isPrimaryUp = (group) => group.members.some(({ worker, up }) => up && worker === group.primary);
+
+function groupStatus(group) {
+  if (group.phase && group.phase !== 'steady') return badge('warn', `Failover: ${label(group.phase).toLowerCase()}`);
+  if (!isPrimaryUp(group)) return badge('bad', 'Down');
+  if (group.members.some(({ up }) => !up)) return badge('warn', 'Degraded');
+  return group.state === 'draining' && badge('info', 'Draining');
+}
+
+function mapCard({ groups, shards, moves = [] }) {
+  if (!shards.length) {
+    return card('Shard map', null, empty('cluster', 'No shards are placed yet', 'Start the agents of the initial groups.'));
+  }
+  const targets = new Map(moves.filter(isActive).map((move) => [move.shard, move.to]));
+  const rows = groups.map((group) => ({
+    group: group.group,
+    status: groupStatus(group),
+    down: !isPrimaryUp(group),
+    shards: shards.filter((shard) => shard.group === group.group),
+    incoming: shards.filter((shard) => shard.group !== group.group && targets.get(shard.shard) === group.group),
+  }));
+  return card('Shard map', [h('span', 'Width shows size on disk'), h('a', { href: href('rebalance') }, 'Plan a rebalance')],
+    h('div.body', shardMap(rows, { highlighted: new Set(targets.keys()) })));
+}
+
+function movesCard(moves) {
+  const tones = { done: 'good', failed: 'bad', cancelled: 'plain' };
+  const finished = moves.filter((move) => !isActive(move)).slice(0, MAX_FINISHED_MOVES);
+  return card('Moves', null, table('Moves', {
+    Shard: (move) => h('strong', `Shard ${move.shard}`),
+    Groups: direction,
+    Progress: (move) => (isActive(move) ? moveProgress(move) : [badge(tones[move.phase], label(move.phase)), ' ', move.error]),
+    '#Size': (move) => bytes(move.bytes_total),
+    '#Write pause': (move) => milliseconds(move.write_pause_ms),
+  }, [...moves.filter(isActive), ...finished]));
+}
+
+function lag(member) {
+  if (member.worker === member.group.primary || member.lag_bytes === null) return '–';
+  return `${bytes(member.lag_bytes)} · ${member.lag_seconds?.toFixed(1) ?? '–'} s`;
+}
+
+function replication({ worker, up, restored, group }) {
+  if (restored) return badge('warn', 'Restored from a snapshot');
+  if (group.members.length === 1) return h('span.muted', 'No standby');
+  if (!up) return '–';
+  return group.in_sync.includes(worker) ? 'In sync' : badge('warn', 'Not in sync');
+}
+
+const upBadge = ({ up }) => (up ? badge('good', 'Up') : badge('bad', 'Down'));
+
+function workersCard(state) {
+  if (!state.groups.length) return null;
+  const details = (member) => state.workers?.find(({ worker }) => worker === member.worker);
+  return card('Workers', null, table('Workers', {
+    Worker: (member) => h('strong', member.worker),
+    Status: upBadge,
+    Group: ({ group }) => [group.group, h('span.muted', ` · generation ${group.generation}`)],
+    Role: (member) => label(member.role ?? 'unknown'),
+    Replication: replication,
+    '#Lag': lag,
+    '#PostgreSQL': (member) => details(member)?.postgres ?? '–',
+    '#Size': (member) => bytes(details(member)?.bytes),
+  }, members(state)));
+}
+
+function coordinatorsCard(state) {
+  return card('Coordinators', `Version ${state.build} · term ${state.term}`, table('Coordinators', {
+    ID: ({ id }) => h('strong', id),
+    Status: upBadge,
+    Role: ({ id, role }) => (id === state.leader ? 'Leader' : label(role)),
+    Address: ({ http }) => h('code', http),
+  }, state.coordinators));
+}
+
+function eventsCard(events) {
+  return card('Events', 'Since you opened this page', h('div', { role: 'log' }, events.length
+    ? h('ul.list', events.map(({ tone, kind, text, at }) =>
+      h('li.row', badge(tone, kind), h('span.grow', text), h('span.muted.small', at.toLocaleTimeString()))))
+    : h('p.body.muted', 'Failovers, elections and worker outages will appear here.')));
+}
