@@ -6,7 +6,8 @@ use crate::output::CliOutput;
 use crate::output::error::CommandError;
 use crate::{bench, dev};
 use atoll_client::Client;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
+use clap_complete::aot::{Shell, generate};
 use futures::future::LocalBoxFuture;
 
 type CommandFuture<'a> = LocalBoxFuture<'a, Result<(), CommandError>>;
@@ -123,6 +124,16 @@ pub(crate) enum Command {
     ///
     /// Exits with status 1 if there is any warning or error.
     Doctor,
+    /// Print the HTTP API's OpenAPI document, without contacting a cluster.
+    Openapi,
+    /// Print a shell completion script.
+    ///
+    /// Example for `~/.bashrc`: `source <(atoll completions bash)`
+    Completions {
+        /// Shell to print the script for.
+        #[arg(value_enum)]
+        shell: Shell,
+    },
 }
 
 impl Command {
@@ -177,8 +188,17 @@ impl Command {
             Self::Rebalance(command) => with_client(connection, async move |client| command.run(client, output).await),
             Self::Bench(args) => with_client(connection, async move |client| bench::run(*args, client, output).await),
             Self::Doctor => with_client(connection, async move |client| admin::doctor::run(client, output).await),
+            Self::Openapi => Box::pin(async move { server::print_openapi(output) }),
+            Self::Completions { shell } => Box::pin(async move { output.print_line(completion_script(shell)) }),
         }
     }
+}
+
+/// Generates the script in memory, because `generate` panics if a write fails.
+fn completion_script(shell: Shell) -> String {
+    let mut script: Vec<u8> = Vec::new();
+    generate(shell, &mut Cli::command(), "atoll", &mut script);
+    String::from_utf8_lossy(&script).trim_end().to_owned()
 }
 
 /// Boxes a subcommand that needs a client for the coordinator at `--url`.
@@ -193,11 +213,30 @@ fn with_client<'a>(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn completion_scripts_include_subcommands() {
+        for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
+            assert!(completion_script(shell).contains("accept-loss"), "{shell}");
+        }
+    }
+
+    #[test]
+    fn destructive_commands_accept_yes() {
+        for argv in [
+            ["atoll", "collection", "drop", "c", "--yes"],
+            ["atoll", "namespace", "delete", "n", "--yes"],
+            ["atoll", "key", "remove", "3f0a91c2d47b", "--yes"],
+            ["atoll", "group", "remove", "g1", "--yes"],
+            ["atoll", "coordinator", "remove", "1", "--yes"],
+        ] {
+            assert!(Cli::try_parse_from(argv).is_ok(), "{argv:?}");
+        }
     }
 
     #[test]

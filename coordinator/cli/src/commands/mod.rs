@@ -1,6 +1,7 @@
 //! The subcommands other than `dev` and `bench`, and shared options and helpers.
 
 pub(crate) mod admin;
+pub(crate) mod confirm;
 pub(crate) mod connection;
 pub(crate) mod data;
 pub(crate) mod poll;

@@ -1,4 +1,4 @@
-//! `atoll serve` and `atoll config`: the commands that read a coordinator's configuration.
+//! `atoll serve`, `atoll config` and `atoll openapi`: the commands that use the coordinator library.
 
 use crate::output::CliOutput;
 use crate::output::error::CommandError;
@@ -75,6 +75,11 @@ pub(crate) fn print_config(args: &ConfigArgs, output: &CliOutput) -> Result<(), 
         Some(_) | None => to_pretty_json(&schema_for!(Config))?,
     };
     output.print_line(text.trim_end())
+}
+
+/// Prints the document that a coordinator serves at `/openapi.json`.
+pub(crate) fn print_openapi(output: &CliOutput) -> Result<(), CommandError> {
+    output.print_line(to_pretty_json(&atoll_coordinator::http::openapi())?)
 }
 
 fn to_pretty_json(value: &impl Serialize) -> Result<String, CommandError> {

@@ -357,6 +357,7 @@ fn next_steps(cluster: &DevCluster, url: &str, command_prefix: &str, has_example
         lines.push(format!("  curl -s {url}/v1/collections"));
     }
     lines.push(format!("  {command_prefix} status"));
+    lines.push(format!("web console: {url}/    API reference: {url}/docs"));
     lines.push(format!(
         "logs: {}    addresses and PIDs: {directory}/cluster.json",
         cluster.directory.logs_dir().display()

@@ -108,7 +108,11 @@ async fn collections_are_created_and_dropped(atoll: &CommandLine) {
     let shown = atoll.json(&["collection", "show", "notes"]).await;
     assert_eq!((&shown["dimensions"], &shown["metric"]), (&json!(3), &json!("l2")));
 
-    atoll.run(&["collection", "drop", "words"]).await.expect(0).expect_stdout(&["collection words was dropped"]);
+    atoll
+        .run(&["collection", "drop", "words", "--yes"])
+        .await
+        .expect(0)
+        .expect_stdout(&["collection words was dropped"]);
     let not_found = atoll.run(&["collection", "show", "words"]).await.expect(1);
     not_found.expect_stderr(&["Collection not found", "next: list the collections: atoll collection list"]);
     let not_found = atoll.run(&["collection", "show", "words", "--json"]).await.expect(1);

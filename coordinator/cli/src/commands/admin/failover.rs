@@ -6,13 +6,13 @@
 //! each promotion, and its phase is `steady` while no failover is in progress.
 
 use super::groups::{fetch_group, groups_table};
+use crate::commands::confirm::Confirmation;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_table, or_dash};
 use atoll_client::Client;
 use atoll_proto::api::admin::{AcceptLossRequest, GroupInfo, SwitchoverRequest};
 use atoll_proto::{GroupName, WorkerName};
 use indicatif::ProgressBar;
-use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 const PHASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -65,9 +65,8 @@ pub(crate) struct AcceptLossArgs {
     /// that this worker lacks are lost.
     #[arg(long, value_name = "WORKER")]
     survivor: WorkerName,
-    /// Skip the confirmation prompt.
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 impl FailoverArgs {
@@ -103,11 +102,9 @@ impl FailoverArgs {
 impl AcceptLossArgs {
     /// Prompts for confirmation, accepts the loss and waits until the group is steady again.
     pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-        let Self { group, survivor, yes } = self;
+        let Self { group, survivor, confirmation } = self;
         let initial = require_group(&group, client).await?;
-        if !yes && !confirm_loss(&initial, &survivor)? {
-            return Err(CommandError::Failed("aborted; nothing was changed".to_owned()));
-        }
+        confirmation.require(&render_loss_prompt(&initial, &survivor), "accept the data loss")?;
         let body = AcceptLossRequest { survivor: survivor.to_string() };
         client.post(&format!("/v1/admin/groups/{group}/accept-loss"), &body).await?;
         let current = wait_until_steady(&group, initial.generation.0, client).await?;
@@ -161,21 +158,6 @@ fn print_group(group: &GroupInfo, output: &CliOutput) -> Result<(), CommandError
     output.print_line(groups_table(std::slice::from_ref(group)))
 }
 
-fn confirm_loss(group: &GroupInfo, survivor: &WorkerName) -> Result<bool, CommandError> {
-    if !std::io::stdin().is_terminal() {
-        return Err(CommandError::Usage(
-            "cannot prompt for confirmation without a terminal; pass --yes to accept the data loss".to_owned(),
-        ));
-    }
-    let mut stderr = std::io::stderr();
-    let written = write!(stderr, "{}", render_loss_prompt(group, survivor)).and_then(|()| stderr.flush());
-    written.map_err(CommandError::Output)?;
-    let mut line = String::new();
-    let read = std::io::stdin().read_line(&mut line);
-    read.map_err(|error| CommandError::Failed(format!("failed to read the confirmation: {error}")))?;
-    Ok(["y", "yes"].contains(&line.trim().to_lowercase().as_str()))
-}
-
 /// Returns the last known state of each member, followed by the confirmation question.
 fn render_loss_prompt(group: &GroupInfo, survivor: &WorkerName) -> String {
     let rows = group.members.iter().map(|member| {
@@ -199,7 +181,7 @@ fn render_loss_prompt(group: &GroupInfo, survivor: &WorkerName) -> String {
          Acknowledged writes that exist only on the other workers will be lost permanently, as will\n\
          shards that moved to the group while the survivor was offline (see `atoll move list`).\n\
          The other workers' data will be overwritten if they return.\n\
-         Confirm that they are shut down and will stay down. Continue? [y/N] ",
+         Confirm that they are shut down and will stay down. Continue?",
         group.group
     )
 }

@@ -3,6 +3,7 @@
 
 use super::failover::{ACCEPT_LOSS_HELP, AcceptLossArgs, FAILOVER_HELP, FailoverArgs};
 use super::rebalance;
+use crate::commands::confirm::Confirmation;
 use crate::commands::signals::cancel_on_ctrl_c;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_bytes, format_table, or_dash, pluralize, yes_no};
@@ -66,6 +67,8 @@ pub(crate) enum GroupCommand {
         /// own no shards.
         #[arg(long)]
         lost: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -102,7 +105,9 @@ impl GroupCommand {
                 let response = client.post(&format!("/v1/admin/groups/{group}/activate"), &json!({})).await?;
                 output.print_response(&response, |group: GroupInfo| groups_table(&[group]))
             }
-            Self::Remove { group, lost } => {
+            Self::Remove { group, lost, confirmation } => {
+                let loss = if lost { ", and abandon any data that only they have" } else { "" };
+                confirmation.prompt_on_terminal(&format!("Permanently remove group {group} and its workers{loss}?"))?;
                 let workers: Vec<String> = match fetch_group(&group, client).await? {
                     Some(info) => info.members.into_iter().map(|member| member.worker).collect(),
                     None => Vec::new(),

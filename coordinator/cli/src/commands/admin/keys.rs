@@ -1,6 +1,7 @@
 //! `atoll key`: creates, lists and removes API keys, and recovers admin access with the cluster
 //! secret.
 
+use crate::commands::confirm::Confirmation;
 use crate::commands::connection::{ConnectionArgs, read_trimmed};
 use crate::commands::one_of;
 use crate::output::error::CommandError;
@@ -109,6 +110,8 @@ pub(crate) enum KeyCommand {
         /// until you run `atoll key recover`.
         #[arg(long)]
         open: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -152,7 +155,8 @@ impl KeyCommand {
                 let response = client.get("/v1/admin/keys").await?;
                 output.print_response(&response, |list: KeyList| keys_table(&list.keys))
             }
-            Self::Remove { id, open } => {
+            Self::Remove { id, open, confirmation } => {
+                confirmation.prompt_on_terminal(&format!("Permanently revoke key {id}?"))?;
                 let open = if open { "?open=true" } else { "" };
                 let response = client.delete(&format!("/v1/admin/keys/{id}{open}")).await?;
                 output.print_response(&response, |remaining: KeyList| match remaining.keys.is_empty() {

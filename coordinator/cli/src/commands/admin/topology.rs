@@ -2,6 +2,7 @@
 //! topology. `atoll group` is in [`super::groups`].
 
 use super::moves::StartMoveArgs;
+use crate::commands::confirm::Confirmation;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_bytes, format_table, or_dash, yes_no};
 use atoll_client::{Client, path};
@@ -45,12 +46,13 @@ pub(crate) enum CoordinatorCommand {
     List,
     /// Remove a coordinator from the cluster, for example after its disk was lost.
     ///
-    /// The removal is permanent and has no confirmation prompt. The coordinator may be down,
-    /// running or the leader. The request is rejected for the last Raft voter, or if the remaining
-    /// voters would lack a quorum.
+    /// The removal is permanent. The coordinator may be down, running or the leader. The request is
+    /// rejected for the last Raft voter, or if the remaining voters would lack a quorum.
     Remove {
         /// ID of the coordinator (see `atoll coordinator list`).
         id: u64,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -82,7 +84,8 @@ impl CoordinatorCommand {
                 let response = client.get("/v1/admin/cluster").await?;
                 output.print_response(&response, |cluster: ClusterInfo| coordinators_table(&cluster))
             }
-            Self::Remove { id } => {
+            Self::Remove { id, confirmation } => {
+                confirmation.prompt_on_terminal(&format!("Permanently remove coordinator {id} from the cluster?"))?;
                 let response = client.delete(&format!("/v1/admin/coordinators/{id}")).await?;
                 output.print_response(&response, |_: IgnoredAny| {
                     format!("removed coordinator {} from the cluster", CoordinatorId(id))

@@ -1,6 +1,7 @@
 //! `atoll collection`: creates, updates, lists, shows, reindexes and drops collections.
 
 use super::index_status;
+use crate::commands::confirm::Confirmation;
 use crate::commands::one_of;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_bytes, format_table, or_dash};
@@ -48,7 +49,7 @@ Examples:
 pub(crate) enum CollectionCommand {
     /// Create a collection, or update the settings of an existing one.
     Create(CreateArgs),
-    /// List all collections.
+    /// List all collections with their entry counts and sizes.
     List,
     /// Show a collection's settings, size and index status.
     Show {
@@ -65,10 +66,12 @@ pub(crate) enum CollectionCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Drop a collection and permanently delete all its entries, without a confirmation prompt.
+    /// Drop a collection and permanently delete all its entries.
     Drop {
         /// Name of the collection.
         name: CollectionName,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -224,7 +227,9 @@ impl CollectionCommand {
                     format!("index of collection {name}: {}", index_status::describe(&info))
                 })
             }
-            Self::Drop { name } => {
+            Self::Drop { name, confirmation } => {
+                confirmation
+                    .prompt_on_terminal(&format!("Drop collection {name} and permanently delete all its entries?"))?;
                 let response = client.delete(&path::collection(&name, "")).await?;
                 output.print_response(&response, |deletion: DropCollectionResponse| {
                     let outcome = if deletion.dropped { "was dropped" } else { "does not exist" };
@@ -249,6 +254,7 @@ fn format_collections(collections: &[CollectionInfo]) -> String {
             index_label(settings),
             or_dash(settings.ttl_seconds),
             or_dash(info.entries),
+            or_dash(info.bytes.map(format_bytes)),
             index_status::describe(info),
         ]
     });
@@ -264,6 +270,7 @@ fn format_collections(collections: &[CollectionInfo]) -> String {
             "INDEX",
             "TTL SECONDS>",
             "ENTRIES>",
+            "SIZE>",
             "INDEX STATUS",
         ],
         rows,
@@ -405,9 +412,10 @@ mod tests {
 
     #[test]
     fn collection_is_formatted_as_one_row() {
-        let info = r#"{"name":"notes","state":"creating","dimensions":384,"entries":7,"index":{"kind":"hnsw"}}"#;
+        let info =
+            r#"{"name":"notes","state":"creating","dimensions":384,"entries":7,"bytes":2048,"index":{"kind":"hnsw"}}"#;
         let rendered = format_collections(&[serde_json::from_str(info).unwrap()]);
         let cells: Vec<&str> = rendered.lines().last().unwrap().split_whitespace().collect();
-        assert_eq!(cells.join(" "), "notes creating 384 cosine float32 hash quorum hnsw/balanced - 7 ready");
+        assert_eq!(cells.join(" "), "notes creating 384 cosine float32 hash quorum hnsw/balanced - 7 2.0 KiB ready");
     }
 }

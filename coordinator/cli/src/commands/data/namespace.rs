@@ -1,6 +1,7 @@
 //! `atoll namespace`: lists, shows, locates and deletes the namespaces of a collection.
 
 use crate::commands::CollectionSelector;
+use crate::commands::confirm::Confirmation;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_table, or_dash, pluralize, print_stderr};
 use atoll_client::{Client, path};
@@ -20,8 +21,13 @@ pub(crate) enum NamespaceCommand {
     ///
     /// The shard is the same in every collection, except that reference collections have no shards.
     Locate(NamespaceArgs),
-    /// Permanently delete a namespace's entries from one collection, without a confirmation prompt.
-    Delete(NamespaceArgs),
+    /// Permanently delete a namespace's entries from one collection.
+    Delete {
+        #[command(flatten)]
+        args: NamespaceArgs,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
 }
 
 /// Arguments of `atoll namespace list`.
@@ -57,7 +63,11 @@ impl NamespaceCommand {
             Self::List(args) => list(args, client, output).await,
             Self::Show(args) => show(&args, client, output, true).await,
             Self::Locate(args) => show(&args, client, output, false).await,
-            Self::Delete(args) => {
+            Self::Delete { args, confirmation } => {
+                confirmation.prompt_on_terminal(&format!(
+                    "Permanently delete all entries of namespace {} from collection {}?",
+                    args.namespace, args.collection.collection
+                ))?;
                 let response = client.delete(&path::namespace(&args.collection.collection, &args.namespace)).await?;
                 output.print_response(&response, |deleted: DeleteResponse| {
                     let noun = if deleted.deleted == 1 { "entry" } else { "entries" };

@@ -6,6 +6,7 @@
 
 use super::{PlanArgs, render_plan};
 use crate::commands::admin::moves::progress_line;
+use crate::commands::confirm::Confirmation;
 use crate::commands::poll::{POLL_INTERVAL, get_with_retry};
 use crate::commands::signals::cancel_on_ctrl_c;
 use crate::output::error::CommandError;
@@ -22,7 +23,6 @@ use atoll_proto::api::rebalance::{
 };
 use atoll_proto::types::limits;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use std::io::{IsTerminal, Write};
 use std::time::Instant;
 
 const STATUS_PATH: &str = "/v1/admin/rebalance/status";
@@ -47,9 +47,8 @@ pub(crate) struct ApplyArgs {
     plan_id: Option<String>,
     #[command(flatten)]
     plan: PlanArgs,
-    /// Skip the confirmation prompt.
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
     /// Maximum number of concurrent moves: 1 or 2.
     #[arg(
         long,
@@ -67,7 +66,7 @@ impl ApplyArgs {
     /// Applies the plan, creating one if no ID was given. Watches the run unless `--no-wait` is
     /// set.
     pub(super) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-        let Self { plan_id, plan, yes, max_parallel_moves, no_wait } = self;
+        let Self { plan_id, plan, confirmation, max_parallel_moves, no_wait } = self;
         let plan_id = match plan_id {
             Some(plan_id) => plan_id,
             None => {
@@ -80,13 +79,12 @@ impl ApplyArgs {
                 if !output.json {
                     // With `--yes`, apply the plan even if stdout is closed (`… --yes | head`).
                     let printed = output.print_line_strict(render_plan(&plan));
-                    if !yes {
+                    if !confirmation.yes {
                         printed?;
                     }
                 }
-                if !yes && !confirm_plan(plan.report.moves.len() as u64)? {
-                    return Err(CommandError::Failed("aborted; no shards were moved".to_owned()));
-                }
+                let question = format!("Apply {}?", pluralize(plan.report.moves.len() as u64, "move"));
+                confirmation.require(&question, "apply the plan")?;
                 plan.plan_id
             }
         };
@@ -201,21 +199,6 @@ fn ensure_not_blocked(plan: &RebalancePlan) -> Result<(), CommandError> {
         Some(reason) => Err(CommandError::Failed(reason.to_owned())),
         None => Ok(()),
     }
-}
-
-fn confirm_plan(moves: u64) -> Result<bool, CommandError> {
-    if !std::io::stdin().is_terminal() {
-        return Err(CommandError::Usage(
-            "cannot prompt for confirmation without a terminal; pass --yes to apply the plan".to_owned(),
-        ));
-    }
-    let mut stderr = std::io::stderr();
-    let written = write!(stderr, "Apply {}? [y/N] ", pluralize(moves, "move")).and_then(|()| stderr.flush());
-    written.map_err(CommandError::Output)?;
-    let mut line = String::new();
-    let read = std::io::stdin().read_line(&mut line);
-    read.map_err(|error| CommandError::Failed(format!("failed to read the confirmation: {error}")))?;
-    Ok(["y", "yes"].contains(&line.trim().to_lowercase().as_str()))
 }
 
 async fn watch_and_report(client: &Client, output: &CliOutput) -> Result<(), CommandError> {
@@ -414,8 +397,13 @@ mod tests {
         let (running, done) = (status("running", json!(null)).to_string(), status("done", json!(null)).to_string());
         let fake = FakeCoordinator::with_responses(vec![(200, &running), (200, &running), (200, &done)]).await;
         let plan = PlanArgs { by: Default::default(), threshold: 0.2 };
-        let args =
-            ApplyArgs { plan_id: Some("p1".to_owned()), plan, yes: false, max_parallel_moves: 2, no_wait: false };
+        let args = ApplyArgs {
+            plan_id: Some("p1".to_owned()),
+            plan,
+            confirmation: Confirmation { yes: false },
+            max_parallel_moves: 2,
+            no_wait: false,
+        };
         args.run(&fake.client(), &CliOutput::detect(true)).await.unwrap();
         let request = fake.next_request().await;
         assert!(request.ends_with(r#"{"plan_id":"p1","max_parallel_moves":2}"#), "{request}");
