@@ -1,0 +1,62 @@
+"""Client for Atoll, a shard coordinator for vector search on PostgreSQL."""
+
+from ._async import AsyncClient, AsyncCollection
+from ._sync import Client, Collection
+from .errors import (
+    AccessError,
+    AtollError,
+    BatchError,
+    ConflictError,
+    InvalidRequestError,
+    NotFoundError,
+    OutcomeUnknownError,
+    PreconditionError,
+    ServerError,
+    UnavailableError,
+)
+from .filters import Field, Filter
+from .inputs import (
+    UNSET,
+    CollectionSettings,
+    FilterLike,
+    NewEntry,
+    Scope,
+    SearchOptions,
+    Unset,
+    Vector,
+)
+from .results import BatchResult, CollectionInfo, Entry, Explanation, Hit, SearchResult, WriteResult
+
+__all__ = [
+    "UNSET",
+    "AccessError",
+    "AsyncClient",
+    "AsyncCollection",
+    "AtollError",
+    "BatchError",
+    "BatchResult",
+    "Client",
+    "Collection",
+    "CollectionInfo",
+    "CollectionSettings",
+    "ConflictError",
+    "Entry",
+    "Explanation",
+    "Field",
+    "Filter",
+    "FilterLike",
+    "Hit",
+    "InvalidRequestError",
+    "NewEntry",
+    "NotFoundError",
+    "OutcomeUnknownError",
+    "PreconditionError",
+    "Scope",
+    "SearchOptions",
+    "SearchResult",
+    "ServerError",
+    "UnavailableError",
+    "Unset",
+    "Vector",
+    "WriteResult",
+]

@@ -1,0 +1,67 @@
+"""Splits a large write into requests, and reports its progress."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import contextmanager
+from importlib.util import find_spec
+from typing import Any, NamedTuple
+
+from ._wire import encode_entry, encode_json
+
+Progress = bool | Callable[[int], object] | None
+
+
+class EncodedEntry(NamedTuple):
+    namespace: str
+    key: str
+    json: bytes
+
+
+def encode_entries(
+    entries: Iterable[Mapping[str, Any]], namespace: str | None, vectors: Iterable[Any] | None
+) -> Iterator[EncodedEntry]:
+    if vectors is not None:
+        if (
+            isinstance(entries, Sized)
+            and isinstance(vectors, Sized)
+            and len(entries) != len(vectors)
+        ):
+            raise ValueError(f"got {len(entries)} entries but {len(vectors)} vectors")
+        entries = ({**entry, "vector": row} for entry, row in zip(entries, vectors, strict=True))
+    for position, entry in enumerate(entries):
+        body = encode_entry({"namespace": namespace, **entry})
+        if body["namespace"] is None or "key" not in body:
+            raise ValueError(f"entry {position} needs a key and a namespace")
+        yield EncodedEntry(body["namespace"], body["key"], encode_json(body))
+
+
+def split(
+    entries: Iterable[EncodedEntry], max_entries: int, max_bytes: int
+) -> Iterator[list[EncodedEntry]]:
+    """Groups entries into batches. An entry larger than `max_bytes` gets a batch of its own."""
+    batch: list[EncodedEntry] = []
+    size_bytes = 0
+    for entry in entries:
+        if batch and (len(batch) >= max_entries or size_bytes + len(entry.json) > max_bytes):
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(entry)
+        size_bytes += len(entry.json) + 1
+    if batch:
+        yield batch
+
+
+@contextmanager
+def progress_reporter(progress: Progress, entries: object) -> Iterator[Callable[[int], object]]:
+    """Provides a function to call with the number of entries in each finished batch."""
+    if callable(progress):
+        yield progress
+    elif progress is False or (progress is None and find_spec("tqdm") is None):
+        yield lambda _: None
+    else:
+        from tqdm import tqdm
+
+        total = len(entries) if isinstance(entries, Sized) else None
+        # By default, the bar appears only on a terminal, and only after 1 s.
+        disable, delay = (False, 0) if progress else (None, 1)
+        with tqdm(total=total, unit=" entries", disable=disable, delay=delay) as bar:
+            yield bar.update

@@ -1,0 +1,115 @@
+"""Operations on collections and aliases, shared by both clients."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from ._session import Operation, Session
+from ._wire import decode_collection, path
+from .errors import AtollError, ConflictError
+from .inputs import CollectionSettings
+from .results import CollectionInfo
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+class CatalogOperations:
+    def __init__(self, session: Session) -> None:
+        self.session = session
+
+    def list_collections(self) -> Operation[list[CollectionInfo]]:
+        """Returns all collections, with cached counts."""
+        body = yield from self.session.request("GET", path("collections"))
+        return [decode_collection(item) for item in body["collections"]]
+
+    def collection_exists(self, name: str) -> Operation[bool]:
+        """Returns whether a collection or an alias has this name."""
+        return (yield from self._find(name)) is not None
+
+    def create_collection(
+        self, name: str, exist_ok: bool, settings: CollectionSettings
+    ) -> Operation[None]:
+        # The API's PUT would reset the omitted settings of an existing collection.
+        existing = yield from self._find(name)
+        if existing is None:
+            yield from self._put(name, {"dimensions": None, **settings})
+            return
+        if not exist_ok:
+            message = f"the collection {name} exists: pass exist_ok=True to use it"
+            raise ConflictError(message, {"code": "already-exists"})
+        current = _settings_of(existing)
+        for setting, value in _apply(current, settings).items():
+            if setting not in current:
+                raise TypeError(f"unknown collection setting {setting!r}")
+            if value != current[setting]:
+                message = f"the collection {name} has {setting}={current[setting]!r}, not {value!r}"
+                raise ConflictError(message, {"code": "collection-settings-conflict"})
+        if existing.state == "creating":
+            # The PUT returns when the collection is usable.
+            yield from self._put(existing.name, current)
+
+    def update_collection(
+        self, name: str, **changes: Unpack[CollectionSettings]
+    ) -> Operation[CollectionInfo]:
+        """Changes the given settings and keeps the others. Of 2 concurrent calls, the last wins."""
+        body = yield from self.session.request("GET", path("collections", name))
+        return (yield from self._put(name, _apply(_settings_of(decode_collection(body)), changes)))
+
+    def delete_collection(self, name: str) -> Operation[None]:
+        """Drops a collection with all its entries, if it exists."""
+        yield from self._delete(path("collections", name), "collection-not-found")
+
+    def list_aliases(self) -> Operation[dict[str, str]]:
+        """Returns each alias with its collection."""
+        body = yield from self.session.request("GET", path("aliases"))
+        return {alias["name"]: alias["collection"] for alias in body["aliases"]}
+
+    def set_alias(self, name: str, collection: str) -> Operation[None]:
+        """Creates an alias, or atomically points it to another collection."""
+        body = {"collection": collection}
+        yield from self.session.request("PUT", path("aliases", name), body, is_change=True)
+
+    def delete_alias(self, name: str) -> Operation[None]:
+        """Deletes an alias, if it exists."""
+        yield from self._delete(path("aliases", name), "alias-not-found")
+
+    def _find(self, name: str) -> Operation[CollectionInfo | None]:
+        body = yield from unless_missing(
+            self.session.request("GET", path("collections", name)), "collection-not-found"
+        )
+        return None if body is None or body["state"] == "dropping" else decode_collection(body)
+
+    def _put(self, name: str, settings: Mapping[str, Any]) -> Operation[CollectionInfo]:
+        body = dict(settings)
+        if body.get("text_index") is not None:
+            body["text_index"] = {"language": body["text_index"]}
+        reply = yield from self.session.request(
+            "PUT", path("collections", name), body, is_change=True
+        )
+        return decode_collection(reply)
+
+    def _delete(self, target: str, missing_code: str) -> Operation[None]:
+        yield from unless_missing(
+            self.session.request("DELETE", target, is_change=True), missing_code
+        )
+
+
+def unless_missing(operation: Operation[Any], code: str) -> Operation[Any]:
+    """Returns the operation's result, or `None` if it fails with the problem `code`."""
+    try:
+        return (yield from operation)
+    except AtollError as error:
+        if error.code != code:
+            raise
+        return None
+
+
+def _settings_of(info: CollectionInfo) -> dict[str, Any]:
+    return {name: getattr(info, name) for name in CollectionSettings.__annotations__}
+
+
+def _apply(current: dict[str, Any], changes: CollectionSettings) -> dict[str, Any]:
+    index = {**current["index"], **changes.get("index", {})}
+    return {**current, **changes, "index": {k: v for k, v in index.items() if v is not None}}

@@ -1,0 +1,168 @@
+"""Reads and searches of one collection, shared by both clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+from urllib.parse import quote, urlencode
+
+from . import _wire as wire
+from ._catalog import unless_missing
+from ._session import Operation, Page, PagedOperation, Session
+from .errors import error_from_problem
+from .inputs import Include, NewEntry, Scope, SearchOptions, Vector
+from .results import CollectionInfo, Entry, Explanation, SearchResult
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+T = TypeVar("T")
+
+MAX_IDS_PER_REQUEST = 1000
+MAX_SEARCHES_PER_REQUEST = 32
+
+
+class ReadOperations:
+    def __init__(self, session: Session, name: str) -> None:
+        self._session = session
+        self._name = name
+
+    def _path(self, *segments: str) -> str:
+        return wire.path("collections", self._name, *segments)
+
+    def info(self) -> Operation[CollectionInfo]:
+        """Returns the collection's settings and size."""
+        return wire.decode_collection((yield from self._session.request("GET", self._path())))
+
+    def get(self, namespace: str, key: str) -> Operation[Entry | None]:
+        """Returns an entry with all its fields, or `None` if it does not exist."""
+        request = self._session.request("GET", self._path("namespaces", namespace, "entries", key))
+        body = yield from unless_missing(request, "entry-not-found")
+        return None if body is None else wire.decode_entry(body)
+
+    def get_many(
+        self, namespace: str, keys: Iterable[str], *, include: Include | None = None
+    ) -> Operation[list[Entry]]:
+        """Returns the entries that exist, in the order of `keys` and once each."""
+        entries: list[Entry] = []
+        for ids in id_chunks(namespace, keys):
+            request = wire.encode_options({"ids": ids, "include": include})
+            body = yield from self._session.request("POST", self._path("entries", "get"), request)
+            entries.extend(map(wire.decode_entry, body["entries"]))
+        return entries
+
+    def count(self, **scope: Unpack[Scope]) -> Operation[int]:
+        """Counts the matching entries. Without namespaces, counts in the entire collection."""
+        request = wire.encode_options(scope)
+        body = yield from self._session.request("POST", self._path("entries", "count"), request)
+        return int(body["count"])
+
+    def list_entries(
+        self,
+        *,
+        order: str = "key:asc",
+        include: Include | None = None,
+        limit: int | None = None,
+        page_size: int = 256,
+        **scope: Unpack[Scope],
+    ) -> PagedOperation[Entry]:
+        """Iterates over up to `limit` matching entries, and fetches pages as needed."""
+        request = wire.encode_options({**scope, "order": order, "include": include})
+        return self._list(request, limit, page_size, wire.decode_entry)
+
+    def export(self, *, page_size: int = 256, **scope: Unpack[Scope]) -> PagedOperation[NewEntry]:
+        """Iterates over entries with their vectors, in the format that `upsert` takes.
+
+        Without namespaces, exports the entire collection. The pages are not one snapshot.
+        """
+        include = ["value", "metadata", "tags", "vector"]
+        request = wire.encode_options({**scope, "order": "key:asc", "include": include})
+        if not scope.keys() - {"filter"}:
+            request["all"] = True
+
+        def decode(body: dict[str, Any]) -> NewEntry:
+            return cast(NewEntry, {k: v for k, v in body.items() if k in NewEntry.__annotations__})
+
+        return self._list(request, None, page_size, decode)
+
+    def _list(
+        self, request: dict[str, Any], limit: int | None, page_size: int, decode: Callable[[Any], T]
+    ) -> PagedOperation[T]:
+        while limit is None or limit > 0:
+            request["limit"] = page_size if limit is None else min(limit, page_size)
+            body = yield from self._session.request("POST", self._path("entries", "list"), request)
+            yield Page([decode(entry) for entry in body["entries"]])
+            if body["next_cursor"] is None:
+                return
+            request["cursor"] = body["next_cursor"]
+            if limit is not None:
+                limit -= len(body["entries"])
+
+    def list_namespaces(self, *, prefix: str = "", page_size: int = 1000) -> PagedOperation[str]:
+        """Iterates over the namespaces that have entries."""
+        query: dict[str, object] = {"limit": page_size, **({"prefix": prefix} if prefix else {})}
+        while True:
+            target = f"{self._path('namespaces')}?{urlencode(query, quote_via=quote)}"
+            body = yield from self._session.request("GET", target)
+            yield Page(body["namespaces"])
+            if body["next_cursor"] is None:
+                return
+            query["cursor"] = body["next_cursor"]
+
+    def search(
+        self, query: str | Vector | None = None, **options: Unpack[SearchOptions]
+    ) -> Operation[SearchResult]:
+        """Searches by a text or a vector.
+
+        Name the scope with `namespace`, `namespaces`, `prefix` or `all_namespaces=True`. A text
+        needs the collection's embedder, unless `mode` is `"keyword"` or a `vector` is given too.
+        """
+        request = wire.encode_search(query, options)
+        body = yield from self._session.request("POST", self._path("search"), request)
+        return wire.decode_search(body)
+
+    def search_batch(
+        self, searches: Iterable[SearchOptions], **shared: Unpack[SearchOptions]
+    ) -> Operation[list[SearchResult]]:
+        """Runs several searches, with `shared` as their defaults. Raises the first failure."""
+        results = []
+        requests = (wire.encode_search(None, {**shared, **search}) for search in searches)
+        for chunk in chunks(requests, MAX_SEARCHES_PER_REQUEST):
+            target = self._path("search", "batch")
+            body = yield from self._session.request("POST", target, {"searches": chunk})
+            for request, item in zip(chunk, body["answers"], strict=True):
+                answer = item["answer"]
+                if answer is None:
+                    if not item["problem"]["retryable"]:
+                        raise error_from_problem(item["problem"])
+                    answer = yield from self._session.request("POST", self._path("search"), request)
+                results.append(wire.decode_search(answer))
+        return results
+
+    def explain(
+        self,
+        query: str | Vector | None = None,
+        *,
+        analyze: bool = False,
+        pg_plan: bool = False,
+        **options: Unpack[SearchOptions],
+    ) -> Operation[Explanation]:
+        """Plans a search. `analyze` also executes it, and `pg_plan` adds PostgreSQL's plans."""
+        request = {**wire.encode_search(query, options), "analyze": analyze, "pg_plan": pg_plan}
+        body = yield from self._session.request("POST", self._path("search", "explain"), request)
+        answer = body["answer"] and wire.decode_search(body["answer"])
+        return wire.decode(Explanation, body, answer=answer)
+
+
+def chunks(items: Iterable[T], size: int) -> Iterator[list[T]]:
+    iterator = iter(items)
+    while chunk := list(islice(iterator, size)):
+        yield chunk
+
+
+def id_chunks(namespace: str, keys: Iterable[str]) -> Iterator[list[dict[str, str]]]:
+    if isinstance(keys, str):
+        raise TypeError(f"expected a list of keys, got the string {keys!r}")
+    ids = ({"namespace": namespace, "key": key} for key in dict.fromkeys(keys))
+    return chunks(ids, MAX_IDS_PER_REQUEST)

@@ -1,0 +1,118 @@
+"""Converts arguments to the API's JSON, and responses to result types."""
+
+import base64
+import dataclasses
+import json
+import struct
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+from .filters import Filter
+from .inputs import UNSET
+from .results import CollectionInfo, Entry, Hit, SearchResult
+
+T = TypeVar("T")
+
+
+def path(*segments: str) -> str:
+    """Returns the percent-encoded path under `/v1`."""
+    for segment in segments:
+        # URL normalization would turn these into the path of another resource.
+        if segment in ("", ".", ".."):
+            raise ValueError(f"{segment!r} is not a valid name")
+    return "/v1/" + "/".join(quote(segment, safe="") for segment in segments)
+
+
+def encode_json(body: object) -> bytes:
+    return json.dumps(
+        body, default=_to_json, allow_nan=False, ensure_ascii=False, separators=(",", ":")
+    ).encode()
+
+
+def _to_json(value: object) -> object:
+    if isinstance(value, Filter):
+        return value.to_dict()
+    if isinstance(value, datetime):
+        if value.utcoffset() is None:
+            raise ValueError(f"the time {value} needs a time zone")
+        return value.isoformat()
+    if isinstance(value, Mapping):
+        return dict(value)
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    raise TypeError(f"cannot send a value of type {type(value).__name__} as JSON")
+
+
+def encode_vector(vector: Any) -> dict[str, str]:
+    """Returns a vector as little-endian 32-bit floats in Base64."""
+    if hasattr(vector, "__array__"):
+        array = vector.__array__()
+        if array.ndim != 1:
+            raise ValueError(f"a vector must have 1 axis, but its shape is {array.shape}")
+        data = array.astype("<f4").tobytes()
+    else:
+        try:
+            data = struct.pack(f"<{len(vector)}f", *vector)
+        except (struct.error, OverflowError) as error:
+            raise ValueError(f"a vector must be a list of 32-bit floats: {error}") from None
+    return {"b64": base64.b64encode(data).decode()}
+
+
+def encode_entry(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the fields of a write. `UNSET` is omitted, and `None` is null."""
+    body = {name: value for name, value in fields.items() if value is not UNSET}
+    if body.get("vector") is not None:
+        body["vector"] = encode_vector(body["vector"])
+    return body
+
+
+def encode_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the fields of a read. `None` is omitted."""
+    body = encode_entry({name: value for name, value in options.items() if value is not None})
+    if body.pop("all_namespaces", False):
+        body["all"] = True
+    return body
+
+
+def encode_search(query: object, options: Mapping[str, Any]) -> dict[str, Any]:
+    fields = dict(options)
+    if query is not None:
+        name = "text" if isinstance(query, str) else "vector"
+        if fields.get(name) is not None:
+            raise ValueError(f"pass the {name} as the query or as `{name}`, not both")
+        fields[name] = query
+    body = encode_options(fields)
+    if "namespace" in body:
+        if "namespaces" in body:
+            raise ValueError("pass `namespace` or `namespaces`, not both")
+        body["namespaces"] = [body.pop("namespace")]
+    if "like" in body:
+        body["like"] = dict(zip(("namespace", "key"), body["like"], strict=True))
+    return body
+
+
+def decode(kind: type[T], body: Mapping[str, Any], **overrides: object) -> T:
+    """Returns the dataclass `kind`, with its fields from `overrides` or else from `body`."""
+    names = (field.name for field in dataclasses.fields(kind))  # type: ignore[arg-type]
+    return kind(**{name: overrides.get(name, body.get(name)) for name in names})
+
+
+def decode_collection(body: Mapping[str, Any]) -> CollectionInfo:
+    return decode(CollectionInfo, body, text_index=(body["text_index"] or {}).get("language"))
+
+
+def decode_entry(body: Mapping[str, Any]) -> Entry:
+    names = ("created_at", "updated_at", "expires_at")
+    return decode(Entry, body, **{name: _decode_time(body[name]) for name in names if body[name]})
+
+
+def _decode_time(text: str) -> datetime:
+    # Python 3.10's `fromisoformat` accepts neither `Z` nor every number of fractional digits.
+    seconds, _, fraction = text.removesuffix("Z").partition(".")
+    return datetime.fromisoformat(f"{seconds}.{fraction[:6]:0<6}+00:00")
+
+
+def decode_search(body: Mapping[str, Any]) -> SearchResult:
+    return decode(SearchResult, body, hits=[decode(Hit, hit) for hit in body["hits"]])

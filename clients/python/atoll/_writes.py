@@ -1,0 +1,212 @@
+"""Writes to one collection, shared by both clients. Each request has an idempotency key."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import count
+from typing import Any, Literal
+
+from . import _wire as wire
+from ._batches import Progress, encode_entries, progress_reporter, split
+from ._catalog import unless_missing
+from ._reads import ReadOperations, id_chunks
+from ._session import Operation, key_or_new
+from .errors import AtollError, BatchError
+from .inputs import UNSET, FilterLike, NewEntry, Unset, Vector
+from .results import BatchResult, WriteResult
+
+MAX_DELETES_PER_REQUEST = 100_000
+
+
+class CollectionOperations(ReadOperations):
+    def put(
+        self,
+        namespace: str,
+        key: str,
+        value: str | None = None,
+        *,
+        vector: Vector | Unset | None = UNSET,
+        metadata: Mapping[str, Any] | None = None,
+        tags: Sequence[str] | None = None,
+        ttl_seconds: int | None = None,
+        if_match: str | None = None,
+        if_absent: bool = False,
+        idempotency_key: str | None = None,
+    ) -> Operation[WriteResult]:
+        """Creates or replaces an entry.
+
+        An omitted `vector` keeps the stored one, or is computed by the collection's embedder.
+        `vector=None` stores the entry without one. `if_match` is an ETag, or `"*"` for any.
+        """
+        fields = {"value": value, "metadata": metadata, "tags": tags, "ttl_seconds": ttl_seconds}
+        request = wire.encode_options(fields) | wire.encode_entry({"vector": vector})
+        headers = _if_match(if_match) | ({"If-None-Match": "*"} if if_absent else {})
+        body = yield from self._write_entry(
+            "PUT", namespace, key, request, headers, idempotency_key
+        )
+        return wire.decode(WriteResult, body["results"][0])
+
+    def patch(
+        self,
+        namespace: str,
+        key: str,
+        *,
+        value: str | Unset | None = UNSET,
+        vector: Vector | Unset | None = UNSET,
+        metadata: Mapping[str, Any] | Unset = UNSET,
+        tags: Sequence[str] | Unset = UNSET,
+        ttl_seconds: int | Unset | None = UNSET,
+        if_match: str | None = None,
+        idempotency_key: str | None = None,
+    ) -> Operation[WriteResult]:
+        """Changes the given fields of an entry. `None` removes a field. `metadata` is merged."""
+        fields = {"value": value, "metadata": metadata, "tags": tags, "ttl_seconds": ttl_seconds}
+        request = wire.encode_entry({**fields, "vector": vector})
+        headers = _if_match(if_match)
+        body = yield from self._write_entry(
+            "PATCH", namespace, key, request, headers, idempotency_key
+        )
+        return wire.decode(WriteResult, body["results"][0])
+
+    def delete(
+        self,
+        namespace: str,
+        key: str,
+        *,
+        if_match: str | None = None,
+        idempotency_key: str | None = None,
+    ) -> Operation[bool]:
+        """Deletes an entry, and returns whether it existed."""
+        write = self._write_entry(
+            "DELETE", namespace, key, None, _if_match(if_match), idempotency_key
+        )
+        return (yield from unless_missing(write, "entry-not-found")) is not None
+
+    def _write_entry(
+        self,
+        method: str,
+        namespace: str,
+        key: str,
+        body: object,
+        headers: Mapping[str, str],
+        idempotency_key: str | None,
+    ) -> Operation[Any]:
+        target = self._path("namespaces", namespace, "entries", key)
+        write_key = key_or_new(idempotency_key)
+        return self._session.request(method, target, body, headers=headers, write_key=write_key)
+
+    def upsert(
+        self,
+        entries: Iterable[NewEntry | Mapping[str, Any]],
+        *,
+        namespace: str | None = None,
+        vectors: Iterable[Vector | None] | None = None,
+        mode: Literal["upsert", "insert_only", "update_only"] = "upsert",
+        batch_size: int = 256,
+        batch_bytes: int = 4 << 20,
+        progress: Progress = None,
+        idempotency_key: str | None = None,
+    ) -> Operation[BatchResult]:
+        """Creates or replaces any number of entries. Raises `BatchError` if some fail.
+
+        `namespace` applies to entries without their own. `vectors` has one row per entry, such as
+        a NumPy matrix. `progress` turns the bar on or off, or is a function that receives the
+        number of entries in each finished request.
+        """
+        write_key = key_or_new(idempotency_key)
+        results: list[WriteResult] = []
+        stop_error = None
+        batches = split(encode_entries(entries, namespace, vectors), batch_size, batch_bytes)
+        with progress_reporter(progress, entries) as report:
+            for part, batch in enumerate(batches):
+                items = b",".join(entry.json for entry in batch)
+                request = b'{"mode":%b,"entries":[%b]}' % (wire.encode_json(mode), items)
+                try:
+                    body = yield from self._session.request(
+                        "POST", self._path("entries"), request, write_key=write_key, part=part
+                    )
+                    results.extend(wire.decode(WriteResult, item) for item in body["results"])
+                except AtollError as error:
+                    # The server responds with one problem if `mode` rejects every entry.
+                    is_per_entry = error.code in ("already-exists", "entry-not-found")
+                    if not is_per_entry and not results:
+                        raise
+                    results.extend(
+                        WriteResult(e.namespace, e.key, "failed", error=error) for e in batch
+                    )
+                    if not is_per_entry:
+                        stop_error = error
+                        break
+                report(len(batch))
+        failed = [item for item in results if item.error]
+        result = BatchResult(len(results) - len(failed), results)
+        if not failed:
+            return result
+        first = failed[0]
+        message = f"{len(failed)} of {len(results)} entries failed"
+        if stop_error:
+            message += ", and any later entries were not sent"
+        failure = BatchError(
+            f"{message}. First: {first.key!r} in {first.namespace!r}: {first.error}"
+        )
+        failure.result = result
+        raise failure from stop_error
+
+    def update_where(
+        self,
+        namespace: str,
+        filter: FilterLike,
+        *,
+        metadata: Mapping[str, Any] | None = None,
+        tags: Sequence[str] | None = None,
+        idempotency_key: str | None = None,
+    ) -> Operation[int]:
+        """Merges `metadata` and replaces `tags` in matching entries. Returns how many changed."""
+        patch = wire.encode_options({"metadata": metadata, "tags": tags})
+        request = {"namespace": namespace, "filter": filter, "patch": patch}
+        body = yield from self._session.request(
+            "POST", self._path("entries", "update"), request, write_key=key_or_new(idempotency_key)
+        )
+        return int(body["updated"])
+
+    def delete_many(
+        self, namespace: str, keys: Iterable[str], *, idempotency_key: str | None = None
+    ) -> Operation[int]:
+        """Deletes entries by key, and returns how many existed."""
+        write_key, deleted = key_or_new(idempotency_key), 0
+        for part, ids in enumerate(id_chunks(namespace, keys)):
+            deleted += yield from self._delete_part({"ids": ids}, write_key, part)
+        return deleted
+
+    def delete_where(
+        self, namespace: str, filter: FilterLike, *, idempotency_key: str | None = None
+    ) -> Operation[int]:
+        """Deletes all matching entries, and returns their number."""
+        write_key, deleted = key_or_new(idempotency_key), 0
+        request = {"namespace": namespace, "filter": filter, "limit": MAX_DELETES_PER_REQUEST}
+        for part in count():
+            deleted_now = yield from self._delete_part(request, write_key, part)
+            deleted += deleted_now
+            if deleted_now < MAX_DELETES_PER_REQUEST:
+                break
+        return deleted
+
+    def _delete_part(self, request: object, write_key: str, part: int) -> Operation[int]:
+        target = self._path("entries", "delete")
+        body = yield from self._session.request(
+            "POST", target, request, write_key=write_key, part=part
+        )
+        return int(body["deleted"])
+
+    def delete_namespace(
+        self, namespace: str, *, idempotency_key: str | None = None
+    ) -> Operation[int]:
+        """Deletes all entries of a namespace, and returns their number."""
+        body = yield from self._session.request(
+            "DELETE", self._path("namespaces", namespace), write_key=key_or_new(idempotency_key)
+        )
+        return int(body["deleted"])
+
+
+def _if_match(etag: str | None) -> dict[str, str]:
+    if etag is None:
+        return {}
+    return {"If-Match": etag if etag == "*" or etag.startswith('"') else f'"{etag}"'}

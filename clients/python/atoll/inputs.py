@@ -1,0 +1,90 @@
+"""Types of arguments. The HTTP API reference describes each field."""
+
+import enum
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Literal, Protocol, TypedDict
+
+from .filters import Filter
+
+
+class Unset(enum.Enum):
+    """The type of `UNSET`, which marks an omitted argument where `None` means null."""
+
+    UNSET = enum.auto()
+
+
+UNSET: Final = Unset.UNSET
+
+
+class Array(Protocol):
+    """A NumPy array, or an object that converts to one."""
+
+    def __array__(self) -> Any: ...
+
+
+Vector = Sequence[float] | Array
+FilterLike = Filter | Mapping[str, Any]
+Include = Sequence[Literal["value", "metadata", "tags", "vector"]]
+
+
+class CollectionSettings(TypedDict, total=False):
+    """A collection's settings. `text_index` is a language, such as `"english"`."""
+
+    dimensions: int | None
+    metric: Literal["cosine", "l2", "dot"]
+    vector_type: Literal["float32", "float16"]
+    distribution: Literal["hash", "reference"]
+    durability: Literal["quorum", "local", "ephemeral"]
+    index: Mapping[str, str | None]
+    text_index: str | None
+    embedder: str | None
+    ttl_seconds: int | None
+
+
+class NewEntry(TypedDict, total=False):
+    """An entry to write. `key` is required. An omitted `vector` differs from `None`."""
+
+    namespace: str
+    key: str
+    value: str | None
+    vector: Vector | None
+    metadata: Mapping[str, Any] | None
+    tags: Sequence[str] | None
+    ttl_seconds: int | None
+
+
+class Scope(TypedDict, total=False):
+    """The entries to read: one of the first 4 fields, and optionally a filter."""
+
+    namespace: str | None
+    namespaces: Sequence[str] | None
+    prefix: str | None
+    all_namespaces: bool
+    filter: FilterLike | None
+
+
+class SearchOptions(Scope, total=False):
+    """A search. `like` is a stored entry's namespace and key. `None` selects the default."""
+
+    text: str | None
+    vector: Vector | None
+    like: tuple[str, str] | None
+    mode: Literal["vector", "keyword", "hybrid"] | None
+    fusion: Mapping[str, Any] | None
+    exclude: Sequence[str] | None
+    k: int | None
+    offset: int | None
+    min_score: float | None
+    group_by: str | None
+    group_size: int | None
+    include: Include | None
+    profile: Literal["auto", "accuracy", "balanced", "speed"] | None
+    target_recall: float | None
+    ef: int | None
+    exact: bool | None
+    overfetch: float | None
+    consistency: Literal["primary", "session", "eventual"] | None
+    max_staleness_ms: int | None
+    partial: Mapping[str, Any] | None
+    cache: Literal["use", "bypass"] | None
+    explain: bool | None

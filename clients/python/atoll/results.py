@@ -1,0 +1,119 @@
+"""Types of results. Fields that a newer server adds are ignored."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Literal
+
+from .errors import AtollError
+
+
+@dataclass(frozen=True)
+class CollectionInfo:
+    """A collection's settings and size. The size is `None` for a key limited to namespaces."""
+
+    name: str
+    state: Literal["active", "creating", "dropping"]
+    dimensions: int | None
+    metric: Literal["cosine", "l2", "dot"]
+    vector_type: Literal["float32", "float16"]
+    distribution: Literal["hash", "reference"]
+    durability: Literal["quorum", "local", "ephemeral"]
+    index: dict[str, str]
+    text_index: str | None
+    embedder: str | None
+    ttl_seconds: int | None
+    entries: int | None
+    bytes: int | None
+    index_status: dict[str, Any] | None
+    text_index_status: dict[str, Any] | None
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A stored entry. A field that `include` did not select is `None`."""
+
+    namespace: str
+    key: str
+    value: str | None
+    metadata: dict[str, Any] | None
+    tags: list[str] | None
+    vector: list[float] | None = field(repr=False)
+    version: int
+    etag: str
+    created_at: datetime
+    updated_at: datetime
+    expires_at: datetime | None
+    ttl_seconds: int | None
+
+
+@dataclass(frozen=True)
+class Hit:
+    """A search hit. A higher `score` is better. Keyword-only hits have no `distance`."""
+
+    namespace: str
+    key: str
+    score: float
+    distance: float | None
+    value: str | None
+    metadata: dict[str, Any] | None
+    tags: list[str] | None
+    vector: list[float] | None = field(repr=False)
+    version: int
+
+
+@dataclass(frozen=True)
+class SearchResult:
+    """A search's hits, best first. Iterate over it or index it like a list."""
+
+    hits: list[Hit]
+    complete: bool
+    short_reason: Literal["fewer_matches", "min_score", "deadline"] | None
+    cache: Literal["hit", "miss", "bypass"]
+    coverage: dict[str, Any] = field(repr=False)
+    plan: dict[str, Any] = field(repr=False)
+    timings: dict[str, float] = field(repr=False)
+    explain: dict[str, Any] | None = field(repr=False)
+
+    def __iter__(self) -> Iterator[Hit]:
+        return iter(self.hits)
+
+    def __len__(self) -> int:
+        return len(self.hits)
+
+    def __getitem__(self, index: int) -> Hit:
+        return self.hits[index]
+
+
+@dataclass(frozen=True)
+class Explanation:
+    """A search's plan for each shard. `answer` is the search's result if it was executed."""
+
+    plan: dict[str, Any]
+    shards: list[dict[str, Any]]
+    phases: list[dict[str, Any]]
+    warnings: list[dict[str, Any]]
+    keyword: dict[str, Any] | None
+    answer: SearchResult | None
+
+
+@dataclass(frozen=True)
+class WriteResult:
+    """The outcome for one entry. A failed entry has an `error`, and no `version` or `etag`."""
+
+    namespace: str
+    key: str
+    status: Literal["created", "updated", "unchanged", "failed"]
+    version: int | None = None
+    etag: str | None = None
+    error: AtollError | None = None
+
+
+@dataclass(frozen=True)
+class BatchResult:
+    """The outcome of `upsert`. `results` is in input order."""
+
+    written: int
+    results: list[WriteResult] = field(repr=False)

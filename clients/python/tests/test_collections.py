@@ -1,0 +1,70 @@
+"""Collections, aliases and the README's example."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+import atoll
+
+from .conftest import REPOSITORY
+from .support import Connect
+
+
+def test_existing_collection_keeps_its_settings(
+    connect: Connect, atoll_url: str, collection_name: str
+) -> None:
+    client, name = connect(atoll_url), collection_name
+    assert not client.collection_exists(name)
+    client.create_collection(
+        name,
+        dimensions=2,
+        metric="l2",
+        text_index="simple",
+        ttl_seconds=3600,
+        index={"kind": "none"},
+    )
+    with pytest.raises(atoll.ConflictError, match="exist_ok"):
+        client.create_collection(name, dimensions=2)
+    with pytest.raises(atoll.ConflictError, match="dimensions=2, not 3"):
+        client.create_collection(name, dimensions=3, exist_ok=True)
+    assert client.create_collection(name, dimensions=2, exist_ok=True).info().ttl_seconds == 3600
+    info = client.update_collection(name, ttl_seconds=None, index={"profile": "speed"})
+    assert (info.metric, info.text_index, info.ttl_seconds) == ("l2", "simple", None)
+    assert info.index == {"kind": "none", "profile": "speed"}
+    assert name in [item.name for item in client.list_collections()]
+    client.delete_collection(name)
+    with pytest.raises(atoll.NotFoundError):
+        client.collection(name).get("ada", "n1")
+
+
+def test_alias_resolves_until_it_is_deleted(
+    connect: Connect, atoll_url: str, shared_collection: str, namespace: str
+) -> None:
+    client, alias = connect(atoll_url), f"alias_{namespace}"
+    client.set_alias(alias, shared_collection)
+    assert client.list_aliases()[alias] == client.collection(alias).info().name == shared_collection
+    client.delete_alias(alias)
+    client.delete_alias(alias)
+    assert alias not in client.list_aliases()
+
+
+def test_readme_example_finds_the_entry_in_8_lines(
+    atoll_url: str, atoll_client: atoll.Client
+) -> None:
+    code = re.findall(r"```python\n(.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[0]
+    assert len(code.splitlines()) <= 8
+    assert not atoll_client.collection_exists("notes"), "the test would drop an existing collection"
+    environment = {**os.environ, "ATOLL_URL": atoll_url}
+    try:
+        output = subprocess.check_output(
+            [sys.executable, "-c", code],
+            cwd=REPOSITORY / "clients/python",
+            env=environment,
+            text=True,
+        )
+    finally:
+        atoll_client.delete_collection("notes")
+    assert output == "n2 The train leaves at six\n"
