@@ -1,0 +1,178 @@
+"""A LangChain vector store. `as_retriever()` returns its retriever."""
+
+from __future__ import annotations
+
+import operator
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Self
+
+import numpy as np
+from langchain_core.documents import Document
+from langchain_core.embeddings import Embeddings
+from langchain_core.vectorstores import VectorStore
+from langchain_core.vectorstores.utils import maximal_marginal_relevance
+
+from .. import Collection, Entry, Field, Filter, Hit
+from ._conditions import equals, one_of
+
+_OPERATORS: dict[str, Callable[[Field, Any], Filter]] = {
+    "$eq": equals,
+    "$ne": lambda field, value: ~equals(field, value),
+    "$lt": operator.lt,
+    "$lte": operator.le,
+    "$gt": operator.gt,
+    "$gte": operator.ge,
+    "$between": lambda field, bounds: field.between(*bounds),
+    "$in": one_of,
+    "$nin": lambda field, values: ~one_of(field, values),
+    "$exists": lambda field, wanted: field.exists() if wanted else ~field.exists(),
+}
+
+
+class AtollVectorStore(VectorStore):
+    """Stores each document as one entry in `namespace`.
+
+    Searches take the options of `Collection.search`, such as `mode="hybrid"`, `fusion` or another
+    scope. A `filter` is an `atoll.Filter`, or a dictionary such as `{"year": {"$gte": 2020}}`.
+    """
+
+    def __init__(
+        self, collection: Collection, embedding: Embeddings, *, namespace: str = "default"
+    ) -> None:
+        self.collection = collection
+        self.namespace = namespace
+        self._embedding = embedding
+
+    @property
+    def embeddings(self) -> Embeddings:
+        return self._embedding
+
+    @classmethod
+    def from_texts(
+        cls,
+        texts: list[str],
+        embedding: Embeddings,
+        metadatas: list[dict[str, Any]] | None = None,
+        *,
+        ids: list[str] | None = None,
+        **kwargs: Any,
+    ) -> Self:
+        """Creates a store from the keywords `collection` and `namespace`, and adds the texts."""
+        store = cls(embedding=embedding, **kwargs)
+        store.add_texts(texts, metadatas, ids=ids)
+        return store
+
+    def add_texts(
+        self,
+        texts: Iterable[str],
+        metadatas: list[dict[str, Any]] | None = None,
+        *,
+        ids: Sequence[str | None] | None = None,
+        **kwargs: Any,
+    ) -> list[str]:
+        """Creates or replaces documents, and returns their IDs. Of equal IDs, the last wins."""
+        texts = list(texts)
+        keys = [key or str(uuid.uuid4()) for key in ids or [None] * len(texts)]
+        rows = zip(keys, texts, metadatas or [{}] * len(texts), strict=True)
+        entries = {key: {"key": key, "value": text, "metadata": meta} for key, text, meta in rows}
+        if entries:
+            vectors = self._embedding.embed_documents([str(e["value"]) for e in entries.values()])
+            self.collection.upsert(entries.values(), vectors=vectors, namespace=self.namespace)
+        return keys
+
+    def get_by_ids(self, ids: Sequence[str], /) -> list[Document]:
+        return [_document(entry) for entry in self.collection.get_many(self.namespace, ids)]
+
+    def delete(self, ids: list[str] | None = None, **kwargs: Any) -> bool:
+        """Deletes documents by `ids` or by the keyword `filter`."""
+        condition = kwargs.get("filter")
+        if ids is not None and condition is None:
+            self.collection.delete_many(self.namespace, ids)
+        elif ids is None and condition is not None:
+            self.collection.delete_where(self.namespace, _translate(condition))
+        else:
+            raise ValueError("pass either `ids` or `filter`")
+        return True
+
+    def similarity_search(self, query: str, k: int = 4, **kwargs: Any) -> list[Document]:
+        return [document for document, _ in self.similarity_search_with_score(query, k, **kwargs)]
+
+    def similarity_search_with_score(
+        self, query: str, k: int = 4, **kwargs: Any
+    ) -> list[tuple[Document, float]]:
+        """Returns documents with Atoll's scores. A higher score is better."""
+        mode = kwargs.get("mode") or "vector"
+        vector = None if mode == "keyword" else self._embedding.embed_query(query)
+        hits = self._search(k, vector=vector, text=None if mode == "vector" else query, **kwargs)
+        return [(_document(hit), hit.score) for hit in hits]
+
+    def similarity_search_by_vector(
+        self, embedding: list[float], k: int = 4, **kwargs: Any
+    ) -> list[Document]:
+        return [_document(hit) for hit in self._search(k, vector=embedding, **kwargs)]
+
+    def max_marginal_relevance_search(
+        self, query: str, k: int = 4, fetch_k: int = 20, lambda_mult: float = 0.5, **kwargs: Any
+    ) -> list[Document]:
+        """Selects `k` diverse documents from the best `fetch_k` of a vector or hybrid search."""
+        if kwargs.get("mode") == "hybrid":
+            kwargs["text"] = query
+        return self.max_marginal_relevance_search_by_vector(
+            self._embedding.embed_query(query), k, fetch_k, lambda_mult, **kwargs
+        )
+
+    def max_marginal_relevance_search_by_vector(
+        self,
+        embedding: list[float],
+        k: int = 4,
+        fetch_k: int = 20,
+        lambda_mult: float = 0.5,
+        **kwargs: Any,
+    ) -> list[Document]:
+        include = ["value", "metadata", "vector"]
+        found = self._search(max(k, fetch_k), vector=embedding, include=include, **kwargs)
+        hits = [hit for hit in found if hit.vector]
+        vectors = [hit.vector for hit in found if hit.vector]
+        selected = maximal_marginal_relevance(np.array(embedding), vectors, lambda_mult, k)
+        return [_document(hits[position]) for position in selected]
+
+    def _select_relevance_score_fn(self) -> Callable[[float], float]:
+        # Atoll's scores are similarities already.
+        return lambda score: score
+
+    def _search(self, k: int, **options: Any) -> list[Hit]:
+        if not any(options.get(n) is not None for n in ("namespace", "namespaces", "prefix")):
+            options["namespace"] = None if options.get("all_namespaces") else self.namespace
+        if options.get("filter") is not None:
+            options["filter"] = _translate(options["filter"])
+        if "score_threshold" in options:
+            options["min_score"] = options.pop("score_threshold")
+        return self.collection.search(k=k, **options).hits
+
+
+def _document(entry: Entry | Hit) -> Document:
+    return Document(id=entry.key, page_content=entry.value or "", metadata=entry.metadata or {})
+
+
+def _translate(condition: Filter | Mapping[str, Any]) -> Filter:
+    return condition if isinstance(condition, Filter) else Filter.all_of(_clauses(condition))
+
+
+def _clauses(condition: Mapping[str, Any]) -> Iterator[Filter]:
+    for name, operand in condition.items():
+        if name == "$and":
+            yield from map(_translate, operand)
+        elif name == "$or":
+            yield Filter.any_of(map(_translate, operand))
+        elif name == "$not":
+            negated = operand if isinstance(operand, list) else [operand]
+            yield ~Filter.any_of(map(_translate, negated))
+        elif name.startswith("$"):
+            raise ValueError(f"unsupported operator {name!r}: use $and, $or or $not")
+        else:
+            comparisons = operand if isinstance(operand, Mapping) else {"$eq": operand}
+            if not comparisons or comparisons.keys() - _OPERATORS.keys():
+                raise ValueError(f"unsupported condition {operand!r}: use {', '.join(_OPERATORS)}")
+            for symbol, value in comparisons.items():
+                yield _OPERATORS[symbol](Field.metadata(name), value)

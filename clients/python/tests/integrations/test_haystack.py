@@ -1,0 +1,156 @@
+"""Haystack's suites for document stores, and tests of the retrievers."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from haystack import Document, Pipeline
+from haystack.dataclasses import ByteStream, SparseEmbedding
+from haystack.document_stores.errors import DuplicateDocumentError
+from haystack.document_stores.types import DuplicatePolicy
+from haystack.errors import FilterError
+from haystack.testing import document_store as suite
+from haystack.testing import document_store_async as async_suite
+
+import atoll
+from atoll.integrations.haystack import (
+    AtollBM25Retriever,
+    AtollDocumentStore,
+    AtollEmbeddingRetriever,
+    AtollHybridRetriever,
+)
+
+from .embedding import DIMENSIONS, embed
+
+
+class Fixtures:
+    """The parts that Haystack's suites leave to each store.
+
+    The suites skip their 2 `recreate_index` tests, because `delete_all_documents` has no such
+    option: a store owns one namespace, and must not drop the collection that others share.
+    """
+
+    @pytest.fixture
+    def document_store(
+        self, atoll_url: str, wide_collection: atoll.Collection, namespace: str
+    ) -> Iterator[Any]:
+        store = AtollDocumentStore(wide_collection.name, namespace=namespace, url=atoll_url)
+        with closing(store):
+            yield store
+
+    @staticmethod
+    def assert_documents_are_equal(received: list[Document], expected: list[Document]) -> None:
+        # Atoll lists documents by ID and stores 32-bit floats. All else must be equal.
+        def rounded(document: Document) -> Document:
+            vector = document.embedding
+            return replace(document, embedding=vector and np.array(vector, np.float32).tolist())
+
+        assert list(map(rounded, received)) == sorted(map(rounded, expected), key=lambda d: d.id)
+
+
+class TestDocumentStore(
+    Fixtures,
+    suite.DocumentStoreBaseExtendedTests,
+    suite.CountDocumentsByFilterTest,
+    suite.CountUniqueMetadataByFilterTest,
+    suite.GetMetadataFieldsInfoTest,
+    suite.GetMetadataFieldMinMaxTest,
+    suite.GetMetadataFieldUniqueValuesTest,
+):
+    # The suite's version is a placeholder, because each store chooses its default policy.
+    def test_write_documents(self, document_store: Any) -> None:
+        assert document_store.write_documents([Document(id="1")]) == 1
+        with pytest.raises(DuplicateDocumentError):
+            document_store.write_documents([Document(id="1")])
+
+
+class TestAsyncDocumentStore(
+    Fixtures,
+    async_suite.CountDocumentsAsyncTest,
+    async_suite.WriteDocumentsAsyncTest,
+    async_suite.DeleteDocumentsAsyncTest,
+    async_suite.FilterDocumentsAsyncTest,
+    async_suite.DeleteAllAsyncTest,
+    async_suite.DeleteByFilterAsyncTest,
+    async_suite.UpdateByFilterAsyncTest,
+    async_suite.CountDocumentsByFilterAsyncTest,
+    async_suite.CountUniqueMetadataByFilterAsyncTest,
+    async_suite.GetMetadataFieldsInfoAsyncTest,
+    async_suite.GetMetadataFieldMinMaxAsyncTest,
+    async_suite.GetMetadataFieldUniqueValuesAsyncTest,
+):
+    # The suite's version is a placeholder, because each store chooses its default policy.
+    async def test_write_documents_async(self, document_store: Any) -> None:
+        assert await document_store.write_documents_async([Document(id="1")]) == 1
+        with pytest.raises(DuplicateDocumentError):
+            await document_store.write_documents_async([Document(id="1")])
+
+
+@pytest.fixture
+def store(
+    atoll_url: str, collection: atoll.Collection, namespace: str
+) -> Iterator[AtollDocumentStore]:
+    texts = {"a": "tea at four", "b": "tea on the train", "c": "bus ticket zx81"}
+    with closing(AtollDocumentStore(collection.name, namespace=namespace, url=atoll_url)) as store:
+        store.write_documents(
+            [
+                Document(id=key, content=text, embedding=embed(text), meta={"n": n})
+                for n, (key, text) in enumerate(texts.items())
+            ]
+        )
+        yield store
+
+
+def ids(output: dict[str, list[Document]]) -> str:
+    return "".join(document.id for document in output["documents"])
+
+
+def where(field: str, operator: str, value: object) -> dict[str, Any]:
+    return {"field": field, "operator": operator, "value": value}
+
+
+def test_unusual_documents_are_returned_unchanged(store: AtollDocumentStore) -> None:
+    documents = [
+        Document(id="a", content="the embedding is removed"),
+        Document(id="x", content="", embedding=[0.0] * DIMENSIONS, meta={"id": {"n": None}}),
+        Document(id="y", blob=ByteStream(b"\x00\xff", mime_type="image/png")),
+        Document(id="z", sparse_embedding=SparseEmbedding([3], [0.5])),
+    ]
+    store.write_documents(documents, DuplicatePolicy.OVERWRITE)
+    assert store.filter_documents(where("id", "not in", ["b", "c"])) == documents
+    assert ids(AtollEmbeddingRetriever(store).run(embed("drink"))) == "bc"
+
+
+def test_repeated_id_follows_the_policy(store: AtollDocumentStore) -> None:
+    documents = [Document(id="x", content="1"), Document(id="x", content="2"), Document(id="a")]
+    assert store.write_documents(documents, DuplicatePolicy.SKIP) == 1
+    assert store.filter_documents(where("id", "==", "x")) == documents[:1]
+    store.write_documents(documents, DuplicatePolicy.OVERWRITE)
+    assert store.filter_documents(where("id", "==", "x")) == documents[1:2]
+
+
+def test_filter_on_content_is_rejected(store: AtollDocumentStore) -> None:
+    with pytest.raises(FilterError):
+        store.filter_documents(where("content", "==", "tea at four"))
+
+
+async def test_retrievers_rank_documents(store: AtollDocumentStore) -> None:
+    query = "drink zx81"
+    assert ids(await AtollEmbeddingRetriever(store).run_async(embed(query), top_k=2)) == "ab"
+    assert ids(await AtollBM25Retriever(store).run_async(query)) == "c"
+    assert ids(await AtollHybridRetriever(store).run_async(query, embed(query))) == "cab"
+
+
+@pytest.mark.parametrize(("policy", "expected"), [("replace", "ab"), ("merge", "b")])
+def test_reloaded_pipeline_applies_filter_policy(
+    store: AtollDocumentStore, policy: str, expected: str
+) -> None:
+    pipeline = Pipeline()
+    retriever = AtollEmbeddingRetriever(store, filters=where("n", ">", 0), filter_policy=policy)
+    pipeline.add_component("retriever", retriever)
+    reloaded = Pipeline.loads(pipeline.dumps(), allowed_modules=["atoll.integrations.haystack"])
+    inputs = {"query_embedding": embed("drink"), "filters": where("id", "!=", "c")}
+    assert ids(reloaded.run({"retriever": inputs})["retriever"]) == expected

@@ -1,0 +1,139 @@
+"""LangChain's standard suites, and the features that they omit."""
+
+from typing import Any
+
+import pytest
+from langchain_core.documents import Document
+from langchain_core.embeddings import Embeddings
+from langchain_core.indexing import InMemoryRecordManager, index
+from langchain_tests.integration_tests import (
+    RetrieversIntegrationTests,
+    VectorStoreIntegrationTests,
+)
+
+import atoll
+from atoll.integrations.langchain import AtollVectorStore
+
+from .embedding import embed
+
+DOCUMENTS = [
+    Document("tea at four", id="a", metadata={"year": 2020, "lang": "en"}),
+    Document("coffee at nine", id="b", metadata={"year": 2021, "lang": "de"}),
+    Document("tea on the train", id="c", metadata={"year": 2022, "lang": None}),
+    Document("bus ticket zx81", id="d", metadata={"a.b": 1}),
+]
+
+
+class TopicEmbeddings(Embeddings):
+    def embed_documents(self, texts: list[str]) -> list[list[float]]:
+        return [embed(text) for text in texts]
+
+    def embed_query(self, text: str) -> list[float]:
+        return embed(text)
+
+
+@pytest.fixture
+def store(collection: atoll.Collection, namespace: str) -> AtollVectorStore:
+    return AtollVectorStore.from_documents(
+        DOCUMENTS, TopicEmbeddings(), collection=collection, namespace=namespace
+    )
+
+
+def ids(documents: list[Document]) -> str:
+    return "".join(document.id or "?" for document in documents)
+
+
+class TestVectorStore(VectorStoreIntegrationTests):
+    @pytest.fixture
+    def vectorstore(self, collection: atoll.Collection, namespace: str) -> AtollVectorStore:
+        return AtollVectorStore(collection, self.get_embeddings(), namespace=namespace)
+
+
+class TestRetriever(RetrieversIntegrationTests):
+    @pytest.fixture(autouse=True, params=["vector", "hybrid", "mmr"])
+    def _configure(self, request: pytest.FixtureRequest, store: AtollVectorStore) -> None:
+        self.store, self.kind = store, request.param
+
+    @property
+    def retriever_constructor(self) -> Any:
+        if self.kind == "mmr":
+            return lambda **k: self.store.as_retriever(search_type="mmr", search_kwargs=k)
+        return lambda **k: self.store.as_retriever(search_kwargs={"mode": self.kind, **k})
+
+    @property
+    def retriever_query_example(self) -> str:
+        return "tea"
+
+
+@pytest.mark.parametrize(
+    ("condition", "expected"),
+    [
+        ({}, "abcd"),
+        ({"lang": "en"}, "a"),
+        ({"lang": None}, "cd"),
+        ({"lang": {"$ne": "en"}}, "bcd"),
+        ({"lang": {"$in": ["de", None]}}, "bcd"),
+        ({"lang": {"$in": []}}, ""),
+        ({"lang": {"$nin": ["de"]}}, "acd"),
+        ({"lang": {"$exists": False}}, "d"),
+        ({"year": {"$gt": 2020, "$lte": 2021}}, "b"),
+        ({"year": {"$between": [2021, 2022]}, "lang": "de"}, "b"),
+        ({"$or": [{"year": {"$lt": 2021}}, {"a.b": 1}]}, "ad"),
+        ({"$and": [{"year": {"$gte": 2021}}, {"$not": {"lang": "de"}}]}, "c"),
+        (atoll.Field("metadata.lang").starts_with("e"), "a"),
+    ],
+)
+def test_filter_selects_documents(store: AtollVectorStore, condition: Any, expected: str) -> None:
+    assert sorted(ids(store.similarity_search("tea", filter=condition))) == list(expected)
+
+
+@pytest.mark.parametrize("condition", [{"a": {"$like": "x"}}, {"$xor": []}, {"a": [1]}, {"a": {}}])
+def test_unsupported_filter_is_rejected(store: AtollVectorStore, condition: Any) -> None:
+    with pytest.raises(ValueError):
+        store.similarity_search("tea", filter=condition)
+
+
+async def test_mmr_skips_a_near_duplicate(store: AtollVectorStore) -> None:
+    assert sorted(ids(store.similarity_search("drink", k=2))) == ["a", "b"]
+    diverse = await store.amax_marginal_relevance_search("drink", k=2, lambda_mult=0.2)
+    assert ids(diverse) in ("ad", "bd")
+    assert store.max_marginal_relevance_search("drink", filter={"year": 1}) == []
+
+
+def test_hybrid_search_finds_meaning_and_keywords(store: AtollVectorStore) -> None:
+    assert ids(store.similarity_search("drink zx81", mode="keyword")) == "d"
+    assert "d" not in ids(store.similarity_search("drink zx81", k=2))
+    assert ids(store.similarity_search("drink zx81", k=2, mode="hybrid")) in ("da", "db")
+    assert "d" in ids(store.max_marginal_relevance_search("drink zx81", 2, 2, mode="hybrid"))
+
+
+def test_score_threshold_drops_distant_documents(store: AtollVectorStore) -> None:
+    retriever = store.as_retriever(
+        search_type="similarity_score_threshold", search_kwargs={"score_threshold": 0.9, "k": 3}
+    )
+    assert sorted(ids(retriever.invoke("drink"))) == ["a", "b"]
+
+
+def test_search_spans_namespaces_only_on_request(store: AtollVectorStore) -> None:
+    other = AtollVectorStore(store.collection, store.embeddings, namespace=f"{store.namespace}/2")
+    other.add_texts(["dog", "cat"], ids=["e", "e"])
+    assert "e" not in ids(store.similarity_search("cat", k=9))
+    assert store.similarity_search("cat", k=1, prefix=store.namespace) == [Document("cat", id="e")]
+
+
+def test_delete_needs_ids_or_a_filter(store: AtollVectorStore) -> None:
+    with pytest.raises(ValueError):
+        store.delete()
+    store.delete([])
+    store.delete(filter={"year": {"$gte": 2021}})
+    assert ids(store.get_by_ids(list("abcd"))) == "ad"
+
+
+def test_indexing_api_removes_outdated_documents(
+    collection: atoll.Collection, namespace: str
+) -> None:
+    store = AtollVectorStore(collection, TopicEmbeddings(), namespace=namespace)
+    records = InMemoryRecordManager(namespace)
+    for documents in (DOCUMENTS, DOCUMENTS[:1]):
+        index(documents, records, store, cleanup="full", key_encoder="sha256")
+        assert collection.count(namespace=namespace) == len(documents)
