@@ -68,6 +68,9 @@ nav:
           - how-to/api-keys.md
           - how-to/shared-cache.md
       - Use:
+          - how-to/console.md
+          - how-to/python.md
+          - how-to/frameworks.md
           - how-to/import.md
           - how-to/embedders.md
           - how-to/search-by-text.md
