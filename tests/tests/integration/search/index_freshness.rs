@@ -20,6 +20,9 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_CRASHES: usize = 10;
+/// The number of transaction IDs that background tasks may consume after a crash.
+const REUSED_ID_MARGIN: u64 = 20;
 /// Consumes transaction IDs without flushing the WAL.
 const BURN_TRANSACTION_IDS: &str =
     "do $$ begin for i in 1..3000 loop perform pg_current_xact_id(); commit; end loop; end $$";
@@ -188,6 +191,16 @@ async fn deleted_expired_and_truncated_rows_leave_the_index() {
     cluster.finish(&[]).await;
 }
 
+/// Returns the WAL writer's PID, once the server has one other than `killed`.
+async fn wait_for_wal_writer(dsn: &str, killed: Option<u32>) -> u32 {
+    poll::until("the WAL writer to run", TIMEOUT, async || {
+        let pids = sql::try_rows(dsn, "select pid from pg_stat_activity where backend_type = 'walwriter'").await?;
+        let pid = pids.first().map(|pid| pid.parse().unwrap());
+        pid.filter(|_| pid != killed).ok_or("the server has not recovered".to_owned())
+    })
+    .await
+}
+
 /// A backend crash loses unflushed commits, and the server then assigns their transaction IDs again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn index_is_not_used_after_a_crash_reuses_transaction_ids() {
@@ -197,24 +210,32 @@ async fn index_is_not_used_after_a_crash_reuses_transaction_ids() {
     let writer_xid = async |key: &str| -> u64 {
         sql::rows(&dsn, &format!("select written from {table} where key = '{key}'")).await[0].parse().unwrap()
     };
-    sql::rows(&dsn, "checkpoint").await;
-    let wal_writer =
-        sql::rows(&dsn, "select pid from pg_stat_activity where backend_type = 'walwriter'").await[0].parse().unwrap();
-    signal(wal_writer, Signal::STOP);
-    let unflushed = sql::SqlSession::open(&dsn).await;
-    for statement in ["set synchronous_commit = off", BURN_TRANSACTION_IDS, &insert_sql(&table, "lost", &near())] {
-        unflushed.run(statement).await;
-    }
-    assert_indexed(&client, &["lost"]).await;
-    let lost_xid = writer_xid("lost").await;
+    // Any other commit flushes the WAL, such as the agent's or autovacuum's. The crash is repeated
+    // until none has intervened.
+    let mut crashes = 0..MAX_CRASHES;
+    let lost_xid = loop {
+        assert!(crashes.next().is_some(), "the commits survived every crash");
+        sql::rows(&dsn, "checkpoint").await;
+        let wal_writer = wait_for_wal_writer(&dsn, None).await;
+        signal(wal_writer, Signal::STOP);
+        let unflushed = sql::SqlSession::open(&dsn).await;
+        for statement in ["set synchronous_commit = off", BURN_TRANSACTION_IDS, &insert_sql(&table, "lost", &near())] {
+            unflushed.run(statement).await;
+        }
+        assert_indexed(&client, &["lost"]).await;
+        let lost_xid = writer_xid("lost").await;
 
-    quantized::pause(&cluster).await;
-    signal(wal_writer, Signal::KILL);
-    poll::until("the server to recover without the unflushed commits", TIMEOUT, async || {
-        let lost = sql::try_rows(&dsn, &format!("select key from {table} where key = 'lost'")).await?;
-        if lost.is_empty() { Ok(()) } else { Err("the commit has survived".to_owned()) }
-    })
-    .await;
+        quantized::pause(&cluster).await;
+        signal(wal_writer, Signal::KILL);
+        wait_for_wal_writer(&dsn, Some(wal_writer)).await;
+        let next_xid: u64 = sql::rows(&dsn, "select pg_current_xact_id()").await[0].parse().unwrap();
+        if next_xid + REUSED_ID_MARGIN < lost_xid {
+            break lost_xid;
+        }
+        sql::rows(&dsn, &format!("delete from {table} where key = 'lost'")).await;
+        quantized::resume(&cluster);
+        assert_indexed(&client, &[]).await;
+    };
     sql::rows(&dsn, &insert_sql(&table, "new", &near())).await;
     assert!(writer_xid("new").await < lost_xid, "the old index would consider the new row covered");
     let response = poll::until("a search to succeed", TIMEOUT, async || {
