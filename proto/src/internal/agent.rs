@@ -225,7 +225,7 @@ pub struct AgentStatus {
     pub data_dir: Option<String>,
     /// The catalog version of the last applied desired state. `None` before the first.
     pub applied_version: Option<CatalogVersion>,
-    /// The error from applying the last desired state, if that failed.
+    /// The error from applying the last desired state, unless an outage or a role change caused it.
     pub apply_error: Option<String>,
     /// The reason why the server is not a reliable standby, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]

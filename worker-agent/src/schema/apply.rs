@@ -17,7 +17,7 @@ use crate::schema::sql::existing::ExistingSchemas;
 use crate::schema::sql::{move_records, provision};
 use crate::server::endpoints::claim;
 use crate::server::idle_connection::IdleConnection;
-use crate::state::worker::WorkerContext;
+use crate::state::worker::{ServerState, WorkerContext};
 use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::internal::agent::{DesiredState, DesiredStateAck, shard_schema};
 use atoll_proto::{CatalogVersion, error_chain};
@@ -237,23 +237,23 @@ impl SchemaApplier {
             ApplyError::Stale { .. } => {
                 tracing::debug!(catalog_version, error = message, "stale desired state ignored")
             }
-            // The server is starting, recovering or waiting for standbys. The status reports that,
-            // and the caller retries.
+            // The server is starting, recovering or waiting for standbys. The caller retries.
             ApplyError::NotReady { .. } => {
                 tracing::debug!(catalog_version, error = message, "desired state not applied yet");
-                self.worker.status.record_apply_failure(message);
+                let server = self.worker.server.watch().borrow().clone();
+                if is_configuration_problem(&server, self.worker.status.postgres_up()) {
+                    self.worker.status.record_apply_failure(message);
+                }
             }
             // The server began to stop after its last health check, for example to become a standby.
             ApplyError::Postgres { source } if source.is_starting_or_stopping() => {
                 tracing::debug!(catalog_version, error = message, "desired state not applied yet");
-                self.worker.status.record_apply_failure(message);
             }
             // A single disconnect is expected: the agent terminates its own sessions when the
             // server changes role.
             ApplyError::Postgres { source } if source.is_disconnected() && !state.was_disconnected => {
                 state.was_disconnected = true;
                 tracing::info!(catalog_version, error = message, "desired state not applied yet");
-                self.worker.status.record_apply_failure(message);
             }
             ApplyError::MembershipMismatch { .. }
             | ApplyError::WrongDatabase { .. }
@@ -454,6 +454,18 @@ async fn execute_plans(
     });
     futures::future::join_all(tasks).await.into_iter().collect::<Result<(), PgError>>()?;
     Ok(queue.into_inner().expect("the plan queue's lock is never poisoned").next().is_none())
+}
+
+/// Returns true if [`ApplyError::NotReady`] belongs in the status, where `atoll doctor` reports it
+/// as a misconfiguration until the next successful apply. A pending promotion and an outage are
+/// part of a normal failover, and have their own findings.
+fn is_configuration_problem(server: &ServerState, postgres_up: bool) -> bool {
+    match server {
+        ServerState::Standby => false,
+        // A server that responds but counts as down failed to bootstrap.
+        ServerState::Down { .. } => postgres_up,
+        ServerState::Rejected { .. } | ServerState::Ready(_) => true,
+    }
 }
 
 #[cfg(test)]

@@ -31,6 +31,15 @@ fn queued_request_reuses_failure_of_same_version() {
     );
 }
 
+#[test]
+fn pending_promotion_and_outage_are_not_configuration_problems() {
+    let down = ServerState::Down { reason: "x".to_owned() };
+    assert!(!is_configuration_problem(&ServerState::Standby, true));
+    assert!(!is_configuration_problem(&down, false));
+    assert!(is_configuration_problem(&down, true), "a failed bootstrap must be reported");
+    assert!(is_configuration_problem(&ServerState::Rejected { reason: "x".to_owned() }, true));
+}
+
 #[tokio::test]
 async fn plans_are_skipped_once_newer_version_is_requested() {
     let plan = SchemaPlan { schema: "s0000_g1".to_owned(), steps: Vec::new() };
