@@ -106,6 +106,7 @@ class AsyncCollection(_Driver):
     count = _method(CollectionOperations.count)
     list_entries = _iterator(CollectionOperations.list_entries)
     list_namespaces = _iterator(CollectionOperations.list_namespaces)
+    namespace_counts = _iterator(CollectionOperations.namespace_counts)
     export = _iterator(CollectionOperations.export)
     search = _method(CollectionOperations.search)
     search_batch = _method(CollectionOperations.search_batch)

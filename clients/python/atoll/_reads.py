@@ -101,11 +101,24 @@ class ReadOperations:
 
     def list_namespaces(self, *, prefix: str = "", page_size: int = 1000) -> PagedOperation[str]:
         """Iterates over the namespaces that have entries."""
-        query: dict[str, object] = {"limit": page_size, **({"prefix": prefix} if prefix else {})}
+        return self._namespace_pages(prefix, {"limit": page_size}, lambda body: body["namespaces"])
+
+    def namespace_counts(
+        self, *, prefix: str = "", page_size: int = 100
+    ) -> PagedOperation[tuple[str, int]]:
+        """Iterates over the namespaces that have entries, as pairs of name and entry count."""
+        query: dict[str, object] = {"limit": page_size, "counts": "true"}
+        return self._namespace_pages(prefix, query, lambda body: list(body["counts"].items()))
+
+    def _namespace_pages(
+        self, prefix: str, query: dict[str, object], decode: Callable[[Any], list[T]]
+    ) -> PagedOperation[T]:
+        if prefix:
+            query["prefix"] = prefix
         while True:
             target = f"{self._path('namespaces')}?{urlencode(query, quote_via=quote)}"
             body = yield from self._session.request("GET", target)
-            yield Page(body["namespaces"])
+            yield Page(decode(body))
             if body["next_cursor"] is None:
                 return
             query["cursor"] = body["next_cursor"]

@@ -68,6 +68,7 @@ def test_iterators_follow_every_page(notes: Collection, namespace: str) -> None:
     for name in names:
         fill(notes, name)
     assert list(notes.list_namespaces(prefix=namespace, page_size=2)) == names
+    assert dict(notes.namespace_counts(prefix=namespace, page_size=2)) == dict.fromkeys(names, 3)
     assert len(list(notes.list_entries(prefix=namespace, page_size=2))) == 9
     assert notes.count(namespaces=names, filter=Field("metadata.i") > 0) == 6
     newest = notes.list_entries(namespace=names[0], order="metadata.i:desc", limit=2, page_size=1)

@@ -10,9 +10,11 @@ use atoll_proto::api::entry::NamespacePage;
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace};
 use futures::future::try_join_all;
+use std::collections::BTreeMap;
 
 impl EntryReader {
     /// Returns one page of the non-empty namespaces that the request may access, in byte order.
+    /// `with_counts` also counts the entries of the page's namespaces.
     ///
     /// # Errors
     /// Fails if an argument is invalid, the collection is missing or not ready, or any shard fails.
@@ -22,6 +24,7 @@ impl EntryReader {
         prefix: &str,
         limit: u32,
         cursor: Option<&str>,
+        with_counts: bool,
         options: &ReadOptions,
     ) -> Result<NamespacePage, RequestError> {
         if !(1..=limits::MAX_PAGE_ENTRIES).contains(&limit) {
@@ -43,8 +46,14 @@ impl EntryReader {
         // The extra row shows whether there is a next page.
         let fetch_limit = limit + 1;
         let mut namespaces: Vec<String> = Vec::new();
+        let mut counts = BTreeMap::new();
         for access in options.grant.scopes_with_prefix(prefix) {
-            namespaces.extend(self.query_namespaces(&scope, access, after.as_deref(), fetch_limit, options).await?);
+            let found = self.query_namespaces(&scope, access, after.as_deref(), fetch_limit, options).await?;
+            let on_page = &found[..found.len().min(limit as usize - namespaces.len())];
+            if with_counts && !on_page.is_empty() {
+                counts.extend(self.count_by_namespace(&scope, access, on_page, options).await?);
+            }
+            namespaces.extend(found);
             if namespaces.len() >= fetch_limit as usize {
                 break;
             }
@@ -57,7 +66,7 @@ impl EntryReader {
             ),
             Some(_) | None => None,
         };
-        Ok(NamespacePage { namespaces, next_cursor })
+        Ok(NamespacePage { namespaces, counts: with_counts.then_some(counts), next_cursor })
     }
 
     /// Fetches up to `limit` namespaces after `after` from each shard that `access` covers, and
@@ -79,6 +88,31 @@ impl EntryReader {
         });
         let mut namespaces: Vec<String> = try_join_all(reads).await?.into_iter().flatten().collect();
         namespaces.sort_unstable();
+        namespaces.dedup();
         Ok(namespaces)
+    }
+
+    /// Sums the entries of each of `namespaces` over the shards that `access` covers. A namespace
+    /// that was emptied after it was listed has the count 0.
+    async fn count_by_namespace(
+        &self,
+        scope: &CollectionScope,
+        access: AccessScope<'_>,
+        namespaces: &[String],
+        options: &ReadOptions,
+    ) -> Result<BTreeMap<String, u64>, RequestError> {
+        let reads = scope.routes(access)?.iter().map(|route| async move {
+            let target = scope.shard_target(&self.workers, route);
+            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
+                read::count_by_namespace(&target.pool, &target.table, namespaces, options.deadline).await
+            })
+            .await
+        });
+        let shard_counts = try_join_all(reads).await?;
+        let mut counts: BTreeMap<String, u64> = namespaces.iter().map(|name| (name.clone(), 0)).collect();
+        for (namespace, count) in shard_counts.into_iter().flatten() {
+            *counts.entry(namespace).or_default() += count;
+        }
+        Ok(counts)
     }
 }

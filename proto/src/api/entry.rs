@@ -5,6 +5,7 @@ use crate::api::problem::Problem;
 use crate::{ETag, EntryKey, Namespace, ShardId, StoredMetadata, Vector};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 crate::types::object::only_objects!(
@@ -415,6 +416,8 @@ pub struct CountResponse {
 pub struct NamespacePage {
     /// The namespaces that contain entries, in byte order.
     pub namespaces: Vec<String>,
+    /// The number of entries in each namespace of this page. Null without `counts=true`.
+    pub counts: Option<BTreeMap<String, u64>>,
     /// Pass this as `cursor` to get the next page. Null on the last page.
     pub next_cursor: Option<String>,
 }

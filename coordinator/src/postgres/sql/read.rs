@@ -173,6 +173,23 @@ pub async fn list_namespaces(
     rows.iter().map(|row| row.try_get(0).map_err(|error| ShardError::from_postgres(worker, error))).collect()
 }
 
+/// Returns the number of entries in each of `namespaces` that has any in this table.
+pub async fn count_by_namespace(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    namespaces: &[String],
+    deadline: Instant,
+) -> Result<Vec<(String, u64)>, ShardError> {
+    let mut sql = SqlBuilder::new("select namespace, count(*) from ");
+    sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED);
+    sql.push(" and namespace = any(").bind(namespaces.to_vec()).push(") group by namespace");
+    let rows = query(pool, &sql, deadline).await?;
+    let decode = |row: &Row| -> Result<(String, u64), tokio_postgres::Error> {
+        Ok((row.try_get(0)?, row.try_get::<_, i64>(1)?.unsigned_abs()))
+    };
+    rows.iter().map(|row| decode(row).map_err(|error| ShardError::from_postgres(pool.worker(), error))).collect()
+}
+
 /// Returns the half-open range of the names in `scope`.
 fn name_range(scope: AccessScope<'_>) -> (&str, String) {
     match scope {

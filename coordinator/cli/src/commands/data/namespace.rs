@@ -12,7 +12,7 @@ use atoll_proto::types::limits;
 /// Subcommands of `atoll namespace`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum NamespaceCommand {
-    /// List the namespaces that contain entries.
+    /// List the namespaces that contain entries, with their entry counts.
     List(ListNamespacesArgs),
     /// Show a namespace's entry count, shard, group and PostgreSQL schema.
     Show(NamespaceArgs),
@@ -45,6 +45,9 @@ pub(crate) struct ListNamespacesArgs {
     /// Continue from the `next_cursor` of a previous --json page.
     #[arg(long, value_name = "CURSOR")]
     cursor: Option<String>,
+    /// Print only the names, one per line. This is faster, because no entries are counted.
+    #[arg(long)]
+    no_counts: bool,
 }
 
 /// Arguments of the subcommands that operate on one namespace.
@@ -82,12 +85,14 @@ async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> 
     let mut remaining = args.limit;
     let mut cursor = args.cursor;
     let mut total = 0_u64;
+    let mut rows = Vec::new();
     loop {
         let page_size = remaining.map_or(limits::MAX_PAGE_ENTRIES, |remaining| remaining.min(limits::MAX_PAGE_ENTRIES));
         let query = path::query(&[
             ("prefix", args.prefix.clone()),
             ("limit", Some(page_size.to_string())),
             ("cursor", cursor.clone()),
+            ("counts", (!args.no_counts).then(|| "true".to_owned())),
         ]);
         let response =
             client.get(&path::collection(&args.collection.collection, &format!("/namespaces{query}"))).await?;
@@ -96,7 +101,10 @@ async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> 
         }
         let page: NamespacePage = response.json()?;
         for namespace in &page.namespaces {
-            output.print_line_strict(namespace)?;
+            match &page.counts {
+                Some(counts) => rows.push([namespace.clone(), or_dash(counts.get(namespace))]),
+                None => output.print_line_strict(namespace)?,
+            }
         }
         let received = page.namespaces.len() as u32;
         total += u64::from(received);
@@ -108,7 +116,11 @@ async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> 
             break;
         }
     }
-    print_stderr(pluralize(total, "namespace"));
+    if !rows.is_empty() {
+        output.print_line_strict(format_table(&["NAMESPACE", "ENTRIES>"], rows))?;
+    }
+    let more = if cursor.is_some() && remaining == Some(0) { "; more exist, so raise or omit --limit" } else { "" };
+    print_stderr(format_args!("{}{more}", pluralize(total, "namespace")));
     Ok(())
 }
 

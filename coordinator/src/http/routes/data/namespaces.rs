@@ -31,6 +31,9 @@ pub(crate) struct NamespaceListQuery {
     limit: u32,
     /// The `next_cursor` of the previous page.
     cursor: Option<String>,
+    /// Also count the entries of the page's namespaces. The cost grows with the number of entries.
+    #[serde(default)]
+    counts: bool,
 }
 
 fn default_limit() -> u32 {
@@ -49,9 +52,9 @@ pub(crate) async fn list(
     QueryParams(query): QueryParams<NamespaceListQuery>,
     options: RequestOptions,
 ) -> ApiResult<Json<NamespacePage>> {
-    let NamespaceListQuery { prefix, limit, cursor } = query;
-    let cursor = cursor.as_deref();
-    let page = app.reader.list_namespaces(&collection, &prefix, limit, cursor, &options.into_read_options()).await?;
+    let NamespaceListQuery { prefix, limit, cursor, counts } = query;
+    let (cursor, options) = (cursor.as_deref(), options.into_read_options());
+    let page = app.reader.list_namespaces(&collection, &prefix, limit, cursor, counts, &options).await?;
     Ok(Json(page))
 }
 
