@@ -71,6 +71,7 @@ nav:
           - how-to/console.md
           - how-to/python.md
           - how-to/frameworks.md
+          - how-to/mcp.md
           - how-to/import.md
           - how-to/embedders.md
           - how-to/search-by-text.md

@@ -11,7 +11,7 @@ use crate::control::rebalance::{PlanRunner, RebalanceScheduler, Rebalancer};
 use crate::control::reconcile::CollectionReconciler;
 use crate::control::{failover, moves};
 use crate::embedding::Embedders;
-use crate::http::{self, AppComponents, AppState, BodyBudget, HttpListener, ServeTimeouts};
+use crate::http::{self, AppComponents, AppState, BodyBudget, HttpListener, OriginPolicy, ServeTimeouts};
 use crate::postgres::pool::{PoolSettings, WorkerPools};
 use crate::raft::{CatalogNode, FirstStart, NodeStopReason, REJOIN_HINT, RaftSettings, RaftStartError};
 use crate::read::{CursorSigner, EntryReader};
@@ -448,6 +448,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         data_dir: config.cluster.data_dir.clone(),
         limits: config.limits.clone(),
         requires_api_keys: config.requires_api_keys(),
+        origin_policy: OriginPolicy::new(&config.http_url(), &config.server.allowed_hosts),
         request_permits: Semaphore::new(config.limits.concurrency),
         // The budget always fits one body of the maximum size, unless that body expands into many
         // JSON objects.

@@ -2,6 +2,7 @@
 
 `ATOLL_TEST_URL` selects a running cluster. Otherwise `atoll dev` is started from `ATOLL_BIN_DIR`
 (default: the repository's `target/debug`), at `ATOLL_TEST_PORT` or at a free range of ports.
+The MCP tests always start a second cluster, which has API keys.
 """
 
 import os
@@ -13,7 +14,7 @@ import tempfile
 import time
 import uuid
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,8 @@ START_TIMEOUT_SECONDS = 300
 STOP_TIMEOUT_SECONDS = 60
 # The coordinator, its internal listener, the agent and PostgreSQL.
 PORT_OFFSETS = (0, 50, 100, 200)
+# The data directory of each cluster that the tests have started, by URL.
+_data_directories: dict[str, Path] = {}
 
 
 def _free_base_port() -> int:
@@ -58,14 +61,11 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
             return
 
 
-@pytest.fixture(scope="session")
-def atoll_url() -> Iterator[str]:
-    """The URL of a cluster that all tests share."""
-    if url := os.environ.get("ATOLL_TEST_URL"):
-        yield url
-        return
+@contextmanager
+def start_cluster(port: str | None = None, **environment: str) -> Iterator[str]:
+    """Runs `atoll dev` with additional environment variables, and yields its URL."""
     binary = Path(os.environ.get("ATOLL_BIN_DIR") or REPOSITORY / "target/debug") / "atoll"
-    port = os.environ.get("ATOLL_TEST_PORT") or str(_free_base_port())
+    port = port or str(_free_base_port())
     # SIGTERM would otherwise end pytest without stopping the cluster.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="atoll-python-") as name:
@@ -77,15 +77,35 @@ def atoll_url() -> Iterator[str]:
         with log.open("wb") as output:
             process = subprocess.Popen(
                 [str(binary), "dev", *options, "--data-dir", str(directory / "data")],
-                env={**os.environ, "ATOLL__LIMITS__DEADLINE_MS": "30000"},
+                env={**os.environ, "ATOLL__LIMITS__DEADLINE_MS": "30000", **environment},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
             )
         try:
-            yield _wait_until_ready(process, log)
+            url = _wait_until_ready(process, log)
+            _data_directories[url] = directory / "data"
+            yield url
         finally:
             _stop(process)
+
+
+@pytest.fixture(scope="session")
+def atoll_url() -> Iterator[str]:
+    """The URL of a cluster that all tests share."""
+    if url := os.environ.get("ATOLL_TEST_URL"):
+        yield url
+        return
+    with start_cluster(os.environ.get("ATOLL_TEST_PORT")) as url:
+        yield url
+
+
+@pytest.fixture(scope="session")
+def data_directory(atoll_url: str) -> Path:
+    """The directory of the shared cluster, which contains `cluster.json`."""
+    if atoll_url not in _data_directories:
+        pytest.skip("the directory of the cluster at ATOLL_TEST_URL is unknown")
+    return _data_directories[atoll_url]
 
 
 @pytest.fixture(scope="session")

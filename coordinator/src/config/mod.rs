@@ -111,6 +111,11 @@ pub struct HttpServerSettings {
     /// keys.
     #[serde(default)]
     pub insecure: bool,
+    /// Further host names, without scheme or port, by which clients and browsers may reach a
+    /// cluster that has no API keys, such as a load balancer's. IP addresses, names without a dot
+    /// and the host of `advertise` need no entry.
+    #[serde(default)]
+    pub allowed_hosts: Vec<String>,
     /// Time that the coordinator keeps serving after a shutdown signal while `/readyz` reports not
     /// ready, in milliseconds. Make it long enough for the load balancer to notice, or connections
     /// will close during requests. Use 0 without a load balancer.
@@ -309,6 +314,7 @@ impl Config {
                     .separator("__")
                     .try_parsing(true)
                     .list_separator(",")
+                    .with_list_parse_key("server.allowed_hosts")
                     .with_list_parse_key("cluster.join"),
             )
             .build()?;

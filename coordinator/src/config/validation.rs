@@ -38,6 +38,9 @@ impl Config {
                 return invalid(key, &detail);
             }
         }
+        if server.allowed_hosts.iter().any(|host| host.is_empty() || host.contains([':', '/', '*'])) {
+            return invalid("server.allowed_hosts", "expected host names without a scheme, port or wildcard");
+        }
         match (postgres.tls, &postgres.ca_file) {
             (PostgresTlsMode::VerifyFull, None) => {
                 return invalid("postgres.ca_file", "is required for postgres.tls = \"verify-full\"");

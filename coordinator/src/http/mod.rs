@@ -3,11 +3,12 @@
 //! This module only parses requests and builds responses, and is the only one that uses axum
 //! outside tests. A request passes from `listener` through `middleware` and `extract` to a handler
 //! in `routes`. `problem` maps errors to responses, and `openapi` lists the routes.
-//! `console` and `swagger_ui` serve the pages for browsers.
+//! `console` and `swagger_ui` serve the pages for browsers, and `mcp` serves AI agents.
 
 mod console;
 pub mod extract;
 mod listener;
+mod mcp;
 mod middleware;
 mod ndjson;
 mod openapi;
@@ -18,6 +19,7 @@ mod swagger_ui;
 
 pub use listener::{HttpListener, ServeTimeouts, serve, serve_while};
 pub use middleware::body_budget::BodyBudget;
+pub use middleware::origin::OriginPolicy;
 pub use openapi::openapi;
 pub use routes::starting::startup_router;
 pub use state::{AppComponents, AppState};
@@ -47,7 +49,9 @@ pub fn router(app: AppState) -> Router {
         .layer(compression())
         .layer(CatchPanicLayer::custom(problem::panic_response));
     let (router, _) = openapi::routes().with_state(app.clone()).split_for_parts();
+    let mcp_routes = mcp::routes(app.clone(), router.clone().layer(layers.clone()));
     router
+        .merge(mcp_routes)
         .merge(routes::service::undocumented_routes(app))
         .merge(console::routes())
         .merge(swagger_ui::routes())

@@ -1,6 +1,6 @@
 //! Builds the router and the OpenAPI document from a single route list, so that they cannot
-//! diverge. `/metrics`, `/openapi.json` ([`service::undocumented_routes`]) and the pages for
-//! browsers are routed elsewhere and left undocumented.
+//! diverge. `/metrics`, `/openapi.json` ([`service::undocumented_routes`]), `/mcp` and the pages
+//! for browsers are routed elsewhere and left undocumented.
 
 use super::routes::admin::{
     cluster, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy, rebalance_run,

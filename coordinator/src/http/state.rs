@@ -1,6 +1,7 @@
 //! The state that all handlers of the public API share.
 
 use super::middleware::body_budget::BodyBudget;
+use super::middleware::origin::OriginPolicy;
 use crate::agents::AgentStatusCache;
 use crate::config::RequestLimits;
 use crate::control::diagnostics::Diagnostics;
@@ -48,6 +49,8 @@ pub struct AppComponents {
     /// Whether the API listens beyond loopback without `server.insecure`. If so, all `/v1/`
     /// requests are rejected until the first key exists.
     pub requires_api_keys: bool,
+    /// Rejects requests from foreign web pages while the cluster has no API keys.
+    pub origin_policy: OriginPolicy,
     /// Limits the number of concurrent non-streaming requests.
     pub request_permits: Semaphore,
     pub body_budget: BodyBudget,

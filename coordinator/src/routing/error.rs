@@ -52,6 +52,9 @@ pub enum RequestError {
     /// The request covers a namespace that its API key may not access.
     #[error("the API key may not access all requested namespaces")]
     NamespaceForbidden,
+    /// An API key that is restricted to some namespaces requested PostgreSQL's plans.
+    #[error("the API key may not read PostgreSQL's plans")]
+    PgPlanForbidden,
     /// The API key was deleted or expired while the request was running.
     #[error("the API key is no longer valid")]
     ApiKeyInvalidated,
@@ -168,7 +171,12 @@ impl RequestError {
             RequestError::NamespaceForbidden => Problem::new(
                 ProblemCode::Forbidden,
                 "the API key is restricted to some namespaces: request only namespaces or a prefix that it \
-                 covers, and omit `pg_plan`, which reveals row counts of whole tables",
+                 covers",
+            ),
+            RequestError::PgPlanForbidden => Problem::new(
+                ProblemCode::Forbidden,
+                "the API key is restricted to some namespaces: omit `pg_plan`, which reveals row counts of whole \
+                 tables",
             ),
             RequestError::ApiKeyInvalidated => Problem::new(
                 ProblemCode::Unauthenticated,

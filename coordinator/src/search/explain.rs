@@ -43,7 +43,7 @@ impl Searcher {
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         if request.pg_plan {
             // PostgreSQL's plans count rows of all namespaces.
-            scope.authorize(AccessScope::All)?;
+            scope.authorize(AccessScope::All).map_err(|_| RequestError::PgPlanForbidden)?;
         }
         let mut search = search_request::validate(&request.search, &scope)?;
         search.explain = request.analyze;

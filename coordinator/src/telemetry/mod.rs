@@ -359,6 +359,6 @@ fn with_audit(directives: &str) -> String {
 pub fn start_logging() {
     let directives = std::env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
     let custom = if directives.is_empty() { None } else { EnvFilter::try_new(with_audit(&directives)).ok() };
-    let filter = custom.unwrap_or_else(|| EnvFilter::new("info,openraft=warn,deadpool=error"));
+    let filter = custom.unwrap_or_else(|| EnvFilter::new("info,openraft=warn,deadpool=error,rmcp=error"));
     logging::init(filter);
 }

@@ -57,6 +57,8 @@ codes! {
     Unauthenticated = "unauthenticated", 401, "Unauthenticated", false;
     /// The API key does not permit this request.
     Forbidden = "forbidden", 403, "Forbidden", false;
+    /// The cluster has no API keys, and does not trust the request's `Host` or `Origin`.
+    UntrustedOrigin = "untrusted-origin", 403, "Untrusted origin", false;
     /// The collection does not exist.
     CollectionNotFound = "collection-not-found", 404, "Collection not found", false;
     /// The alias does not exist.

@@ -6,11 +6,13 @@
 pub(crate) mod audit;
 pub(crate) mod body_budget;
 mod decompression;
+pub(crate) mod origin;
 mod permissions;
 mod unread_body;
 
 use super::extract::session_token;
 use super::extract::uri::reject_ignored_input;
+use super::mcp::MCP_PATH;
 use super::problem::{ApiError, ApiResult, problem_for_status, to_response};
 use super::state::AppState;
 use crate::auth::{ApiCaller, AuthError, authorize, check_anonymous_access};
@@ -195,13 +197,17 @@ fn method_label(method: &Method) -> &'static str {
 }
 
 /// Validates the request's headers and applies admission control, shedding load with 429. Returns
-/// the concurrency permit and the session token. Endpoints outside `/v1/` are always admitted.
+/// the concurrency permit and the session token. Only the origin policy applies outside `/v1/`.
 fn admit<'a>(
     app: &'a AppState,
     method: &Method,
     route: &str,
     request: &Request,
 ) -> ApiResult<(RequestPermit<'a>, SessionToken)> {
+    let is_open = !app.requires_api_keys && app.node.routing_table().catalog.keys.is_empty();
+    if is_open && let Some(problem) = app.origin_policy.rejection(route, request.headers()) {
+        return Err(problem.into());
+    }
     if !route.starts_with("/v1/") {
         return Ok((None, SessionToken::default()));
     }
@@ -289,6 +295,8 @@ fn render_problem(
     let allow = response.headers().get(header::ALLOW).cloned();
     let error = match response.extensions_mut().remove::<ApiError>() {
         Some(error) => error,
+        // MCP clients need the JSON-RPC error in the body, for example to negotiate a version.
+        None if identity.uri.path() == MCP_PATH => return response,
         None if response.status().is_client_error() || response.status() == StatusCode::INTERNAL_SERVER_ERROR => {
             ApiError::from(problem_for_status(response.status()))
         }

@@ -1,6 +1,7 @@
 //! Maps each route to the access level that an API key needs for it. Unlisted API routes require
 //! admin access, so a forgotten route fails closed.
 
+use crate::http::mcp::MCP_PATH;
 use atoll_proto::api::api_key::KeyAccess;
 use axum::http::Method;
 
@@ -14,6 +15,10 @@ pub(crate) fn required_access(method: &Method, route: Option<&str>, path: &str) 
         // Only authenticated clients may learn that an API path does not exist.
         return path.starts_with(API_PREFIX).then_some(KeyAccess::Read);
     };
+    if route == MCP_PATH {
+        // Each tool sends an API request, which is authorized separately.
+        return Some(KeyAccess::Read);
+    }
     if !route.starts_with(API_PREFIX) {
         // Health checks, metrics and the other service endpoints are public.
         return None;

@@ -2,6 +2,7 @@
 
 mod api_keys;
 mod cluster_tls;
+mod foreign_pages;
 mod key_propagation;
 mod namespace_isolation;
 mod postgres_tls;

@@ -192,13 +192,16 @@ async fn check_searches(operator: &TestClient, reader: &TestClient) {
     ] {
         let rejected = run_search(extra.clone()).await;
         assert!(rejected.text().contains("only namespaces or a prefix"), "{extra}: {}", rejected.text());
+        assert!(!rejected.text().contains("pg_plan"), "{extra}: {}", rejected.text());
         assert_forbidden(rejected);
         assert_forbidden(reader.post(&format!("{path}/explain"), &search_body(extra)).await);
     }
     let explain = async |extra| reader.post(&format!("{path}/explain"), &search_body(extra)).await;
     explain(json!({"prefix": "own:"})).await.expect(200);
     // A PostgreSQL plan reveals row counts of the whole table.
-    assert_forbidden(explain(json!({"prefix": "own:", "pg_plan": true})).await);
+    let rejected = explain(json!({"prefix": "own:", "pg_plan": true})).await;
+    assert!(rejected.text().contains("omit `pg_plan`"), "{}", rejected.text());
+    assert_forbidden(rejected);
     for foreign in FOREIGN {
         assert_forbidden(reader.post(&path, &like(foreign)).await);
     }
@@ -242,6 +245,8 @@ async fn check_reads(reader: &TestClient) {
     assert_eq!(list("prefix=o").await.0, json!(["own", "own:1", "own:2"]));
     assert_eq!(list("prefix=own:1").await.0, json!(["own:1"]));
     assert_eq!((list("prefix=foreign").await.0, list("prefix=owners").await.0), (json!([]), json!([])));
+    let counted = reader.get(&format!("{NOTES}/namespaces?counts=true&limit=2")).await.expect(200).json();
+    assert_eq!(counted["counts"], json!({"own": 1, "own:1": 1}), "only the page's namespaces are counted");
     let (mut listed, mut cursor) = (Vec::new(), String::new());
     loop {
         let (page, next) = list(&format!("limit=1{cursor}")).await;

@@ -1,0 +1,287 @@
+//! The tools' definitions, and the translation of each call to a request of the public API.
+
+use super::api_client::{ApiClient, ToolResult};
+use super::arguments::{
+    KeysArguments, ListArguments, ListNamespacesArguments, NoArguments, SearchArguments, SearchMode, StoreArguments,
+};
+use super::results::{
+    CollectionSummary, Collections, DeleteResult, MemoryList, MemoryPage, NamespacePage, SearchResult, StoreResult,
+};
+use crate::routing::json_input;
+use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
+use atoll_proto::Namespace;
+use atoll_proto::api::collection::{CollectionInfo, CollectionList};
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::types::limits::MAX_BATCH_ENTRIES;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use rmcp::model::{JsonObject, Tool, ToolAnnotations};
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+/// Smaller than the API's default, because the page goes into a language model's context.
+const DEFAULT_PAGE_ENTRIES: u32 = 20;
+/// The length of the end of a long parse error that is returned to the caller.
+const ERROR_TAIL_CHARS: usize = 400;
+
+/// Returns the tools that [`call`] executes.
+pub(super) fn definitions() -> Vec<Tool> {
+    let read = |title: &str| ToolAnnotations::with_title(title).read_only(true).destructive(false);
+    let write = |title: &str| ToolAnnotations::with_title(title).read_only(false).destructive(true);
+    vec![
+        define::<NoArguments, Collections>(
+            "list_collections",
+            read("List collections"),
+            "List the collections, how each can be searched, and the namespaces that you may use. Call this first.",
+        ),
+        define::<ListNamespacesArguments, NamespacePage>(
+            "list_namespaces",
+            read("List namespaces"),
+            "List the allowed namespaces that contain memories. Storing a memory creates its namespace.",
+        ),
+        define::<StoreArguments, StoreResult>(
+            "store_memory",
+            write("Store a memory"),
+            "Remember a fact, preference or decision for later conversations, and return its key. Omit `key` to add \
+             a memory. Pass an existing key to replace that memory entirely, including its metadata and tags.",
+        ),
+        define::<SearchArguments, SearchResult>(
+            "search_memories",
+            read("Search memories"),
+            "Find the memories that are most relevant to a question or to keywords, best first. The closest \
+             memories may still be irrelevant, so read them before you rely on them.",
+        ),
+        define::<ListArguments, MemoryPage>(
+            "list_memories",
+            read("List memories"),
+            "Browse memories one page at a time, most recently changed first. To find memories about a topic, use \
+             search_memories instead.",
+        ),
+        define::<KeysArguments, MemoryList>(
+            "get_memories",
+            read("Get memories"),
+            "Read memories by their keys. Keys that do not exist are left out of the result.",
+        ),
+        define::<KeysArguments, DeleteResult>(
+            "delete_memories",
+            write("Delete memories").idempotent(true),
+            "Permanently delete memories by their keys. Find the keys with search_memories or list_memories.",
+        ),
+    ]
+}
+
+fn define<Arguments: JsonSchema + 'static, Output: JsonSchema + 'static>(
+    name: &'static str,
+    annotations: ToolAnnotations,
+    description: &'static str,
+) -> Tool {
+    Tool::new(name, description, JsonObject::new())
+        .with_input_schema::<Arguments>()
+        .with_output_schema::<Output>()
+        .with_annotations(annotations.open_world(false))
+}
+
+/// Executes a tool and returns its structured result, or `None` if there is no such tool.
+pub(super) async fn call(api: &ApiClient<'_>, name: &str, arguments: JsonObject) -> Option<ToolResult<Value>> {
+    Some(match name {
+        "list_collections" => run(arguments, |_: NoArguments| list_collections(api)).await,
+        "list_namespaces" => run(arguments, |arguments| list_namespaces(api, arguments)).await,
+        "store_memory" => run(arguments, |arguments| store(api, arguments)).await,
+        "search_memories" => run(arguments, |arguments| search(api, arguments)).await,
+        "list_memories" => run(arguments, |arguments| list(api, arguments)).await,
+        "get_memories" => run(arguments, |arguments| post_keys::<MemoryList>(api, "entries/get", arguments)).await,
+        "delete_memories" => {
+            run(arguments, |arguments| post_keys::<DeleteResult>(api, "entries/delete", arguments)).await
+        }
+        _ => return None,
+    })
+}
+
+/// Parses the arguments, runs `tool` and serializes its result.
+async fn run<A, R, F>(arguments: JsonObject, tool: impl FnOnce(A) -> F) -> ToolResult<Value>
+where
+    A: DeserializeOwned,
+    R: Serialize,
+    F: Future<Output = ToolResult<R>>,
+{
+    let text = without_nulls(Value::Object(arguments)).to_string();
+    let invalid = |error| json_input::describe_error::<A>(text.as_bytes(), &error, ERROR_TAIL_CHARS);
+    let running = tool(serde_json::from_str(&text).map_err(invalid)?);
+    let result = running.await?;
+    Ok(json!(result))
+}
+
+async fn list_collections(api: &ApiClient<'_>) -> ToolResult<Collections> {
+    let list: CollectionList = api.get("/v1/collections").await?;
+    let summarize = |info: CollectionInfo| CollectionSummary {
+        name: info.name.to_string(),
+        embeds_text: info.settings.embedder.is_some(),
+        keyword_search: info.settings.text_index.is_some(),
+        dimensions: info.settings.dimensions,
+    };
+    let collections = list.collections.into_iter().map(summarize).collect();
+    Ok(Collections { collections, allowed_namespaces: allowed_namespaces(&api.grant) })
+}
+
+async fn list_namespaces(api: &ApiClient<'_>, arguments: ListNamespacesArguments) -> ToolResult<NamespacePage> {
+    let ListNamespacesArguments { collection, prefix, cursor } = arguments;
+    let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
+    let cursor = cursor.map(|cursor| format!("&cursor={}", encode(&cursor))).unwrap_or_default();
+    let uri = format!("/v1/collections/{}/namespaces?prefix={}{cursor}", collection.0, encode(&prefix));
+    api.get(&uri).await
+}
+
+async fn store(api: &ApiClient<'_>, arguments: StoreArguments) -> ToolResult<StoreResult> {
+    #[derive(Deserialize)]
+    struct BatchResponse {
+        results: [StoreResult; 1],
+    }
+
+    let StoreArguments { value, collection, namespace, key, metadata, tags, ttl_seconds, vector } = arguments;
+    let namespace = namespace_or_default(&api.grant, namespace)?;
+    let key = key.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
+    let mut entry = without_nulls(json!({
+        "namespace": namespace, "key": key, "value": value, "metadata": metadata, "tags": tags,
+        "ttl_seconds": ttl_seconds, "vector": vector,
+    }));
+    // An agent usually cannot compute a vector, but can still find the memory by keywords.
+    let is_keyword_only = api.settings(&collection.0).is_some_and(|settings| {
+        settings.dimensions.is_some() && settings.embedder.is_none() && settings.text_index.is_some()
+    });
+    if is_keyword_only && vector.is_none() {
+        entry["vector"] = Value::Null;
+    }
+    let body = json!({ "entries": [entry] });
+    match api.post::<BatchResponse>(&collection.0, "entries", body).await {
+        Ok(BatchResponse { results: [result] }) => Ok(result),
+        Err(mut problem) => {
+            if problem.code == ProblemCode::WriteOutcomeUnknown {
+                problem.detail = format!("the memory may or may not be stored; retry with the key {key:?}");
+            }
+            if let [error] = problem.errors.as_mut_slice()
+                && error.pointer == "/entries/0/vector"
+                && vector.is_none()
+                && api.settings(&collection.0).is_some_and(|settings| settings.embedder.is_none())
+            {
+                error.detail = format!(
+                    "collection {} has no embedder, so a new memory requires `vector`; pass one, or select another \
+                     collection with `collection` (see list_collections)",
+                    collection.0
+                );
+                problem.detail.clone_from(&error.detail);
+            }
+            Err(problem)
+        }
+    }
+}
+
+async fn search(api: &ApiClient<'_>, arguments: SearchArguments) -> ToolResult<SearchResult> {
+    let SearchArguments { text, collection, namespace, prefix, k, filter, mode, vector } = arguments;
+    let settings = api.settings(&collection.0);
+    let has_keywords = text.is_some() && settings.as_ref().is_some_and(|settings| settings.text_index.is_some());
+    let has_vector = vector.is_some() || settings.as_ref().is_some_and(|settings| settings.embedder.is_some());
+    let mode = mode.unwrap_or(match (has_keywords, has_vector) {
+        (true, true) => SearchMode::Hybrid,
+        (true, false) => SearchMode::Keyword,
+        // If a vector search is impossible too, the API's error explains what is missing.
+        (false, _) => SearchMode::Vector,
+    });
+    // A vector search takes only one query.
+    let text = text.filter(|_| mode != SearchMode::Vector || vector.is_none());
+    let mut body = scope(&api.grant, namespace, prefix)?;
+    body["mode"] = json!(mode);
+    body["text"] = json!(text);
+    body["vector"] = json!(vector);
+    body["k"] = json!(k);
+    body["filter"] = json!(filter);
+    // MCP clients carry no session token, so a cached response could miss a memory that they
+    // stored through another coordinator.
+    body["cache"] = json!("bypass");
+    api.post(&collection.0, "search", without_nulls(body)).await
+}
+
+async fn list(api: &ApiClient<'_>, arguments: ListArguments) -> ToolResult<MemoryPage> {
+    let ListArguments { collection, namespace, prefix, filter, order, limit, cursor } = arguments;
+    let mut body = scope(&api.grant, namespace, prefix)?;
+    body["filter"] = json!(filter);
+    body["order"] = json!(order.as_deref().unwrap_or("updated_at:desc"));
+    body["limit"] = json!(limit.unwrap_or(DEFAULT_PAGE_ENTRIES));
+    body["cursor"] = json!(cursor);
+    api.post(&collection.0, "entries/list", body).await
+}
+
+/// Posts the IDs of some entries to `route`.
+async fn post_keys<T: DeserializeOwned>(
+    api: &ApiClient<'_>,
+    route: &'static str,
+    arguments: KeysArguments,
+) -> ToolResult<T> {
+    let KeysArguments { keys, collection, namespace } = arguments;
+    // The namespace is repeated for each key, so both are bounded before the body is built.
+    let namespace = namespace_or_default(&api.grant, namespace)?;
+    if keys.len() > MAX_BATCH_ENTRIES {
+        return Err(Problem::invalid("/keys", format!("a call may have at most {MAX_BATCH_ENTRIES} keys")).into());
+    }
+    let ids: Vec<Value> = keys.iter().map(|key| json!({ "namespace": namespace, "key": key })).collect();
+    let body = json!({ "ids": ids });
+    api.post(&collection.0, route, body).await
+}
+
+/// Returns the given namespace, or else the only one that the API key allows.
+fn namespace_or_default(grant: &NamespaceGrant, namespace: Option<String>) -> ToolResult<Namespace> {
+    match (namespace, grant.scopes_with_prefix("").as_slice()) {
+        (Some(name), _) => {
+            Ok(Namespace::parse(&name).map_err(|error| Problem::invalid("/namespace", error.to_string()))?)
+        }
+        (None, [AccessScope::Namespace(only)]) => Ok(Namespace::clone(only)),
+        (None, _) => Err(namespace_required(grant)),
+    }
+}
+
+/// Returns a request body that selects the namespaces of a search or a list. The default is all
+/// that the API key allows, if one request can select them.
+fn scope(grant: &NamespaceGrant, namespace: Option<String>, prefix: Option<String>) -> ToolResult<Value> {
+    match (namespace, prefix) {
+        (Some(_), Some(_)) => return Err(Problem::invalid("/prefix", "pass either namespace or prefix").into()),
+        (Some(namespace), None) => return Ok(json!({ "namespaces": [namespace] })),
+        (None, Some(prefix)) => return Ok(json!({ "prefix": prefix })),
+        (None, None) => {}
+    }
+    let scopes = grant.scopes_with_prefix("");
+    let mut namespaces = Vec::new();
+    for scope in &scopes {
+        match scope {
+            AccessScope::All => return Ok(json!({ "all": true })),
+            AccessScope::Prefix(prefix) if scopes.len() == 1 => return Ok(json!({ "prefix": prefix })),
+            AccessScope::Prefix(_) => return Err(namespace_required(grant)),
+            AccessScope::Namespace(namespace) => namespaces.push(namespace.as_str()),
+        }
+    }
+    Ok(json!({ "namespaces": namespaces }))
+}
+
+fn namespace_required(grant: &NamespaceGrant) -> Box<Problem> {
+    let allowed = allowed_namespaces(grant).join(", ");
+    let detail = format!("pass a namespace that matches one of these, where a final * is any text: {allowed}");
+    Box::new(Problem::invalid("/namespace", detail))
+}
+
+/// Returns the grant's namespaces as patterns.
+fn allowed_namespaces(grant: &NamespaceGrant) -> Vec<String> {
+    let pattern = |scope: AccessScope<'_>| match scope {
+        AccessScope::Namespace(namespace) => namespace.to_string(),
+        AccessScope::Prefix(prefix) => format!("{prefix}*"),
+        AccessScope::All => "*".to_owned(),
+    };
+    grant.scopes_with_prefix("").into_iter().map(pattern).collect()
+}
+
+/// Removes an object's null members. Language models often send null for an optional argument,
+/// and the API distinguishes null from an omitted field.
+fn without_nulls(mut value: Value) -> Value {
+    if let Some(object) = value.as_object_mut() {
+        object.retain(|_, member| !member.is_null());
+    }
+    value
+}
