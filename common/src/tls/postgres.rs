@@ -2,7 +2,7 @@
 //! `require`, because encryption without verification does not stop a man-in-the-middle attack.
 
 use crate::reloadable::Reloadable;
-use crate::tls::certificates::{TlsError, client_config, read_ca_file};
+use crate::tls::certificates::{TlsError, TrustRoots, client_config, read_ca_file};
 use rustls::{ClientConfig, RootCertStore};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -77,6 +77,19 @@ impl PostgresTls {
         let trust = Reloadable::new(move || {
             let (roots, ca_expires_at) = read_ca_file("postgres.ca_file", &ca_file)?;
             Ok(TrustConfig { client: client_config(roots, None), ca_expires_at })
+        })?;
+        Ok(Self { mode: PostgresTlsMode::VerifyFull, trust })
+    }
+
+    /// Returns a connector that verifies servers against `roots`. Errors refer to a CA file as
+    /// `setting`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the CA certificates cannot be loaded.
+    pub fn with_roots(roots: TrustRoots, setting: &'static str) -> Result<Self, TlsError> {
+        let trust = Reloadable::new(move || {
+            Ok(TrustConfig { client: client_config(roots.read(setting)?, None), ca_expires_at: None })
         })?;
         Ok(Self { mode: PostgresTlsMode::VerifyFull, trust })
     }

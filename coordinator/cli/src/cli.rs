@@ -89,7 +89,7 @@ pub(crate) enum Command {
     Search(data::search::SearchArgs),
     /// Measure search recall and latency.
     Recall(data::recall::RecallArgs),
-    /// Import entries in bulk from a file.
+    /// Import entries in bulk from a file or a PostgreSQL table.
     Import(data::import::ImportArgs),
     /// Export entries in the format that `atoll import` reads.
     Export(data::export::ExportArgs),

@@ -26,7 +26,7 @@ use atoll_core::routing::retry::WriteKind;
 use atoll_proto::api::backup::{BackupEntry, EntrySystemFields};
 use atoll_proto::api::entry::{EntryId, ImportFailure, NewEntry};
 use atoll_proto::api::problem::{FieldError, Problem};
-use atoll_proto::{CollectionName, ShardId};
+use atoll_proto::{CollectionName, CollectionSettings, ShardId};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use jiff::Timestamp;
@@ -336,6 +336,23 @@ fn parse_line(scope: &CollectionScope, format: ImportFormat, line: &[u8]) -> Res
         }
     };
     scope.authorize_namespaces(std::iter::once(&entry.namespace)).map_err(|error| Box::new(error.to_problem()))?;
+    validate_entry(&scope.collection.settings, entry, restored)
+}
+
+/// Checks a line as an import would, except for the API key's grant. Writes nothing.
+///
+/// # Errors
+///
+/// Returns the reason why an import would reject the line.
+pub fn check_import_line(settings: &CollectionSettings, line: &[u8]) -> Result<(), Box<Problem>> {
+    validate_entry(settings, parse_entry(line)?, None).map(drop)
+}
+
+fn validate_entry(
+    settings: &CollectionSettings,
+    entry: NewEntry,
+    restored: Option<RestoredFields>,
+) -> Result<ParsedLine, Box<Problem>> {
     let mut errors: Vec<FieldError> = Vec::new();
     let fields = EntryFields {
         value: entry.value.as_deref(),
@@ -350,10 +367,10 @@ fn parse_line(scope: &CollectionScope, format: ImportFormat, line: &[u8]) -> Res
         None => validate::check_names(&entry.namespace, &entry.key, "", &mut errors),
         Some(_) => validate::check_metadata_text(&entry.metadata, "", &mut errors),
     }
-    validate::check_fields(&fields, &scope.collection.settings, "", &mut errors);
+    validate::check_fields(&fields, settings, "", &mut errors);
     // A restore never embeds, because it must reproduce the backup exactly.
-    let is_embedded = scope.collection.settings.embedder.is_some() && restored.is_none();
-    if scope.collection.settings.dimensions.is_some() && entry.vector.is_none() && !is_embedded {
+    let is_embedded = settings.embedder.is_some() && restored.is_none();
+    if settings.dimensions.is_some() && entry.vector.is_none() && !is_embedded {
         let detail = "an imported entry requires a vector; send `\"vector\": null` to store it without one".to_owned();
         errors.push(FieldError { pointer: "/vector".to_owned(), detail });
     }

@@ -37,7 +37,7 @@ use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, Relocation, R
 use atoll_core::consistency::{CounterSet, GroupPosition};
 use atoll_core::routing::retry::{RetryAction, WriteKind};
 use atoll_proto::Durability;
-pub use import::{ImportFormat, ImportSettings, ImportState};
+pub use import::{ImportFormat, ImportSettings, ImportState, check_import_line};
 pub use options::{WriteOptions, WriteSession};
 use retry::into_fenced;
 pub use single::Precondition;

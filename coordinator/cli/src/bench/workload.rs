@@ -1,7 +1,7 @@
 //! Deterministic searches and upserts, independent of the system that executes them.
 
 use super::scenario::Scenario;
-use crate::commands::data::import::{F16BinReader, ImportReader};
+use crate::commands::data::import::{ImportReader, VectorReader};
 use crate::dev::sample_rows;
 use crate::output::error::CommandError;
 use atoll_proto::Vector;
@@ -76,7 +76,7 @@ pub(super) fn open_entries(entries: Option<&Path>, vectors: Option<&Path>) -> Re
     let Some((entries, vectors)) = entries.zip(vectors) else { return sample_rows() };
     let read_error = |path: &Path, source| CommandError::File { operation: "read", path: path.to_owned(), source };
     let rows = ImportReader::open(entries).map_err(|source| read_error(entries, source))?;
-    Ok(rows.with_vectors(F16BinReader::open(vectors).map_err(|source| read_error(vectors, source))?))
+    Ok(rows.with_vectors(VectorReader::open(vectors).map_err(|source| read_error(vectors, source))?))
 }
 
 /// Reads a pseudo-random sample of at most `limit` queries. Every run selects the same ones.

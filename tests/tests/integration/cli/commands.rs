@@ -270,17 +270,22 @@ async fn sample_is_imported_searched_and_exported(atoll: &CommandLine, scratch_d
 }
 
 async fn namespaces_are_listed_and_deleted(atoll: &CommandLine) {
-    let list = atoll.run(&["namespace", "list", "--prefix", "noun.a"]).await.expect(0);
+    let list = atoll.run(&["namespace", "list", "--no-counts", "--prefix", "noun.a"]).await.expect(0);
     let listed: Vec<&str> = list.stdout.lines().collect();
     assert!(listed.contains(&"noun.animal") && listed.iter().all(|name| name.starts_with("noun.a")), "{listed:?}");
     assert!(listed.is_sorted(), "{listed:?}");
     let first = atoll.run(&["namespace", "list", "--limit", "2"]).await.expect(0);
-    first.expect_stderr(&["2 namespaces"]);
-    assert_eq!(first.stdout.lines().count(), 2, "{}", first.stdout);
+    first.expect_stderr(&["2 namespaces; more exist"]);
+    let only = atoll.run(&["namespace", "list", "--prefix", "noun.animal", "--limit", "1"]).await.expect(0);
+    assert_eq!(only.stderr.trim_end(), "1 namespace");
+    assert_eq!(first.stdout.lines().count(), 3, "expected a header and 2 rows: {}", first.stdout);
 
     let shown = atoll.json(&["namespace", "show", "noun.animal"]).await;
     let stored = wordnet::sample().iter().filter(|entry| entry.namespace == "noun.animal").count();
     assert_eq!(shown["count"], json!(stored), "{shown}");
+    let counted = atoll.run(&["namespace", "list", "--prefix", "noun.animal"]).await.expect(0);
+    let cells: Vec<&str> = counted.stdout.split_whitespace().collect();
+    assert_eq!(cells, ["NAMESPACE", "ENTRIES", "noun.animal", stored.to_string().as_str()]);
     let located = atoll.json(&["namespace", "locate", "noun.animal"]).await;
     assert_eq!((&located["shard"], &located["schema"]), (&shown["shard"], &shown["schema"]));
     let schema = shown["schema"].as_str().unwrap();

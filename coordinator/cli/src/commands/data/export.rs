@@ -1,8 +1,9 @@
-//! `atoll export`: streams a collection's entries as NDJSON.
+//! `atoll export`: streams a collection's entries as NDJSON or Parquet.
 //!
 //! The download code is shared with `atoll backup`. It writes to a locked `.part` file and renames
 //! that on success, so the target file is never incomplete.
 
+use super::export_parquet::ParquetEncoder;
 use crate::commands::CollectionSelector;
 use crate::commands::signals::wait_for_shutdown;
 use crate::output::error::CommandError;
@@ -18,18 +19,19 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata, Permissions, TryLockError};
-use std::io::{BufWriter, Write};
+use std::io::{BufWriter, IsTerminal, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 const AFTER_HELP: &str = "\
-Writes one JSON object per line (NDJSON), including vectors, in the format that `atoll import`
-reads. Each shard is read from its own snapshot. To save all collections with their settings, use
-`atoll backup`.
+Writes JSON Lines or Parquet, including vectors, in the format that `atoll import` reads. In
+Parquet, the metadata is a column of JSON text. Each shard is read from its own snapshot. To save
+all collections with their settings, use `atoll backup`.
 
 Examples:
   atoll export --namespace team-a:notes > notes.jsonl
-  atoll export --output all.jsonl.gz";
+  atoll export --output all.jsonl.gz
+  atoll export --output all.parquet";
 
 /// Arguments of `atoll export`.
 #[derive(Debug, clap::Args)]
@@ -44,22 +46,40 @@ pub(crate) struct ExportArgs {
     /// (default: standard output).
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
+    /// Output format (default: parquet if the file ends in .parquet, otherwise jsonl).
+    #[arg(long, value_enum)]
+    format: Option<ExportFormat>,
+}
+
+/// A file format that `atoll export` writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum ExportFormat {
+    Jsonl,
+    Parquet,
 }
 
 /// Streams the export to a file or to standard output.
 pub(crate) async fn run(args: ExportArgs, client: &Client, _output: &CliOutput) -> Result<(), CommandError> {
     let output = output_file(args.output);
+    let extension = output.as_deref().and_then(Path::extension);
+    let is_parquet = extension.is_some_and(|extension| extension.eq_ignore_ascii_case("parquet"));
+    let format = args.format.unwrap_or(if is_parquet { ExportFormat::Parquet } else { ExportFormat::Jsonl });
+    if format == ExportFormat::Parquet && output.is_none() && std::io::stdout().is_terminal() {
+        return Err(CommandError::Usage("Parquet is a binary format: pass --output FILE".to_owned()));
+    }
     let query = path::query(&[("namespace", args.namespace.map(String::from))]);
     let request_path = path::collection(&args.collection.collection, &format!("/export{query}"));
     let result = tokio::select! {
-        result = download(client, &request_path, output.as_deref(), check_last_entry) => result,
+        result = download_as(client, &request_path, output.as_deref(), format, check_last_entry) => result,
         // A signal needs handling only if there is a partial file to remove.
         error = wait_for_shutdown("export"), if output.is_some() => Err(error),
     };
     // Keep the partial file if the coordinator failed, because its entries may be useful. Remove it
-    // after a write error, which may mean that the disk is full.
+    // after a write error, which may mean that the disk is full, and if it is Parquet, which is
+    // unreadable without its footer.
     if let (Err(error), Some(target)) = (&result, &output) {
-        let has_data = std::fs::metadata(partial_path(target)).is_ok_and(|file| file.len() > 0);
+        let has_data =
+            format == ExportFormat::Jsonl && std::fs::metadata(partial_path(target)).is_ok_and(|file| file.len() > 0);
         if !has_data || matches!(error, CommandError::Interrupted(_) | CommandError::File { .. }) {
             remove_partial(target);
         } else if matches!(error, CommandError::Request(Error::ConnectionLost { .. } | Error::Api(_))) {
@@ -106,7 +126,21 @@ pub(super) async fn download<T>(
     target: Option<&Path>,
     end_check: impl Fn(&[u8]) -> Option<T>,
 ) -> Result<(u64, T), CommandError> {
+    download_as(client, request_path, target, ExportFormat::Jsonl, end_check).await
+}
+
+/// Like [`download`], but converts the lines to `format`.
+async fn download_as<T>(
+    client: &Client,
+    request_path: &str,
+    target: Option<&Path>,
+    format: ExportFormat,
+    end_check: impl Fn(&[u8]) -> Option<T>,
+) -> Result<(u64, T), CommandError> {
     let Some(target) = target else {
+        if format == ExportFormat::Parquet {
+            return copy_as_parquet(client, request_path, std::io::stdout(), CommandError::Output, end_check).await;
+        }
         return copy_lines(client, request_path, &mut std::io::stdout().lock(), CommandError::Output, end_check).await;
     };
     // The final rename would replace a symlink, device or FIFO instead of writing to it.
@@ -122,6 +156,9 @@ pub(super) async fn download<T>(
     let write_error = |source| CommandError::File { operation: "write", path: partial.clone(), source };
     let mut file = BufWriter::new(open_exclusive(&partial, existing.as_ref())?);
     let copied = match target.extension().is_some_and(|extension| extension == "gz") {
+        _ if format == ExportFormat::Parquet => {
+            copy_as_parquet(client, request_path, &mut file, write_error, end_check).await?
+        }
         true => {
             let mut encoder = GzEncoder::new(&mut file, Compression::fast());
             let copied = copy_lines(client, request_path, &mut encoder, write_error, end_check).await?;
@@ -136,6 +173,20 @@ pub(super) async fn download<T>(
     file.sync_all().map_err(write_error)?;
     let renamed = rename_durably(&partial, target);
     renamed.map_err(|source| CommandError::File { operation: "write", path: target.to_owned(), source })?;
+    Ok(copied)
+}
+
+/// Like [`copy_lines`], but writes a Parquet file, whose footer is written only on success.
+async fn copy_as_parquet<T>(
+    client: &Client,
+    request_path: &str,
+    writer: impl Write + Send,
+    write_error: impl Fn(std::io::Error) -> CommandError,
+    end_check: impl Fn(&[u8]) -> Option<T>,
+) -> Result<(u64, T), CommandError> {
+    let mut encoder = Box::new(ParquetEncoder::new(writer).map_err(&write_error)?);
+    let copied = copy_lines(client, request_path, &mut encoder, &write_error, end_check).await?;
+    encoder.finish().map_err(write_error)?;
     Ok(copied)
 }
 
@@ -241,6 +292,7 @@ mod tests {
             collection: CollectionSelector { collection: "c".parse().unwrap() },
             namespace: Some(Namespace::parse("a:b").unwrap()),
             output: Some(target.to_owned()),
+            format: None,
         };
         let fake = FakeCoordinator::with_response(200, "{\"key\":\"1\"}\n{\"key\":\"2\"}\n").await;
         run(args(&target), &fake.client(), &CliOutput::detect(false)).await.unwrap();

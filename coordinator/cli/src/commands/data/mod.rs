@@ -5,6 +5,7 @@ pub(crate) mod backup;
 pub(crate) mod collection;
 pub(crate) mod entry;
 pub(crate) mod export;
+mod export_parquet;
 pub(crate) mod import;
 pub(crate) mod index_status;
 mod like;

@@ -111,7 +111,9 @@ pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &CliOutput) 
         outcome.map_err(|error| error.with_next_step(ProblemCode::ValidationFailed, step))?;
         let request_path = path::collection(&collection.name, "/restore");
         let progress = |line: &ImportProgress| bar.set_position(processed + line.written + line.failed);
-        let (summary, input) = upload_to(client, &request_path, backup, BackupReader::next_chunk, progress).await?;
+        let (summary, input) =
+            upload_to(client, &request_path, None, processed - rejected, backup, BackupReader::next_chunk, progress)
+                .await?;
         let (written, failed, name) = (summary.written, summary.failed, &collection.name);
         if let Some(problem) = summary.problem {
             let message = format!("the restore stopped after {written} entries of {name}: {problem}; run it again");

@@ -1,6 +1,6 @@
 //! The `--vector` and `--vector-file` options, shared by `atoll put` and `atoll search`.
 
-use super::import::F16BinReader;
+use super::import::VectorReader;
 use crate::output::error::CommandError;
 use atoll_proto::Vector;
 use bytes::Bytes;
@@ -40,11 +40,11 @@ fn parse_vector(text: &str) -> Result<Vector, String> {
 fn from_file(path: &Path, row: u32) -> Result<Vector, CommandError> {
     let read_error = |source| CommandError::File { operation: "read", path: path.to_owned(), source };
     // An f16bin file may be large, so stream a regular file instead of loading it into memory.
-    let (reader, bytes) = if let Some(reader) = path.is_file().then(|| F16BinReader::open(path).ok()).flatten() {
+    let (reader, bytes) = if let Some(reader) = path.is_file().then(|| VectorReader::open(path).ok()).flatten() {
         (Ok(reader), Bytes::new())
     } else {
         let bytes = read_bytes(path).map_err(read_error)?;
-        (F16BinReader::new(Box::new(Cursor::new(bytes.clone())), bytes.len() as u64), bytes)
+        (VectorReader::from_f16bin(Box::new(Cursor::new(bytes.clone())), bytes.len() as u64), bytes)
     };
     if let Ok(mut reader) = reader {
         reader.skip(row.into()).map_err(read_error)?;

@@ -6,7 +6,7 @@ mod question;
 pub(super) use question::{TextSearchSetup, question_command};
 
 use super::directory::{ClusterDirectory, write_file};
-use crate::commands::data::import::{F16BinReader, ImportReader, progress_bar, upload};
+use crate::commands::data::import::{ImportReader, VectorReader, progress_bar, upload};
 use crate::commands::data::search::{format_hits, format_summary};
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, print_stderr};
@@ -158,8 +158,8 @@ async fn missing_entries(client: &Client) -> Result<Vec<Vec<u8>>, CommandError> 
 
 /// Returns the sample as import rows, with vectors and a part-of-speech tag.
 pub(crate) fn rows() -> Result<ImportReader, CommandError> {
-    let vectors =
-        F16BinReader::new(Box::new(Cursor::new(VECTORS)), VECTORS.len() as u64).map_err(corrupt_sample_error)?;
+    let vectors = VectorReader::from_f16bin(Box::new(Cursor::new(VECTORS)), VECTORS.len() as u64)
+        .map_err(corrupt_sample_error)?;
     let rows = ImportReader::new(Cursor::new(ENTRIES)).map_err(corrupt_sample_error)?;
     Ok(rows.with_vectors(vectors).with_transform(tag_with_part_of_speech))
 }

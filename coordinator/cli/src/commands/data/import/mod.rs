@@ -1,49 +1,75 @@
-//! `atoll import`: bulk-loads entries from an NDJSON file.
+//! `atoll import`: bulk-loads entries from a file or a PostgreSQL table.
 //!
-//! `reader` turns the input into chunks, `f16bin` reads vectors from a separate file, and `upload`
-//! streams the chunks to the coordinator. `atoll restore` and `atoll bench` reuse these parts.
+//! `source` opens the input and returns import lines. JSON Lines with an entry's fields pass through
+//! `reader`. Every other input is a `table`, whose columns `mapping` assigns to fields. `transfer`
+//! sends the lines with `upload` and saves a `checkpoint`, and `report` counts them.
+//! `atoll restore` and `atoll bench` reuse `reader` and `upload`.
 
-mod f16bin;
+mod checkpoint;
+mod csv_file;
+mod dry_run;
+mod field;
+mod format;
+mod mapping;
+mod parquet_file;
+mod postgres;
 mod reader;
+mod report;
+mod source;
+mod table;
+mod transfer;
 mod upload;
+mod vector_file;
 
-pub(crate) use f16bin::F16BinReader;
 pub(crate) use reader::{CHUNK_BYTES, ImportInputError, ImportReader, open_maybe_gzipped};
 pub(crate) use upload::{upload, upload_to};
+pub(crate) use vector_file::VectorReader;
 
 use super::index_status;
 use crate::commands::CollectionSelector;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, pluralize, print_stderr, to_single_line};
 use atoll_client::Client;
-use atoll_proto::IndexKind;
-use atoll_proto::api::problem::Problem;
+use atoll_proto::api::entry::NewEntry;
+use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::{CollectionName, CollectionSettings, IndexKind};
+use format::Format;
 use indicatif::{ProgressBar, ProgressStyle};
-use std::io;
+use mapping::MappingOptions;
+use source::{Source, SourceInfo};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use transfer::Outcome;
 
 const AFTER_HELP: &str = "\
-The input has one JSON object per line (NDJSON), such as the output of `atoll export`:
+JSON Lines, such as the output of `atoll export`, have one entry per line:
   {\"namespace\":\"notes\",\"key\":\"n-1\",\"value\":\"buy milk\",\"vector\":[0.1,…],\"metadata\":{},\"tags\":[\"todo\"]}
 If an entry has no `value`, its `text` field is used instead. An entry may state `created_at` (RFC
 3339) and `ttl_seconds`. Versions and other timestamps are ignored, and the TTL restarts. To
 preserve them, use `atoll backup` and `atoll restore`.
 
-Vectors can be inline, or in a separate f16bin file with one row per entry, in the same order. An
-f16bin file holds the row count n and the dimension count d as little-endian uint32, followed by
-n*d half-precision floats.
+The columns of Parquet, CSV, TSV and PostgreSQL are mapped to these fields, and all other columns
+become metadata. The same applies to JSON Lines if you pass a mapping option. An empty column name
+turns off a field's detection. The tables of langchain-postgres need no options.
+
+A vector file (.npy, .fvecs or f16bin) is imported with row numbers as keys, or is paired with the
+source's rows by --vectors. An f16bin file holds the row count n and the dimension count d as
+little-endian uint32, followed by n*d half-precision floats.
 
 The collection must exist. If it has an embedder, entries without a `vector` field get a vector from
 their text, which is much slower. Otherwise every entry requires a vector or `\"vector\":null`, unless
-the collection has no vectors. If the coordinator rejects a line, the others are still imported and
-the exit status is 1.
+the collection has no vectors. If a row is rejected, the others are still imported and the exit
+status is 1.
 
-Existing entries are overwritten, so it is safe to rerun an interrupted import.
+Existing entries are overwritten, so it is safe to rerun an interrupted import. The import of an
+unchanged file resumes at its last checkpoint.
 
 Examples:
   atoll import notes.jsonl.gz
-  atoll import wordnet.jsonl.gz --vectors wordnet.f16bin --limit 1000
+  atoll import docs.parquet --key-column url --namespace wiki --dry-run
+  atoll import docs.csv --vectors docs.npy --rejects rejected.jsonl
+  atoll import postgres://app@db/app --table langchain_pg_embedding
   zcat notes.jsonl.gz | atoll import - --collection notes";
 
 /// Arguments of `atoll import`.
@@ -52,9 +78,15 @@ Examples:
 pub(crate) struct ImportArgs {
     #[command(flatten)]
     collection: CollectionSelector,
-    /// NDJSON file to import, plain or gzipped, or - for standard input.
-    file: PathBuf,
-    /// Read the vectors from this f16bin file, one row per entry.
+    /// A file, - for standard input, or a postgres:// URL. Text formats may be gzipped.
+    source: PathBuf,
+    /// Format of the file (default: detected from its content and name).
+    #[arg(long, value_enum, conflicts_with = "table")]
+    format: Option<Format>,
+    /// Table or view to copy from PostgreSQL. The password may be in PGPASSWORD.
+    #[arg(long, value_name = "TABLE")]
+    table: Option<String>,
+    /// Read the vectors from this .npy, .fvecs or f16bin file, one row per entry.
     #[arg(long, value_name = "FILE")]
     vectors: Option<PathBuf>,
     /// Skip the first N entries and their vectors.
@@ -63,83 +95,57 @@ pub(crate) struct ImportArgs {
     /// Import at most N entries (default: all).
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
+    /// Show the mapping and the first entries, and validate all rows without importing them.
+    #[arg(long)]
+    dry_run: bool,
+    /// Write each rejected row to this file as JSON Lines, with its key and the reason.
+    #[arg(long, value_name = "FILE")]
+    rejects: Option<PathBuf>,
+    /// Ignore the checkpoint of an interrupted import, and start at the first row.
+    #[arg(long)]
+    restart: bool,
     /// Wait until the vector index and the text index are ready. Until then, searches are correct
     /// but slower.
     #[arg(long)]
     wait_for_index: bool,
+    #[command(flatten)]
+    mapping: MappingOptions,
 }
 
-/// Imports the file and reports the result. Fails if any entry is rejected.
+impl ImportArgs {
+    /// Returns the file that holds the vectors.
+    fn vector_path(&self) -> &Path {
+        self.vectors.as_deref().unwrap_or(&self.source)
+    }
+}
+
+/// Imports the source and reports the result. Fails if any entry is rejected.
 pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let collection = &args.collection.collection;
-    let read_error = |path: &Path| {
-        let path = path.to_owned();
-        move |source: io::Error| CommandError::File { operation: "read", path, source }
+    check_rejects_path(&args)?;
+    let source = Source::open(&args).await?;
+    let settings = match client.get_collection(collection).await {
+        Ok(info) => info.settings,
+        Err(error) if error.is(ProblemCode::CollectionNotFound) => {
+            let step = suggest_creation(collection, source).await;
+            return Err(CommandError::from(error).with_next_step(ProblemCode::CollectionNotFound, Some(step)));
+        }
+        Err(error) => return Err(error.into()),
     };
-    let mut reader = ImportReader::open(&args.file).map_err(read_error(&args.file))?;
-    // Look up the collection first, to report a missing collection or a dimension mismatch before
-    // anything is sent.
-    let info = client.get_collection(collection).await?;
-    if let Some(path) = &args.vectors {
-        let vectors = F16BinReader::open(path).map_err(read_error(path))?;
-        if info.settings.dimensions != Some(vectors.dimensions()) {
-            return Err(CommandError::Failed(format!(
-                "{} has vectors with {} dimensions, but collection {collection} {}",
-                path.display(),
-                vectors.dimensions(),
-                match info.settings.dimensions {
-                    Some(dimensions) => format!("expects {dimensions}"),
-                    None => "does not store vectors".to_owned(),
-                }
-            )));
-        }
-        // One missing line would pair all later entries with the wrong vectors, so compare the
-        // counts up front. A pipe can be read only once, so its mismatch is detected at the end.
-        if args.file != Path::new("-") && args.file.is_file() {
-            let dry_run = ImportReader::open(&args.file).map_err(read_error(&args.file))?;
-            dry_run.with_vectors(F16BinReader::open(path).map_err(read_error(path))?).check_vector_count()?;
-        }
-        reader = reader.with_vectors(vectors);
+    let info = source.info.clone();
+    check_dimensions(&args, &info, &settings)?;
+    if args.dry_run {
+        return dry_run::run(&args, settings, source, output).await;
     }
-    let skipped_lines = reader.skip(args.skip)?;
-    if let Some(limit) = args.limit {
-        reader = reader.with_limit(limit);
+    if !output.json {
+        info.mapping.iter().for_each(|line| print_stderr(to_single_line(line, None)));
     }
-
-    let bar = progress_bar(reader.expected_entries());
     let started = Instant::now();
-    let outcome = upload(client, collection, reader, |line| bar.set_position(line.written + line.failed)).await;
-    bar.finish_and_clear();
-    let mut summary = outcome?;
-    // The coordinator numbers only the lines that it received. Convert to the file's line numbers.
-    for failure in summary.first_failures.iter_mut().flatten() {
-        failure.line += skipped_lines;
-    }
-    let message = if output.json {
-        serde_json::to_string(&summary).expect("API types have only string keys, so they serialize")
-    } else {
-        let seconds = started.elapsed().as_secs_f64();
-        let rate = summary.written as f64 / seconds.max(0.001);
-        format!("{} written in {seconds:.1} s ({rate:.0}/s)", pluralize(summary.written, "row"))
-    };
-    output.print_line(message)?;
-    let failures = summary.first_failures.as_deref().unwrap_or_default();
-    for failure in failures {
-        print_stderr(format_args!("line {}: {}", failure.line, format_rejection(&failure.problem)));
-        for error in failure.problem.errors.iter().filter(|error| error.detail != failure.problem.detail) {
-            print_stderr(to_single_line(&format!("  {}: {}", error.pointer, error.detail), None));
-        }
-    }
-    if summary.failed > failures.len() as u64 {
-        print_stderr(format_args!("… and {} more", summary.failed - failures.len() as u64));
-    }
-    if let Some(problem) = &summary.problem {
-        return Err(CommandError::Failed(format!("the import ended early: {problem}")));
-    }
-    if summary.failed > 0 {
-        return Err(CommandError::Failed(format!("{} failed", pluralize(summary.failed, "row"))));
-    }
-    if info.settings.index_kind() == IndexKind::None && info.settings.text_index.is_none() {
+    let outcome = Box::pin(transfer::run(&args, client, &settings, source)).await?;
+    output.print_line(summarize(&args, &outcome, started.elapsed(), output))?;
+    outcome.totals.print_failures(info.unit);
+    check_outcome(&args, &info, &outcome)?;
+    if settings.index_kind() == IndexKind::None && settings.text_index.is_none() {
         return Ok(());
     }
     if args.wait_for_index {
@@ -151,10 +157,85 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -
     Ok(())
 }
 
-/// Formats the reason why a line was rejected, without serde's position suffix. The coordinator
-/// parses each line separately, so the suffix would always refer to line 1.
+/// Fails if the rejected rows would overwrite an input.
+fn check_rejects_path(args: &ImportArgs) -> Result<(), CommandError> {
+    let identify = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    match args.rejects.as_deref().and_then(identify) {
+        Some(rejects) if [identify(&args.source), identify(args.vector_path())].contains(&Some(rejects)) => {
+            Err(CommandError::Usage("--rejects would overwrite the input; choose another file".to_owned()))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Returns the command that creates a collection with the dimensions of the source's first row.
+async fn suggest_creation(collection: &CollectionName, mut source: Source) -> String {
+    let first = run_blocking(move || Ok(source.next_row()?)).await.ok().flatten();
+    let entry = first.and_then(|row| serde_json::from_slice::<NewEntry>(&row.line).ok());
+    let dimensions = entry.and_then(|entry| entry.vector.flatten()).map(|vector| vector.dimensions().to_string());
+    format!("run atoll collection create {collection} --dimensions {}", dimensions.as_deref().unwrap_or("N"))
+}
+
+fn check_dimensions(args: &ImportArgs, info: &SourceInfo, settings: &CollectionSettings) -> Result<(), CommandError> {
+    let Some(found) = info.dimensions.filter(|found| Some(*found) != settings.dimensions) else {
+        return Ok(());
+    };
+    Err(CommandError::Failed(format!(
+        "{} has vectors with {found} dimensions, but collection {} {}",
+        args.vector_path().display(),
+        args.collection.collection,
+        match settings.dimensions {
+            Some(dimensions) => format!("expects {dimensions}"),
+            None => "does not store vectors".to_owned(),
+        }
+    )))
+}
+
+fn summarize(args: &ImportArgs, outcome: &Outcome, elapsed: Duration, output: &CliOutput) -> String {
+    if output.json {
+        return serde_json::to_string(outcome).expect("API types have only string keys, so they serialize");
+    }
+    let (written, seconds) = (outcome.totals.written - outcome.resumed, elapsed.as_secs_f64());
+    let rate = written as f64 / seconds.max(0.001);
+    let speed = format!("{} written in {seconds:.1} s ({rate:.0}/s)", pluralize(written, "row"));
+    match outcome.problem {
+        Some(_) => speed,
+        None => format!("{speed}\n{}", outcome.totals.compare(args.mapping.namespace.as_ref(), outcome.entries_after)),
+    }
+}
+
+/// Fails unless every row of the source was written.
+fn check_outcome(args: &ImportArgs, info: &SourceInfo, outcome: &Outcome) -> Result<(), CommandError> {
+    if let Some(problem) = &outcome.problem {
+        return Err(CommandError::Failed(format!("the import ended early: {problem}; run it again to complete it")));
+    }
+    let totals = &outcome.totals;
+    let (expected, handled) = (info.rows.unwrap_or(totals.source_rows), totals.written + totals.failed);
+    if expected != handled {
+        return Err(CommandError::Failed(format!(
+            "the source has {expected} rows, but {handled} were imported or rejected; check it, and import it again"
+        )));
+    }
+    totals.require_no_failures(args.rejects.as_deref())
+}
+
+/// Runs `task`, which reads a [`Source`], on a blocking thread.
+async fn run_blocking<T: Send + 'static>(
+    task: impl FnOnce() -> Result<T, CommandError> + Send + 'static,
+) -> Result<T, CommandError> {
+    tokio::task::spawn_blocking(task).await.map_err(|error| CommandError::from_chain(&error))?
+}
+
+/// Formats the reason why a line was rejected, with its field and without serde's position suffix.
+/// The coordinator parses each line separately, so the suffix would always refer to line 1.
 pub(crate) fn format_rejection(problem: &Problem) -> String {
-    let text = to_single_line(&problem.to_string(), None);
+    let Problem { code, detail, errors, .. } = problem;
+    let field = errors.iter().find(|error| error.detail == *detail).and_then(|error| error.pointer.strip_prefix('/'));
+    let text = match field.filter(|field| !detail.contains(&format!("field `{field}`"))) {
+        Some(field) => format!("{code}: field `{field}`: {detail}"),
+        None => problem.to_string(),
+    };
+    let text = to_single_line(&text, None);
     let position_suffix = " at line 1 column ";
     text.trim_end_matches(|c: char| c.is_ascii_digit()).strip_suffix(position_suffix).unwrap_or(&text).to_owned()
 }
@@ -175,7 +256,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use atoll_client::testing::FakeCoordinator;
-    use atoll_proto::api::problem::ProblemCode;
+    use clap::{Args as _, FromArgMatches as _};
+
+    fn parse_args(source: &Path, options: &[&str]) -> ImportArgs {
+        let words = [&["import", source.to_str().unwrap(), "--collection", "c"][..], options].concat();
+        let command = ImportArgs::augment_args(clap::Command::new("import"));
+        ImportArgs::from_arg_matches(&command.try_get_matches_from(words).unwrap()).unwrap()
+    }
 
     #[test]
     fn rejection_omits_position_and_control_characters() {
@@ -198,8 +285,7 @@ mod tests {
             \"vector_type\":\"float32\",\"distribution\":\"hash\",\"durability\":\"quorum\",\
             \"index\":{\"profile\":\"balanced\"},\"ttl_seconds\":null}";
         let fake = FakeCoordinator::with_response(200, info).await;
-        let collection = CollectionSelector { collection: "c".parse().unwrap() };
-        let args = ImportArgs { collection, file, vectors: None, skip: 1, limit: None, wait_for_index: false };
+        let args = parse_args(&file, &["--skip", "1"]);
         let error = run(args, &fake.client(), &CliOutput::detect(false)).await.unwrap_err().to_string();
         let cause = error.strip_prefix("line 1: failed to read the input: ");
         assert!(cause.is_some_and(|cause| !cause.is_empty()), "{error}");
@@ -213,10 +299,8 @@ mod tests {
         // 3 rows of 1 dimension, each the half-precision float 1.0.
         std::fs::write(&vectors, [3, 0, 0, 0, 1, 0, 0, 0, 0, 60, 0, 60, 0, 60]).unwrap();
         let fake = FakeCoordinator::with_response(200, r#"{"name":"c","state":"active","dimensions":1}"#).await;
-        let collection = CollectionSelector { collection: "c".parse().unwrap() };
         // With this limit, the upload itself would stop before it reached the mismatch.
-        let limit = Some(1);
-        let args = ImportArgs { collection, file, vectors: Some(vectors), skip: 0, limit, wait_for_index: false };
+        let args = parse_args(&file, &["--vectors", vectors.to_str().unwrap(), "--limit", "1"]);
         let error = run(args, &fake.client(), &CliOutput::detect(false)).await.unwrap_err().to_string();
         assert_eq!(error, "the files do not match: found 3 vectors, but 2 entries");
     }

@@ -4,15 +4,14 @@
 //! Blank and malformed lines are forwarded too, so the line numbers in the coordinator's errors
 //! match the file.
 
-use super::f16bin::F16BinReader;
+use super::vector_file::VectorReader;
 use crate::output::error::CommandError;
 use atoll_proto::types::exact_number;
 use atoll_proto::types::json::PlainJson;
 use atoll_proto::types::limits;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -23,13 +22,13 @@ use std::time::{Duration, Instant};
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
 /// A smaller chunk is sent after this long, because the coordinator aborts an idle import. The time
 /// is checked only after each entry, so an input that blocks still delays the chunk.
-const CHUNK_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CHUNK_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit on the bytes discarded from an overlong line. An input without a newline by then is not
 /// line-oriented, and may be endless.
 const MAX_SKIPPED_BYTES: u64 = 256 * 1024 * 1024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// Byte order mark, which some editors and shells write at the start of a file.
-const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
+pub(super) const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
 const UTF16_BOMS: [[u8; 2]; 2] = [[0xff, 0xfe], [0xfe, 0xff]];
 /// Fields that an export contains and an import ignores. The coordinator parses a line faster
 /// without them.
@@ -41,7 +40,7 @@ pub(crate) type EntryTransform = Box<dyn FnMut(&mut Map<String, Value>) + Send>;
 /// Reads entries from a file and returns them as chunks of NDJSON.
 pub(crate) struct ImportReader {
     lines: Box<dyn BufRead + Send>,
-    vectors: Option<F16BinReader>,
+    vectors: Option<VectorReader>,
     transform: Option<EntryTransform>,
     /// Entries left before the limit is reached, or `None` without a limit.
     remaining: Option<u64>,
@@ -63,6 +62,9 @@ pub(crate) enum ImportInputError {
         line: u64,
         source: io::Error,
     },
+    /// Like `Read`, for a source that has rows instead of lines.
+    #[error("row {row}: failed to read the input")]
+    ReadRow { row: u64, source: io::Error },
     /// The vector file does not have exactly one row per entry.
     #[error(
         "the files do not match: found {vectors} vectors, but {} entries",
@@ -103,7 +105,7 @@ impl ImportReader {
     }
 
     /// Attaches the nth row of `vectors` to the nth entry.
-    pub(crate) fn with_vectors(mut self, vectors: F16BinReader) -> Self {
+    pub(crate) fn with_vectors(mut self, vectors: VectorReader) -> Self {
         self.vectors = Some(vectors);
         self
     }
@@ -179,6 +181,23 @@ impl ImportReader {
         Ok((!chunk.is_empty()).then(|| chunk.into()))
     }
 
+    /// Returns the next entry's line number and its line as it is sent, without a newline.
+    pub(super) fn next_entry(&mut self) -> Result<Option<(u64, Vec<u8>)>, ImportInputError> {
+        let Some((number, line)) = self.next_raw_line()? else {
+            return Ok(None);
+        };
+        let mut entry = Vec::with_capacity(line.len() + 1);
+        self.lines_consumed = number;
+        self.append_entry(line, &mut entry)?;
+        entry.pop();
+        Ok(Some((number, entry)))
+    }
+
+    /// Returns the number and the unchanged content of the next non-blank line.
+    pub(super) fn next_raw_line(&mut self) -> Result<Option<(u64, Vec<u8>)>, ImportInputError> {
+        Ok(self.next_entry_line()?.map(|line| (self.lines_read, line)))
+    }
+
     fn append_entry(&mut self, line: Vec<u8>, chunk: &mut Vec<u8>) -> Result<(), ImportInputError> {
         let vector = self.next_vector()?;
         // Forward the preceding blank lines, so that the coordinator's line numbers match the file.
@@ -209,17 +228,16 @@ impl ImportReader {
         let Some(vectors) = &mut self.vectors else {
             return Ok(None);
         };
-        let row = vectors.next_row().map_err(|source| ImportInputError::Read { line, source })?;
-        Ok(row.map(|row| STANDARD.encode(row.iter().flat_map(|value| value.to_le_bytes()).collect::<Vec<u8>>())))
+        vectors.next_base64().map_err(|source| ImportInputError::Read { line, source })
     }
 
     /// Returns the next non-blank line without its newline. Fails if the line has no vector, or if
     /// vectors remain at the end of the input.
     fn next_entry_line(&mut self) -> Result<Option<Vec<u8>>, ImportInputError> {
-        let vectors = self.vectors.as_ref().map(F16BinReader::rows);
+        let vectors = self.vectors.as_ref().map(VectorReader::rows);
         loop {
-            let read =
-                self.read_line().map_err(|source| ImportInputError::Read { line: self.lines_read + 1, source })?;
+            let read = self.read_line().map_err(explain_early_end);
+            let read = read.map_err(|source| ImportInputError::Read { line: self.lines_read + 1, source })?;
             let Some(line) = read else {
                 return match vectors.filter(|vectors| *vectors > self.entries_read) {
                     Some(vectors) => Err(ImportInputError::CountMismatch { vectors, entries: Some(self.entries_read) }),
@@ -246,7 +264,8 @@ impl ImportReader {
         if self.lines.by_ref().take(limit as u64).read_until(b'\n', &mut line)? == 0 {
             return Ok(None);
         }
-        if line.pop_if(|last| *last == b'\n').is_none() && line.len() == limit {
+        let has_newline = line.pop_if(|last| *last == b'\n').is_some();
+        if !has_newline && line.len() == limit {
             if self.lines.by_ref().take(MAX_SKIPPED_BYTES).skip_until(b'\n')? as u64 == MAX_SKIPPED_BYTES {
                 return Err(io::Error::other("no end of line found; each entry must be on its own line"));
             }
@@ -256,8 +275,25 @@ impl ImportReader {
         if self.lines_read == 0 && UTF16_BOMS.iter().any(|bom| line.starts_with(bom)) {
             return Err(io::Error::other("the input is UTF-16; convert it with `iconv -f utf-16 -t utf-8`"));
         }
+        if !has_newline && line.len() < limit && is_incomplete_object(&line) {
+            return Err(io::Error::other("the input is truncated in the middle of an entry; copy it again"));
+        }
         Ok(Some(line))
     }
+}
+
+/// Rewords the gzip decoder's error for a stream that ends early.
+pub(super) fn explain_early_end(error: io::Error) -> io::Error {
+    match error.kind() == io::ErrorKind::UnexpectedEof {
+        true => io::Error::new(error.kind(), "the gzip stream is truncated; copy the file again"),
+        false => error,
+    }
+}
+
+fn is_incomplete_object(line: &[u8]) -> bool {
+    let line = line.trim_ascii();
+    line.starts_with(b"{")
+        && serde_json::from_slice::<IgnoredAny>(line).is_err_and(|error| error.is_eof() || !line.ends_with(b"}"))
 }
 
 /// Returns a buffered reader that decompresses `input` if it starts with the gzip magic number.
@@ -290,6 +326,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use atoll_proto::api::entry::NewEntry;
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
     use flate2::Compression;
     use flate2::write::GzEncoder;
     use std::io::{Cursor, Write};
@@ -306,7 +344,7 @@ mod tests {
         ImportReader::new(Cursor::new(text.to_owned())).unwrap()
     }
 
-    fn vectors(row_count: u16) -> F16BinReader {
+    fn vectors(row_count: u16) -> VectorReader {
         let mut bytes = Vec::new();
         bytes.extend(u32::from(row_count).to_le_bytes());
         bytes.extend(1_u32.to_le_bytes());
@@ -314,7 +352,7 @@ mod tests {
             bytes.extend(half::f16::from_f32(f32::from(row) + 0.5).to_le_bytes());
         }
         let length = bytes.len() as u64;
-        F16BinReader::new(Box::new(Cursor::new(bytes)), length).unwrap()
+        VectorReader::from_f16bin(Box::new(Cursor::new(bytes)), length).unwrap()
     }
 
     #[test]
@@ -414,6 +452,15 @@ mod tests {
         let long = "x".repeat(limits::MAX_IMPORT_LINE_BYTES * 2);
         let sent = read_all(reader_for(&format!("{{}}\n{long}\n{{}}\n"))).unwrap();
         assert_eq!(sent.lines().map(str::len).collect::<Vec<_>>(), [2, limits::MAX_IMPORT_LINE_BYTES + 1, 2]);
+    }
+
+    #[test]
+    fn input_that_ends_within_an_entry_is_truncated() {
+        let line = r#"{"metadata":{"a":true},"vector":[-1.5]}"#;
+        for end in 1..line.len() {
+            let error = read_all(reader_for(&line[..end])).unwrap_err();
+            assert!(CommandError::from(error).to_string().contains("truncated"), "{end}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use super::reader::{ImportInputError, ImportReader};
 use crate::output::error::CommandError;
-use atoll_client::{Client, Method, StreamingResponse, path};
+use atoll_client::{Client, Method, RequestBuilder, StreamingResponse, path};
 use atoll_proto::CollectionName;
 use atoll_proto::api::entry::ImportProgress;
 use bytes::{Bytes, BytesMut};
@@ -43,17 +43,21 @@ pub(crate) async fn upload(
     on_progress: impl FnMut(&ImportProgress),
 ) -> Result<ImportProgress, CommandError> {
     let request_path = path::collection(collection, "/import");
-    Ok(upload_to(client, &request_path, reader, ImportReader::next_chunk, on_progress).await?.0)
+    Ok(upload_to(client, &request_path, None, 0, reader, ImportReader::next_chunk, on_progress).await?.0)
 }
 
 /// Returns the next chunk of lines from an input, or `None` at its end.
 type NextChunk<I> = fn(&mut I) -> Result<Option<Bytes>, ImportInputError>;
 
 /// Like [`upload`], but for any input and any endpoint that responds with import progress lines.
-/// Also returns the input if `next_chunk` reached its end.
+/// Also returns the input if `next_chunk` reached its end. The final line's session token includes
+/// the writes of `session`. An error's count includes the `written_before` entries of earlier
+/// requests.
 pub(crate) async fn upload_to<I: Send + 'static>(
     client: &Client,
     request_path: &str,
+    session: Option<&str>,
+    written_before: u64,
     input: I,
     next_chunk: NextChunk<I>,
     mut on_progress: impl FnMut(&ImportProgress),
@@ -65,7 +69,8 @@ pub(crate) async fn upload_to<I: Send + 'static>(
         move || read_chunks(input, next_chunk, &sender, &failure)
     });
     let request = client.request(Method::POST, request_path).header("content-type", "application/x-ndjson");
-    let request = request.streaming_body(stream::poll_fn(move |context| chunks.poll_recv(context)));
+    let request =
+        with_session(request, session).streaming_body(stream::poll_fn(move |context| chunks.poll_recv(context)));
     let mut written = 0;
     let track_progress = |line: &ImportProgress| {
         written = line.written;
@@ -77,24 +82,40 @@ pub(crate) async fn upload_to<I: Send + 'static>(
     };
     // A read error aborts the request, so report it instead of the resulting request error.
     if let Some(InputFailure { error, has_sent }) = failure.get() {
-        let cause = CommandError::from_chain(error);
-        let hint = match error {
-            ImportInputError::Read { .. } => RETRY_HINT,
-            ImportInputError::CountMismatch { .. } => {
-                "they may have the wrong vectors, so import them again from matching files"
-            }
-        };
-        return Err(match (has_sent, written) {
-            (false, _) => cause,
-            (true, 0) => CommandError::Failed(format!("{cause}; earlier entries may have been written; {hint}")),
-            (true, _) => CommandError::Failed(format!("{cause}; at least {written} entries were written; {hint}")),
-        });
+        let written = written_before + written;
+        return Err(explain_input_error(error, (*has_sent || written > 0).then_some(written)));
     }
     let last = outcome?;
     // The response is complete, so the coordinator either consumed all input or aborted the import.
     // After an abort the reader may still be blocked on its input, so do not wait for it.
     let reader_done = reader_task.is_finished() || last.problem.is_none();
     Ok((last, if reader_done { reader_task.await.ok().flatten() } else { None }))
+}
+
+/// Adds the number of confirmed entries and the next step to an error. `written` is `None` if
+/// nothing was sent.
+pub(super) fn explain_input_error(error: &ImportInputError, written: Option<u64>) -> CommandError {
+    let cause = CommandError::from_chain(error);
+    let hint = match error {
+        ImportInputError::Read { .. } | ImportInputError::ReadRow { .. } => RETRY_HINT,
+        ImportInputError::CountMismatch { .. } if written.is_none() => return cause,
+        ImportInputError::CountMismatch { .. } => {
+            "they may have the wrong vectors, so import them again from matching files"
+        }
+    };
+    CommandError::Failed(match written {
+        None => format!("{cause}; no entries were written; {hint}"),
+        Some(0) => format!("{cause}; earlier entries may have been written; {hint}"),
+        Some(written) => format!("{cause}; at least {written} entries were written; {hint}"),
+    })
+}
+
+/// Attaches a session token, if there is one.
+pub(super) fn with_session(request: RequestBuilder, session: Option<&str>) -> RequestBuilder {
+    match session {
+        Some(token) => request.header("x-session-token", token),
+        None => request,
+    }
 }
 
 /// Sends the chunks of `input` to the queue, and returns `input` if it reached the end. Blocks, so
