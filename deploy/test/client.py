@@ -230,7 +230,7 @@ def describe_response(status, response):
 
 
 def split_by_namespace(values):
-    """Splits a write into parts that must be atomic, because a namespace is on a single shard."""
+    """Splits a write into parts that must be atomic, because these namespaces are not spread."""
     parts = {}
     for id, value in values.items():
         parts.setdefault(id[0], {})[id] = value

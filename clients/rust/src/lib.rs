@@ -2,7 +2,7 @@
 //!
 //! [`Client`] has three levels:
 //!
-//! - Typed methods, such as [`Client::search`], cover collections, entries and searches.
+//! - Typed methods, such as [`Client::search`], cover collections, entries, searches and resharding.
 //! - [`Client::get`], [`Client::post`], [`Client::put`] and [`Client::delete`] exchange JSON with
 //!   any other endpoint. The request and response types are in [`proto::api`].
 //! - [`Client::request`] adds custom headers, streaming bodies and unchecked responses.

@@ -1,5 +1,5 @@
-//! Typed methods for collections, entries and searches. A collection holds entries, and each entry
-//! is identified by its namespace and key.
+//! Typed methods for collections, entries, searches and resharding. A collection holds entries, and
+//! each entry is identified by its namespace and key.
 
 use crate::client::Client;
 use crate::error::Error;
@@ -9,9 +9,10 @@ use atoll_proto::api::collection::{CollectionInfo, CollectionList, DropCollectio
 use atoll_proto::api::entry::{
     DeleteResponse, Entry, EntryBody, EntryList, GetEntriesRequest, WriteBatchRequest, WriteResponse,
 };
+use atoll_proto::api::moves::{MoveInfo, NewShardRequest, SpreadRequest};
 use atoll_proto::api::search::{SearchRequest, SearchResponse};
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
-use atoll_proto::{CollectionName, CollectionSettings, EntryKey, Namespace};
+use atoll_proto::{CollectionName, CollectionSettings, EntryKey, MoveId, Namespace, ShardId};
 
 /// Typed operations. Each can fail with any [`Error`]; notable cases are listed with the method.
 impl Client {
@@ -132,7 +133,7 @@ impl Client {
         self.post(&path::collection(collection, "/entries"), batch).await?.json()
     }
 
-    /// Atomically patches the metadata and tags of the entries that match a filter.
+    /// Patches the metadata and tags of the entries that match a filter, atomically per shard.
     ///
     /// # Errors
     ///
@@ -148,5 +149,46 @@ impl Client {
     /// Runs a vector, keyword or hybrid search.
     pub async fn search(&self, collection: &CollectionName, request: &SearchRequest) -> Result<SearchResponse, Error> {
         self.post(&path::collection(collection, "/search"), request).await?.json()
+    }
+
+    /// Starts a job that gives half of a shard to a new shard. [`Self::get_move`] reports its
+    /// progress.
+    ///
+    /// # Errors
+    ///
+    /// The code `move-in-progress` means that another job uses the shard. After an unknown outcome,
+    /// check the cluster's jobs before a retry, which could split the shard again.
+    pub async fn split_shard(&self, shard: ShardId, request: &NewShardRequest) -> Result<MoveInfo, Error> {
+        self.post(&format!("/v1/admin/shards/{shard}/split"), request).await?.json()
+    }
+
+    /// Starts a job that gives a namespace a shard of its own.
+    ///
+    /// # Errors
+    ///
+    /// The code `move-in-progress` means that another job uses one of the namespace's shards.
+    pub async fn isolate_namespace(&self, namespace: &Namespace, request: &NewShardRequest) -> Result<MoveInfo, Error> {
+        let namespace = path::percent_encode(namespace.as_str());
+        self.post(&format!("/v1/admin/namespaces/{namespace}/isolate"), request).await?.json()
+    }
+
+    /// Starts a job that distributes a namespace over several shards by key. With 1 shard, the job
+    /// returns the namespace to its shared shard.
+    ///
+    /// # Errors
+    ///
+    /// The code `move-in-progress` means that another job uses one of the namespace's shards.
+    pub async fn spread_namespace(&self, namespace: &Namespace, request: &SpreadRequest) -> Result<MoveInfo, Error> {
+        let namespace = path::percent_encode(namespace.as_str());
+        self.post(&format!("/v1/admin/namespaces/{namespace}/spread"), request).await?.json()
+    }
+
+    /// Returns the status of a move or a resharding job.
+    ///
+    /// # Errors
+    ///
+    /// The code `move-not-found` means that this coordinator has no record of the job.
+    pub async fn get_move(&self, id: MoveId) -> Result<MoveInfo, Error> {
+        self.get(&format!("/v1/admin/moves/{id}")).await?.json()
     }
 }

@@ -2,8 +2,9 @@
 
 #![allow(missing_docs, reason = "criterion's macros generate undocumented public items")]
 
-use atoll_core::ring::ShardRing;
-use atoll_proto::Namespace;
+use atoll_proto::types::ring::ShardRing;
+use atoll_proto::types::shard_map::{ShardMap, ShardRange};
+use atoll_proto::{Namespace, ShardId};
 use criterion::{Criterion, criterion_group, criterion_main};
 use std::hint::black_box;
 
@@ -13,12 +14,13 @@ fn namespace_to_shard(c: &mut Criterion) {
         .collect();
     let mut group = c.benchmark_group("namespace to shard");
     for shards in [12, 128] {
-        let ring = ShardRing::new(shards);
+        let ranges = (0..shards).map(ShardId).map(|shard| (shard, ShardRange::initial(shard)));
+        let map = ShardMap::new(ShardRing::new(shards).into(), ranges);
         let mut index = 0;
         group.bench_function(format!("{shards} shards"), |b| {
             b.iter(|| {
                 index = (index + 1) % namespaces.len();
-                black_box(ring.shard_of(black_box(&namespaces[index])))
+                black_box(map.shard_of(black_box(namespaces[index].as_str()), "key"))
             });
         });
     }

@@ -33,7 +33,7 @@ fn planner_input(owners: u64, draining: u64) -> PlannerInput {
     };
     let shard = |id| {
         let owner = GroupId(1 + u64::from(id) % owners);
-        (ShardId(id), PlannerShard { group: owner, moving_to: None, size: Some(shard_size(id)) })
+        (ShardId(id), PlannerShard { group: owner, moving_to: None, size: Some(shard_size(id)), query_load: None })
     };
     let (groups, shards) = ((1..=GROUPS).map(group).collect(), (0..SHARDS).map(shard).collect());
     PlannerInput { groups, shards, ..PlannerInput::default() }

@@ -4,7 +4,6 @@
 //! observes and executes the result, so every rule can be tested without a server.
 //!
 //! - [`catalog`]: the cluster metadata, as a Raft state machine.
-//! - [`ring`]: consistent hashing of namespaces to shards.
 //! - [`routing`]: the routing table, API key grants, replica selection and retry policy.
 //! - [`consistency`]: freshness checks for cached results and standby reads.
 //! - [`filter`]: validation and typing of client filters.
@@ -17,12 +16,12 @@
 //! # Example
 //!
 //! ```
-//! use atoll_core::ring::ShardRing;
-//! use atoll_proto::{Namespace, ShardId};
+//! use atoll_core::catalog::Catalog;
+//! use atoll_core::routing::RoutingTable;
 //!
-//! let ring = ShardRing::new(12);
-//! let namespace = Namespace::parse("tenant-1").unwrap();
-//! assert_eq!(ring.shard_of(&namespace), ShardId(1));
+//! // A new catalog has no workers, so no shard is placed yet.
+//! let routing = RoutingTable::new(Catalog::default().into(), None);
+//! assert!(!routing.is_placed());
 //! ```
 
 pub mod catalog;
@@ -32,6 +31,5 @@ pub mod failover;
 pub mod filter;
 pub mod moves;
 pub mod rebalance;
-pub mod ring;
 pub mod routing;
 pub mod search;

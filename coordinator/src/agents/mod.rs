@@ -3,11 +3,14 @@
 //! - [`AgentClient`] sends requests to a single agent.
 //! - [`AgentStatusCache`] polls all agents every second and caches their statuses.
 //! - [`cached_totals`] and [`fresh_totals`] aggregate those statuses for a collection.
+//! - [`largest_tenant`] and [`query_load`] aggregate them for a shard.
 
 mod client;
+mod shard_usage;
 mod status_cache;
 mod totals;
 
 pub use client::AgentClient;
+pub use shard_usage::{largest_tenant, query_load};
 pub use status_cache::{AgentStatusCache, AgentStatusEntry};
 pub use totals::{cached_totals, fresh_totals};

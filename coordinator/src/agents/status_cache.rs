@@ -17,7 +17,7 @@ use atoll_core::routing::replicas::is_too_stale;
 use atoll_proto::internal::agent::{AgentStatus, LARGE_NAMESPACE_ROWS, TableStats};
 use atoll_proto::internal::moves::MoveProgress;
 use atoll_proto::internal::replication::{GroupPhase, MemberStatus, ReplayLag, ReplicationState};
-use atoll_proto::{CollectionName, GroupId, MoveId, Namespace, ShardId, WorkerId, error_chain};
+use atoll_proto::{CatalogVersion, CollectionName, GroupId, MoveId, Namespace, ShardId, WorkerId, error_chain};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,6 +95,8 @@ struct PollRound {
     /// Table statistics. A shard's come from its primary. A reference collection's (shard `None`)
     /// come from the first group whose primary has reported them.
     tables: BTreeMap<(Option<ShardId>, CollectionName), TableStats>,
+    /// The catalog version whose shard ranges `tables` describes. `None` before the first round.
+    catalog_version: Option<CatalogVersion>,
 }
 
 const UNPOISONED: &str = "the lock is only held to swap or clone, which cannot panic";
@@ -393,13 +395,20 @@ fn visible_positions(
     routing.catalog.groups.iter().filter_map(position).collect()
 }
 
+/// Returns false for the statistics of a schema that is not the shard's current one. A resharded
+/// shard can keep its ID and its group, but not its generation.
+pub(super) fn is_current_table(catalog: &Catalog, table: &TableStats) -> bool {
+    let Some((shard, generation)) = table.shard.zip(table.generation) else { return true };
+    catalog.placements.get(&shard).is_some_and(|placement| placement.generation == generation)
+}
+
 impl PollRound {
     fn is_recent(&self) -> bool {
         self.polled_at.is_some_and(|at| at.elapsed() < STALE_ROUND_THRESHOLD)
     }
 
     fn new(agents: BTreeMap<WorkerId, AgentStatusEntry>, routing: &RoutingTable, previous_round: &Self) -> Self {
-        let mut round = Self { agents, ..Self::default() };
+        let mut round = Self { agents, catalog_version: Some(routing.version), ..Self::default() };
         for group in routing.catalog.groups.values() {
             let Some(status) = round.agents.get(&group.primary).and_then(|entry| entry.status.clone()) else {
                 continue;
@@ -410,7 +419,7 @@ impl PollRound {
                 let owned = table.shard.is_none_or(|shard| {
                     routing.shard(shard).is_some_and(|route| route.primary.worker == group.primary)
                 });
-                if owned {
+                if owned && is_current_table(&routing.catalog, table) {
                     // Every group has a copy of a reference collection. The first group's copy
                     // wins.
                     let key = (table.shard, table.collection.clone());
@@ -419,10 +428,12 @@ impl PollRound {
             }
         }
         // A move does not change a shard's rows or index, so keep the previous statistics until the
-        // new owner reports its own.
+        // new owner reports its own. Resharding does change them.
+        let has_same_rows = |shard: ShardId| {
+            routing.shard(shard).is_some_and(|route| Some(route.range_version) <= previous_round.catalog_version)
+        };
         for (key @ (shard, collection), table) in &previous_round.tables {
-            let still_exists =
-                shard.is_none_or(|shard| routing.shard(shard).is_some()) && routing.collection(collection).is_some();
+            let still_exists = shard.is_none_or(has_same_rows) && routing.collection(collection).is_some();
             if still_exists && !round.tables.contains_key(key) {
                 round.tables.insert(key.clone(), table.clone());
             }

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use atoll_core::catalog::{Catalog, CatalogCommand, testing};
+use atoll_core::catalog::{Catalog, CatalogCommand, ReshardedShard, testing};
 use atoll_proto::internal::agent::NamespaceRows;
 use atoll_proto::internal::replication::{
     Incarnation, MemberReport, PostgresState, ReplicaId, WalPosition as LogPosition,
@@ -33,6 +33,7 @@ fn notes() -> CollectionName {
 fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentStatusEntry {
     let tables = (0..4).map(|shard| TableStats {
         shard: Some(ShardId(shard)),
+        generation: Some(routing_table().catalog.placements[&ShardId(shard)].generation),
         collection: notes(),
         rows,
         bytes: 1,
@@ -58,6 +59,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         bytes: 0,
         tables: tables.collect(),
         stats_age_seconds,
+        query_loads: BTreeMap::new(),
         quantized_indexes: Vec::new(),
         text_indexes: Vec::new(),
         index_memory_limit_bytes: 0,
@@ -122,10 +124,24 @@ fn shard_keeps_previous_stats_until_its_owner_reports() {
     assert!(PollRound::new(BTreeMap::new(), &empty_routing, &before).tables.is_empty());
 }
 
+#[test]
+fn resharded_shard_has_no_stats_until_its_new_schema_is_counted() {
+    let agents = BTreeMap::from(WORKERS.map(|worker| (worker, entry(5_000, Some(1), true))));
+    let before = PollRound::new(agents.clone(), &routing_table(), &PollRound::default());
+    let (mut catalog, shard) = (Catalog::clone(&routing_table().catalog), ShardId(0));
+    catalog.version.0 += 1;
+    catalog.placements.get_mut(&shard).unwrap().generation.0 += 2;
+    let resharded = ReshardedShard { range: catalog.shard_range(shard), changed_at: catalog.version };
+    catalog.layout.resharded.insert(shard, resharded);
+    let after = PollRound::new(agents, &RoutingTable::new(Arc::new(catalog), None), &before);
+    assert_eq!(after.tables.keys().map(|(shard, _)| shard.unwrap().0).collect::<Vec<_>>(), [1, 2, 3]);
+}
+
 #[tokio::test]
 async fn small_namespaces_are_bounded_by_remaining_rows() {
     let mut table = TableStats {
         shard: Some(ShardId(0)),
+        generation: None,
         collection: notes(),
         rows: 10_000,
         bytes: 1,

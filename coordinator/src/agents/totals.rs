@@ -1,7 +1,8 @@
 //! Collects a collection's size and index state from the agents of its primaries.
 
+use super::status_cache::is_current_table;
 use super::{AgentClient, AgentStatusCache};
-use atoll_core::catalog::Collection;
+use atoll_core::catalog::{Catalog, Collection};
 use atoll_core::diagnostics::index_status::{CollectionTotals, TableLocation, TableReport, table_locations};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::WorkerId;
@@ -18,7 +19,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the totals from the cached statuses, without any request.
 pub fn cached_totals(cache: &AgentStatusCache, routing: &RoutingTable, collection: &Collection) -> CollectionTotals {
-    totals(cache, collection, &table_locations(routing, &collection.settings), &BTreeMap::new())
+    totals(cache, &routing.catalog, collection, &table_locations(routing, &collection.settings), &BTreeMap::new())
 }
 
 /// Returns the totals after the agents recount their changed tables, so that a bulk import that
@@ -40,23 +41,37 @@ pub async fn fresh_totals(
         // A different agent may now be listening at this URL.
         (status.worker == Some(id)).then(|| (id, Arc::new(status)))
     });
-    totals(cache, collection, &tables, &join_all(requests).await.into_iter().flatten().collect())
+    totals(cache, &routing.catalog, collection, &tables, &join_all(requests).await.into_iter().flatten().collect())
 }
 
 fn totals(
     cache: &AgentStatusCache,
+    catalog: &Catalog,
     collection: &Collection,
     tables: &[TableLocation],
     fresh: &BTreeMap<WorkerId, Arc<AgentStatus>>,
 ) -> CollectionTotals {
-    let latest = |id| fresh.get(&id).cloned().or_else(|| cache.status(id));
-    let statuses: Vec<Option<Arc<AgentStatus>>> = tables.iter().map(|table| latest(table.primary)).collect();
-    let reports = tables.iter().zip(&statuses).map(|(table, status)| TableReport {
+    let latest = |id: WorkerId| {
+        let mut status = fresh.get(&id).cloned().or_else(|| cache.status(id))?;
+        // A resharded shard's old schema would add the rows that have left it a second time.
+        if !status.tables.iter().all(|table| is_current_table(catalog, table)) {
+            Arc::make_mut(&mut status).tables.retain(|table| is_current_table(catalog, table));
+        }
+        Some((id, status))
+    };
+    let primaries: BTreeSet<WorkerId> = tables.iter().map(|table| table.primary).collect();
+    let statuses: BTreeMap<WorkerId, Arc<AgentStatus>> = primaries.into_iter().filter_map(latest).collect();
+    let reports = tables.iter().map(|table| TableReport {
         shard: table.shard,
-        status: status.as_deref(),
+        status: statuses.get(&table.primary).map(|status| &**status),
         is_up: fresh.get(&table.primary).map_or_else(|| cache.is_up(table.primary), |status| status.postgres_up),
     });
     let reports: Vec<_> = reports.collect();
-    let totals = CollectionTotals::from_reports(&collection.name, collection.settings.index_kind(), &reports);
+    let mut totals = CollectionTotals::from_reports(&collection.name, collection.settings.index_kind(), &reports);
+    totals.lacks_resharded_rows = reports.iter().any(|report| {
+        let mut counted = report.status.into_iter().flat_map(|status| &status.tables);
+        report.shard.is_some_and(|shard| catalog.layout.resharded.contains_key(&shard))
+            && !counted.any(|table| table.shard == report.shard && table.collection == collection.name)
+    });
     if collection.settings.text_index.is_some() { totals.with_text_index(&collection.name, &reports) } else { totals }
 }

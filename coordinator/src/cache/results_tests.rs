@@ -210,7 +210,7 @@ fn concurrent_write_prevents_caching() {
 #[test]
 fn result_behind_the_session_token_is_a_miss() {
     let fixture = Fixture::new(1 << 20);
-    let route = fixture.scope.route(&Namespace::parse("a").unwrap()).unwrap();
+    let route = fixture.scope.route(&Namespace::parse("a").unwrap(), "k").unwrap();
     let position = |lsn| GroupPosition { generation: Generation(1), lsn: Lsn(lsn) };
     let token = |group: GroupId, lsn| {
         let mut token = SessionToken::default();
@@ -221,6 +221,9 @@ fn result_behind_the_session_token_is_a_miss() {
     fixture.insert(&json!({}), None);
     assert!(fixture.is_hit(&json!({}), &token(route.group, 99)));
     assert!(!fixture.is_hit(&json!({}), &token(route.group, 100)));
+    let mut resharded = SessionToken::default();
+    resharded.add(route.group, position(99), CatalogVersion(6));
+    assert!(!fixture.is_hit(&json!({}), &resharded), "a newer catalog may have routed the write to another shard");
     let other = if route.group == GroupId(2) { GroupId(3) } else { GroupId(2) };
     assert!(fixture.is_hit(&json!({}), &token(other, 999)), "the search does not query that group");
     let all = json!({"namespaces": null, "all": true});
@@ -349,6 +352,6 @@ fn forbidden_namespaces_are_rejected_before_the_lookup() {
         assert!(matches!(validate(forbidden.clone()), Err(RequestError::NamespaceForbidden)), "{forbidden}");
     }
     // Routing checks the grant too, in case a caller skips validation.
-    let route = |name: &str| scope.route(&Namespace::parse(name).unwrap()).is_ok();
+    let route = |name: &str| scope.route(&Namespace::parse(name).unwrap(), "k").is_ok();
     assert!(route("a:1") && !route("b"));
 }

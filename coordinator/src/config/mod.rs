@@ -139,7 +139,7 @@ pub struct ClusterSettings {
     /// coordinator that does not bootstrap.
     #[serde(default)]
     pub join: Vec<String>,
-    /// Number of shards in a new cluster: 1 to 9,999.
+    /// Number of shards in a new cluster: 1 to 9,999. `atoll shard resize` adds more later.
     #[serde(default = "default_shards")]
     pub shards: u32,
     /// Number of groups that a new cluster waits for before it places its shards.

@@ -3,7 +3,8 @@
 //!
 //! A reference collection is not sharded: every group stores a full copy.
 
-use crate::agents::{AgentClient, AgentStatusCache};
+use super::rebalance::shard_size_limit;
+use crate::agents::{AgentClient, AgentStatusCache, largest_tenant};
 use crate::cache::shared::SharedCache;
 use crate::config::Credentials;
 use crate::raft::CatalogNode;
@@ -11,14 +12,17 @@ use crate::recall::RecallMonitor;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::diagnostics::reachability::{UnreachableCause, find_partitions, unreachable_cause};
 use atoll_core::diagnostics::{
-    ClusterHealth, CoordinatorPartition, GroupHealth, MemberHealth, MoveHealth, MoveObservation, StaleCopy,
-    StallTracker, WorkerHealth, WorkerIndexes, diagnose,
+    ClusterHealth, CoordinatorPartition, GroupHealth, HotNamespace, MemberHealth, MoveHealth, MoveObservation,
+    RequestCounter, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes, diagnose,
 };
+use atoll_core::moves::MoveSide;
+use atoll_core::rebalance::suggest_for_size;
 use atoll_core::routing::{RoutingTable, ShardRoute};
 use atoll_proto::api::finding::Finding;
+use atoll_proto::api::rebalance::ReshardSuggestion;
 use atoll_proto::internal::agent::AgentStatus;
 use atoll_proto::internal::server_issue::ServerIssue;
-use atoll_proto::{CollectionId, CoordinatorId, GroupId, WorkerId};
+use atoll_proto::{CollectionId, CoordinatorId, GroupId, Namespace, ShardId, WorkerId};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -29,6 +33,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Interval between checks for stale reference copies and stalled moves.
 const TRACKING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The period over which requests are counted to find a hot namespace.
+const REQUEST_WINDOW: Duration = Duration::from_secs(60);
+/// One in this many requests is counted, so that the others take no lock.
+const REQUEST_SAMPLING_RATIO: u64 = 16;
 
 /// Timeout for querying an agent's current issues. After it, the agent's cached status is used.
 const AGENT_CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -45,6 +54,8 @@ pub struct Diagnostics {
     credentials: Credentials,
     shared_cache: Option<SharedCache>,
     tracked: Arc<Mutex<TrackedProblems>>,
+    /// The requests of the current [`REQUEST_WINDOW`].
+    requests: Arc<Mutex<RequestCounter>>,
     _tracking_task: Arc<AbortOnDropHandle<()>>,
 }
 
@@ -54,10 +65,12 @@ struct TrackedProblems {
     /// The time at which this coordinator first observed each stale copy of a reference collection.
     stale_since: BTreeMap<(CollectionId, GroupId), Instant>,
     stalls: StallTracker,
+    /// The hot namespace of the last complete [`REQUEST_WINDOW`].
+    hot_namespace: Option<HotNamespace>,
 }
 
 impl Diagnostics {
-    /// Spawns the task that tracks stale copies and stalled moves.
+    /// Spawns the task that tracks stale copies, stalled moves and the hot namespace.
     pub(crate) fn start(
         node: CatalogNode,
         status_cache: AgentStatusCache,
@@ -65,10 +78,18 @@ impl Diagnostics {
         credentials: Credentials,
         shared_cache: Option<SharedCache>,
     ) -> Self {
-        let tracked = Arc::default();
-        let tracking = track_problems(node.watch_routing(), status_cache.clone(), Arc::clone(&tracked));
+        let (tracked, requests) = (Arc::default(), Arc::default());
+        let tracking =
+            track_problems(node.watch_routing(), status_cache.clone(), Arc::clone(&tracked), Arc::clone(&requests));
         let _tracking_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(tracking)));
-        Self { node, status_cache, recall, credentials, shared_cache, tracked, _tracking_task }
+        Self { node, status_cache, recall, credentials, shared_cache, tracked, requests, _tracking_task }
+    }
+
+    /// Counts an authorized request for one namespace toward the search for a hot namespace.
+    pub fn count_request(&self, namespace: &Namespace) {
+        if rand::random_range(0..REQUEST_SAMPLING_RATIO) == 0 {
+            self.requests.lock().expect(NOT_POISONED).add(namespace, REQUEST_SAMPLING_RATIO);
+        }
     }
 
     /// Returns all findings, the most severe first. Agents check their schemas first, so that the
@@ -168,7 +189,7 @@ impl Diagnostics {
                 statistics_age_seconds: status.and_then(|status| status.stats_age_seconds).filter(|_| !is_standby),
             }
         });
-        let TrackedProblems { stale_since, stalls } = self.tracked.lock().expect(NOT_POISONED).clone();
+        let TrackedProblems { stale_since, stalls, hot_namespace } = self.tracked.lock().expect(NOT_POISONED).clone();
         let stale_copies = stale_since.into_iter().filter_map(|((collection, group), since)| {
             let collection = catalog.collections.get(&collection)?.name.to_string();
             Some(StaleCopy { collection, group: catalog.group_name(group), seconds: since.elapsed().as_secs() })
@@ -176,7 +197,7 @@ impl Diagnostics {
         let open_moves = catalog.moves.iter().filter(|(_, job)| job.is_open());
         let moves = open_moves.map(|(id, job)| MoveHealth {
             id: id.0,
-            shard: job.shard.0,
+            shard: job.shard().0,
             attempts: job.attempts,
             stall: stalls.get(*id),
             is_terminal: job.phase.is_terminal(),
@@ -187,11 +208,15 @@ impl Diagnostics {
             expiry_times.filter_map(|(setting, expires_at)| Some((setting, expires_at?.saturating_sub(now).as_secs())));
         let row_count =
             |route: &ShardRoute| Some((route.shard.0, self.status_cache.shard_size(catalog, route.shard)?.rows));
+        let shared_shards =
+            routing.shards().iter().filter(|route| catalog.shard_range(route.shard).namespace().is_none());
+        let placed_shards = routing.shards().len() as u32;
         ClusterHealth {
             has_leader: cluster.leader.is_some(),
             // At least one group is required, even before the catalog is loaded.
             groups: (catalog.full_groups().count() as u32, cluster.initial_groups.max(1)),
-            placed_shards: (routing.shards().len() as u32, cluster.shard_count),
+            // Resharding adds shards to the initial ones.
+            placed_shards: (placed_shards, cluster.shard_count.max(placed_shards)),
             coordinators_down: down.map(|coordinator| (coordinator.id.0, coordinator.http.clone())).collect(),
             partitions: partitions.collect(),
             workers: workers.collect(),
@@ -211,8 +236,23 @@ impl Diagnostics {
             moves: moves.collect(),
             certificates: certificates.collect(),
             shared_cache_failure: self.shared_cache.as_ref().and_then(SharedCache::failure),
-            shard_rows: routing.shards().iter().filter_map(row_count).collect(),
+            shard_rows: shared_shards.filter_map(row_count).collect(),
+            oversized_shards: self.oversized_shards(catalog),
+            hot_namespace,
         }
+    }
+
+    /// Returns the remedy for each shard that is over the size limit and has no job in progress.
+    fn oversized_shards(&self, catalog: &Catalog) -> Vec<ReshardSuggestion> {
+        let limit = shard_size_limit(catalog);
+        let remedy = |shard: ShardId| {
+            let size = catalog.movable_shard_size(|collection| self.status_cache.size(Some(shard), collection))?;
+            if size.bytes <= limit || catalog.active_move(shard).is_some() {
+                return None;
+            }
+            suggest_for_size(shard, size, largest_tenant(&self.status_cache, catalog, shard).as_ref(), limit)
+        };
+        catalog.placements.keys().copied().filter_map(remedy).collect()
     }
 
     /// Returns the replication health of a group, or `None` if the group is not replicated. The
@@ -253,12 +293,14 @@ fn worker_indexes(status: &AgentStatus) -> WorkerIndexes {
     }
 }
 
-/// Periodically updates `tracked` with the current stale copies and the progress of moves.
+/// Periodically updates `tracked` with the stale copies, the progress of moves and the hot namespace.
 async fn track_problems(
     routing_watch: watch::Receiver<Arc<RoutingTable>>,
     status_cache: AgentStatusCache,
     tracked: Arc<Mutex<TrackedProblems>>,
+    requests: Arc<Mutex<RequestCounter>>,
 ) {
+    let mut window_start = Instant::now();
     let mut ticker = interval(TRACKING_INTERVAL);
     loop {
         ticker.tick().await;
@@ -269,6 +311,12 @@ async fn track_problems(
         let stale_since = stale.into_iter().map(|copy| (copy, tracked.stale_since.get(&copy).copied().unwrap_or(now)));
         tracked.stale_since = stale_since.collect();
         tracked.stalls = tracked.stalls.advance(TRACKING_INTERVAL.as_secs(), moves);
+        if now - window_start >= REQUEST_WINDOW {
+            let counter = std::mem::take(&mut *requests.lock().expect(NOT_POISONED));
+            let dedicated_shards = |namespace: &Namespace| routing.catalog.dedicated_shards(namespace).len();
+            tracked.hot_namespace = counter.hot_namespace((now - window_start).as_secs(), dedicated_shards);
+            window_start = now;
+        }
     }
 }
 
@@ -276,7 +324,12 @@ async fn track_problems(
 fn observe_moves(catalog: &Catalog, status_cache: &AgentStatusCache) -> Vec<MoveObservation> {
     let in_progress = catalog.moves.iter().filter(|(_, job)| job.phase.is_cancellable());
     let observations = in_progress.map(|(id, job)| {
-        let [source, target] = [job.from, job.to].map(|group| status_cache.move_progress(catalog, group, *id));
+        // One waiting group holds up the whole job, so its report represents its side.
+        let [source, target] = [MoveSide::Source, MoveSide::Target].map(|side| {
+            let reports =
+                job.groups(side).into_iter().filter_map(|group| status_cache.move_progress(catalog, group, *id));
+            reports.min_by_key(|report| report.wait_reason.is_none())
+        });
         MoveObservation { id: *id, phase: job.phase, changed_at: job.changed_at, source, target }
     });
     observations.collect()

@@ -3,7 +3,7 @@
 //! for browsers are routed elsewhere and left undocumented.
 
 use super::routes::admin::{
-    cluster, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy, rebalance_run,
+    cluster, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy, rebalance_run, reshard,
 };
 use super::routes::data::{aliases, backup, collections, entries, import_export, namespaces, recall, search};
 use super::routes::service;
@@ -66,6 +66,9 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(moves::list, moves::start))
         .routes(routes!(moves::show))
         .routes(routes!(moves::cancel))
+        .routes(routes!(reshard::split))
+        .routes(routes!(reshard::isolate))
+        .routes(routes!(reshard::spread))
         .routes(routes!(index_builds::builds))
         .routes(routes!(rebalance::plan))
         .routes(routes!(rebalance::show_plan))

@@ -130,9 +130,15 @@ pub(super) fn rejection_problem(rejection: &CommandRejection) -> Problem {
         | CommandRejection::GroupDraining { .. }
         | CommandRejection::EphemeralCollection { .. }
         | CommandRejection::ReplicationUnsupported { .. }
+        | CommandRejection::ShardIndivisible { .. }
+        | CommandRejection::AlreadyDedicated { .. }
+        | CommandRejection::NotDedicated { .. }
+        | CommandRejection::InvalidSpread { .. }
+        | CommandRejection::TooManyShards
         | CommandRejection::TooLateToCancel { .. } => ProblemCode::ValidationFailed,
         // Retryable: the cluster is still being initialized.
         CommandRejection::NotInitialized => ProblemCode::NoLeader,
+        CommandRejection::NoActiveGroup => ProblemCode::ShardUnavailable,
         CommandRejection::AlreadyInitialized { .. }
         | CommandRejection::NameTaken { .. }
         | CommandRejection::NameIsCollection { .. }

@@ -167,7 +167,7 @@ impl CatalogNode {
             term: metrics.current_term,
             applied_index: *self.shared.applied.index.borrow(),
             catalog_version: routing.version,
-            shard_count: cluster.map_or(0, |cluster| cluster.shard_count),
+            shard_count: cluster.map_or(0, |cluster| cluster.shard_count).max(routing.catalog.placements.len() as u32),
             initial_groups: cluster.map_or(0, |cluster| cluster.initial_groups),
             served_by: self.id(),
             build: env!("CARGO_PKG_VERSION").to_owned(),

@@ -4,6 +4,9 @@
 //! A backup does not block writes, and contains every write that was acknowledged before it
 //! started. Taking the snapshots usually lasts milliseconds, and is not atomic across servers: of
 //! two writes to different servers within that window, the backup may contain only the later one.
+//!
+//! A collection's tables come from one shard layout, and all are locked before any is read. A
+//! cutover before then fails the attempt, and a later one cannot drop the locked tables.
 
 use super::EntryReader;
 use super::export::{ReadStream, STREAM_BUFFER_ITEMS};
@@ -26,7 +29,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-/// Delay before the snapshots are retaken because a shard has moved since it was routed.
+/// Delay before the snapshots are retaken because a shard was moved or resharded.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// One item of a backup stream.

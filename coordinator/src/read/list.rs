@@ -5,23 +5,28 @@ use crate::postgres::sql::knn::SearchScope;
 use crate::postgres::sql::list::{ListOrder, ListedEntry, PageQuery, SortField};
 use crate::postgres::sql::{list, read};
 use crate::routing::error::RequestError;
+use crate::routing::layout::{read_in_one_layout, split_scope_by_shard};
 use crate::routing::namespace_selection;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::filter;
-use atoll_core::routing::grants::AccessScope;
 use atoll_proto::api::entry::{CountEntriesRequest, EntryPage, ListEntriesRequest};
 use atoll_proto::api::filter::Filter;
 use atoll_proto::types::limits;
-use atoll_proto::{CollectionName, Namespace, ShardId};
+use atoll_proto::{CollectionName, Namespace};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use std::collections::BTreeMap;
 
 /// Maximum number of shards that one list or count reads concurrently. It bounds the connections
 /// that the request takes, and the pages that it holds in memory.
 const MAX_CONCURRENT_SHARDS: usize = 8;
 
 const ONE_SCOPE: &str = "specify exactly one of namespace, namespaces, prefix and \"all\": true";
+
+/// One page of entries from all shards, in list order.
+struct MergedPage {
+    entries: Vec<ListedEntry>,
+    has_more: bool,
+}
 
 impl EntryReader {
     /// Returns one page of the entries of the requested namespaces.
@@ -40,12 +45,13 @@ impl EntryReader {
             return Err(RequestError::invalid("/limit", detail));
         }
         let order = &parse_order(&request.order).map_err(|detail| RequestError::invalid("/order", detail))?;
-        let selected = parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?
+        let selected = &parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?
             .ok_or_else(|| RequestError::invalid("", ONE_SCOPE))?;
         let scope = &CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
-        let shards = self.split_by_shard(scope, selected)?;
+        scope.authorize_search(selected)?;
         let filter = validate_filter(request.filter.as_ref())?;
-        // A cursor is valid for one combination of collection, namespaces, filter and order.
+        // A cursor is valid for one combination of collection, namespaces, filter and order. It names
+        // no shard, so it survives resharding.
         let list_id =
             serde_json::json!([scope.name, namespace, namespaces, prefix, request.filter, request.order]).to_string();
         let after = match &request.cursor {
@@ -60,6 +66,23 @@ impl EntryReader {
             limit: request.limit + 1,
             include: &request.include,
         };
+        let attempt = |scope: CollectionScope| async move { self.merge_pages(&scope, selected, page, options).await };
+        let MergedPage { entries, has_more } =
+            read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt).await?;
+        let next_cursor =
+            entries.last().filter(|_| has_more).map(|last| self.cursor_signer.sign(&list_id, &last.position));
+        Ok(EntryPage { entries: entries.into_iter().map(|listed| listed.entry).collect(), next_cursor })
+    }
+
+    /// Reads `page` from each shard, and merges the results into fewer than `page.limit` entries.
+    async fn merge_pages(
+        &self,
+        scope: &CollectionScope,
+        selected: &SearchScope,
+        page: &PageQuery<'_>,
+        options: &ReadOptions,
+    ) -> Result<MergedPage, RequestError> {
+        let shards = self.split_by_shard(scope, selected)?;
         let read = |(target, selected): (ShardTarget, SearchScope)| async move {
             let selected = &selected;
             self.read_shard(scope, &target, options, |target: ShardTarget| async move {
@@ -70,20 +93,18 @@ impl EntryReader {
         let (mut merged, mut page_size) = (Vec::<ListedEntry>::new(), 0);
         for_each_shard(shards, read, |entries| {
             merged.extend(entries);
-            match order.descending {
+            match page.order.descending {
                 true => merged.sort_by(|a, b| b.position.cmp(&a.position)),
                 false => merged.sort_by(|a, b| a.position.cmp(&b.position)),
             }
             let lengths = merged.iter().map(|listed| listed.entry.value.as_ref().map_or(0, String::len));
-            page_size = page_len(lengths.take(request.limit as usize));
+            page_size = page_len(lengths.take(page.limit as usize - 1));
             merged.truncate(page_size + 1);
         })
         .await?;
         let has_more = merged.len() > page_size;
         merged.truncate(page_size);
-        let next_cursor =
-            merged.last().filter(|_| has_more).map(|last| self.cursor_signer.sign(&list_id, &last.position));
-        Ok(EntryPage { entries: merged.into_iter().map(|listed| listed.entry).collect(), next_cursor })
+        Ok(MergedPage { entries: merged, has_more })
     }
 
     /// Counts the matching entries of the requested namespaces, by default of all namespaces.
@@ -99,19 +120,31 @@ impl EntryReader {
         let CountEntriesRequest { namespace, namespaces, prefix, all, filter } = request;
         let selected = parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?;
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
-        self.count_entries(&scope, selected.unwrap_or(SearchScope::All), filter.as_ref(), options).await
+        self.count_entries(&scope, &selected.unwrap_or(SearchScope::All), filter.as_ref(), options).await
     }
 
     pub(super) async fn count_entries(
         &self,
         scope: &CollectionScope,
-        selected: SearchScope,
+        selected: &SearchScope,
         filter: Option<&Filter>,
         options: &ReadOptions,
     ) -> Result<u64, RequestError> {
-        let shards = self.split_by_shard(scope, selected)?;
+        scope.authorize_search(selected)?;
         let filter = validate_filter(filter)?;
         let filter = filter.as_ref();
+        let attempt = |scope: CollectionScope| async move { self.sum_counts(&scope, selected, filter, options).await };
+        read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt).await
+    }
+
+    async fn sum_counts(
+        &self,
+        scope: &CollectionScope,
+        selected: &SearchScope,
+        filter: Option<&filter::Expr>,
+        options: &ReadOptions,
+    ) -> Result<u64, RequestError> {
+        let shards = self.split_by_shard(scope, selected)?;
         let read = |(target, selected): (ShardTarget, SearchScope)| async move {
             let selected = &selected;
             self.read_shard(scope, &target, options, |target: ShardTarget| async move {
@@ -129,23 +162,10 @@ impl EntryReader {
     fn split_by_shard(
         &self,
         scope: &CollectionScope,
-        selected: SearchScope,
+        selected: &SearchScope,
     ) -> Result<Vec<(ShardTarget, SearchScope)>, RequestError> {
-        let routes = match selected {
-            SearchScope::Namespaces(namespaces) => {
-                let mut by_shard: BTreeMap<ShardId, (ShardTarget, Vec<Namespace>)> = BTreeMap::new();
-                for namespace in namespaces {
-                    let route = scope.route(&namespace)?;
-                    let new_shard = || (scope.shard_target(&self.workers, route), Vec::new());
-                    by_shard.entry(route.shard).or_insert_with(new_shard).1.push(namespace);
-                }
-                let shards = by_shard.into_values();
-                return Ok(shards.map(|(target, names)| (target, SearchScope::Namespaces(names))).collect());
-            }
-            SearchScope::Prefix(ref prefix) => scope.routes(AccessScope::Prefix(prefix))?,
-            SearchScope::All => scope.routes(AccessScope::All)?,
-        };
-        Ok(routes.iter().map(|route| (scope.shard_target(&self.workers, route), selected.clone())).collect())
+        let parts = split_scope_by_shard(scope, selected)?.into_iter();
+        Ok(parts.map(|(route, part)| (scope.shard_target(&self.workers, route), part)).collect())
     }
 }
 

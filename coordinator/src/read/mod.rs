@@ -12,10 +12,11 @@ use crate::postgres::sql::knn::SearchScope;
 use crate::postgres::sql::read;
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::{FailoverWaiter, WaitPermit};
+use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::ShardRoute;
-use atoll_core::routing::grants::NamespaceGrant;
+use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_proto::api::entry::{Entry, EntryId, GetEntriesRequest};
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace, ShardId, error_chain};
@@ -57,10 +58,11 @@ impl ReadOptions {
 /// The location and size of a namespace.
 #[derive(Debug, Clone)]
 pub struct NamespaceLocation {
+    /// The route of the namespace's first shard.
     pub route: ShardRoute,
-    /// The shard that owns the table. `None` for a reference collection, of which every group has a
-    /// full copy.
-    pub table_shard: Option<ShardId>,
+    /// The namespace's shards, in ascending order. Empty for a reference collection, of which every
+    /// group has a full copy.
+    pub shards: Vec<ShardId>,
     /// Number of entries. `None` if counting failed or timed out.
     pub count: Option<u64>,
 }
@@ -90,10 +92,20 @@ impl EntryReader {
             let detail = format!("expected at most {} IDs, got {count}", limits::MAX_BATCH_ENTRIES);
             return Err(RequestError::invalid("/ids", detail));
         }
-        let scope = &CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let attempt = |scope: CollectionScope| async move { self.get_entries(&scope, request, options).await };
+        read_in_one_layout(&self.routing_watch, &scope, options.deadline, attempt).await
+    }
+
+    async fn get_entries(
+        &self,
+        scope: &CollectionScope,
+        request: &GetEntriesRequest,
+        options: &ReadOptions,
+    ) -> Result<Vec<Entry>, RequestError> {
         let mut by_shard: BTreeMap<ShardId, (ShardTarget, Vec<EntryId>)> = BTreeMap::new();
         for id in &request.ids {
-            let route = scope.route(&id.namespace)?;
+            let route = scope.route(&id.namespace, id.key.as_str())?;
             let shard_request =
                 by_shard.entry(route.shard).or_insert_with(|| (scope.shard_target(&self.workers, route), Vec::new()));
             shard_request.1.push(id.clone());
@@ -126,18 +138,23 @@ impl EntryReader {
         mut options: ReadOptions,
     ) -> Result<NamespaceLocation, RequestError> {
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
-        let route = scope.route(namespace)?.clone();
+        scope.authorize(AccessScope::Namespace(namespace))?;
         let now = Instant::now();
         options.deadline = now + options.deadline.saturating_duration_since(now) * 3 / 4;
         let selected = SearchScope::Namespaces(vec![namespace.clone()]);
-        let count = match self.count_entries(&scope, selected, None, &options).await {
+        let count = match self.count_entries(&scope, &selected, None, &options).await {
             Ok(count) => Some(count),
             Err(error) => {
                 tracing::debug!(error = error_chain(&error), "failed to count the namespace's entries");
                 None
             }
         };
-        Ok(NamespaceLocation { table_shard: scope.table_shard(&route), route, count })
+        // The count may have waited for a cutover.
+        let scope = scope.refresh(&self.routing_watch)?;
+        let routes = scope.routes(AccessScope::Namespace(namespace))?;
+        let route = routes.first().expect("every namespace has a shard once the shards are placed").clone();
+        let shards = routes.iter().filter_map(|route| scope.table_shard(route)).collect();
+        Ok(NamespaceLocation { route, shards, count })
     }
 
     /// Runs `read` on the target's primary, and retries it across moves and failovers.

@@ -4,6 +4,7 @@ use super::{EntryReader, ReadOptions};
 use crate::postgres::sql::list::PageCursor;
 use crate::postgres::sql::read;
 use crate::routing::error::RequestError;
+use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::routing::grants::AccessScope;
 use atoll_proto::api::entry::NamespacePage;
@@ -37,6 +38,21 @@ impl EntryReader {
             ));
         }
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let attempt = |scope: CollectionScope| async move {
+            self.namespace_page(&scope, prefix, limit, cursor, with_counts, options).await
+        };
+        read_in_one_layout(&self.routing_watch, &scope, options.deadline, attempt).await
+    }
+
+    async fn namespace_page(
+        &self,
+        scope: &CollectionScope,
+        prefix: &str,
+        limit: u32,
+        cursor: Option<&str>,
+        with_counts: bool,
+        options: &ReadOptions,
+    ) -> Result<NamespacePage, RequestError> {
         let list_id = serde_json::json!([scope.name, "namespaces", prefix]).to_string();
         let after: Option<PageCursor> = match cursor {
             Some(cursor) => Some(self.cursor_signer.verify(&list_id, cursor).ok_or(RequestError::BadCursor)?),
@@ -48,10 +64,10 @@ impl EntryReader {
         let mut namespaces: Vec<String> = Vec::new();
         let mut counts = BTreeMap::new();
         for access in options.grant.scopes_with_prefix(prefix) {
-            let found = self.query_namespaces(&scope, access, after.as_deref(), fetch_limit, options).await?;
+            let found = self.query_namespaces(scope, access, after.as_deref(), fetch_limit, options).await?;
             let on_page = &found[..found.len().min(limit as usize - namespaces.len())];
             if with_counts && !on_page.is_empty() {
-                counts.extend(self.count_by_namespace(&scope, access, on_page, options).await?);
+                counts.extend(self.count_by_namespace(scope, access, on_page, options).await?);
             }
             namespaces.extend(found);
             if namespaces.len() >= fetch_limit as usize {
@@ -70,7 +86,7 @@ impl EntryReader {
     }
 
     /// Fetches up to `limit` namespaces after `after` from each shard that `access` covers, and
-    /// sorts them.
+    /// sorts them. A spread namespace is returned once.
     async fn query_namespaces(
         &self,
         scope: &CollectionScope,

@@ -5,6 +5,7 @@ use super::RecallMonitor;
 use super::probe::ProbeResult;
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
+use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis_since;
@@ -57,7 +58,8 @@ impl RecallMonitor {
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         validate_request(request, &scope)?;
         authorize_request(request, &scope)?;
-        let queries = self.select_queries(&scope, request, deadline).await?;
+        let select = |scope: CollectionScope| async move { self.select_queries(&scope, request, deadline).await };
+        let queries = read_in_one_layout(&self.routing_watch, &scope, deadline, select).await?;
         let has_no_queries = queries.is_empty();
         let stop_at = started + deadline.saturating_duration_since(started) * 9 / 10;
         let measure = |query| self.measure_query(&scope, request, query, deadline);
@@ -118,6 +120,8 @@ impl RecallMonitor {
     ) -> Result<QueryMeasurement, RequestError> {
         // The permits are shared by all clients, so that measurements cannot starve live searches.
         let _permit = self.measurement_permits.acquire().await.expect("the semaphore is never closed");
+        // With outdated routes, a restart would count toward the measured latency of every search.
+        let scope = &scope.refresh(&self.routing_watch)?;
         let search_scope = match request.scope {
             RecallScope::Own => search_scope,
             RecallScope::All => SearchScope::All,

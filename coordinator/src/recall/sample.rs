@@ -2,11 +2,10 @@
 
 use super::RecallMonitor;
 use crate::postgres::sql::knn::SearchScope;
-use crate::postgres::sql::sampled_entries;
-use crate::postgres::sql::sampled_entries::{EntrySampleSpec, SampledEntry};
+use crate::postgres::sql::sample::entries::{EntrySampleSpec, SampledEntry, sample_entries};
 use crate::routing::error::RequestError;
+use crate::routing::layout::split_scope_by_shard;
 use crate::routing::scope::{CollectionScope, ShardTarget, read_with_retry};
-use crate::search::split_scope_by_shard;
 use atoll_proto::Namespace;
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::distr::Distribution;
@@ -81,9 +80,8 @@ impl RecallMonitor {
         let count = shard.entries.len() as u32 + additional;
         let spec =
             EntrySampleSpec { namespaces: shard.namespaces.as_deref(), estimated_rows: shard.estimated_rows, count };
-        let read = |target: ShardTarget| async move {
-            sampled_entries::sample_entries(&target.pool, &target.table, spec, deadline).await
-        };
+        let read =
+            |target: ShardTarget| async move { sample_entries(&target.pool, &target.table, spec, deadline).await };
         let (target, entries) =
             read_with_retry(&self.routing_watch, &self.workers, &shard.target, deadline, read).await;
         shard.entries = entries.map_err(|error| target.read_error(error))?;

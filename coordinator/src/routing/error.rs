@@ -81,12 +81,18 @@ pub enum RequestError {
         #[source]
         cause: Box<ShardError>,
     },
-    /// A delete succeeded on some shards and failed on others.
-    #[error("the delete failed on {} of {total} shards", failures.len())]
-    PartialDelete {
+    /// A delete or an update succeeded on some shards and failed on others.
+    #[error("the {operation} failed on {} of {total} shards", failures.len())]
+    PartialWrite {
+        /// `delete` or `update`.
+        operation: &'static str,
+        /// Number of entries that the successful shards deleted or updated.
+        changed: u64,
         failures: Vec<ShardFailure>,
-        /// Number of shards that the delete was sent to.
+        /// Number of shards that the request was sent to.
         total: usize,
+        /// Number of further shards that the request skipped after the failure.
+        untried: usize,
         /// The first failure's cause, for the log.
         #[source]
         cause: Box<ShardError>,
@@ -193,11 +199,13 @@ impl RequestError {
                     format!("written, but {stale} of {total} additional copies did not apply the write; retry it");
                 partial_write_problem(detail, failures)
             }
-            RequestError::PartialDelete { failures, total, .. } => {
-                let failed = failures.len();
+            RequestError::PartialWrite { operation, changed, failures, total, untried, .. } => {
+                let (failed, total) = (failures.len(), total + untried);
+                let skipped = if *untried > 0 { format!(" and was not tried on {untried}") } else { String::new() };
+                let entries = if *changed == 1 { "entry" } else { "entries" };
                 let detail = format!(
-                    "the delete failed on {failed} of {total} shards and succeeded on the others; retry it \
-                     unchanged"
+                    "the {operation} failed on {failed} of {total} shards{skipped}; it changed {changed} {entries} on \
+                     the others; retry it unchanged"
                 );
                 partial_write_problem(detail, failures)
             }

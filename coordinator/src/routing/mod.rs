@@ -1,8 +1,10 @@
-//! Maps a request to shard tables, retries it across moves and failovers, and defines its errors.
+//! Maps a request to shard tables, retries it across moves, resharding and failovers, and defines
+//! its errors.
 
 pub mod error;
 pub mod failover_retry;
 pub(crate) mod json_input;
+pub(crate) mod layout;
 pub(crate) mod namespace_selection;
 pub mod scope;
 pub(crate) mod search_request;

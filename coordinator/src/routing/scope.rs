@@ -52,7 +52,7 @@ pub enum Relocation {
     Found(ShardTarget),
     /// The shard is still being moved. Retry at this target, where the table may reappear.
     MoveInProgress(ShardTarget),
-    /// The latest routing table has no such table.
+    /// The latest routing table has no such table, or the shard was resharded.
     NotFound,
     /// The shard was still being moved when the wait timed out.
     TimedOut,
@@ -151,24 +151,22 @@ impl CollectionScope {
         }
     }
 
-    /// Authorizes access to a namespace and returns the route to its rows.
-    pub fn route(&self, namespace: &Namespace) -> Result<&ShardRoute, RequestError> {
+    /// Authorizes access to a namespace and returns the route to one of its entries.
+    pub fn route(&self, namespace: &Namespace, key: &str) -> Result<&ShardRoute, RequestError> {
         self.authorize(AccessScope::Namespace(namespace))?;
         let route = match self.collection.settings.distribution {
-            Distribution::Hash => self.routing.route(namespace),
+            Distribution::Hash => self.routing.route(namespace, key),
             Distribution::Reference => self.routing.reference(),
         };
         Ok(route.expect("`resolve` rejects a routing table without placements"))
     }
 
-    /// Authorizes `access` and returns the routes to its rows: one shard for a single namespace,
-    /// otherwise all shards. A reference collection is read from a single copy.
+    /// Authorizes `access` and returns the routes to its rows: a single namespace's shards, or
+    /// else all shards. A reference collection is read from a single copy.
     pub fn routes(&self, access: AccessScope<'_>) -> Result<&[ShardRoute], RequestError> {
         self.authorize(access)?;
         Ok(match (self.collection.settings.distribution, access) {
-            (Distribution::Hash, AccessScope::Namespace(name)) => {
-                self.routing.route(name).map_or(&[], std::slice::from_ref)
-            }
+            (Distribution::Hash, AccessScope::Namespace(name)) => self.routing.namespace_routes(name),
             (Distribution::Hash, AccessScope::Prefix(_) | AccessScope::All) => self.routing.shards(),
             (Distribution::Reference, _) => self.routing.reference().map_or(&[], std::slice::from_ref),
         })
@@ -178,7 +176,11 @@ impl CollectionScope {
     pub fn groups_for(&self, scope: &SearchScope) -> Result<BTreeSet<GroupId>, RequestError> {
         let routes = match scope {
             SearchScope::Namespaces(namespaces) => {
-                return namespaces.iter().map(|namespace| Ok(self.route(namespace)?.group)).collect();
+                let mut groups = BTreeSet::new();
+                for namespace in namespaces {
+                    groups.extend(self.routes(AccessScope::Namespace(namespace))?.iter().map(|route| route.group));
+                }
+                return Ok(groups);
             }
             SearchScope::Prefix(prefix) => self.routes(AccessScope::Prefix(prefix))?,
             SearchScope::All => self.routes(AccessScope::All)?,
@@ -239,7 +241,7 @@ impl ShardTarget {
     }
 
     /// Resolves the same table against the latest routing table. Returns `None` if it no longer
-    /// exists.
+    /// exists, or if resharding has changed the rows that it holds.
     pub fn refresh(&self, routing_watch: &RoutingWatch, workers: &WorkerPools) -> Option<Self> {
         // The original route was authorized, and the new one leads to the same rows.
         let latest =
@@ -254,13 +256,23 @@ impl ShardTarget {
             return None;
         }
         match latest.collection.settings.distribution {
-            Distribution::Hash => Some(latest.shard_target(workers, latest.routing.shard(self.route.shard)?)),
+            Distribution::Hash => {
+                let route = latest.routing.shard(self.route.shard)?;
+                (route.range_version == self.route.range_version).then(|| latest.shard_target(workers, route))
+            }
             Distribution::Reference => {
                 let copies = latest.routing.reference_copies();
                 let group_copy = copies.iter().find(|copy| copy.group == self.route.group)?;
                 Some(latest.shard_target(workers, group_copy))
             }
         }
+    }
+
+    /// Returns true if a resharding job has replaced this shard. The request must then be routed
+    /// again.
+    pub fn is_resharded(&self, routing_watch: &RoutingWatch) -> bool {
+        let range_version = routing_watch.borrow().shard(self.route.shard).map(|route| route.range_version);
+        self.table.settings.distribution == Distribution::Hash && range_version != Some(self.route.range_version)
     }
 
     /// Locates a table that was missing at this target. If its shard is being moved, first waits
@@ -454,7 +466,7 @@ mod tests {
             let (sender, routing_watch) = watch::channel(routing_table(before));
             let name = routing_watch.borrow().catalog.collections.values().next().unwrap().name.clone();
             let scope = CollectionScope::resolve(&routing_watch, &name, &NamespaceGrant::unrestricted()).unwrap();
-            let target = scope.shard_target(&workers, scope.route(&"a".parse().unwrap()).unwrap());
+            let target = scope.shard_target(&workers, scope.route(&"a".parse().unwrap(), "key").unwrap());
             assert!(target.refresh(&routing_watch, &workers).is_some());
             sender.send_replace(routing_table(after));
             assert!(target.refresh(&routing_watch, &workers).is_none());

@@ -6,6 +6,7 @@ use super::{Searcher, hybrid, queries};
 use crate::postgres::sql::knn;
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
+use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::{self, ValidatedSearch};
 use crate::telemetry::{millis, millis_since};
@@ -47,20 +48,24 @@ impl Searcher {
         }
         let mut search = search_request::validate(&request.search, &scope)?;
         search.explain = request.analyze;
-        let reader = ReplicaReader::new(self, &search, scope.routing.version, session.clone());
-        let vector = self.query_vector(&scope, &search, &reader, deadline).await?;
-        let (query, second_query) = queries(&search, vector.as_ref());
-        let context =
-            SearchContext { searcher: self, scope: &scope, search: &search, reader: &reader, query, started, deadline };
-        let (plan, explanation, response) = match second_query {
-            None => {
-                let ranking = explain_ranking(&context, request).await?;
-                (ranking.plan, ranking.explanation, ranking.result.map(|result| result.response))
-            }
-            Some(keyword) => Box::pin(explain_hybrid(&context, keyword, request)).await?,
+        let search = &search;
+        let reader = &ReplicaReader::new(self, search, scope.routing.version, session.clone());
+        let vector = self.query_vector(&scope, search, reader, deadline).await?;
+        let (query, second_query) = queries(search, vector.as_ref());
+        let attempt = |scope: CollectionScope| async move {
+            let context = SearchContext { searcher: self, scope: &scope, search, reader, query, started, deadline };
+            let (plan, explanation, response) = match second_query {
+                None => {
+                    let ranking = explain_ranking(&context, request).await?;
+                    (ranking.plan, ranking.explanation, ranking.result.map(|result| result.response))
+                }
+                Some(keyword) => Box::pin(explain_hybrid(&context, keyword, request)).await?,
+            };
+            let session = reader.session_token().encode();
+            let answer = response.map(|response| SearchResponse { session, ..response });
+            Ok::<_, RequestError>(ExplainResponse { plan, catalog_version: scope.routing.version, explanation, answer })
         };
-        let answer = response.map(|response| SearchResponse { session: reader.session_token().encode(), ..response });
-        Ok(ExplainResponse { plan, catalog_version: scope.routing.version, explanation, answer })
+        read_in_one_layout(&self.routing_watch, &scope, deadline, attempt).await
     }
 }
 
@@ -250,7 +255,8 @@ async fn add_pg_plans(
             Ok(pg_plan) => {
                 let expected = ExpectedPlan {
                     shard: id,
-                    uses_hnsw: matches!(shard.strategy(), SearchStrategy::Hnsw { .. }),
+                    // An uncounted table may be too small to have an index.
+                    uses_hnsw: matches!(shard.strategy(), SearchStrategy::Hnsw { .. }) && shard.input.rows.is_some(),
                     all_namespaces: matches!(shard.search_scope, SearchScope::All),
                     table_rows: shard.input.rows.map(|_| shard.input.table_rows),
                 };

@@ -5,6 +5,8 @@
 
 use super::execute::{self, ExecutionResult, SearchContext, SearchQuery};
 use crate::routing::error::RequestError;
+use crate::routing::layout::read_in_one_layout;
+use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis_since;
 use atoll_core::search::fusion::{MIN_RANKING_DEPTH, contributions};
@@ -30,8 +32,19 @@ struct FusedHit {
     group: Option<String>,
 }
 
-/// Runs both searches concurrently. The context's query is the vector.
+/// Runs both searches concurrently. The context's query is the vector. Both start again if
+/// resharding replaces a shard, so that their coverage refers to the same shards.
 pub(super) async fn search(
+    context: &SearchContext<'_>,
+    keyword: SearchQuery<'_>,
+) -> Result<SearchResponse, RequestError> {
+    let attempt = |scope: CollectionScope| async move {
+        search_and_fuse(&SearchContext { scope: &scope, ..*context }, keyword).await
+    };
+    read_in_one_layout(&context.searcher.routing_watch, context.scope, context.deadline, attempt).await
+}
+
+async fn search_and_fuse(
     context: &SearchContext<'_>,
     keyword: SearchQuery<'_>,
 ) -> Result<SearchResponse, RequestError> {

@@ -18,7 +18,7 @@ pub(super) async fn fetch_entry_vector(
     id: &EntryId,
     deadline: Instant,
 ) -> Result<Vector, RequestError> {
-    let target = scope.shard_target(workers, scope.route(&id.namespace)?);
+    let target = scope.shard_target(workers, scope.route(&id.namespace, id.key.as_str())?);
     let ids = std::slice::from_ref(id);
     let look_up = |target: ShardTarget, lsn_tracking| async move {
         read::get_with_lsn(&target.pool, &target.table, ids, None, &[IncludeField::Vector], lsn_tracking, deadline)

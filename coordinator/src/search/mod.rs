@@ -14,7 +14,6 @@ mod sample_cache;
 mod samples;
 mod statistics;
 
-pub(crate) use execute::split_scope_by_shard;
 pub use statistics::PlannerStatistics;
 
 use crate::agents::AgentClient;
@@ -23,6 +22,7 @@ use crate::embedding::Embedders;
 use crate::postgres::pool::WorkerPools;
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::FailoverWaiter;
+use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::{CollectionScope, RoutingWatch};
 use crate::routing::search_request::{self, ValidatedSearch};
 use crate::routing::vectors;
@@ -118,7 +118,7 @@ impl Searcher {
             // Every write in the scope changes the BM25 scores, so these results are not cached.
             let response = match second_query {
                 Some(keyword) => Box::pin(hybrid::search(&context, keyword)).await?,
-                None => Box::pin(execute::search(&context)).await?.response,
+                None => Box::pin(execute::search_with_restart(&context)).await?.response,
             };
             let response = SearchResponse { session: reader.session_token().encode(), ..response };
             return Ok(SearchOutput { response, executed: None });
@@ -133,8 +133,10 @@ impl Searcher {
         }
         let cache_entry = lookup.map(|lookup| self.cache.begin_search(&lookup, &scope, &search)).transpose()?.flatten();
 
-        let outcome = execute::search(&context).await?;
-        if let Some(entry) = cache_entry.filter(|_| outcome.response.complete) {
+        let outcome = execute::search_with_restart(&context).await?;
+        // The cache key and the validator describe the routing snapshot of the first attempt.
+        let was_restarted = outcome.response.catalog_version != scope.routing.version;
+        if let Some(entry) = cache_entry.filter(|_| outcome.response.complete && !was_restarted) {
             self.cache.insert(entry, &outcome.response, outcome.expires_at);
         }
         let response = SearchResponse { session: reader.session_token().encode(), ..outcome.response };
@@ -154,7 +156,7 @@ impl Searcher {
         let reader = &ReplicaReader::new(self, search, scope.routing.version, SessionToken::default());
         let (query, started) = (SearchQuery::Vector(vector), Instant::now());
         let context = SearchContext { searcher: self, scope, search, reader, query, started, deadline };
-        Ok(execute::search(&context).await?.response)
+        Ok(execute::search_with_restart(&context).await?.response)
     }
 
     /// Returns a closure that reports whether the collection has remained unmodified by this
@@ -182,7 +184,10 @@ impl Searcher {
         Ok(match (&search.vector, &search.like, &search.text) {
             (Some(vector), _, _) => Some(round(vector)),
             (None, Some(id), _) => {
-                Some(Box::pin(like::fetch_entry_vector(reader, &self.workers, scope, id, deadline)).await?)
+                let look_up = |scope: CollectionScope| async move {
+                    like::fetch_entry_vector(reader, &self.workers, &scope, id, deadline).await
+                };
+                Some(Box::pin(read_in_one_layout(&self.routing_watch, scope, deadline, look_up)).await?)
             }
             (None, None, Some(text)) if search.mode != SearchMode::Keyword => {
                 Some(round(&Box::pin(self.embedders.embed_query(scope, text, deadline)).await?))

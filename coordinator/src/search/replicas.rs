@@ -39,7 +39,8 @@ const ROUND_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct ReplicaReader<'a> {
     searcher: &'a Searcher,
     search: &'a ValidatedSearch,
-    /// The version of the routing snapshot that the search started with.
+    /// The version of the routing snapshot that the search started with. After a restart, the
+    /// search's routes are newer, which is safe.
     catalog_version: CatalogVersion,
     /// The token that the client sent.
     session: SessionToken,
@@ -240,7 +241,7 @@ impl<'a> ReplicaReader<'a> {
     }
 
     /// Resolves `target` in a routing snapshot at least as new as the session token. Returns `None`
-    /// if no such snapshot arrives in time, or if the table no longer exists.
+    /// if no such snapshot arrives in time, or if the table was dropped or resharded.
     ///
     /// An older snapshot may point to a former primary that lacks the session's writes.
     async fn refresh_for_session(&self, target: &ShardTarget, deadline: Instant) -> Option<ShardTarget> {

@@ -4,8 +4,8 @@
 mod process;
 
 use atoll_common::logging::{self, EnvFilter};
-use atoll_proto::error_chain;
-use prometheus::core::Collector;
+use atoll_proto::{ShardId, error_chain};
+use prometheus::core::{Collector, MetricVec, MetricVecBuilder};
 use prometheus::{
     Encoder, GaugeVec, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
     TextEncoder,
@@ -311,13 +311,15 @@ impl Metrics {
     /// Removes the series of collections for which `exists` is false. Otherwise cardinality would
     /// grow without bound as collections are created and dropped.
     pub fn retain_collections(&self, exists: impl Fn(&str) -> bool) {
-        for series in self.recall_samples.collect().iter().flat_map(|family| family.get_metric()) {
-            let labels: HashMap<_, _> = series.get_label().iter().map(|label| (label.name(), label.value())).collect();
-            if !labels.get("collection").is_some_and(|name| exists(name)) {
-                // A concurrent scrape may have removed the series already.
-                let _ = self.recall_samples.remove(&labels);
-            }
-        }
+        retain_series(&self.recall_samples, "collection", exists);
+    }
+
+    /// Removes the series of the shards that a resharding job has replaced.
+    pub fn retain_shards(&self, exists: impl Fn(ShardId) -> bool) {
+        let is_retained = |label: &str| label.parse().ok().is_none_or(|id| exists(ShardId(id)));
+        retain_series(&self.shard_seconds, "shard_id", is_retained);
+        retain_series(&self.shard_rows, "shard_id", is_retained);
+        retain_series(&self.shard_bytes, "shard_id", is_retained);
     }
 
     /// Returns all metrics in the Prometheus text format.
@@ -329,6 +331,17 @@ impl Metrics {
             tracing::error!(error = error_chain(&error), "failed to encode the metrics");
         }
         String::from_utf8(text).unwrap_or_default()
+    }
+}
+
+/// Removes the series of `metric` whose value of `label` is not retained.
+fn retain_series<T: MetricVecBuilder>(metric: &MetricVec<T>, label: &str, is_retained: impl Fn(&str) -> bool) {
+    for series in metric.collect().iter().flat_map(|family| family.get_metric()) {
+        let labels: HashMap<_, _> = series.get_label().iter().map(|pair| (pair.name(), pair.value())).collect();
+        if !labels.get(label).is_some_and(|value| is_retained(value)) {
+            // A concurrent scrape may have removed the series already.
+            let _ = metric.remove(&labels);
+        }
     }
 }
 

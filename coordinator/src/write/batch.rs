@@ -2,35 +2,23 @@
 //! transaction.
 
 use super::embed::VectorSlot;
+use super::parts::{Part, PartResult, PartRouter, WriteItems, select};
 use super::validate::EntryFields;
-use super::{WriteOptions, Writer, merge_errors, unwrap_idempotent, validate};
+use super::{WriteOptions, Writer, merge_errors, validate};
 use crate::postgres::sql::write;
 use crate::postgres::sql::write::{RowOutcome, WriteRow, WriteRule};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
-use atoll_core::consistency::CounterSet;
+use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::api::entry::{
     EntryId, NewEntry, WriteBatchRequest, WriteMode, WriteResponse, WriteResult, WriteStatus,
 };
 use atoll_proto::api::problem::{FieldError, Problem, ProblemCode};
 use atoll_proto::types::limits;
-use atoll_proto::{CollectionName, ShardId, error_chain};
-use futures::future::join_all;
-use std::collections::{BTreeMap, HashMap};
+use atoll_proto::{CollectionName, error_chain};
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Instant;
-
-/// The data about an entry that is needed to build its result.
-struct RequestedEntry {
-    id: EntryId,
-    /// True if the entry cannot be inserted because it omits `vector`.
-    lacks_vector: bool,
-}
-
-/// The outcomes of one shard's entries, and their indexes in the request.
-struct ShardWriteResult {
-    indexes: Vec<usize>,
-    outcomes: Result<Vec<RowOutcome>, RequestError>,
-}
 
 impl Writer {
     /// Writes a batch and returns one result per entry.
@@ -62,30 +50,30 @@ impl Writer {
             WriteMode::UpdateOnly => WriteRule::UpdateOnly,
         };
         let needs_vector = scope.collection.settings.dimensions.is_some() && batch.mode != WriteMode::UpdateOnly;
-        let requested: Vec<RequestedEntry> = batch
+        let ids: Vec<EntryId> = batch
             .entries
             .iter()
-            .map(|entry| RequestedEntry {
-                id: EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() },
-                lacks_vector: needs_vector && entry.vector.is_none(),
-            })
+            .map(|entry| EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() })
             .collect();
+        let rows: Vec<WriteRow> = batch.entries.into_iter().map(to_write_row).collect();
         let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
-        let shard_results = self.write_shards(&scope, batch.entries, rule, options).await?;
-        let shard_count = shard_results.len();
-        let mut results: Vec<Option<WriteResult>> = vec![None; requested.len()];
+        let parts = self.write_rows(&scope, &ids, &rows, rule, options).await?;
+        let shard_count = parts.len();
+        let mut results: Vec<Option<WriteResult>> = vec![None; ids.len()];
         let mut errors = Vec::new();
-        for ShardWriteResult { indexes, outcomes } in shard_results {
-            match outcomes {
+        for PartResult { units, values, .. } in parts {
+            let indexes = units.iter().map(|unit| *unit as usize);
+            match values {
                 Ok(outcomes) => {
-                    for (index, outcome) in indexes.into_iter().zip(outcomes) {
-                        results[index] = Some(entry_result(index, &requested[index], outcome));
+                    for (index, outcome) in indexes.zip(outcomes) {
+                        let lacks_vector = needs_vector && rows[index].vector.is_none();
+                        results[index] = Some(entry_result(index, &ids[index], lacks_vector, outcome));
                     }
                 }
                 Err(error) => {
                     let problem = error.to_problem();
                     for index in indexes {
-                        results[index] = Some(failed_result(&requested[index], problem.clone()));
+                        results[index] = Some(failed_result(&ids[index], problem.clone()));
                     }
                     errors.push(error);
                 }
@@ -101,7 +89,6 @@ impl Writer {
             tracing::warn!(error = error_chain(error), "failed to write a batch to a shard");
         }
         if let Some(copies) = copies {
-            let ids: Vec<EntryId> = requested.into_iter().map(|entry| entry.id).collect();
             // Propagate even if every entry was rejected: an earlier attempt at the same batch may
             // have missed a copy.
             copies.propagate(&ids, options.deadline).await?;
@@ -113,33 +100,25 @@ impl Writer {
         Ok(WriteResponse { written, failed, results, session, took_ms: started.elapsed().as_secs_f64() * 1_000.0 })
     }
 
-    /// Writes each shard's entries concurrently. A shard's failure is returned in its own result.
-    async fn write_shards(
+    /// Writes each shard's rows concurrently. A shard's failure, including a lack of replicas, is
+    /// returned in its own result.
+    async fn write_rows(
         &self,
         scope: &CollectionScope,
-        entries: Vec<NewEntry>,
+        ids: &[EntryId],
+        rows: &[WriteRow],
         rule: WriteRule,
         options: &WriteOptions,
-    ) -> Result<Vec<ShardWriteResult>, RequestError> {
-        let mut by_shard: BTreeMap<ShardId, (ShardTarget, Vec<usize>, Vec<WriteRow>)> = BTreeMap::new();
-        for (index, entry) in entries.into_iter().enumerate() {
-            let route = scope.route(&entry.namespace)?;
-            let (_, indexes, rows) = by_shard
-                .entry(route.shard)
-                .or_insert_with(|| (scope.shard_target(&self.workers, route), Vec::new(), Vec::new()));
-            indexes.push(index);
-            rows.push(to_write_row(entry));
-        }
-        let writes = by_shard.into_values().map(|(target, indexes, rows)| async move {
-            let rows = &rows;
-            let counters = CounterSet::for_write(&scope.name, rows.iter().map(|row| row.namespace.as_str()));
-            let write = |target: ShardTarget| async move {
-                write::write(&target.pool, &target.table, rows, rule, options.idempotency(), options.deadline).await
-            };
-            let result = self.write_shard(options, counters, &target, write).await;
-            ShardWriteResult { indexes, outcomes: result.and_then(unwrap_idempotent) }
-        });
-        Ok(join_all(writes).await)
+    ) -> Result<Vec<PartResult<RowOutcome>>, RequestError> {
+        let write = &|target: ShardTarget, units: Arc<[Unit]>| async move {
+            let (rows, idempotency) = (select(rows, &units), options.idempotent_part(&units));
+            write::write(&target.pool, &target.table, &rows, rule, idempotency, options.deadline).await
+        };
+        let write_part = |part: Part| async move {
+            self.check_quorum(&part.target)?;
+            self.write_part(options, part, write).await
+        };
+        PartRouter::new(self, scope, WriteItems::Entries(ids))?.run(write_part).await
     }
 }
 
@@ -188,31 +167,30 @@ fn validate_batch(batch: &WriteBatchRequest, scope: &CollectionScope) -> Result<
     if errors.is_empty() { Ok(()) } else { Err(RequestError::Invalid(errors)) }
 }
 
-fn entry_result(index: usize, requested: &RequestedEntry, outcome: RowOutcome) -> WriteResult {
+/// Returns an entry's result. `lacks_vector` is true if it cannot be inserted because it omits
+/// `vector`.
+fn entry_result(index: usize, id: &EntryId, lacks_vector: bool, outcome: RowOutcome) -> WriteResult {
     let (status, etag) = match outcome {
         RowOutcome::Created(etag) => (WriteStatus::Created, etag),
         RowOutcome::Updated(etag) => (WriteStatus::Updated, etag),
         RowOutcome::Unchanged(etag) => (WriteStatus::Unchanged, etag),
         RowOutcome::Exists(_) => {
-            return failed_result(requested, Problem::new(ProblemCode::AlreadyExists, "the entry already exists"));
+            return failed_result(id, Problem::new(ProblemCode::AlreadyExists, "the entry already exists"));
         }
-        RowOutcome::Missing if requested.lacks_vector => {
+        RowOutcome::Missing if lacks_vector => {
             let detail = validate::VECTOR_REQUIRED;
-            return failed_result(requested, Problem::invalid(format!("/entries/{index}/vector"), detail));
+            return failed_result(id, Problem::invalid(format!("/entries/{index}/vector"), detail));
         }
         RowOutcome::Missing => {
-            return failed_result(
-                requested,
-                Problem::new(ProblemCode::EntryNotFound, "the entry to update does not exist"),
-            );
+            return failed_result(id, Problem::new(ProblemCode::EntryNotFound, "the entry to update does not exist"));
         }
     };
-    let EntryId { namespace, key } = requested.id.clone();
+    let EntryId { namespace, key } = id.clone();
     WriteResult { namespace, key, status, version: Some(etag.version), etag: Some(etag), problem: None }
 }
 
-fn failed_result(requested: &RequestedEntry, problem: Problem) -> WriteResult {
-    let EntryId { namespace, key } = requested.id.clone();
+fn failed_result(id: &EntryId, problem: Problem) -> WriteResult {
+    let EntryId { namespace, key } = id.clone();
     WriteResult { namespace, key, status: WriteStatus::Failed, version: None, etag: None, problem: Some(problem) }
 }
 

@@ -25,8 +25,8 @@ pub(super) struct CommitPipeline<'a, P> {
 
 type CommitFuture<'a> = Pin<Box<dyn Future<Output = (IdHashes, Result<CommitOutcome, RequestError>)> + Send + 'a>>;
 
-/// The number of committed rows, and the result of propagating them to the other groups' copies if
-/// the collection is a reference collection. The rows count as written even if propagation failed.
+/// The number of committed rows, and the result of the rest of the batch: writing to its other
+/// shards, or propagating a reference collection's rows. The rows count as written in any case.
 pub(super) type CommitOutcome = (u64, Result<(), RequestError>);
 
 /// The hashes of a batch's entry IDs. A collision only makes a batch wait unnecessarily.
@@ -63,10 +63,10 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
     pub(super) async fn wait_for_commit(&mut self) -> Result<(), RequestError> {
         let Some((ids, result)) = self.in_flight.next().await else { return std::future::pending().await };
         self.in_flight_ids.retain(|id| !ids.0.contains(id));
-        let (rows, propagation) = result?;
+        let (rows, rest) = result?;
         self.state.written += rows;
         (self.on_progress)(self.state);
-        propagation
+        rest
     }
 
     /// Waits for all batches, even after a failure, so that every committed row is counted. Returns

@@ -6,21 +6,23 @@
 //! Every group (a primary and its standbys) has a full copy of a *reference* collection. A delete
 //! goes to its *authoritative* copy, which serves reads, and is then propagated to the others.
 //! `begin_reference_write` takes the writer lock for this, and returns `None` for a sharded
-//! collection. A `CounterSet` lists the write counters that invalidate cached search results.
+//! collection.
 
+use super::parts::{Part, PartRouter, WriteItems, select, total_count};
 use super::reference::MatchingIds;
-use super::{WriteOptions, Writer, merge_errors, unwrap_idempotent, write_with_retry};
+use super::{WriteOptions, Writer};
+use crate::postgres::pool::{ShardError, WriteOutput};
 use crate::postgres::sql::delete;
 use crate::postgres::sql::idempotency::IdempotentOutcome;
+use crate::postgres::sql::matching_keys::KeySelection;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
-use atoll_core::consistency::CounterSet;
 use atoll_core::filter::{self, Expr};
+use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::api::entry::{DeleteEntriesRequest, EntryId};
 use atoll_proto::types::limits;
-use atoll_proto::{CollectionName, Namespace, ShardId};
-use futures::future::join_all;
-use std::collections::BTreeMap;
+use atoll_proto::{CollectionName, Namespace};
+use std::sync::Arc;
 
 impl Writer {
     /// Deletes entries by ID or by filter, and returns how many were deleted.
@@ -45,7 +47,7 @@ impl Writer {
                     return Err(RequestError::invalid("/ids", detail));
                 }
                 self.claim_idempotency_key(&scope, options).await?;
-                self.delete_by_ids(&mut scope, ids, options).await
+                self.delete_by_ids(&mut scope, &ids, options).await
             }
             DeleteEntriesRequest { ids: None, namespace: Some(namespace), filter, limit } => {
                 let limit = limit.unwrap_or(limits::MAX_DELETE_ENTRIES);
@@ -81,20 +83,23 @@ impl Writer {
         scope.authorize_namespaces(std::iter::once(namespace))?;
         self.claim_idempotency_key(&scope, options).await?;
         let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
-        let result = self.delete_by_filter(&scope, namespace, None, None, options).await?;
-        match (copies, &result) {
-            (Some(copies), IdempotentOutcome::Executed(_)) => {
-                copies.propagate_namespace_delete(namespace, options.deadline).await?
-            }
+        let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
+            delete_part(&target, &buckets, namespace, None, None, options).await
+        };
+        let parts = self.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
+        let is_replayed = parts.iter().any(|part| part.is_replayed);
+        let deleted = total_count(parts, "delete")?;
+        match copies {
             // Other clients may have written to the namespace since the original request, so
             // propagate the authoritative copy's current rows.
-            (Some(mut copies), IdempotentOutcome::Replayed(_)) => {
+            Some(mut copies) if is_replayed => {
                 let MatchingIds { any_copy, .. } = copies.matching_ids(namespace, None, None, options.deadline).await?;
                 copies.propagate(&any_copy, options.deadline).await?;
             }
-            (Some(_), IdempotentOutcome::KeyReused) | (None, _) => {}
+            Some(copies) => copies.propagate_namespace_delete(namespace, options.deadline).await?,
+            None => {}
         }
-        unwrap_idempotent(result)
+        Ok(deleted)
     }
 
     /// Deletes up to `limit` of a namespace's entries that match `filter`. For a reference
@@ -109,123 +114,101 @@ impl Writer {
     ) -> Result<u64, RequestError> {
         let filter = Some(filter);
         let Some(mut copies) = self.begin_reference_write(scope, options.deadline).await? else {
-            return unwrap_idempotent(self.delete_by_filter(scope, namespace, filter, Some(limit), options).await?);
+            return self.delete_in_turn(scope, namespace, filter, limit, options).await;
         };
         // Delete by ID, so that every copy loses the same entries. `any_copy` adds the matches that
         // an interrupted delete left in the other copies.
         let MatchingIds { authoritative, any_copy } =
             copies.matching_ids(namespace, filter, Some(limit), options.deadline).await?;
-        let (ids, target) = (&authoritative, scope.shard_target(&self.workers, scope.route(namespace)?));
-        let counters = CounterSet::for_write(&scope.name, [namespace.as_str()]);
+        let ids = &authoritative;
         // Apply the filter again: a write that waits for a failover may run after other writes, and
         // a row may no longer match.
-        let write = |target: ShardTarget| async move {
-            delete::by_ids(&target.pool, &target.table, ids, filter, options.idempotency(), options.deadline).await
+        let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
+            let idempotency = options.idempotent_part(&buckets);
+            delete::by_ids(&target.pool, &target.table, ids, filter, idempotency, options.deadline).await
         };
-        let deleted = unwrap_idempotent(self.write_shard(options, counters, &target, write).await?)?;
+        let parts = self.write_parts(scope, WriteItems::Namespace(namespace), options, write).await?;
+        let deleted = total_count(parts, "delete")?;
         copies.propagate(&any_copy, options.deadline).await?;
         Ok(deleted)
     }
 
-    /// Deletes a namespace's entries that match `filter`. `None` means no filter or no limit. For a
-    /// reference collection, this affects only the authoritative copy.
-    async fn delete_by_filter(
+    /// Deletes matching entries from one shard after another, until `limit` entries are deleted or a
+    /// shard fails.
+    ///
+    /// The shards are visited in bucket order. Whatever the layout, a retry therefore replays all
+    /// recorded counts before it deletes anything.
+    async fn delete_in_turn(
         &self,
         scope: &CollectionScope,
         namespace: &Namespace,
         filter: Option<&Expr>,
-        limit: Option<u32>,
+        limit: u32,
         options: &WriteOptions,
-    ) -> Result<IdempotentOutcome<u64>, RequestError> {
-        let target = scope.shard_target(&self.workers, scope.route(namespace)?);
-        let counters = CounterSet::for_write(&scope.name, [namespace.as_str()]);
-        let write = |target: ShardTarget| async move {
-            delete::by_filter(
-                &target.pool,
-                &target.table,
-                namespace,
-                filter,
-                limit,
-                options.idempotency(),
-                options.deadline,
-            )
-            .await
-        };
-        self.write_shard(options, counters, &target, write).await
+    ) -> Result<u64, RequestError> {
+        let mut router = PartRouter::new(self, scope, WriteItems::Namespace(namespace))?;
+        router.check_quorum()?;
+        let (mut parts, mut remaining) = (Vec::new(), limit);
+        while remaining > 0 && !router.is_done() {
+            let limit = Some(remaining);
+            let write = &|target: ShardTarget, buckets: Arc<[Unit]>| async move {
+                delete_part(&target, &buckets, namespace, filter, limit, options).await
+            };
+            let finished = router.run_next(1, |part: Part| self.write_part(options, part, write)).await?;
+            for part in finished {
+                remaining = match &part.values {
+                    Ok(counts) => {
+                        let deleted: u64 = counts.iter().sum();
+                        remaining.saturating_sub(u32::try_from(deleted).unwrap_or(u32::MAX))
+                    }
+                    Err(_) => 0,
+                };
+                parts.push(part);
+            }
+        }
+        let mut result = total_count(parts, "delete");
+        if let Err(RequestError::PartialWrite { untried, .. }) = &mut result {
+            *untried = router.pending_count();
+        }
+        result
     }
 
     async fn delete_by_ids(
         &self,
         scope: &mut CollectionScope,
-        ids: Vec<EntryId>,
+        ids: &[EntryId],
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
         let copies = self.begin_reference_write(scope, options.deadline).await?;
-        let scope = &*scope;
-        let propagated_ids = if copies.is_some() { ids.clone() } else { Vec::new() };
-        let mut by_shard: BTreeMap<ShardId, (ShardTarget, Vec<EntryId>)> = BTreeMap::new();
-        for id in ids {
-            let route = scope.route(&id.namespace)?;
-            let shard_entry =
-                by_shard.entry(route.shard).or_insert_with(|| (scope.shard_target(&self.workers, route), Vec::new()));
-            shard_entry.1.push(id);
-        }
-        by_shard.values().try_for_each(|(target, _)| self.check_quorum(target))?;
-        let total = by_shard.len();
-        let deletes = by_shard.into_values().map(|(target, ids)| async move {
-            let ids = &ids;
-            let counters = CounterSet::for_write(&scope.name, ids.iter().map(|id| id.namespace.as_str()));
-            let write = |target: ShardTarget| async move {
-                delete::by_ids(&target.pool, &target.table, ids, None, options.idempotency(), options.deadline).await
-            };
-            let result = write_with_retry(self, options.for_shard(), counters, &target, write).await;
-            result.map_err(|error| target.write_error(error)).and_then(unwrap_idempotent)
-        });
-        let mut deleted = 0;
-        let mut errors = Vec::new();
-        for result in join_all(deletes).await {
-            match result {
-                Ok(count) => deleted += count,
-                Err(error) => errors.push(error),
-            }
-        }
-        let any_succeeded = errors.len() < total;
-        if let Some(error) = merge_errors(errors, total) {
-            return Err(if any_succeeded { into_partial_delete(error) } else { error });
-        }
+        let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
+            let ids: Vec<EntryId> = select(ids, &units).into_iter().cloned().collect();
+            let idempotency = options.idempotent_part(&units);
+            delete::by_ids(&target.pool, &target.table, &ids, None, idempotency, options.deadline).await
+        };
+        let parts = self.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
+        let deleted = total_count(parts, "delete")?;
         if let Some(copies) = copies {
-            copies.propagate(&propagated_ids, options.deadline).await?;
+            copies.propagate(ids, options.deadline).await?;
         }
         Ok(deleted)
     }
 }
 
-/// Marks a shard failure as a partial delete, so that the client does not assume that nothing was
-/// deleted.
-fn into_partial_delete(error: RequestError) -> RequestError {
-    if let RequestError::ShardsFailed { failures, total, cause } = error {
-        RequestError::PartialDelete { failures, total, cause }
-    } else {
-        error
+/// Deletes at most `limit` matching entries in `buckets` from one shard. The shard holds other
+/// buckets only if it was resharded after a part of the request had finished.
+async fn delete_part(
+    target: &ShardTarget,
+    buckets: &[Unit],
+    namespace: &Namespace,
+    filter: Option<&Expr>,
+    limit: Option<u32>,
+    options: &WriteOptions,
+) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
+    let (idempotency, deadline) = (options.idempotent_part(buckets), options.deadline);
+    if buckets.len() == target.route.range.buckets().len() {
+        return delete::by_filter(&target.pool, &target.table, namespace, filter, limit, idempotency, deadline).await;
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::postgres::pool::ShardError;
-    use atoll_proto::api::problem::{ProblemCode, ShardFailure};
-
-    #[test]
-    fn partial_delete_is_not_reported_as_rejected() {
-        let failure = ShardFailure { shard: ShardId(1), group: "g".to_owned(), reason: "overloaded".to_owned() };
-        let overloaded = || Box::new(ShardError::Overloaded { worker: "w".to_owned() });
-        let rejected = RequestError::ShardsFailed { failures: vec![failure], total: 3, cause: overloaded() };
-        assert_eq!(rejected.to_problem().code, ProblemCode::Overloaded);
-        let problem = into_partial_delete(rejected).to_problem();
-        assert_eq!((problem.code, problem.failures.len()), (ProblemCode::ShardUnavailable, 1));
-        assert!(problem.detail.contains("1 of 3 shards"), "{}", problem.detail);
-        let unknown = into_partial_delete(RequestError::OutcomeUnknown { cause: overloaded() });
-        assert_eq!(unknown.to_problem().code, ProblemCode::WriteOutcomeUnknown);
-    }
+    let selection = KeySelection { namespace, filter, candidates: None, buckets };
+    // Boxing keeps this rare path from enlarging the future of every delete.
+    Box::pin(delete::in_buckets(&target.pool, &target.table, selection, limit, idempotency, deadline)).await
 }

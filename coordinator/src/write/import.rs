@@ -10,17 +10,19 @@ use super::commit_pipeline::{CommitOutcome, CommitPipeline, IdHashes};
 use super::embed::VectorSlot;
 use super::import_line;
 use super::lines::{InputLine, LineSplitter};
+use super::parts::{Part, PartOutcome, PartRouter, WriteItems, select};
 use super::validate::EntryFields;
-use super::{ShardWriteOptions, WriteSession, Writer, validate, write_with_retry};
+use super::{ShardWriteOptions, WriteSession, Writer, merge_errors, validate, write_with_retry};
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::copy;
+use crate::postgres::sql::idempotency::IdempotentOutcome;
 use crate::postgres::sql::write::{RestoredFields, WriteRow};
 use crate::routing::error::{RequestError, abbreviate_error};
 use crate::routing::failover_retry::WaitPermit;
 use crate::routing::json_input;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::write::json_size::estimate_parsed_bytes;
-use atoll_core::consistency::{CounterSet, SessionToken};
+use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::NamespaceGrant;
 use atoll_core::routing::retry::WriteKind;
 use atoll_proto::api::backup::{BackupEntry, EntrySystemFields};
@@ -90,21 +92,19 @@ pub struct ImportState {
     pub session: SessionToken,
 }
 
+/// The buffered rows of one shard, in the layout with which the import started. All lines with the
+/// same ID therefore stay in order. The rows are routed by the current layout when they commit.
+#[derive(Default)]
 struct ImportBatch {
-    target: ShardTarget,
     rows: Vec<WriteRow>,
+    /// The ID of each row.
+    entry_ids: Vec<EntryId>,
     /// The hashes of the rows' entry IDs. Batches that share an ID never commit concurrently.
     ids: IdHashes,
     /// The size of the batch's NDJSON lines.
     text_bytes: usize,
     /// The estimated size of the parsed rows.
     memory_bytes: usize,
-}
-
-impl ImportBatch {
-    fn new(target: ShardTarget) -> Self {
-        Self { target, rows: Vec::new(), ids: IdHashes::default(), text_bytes: 0, memory_bytes: 0 }
-    }
 }
 
 impl Writer {
@@ -206,11 +206,9 @@ impl Writer {
                         continue;
                     }
                 };
-                let route = scope.route(&entry.namespace)?;
-                let shard = route.shard;
-                let batch = open_batches
-                    .entry(shard)
-                    .or_insert_with(|| ImportBatch::new(scope.shard_target(&self.workers, route)));
+                let shard = scope.route(&entry.namespace, entry.key.as_str())?.shard;
+                let batch = open_batches.entry(shard).or_default();
+                batch.entry_ids.push(EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() });
                 pipeline.add_entry_id(&mut batch.ids, &entry);
                 batch.text_bytes += line.len();
                 batch.memory_bytes += memory_bytes;
@@ -227,28 +225,27 @@ impl Writer {
                 };
                 if let Some(batch) = shard_to_flush.and_then(|shard| open_batches.remove(&shard)) {
                     buffered_bytes -= batch.memory_bytes;
-                    let ImportBatch { target, rows, ids, .. } = batch;
-                    pipeline.submit(ids, Box::pin(self.commit_batch(scope, session, target, rows))).await?;
+                    let ImportBatch { rows, entry_ids, ids, .. } = batch;
+                    pipeline.submit(ids, Box::pin(self.commit_batch(scope, session, entry_ids, rows))).await?;
                 }
             }
         }
-        for ImportBatch { target, rows, ids, .. } in open_batches.into_values() {
-            pipeline.submit(ids, Box::pin(self.commit_batch(scope, session, target, rows))).await?;
+        for ImportBatch { rows, entry_ids, ids, .. } in open_batches.into_values() {
+            pipeline.submit(ids, Box::pin(self.commit_batch(scope, session, entry_ids, rows))).await?;
         }
         Ok(())
     }
 
-    /// Embeds the rows that omit their vector, and writes the batch, retrying transient failures. A
-    /// random batch ID ensures that it is applied only once.
+    /// Embeds the rows that omit their vector, and writes the batch.
     ///
     /// A reference collection has a full copy in every group. Its batch is written to the
     /// authoritative copy under the collection's writer lock, and then propagated to the other
-    /// copies. Returns the number of committed rows and the result of that propagation.
+    /// copies.
     async fn commit_batch(
         &self,
         scope: &CollectionScope,
         session: &WriteSession,
-        mut target: ShardTarget,
+        ids: Vec<EntryId>,
         mut rows: Vec<WriteRow>,
     ) -> Result<CommitOutcome, RequestError> {
         let omits_vectors = rows.iter().any(|row| row.vector.is_none());
@@ -266,16 +263,42 @@ impl Writer {
         let copies = self.lock_reference_collection(scope, Instant::now() + BATCH_TIMEOUT).await?;
         // Check that the collection still exists, because the wait for the lock may have been long.
         original.refresh(&self.routing_watch)?;
-        target = match &copies {
-            Some(copies) => copies.authoritative().clone(),
-            None => self.refresh_target(target),
-        };
+        let router = PartRouter::new(self, scope, WriteItems::Entries(&ids))?;
+        let rows = rows.as_slice();
+        let parts = router.run(|part: Part| self.copy_part(original, session, part, rows)).await?;
+        let (part_count, mut written, mut errors) = (parts.len(), 0, Vec::new());
+        for part in parts {
+            match part.values {
+                Ok(_) => written += part.units.len() as u64,
+                Err(error) => errors.push(error),
+            }
+        }
+        match (merge_errors(errors, part_count), copies) {
+            (Some(error), _) if written == 0 => Err(error),
+            (Some(error), _) => Ok((written, Err(error))),
+            (None, Some(copies)) => Ok((written, copies.propagate(&ids, Instant::now() + BATCH_TIMEOUT).await)),
+            (None, None) => Ok((written, Ok(()))),
+        }
+    }
+
+    /// Writes one shard's part of a batch, retrying transient failures.
+    ///
+    /// A random batch ID ensures that the part is applied only once. Rows that are routed again get a
+    /// new ID, because resharding copies the recorded IDs to shards that hold other rows.
+    async fn copy_part(
+        &self,
+        scope: &CollectionScope,
+        session: &WriteSession,
+        part: Part,
+        rows: &[WriteRow],
+    ) -> Result<PartOutcome<()>, RequestError> {
+        let Part { mut target, units, counters } = part;
+        let rows = select(rows, &units);
         let batch_id = format!("{:032x}", rand::random::<u128>());
-        let (mut retry_deadline, mut in_doubt_error) = (None, None);
+        let mut retry_deadline = None;
+        let mut in_doubt_error: Option<ShardError> = None;
         loop {
             let (rows, batch_id) = (&rows, &batch_id);
-            // The write increments these counters, which invalidates cached search results.
-            let counters = CounterSet::for_write(&scope.name, rows.iter().map(|row| row.namespace.as_str()));
             let write = |target: ShardTarget| async move {
                 copy::import(&target.pool, &target.table, rows, batch_id, Instant::now() + BATCH_TIMEOUT).await
             };
@@ -286,8 +309,15 @@ impl Writer {
                 deadline: Instant::now() + BATCH_TIMEOUT,
                 kind: WriteKind::Idempotent,
             };
-            match write_with_retry(self, options, counters, &target, write).await {
-                Ok(()) => break,
+            match write_with_retry(self, options, counters.clone(), &target, write).await {
+                Ok(()) => return Ok(PartOutcome::Finished(IdempotentOutcome::Executed(Vec::new()))),
+                // Under a new ID, rows that may have committed could overwrite later writes.
+                Err(error) if self.needs_rerouting(&target, &error) => {
+                    return match in_doubt_error {
+                        Some(in_doubt_error) => Err(target.write_error(in_doubt_error)),
+                        None => Ok(PartOutcome::Resharded),
+                    };
+                }
                 Err(
                     error @ (ShardError::Unreachable { .. }
                     | ShardError::ConnectionLost { .. }
@@ -299,21 +329,13 @@ impl Writer {
                 ) if Instant::now() < *retry_deadline.get_or_insert_with(|| Instant::now() + WORKER_RETRY_TIMEOUT) => {
                     in_doubt_error = in_doubt_error.or_else(|| error.outcome_unknown().then_some(error));
                     tokio::time::sleep(Duration::from_millis(250)).await;
-                    original.refresh(&self.routing_watch)?;
+                    scope.refresh(&self.routing_watch)?;
                     target = self.refresh_target(target);
                 }
                 // If an earlier attempt's outcome is unknown, report that: it may have committed.
                 Err(error) => return Err(target.write_error(in_doubt_error.unwrap_or(error))),
             }
         }
-        let propagation = match copies {
-            Some(copies) => {
-                let ids: Vec<EntryId> = rows.iter().filter_map(WriteRow::id).collect();
-                copies.propagate(&ids, Instant::now() + BATCH_TIMEOUT).await
-            }
-            None => Ok(()),
-        };
-        Ok((rows.len() as u64, propagation))
     }
 }
 

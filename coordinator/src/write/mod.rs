@@ -2,7 +2,8 @@
 //!
 //! Each shard's part of a write is one transaction on its primary. Shards are written concurrently,
 //! and there is no atomicity across them. This module holds the steps that all writes share:
-//! claiming the idempotency key, and retrying across shard moves and failovers.
+//! claiming the idempotency key, and retrying across shard moves and failovers. `parts` routes a
+//! write to its shards, and routes it again after resharding.
 //!
 //! A *cutover* is the end of a move, during which the shard rejects writes (it is *fenced*). A
 //! *reference* collection has a full copy on every group. Its writes are serialized by the *writer
@@ -17,6 +18,7 @@ mod import_line;
 pub(crate) mod json_size;
 mod lines;
 mod options;
+mod parts;
 mod quorum_check;
 mod reference;
 mod retry;
@@ -29,7 +31,6 @@ use crate::consistency::FreshnessTracker;
 use crate::embedding::Embedders;
 use crate::postgres::pool::{ShardError, TCP_USER_TIMEOUT, WorkerPools, WriteOutput};
 use crate::postgres::sql::idempotency;
-use crate::postgres::sql::idempotency::IdempotentOutcome;
 use crate::raft::CatalogNode;
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::{FAILOVER_WAIT_TIMEOUT, FailoverWaiter, WaitPermit, no_primary_error};
@@ -122,7 +123,7 @@ impl Writer {
     /// hashes to. Fails if a different request has used the key. Does nothing for a request without
     /// a key.
     async fn claim_idempotency_key(&self, scope: &CollectionScope, options: &WriteOptions) -> Result<(), RequestError> {
-        let Some(request) = options.idempotency() else { return Ok(()) };
+        let Some(request) = &options.idempotency else { return Ok(()) };
         let cutover_deadline = options.deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
         let failover_deadline = options.deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT);
         let mut scope = scope.clone();
@@ -141,12 +142,19 @@ impl Writer {
                 Ok(false) => return Err(RequestError::IdempotencyKeyReused),
                 Err(error) => error,
             };
+            // The shards that replace a resharded one have all of its claims.
+            let is_resharded = || target.is_resharded(&self.routing_watch) && Instant::now() < options.deadline;
+            if is_resharded() {
+                scope.routing = self.routing_watch.borrow().clone();
+                continue;
+            }
             match self.retry_action(WriteKind::KeyClaim, &target, &error, attempts) {
                 RetryAction::AwaitPrimary => {
-                    match self.failover.wait_for_primary(&target, failover_deadline, &options.wait_permit).await {
-                        Some(_) => scope.routing = self.routing_watch.borrow().clone(),
-                        None => return Err(target.read_error(error)),
+                    let found = self.failover.wait_for_primary(&target, failover_deadline, &options.wait_permit).await;
+                    if found.is_none() && !is_resharded() {
+                        return Err(target.read_error(error));
                     }
+                    scope.routing = self.routing_watch.borrow().clone();
                 }
                 // The key's shard is moving or has moved.
                 RetryAction::FollowShard
@@ -176,23 +184,6 @@ impl Writer {
             }
         }
     }
-
-    /// Executes one shard's part of a write, after checking that enough replicas are available to
-    /// acknowledge it.
-    ///
-    /// Imports call `write_with_retry` directly because they wait for the quorum. So do deletes by
-    /// ID, which check all shards before deleting from any.
-    async fn write_shard<T, F: Future<Output = Result<WriteOutput<T>, ShardError>>>(
-        &self,
-        options: &WriteOptions,
-        counters: CounterSet,
-        target: &ShardTarget,
-        write: impl Fn(ShardTarget) -> F,
-    ) -> Result<T, RequestError> {
-        self.check_quorum(target)?;
-        let result = write_with_retry(self, options.for_shard(), counters, target, write).await;
-        result.map_err(|error| target.write_error(error))
-    }
 }
 
 /// The options for one shard's part of a write.
@@ -204,7 +195,8 @@ struct ShardWriteOptions<'a> {
 }
 
 /// Runs one shard's write, and retries it where that is safe and may succeed: after a deadlock,
-/// once after a connection failure, after a shard move and after a failover.
+/// once after a connection failure, after a shard move and after a failover. It does not follow a
+/// resharded shard: the caller checks the error with [`Writer::needs_rerouting`].
 ///
 /// The write counters in `counters` let the result cache detect the write. They show it as in
 /// progress from before it is sent until its outcome is known. On success, its LSN is added to the
@@ -240,6 +232,7 @@ async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardErro
         attempts += 1;
         let error = match write(target.clone()).await {
             Ok(output) => break Ok(output),
+            Err(error) if writer.needs_rerouting(&target, &error) => break Err(error),
             Err(error) => error,
         };
         match writer.retry_action(kind, &target, &error, attempts) {
@@ -311,14 +304,6 @@ fn merge_errors(errors: Vec<RequestError>, shard_count: usize) -> Option<Request
         *total = shard_count;
     }
     Some(error)
-}
-
-/// Returns the result of an idempotent write, whether it was executed or replayed.
-fn unwrap_idempotent<T>(outcome: IdempotentOutcome<T>) -> Result<T, RequestError> {
-    match outcome {
-        IdempotentOutcome::Executed(value) | IdempotentOutcome::Replayed(value) => Ok(value),
-        IdempotentOutcome::KeyReused => Err(RequestError::IdempotencyKeyReused),
-    }
 }
 
 #[cfg(test)]

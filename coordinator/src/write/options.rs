@@ -1,10 +1,11 @@
 //! The per-request options of a write, and the session token that it returns.
 
 use super::ShardWriteOptions;
-use crate::postgres::sql::idempotency::IdempotentRequest;
+use crate::postgres::sql::idempotency::{IdempotentPart, IdempotentRequest};
 use crate::routing::failover_retry::WaitPermit;
 use atoll_core::consistency::{GroupPosition, SessionToken};
 use atoll_core::routing::grants::NamespaceGrant;
+use atoll_core::routing::outcome_record::Unit;
 use atoll_core::routing::retry::WriteKind;
 use atoll_proto::{CatalogVersion, GroupId};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -33,8 +34,9 @@ impl WriteOptions {
         ShardWriteOptions { session, wait_permit, deadline: *deadline, kind }
     }
 
-    pub(super) fn idempotency(&self) -> Option<&IdempotentRequest> {
-        self.idempotency.as_ref()
+    /// Identifies some units of this request. Returns `None` if it has no idempotency key.
+    pub(super) fn idempotent_part<'a>(&'a self, units: &'a [Unit]) -> Option<IdempotentPart<'a>> {
+        self.idempotency.as_ref().map(|request| IdempotentPart { request, units })
     }
 }
 

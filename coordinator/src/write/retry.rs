@@ -17,6 +17,13 @@ impl Writer {
         let failover_may_help = self.failover.failover_may_help(target, error);
         retry::decide(FailedWrite { kind, failure: classify(error), attempts, failover_may_help })
     }
+
+    /// Returns true if a write had no effect because resharding has replaced its shard. Retrying at
+    /// `target` cannot succeed, so the write must be routed again.
+    pub(super) fn needs_rerouting(&self, target: &ShardTarget, error: &ShardError) -> bool {
+        matches!(error, ShardError::Stale { .. } | ShardError::Fenced { .. } | ShardError::Unreachable { .. })
+            && target.is_resharded(&self.routing_watch)
+    }
 }
 
 /// Converts a missing-table error into a fenced-shard error, for a write that can no longer wait

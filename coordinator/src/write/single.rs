@@ -1,18 +1,22 @@
 //! Single-entry writes: put, patch and delete, each with an optional HTTP precondition.
 
 use super::embed::VectorSlot;
+use super::parts::WriteItems;
 use super::validate::EntryFields;
-use super::{WriteOptions, Writer, unwrap_idempotent, validate};
+use super::{WriteOptions, Writer, validate};
+use crate::postgres::pool::{ShardError, WriteOutput};
 use crate::postgres::sql::delete::DeleteOutcome;
+use crate::postgres::sql::idempotency::IdempotentOutcome;
 use crate::postgres::sql::patch::StoredFields;
 use crate::postgres::sql::write::{RowOutcome, WriteRow, WriteRule};
 use crate::postgres::sql::{delete, patch, write};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
-use atoll_core::consistency::CounterSet;
+use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::api::entry::{EntryBody, EntryId, EntryPatch, Metadata, WriteStatus};
 use atoll_proto::{CollectionName, ETag};
 use serde_json::Value;
+use std::sync::Arc;
 
 /// The condition under which a write is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +72,12 @@ impl Writer {
             Precondition::Exists => WriteRule::UpdateOnly,
             Precondition::Absent => WriteRule::InsertOnly,
         };
-        match self.write_one(&mut scope, id, row, rule, options).await? {
+        let (rows, options) = (&[&row], &*options);
+        let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
+            let idempotency = options.idempotent_part(&units);
+            write::write(&target.pool, &target.table, rows, rule, idempotency, options.deadline).await
+        };
+        match self.write_one(&mut scope, id, options, write).await?.unwrap_or(RowOutcome::Missing) {
             RowOutcome::Created(etag) => Ok((WriteStatus::Created, etag)),
             RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
             RowOutcome::Unchanged(etag) => Ok((WriteStatus::Unchanged, etag)),
@@ -134,26 +143,11 @@ impl Writer {
             validate::check_fields(&fields, settings, "", &mut errors);
             if errors.is_empty() { Ok(row) } else { Err(errors) }
         };
-        let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
-        let target = scope.shard_target(&self.workers, scope.route(&id.namespace)?);
-        let write = |target: ShardTarget| async move {
-            patch::patch(
-                &target.pool,
-                &target.table,
-                id,
-                if_match,
-                apply_patch,
-                options.idempotency(),
-                options.deadline,
-            )
-            .await
+        let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
+            let idempotency = options.idempotent_part(&units);
+            patch::patch(&target.pool, &target.table, id, if_match, apply_patch, idempotency, options.deadline).await
         };
-        let result = self.write_shard(options, counters_for(&scope, id), &target, write).await?;
-        let outcome = unwrap_idempotent(result.map_err(RequestError::Invalid)?)?;
-        if let Some(copies) = copies {
-            copies.propagate(std::slice::from_ref(id), options.deadline).await?;
-        }
-        match outcome {
+        match self.write_one(&mut scope, id, options, write).await?.unwrap_or(RowOutcome::Missing) {
             RowOutcome::Created(etag) | RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
             RowOutcome::Unchanged(etag) => Ok((WriteStatus::Unchanged, etag)),
             RowOutcome::Exists(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
@@ -186,17 +180,11 @@ impl Writer {
             }
         };
         self.claim_idempotency_key(&scope, options).await?;
-        let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
-        let target = scope.shard_target(&self.workers, scope.route(&id.namespace)?);
-        let write = |target: ShardTarget| async move {
-            delete::one(&target.pool, &target.table, id, if_match, options.idempotency(), options.deadline).await
+        let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
+            let idempotency = options.idempotent_part(&units);
+            delete::one(&target.pool, &target.table, id, if_match, idempotency, options.deadline).await
         };
-        let result = self.write_shard(options, counters_for(&scope, id), &target, write).await?;
-        let outcome = unwrap_idempotent(result)?;
-        if let Some(copies) = copies {
-            copies.propagate(std::slice::from_ref(id), options.deadline).await?;
-        }
-        match outcome {
+        match self.write_one(&mut scope, id, options, write).await?.unwrap_or(DeleteOutcome::Missing) {
             DeleteOutcome::Deleted => Ok(()),
             DeleteOutcome::Missing if precondition != Precondition::None => {
                 Err(RequestError::VersionMismatch { current: None })
@@ -217,33 +205,24 @@ impl Writer {
         Ok(scope)
     }
 
-    /// Writes one row. For a reference collection, also propagates it to the other groups' copies.
-    async fn write_one(
+    /// Runs `write` on the entry's shard, and returns the entry's outcome if there is one. For a
+    /// reference collection, also propagates the entry to the other groups' copies.
+    async fn write_one<T, F: Future<Output = Result<WriteOutput<IdempotentOutcome<T>>, ShardError>>>(
         &self,
         scope: &mut CollectionScope,
         id: &EntryId,
-        row: WriteRow,
-        rule: WriteRule,
         options: &WriteOptions,
-    ) -> Result<RowOutcome, RequestError> {
+        write: impl Fn(ShardTarget, Arc<[Unit]>) -> F,
+    ) -> Result<Option<T>, RequestError> {
+        let ids = std::slice::from_ref(id);
         let copies = self.begin_reference_write(scope, options.deadline).await?;
-        let target = scope.shard_target(&self.workers, scope.route(&id.namespace)?);
-        let rows = &[row];
-        let write = |target: ShardTarget| async move {
-            write::write(&target.pool, &target.table, rows, rule, options.idempotency(), options.deadline).await
-        };
-        let result = self.write_shard(options, counters_for(scope, id), &target, write).await?;
-        let outcomes = unwrap_idempotent(result)?;
+        let mut parts = self.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
+        let outcome = parts.pop().expect("a write of one entry has one part").values?.pop();
         if let Some(copies) = copies {
-            copies.propagate(std::slice::from_ref(id), options.deadline).await?;
+            copies.propagate(ids, options.deadline).await?;
         }
-        Ok(outcomes.first().copied().unwrap_or(RowOutcome::Missing))
+        Ok(outcome)
     }
-}
-
-/// Returns the write counters through which a write to `id` invalidates cached search results.
-fn counters_for(scope: &CollectionScope, id: &EntryId) -> CounterSet {
-    CounterSet::for_write(&scope.name, [id.namespace.as_str()])
 }
 
 fn build_patched_row(id: &EntryId, stored: StoredFields, patch: &EntryPatch) -> WriteRow {

@@ -1,27 +1,30 @@
-//! Updates by filter. A namespace is on one shard, so an update is a single transaction.
+//! Updates by filter. An update is one transaction on each of the namespace's shards.
 
+use super::parts::{PartResult, WriteItems, total_count};
 use super::reference::MatchingIds;
 use super::single::merge_patch;
 use super::validate::{self, EntryFields};
-use super::{WriteOptions, Writer, unwrap_idempotent};
-use crate::postgres::sql::update::{self, FilterUpdate, MergeMetadata, UpdateRejection};
+use super::{WriteOptions, Writer};
+use crate::postgres::sql::update::{self, FilterUpdate, MergeMetadata};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
-use atoll_core::consistency::CounterSet;
 use atoll_core::filter;
+use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::api::entry::Metadata;
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdatePatch};
 use atoll_proto::types::limits::MAX_UPDATE_ENTRIES;
 use atoll_proto::{CollectionName, CollectionSettings};
+use std::sync::Arc;
 
 impl Writer {
     /// Patches all of a namespace's entries that match a filter, and returns how many changed.
     ///
     /// # Errors
     ///
-    /// Fails if the request is invalid or not authorized, or if the shard fails. Also fails, and
-    /// changes nothing, if too many entries match or the patch would make one of them invalid.
+    /// Fails if the request is invalid or not authorized, or if a shard fails. Also fails if too
+    /// many of a shard's entries match, or the patch would make one of them invalid. That shard then
+    /// changes nothing, but the other shards of a spread namespace keep their changes.
     pub async fn update_entries(
         &self,
         collection: &CollectionName,
@@ -63,13 +66,12 @@ impl Writer {
             merge: merge.as_ref().map(|merge| merge as MergeMetadata<'_>),
             tags: patch.tags.as_deref(),
         };
-        let target = scope.shard_target(&self.workers, scope.route(namespace)?);
-        let counters = CounterSet::for_write(&scope.name, [namespace.as_str()]);
-        let write = |target: ShardTarget| async move {
-            update::by_filter(&target.pool, &target.table, update, options.idempotency(), options.deadline).await
+        let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
+            let idempotency = options.idempotent_part(&buckets);
+            update::by_filter(&target.pool, &target.table, update, &buckets, idempotency, options.deadline).await
         };
-        let result = self.write_shard(options, counters, &target, write).await?;
-        let updated = unwrap_idempotent(result.map_err(rejection_error)?)?;
+        let parts = self.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
+        let updated = total_updated(parts)?;
         if let (Some(copies), Some(MatchingIds { any_copy, .. })) = (copies, &matches) {
             copies.propagate(any_copy, options.deadline).await?;
         }
@@ -100,22 +102,26 @@ fn merge_metadata(
     let fields = EntryFields { value: None, metadata: Some(&metadata), tags: None, vector: None };
     validate::check_fields(&fields, settings, "/patch", &mut errors);
     for error in &mut errors {
-        error.detail = format!("no entry was updated, because after patching entry {key:?}, {}", error.detail);
+        error.detail = format!("after patching entry {key:?}, {}", error.detail);
     }
     if errors.is_empty() { Ok(metadata) } else { Err(errors) }
 }
 
-fn rejection_error(rejection: UpdateRejection) -> RequestError {
-    match rejection {
-        UpdateRejection::TooManyEntries => {
-            let detail = format!(
-                "no entry was updated, because the filter matches more than {MAX_UPDATE_ENTRIES} entries; split the \
-                 update, for example by ranges of key"
-            );
-            RequestError::invalid("/filter", detail)
+/// Adds up the shards' counts. If a shard rejected the update, the error states whether other shards
+/// applied it.
+fn total_updated(parts: Vec<PartResult<u64>>) -> Result<u64, RequestError> {
+    let (applied, total) = (parts.iter().filter(|part| part.values.is_ok()).count(), parts.len());
+    let mut result = total_count(parts, "update");
+    if let Err(RequestError::Invalid(errors)) = &mut result {
+        let effect = match applied {
+            0 => "no entry was updated".to_owned(),
+            _ => format!("the update was applied on only {applied} of the namespace's {total} shards"),
+        };
+        for error in errors {
+            error.detail = format!("{effect}, because {}", error.detail);
         }
-        UpdateRejection::InvalidMetadata(errors) => RequestError::Invalid(errors),
     }
+    result
 }
 
 #[cfg(test)]
@@ -124,6 +130,18 @@ mod tests {
     use super::*;
     use atoll_proto::types::limits::MAX_METADATA_BYTES;
     use serde_json::{Value, json};
+
+    #[test]
+    fn rejection_states_whether_other_shards_were_updated() {
+        let part = |values| PartResult { units: Vec::new().into(), values, is_replayed: false };
+        let rejected = || part(Err(RequestError::invalid("/filter", "it is too broad")));
+        let detail = |parts| total_updated(parts).unwrap_err().to_problem().detail;
+        assert_eq!(detail(vec![rejected(), rejected()]), "no entry was updated, because it is too broad");
+        assert_eq!(
+            detail(vec![part(Ok(vec![3])), rejected()]),
+            "the update was applied on only 1 of the namespace's 2 shards, because it is too broad"
+        );
+    }
 
     #[test]
     fn size_limit_applies_to_the_merged_metadata() {

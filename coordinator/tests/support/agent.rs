@@ -73,6 +73,7 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
         bytes: 0,
         tables: Vec::new(),
         stats_age_seconds: None,
+        query_loads: Default::default(),
         quantized_indexes: Vec::new(),
         text_indexes: Vec::new(),
         index_memory_limit_bytes: 0,

@@ -1,7 +1,7 @@
 //! Request and response types of the cluster administration and health endpoints.
 
 use crate::api::index_build::HnswBuild;
-use crate::{CatalogVersion, CoordinatorId, Generation, ShardId};
+use crate::{CatalogVersion, CoordinatorId, Generation, Namespace, ShardId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -20,7 +20,7 @@ pub struct ClusterInfo {
     pub applied_index: u64,
     /// The latest catalog version on this coordinator.
     pub catalog_version: CatalogVersion,
-    /// The number of shards on the hash ring.
+    /// The current number of shards, including dedicated ones.
     pub shard_count: u32,
     /// The number of groups that must register before shards are first placed.
     pub initial_groups: u32,
@@ -233,15 +233,21 @@ pub struct ShardInfo {
     pub shard: ShardId,
     /// The group that owns the shard.
     pub group: String,
-    /// The fencing token of the shard's assignment to its group. It increases when the shard moves.
+    /// The fencing token of the shard's assignment to its group. It increases when the shard moves
+    /// or is resharded.
     pub generation: Generation,
     /// The PostgreSQL schema that contains the shard's tables.
     pub schema: String,
+    /// The namespace that the shard is dedicated to. Null for a shared shard.
+    pub namespace: Option<Namespace>,
+    /// The number of hash ring points that a shared shard owns: 256 at first, and half as many after
+    /// each split. Null for a dedicated shard.
+    pub ring_points: Option<u32>,
     /// The rows in the shard's tables at the last count. Null until every table has been counted.
     pub rows: Option<u64>,
     /// The size of the shard's tables, in bytes. Null until every table has been counted.
     pub bytes: Option<u64>,
-    /// The ID of the shard's move in progress, if any.
+    /// The ID of the shard's move or resharding job in progress, if any.
     #[serde(rename = "move")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub move_id: Option<u64>,

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "lowercase")]
 pub enum Distribution {
     /// Entries are sharded by the hash of their namespace. All such collections are co-located: a
-    /// namespace maps to the same shard in each of them.
+    /// namespace maps to the same shards in each of them.
     #[default]
     Hash,
     /// Every group stores a full copy. Intended for small tables that are joined with sharded ones.
@@ -286,7 +286,8 @@ pub struct CollectionInfo {
     /// The collection's settings.
     #[serde(flatten)]
     pub settings: CollectionSettings,
-    /// The number of entries at the last count. Null if the API key is limited to some namespaces.
+    /// The number of entries at the last count. Null if the API key is limited to some namespaces,
+    /// and after resharding until the new shards have been counted.
     #[serde(default)]
     pub entries: Option<u64>,
     /// The size of the collection's tables and indexes on disk, in bytes. Null if `entries` is

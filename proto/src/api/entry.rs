@@ -428,13 +428,15 @@ pub struct NamespacePage {
 pub struct NamespaceInfo {
     /// The namespace's name.
     pub namespace: Namespace,
-    /// The shard that the namespace hashes to. Null for a reference collection, of which every
-    /// group has a full copy.
+    /// The first of `shards`. Null for a reference collection, of which every group has a full copy.
     pub shard: Option<ShardId>,
-    /// The group that owns the shard. For a reference collection, the group whose copy serves
+    /// The shards that store the namespace, in ascending order: several if it is spread, and none
+    /// for a reference collection.
+    pub shards: Vec<ShardId>,
+    /// The group that owns `shard`. For a reference collection, the group whose copy serves
     /// reads.
     pub group: String,
-    /// The PostgreSQL schema that contains the table.
+    /// The PostgreSQL schema that contains the table of `shard`.
     pub schema: String,
     /// The number of entries in the namespace. Null if counting failed or timed out.
     pub count: Option<u64>,

@@ -113,6 +113,10 @@ pub enum FindingCode {
     RecallBelowTarget,
     /// One shard is much larger than the others.
     ShardSkew,
+    /// One namespace makes its shard larger than the rebalance policy's `max_shard_bytes`.
+    NamespaceOversized,
+    /// One of many namespaces receives most of a high request rate.
+    NamespaceHot,
     /// A move has stalled, or repeatedly fails to verify or cut over.
     MoveStuck,
     /// A move has ended, but a server still has objects that the move left behind.

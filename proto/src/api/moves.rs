@@ -1,7 +1,7 @@
 //! Request and response types of the shard move endpoints. `docs/explanation/moves.md` describes
 //! the protocol.
 
-use crate::{MoveId, ShardId};
+use crate::{MoveId, Namespace, ShardId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -10,6 +10,35 @@ pub const DEFAULT_MAX_WRITE_PAUSE_MS: u32 = 500;
 /// Valid values of `max_write_pause_ms`. A blocked write waits longer than the upper bound, unless
 /// its own deadline expires first.
 pub const MAX_WRITE_PAUSE_MS_RANGE: std::ops::RangeInclusive<u32> = 50..=4_000;
+
+/// The purpose of a move job. All kinds have the same phases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum MoveKind {
+    /// Transfers a whole shard to another group.
+    Move,
+    /// Gives half of a shard to a new shard.
+    Split,
+    /// Gives a namespace a shard of its own.
+    Isolate,
+    /// Distributes a namespace over several shards by key.
+    Spread,
+    /// Returns an isolated or spread namespace to the shard that it hashes to.
+    Merge,
+}
+
+impl fmt::Display for MoveKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Move => "move",
+            Self::Split => "split",
+            Self::Isolate => "isolate",
+            Self::Spread => "spread",
+            Self::Merge => "merge",
+        })
+    }
+}
 
 /// The phase of a shard move. A successful move goes from `planned` to `done` in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -119,6 +148,34 @@ pub struct StartMoveRequest {
     pub max_write_pause_ms: u32,
 }
 
+/// Body of `POST /v1/admin/shards/{shard}/split` and `POST /v1/admin/namespaces/{namespace}/isolate`,
+/// which both create one shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewShardRequest {
+    /// The name of the new shard's group. Defaults to the active group with the fewest shards for its
+    /// capacity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
+    /// The longest that the cutover may pause writes, in milliseconds: 50 to 4000, default 500.
+    #[serde(default = "default_max_write_pause_ms")]
+    pub max_write_pause_ms: u32,
+}
+
+/// Body of `POST /v1/admin/namespaces/{namespace}/spread`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SpreadRequest {
+    /// The number of shards for the namespace: 1 to 32. 1 undoes a spread or an isolation, and returns
+    /// the namespace to the shard that it hashes to.
+    pub shards: u32,
+    /// The longest that the cutover may pause writes, in milliseconds: 50 to 4000, default 500.
+    #[serde(default = "default_max_write_pause_ms")]
+    pub max_write_pause_ms: u32,
+}
+
 fn default_max_write_pause_ms() -> u32 {
     DEFAULT_MAX_WRITE_PAUSE_MS
 }
@@ -129,12 +186,19 @@ fn default_max_write_pause_ms() -> u32 {
 pub struct MoveInfo {
     /// The move's ID.
     pub id: MoveId,
-    /// The shard being moved.
+    pub kind: MoveKind,
+    /// The namespace whose shards change. Null for a move, and for a split of a shared shard.
+    pub namespace: Option<Namespace>,
+    /// The shard being moved, or the first of `sources`.
     pub shard: ShardId,
-    /// The name of the source group.
+    /// The name of that shard's group when the job started.
     pub from: String,
-    /// The name of the target group.
+    /// The name of the target group, or of the group of the last of `targets`.
     pub to: String,
+    /// The shards that the job replaces.
+    pub sources: Vec<MoveShard>,
+    /// The shards that hold the same rows afterwards. A shard can be both a source and a target.
+    pub targets: Vec<MoveShard>,
     /// The current phase.
     pub phase: MovePhase,
     /// The number of rows on the target.
@@ -162,6 +226,15 @@ pub struct MoveInfo {
     pub waits: Option<String>,
     /// The reason why the move failed or was aborted.
     pub error: Option<String>,
+}
+
+/// A source or a target of a move job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct MoveShard {
+    pub shard: ShardId,
+    /// The name of the shard's group.
+    pub group: String,
 }
 
 /// The progress of the index builds on a move's target.

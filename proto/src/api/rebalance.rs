@@ -4,7 +4,7 @@
 //! stay. Applying a plan starts a run, which executes the moves. A policy does both on a schedule.
 
 use crate::api::moves::MoveInfo;
-use crate::{CatalogVersion, MoveId, ShardId};
+use crate::{CatalogVersion, MoveId, Namespace, ShardId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -23,6 +23,10 @@ pub struct RebalanceRequest {
     #[serde(default = "RebalanceRequest::default_threshold")]
     #[cfg_attr(feature = "openapi", schema(minimum = 0.01, maximum = 1.0))]
     pub threshold: f64,
+    /// The size in bytes above which the plan suggests resharding a shard. Defaults to the policy's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
+    pub max_shard_bytes: Option<u64>,
 }
 
 impl RebalanceRequest {
@@ -43,6 +47,9 @@ pub enum BalanceBy {
     Rows,
     /// The number of shards.
     Count,
+    /// The query load: the rows read and written per second on all of a group's workers, averaged
+    /// over about 5 minutes.
+    Load,
 }
 
 /// Response of `POST /v1/admin/rebalance/plan`. No shard moves until the plan is applied.
@@ -84,6 +91,39 @@ pub struct RebalanceReport {
     /// The ephemeral (unlogged) collections that lose their entries in the moved shards.
     #[serde(default)]
     pub empties: Vec<String>,
+    /// The resharding jobs that would achieve what moves cannot, largest shard first. Applying the
+    /// plan does not run them.
+    #[serde(default)]
+    pub suggestions: Vec<ReshardSuggestion>,
+}
+
+/// A resharding job that a plan recommends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ReshardSuggestion {
+    /// The kind of job.
+    pub kind: SuggestionKind,
+    /// The shard that is too large or too busy.
+    pub shard: ShardId,
+    /// The namespace whose shards would change. Null for a split of a shared shard.
+    pub namespace: Option<Namespace>,
+    /// A human-readable explanation, with figures.
+    pub reason: String,
+    /// The command line that starts the job.
+    pub command: String,
+}
+
+/// The kind of a suggested resharding job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum SuggestionKind {
+    /// Give half of the shard to a new shard.
+    Split,
+    /// Give the namespace a shard of its own.
+    Isolate,
+    /// Distribute the namespace over several shards.
+    Spread,
 }
 
 impl RebalanceReport {
@@ -123,7 +163,7 @@ pub enum GroupParticipation {
     /// No shard can move to or from the group. Its primary does not respond or is not set up for
     /// moves, or too few of its workers are in sync to acknowledge writes.
     Unreachable,
-    /// The group is left out because its agent has not reported shard sizes yet.
+    /// The group is left out because its agent has not reported shard sizes or query loads yet.
     Uncounted,
 }
 
@@ -297,6 +337,10 @@ pub struct RebalancePolicy {
     /// Also applies to manual moves, regardless of `enabled`. Omitted from responses when false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub empties_ephemeral: bool,
+    /// The size in bytes above which plans and findings suggest resharding a shard. Defaults to
+    /// 50 GiB. Applies regardless of `enabled`.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1))]
+    pub max_shard_bytes: u64,
 }
 
 impl Default for RebalancePolicy {
@@ -309,6 +353,7 @@ impl Default for RebalancePolicy {
             max_parallel_moves: ApplyPlanRequest::default_parallel_moves(),
             window_minutes: None,
             empties_ephemeral: false,
+            max_shard_bytes: 50 << 30,
         }
     }
 }

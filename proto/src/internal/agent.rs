@@ -19,6 +19,7 @@ use crate::{
     ShardId, WorkerId, WorkerName,
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Agent endpoint: `GET` returns [`AgentStatus`].
@@ -244,6 +245,10 @@ pub struct AgentStatus {
     pub tables: Vec<TableStats>,
     /// The age of the oldest figures in `tables`. `None` before the first count.
     pub stats_age_seconds: Option<u64>,
+    /// The query load of each shard schema on this server, in weighted rows per second. Omits the
+    /// schemas that have not been measured yet.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub query_loads: BTreeMap<String, u64>,
     /// The quantized index of each served table whose collection has the index kind `quantized`.
     pub quantized_indexes: Vec<AgentIndexStatus>,
     /// The text index of each served table whose collection has the setting `text_index`.
@@ -280,6 +285,9 @@ pub struct DiskSpace {
 pub struct TableStats {
     /// `None` for a reference collection.
     pub shard: Option<ShardId>,
+    /// The generation of the schema that was counted. `None` for a reference collection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation: Option<Generation>,
     pub collection: CollectionName,
     /// The latest row count. Above 1,000,000 rows it is PostgreSQL's estimate.
     pub rows: u64,

@@ -7,11 +7,16 @@
 //!
 //! In the *cutover*, the source blocks writes (the *fence*) and *retires* its schema by renaming
 //! it. The target then gives its copy the final name, and the catalog makes the target the owner.
+//!
+//! A *resharding job* is a move with several sources or targets, which may share a server. The leader
+//! sends each command to every group of one side. See `docs/explanation/resharding.md`.
 
 use crate::api::moves::MoveIndexProgress;
 use crate::internal::agent::{DesiredCollection, PostgresAddress, shard_schema};
-use crate::{CatalogVersion, Durability, Generation, MoveId, ShardId};
+use crate::types::shard_map::ShardRange;
+use crate::{CatalogVersion, Durability, Generation, GroupId, MoveId, ShardId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Agent endpoint: `PUT` takes a [`MoveCommand`] and returns a [`MoveResponse`].
 pub const MOVE_PATH: &str = "/agent/v1/move";
@@ -27,32 +32,78 @@ pub struct MoveCommand {
     pub phase_version: CatalogVersion,
     pub spec: MoveSpec,
     pub operation: MoveOperation,
+    /// The latest marker of each source group in this phase. Empty if none has written one.
+    pub markers: BTreeMap<GroupId, u64>,
 }
 
-/// The description of a move, from which both agents derive the names of all its objects.
+/// The description of a move, from which the agents derive the names of all its objects.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MoveSpec {
     pub id: MoveId,
-    pub shard: ShardId,
-    /// The generation of the shard's placement on the source. It is part of the schema's name.
-    pub source_generation: Generation,
-    /// The generation that the placement gets on the target.
+    /// The group that receives this description.
+    pub group: GroupId,
+    /// The shards that the move retires. Those of a removed group are omitted.
+    pub sources: Vec<MoveSource>,
+    /// The shards that the move builds.
+    pub targets: Vec<MoveTarget>,
+    /// The address at which targets connect to each source group.
+    pub source_addresses: BTreeMap<GroupId, PostgresAddress>,
+    /// The generation in the names of the copies' schemas before the cutover.
+    pub copy_generation: Generation,
+    /// The generation that the targets' placements get.
     pub target_generation: Generation,
-    /// The collections that have a table in the shard.
+    /// The collections that have a table in each shard.
     pub collections: Vec<DesiredCollection>,
-    /// The address at which the target connects to the source.
-    pub source: PostgresAddress,
-    /// The target's system identifier. PostgreSQL uses it in the names of table synchronization
-    /// slots (`pg_<subscription>_sync_<table>_<system>`).
-    pub target_system_id: String,
-    /// The subscription's OID, which is also part of those slot names. `None` until the target has
-    /// reported it.
-    pub subscription_oid: Option<u32>,
+    pub transport: MoveTransport,
     /// If true, the tables of ephemeral collections are recreated empty on the target, because
     /// PostgreSQL does not replicate unlogged tables.
     pub empties_ephemeral: bool,
-    /// True once the catalog has made the target the shard's owner.
+    /// True once the catalog has made the targets the owners.
     pub has_switched: bool,
+}
+
+/// A shard placement that a move replaces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveSource {
+    pub shard: ShardId,
+    pub group: GroupId,
+    pub generation: Generation,
+}
+
+impl MoveSource {
+    /// Returns the schema's name before the cutover.
+    pub fn schema(&self) -> String {
+        shard_schema(self.shard, self.generation)
+    }
+}
+
+/// A shard placement that a move creates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveTarget {
+    pub shard: ShardId,
+    pub group: GroupId,
+    /// The routing predicate that selects the shard's rows from the sources.
+    pub range: ShardRange,
+}
+
+/// The technique that carries rows from the sources to the targets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveTransport {
+    /// A PostgreSQL subscription copies the only source to the only target, on another server.
+    Subscription {
+        /// The target's system identifier. PostgreSQL uses it in the names of table synchronization
+        /// slots (`pg_<subscription>_sync_<table>_<system>`).
+        target_system_id: String,
+        /// The subscription's OID, which is also part of those slot names. `None` until the target
+        /// has reported it.
+        subscription_oid: Option<u32>,
+    },
+    /// Each target's agent reads the sources, and copies the rows that match its shards' ranges.
+    RoutedCopy {
+        /// The cluster's initial shard count, which defines the hash ring.
+        ring_shards: u32,
+    },
 }
 
 /// Returns the name that a move gives to the source's schema at the cutover.
@@ -76,20 +127,30 @@ impl MoveSpec {
         self.collections.iter().filter(move |collection| self.is_copied(collection))
     }
 
-    /// Returns the shard's schema name on the source. The copy has the same name until the cutover,
+    /// Returns the sources on the group that received this description.
+    pub fn local_sources(&self) -> impl Iterator<Item = &MoveSource> {
+        self.sources.iter().filter(|source| source.group == self.group)
+    }
+
+    /// Returns the targets on the group that received this description.
+    pub fn local_targets(&self) -> impl Iterator<Item = &MoveTarget> {
+        self.targets.iter().filter(|target| target.group == self.group)
+    }
+
+    /// Returns a copy's schema name before the cutover. With a subscription it is the source's name,
     /// because logical replication matches tables by name.
-    pub fn source_schema(&self) -> String {
-        shard_schema(self.shard, self.source_generation)
+    pub fn copy_schema(&self, target: &MoveTarget) -> String {
+        shard_schema(target.shard, self.copy_generation)
     }
 
-    /// Returns the copy's schema name after the cutover.
-    pub fn target_schema(&self) -> String {
-        shard_schema(self.shard, self.target_generation)
+    /// Returns a copy's schema name after the cutover.
+    pub fn target_schema(&self, target: &MoveTarget) -> String {
+        shard_schema(target.shard, self.target_generation)
     }
 
-    /// Returns the source's schema name after the cutover.
-    pub fn retired_schema(&self) -> String {
-        retired_schema(self.id, &self.source_schema())
+    /// Returns a source's schema name after the cutover.
+    pub fn retired_schema(&self, source: &MoveSource) -> String {
+        retired_schema(self.id, &source.schema())
     }
 
     /// Returns the name of the move's publication, replication slot and subscription.
@@ -105,7 +166,8 @@ impl MoveSpec {
 
 /// An operation that the source or the target executes. Each can be repeated.
 ///
-/// The serialized names also name the agent's failpoints, such as `before-fence`.
+/// The descriptions are those of a subscription; `docs/explanation/resharding.md` lists the work of
+/// a routed copy. The serialized names also name the agent's failpoints, such as `before-fence`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum MoveOperation {
@@ -120,8 +182,8 @@ pub enum MoveOperation {
     BuildIndexes,
     /// Source: write the next marker and return its number.
     WriteMarker,
-    /// Target: wait briefly for a marker to arrive.
-    WaitForMarker { marker: u64 },
+    /// Target: wait briefly for the command's markers to arrive.
+    WaitForMarker,
     /// Target: pause the subscription at the next marker, take a snapshot there, resume, and
     /// checksum the snapshot in the background. Responds as soon as the pause is set up.
     PauseAtMarker,
@@ -132,7 +194,7 @@ pub enum MoveOperation {
     },
     /// Target: return the checksums that `PauseAtMarker` started. Fails if the subscription paused
     /// at a different marker.
-    ChecksumAt { marker: u64 },
+    ChecksumAt,
     /// Source: lock the tables against writes, and write the final marker. The lock is held until
     /// `RetireSchema`.
     Fence {
@@ -144,7 +206,6 @@ pub enum MoveOperation {
     /// Target: check that the final marker has arrived, rename the copy to the target schema, and
     /// commit synchronously.
     TakeOver {
-        marker: u64,
         /// The limit on the write pause. The agent spends a part of it waiting for a standby.
         max_pause_ms: u32,
     },

@@ -22,7 +22,7 @@ macro_rules! numeric_id {
 }
 
 numeric_id!(
-    /// The ID of a shard: a slot on the hash ring, and the unit of placement.
+    /// The ID of a shard: a range of rows, and the unit of placement. Shard IDs can have gaps.
     ShardId,
     u32
 );

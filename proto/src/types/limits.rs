@@ -96,6 +96,8 @@ pub const MAX_PARALLEL_MOVES: u32 = 2;
 pub const REBALANCE_WINDOW_MINUTES_RANGE: std::ops::RangeInclusive<u32> = 1..=10_080;
 /// Maximum number of shards in a cluster.
 pub const MAX_SHARDS: u32 = 9_999;
+/// Maximum number of shards that one request can spread a namespace over.
+pub const MAX_SPREAD_SHARDS: u32 = 32;
 /// Maximum length of a managed server's data directory path if the server needs a Unix socket, as
 /// members of groups with standbys do. The path plus `.sock/.s.PGSQL.65535.lock` must fit in 103
 /// bytes.

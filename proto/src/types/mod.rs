@@ -10,5 +10,7 @@ pub mod lsn;
 pub mod metadata;
 pub mod name;
 pub(crate) mod object;
+pub mod ring;
 pub mod schedule;
+pub mod shard_map;
 pub mod vector;

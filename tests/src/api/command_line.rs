@@ -16,6 +16,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(100);
 #[derive(Debug, Clone)]
 pub struct CommandLine {
     url: String,
+    timeout: Duration,
 }
 
 /// The exit code and captured output of a finished command.
@@ -32,7 +33,12 @@ pub struct CommandOutput {
 impl CommandLine {
     /// Creates a runner for the coordinator at the base URL `url`.
     pub fn new(url: &str) -> Self {
-        Self { url: url.to_owned() }
+        Self { url: url.to_owned(), timeout: COMMAND_TIMEOUT }
+    }
+
+    /// Sets the time after which a command fails the test. The default is 100 s.
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Returns the coordinator's base URL.
@@ -79,7 +85,7 @@ impl CommandLine {
         // read all input, or may not read it at all.
         let stdin_writer = tokio::spawn(async move { drop(stdin.write_all(&input).await) });
         let pid = child.id().expect("the child has not been reaped yet");
-        let mut exit = std::pin::pin!(tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()));
+        let mut exit = std::pin::pin!(tokio::time::timeout(self.timeout, child.wait_with_output()));
         let output = tokio::select! {
             output = &mut exit => output,
             () = ctrl_c => {

@@ -124,6 +124,10 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("post", "/v1/admin/groups/{group}/accept-loss", Admin, No, no_body),
     op("delete", "/v1/admin/groups/{group}", Admin, No, no_body),
     op("get", "/v1/admin/shards", Admin, No, no_body),
+    op("post", "/v1/admin/shards/{shard}/split", Admin, No, no_body),
+    // An empty body would start a job.
+    op("post", "/v1/admin/namespaces/{ns}/isolate", Admin, No, |_| json!({"to": "nothing"})),
+    op("post", "/v1/admin/namespaces/{ns}/spread", Admin, No, no_body),
     op("get", "/v1/admin/findings", Admin, No, no_body),
     op("get", "/v1/admin/moves", Admin, No, no_body),
     op("post", "/v1/admin/moves", Admin, No, no_body),

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 /// Injects faults into a local cluster under load, and checks the clients' history
 #[derive(Debug, Parser)]
 enum Command {
-    /// Kill or stop each process that a shard move needs, and cancel the move, at every step
+    /// Kill or stop each process that a move or a resharding job needs, and cancel the job, at every step
     Moves(moves::Options),
     /// Kill, stop, partition and restart the members of a replicated group
     Failover(failover::Options),

@@ -86,6 +86,28 @@ impl ExternalPostgres {
         )
     }
 
+    /// Writes the configuration of the external worker `w2` in group `g2`, with one endpoint per port.
+    /// `user` must have the superuser's password. The coordinator addresses and secrets are copied from
+    /// the first worker's configuration.
+    pub fn write_agent_config(&self, cluster: &Cluster, user: &str, ports: &[u16]) -> PathBuf {
+        let config_dir = cluster.dev_dir().join("config");
+        let first_config = std::fs::read_to_string(config_dir.join("w1.toml")).expect("failed to read w1.toml");
+        let shared = ["coordinators = ", "cluster_secret_file = ", "postgres_password_file = "];
+        let shared: Vec<&str> =
+            first_config.lines().filter(|line| shared.iter().any(|key| line.starts_with(key))).collect();
+        let endpoints: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let text = format!(
+            "name = \"w2\"\ngroup = \"g2\"\nmode = \"external\"\nlisten = \"127.0.0.1:{}\"\n{}\n\
+             [postgres]\nendpoints = {endpoints:?}\nuser = \"{user}\"\npassword_file = \"{}\"\n",
+            cluster.first_port() + 101,
+            shared.join("\n"),
+            self.password_file().display(),
+        );
+        let path = config_dir.join("w2.toml");
+        std::fs::write(&path, text).expect("failed to write w2.toml");
+        path
+    }
+
     /// Starts the server and waits until it accepts connections.
     pub fn start(&self) {
         let options = format!("-c port={} -c listen_addresses=127.0.0.1 -c unix_socket_directories=''", self.port);

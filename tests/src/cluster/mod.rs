@@ -10,6 +10,7 @@ pub mod logs;
 pub mod moves;
 mod options;
 pub mod redis_server;
+pub mod reshard;
 pub mod small_disk;
 pub mod sql;
 pub mod standbys;

@@ -16,8 +16,8 @@ const LEFTOVERS_SQL: &str = "
     union all select 'schema ' || nspname from pg_namespace where nspname like 'retired%'
     union all select 'right to ' || nspname from pg_namespace
                where nspname ~ '^(atoll|s[0-9]{4}_)' and has_schema_privilege('atoll_move', oid, 'usage')
-    union all select 'markers ' || c.relname from pg_class c join pg_namespace n on n.oid = c.relnamespace
-               where n.nspname = 'atoll' and c.relname ~ '^move_[0-9]+$'";
+    union all select 'table ' || c.relname from pg_class c join pg_namespace n on n.oid = c.relnamespace
+               where n.nspname = 'atoll' and c.relname ~ '^(move_|.*_[0-9]+$)'";
 
 /// Returns the shard that holds a namespace, and the group that owns the shard.
 pub async fn shard_of(client: &TestClient, collection: &str, namespace: &str) -> (u64, String) {

@@ -14,7 +14,13 @@ use std::time::{Duration, Instant};
 pub(super) trait Scenario: Sized {
     type Case: Copy + Display;
 
-    async fn start() -> Self;
+    /// Starts a cluster that can run `first_case`.
+    async fn start(first_case: Self::Case) -> Self;
+
+    /// Returns false if a case needs a new cluster.
+    fn can_run(&self, _case: Self::Case) -> bool {
+        true
+    }
 
     fn harness(&mut self) -> &mut Harness;
 
@@ -62,9 +68,12 @@ pub(super) async fn run<S: Scenario>(cases: &[S::Case], options: &RunOptions) ->
                 result.failures.push(format!("{case}: no time was left for round {round}"));
                 continue;
             }
+            if let Some(scenario) = reusable.take_if(|scenario| !scenario.can_run(case)) {
+                result.failures.extend(Box::pin(shut_down(scenario)).await);
+            }
             let mut scenario = match reusable.take() {
                 Some(scenario) => scenario,
-                None => Box::pin(S::start()).await,
+                None => Box::pin(S::start(case)).await,
             };
             if let Some(reason) = scenario.skip_reason(case) {
                 result.skipped.extend((round == 1).then(|| format!("{case}: {reason}")));

@@ -48,7 +48,8 @@ impl SlowExport {
         Self::open(client, "/v1/admin/backup").await
     }
 
-    async fn open(client: &TestClient, path: &str) -> Self {
+    /// Starts the streaming GET request at `path`, and reads its first chunk.
+    pub async fn open(client: &TestClient, path: &str) -> Self {
         let mut response =
             client.streaming_request(Method::GET, path).stream_unchecked().await.expect("the coordinator responds");
         let first_chunk =

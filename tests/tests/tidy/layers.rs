@@ -31,7 +31,7 @@ const MODULE_LAYERS: &[(&str, Layers)] = &[
             &["diagnostics", "search"],
             &["routing", "consistency"],
             &["catalog"],
-            &["moves", "failover", "rebalance", "filter", "ring"],
+            &["moves", "failover", "rebalance", "filter"],
         ],
     ),
     (

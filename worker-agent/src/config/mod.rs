@@ -120,7 +120,7 @@ pub struct IndexSection {
 pub struct MovesSection {
     /// Rate limit in MiB per second for each table that a move copies to this worker. 0 means
     /// unlimited. A change affects only copies that start later. A move copies up to three tables
-    /// concurrently, and two moves can run at once.
+    /// concurrently, a resharding job copies one, and two jobs can run at once.
     #[serde(default)]
     pub copy_mb_per_second: u32,
 }

@@ -12,7 +12,9 @@ use crate::config::secret::{Secret, SecretError};
 use crate::moves::sql;
 use crate::moves::sql::connection_pair::ConnectionPair;
 use crate::moves::sql::fence::WriteFence;
+use crate::moves::sql::routed::RoutedCopier;
 use crate::postgres::connect::PgError;
+use crate::postgres::session::PgSession;
 use crate::schema::apply::{ApplyPauseGuard, SchemaApplier};
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
@@ -23,7 +25,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::JoinHandle;
 
 /// Executes move commands on this worker's PostgreSQL server.
@@ -36,7 +38,15 @@ pub struct MoveExecutor {
     pub(super) applier: Arc<SchemaApplier>,
     /// The CA file with which this server verifies a move's source. `None` without TLS.
     pub(super) ca_file: Option<PathBuf>,
-    resources: StdMutex<HashMap<MoveId, Arc<Mutex<MoveResources>>>>,
+    queues: StdMutex<HashMap<MoveId, Arc<CommandQueue>>>,
+}
+
+/// Serializes the commands of one move.
+struct CommandQueue {
+    /// Locked for the duration of each command.
+    resources: Mutex<MoveResources>,
+    /// The highest `phase_version` of any command, including those that still wait for the lock.
+    newest_phase: watch::Sender<CatalogVersion>,
 }
 
 /// The in-memory state of one move between commands. Dropping it releases a held fence.
@@ -48,6 +58,9 @@ pub(super) struct MoveResources {
     pub(super) fence: Option<HeldFence>,
     pub(super) checksum_task: Option<ChecksumTask>,
     pub(super) health: SubscriptionHealth,
+    /// The session of a routed copy's source that keeps the snapshot of its checksums importable.
+    pub(super) snapshot_exporter: Option<PgSession>,
+    pub(super) copier: RoutedCopier,
 }
 
 /// Computes the target's checksums. Returns them with the last marker that their snapshot contains.
@@ -88,7 +101,7 @@ pub enum MoveCommandError {
 impl MoveExecutor {
     /// Creates an executor. It pauses `applier` while it retires a schema or undoes a rename.
     pub fn new(worker: Arc<WorkerContext>, applier: Arc<SchemaApplier>, ca_file: Option<PathBuf>) -> Self {
-        Self { worker, applier, ca_file, resources: StdMutex::default() }
+        Self { worker, applier, ca_file, queues: StdMutex::default() }
     }
 
     /// Executes a command and publishes the outcome in the agent's status.
@@ -138,6 +151,8 @@ impl MoveExecutor {
 
     async fn execute_serialized(&self, command: MoveCommand) -> Result<MoveResponse, MoveCommandError> {
         self.validate(&command)?;
+        let queue = self.queue_for(command.spec.id);
+        queue.newest_phase.send_modify(|newest| *newest = command.phase_version.max(*newest));
         let is_cleanup = matches!(
             command.operation,
             MoveOperation::DropSubscription | MoveOperation::DropCopy | MoveOperation::DropPublication
@@ -147,8 +162,7 @@ impl MoveExecutor {
             // obsolete, so terminate its sessions.
             sql::terminate_sessions(&self.worker.connect_options(), &command.spec).await?;
         }
-        let resources = self.resources_for(command.spec.id);
-        let mut resources = resources.lock().await;
+        let mut resources = queue.resources.lock().await;
         let session = if is_cleanup {
             (resources.idle_connection, resources.connections) = Default::default();
             sql::connect_for_cleanup(&self.worker.connect_options(), &command.spec).await?
@@ -160,43 +174,67 @@ impl MoveExecutor {
             return Err(MoveCommandError::Stale { id: command.spec.id });
         }
         failpoint::pause_at(|| failpoint_name("before", command.operation)).await;
-        let result = match command.operation {
+        // An interrupted step drops its sessions, which rolls back its transactions.
+        let result = tokio::select! {
+            biased;
+            () = queue.wait_until_superseded(command.phase_version), if is_interruptible(&command) => {
+                Err(MoveCommandError::Stale { id: command.spec.id })
+            }
+            result = Box::pin(self.dispatch(&mut resources, &session, &command)) => result,
+        };
+        // After a failure, the session may be in a transaction.
+        let session = result.is_ok().then_some(session);
+        failpoint::pause_at(|| failpoint_name("after", command.operation)).await;
+        if let Some(session) = session.filter(|_| !is_cleanup && command.operation != MoveOperation::DropRetiredSchema)
+        {
+            resources.idle_connection.store(session);
+        }
+        result
+    }
+
+    async fn dispatch(
+        &self,
+        resources: &mut MoveResources,
+        session: &PgSession,
+        command: &MoveCommand,
+    ) -> Result<MoveResponse, MoveCommandError> {
+        match command.operation {
             MoveOperation::CreatePublication
             | MoveOperation::WriteMarker
             | MoveOperation::Checksum { .. }
             | MoveOperation::Fence { .. }
             | MoveOperation::RetireSchema
             | MoveOperation::DropPublication
-            | MoveOperation::DropRetiredSchema => source::execute(self, &mut resources, &session, &command).await,
+            | MoveOperation::DropRetiredSchema => Box::pin(source::execute(self, resources, session, command)).await,
             MoveOperation::CreateSubscription
             | MoveOperation::WaitForCopy
             | MoveOperation::BuildIndexes
-            | MoveOperation::WaitForMarker { .. }
+            | MoveOperation::WaitForMarker
             | MoveOperation::PauseAtMarker
-            | MoveOperation::ChecksumAt { .. }
+            | MoveOperation::ChecksumAt
             | MoveOperation::TakeOver { .. }
             | MoveOperation::DropSubscription
-            | MoveOperation::DropCopy => target::execute(self, &mut resources, &session, &command).await,
+            | MoveOperation::DropCopy => Box::pin(target::execute(self, resources, session, command)).await,
             MoveOperation::UndoRetire | MoveOperation::UndoTakeOver => {
-                // Release the fence first. The schema then either keeps its name or gets it back
-                // below.
+                // Release the fence first. The schemas then either keep their names or get them back
+                // below. A group that is on both sides undoes both, because the catalog has already
+                // ruled out the switch.
                 *resources = MoveResources::default();
                 let _apply_guard = self.pause_schema_applier().await?;
-                sql::schemas::undo_renames(&session, &command.spec).await?;
+                sql::schemas::undo_renames(session, &command.spec).await?;
                 Ok(MoveResponse::done())
             }
-        };
-        failpoint::pause_at(|| failpoint_name("after", command.operation)).await;
-        if result.is_ok() && !is_cleanup && command.operation != MoveOperation::DropRetiredSchema {
-            resources.idle_connection.store(session);
         }
-        result
     }
 
     fn validate(&self, command: &MoveCommand) -> Result<(), MoveCommandError> {
         let membership = self.worker.membership().ok_or(MoveCommandError::WrongCluster)?;
         if membership.cluster_id != command.cluster_id {
             return Err(MoveCommandError::WrongCluster);
+        }
+        if membership.group != command.spec.group {
+            let reason = format!("this worker belongs to group {}, not {}", membership.group, command.spec.group);
+            return Err(MoveCommandError::NotReady { reason });
         }
         self.worker.server.check_ready().map_err(|reason| MoveCommandError::NotReady { reason })?;
         let Some(desired) = self.applier.current().borrow().clone() else {
@@ -212,29 +250,34 @@ impl MoveExecutor {
         Ok(())
     }
 
-    /// Returns the move's resources, and evicts those of finished moves that are not in use.
-    fn resources_for(&self, id: MoveId) -> Arc<Mutex<MoveResources>> {
+    /// Returns the move's queue, and evicts those of finished moves that are not in use.
+    fn queue_for(&self, id: MoveId) -> Arc<CommandQueue> {
         let desired = self.applier.current().borrow().clone();
         let is_finished = |move_id: MoveId| desired.as_ref().is_some_and(|desired| desired.is_move_finished(move_id));
-        let mut resources = self.resources.lock().unwrap_or_else(PoisonError::into_inner);
-        resources.retain(|move_id, entry| *move_id == id || !is_finished(*move_id) || Arc::strong_count(entry) > 1);
-        Arc::clone(resources.entry(id).or_default())
+        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        queues.retain(|move_id, entry| *move_id == id || !is_finished(*move_id) || Arc::strong_count(entry) > 1);
+        let new_queue =
+            || CommandQueue { resources: Mutex::default(), newest_phase: watch::Sender::new(CatalogVersion(0)) };
+        Arc::clone(queues.entry(id).or_insert_with(|| Arc::new(new_queue())))
     }
 
     /// Returns true if this server takes part in no other move.
     pub(super) fn is_only_move(&self, id: MoveId) -> bool {
         let desired = self.applier.current().borrow().clone();
         let is_other = |other: &MoveId| *other != id;
-        let resources = self.resources.lock().unwrap_or_else(PoisonError::into_inner);
-        !resources.keys().any(is_other) && !desired.iter().flat_map(|desired| &desired.moves).any(is_other)
+        let queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        !queues.keys().any(is_other) && !desired.iter().flat_map(|desired| &desired.moves).any(is_other)
     }
 
-    /// Returns true if the desired state places the shard on this server, at the move's target
+    /// Returns true if the desired state places any target on this server, at the move's target
     /// generation. A generation numbers the shard's placements.
     pub(super) fn is_placed_here(&self, spec: &MoveSpec) -> bool {
         let desired = self.applier.current().borrow().clone();
         let mut placed = desired.iter().flat_map(|desired| &desired.shards);
-        placed.any(|placed| (placed.shard, placed.generation) == (spec.shard, spec.target_generation))
+        placed.any(|placed| {
+            placed.generation == spec.target_generation
+                && spec.local_targets().any(|target| target.shard == placed.shard)
+        })
     }
 
     /// Waits briefly for a running apply to finish. No desired state is applied while the returned
@@ -247,6 +290,15 @@ impl MoveExecutor {
     /// Reads the password of the role that the subscription connects as.
     pub(super) fn read_password(&self) -> Result<Secret, MoveCommandError> {
         Ok(Secret::read(&self.worker.config.postgres_password_file)?)
+    }
+}
+
+impl CommandQueue {
+    /// Completes once a command of a later phase has arrived.
+    async fn wait_until_superseded(&self, phase_version: CatalogVersion) {
+        let mut newest_phase = self.newest_phase.subscribe();
+        // This cannot fail, because `self` holds the sender.
+        let _ = newest_phase.wait_for(|newest| *newest > phase_version).await;
     }
 }
 
@@ -272,6 +324,23 @@ impl HeldFence {
         });
         Self { marker, requested_at, phase_version, retire_tx, task }
     }
+}
+
+/// Returns true if a command of a later phase interrupts `command`.
+///
+/// These steps of a routed copy can take long, or wait for another server. On a group that is also
+/// a source, they would delay the rollback of a cutover, and with it the shard's writes.
+fn is_interruptible(command: &MoveCommand) -> bool {
+    sql::is_routed(&command.spec)
+        && matches!(
+            command.operation,
+            MoveOperation::CreateSubscription
+                | MoveOperation::WaitForCopy
+                | MoveOperation::WaitForMarker
+                | MoveOperation::Checksum { .. }
+                | MoveOperation::ChecksumAt
+                | MoveOperation::TakeOver { .. }
+        )
 }
 
 /// Returns the name of the failpoint before or after a step, such as `before-fence`.

@@ -1,9 +1,10 @@
-//! The agent's side of a shard move, which copies a shard to another group by logical replication.
+//! The agent's side of a shard move, which copies a shard to another group by logical replication,
+//! and of a resharding job, which is a move with several sources or targets and a routed copy.
 //!
 //! The leader drives the move, and sends one command per step. `executor` rejects a stale command
 //! by its fencing token, and passes any other to `source` or `target`, which run the statements in
 //! [`sql`]. Locks and snapshots that span two commands are released when a timeout expires or the
-//! agent exits. See `docs/explanation/moves.md` for the protocol.
+//! agent exits. See `docs/explanation/moves.md` and `docs/explanation/resharding.md`.
 
 mod executor;
 mod source;

@@ -4,11 +4,15 @@
 //! table: once it reaches the target, so have all earlier changes. In the cutover, the source takes
 //! the *fence*, a transaction whose table locks block writes, and writes a final marker. It then
 //! *retires* the shard's schema by renaming it, so that writers with a stale route fail.
+//!
+//! In a resharding job, each command applies to all of this group's sources, and a marker holds a
+//! snapshot instead.
 
 use super::executor::{HeldFence, MoveCommandError, MoveExecutor, MoveResources};
 use crate::moves::sql;
 use crate::moves::sql::fence::WriteFence;
-use crate::moves::sql::{checksum, publication, schemas, subscription};
+use crate::moves::sql::routed::markers;
+use crate::moves::sql::{checksum, copies, publication, schemas};
 use crate::postgres::connect::PgError;
 use crate::postgres::move_slots;
 use crate::postgres::session::PgSession;
@@ -23,6 +27,8 @@ pub(super) async fn execute(
     command: &MoveCommand,
 ) -> Result<MoveResponse, MoveCommandError> {
     let spec = &command.spec;
+    // The targets have finished with an exported snapshot, which would hold back VACUUM.
+    resources.snapshot_exporter = None;
     match command.operation {
         MoveOperation::CreatePublication => {
             let unmanaged = publication::unmanaged_objects(session, spec).await?;
@@ -35,6 +41,11 @@ pub(super) async fn execute(
                 );
                 return Err(MoveCommandError::NotReady { reason });
             }
+            if sql::is_routed(spec) {
+                markers::start(session, spec).await?;
+                resources.connections.preconnect(&executor.worker, spec).await;
+                return Ok(MoveResponse::done());
+            }
             // Creating a slot waits for all write transactions on this server, including the
             // initial copy of an incoming shard. A lock timeout is therefore not a failure.
             let (created, ()) = tokio::join!(
@@ -44,9 +55,18 @@ pub(super) async fn execute(
             pending_if_locked(created, "older transactions on the source must finish")
         }
         MoveOperation::WriteMarker => {
+            if sql::is_routed(spec) {
+                markers::check_change_tracking(session, spec).await?;
+            }
             let marker = sql::write_marker(session, spec).await?;
             executor.worker.status.set_move_lag(spec.id, move_slots::lag_bytes(session, spec.id).await?);
             Ok(MoveResponse { marker: Some(marker), ..MoveResponse::done() })
+        }
+        MoveOperation::Checksum { .. } if sql::is_routed(spec) => {
+            let checksum::ExportedChecksums { marker, checksums, exporter } =
+                checksum::checksum_routed_source(session, &executor.worker, spec).await?;
+            resources.snapshot_exporter = Some(exporter);
+            Ok(MoveResponse { marker: Some(marker), checksums: Some(checksums), ..MoveResponse::done() })
         }
         MoveOperation::Checksum { max_pause_ms } => {
             let max_pause = Duration::from_millis(u64::from(max_pause_ms));
@@ -66,15 +86,15 @@ pub(super) async fn execute(
             Ok(MoveResponse::done())
         }
         MoveOperation::DropRetiredSchema => {
-            let dropped = subscription::drop_retired(session, spec).await;
+            let dropped = copies::drop_retired(session, spec).await;
             pending_if_locked(dropped, "exports that still read the retired schema must finish")
         }
         MoveOperation::CreateSubscription
         | MoveOperation::WaitForCopy
         | MoveOperation::BuildIndexes
-        | MoveOperation::WaitForMarker { .. }
+        | MoveOperation::WaitForMarker
         | MoveOperation::PauseAtMarker
-        | MoveOperation::ChecksumAt { .. }
+        | MoveOperation::ChecksumAt
         | MoveOperation::TakeOver { .. }
         | MoveOperation::UndoRetire
         | MoveOperation::UndoTakeOver
@@ -152,12 +172,17 @@ async fn retire_schema(
     session: &PgSession,
     command: &MoveCommand,
 ) -> Result<MoveResponse, MoveCommandError> {
-    if schemas::retirement(session, &command.spec).await?.is_some() {
-        return Ok(MoveResponse::done());
-    }
     let lock_released = || MoveCommandError::NotReady { reason: "the write lock was released".to_owned() };
-    let held =
-        resources.fence.take().filter(|held| held.phase_version == command.phase_version).ok_or_else(lock_released)?;
+    // A delayed `Fence` can replace a fence that has expired. Writes between the two then follow the
+    // marker that the targets have waited for.
+    let expected_marker = command.markers.get(&command.spec.group).copied();
+    let is_expected = |marker: u64| expected_marker.is_none_or(|expected| expected == marker);
+    if let Some(retired) = schemas::retirement(session, &command.spec).await? {
+        return if is_expected(retired.marker) { Ok(MoveResponse::done()) } else { Err(lock_released()) };
+    }
+    let held = resources.fence.take();
+    let held = held.filter(|held| held.phase_version == command.phase_version && is_expected(held.marker));
+    let held = held.ok_or_else(lock_released)?;
     // The send fails only if the task has just released the lock, which the task's result reports.
     let _ = held.retire_tx.send(());
     held.task.await.unwrap_or_else(|_| Err(lock_released()))?;

@@ -3,6 +3,9 @@
 //! A *marker* is a numbered row that the source writes to a replicated table. Its arrival on the
 //! target proves that all earlier changes have arrived. The source's *retired* schema is its old
 //! copy of the shard, renamed during the cutover.
+//!
+//! In a resharding job, each command applies to all of this group's copies, and a routed copy takes
+//! the subscription's place.
 
 use super::executor::{MoveCommandError, MoveExecutor, MoveResources};
 use crate::moves::sql;
@@ -10,13 +13,13 @@ use crate::moves::sql::checksum::PausedTarget;
 use crate::moves::sql::connection_pair::ConnectionPair;
 use crate::moves::sql::indexes::CopyIndexPlan;
 use crate::moves::sql::subscription::SubscriptionStatus;
-use crate::moves::sql::{NO_TIMEOUT, STATEMENT_TIMEOUT, prewarm, schemas, subscription};
+use crate::moves::sql::{NO_TIMEOUT, STATEMENT_TIMEOUT, checksum, copies, prewarm, routed, schemas, subscription};
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::build_session;
 use atoll_common::failpoint;
 use atoll_proto::error_chain;
-use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveProgress, MoveResponse, MoveSpec};
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveProgress, MoveResponse, MoveSource, MoveSpec};
 use std::time::{Duration, Instant};
 
 /// Time that one command waits for the initial copy or a marker before it responds as pending. The
@@ -35,19 +38,48 @@ pub(super) async fn execute(
     command: &MoveCommand,
 ) -> Result<MoveResponse, MoveCommandError> {
     let spec = &command.spec;
+    let (worker, is_routed) = (&*executor.worker, sql::is_routed(spec));
     match command.operation {
+        MoveOperation::CreateSubscription if is_routed => {
+            resources.copier.prepare(worker, session, spec).await?;
+            Ok(MoveResponse::done())
+        }
+        MoveOperation::WaitForCopy if is_routed => {
+            let is_complete = resources.copier.copy_for(worker, session, spec, WAIT_TIMEOUT).await?;
+            worker.status.set_move_progress(copies::progress(session, spec).await?);
+            Ok(if is_complete { MoveResponse::done() } else { MoveResponse::pending(None) })
+        }
+        MoveOperation::WaitForMarker if is_routed => {
+            resources.copier.catch_up(worker, session, command).await?;
+            // The takeover waits for a standby, which can be far behind after the index builds.
+            Ok(pending_unless_replicated(schemas::wait_for_async_standby(session, WAIT_TIMEOUT).await?))
+        }
+        // The recorded fencing token rejects a delayed `WaitForMarker`, which could otherwise advance
+        // the copies beyond the snapshot that the sources are about to export.
+        MoveOperation::PauseAtMarker if is_routed => Ok(MoveResponse::done()),
+        MoveOperation::ChecksumAt if is_routed => {
+            if !resources.copier.catch_up(worker, session, command).await? {
+                let reason = "the copies are not at the snapshots of the sources' checksums".to_owned();
+                return Err(MoveCommandError::NotReady { reason });
+            }
+            let checksums = checksum::checksum_routed_target(&mut resources.connections, worker, spec).await?;
+            Ok(MoveResponse { checksums: Some(checksums), ..MoveResponse::done() })
+        }
         MoveOperation::CreateSubscription => {
+            let no_source = || MoveCommandError::NotReady { reason: "the source's group was removed".to_owned() };
+            let source = spec.source_addresses.values().next().ok_or_else(no_source)?;
             let (password, ca_file) = (executor.read_password()?, &executor.ca_file);
-            let rate = executor.worker.config.moves.copy_bytes_per_second();
-            let subscription_oid = subscription::create(session, spec, &password, ca_file.as_deref(), rate).await?;
+            let rate = worker.config.moves.copy_bytes_per_second();
+            let subscription_oid =
+                subscription::create(session, spec, source, &password, ca_file.as_deref(), rate).await?;
             Ok(MoveResponse { subscription_oid, ..MoveResponse::done() })
         }
         MoveOperation::WaitForCopy => {
             let (waited, ()) =
-                tokio::join!(wait_for_copy(session, spec), resources.connections.preconnect(&executor.worker, spec));
+                tokio::join!(wait_for_copy(session, spec), resources.connections.preconnect(worker, spec));
             waited?;
             let status = subscription_status(session, spec).await?;
-            executor.worker.status.set_move_progress(subscription::progress(session, spec).await?);
+            worker.status.set_move_progress(copies::progress(session, spec).await?);
             if status.tables_left == 0 {
                 return Ok(MoveResponse::done());
             }
@@ -55,13 +87,13 @@ pub(super) async fn execute(
         }
         MoveOperation::BuildIndexes => {
             build_indexes(executor, &mut resources.connections, session, spec).await?;
-            if let Some(schema) = subscription::find_copy_schema(session, spec).await? {
-                executor.worker.indexes.wait_until_built(&schema, spec.collections.iter()).await;
+            for schema in copies::find_all(session, spec).await? {
+                worker.indexes.wait_until_built(&schema, spec.collections.iter()).await;
             }
             Ok(MoveResponse::done())
         }
-        MoveOperation::WaitForMarker { marker } => {
-            let started_at = Instant::now();
+        MoveOperation::WaitForMarker => {
+            let (marker, started_at) = (subscription_marker(command)?, Instant::now());
             loop {
                 let arrived = sql::last_marker(session, spec).await?;
                 if arrived >= marker {
@@ -81,11 +113,12 @@ pub(super) async fn execute(
             if let Some(previous_task) = resources.checksum_task.take() {
                 previous_task.abort();
             }
-            let paused = PausedTarget::pause(&mut resources.connections, &executor.worker, spec).await?;
+            let paused = PausedTarget::pause(&mut resources.connections, worker, spec).await?;
             resources.checksum_task = Some(tokio::spawn(paused.checksum()));
             Ok(MoveResponse::done())
         }
-        MoveOperation::ChecksumAt { marker } => {
+        MoveOperation::ChecksumAt => {
+            let marker = subscription_marker(command)?;
             let not_ready = |reason: &str| MoveCommandError::NotReady { reason: reason.to_owned() };
             let task =
                 resources.checksum_task.take().ok_or_else(|| not_ready("no checksum computation was started"))?;
@@ -96,39 +129,38 @@ pub(super) async fn execute(
             }
             Ok(MoveResponse { marker: Some(marker), checksums: Some(checksums), ..MoveResponse::done() })
         }
-        MoveOperation::TakeOver { marker, max_pause_ms } => {
+        MoveOperation::TakeOver { max_pause_ms } => {
             let max_pause = Duration::from_millis(u64::from(max_pause_ms));
-            match schemas::take_over(session, spec, command.phase_version, marker, max_pause).await? {
+            let has_arrived = match is_routed {
+                true => routed::progress::has_reached(session, command).await?,
+                false => sql::last_marker(session, spec).await? >= subscription_marker(command)?,
+            };
+            match has_arrived && schemas::take_over(session, spec, command.phase_version).await? {
                 true => {
-                    // The schema has a new name, under which searches will request its index.
-                    executor.worker.indexes.request_refresh();
-                    Ok(MoveResponse::done())
+                    // The schemas have new names, under which searches will request their indexes.
+                    worker.indexes.request_refresh();
+                    Ok(pending_unless_replicated(schemas::replicate_takeover(session, spec, max_pause).await?))
                 }
                 false => Ok(MoveResponse::pending(Some("the last changes have not arrived".to_owned()))),
             }
         }
         MoveOperation::DropSubscription => {
             *resources = MoveResources::default();
-            subscription::drop_subscription(session, spec).await?;
+            match is_routed {
+                true => routed::progress::drop_table(session, spec).await?,
+                false => subscription::drop_subscription(session, spec).await?,
+            }
             // Success lets the source drop its retired schema, so require proof of the takeover. A
             // server restored from a backup, or a lagging standby that was promoted, has an empty
             // shard.
             let is_owner = spec.has_switched || executor.is_placed_here(spec);
             if is_owner && !schemas::has_taken_over(session, spec).await? {
-                let reason = format!(
-                    "this server has no record of taking over shard {} and may lack its rows, so the source \
-                     keeps schema {}. Save those rows, then run `update atoll.moves set marker = 0 where \
-                     move_id = {}` on this server to let the source drop it",
-                    spec.shard,
-                    spec.retired_schema(),
-                    spec.id
-                );
-                return Err(MoveCommandError::NotReady { reason });
+                return Err(missing_takeover(spec));
             }
             Ok(MoveResponse::done())
         }
         MoveOperation::DropCopy => {
-            subscription::drop_copy(session, spec).await?;
+            copies::drop_all(session, spec).await?;
             Ok(MoveResponse::done())
         }
         MoveOperation::CreatePublication
@@ -145,6 +177,39 @@ pub(super) async fn execute(
     }
 }
 
+fn pending_unless_replicated(is_replicated: bool) -> MoveResponse {
+    match is_replicated {
+        true => MoveResponse::done(),
+        false => MoveResponse::pending(Some("a standby of the target must catch up".to_owned())),
+    }
+}
+
+/// Returns the command's marker, given that a subscription has only one source.
+fn subscription_marker(command: &MoveCommand) -> Result<u64, MoveCommandError> {
+    let marker = command.markers.values().next().copied();
+    marker.ok_or_else(|| MoveCommandError::NotReady { reason: "the command names no marker".to_owned() })
+}
+
+/// Returns the error for a server that owns the move's targets without a record of the takeover.
+fn missing_takeover(spec: &MoveSpec) -> MoveCommandError {
+    let shards: Vec<String> = spec.local_targets().map(|target| format!("shard {}", target.shard)).collect();
+    // A group that is on both sides can have lost the retirement together with the takeover.
+    let describe = |source: &MoveSource| match source.group == spec.group {
+        true => format!("schema {} or {}", spec.retired_schema(source), source.schema()),
+        false => format!("schema {}", spec.retired_schema(source)),
+    };
+    let retired: Vec<String> = spec.sources.iter().map(describe).collect();
+    let reason = format!(
+        "this server has no record of taking over {} and may lack its rows, so the source keeps {}. Save those \
+         rows, then run `update atoll.moves set taken_over = true where move_id = {}` on this server to let the \
+         source drop it",
+        shards.join(" and "),
+        retired.join(" and "),
+        spec.id
+    );
+    MoveCommandError::NotReady { reason }
+}
+
 /// Waits until the initial copy is complete or `WAIT_TIMEOUT` expires.
 async fn wait_for_copy(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
     let started_at = Instant::now();
@@ -155,7 +220,7 @@ async fn wait_for_copy(session: &PgSession, spec: &MoveSpec) -> Result<(), PgErr
     Ok(())
 }
 
-/// Builds the copy's indexes, reports the progress, and warms up the HNSW indexes.
+/// Builds the copies' indexes, reports the progress, and warms up the HNSW indexes.
 async fn build_indexes(
     executor: &MoveExecutor,
     connections: &mut ConnectionPair,
@@ -163,15 +228,17 @@ async fn build_indexes(
     spec: &MoveSpec,
 ) -> Result<(), MoveCommandError> {
     let [for_hnsw, for_secondary] = connections.take(&executor.worker, spec, [NO_TIMEOUT; 2]).await?;
-    // Builds use all parallel workers, because the source retains WAL until the move ends.
+    // Builds use all parallel workers, because the source retains WAL or tombstones until the move ends.
     let (hnsw_pid, _) = tokio::try_join!(
         build_session::prepare(&for_hnsw, u32::MAX),
         build_session::prepare(&for_secondary, u32::MAX)
     )?;
-    subscription::finish_initial_copy(&for_hnsw, spec).await?;
-    let Some(indexes) = CopyIndexPlan::plan(&for_hnsw, spec).await? else { return Ok(()) };
+    if !sql::is_routed(spec) {
+        subscription::finish_initial_copy(&for_hnsw, spec).await?;
+    }
+    let indexes = CopyIndexPlan::plan(&for_hnsw, spec).await?;
     let read_progress = async || {
-        let progress = subscription::progress(session, spec).await?;
+        let progress = copies::progress(session, spec).await?;
         Ok::<_, PgError>(MoveProgress { indexes: Some(indexes.progress(session, hnsw_pid).await?), ..progress })
     };
     // A failed progress query must not abort a build that can take hours.

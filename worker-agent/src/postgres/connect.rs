@@ -51,6 +51,9 @@ pub enum PgError {
     /// A move's replication slot was lost, together with changes that the target has not received.
     #[error("the move's replication slot was lost: the source failed over or exceeded `max_slot_wal_keep_size`")]
     SlotLost,
+    /// The state of a source or a copy does not let a resharding job continue.
+    #[error("{reason}")]
+    CopyBlocked { reason: String },
     /// The server returned any other error.
     #[error("PostgreSQL could not {operation}")]
     Rejected { operation: String, source: tokio_postgres::Error },

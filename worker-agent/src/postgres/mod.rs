@@ -6,6 +6,7 @@
 pub mod applied_version;
 pub(crate) mod bigint;
 pub mod connect;
+pub(crate) mod copy_pipe;
 pub mod lock_retry;
 pub mod move_slots;
 pub(crate) mod parameter;

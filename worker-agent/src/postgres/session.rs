@@ -84,6 +84,15 @@ impl PgSession {
         self.with_timeout(operation, self.client.batch_execute(statements)).await
     }
 
+    /// Keeps this session's reads out of `pg_stat_user_tables`, so that they do not count as query
+    /// load. Does nothing without the privilege to set `track_counts`. The session must not write
+    /// afterwards, because autovacuum would miss its changes.
+    pub async fn disable_access_statistics(&self) -> Result<(), PgError> {
+        let statement =
+            "select set_config('track_counts', 'off', false) where has_parameter_privilege('track_counts', 'set')";
+        self.run("disable track_counts", statement).await
+    }
+
     /// Executes a statement and returns the number of affected rows.
     pub async fn execute(
         &self,

@@ -323,6 +323,7 @@ impl SchemaApplier {
         let changed = result?;
         applied_version::finish(&session, desired.catalog_version).await?;
         move_records::delete_finished(&session, &desired.moves, desired.catalog_version).await?;
+        move_records::drop_finished_tables(&session, desired).await?;
         state.idle_connection.store(session);
         self.worker.status.retain_moves(&desired.moves);
         state.last_success = Some(success);

@@ -9,8 +9,11 @@ create table if not exists atoll.applied (
 create table if not exists atoll.moves (
     move_id bigint primary key,
     phase_version bigint not null,
-    retired text,
+    -- The original names of the retired schemas, and the marker that was written under their fence.
+    retired text[] not null default '{}',
     marker bigint,
+    -- A server of a resharding job can both retire schemas and take over copies.
+    taken_over boolean not null default false,
     changed_at timestamptz not null default now()
 );
 create table if not exists atoll.worker (
@@ -18,10 +21,10 @@ create table if not exists atoll.worker (
     uid text not null
 );
 comment on table atoll.worker is 'UID of the worker that owns this external database; maintained by atoll-agent';
-comment on table atoll.moves is 'latest command and retired schema of each move; maintained by atoll-agent';
+comment on table atoll.moves is 'latest command, retired schemas and takeover of each move; maintained by atoll-agent';
 comment on table atoll.applied is 'catalog version applied to this server; maintained by atoll-agent';
 
--- Change tracking for the in-memory indexes. See docs/explanation/indexes.md.
+-- Change tracking for the in-memory indexes and resharding jobs. See docs/explanation/indexes.md.
 create table if not exists atoll.deleted_rows (
     table_oid oid not null,
     namespace text collate "C" not null,

@@ -50,6 +50,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
             "create the schema `atoll`; grant `create` on the database, or create the schema for the agent's user";
         session.run(operation, include_str!("bookkeeping.sql")).await?;
     }
+    session.run("upgrade the tables for resharding", include_str!("upgrade_for_resharding.sql")).await?;
     ensure_role(&session, COORDINATOR_ROLE, "", password).await?;
     match ensure_role(&session, MOVE_ROLE, " replication", password).await {
         Err(error) if error.is_permission_denied() => {

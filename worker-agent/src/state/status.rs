@@ -12,8 +12,8 @@ use atoll_proto::api::index_build::HnswBuild;
 use atoll_proto::internal::agent::{AgentStatus, MoveCapabilities, PostgresInfo, TableStats};
 use atoll_proto::internal::moves::MoveProgress;
 use atoll_proto::{CatalogVersion, CollectionName, Lsn, MoveId, ShardId, WorkerId};
-use std::collections::{BTreeMap, HashSet};
-use std::sync::{LazyLock, PoisonError, RwLock};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{LazyLock, Mutex, PoisonError, RwLock};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
@@ -60,6 +60,8 @@ pub struct StatusStore {
     /// Starts a count ahead of schedule.
     pub recount: Notify,
     observed: RwLock<ObservedStatus>,
+    /// The rows that the in-memory indexes scanned since the last sample of the query load, by schema.
+    scanned_rows: Mutex<HashMap<String, u64>>,
     /// The start time of the last count.
     counted: watch::Sender<Option<Instant>>,
     /// The start time of the count that the HNSW state is based on.
@@ -81,6 +83,7 @@ struct ObservedStatus {
     apply_error: Option<String>,
     bytes: u64,
     tables: Vec<TableStats>,
+    query_loads: BTreeMap<String, u64>,
     hnsw: HnswStatus,
     counted_at: Option<Instant>,
     counted_lsn: Option<Lsn>,
@@ -124,6 +127,7 @@ impl StatusStore {
                 .chain(&observed.stats_failing_since)
                 .map(|at| at.elapsed().as_secs())
                 .max(),
+            query_loads: observed.query_loads.clone(),
             quantized_indexes: Vec::new(),
             text_indexes: Vec::new(),
             index_memory_limit_bytes: 0,
@@ -251,6 +255,21 @@ impl StatusStore {
                 (database_bytes, tables, unplaced_schemas, emptied_schemas);
         });
         self.counted.send_replace(Some(started_at));
+    }
+
+    /// Records that a search scanned `rows` of an in-memory index in `schema`.
+    pub fn add_scanned_rows(&self, schema: String, rows: u64) {
+        *self.scanned_rows.lock().unwrap_or_else(PoisonError::into_inner).entry(schema).or_default() += rows;
+    }
+
+    /// Returns and resets the sums of [`Self::add_scanned_rows`].
+    pub fn take_scanned_rows(&self) -> HashMap<String, u64> {
+        std::mem::take(&mut *self.scanned_rows.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Publishes [`AgentStatus::query_loads`].
+    pub fn set_query_loads(&self, query_loads: BTreeMap<String, u64>) {
+        self.write(|observed| observed.query_loads = query_loads);
     }
 
     /// Publishes the state of the HNSW indexes, as planned from the count that started at

@@ -5,6 +5,7 @@
 //! reads, so an idle server gets no additional queries.
 
 pub mod postgres_metrics;
+mod query_load;
 pub mod row_counts;
 
 use crate::postgres::connect::PgError;
@@ -16,8 +17,10 @@ use crate::state::status::StatsSnapshot;
 use crate::state::worker::WorkerContext;
 use crate::stats::row_counts::{RecountPolicy, RowCounter, TableSize};
 use atoll_common::{FailureStreak, log_failure};
-use atoll_proto::internal::agent::{DesiredState, FRESH_STATUS_TIMEOUT, REFERENCE_SCHEMA, TableStats, shard_schema};
-use atoll_proto::{CollectionName, ShardId, error_chain};
+use atoll_proto::internal::agent::{
+    DesiredShard, DesiredState, FRESH_STATUS_TIMEOUT, REFERENCE_SCHEMA, TableStats, shard_schema,
+};
+use atoll_proto::{CollectionName, error_chain};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -115,6 +118,7 @@ async fn count(
 ) -> Result<(), PgError> {
     let lsn = worker.status.visible_lsn();
     let session = idle_connection.take(worker, COUNT_STATEMENT_TIMEOUT).await?;
+    session.disable_access_statistics().await?;
     // Move commands also update the lag, but the source receives none while the target copies the
     // shard and builds its indexes.
     for id in &desired.moves {
@@ -139,8 +143,8 @@ async fn count(
 }
 
 fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
-    let mut shards: BTreeMap<String, Option<ShardId>> =
-        desired.shards.iter().map(|s| (shard_schema(s.shard, s.generation), Some(s.shard))).collect();
+    let mut shards: BTreeMap<String, Option<&DesiredShard>> =
+        desired.shards.iter().map(|s| (shard_schema(s.shard, s.generation), Some(s))).collect();
     shards.insert(REFERENCE_SCHEMA.to_owned(), None);
     let mut tables = Vec::with_capacity(sizes.len());
     for size in sizes {
@@ -148,7 +152,8 @@ fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
         // A manually created table may have a name that is invalid for a collection.
         if let (Some(shard), Ok(collection)) = (shards.get(&schema), CollectionName::parse(&name)) {
             tables.push(TableStats {
-                shard: *shard,
+                shard: shard.map(|placed| placed.shard),
+                generation: shard.map(|placed| placed.generation),
                 collection,
                 rows,
                 bytes,

@@ -74,7 +74,7 @@ pub(crate) struct DevArgs {
     /// Number of coordinators. [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_COORDINATORS)))]
     coordinators: Option<u16>,
-    /// Number of shards. [default: 12]
+    /// Initial number of shards. [default: 12]
     #[arg(
         long,
         value_name = "N",

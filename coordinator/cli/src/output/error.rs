@@ -152,12 +152,11 @@ impl CommandError {
         };
         let mut lines = Vec::new();
         for error in &problem.errors {
-            if error.detail != problem.detail || !error.pointer.is_empty() {
-                lines.push(format!(
-                    "{}: {}",
-                    if error.pointer.is_empty() { "/" } else { &error.pointer },
-                    error.detail
-                ));
+            if error.detail != problem.detail {
+                let pointer = if error.pointer.is_empty() { "/" } else { &error.pointer };
+                lines.push(format!("{pointer}: {}", error.detail));
+            } else if !error.pointer.is_empty() {
+                lines.push(format!("field: {}", error.pointer));
             }
         }
         for failure in &problem.failures {
@@ -245,7 +244,7 @@ mod tests {
         problem.request_id = Some("r-1".to_owned());
         let error = to_command_error(&problem);
         assert_eq!(error.to_string(), "Validation failed: expected 384 dimensions, got 3");
-        assert_eq!(error.details(), ["/vector: expected 384 dimensions, got 3", "request id: r-1"]);
+        assert_eq!(error.details(), ["field: /vector", "request id: r-1"]);
         let error = to_command_error(&Problem::new(ProblemCode::CollectionNotFound, "no collection x"));
         assert!(error.next_step().unwrap().contains("atoll collection list"));
     }

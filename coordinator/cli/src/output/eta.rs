@@ -55,7 +55,7 @@ mod tests {
         serde_json::from_value(
             json!({"id": 12, "shard": 7, "from": "g1", "to": "g3", "phase": phase, "rows_done": rows,
             "rows_total": 1_000, "bytes_done": 0, "bytes_total": 0, "indexes": indexes, "lag_bytes": null,
-            "write_pause_ms": null, "attempts": 0, "error": null}),
+            "write_pause_ms": null, "attempts": 0, "error": null, "kind": "move", "sources": [], "targets": []}),
         )
         .unwrap()
     }

@@ -10,7 +10,8 @@ use atoll_proto::api::moves::MovePhase;
 use atoll_proto::api::rebalance::RebalancePolicy;
 use atoll_proto::internal::agent::WorkerRegistration;
 use atoll_proto::{
-    CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, GroupId, MoveId, ShardId, WorkerId,
+    CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, GroupId, MoveId, Namespace,
+    ShardId, WorkerId,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -103,6 +104,14 @@ pub enum CatalogCommand {
         /// The target group.
         to: GroupId,
         /// The longest allowed write pause at cutover, when the shard switches to the target.
+        max_write_pause_ms: u32,
+    },
+    /// Starts a move job that changes the shard layout.
+    StartReshard {
+        /// An idempotency token, as for `StartMove`.
+        token: String,
+        request: ReshardRequest,
+        /// The longest allowed write pause at cutover.
         max_write_pause_ms: u32,
     },
     /// Advances a move to its next phase. No-op if the move has changed since `decided_at`, or may
@@ -281,4 +290,17 @@ impl CommandOutcome {
             Self::Done | Self::CoordinatorAdded { .. } | Self::WorkerRegistered { .. } => true,
         }
     }
+}
+
+/// A change of the shard layout. `to` is the new shard's group, which the catalog chooses if it is
+/// `None`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReshardRequest {
+    /// Gives half of a shard's ring points or key buckets to a new shard.
+    Split { shard: ShardId, to: Option<GroupId> },
+    /// Puts a namespace on one dedicated shard.
+    Isolate { namespace: Namespace, to: Option<GroupId> },
+    /// Puts a namespace on `shards` dedicated shards. 1 returns it to the shard that it hashes to.
+    Spread { namespace: Namespace, shards: u32 },
 }

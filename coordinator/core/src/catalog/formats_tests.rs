@@ -152,6 +152,7 @@ fn build_sample_log() -> LogBuilder {
     change_groups(&mut builder, a);
     move_shards(&mut builder, a, b);
     run_scheduled_rebalance(&mut builder, a, b);
+    reshard(&mut builder, a);
     manage_keys(&mut builder);
     let settings = CollectionSettings {
         dimensions: Some(3),
@@ -236,6 +237,7 @@ fn run_scheduled_rebalance(builder: &mut LogBuilder, a: GroupId, b: GroupId) {
         schedule: "30 3 * * 1".to_owned(),
         max_parallel_moves: 2,
         window_minutes: Some(90),
+        max_shard_bytes: 20 << 30,
         empties_ephemeral: true,
     };
     builder.push(CatalogCommand::SetRebalancePolicy { policy, now_s: 1_000_000 });
@@ -249,6 +251,39 @@ fn run_scheduled_rebalance(builder: &mut LogBuilder, a: GroupId, b: GroupId) {
     builder.push(CatalogCommand::SkipPlannedMove { run_began_at, move_index: 1 });
     builder.push(CatalogCommand::PauseScheduledRun { run_began_at, until_s: due_s + 90 * 60 });
     builder.push(CatalogCommand::RewindSchedule { now_s: 1_500_000 });
+}
+
+/// Runs a spread to its end, and then requests each other kind of resharding job and cancels it.
+fn reshard(builder: &mut LogBuilder, to: GroupId) {
+    use MovePhase::{CatchingUp, Cleaning, Copying, Done, Fencing, Indexing, Preparing, Switching, Verifying};
+    let start = |token: &str, request| CatalogCommand::StartReshard {
+        token: token.to_owned(),
+        request,
+        max_write_pause_ms: 700,
+    };
+    let advance = |builder: &mut LogBuilder, id: MoveId, to: MovePhase| {
+        let decided_at = builder.catalog.moves[&id].changed_at;
+        let phase_result = PhaseResult { rows: (to == CatchingUp).then_some(6), ..PhaseResult::default() };
+        builder.push(CatalogCommand::AdvanceMove { id, decided_at, to, phase_result });
+    };
+    // Shards 0 and 1 have open moves.
+    let shard_map = builder.catalog.shard_map(None);
+    let namespace_on = |shard| -> atoll_proto::Namespace {
+        let mut names = (0..1_000).map(|number| format!("tenant-{number}"));
+        names.find(|name| shard_map.ring_shard_of(name) == Some(ShardId(shard))).unwrap().parse().unwrap()
+    };
+    let id = MoveId(builder.push(start("spread", ReshardRequest::Spread { namespace: namespace_on(2), shards: 2 })));
+    for phase in [Preparing, Copying, Indexing, CatchingUp, Verifying, CatchingUp, Fencing, Switching, Cleaning, Done] {
+        advance(builder, id, phase);
+    }
+    for (token, request) in [
+        ("isolate", ReshardRequest::Isolate { namespace: namespace_on(3), to: Some(to) }),
+        ("split", ReshardRequest::Split { shard: ShardId(3), to: Some(to) }),
+    ] {
+        let id = MoveId(builder.push(start(token, request)));
+        builder.push(CatalogCommand::CancelMove { id });
+        advance(builder, id, MovePhase::Cancelled);
+    }
 }
 
 fn manage_keys(builder: &mut LogBuilder) {

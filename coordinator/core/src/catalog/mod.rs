@@ -6,6 +6,7 @@
 
 mod apply;
 mod command;
+mod layout;
 mod members;
 pub(crate) mod name_list;
 mod queries;
@@ -14,10 +15,12 @@ mod shard_size;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+pub use apply::RegistrationEffect;
 pub use apply::keys::{ApiKey, KeyDigest};
 pub use apply::reference_copies::ReferenceCopyState;
 pub use apply::schedule::ScheduledPlan;
-pub use command::{CatalogCommand, CommandEnvelope, CommandOutcome};
+pub use command::{CatalogCommand, CommandEnvelope, CommandOutcome, ReshardRequest};
+pub use layout::{ReshardedShard, ShardLayout};
 pub use members::{Coordinator, Group, RemovedGroup, RemovedWorker, Worker};
 pub use rejection::CommandRejection;
 
@@ -64,6 +67,8 @@ pub struct Catalog {
     pub aliases: BTreeMap<CollectionName, CollectionName>,
     /// The owner of each shard. Empty until the initial groups have registered.
     pub placements: BTreeMap<ShardId, Placement>,
+    /// The rows that each shard holds.
+    pub layout: ShardLayout,
     /// Moves that are in progress or have pending cleanup, and the most recent finished ones.
     pub moves: BTreeMap<MoveId, MoveJob>,
     /// The current or most recent rebalance run.
@@ -81,8 +86,9 @@ pub struct Catalog {
 pub struct ClusterParameters {
     /// A random ID that distinguishes this cluster from others.
     pub id: String,
-    /// The function that maps namespaces to shards. See [`crate::ring::HASH_FUNCTION`].
+    /// The function that maps namespaces to shards. See [`atoll_proto::types::ring::HASH_FUNCTION`].
     pub hash: String,
+    /// The initial number of shards, which defines the hash ring.
     pub shard_count: u32,
     /// The number of groups to wait for before shards are first placed.
     pub initial_groups: u32,
@@ -130,6 +136,7 @@ impl Default for Catalog {
             collections: BTreeMap::new(),
             aliases: BTreeMap::new(),
             placements: BTreeMap::new(),
+            layout: ShardLayout::default(),
             moves: BTreeMap::new(),
             rebalance: None,
             schedule: None,

@@ -1,11 +1,11 @@
 //! Read-only queries on the catalog.
 
 use super::{Catalog, Collection, Group, Worker};
-use crate::moves::MoveJob;
+use crate::moves::{MoveJob, MoveSide};
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::internal::agent::{DesiredCollection, DesiredShard, DesiredState, WorkerRegistration};
-use atoll_proto::internal::moves::MoveSpec;
+use atoll_proto::internal::moves::{MoveSpec, MoveTransport};
 use atoll_proto::types::limits::MAX_PARALLEL_MOVES;
 use atoll_proto::{CollectionId, CollectionName, Distribution, GroupId, MoveId, WorkerId, WorkerName};
 
@@ -97,29 +97,41 @@ impl Catalog {
 
     /// Returns the moves from or to `group` that are in progress or have cleanup left.
     fn open_moves(&self, group: GroupId) -> Vec<MoveId> {
-        let involves_group = |job: &MoveJob| job.is_open() && [job.from, job.to].contains(&group);
-        self.moves.iter().filter(|(_, job)| involves_group(job)).map(|(id, _)| *id).collect()
+        self.moves.iter().filter(|(_, job)| job.is_open() && job.involves_group(group)).map(|(id, _)| *id).collect()
     }
 
-    /// Returns the specification that agents need to execute a move, or `None` if the move or one
-    /// of its groups is not in the catalog.
-    pub fn move_spec(&self, id: MoveId) -> Option<MoveSpec> {
+    /// Returns the specification that the agent of `group` needs to execute a move. Returns `None` if
+    /// the move does not exist, or if a subscription's target group was removed.
+    pub fn move_spec(&self, id: MoveId, group: GroupId) -> Option<MoveSpec> {
         let job = self.moves.get(&id)?;
-        let source = self.primary(self.groups.get(&job.from)?);
-        let target = self.primary(self.groups.get(&job.to)?);
+        let primary_of = |group: GroupId| self.groups.get(&group).map(|found| self.primary(found));
+        let transport = match job.is_reshard() {
+            true => MoveTransport::RoutedCopy { ring_shards: self.initial_shard_count() },
+            false => MoveTransport::Subscription {
+                target_system_id: primary_of(job.target_group())?.server_info.system_identifier.clone(),
+                subscription_oid: job.subscription,
+            },
+        };
+        let address_of = |group: GroupId| Some((group, primary_of(group)?.postgres.clone()));
         let is_sharded = |collection: &DesiredCollection| collection.settings.distribution == Distribution::Hash;
         Some(MoveSpec {
             id,
-            shard: job.shard,
-            source_generation: job.source_generation,
+            group,
+            sources: job.sources.iter().filter(|source| self.groups.contains_key(&source.group)).copied().collect(),
+            targets: job.targets.clone(),
+            source_addresses: job.sources.iter().filter_map(|source| address_of(source.group)).collect(),
+            copy_generation: job.copy_generation,
             target_generation: job.target_generation,
-            collections: self.desired_state(job.from)?.collections.into_iter().filter(is_sharded).collect(),
-            source: source.postgres.clone(),
-            target_system_id: target.server_info.system_identifier.clone(),
-            subscription_oid: job.subscription,
+            collections: self.desired_state(group)?.collections.into_iter().filter(is_sharded).collect(),
+            transport,
             empties_ephemeral: job.empties_ephemeral,
             has_switched: job.phase.has_switched(),
         })
+    }
+
+    /// Returns the groups that execute the commands of one side of a move. A removed group is omitted.
+    pub fn move_groups(&self, job: &MoveJob, side: MoveSide) -> Vec<GroupId> {
+        job.groups(side).into_iter().filter(|group| self.groups.contains_key(group)).collect()
     }
 
     /// Returns a human-readable reason that a planned move has to wait, or `None` if it can start.

@@ -4,7 +4,8 @@
 
 use atoll_proto::api::api_key::KeyId;
 use atoll_proto::api::moves::MovePhase;
-use atoll_proto::{CatalogVersion, CollectionName, MoveId, ShardId};
+use atoll_proto::types::limits::{MAX_SHARDS, MAX_SPREAD_SHARDS};
+use atoll_proto::{CatalogVersion, CollectionName, MoveId, Namespace, ShardId};
 use serde::{Deserialize, Serialize};
 
 /// The reason that a command was rejected. The caller can act on each of them.
@@ -185,12 +186,34 @@ pub enum CommandRejection {
          durability, or drop it"
     )]
     EphemeralCollection { name: CollectionName },
+    #[error(
+        "shard {shard} has only one ring point or key bucket, so it cannot be split; isolate or spread its \
+         largest namespace, or move the shard to a larger group"
+    )]
+    ShardIndivisible { shard: ShardId },
+    #[error(
+        "namespace {namespace} is already {} {}; to change a shard's group, run: atoll shard move",
+        if shards.len() == 1 { "isolated on shard" } else { "spread over shards" },
+        shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    AlreadyDedicated { namespace: Namespace, shards: Vec<ShardId> },
+    #[error(
+        "namespace {namespace} is neither isolated nor spread, so there is nothing to undo; it is on shard {shard}"
+    )]
+    NotDedicated { namespace: Namespace, shard: ShardId },
+    #[error("a namespace can be spread over 1 to {} shards, not {shards}", MAX_SPREAD_SHARDS)]
+    InvalidSpread { shards: u32 },
+    #[error("the cluster would exceed {} shards; undo the isolation of a namespace first", MAX_SHARDS)]
+    TooManyShards,
+    #[error("no group can receive shards yet; see `atoll status`")]
+    NoActiveGroup,
     #[error("move {id} does not exist; see GET /v1/admin/moves")]
     NoSuchMove { id: MoveId },
     /// The target already owns the shard, or the move has finished.
     #[error("move {id} is {phase} and can no longer be cancelled; {}", match *phase == MovePhase::Failed {
-        true => "the shard is still on the source group",
-        false => "move the shard back instead",
+        true => "its shards are unchanged",
+        false => "a moved shard can be moved back, and `atoll namespace spread` changes a namespace's shards again, \
+                  but split shared shards cannot be merged",
     })]
     TooLateToCancel { id: MoveId, phase: MovePhase },
     #[error("plan {plan_id} is running or paused (see `atoll rebalance status`); wait for it, resume it, or cancel it")]

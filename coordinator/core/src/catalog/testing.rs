@@ -2,11 +2,13 @@
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
-use super::{Catalog, CatalogCommand};
-use atoll_proto::CoordinatorId;
+use super::{Catalog, CatalogCommand, CommandOutcome, ReshardRequest};
+use crate::moves::{CleanupItem, PhaseResult};
 use atoll_proto::api::admin::WorkerMode;
+use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::agent::{PostgresAddress, PostgresInfo, WorkerRegistration};
 use atoll_proto::internal::replication::Incarnation;
+use atoll_proto::{CoordinatorId, MoveId};
 
 pub fn init(shard_count: u32, initial_groups: u32) -> CatalogCommand {
     init_replicated(shard_count, initial_groups, 1)
@@ -66,4 +68,64 @@ pub fn two_groups(workers: &[&str]) -> Catalog {
         catalog.collections.iter().map(|(id, collection)| (*id, collection.changed_at)).next().unwrap();
     catalog.apply(workers.len() as u64 + 2, CatalogCommand::MarkCollectionConverged { id, changed_at });
     catalog
+}
+
+/// The phases of a resharding job after `Planned`.
+pub const RESHARD_PHASES: [MovePhase; 10] = [
+    MovePhase::Preparing,
+    MovePhase::Copying,
+    MovePhase::Indexing,
+    MovePhase::CatchingUp,
+    MovePhase::Verifying,
+    MovePhase::CatchingUp,
+    MovePhase::Fencing,
+    MovePhase::Switching,
+    MovePhase::Cleaning,
+    MovePhase::Done,
+];
+
+/// Applies a command with the version after the catalog's.
+pub fn apply_next(catalog: &mut Catalog, command: CatalogCommand) -> CommandOutcome {
+    catalog.apply(catalog.version.0 + 1, command)
+}
+
+/// Requests a resharding job with a new token.
+pub fn request_reshard(catalog: &mut Catalog, request: ReshardRequest) -> CommandOutcome {
+    let token = format!("token {}", catalog.version);
+    apply_next(catalog, CatalogCommand::StartReshard { token, request, max_write_pause_ms: 500 })
+}
+
+/// Starts a resharding job, which must be accepted.
+pub fn start_reshard(catalog: &mut Catalog, request: ReshardRequest) -> MoveId {
+    let outcome = request_reshard(catalog, request);
+    let CommandOutcome::MoveStarted { id } = outcome else { panic!("the job did not start: {outcome:?}") };
+    id
+}
+
+/// Advances a job through `phases`. Its verification succeeds.
+pub fn advance_job(catalog: &mut Catalog, id: MoveId, phases: &[MovePhase]) {
+    for to in phases.iter().copied() {
+        let job = &catalog.moves[&id];
+        let rows = (job.phase == MovePhase::Verifying).then_some(0);
+        let phase_result = PhaseResult { rows, ..PhaseResult::default() };
+        let command = CatalogCommand::AdvanceMove { id, decided_at: job.changed_at, to, phase_result };
+        assert_eq!(apply_next(catalog, command), CommandOutcome::Done, "{to}");
+    }
+}
+
+/// Completes all cleanup items of a job.
+pub fn clean_up_job(catalog: &mut Catalog, id: MoveId) {
+    let job = &catalog.moves[&id];
+    let (decided_at, cleanups): (_, Vec<CleanupItem>) = (job.changed_at, job.cleanups.iter().copied().collect());
+    for cleanup in cleanups {
+        apply_next(catalog, CatalogCommand::CompleteCleanup { id, decided_at, cleanup });
+    }
+}
+
+/// Runs a resharding job to its end.
+pub fn reshard(catalog: &mut Catalog, request: ReshardRequest) -> MoveId {
+    let id = start_reshard(catalog, request);
+    advance_job(catalog, id, &RESHARD_PHASES);
+    clean_up_job(catalog, id);
+    id
 }

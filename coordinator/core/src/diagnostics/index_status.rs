@@ -41,6 +41,8 @@ pub struct CollectionTotals {
     pub index_bytes: u64,
     /// `None` if the collection has no text index.
     pub text_index: Option<IndexStatus>,
+    /// True if a shard that resharding wrote has not been counted, so that the sums lack its rows.
+    pub lacks_resharded_rows: bool,
 }
 
 /// Lists a collection's tables. A reference collection has a full copy in every group, and the one
@@ -215,6 +217,7 @@ mod tests {
             indexed_entries: 90,
             index_bytes: 9,
             text_index: None,
+            lacks_resharded_rows: false,
         };
         assert_eq!(totals(IndexKind::Quantized, &copies, true), expected);
     }

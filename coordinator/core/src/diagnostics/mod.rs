@@ -9,6 +9,7 @@ mod groups;
 pub mod index_status;
 mod indexes;
 mod moves;
+mod namespaces;
 mod partitions;
 pub mod reachability;
 mod reference_copies;
@@ -18,12 +19,14 @@ mod stalls;
 
 pub use indexes::WorkerIndexes;
 pub use moves::{MoveHealth, move_capability_finding};
+pub use namespaces::{HotNamespace, RequestCounter};
 pub use partitions::CoordinatorPartition;
 pub use reference_copies::StaleCopy;
 pub use stalls::{MoveObservation, MoveStall, StallTracker};
 
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
+use atoll_proto::api::rebalance::ReshardSuggestion;
 use atoll_proto::api::search::SearchProfile;
 use atoll_proto::internal::agent::{DiskSpace, MIN_PGVECTOR_VERSION, MoveCapabilities};
 use atoll_proto::internal::server_issue::ServerIssue;
@@ -61,8 +64,12 @@ pub struct ClusterHealth {
     pub unconverged_collections: Vec<(String, CollectionState)>,
     /// The search profiles whose estimated recall is below the target.
     pub recall_shortfalls: Vec<RecallShortfall>,
-    /// The ID and row count of each shard.
+    /// The ID and row count of each shared shard.
     pub shard_rows: Vec<(u32, u64)>,
+    /// The remedy for each shard that is over the rebalance policy's size limit.
+    pub oversized_shards: Vec<ReshardSuggestion>,
+    /// The namespace that has recently dominated this coordinator's requests, if any.
+    pub hot_namespace: Option<HotNamespace>,
     /// The copies of reference collections (one per group) that may lack writes.
     pub stale_copies: Vec<StaleCopy>,
     /// The moves that are in progress or still require cleanup.
@@ -376,6 +383,8 @@ fn check_data(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
     if let Some(finding) = skew_finding(&cluster.shard_rows) {
         findings.push(finding);
     }
+    findings.extend(cluster.oversized_shards.iter().filter_map(namespaces::oversized_finding));
+    findings.extend(cluster.hot_namespace.as_ref().and_then(|hot| namespaces::hot_finding(hot, cluster.groups.0)));
 }
 
 fn skew_finding(shard_rows: &[(u32, u64)]) -> Option<Finding> {
@@ -386,7 +395,10 @@ fn skew_finding(shard_rows: &[(u32, u64)]) -> Option<Finding> {
         code: FindingCode::ShardSkew,
         subject: format!("shard {shard}"),
         detail: format!("shard {shard} has {rows} rows, against a mean of {mean:.0}"),
-        action: "a namespace is stored entirely on one shard, so split large namespaces in the application".to_owned(),
+        action: format!(
+            "if one namespace dominates the shard, run `atoll namespace isolate NS`; otherwise run `atoll shard \
+             split {shard}`"
+        ),
     })
 }
 

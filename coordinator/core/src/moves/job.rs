@@ -4,26 +4,33 @@
 //! pauses writes, gives the source's schema its retired name (`retired_<move ID>_<schema>`), and
 //! renames the copy after the target generation. The switch (`Switching`) then makes the target the
 //! shard's owner in the catalog.
+//!
+//! A *resharding job* (a split, an isolation, a spread or a merge) is a move with several sources or
+//! targets. It retires every source and builds every target, even one that keeps a source's shard ID.
 
-use atoll_proto::api::moves::MovePhase;
-use atoll_proto::{CatalogVersion, Generation, GroupId, ShardId};
+use super::step::MoveSide;
+use atoll_proto::api::moves::{MoveKind, MovePhase};
+use atoll_proto::internal::moves::{MoveSource, MoveTarget};
+use atoll_proto::{CatalogVersion, Generation, GroupId, Namespace, ShardId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A move of one shard from the group that owns it to another.
+/// A job that replaces some shard placements by others that hold the same rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveJob {
     /// The client's idempotency token. Requests with the same token refer to the same move.
     pub token: String,
-    pub shard: ShardId,
-    /// The source group, which owned the shard when the move started.
-    pub from: GroupId,
-    /// The target group.
-    pub to: GroupId,
-    /// The generation of the shard's placement on the source. It is part of the schema's name.
-    pub source_generation: Generation,
-    /// The generation of the shard's placement on the target. Each retry of the cutover increments
-    /// it.
+    pub kind: MoveKind,
+    /// The namespace whose dedicated shards the job changes, if any.
+    pub namespace: Option<Namespace>,
+    /// The placements that the job retires. Never empty.
+    pub sources: Vec<MoveSource>,
+    /// The placements that the job creates. Never empty. A target that keeps a source's shard ID is
+    /// first.
+    pub targets: Vec<MoveTarget>,
+    /// The generation in the names of the copies' schemas before the cutover.
+    pub copy_generation: Generation,
+    /// The generation of the targets' placements. Each retry of the cutover increments it.
     pub target_generation: Generation,
     pub phase: MovePhase,
     /// The catalog version that started the current phase. It is the fencing token of the phase's
@@ -80,7 +87,93 @@ pub struct PhaseResult {
     pub error: Option<String>,
 }
 
+impl CleanupItem {
+    /// Returns the side whose servers have the object.
+    pub fn side(self) -> MoveSide {
+        match self {
+            Self::RetiredSchema | Self::Publication => MoveSide::Source,
+            Self::Subscription | Self::Copy => MoveSide::Target,
+        }
+    }
+}
+
 impl MoveJob {
+    /// Returns a planned job of kind `Move` that the catalog entry `version` starts.
+    pub fn new(
+        token: String,
+        sources: Vec<MoveSource>,
+        targets: Vec<MoveTarget>,
+        copy_generation: Generation,
+        version: CatalogVersion,
+        max_write_pause_ms: u32,
+    ) -> Self {
+        Self {
+            token,
+            kind: MoveKind::Move,
+            namespace: None,
+            sources,
+            targets,
+            copy_generation,
+            target_generation: Generation(copy_generation.0 + 1),
+            phase: MovePhase::Planned,
+            changed_at: version,
+            max_write_pause_ms,
+            verified: false,
+            attempts: 0,
+            write_pause_ms: None,
+            rows: None,
+            subscription: None,
+            empties_ephemeral: false,
+            error: None,
+            cleanups: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the first source's shard, which identifies the job in messages.
+    pub fn shard(&self) -> ShardId {
+        self.sources[0].shard
+    }
+
+    /// Returns the first source's group.
+    pub fn source_group(&self) -> GroupId {
+        self.sources[0].group
+    }
+
+    /// Returns the last target's group.
+    pub fn target_group(&self) -> GroupId {
+        self.targets[self.targets.len() - 1].group
+    }
+
+    /// Returns the groups of one side. A group of a resharding job can be on both sides.
+    pub fn groups(&self, side: MoveSide) -> BTreeSet<GroupId> {
+        match side {
+            MoveSide::Source => self.sources.iter().map(|source| source.group).collect(),
+            MoveSide::Target => self.targets.iter().map(|target| target.group).collect(),
+        }
+    }
+
+    /// Returns true if the group has a source or a target.
+    pub fn involves_group(&self, group: GroupId) -> bool {
+        self.sources.iter().any(|source| source.group == group)
+            || self.targets.iter().any(|target| target.group == group)
+    }
+
+    /// Returns true if the shard is a source or a target.
+    pub fn involves_shard(&self, shard: ShardId) -> bool {
+        self.sources.iter().any(|source| source.shard == shard)
+            || self.targets.iter().any(|target| target.shard == shard)
+    }
+
+    /// Returns true if the job changes the shard layout.
+    pub fn is_reshard(&self) -> bool {
+        self.kind != MoveKind::Move
+    }
+
+    /// Returns true if the job has not switched, but still may.
+    pub fn is_pending(&self) -> bool {
+        self.phase.is_cancellable()
+    }
+
     /// Returns the job in phase `to`, started by the catalog entry `version`. Returns `None` if the
     /// transition is not valid.
     pub fn transition(&self, to: MovePhase, version: CatalogVersion, phase_result: PhaseResult) -> Option<Self> {
@@ -107,13 +200,19 @@ impl MoveJob {
                 // Each cutover attempt gives the copy a new schema name. Coordinators infer from
                 // the name that a standby has the complete shard, and a lagging standby may still
                 // have the name from an attempt that was rolled back.
-                next.target_generation.0 += 1;
+                if self.attempts > 0 {
+                    next.target_generation.0 += 1;
+                }
             }
             (MovePhase::Verifying, MovePhase::Fencing) if !self.may_be_retired() => {
                 next.verified = true;
                 // Cutover attempts are counted separately from verification attempts.
                 next.attempts = 0;
                 next.cleanups.insert(CleanupItem::RetiredSchema);
+            }
+            // A routed copy does not advance during verification, so it catches up again afterwards.
+            (MovePhase::Verifying, MovePhase::CatchingUp) if rows.is_some() => {
+                (next.verified, next.attempts) = (true, 0);
             }
             (MovePhase::Verifying | MovePhase::Fencing, MovePhase::CatchingUp) => next.attempts += 1,
             (MovePhase::Fencing, MovePhase::Switching) => {

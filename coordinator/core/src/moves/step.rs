@@ -7,14 +7,23 @@
 //! A *marker* is a numbered write on the source. Its arrival on the target shows that all earlier
 //! changes have arrived. The *cutover* (phase `Fencing`) blocks writes on the source and *retires*
 //! its schema by renaming it. The *switch* then makes the target the owner in the catalog.
+//!
+//! A side of a resharding job can have several groups. Each of them executes every command of its
+//! side, and [`SideResponse`] combines their responses.
 
 use super::job::{CleanupItem, MoveJob, PhaseResult};
+use super::responses::SideResponse;
+use atoll_proto::GroupId;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::agent::IDEMPOTENCY_TABLE;
-use atoll_proto::internal::moves::{MoveOperation, MoveResponse, TableChecksum};
+use atoll_proto::internal::moves::{MoveOperation, TableChecksum};
+use std::collections::BTreeMap;
 
 /// The copy counts as caught up if the target receives a marker within this time.
 const CAUGHT_UP_THRESHOLD_MS: u64 = 500;
+/// A resharding job starts its cutover after this many consecutive prompt markers. Its copies advance
+/// only while they wait for a marker, so each wait leaves a backlog in proportion to its duration.
+const PROMPT_MARKERS_BEFORE_CUTOVER: u32 = 3;
 /// The move is aborted if the copy has not caught up after this long.
 const CATCH_UP_TIMEOUT_MS: u64 = 60 * 60 * 1_000;
 /// The cap on the exponential backoff between verification or cutover attempts.
@@ -34,20 +43,20 @@ const MAX_CLEANUP_FAILURES: u32 = 30;
 /// Cleanup is also deferred once consecutive failures have taken this long in total. With an
 /// unresponsive host, 30 attempts would take more than 5 minutes.
 const CLEANUP_FAILING_TIMEOUT_MS: u64 = 60_000;
-/// Cleanup alternates between the two servers after this many consecutive failures.
-const FAILURES_PER_SIDE: u32 = 3;
+/// Cleanup continues with another item after this many consecutive failures.
+const FAILURES_PER_ITEM: u32 = 3;
 /// After this many consecutive failures of `UndoTakeOver`, the move is aborted and the source is
 /// restored without the target. The limit is low because writes are blocked meanwhile.
 const MAX_UNDO_FAILURES: u32 = 3;
 /// The retired schema is kept for this long, for searches that were in flight at the switch.
 const DROP_RETIRED_DELAY_MS: u64 = 3_000;
 
-/// One of the two groups in a move.
+/// One side of a move. A resharding job can have several groups on a side, and a group on both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveSide {
-    /// The group that owns the shard until the switch.
+    /// The groups that own the rows until the switch.
     Source,
-    /// The group that owns the shard after the switch.
+    /// The groups that own the rows after the switch.
     Target,
 }
 
@@ -57,24 +66,27 @@ pub enum MoveSide {
 pub struct PhaseProgress {
     /// The operations that have completed in this phase.
     pub completed: Vec<MoveOperation>,
-    /// The latest marker that the source wrote.
-    pub marker: Option<u64>,
-    /// The time that the target took to receive `marker`. `None` until it has, and `u64::MAX` if
-    /// the first wait for it did not succeed.
-    pub marker_delay_ms: Option<u64>,
-    /// The source's checksums as of `marker`.
+    /// The latest marker that each source group wrote.
+    pub markers: BTreeMap<GroupId, u64>,
+    /// True until `markers` have arrived on every target.
+    pub awaits_markers: bool,
+    /// The number of consecutive times that the markers arrived promptly.
+    pub prompt_markers: u32,
+    /// The sources' checksums as of `markers`.
     pub source_checksums: Option<Vec<TableChecksum>>,
-    /// The target's checksums as of `marker`. `None` until the target has computed them.
+    /// The targets' checksums as of `markers`. `None` until the targets have computed them.
     pub target_checksums: Option<Vec<TableChecksum>>,
     /// The OID of the subscription on the target.
     pub subscription: Option<u32>,
     /// The time since this leader started to work on the phase.
     pub phase_ms: u64,
+    /// The value of `phase_ms` at the first response to `WaitForMarker`.
+    pub first_wait_ended_ms: Option<u64>,
     /// The number of consecutive command failures.
     pub failures: u32,
     /// The total duration of the consecutive failures, each capped at 30 seconds.
     pub failing_ms: u64,
-    /// True if a wait for `marker` has failed or returned before the marker arrived.
+    /// True if a wait for `markers` has failed or returned before they arrived.
     pub marker_was_late: bool,
     /// The latest error, or the latest reason that an agent gave for waiting.
     pub last_failure: Option<String>,
@@ -86,7 +98,7 @@ pub struct PhaseProgress {
 /// The leader's next action for a move.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MoveStep {
-    /// Send this operation to the agent of that side's primary.
+    /// Send this operation to the primary's agent in each group of that side.
     Execute(MoveSide, MoveOperation),
     /// Propose the transition to this phase.
     Advance(MovePhase, PhaseResult),
@@ -99,28 +111,31 @@ pub enum MoveStep {
 }
 
 impl PhaseProgress {
-    /// Records an agent's response to an operation. Any response ends a run of failures, even if
-    /// the operation is still pending.
-    pub fn record_response(&mut self, operation: MoveOperation, response: MoveResponse, elapsed_ms: u64) {
-        let MoveResponse { done, marker, checksums, wait_reason, lock_held_ms: _, subscription_oid: subscription } =
-            response;
+    /// Records a side's response to an operation. Any response ends a run of failures, even if the
+    /// operation is still pending.
+    pub fn record_response(&mut self, operation: MoveOperation, response: SideResponse, elapsed_ms: u64) {
+        let SideResponse { done, markers, checksums, wait_reason, subscription_oid: subscription } = response;
         self.last_failure = wait_reason.or(self.last_failure.take());
         (self.failures, self.failing_ms) = (0, 0);
+        if operation == MoveOperation::WaitForMarker {
+            self.first_wait_ended_ms.get_or_insert(self.phase_ms + elapsed_ms);
+        }
         if !done {
-            self.marker_was_late |= matches!(operation, MoveOperation::WaitForMarker { .. });
+            self.marker_was_late |= operation == MoveOperation::WaitForMarker;
             return;
         }
         match operation {
             MoveOperation::WriteMarker | MoveOperation::Fence { .. } => {
-                (self.marker, self.marker_delay_ms, self.marker_was_late) = (marker, None, false);
+                (self.markers, self.awaits_markers, self.marker_was_late) = (markers, true, false);
             }
-            // The duration of this command measures the marker's delay only if it was the first
-            // wait.
-            MoveOperation::WaitForMarker { .. } => {
-                self.marker_delay_ms = Some(if self.marker_was_late { u64::MAX } else { elapsed_ms })
+            MoveOperation::WaitForMarker => {
+                // The duration of this command measures the delay only if it was the first wait.
+                let is_prompt = !self.marker_was_late && elapsed_ms <= CAUGHT_UP_THRESHOLD_MS;
+                self.prompt_markers = if is_prompt { self.prompt_markers + 1 } else { 0 };
+                self.awaits_markers = false;
             }
-            MoveOperation::Checksum { .. } => (self.marker, self.source_checksums) = (marker, checksums),
-            MoveOperation::ChecksumAt { .. } => self.target_checksums = checksums,
+            MoveOperation::Checksum { .. } => (self.markers, self.source_checksums) = (markers, checksums),
+            MoveOperation::ChecksumAt => self.target_checksums = checksums,
             MoveOperation::CreateSubscription => self.subscription = subscription,
             MoveOperation::CreatePublication
             | MoveOperation::WaitForCopy
@@ -142,7 +157,9 @@ impl PhaseProgress {
     pub fn record_failure(&mut self, operation: MoveOperation, reason: String, elapsed_ms: u64) {
         self.failures += 1;
         self.failing_ms += elapsed_ms.min(MAX_MS_PER_FAILURE);
-        self.marker_was_late |= matches!(operation, MoveOperation::WaitForMarker { .. });
+        self.marker_was_late |= operation == MoveOperation::WaitForMarker;
+        // A routed copy falls behind until the retry.
+        self.prompt_markers = 0;
         self.last_failure = Some(reason);
     }
 
@@ -207,19 +224,10 @@ fn first_pending(progress: &PhaseProgress, commands: &[(MoveSide, MoveOperation)
         .map(|(side, operation)| MoveStep::Execute(*side, *operation))
 }
 
-/// Rolls back a failed cutover, if there was one. Then sends markers until one arrives quickly.
+/// Rolls back a failed cutover, if there was one. Then sends markers until they arrive promptly.
 fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     if job.may_be_retired() {
-        if progress.failures >= MAX_UNDO_FAILURES && !progress.is_completed(MoveOperation::UndoTakeOver) {
-            let reason = progress.last_failure.as_deref().unwrap_or("no response");
-            return abort(format!(
-                "the target was lost in the cutover, so the move was aborted to unblock writes: {reason}"
-            ));
-        }
-        // The order matters. Writes resume as soon as the source has its name back, and they can be
-        // replicated only if the copy has that name too.
-        let commands = [(MoveSide::Target, MoveOperation::UndoTakeOver), (MoveSide::Source, MoveOperation::UndoRetire)];
-        return first_pending(progress, &commands).unwrap_or(MoveStep::MarkCleaned(CleanupItem::RetiredSchema));
+        return undo_cutover_step(job, progress);
     }
     if job.attempts >= MAX_ATTEMPTS {
         let (attempts, max_pause_ms) = (job.attempts, job.max_write_pause_ms);
@@ -229,9 +237,12 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
              pause would exceed {max_pause_ms} ms"
         ));
     }
-    if progress.phase_ms > CATCH_UP_TIMEOUT_MS {
+    // A routed copy responds only once its first marker has arrived, however large the backlog is.
+    let started_ms = if job.is_reshard() { progress.first_wait_ended_ms.unwrap_or(progress.phase_ms) } else { 0 };
+    if progress.phase_ms.saturating_sub(started_ms) > CATCH_UP_TIMEOUT_MS {
         return abort("the target failed to catch up with the source; see the target's PostgreSQL log".to_owned());
     }
+    // The backoff precedes the markers, so they also cover the changes that it lets accumulate.
     let backoff_ms = match job.attempts {
         0 => 0,
         attempts => (100 << attempts.min(10)).min(MAX_BACKOFF_MS),
@@ -239,15 +250,34 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     if progress.phase_ms < backoff_ms {
         return MoveStep::Wait { ms: backoff_ms - progress.phase_ms };
     }
-    match (progress.marker, progress.marker_delay_ms) {
-        (None, _) => MoveStep::Execute(MoveSide::Source, MoveOperation::WriteMarker),
-        (Some(marker), None) => MoveStep::Execute(MoveSide::Target, MoveOperation::WaitForMarker { marker }),
-        (Some(_), Some(ms)) if ms > CAUGHT_UP_THRESHOLD_MS => {
-            MoveStep::Execute(MoveSide::Source, MoveOperation::WriteMarker)
-        }
-        (Some(_), Some(_)) if job.verified => advance_to(MovePhase::Fencing),
-        (Some(_), Some(_)) => advance_to(MovePhase::Verifying),
+    if progress.awaits_markers {
+        return MoveStep::Execute(MoveSide::Target, MoveOperation::WaitForMarker);
     }
+    let required = if job.is_reshard() && job.verified { PROMPT_MARKERS_BEFORE_CUTOVER } else { 1 };
+    if progress.prompt_markers < required {
+        return MoveStep::Execute(MoveSide::Source, MoveOperation::WriteMarker);
+    }
+    advance_to(if job.verified { MovePhase::Fencing } else { MovePhase::Verifying })
+}
+
+/// Undoes the locks and renames of a failed cutover, whichever groups have executed them.
+fn undo_cutover_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
+    let (source, target) =
+        ((MoveSide::Source, MoveOperation::UndoRetire), (MoveSide::Target, MoveOperation::UndoTakeOver));
+    let commands = if job.is_reshard() {
+        // A routed copy runs only on command, so writes can resume before any target responds.
+        [source, target]
+    } else if progress.failures < MAX_UNDO_FAILURES || progress.is_completed(MoveOperation::UndoTakeOver) {
+        // Writes resume as soon as the source has its name back, and a subscription can apply them
+        // only if the copy has that name too.
+        [target, source]
+    } else {
+        let reason = progress.last_failure.as_deref().unwrap_or("no response");
+        return abort(format!(
+            "the target was lost in the cutover, so the move was aborted to unblock writes: {reason}"
+        ));
+    };
+    first_pending(progress, &commands).unwrap_or(MoveStep::MarkCleaned(CleanupItem::RetiredSchema))
 }
 
 /// Compares the checksums of both sides at the same marker. A mismatch aborts the move.
@@ -260,18 +290,20 @@ fn verifying_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     if !progress.is_completed(MoveOperation::PauseAtMarker) {
         return MoveStep::Execute(MoveSide::Target, MoveOperation::PauseAtMarker);
     }
-    let (Some(marker), Some(source)) = (progress.marker, &progress.source_checksums) else {
+    let Some(source) = &progress.source_checksums else {
         return MoveStep::Execute(MoveSide::Source, MoveOperation::Checksum { max_pause_ms: job.max_write_pause_ms });
     };
     let Some(target) = &progress.target_checksums else {
-        return MoveStep::Execute(MoveSide::Target, MoveOperation::ChecksumAt { marker });
+        return MoveStep::Execute(MoveSide::Target, MoveOperation::ChecksumAt);
     };
     match describe_mismatch(source, target) {
         None => {
             // Exclude the idempotency table, as the agents' row counts do.
             let entries = source.iter().filter(|table| table.table != IDEMPOTENCY_TABLE);
             let rows = Some(entries.map(|table| table.rows).sum());
-            MoveStep::Advance(MovePhase::Fencing, PhaseResult { rows, ..PhaseResult::default() })
+            // A routed copy has fallen behind during verification, so it catches up again.
+            let next = if job.is_reshard() { MovePhase::CatchingUp } else { MovePhase::Fencing };
+            MoveStep::Advance(next, PhaseResult { rows, ..PhaseResult::default() })
         }
         Some(mismatch) => abort(mismatch),
     }
@@ -300,8 +332,8 @@ fn describe_mismatch(source: &[TableChecksum], target: &[TableChecksum]) -> Opti
     ))
 }
 
-/// Performs the cutover: locks the source, waits for the last marker, and renames the source's
-/// schema and then the target's.
+/// Performs the cutover: locks every source, waits for the last markers, and renames the sources'
+/// schemas and then the targets'. Each command starts only after all groups completed the last.
 fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     if progress.failures > 0 || progress.phase_ms > u64::from(job.max_write_pause_ms) {
         // The catalog must leave this phase before any rename is undone. From then on it rejects a
@@ -309,13 +341,11 @@ fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         return advance_to(MovePhase::CatchingUp);
     }
     let max_pause_ms = job.max_write_pause_ms;
-    let Some(marker) = progress.marker else {
-        return MoveStep::Execute(MoveSide::Source, MoveOperation::Fence { max_pause_ms });
-    };
     let commands = [
-        (MoveSide::Target, MoveOperation::WaitForMarker { marker }),
+        (MoveSide::Source, MoveOperation::Fence { max_pause_ms }),
+        (MoveSide::Target, MoveOperation::WaitForMarker),
         (MoveSide::Source, MoveOperation::RetireSchema),
-        (MoveSide::Target, MoveOperation::TakeOver { marker, max_pause_ms }),
+        (MoveSide::Target, MoveOperation::TakeOver { max_pause_ms }),
     ];
     first_pending(progress, &commands).unwrap_or_else(|| advance_to(MovePhase::Switching))
 }
@@ -325,7 +355,7 @@ fn cleanup_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
     let on_target = [(CleanupItem::Subscription, MoveOperation::DropSubscription)];
     let mut on_source = vec![(CleanupItem::Publication, MoveOperation::DropPublication)];
     if !job.cleanups.contains(&CleanupItem::Subscription) {
-        // Dropping the subscription proves that the target has responded since the switch. Until
+        // Dropping the subscription proves that every target has responded since the switch. Until
         // then, the retired schema may be the only surviving copy.
         on_source.push((CleanupItem::RetiredSchema, MoveOperation::DropRetiredSchema));
     }
@@ -355,47 +385,50 @@ fn cancelling_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
 /// Returns the next rollback action, or `None` if no item is left. The source's schema is renamed
 /// back first, because writes are blocked until then.
 fn rollback_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
-    if job.may_be_retired() {
-        return Some(clean_up(progress, CleanupItem::RetiredSchema, MoveSide::Source, MoveOperation::UndoRetire));
+    let undo = job.may_be_retired().then(|| clean_up(progress, CleanupItem::RetiredSchema, MoveOperation::UndoRetire));
+    // If a source of a resharding job stays down, every second attempt lets the other groups clean
+    // up. None of those commands drops a retired schema or its record.
+    let skips_undo = job.is_reshard() && progress.should_defer_cleanup() && progress.failures % 2 == 1;
+    if undo.is_some() && !skips_undo {
+        return undo;
     }
     // The subscription is dropped before the publication if possible, because it creates
     // replication slots for as long as it exists.
     let on_target =
         [(CleanupItem::Subscription, MoveOperation::DropSubscription), (CleanupItem::Copy, MoveOperation::DropCopy)];
-    next_cleanup(job, progress, &on_target, &[(CleanupItem::Publication, MoveOperation::DropPublication)])
+    next_cleanup(job, progress, &on_target, &[(CleanupItem::Publication, MoveOperation::DropPublication)]).or(undo)
 }
 
 /// Returns the next cleanup action, for the target first and then for the source. Repeated failures
-/// alternate between the two, so an unresponsive server delays only its own cleanup.
+/// rotate through the items, so an unresponsive server delays only its own cleanup.
 fn next_cleanup(
     job: &MoveJob,
     progress: &PhaseProgress,
     on_target: &[(CleanupItem, MoveOperation)],
     on_source: &[(CleanupItem, MoveOperation)],
 ) -> Option<MoveStep> {
-    let first_on = |side: MoveSide, items: &[(CleanupItem, MoveOperation)]| {
-        let (cleanup, operation) = items.iter().find(|(cleanup, _)| job.cleanups.contains(cleanup))?;
-        Some(clean_up(progress, *cleanup, side, *operation))
-    };
-    let (target, source) = (first_on(MoveSide::Target, on_target), first_on(MoveSide::Source, on_source));
-    if let Some(cleaned) =
-        [&target, &source].into_iter().flatten().find(|step| matches!(step, MoveStep::MarkCleaned(_)))
-    {
-        return Some(cleaned.clone());
-    }
-    match (progress.failures / FAILURES_PER_SIDE).is_multiple_of(2) {
-        true => target.or(source),
-        false => source.or(target),
-    }
+    // A move's items on one server depend on each other. A resharding job's do not, and an item that
+    // one group cannot finish must not hold back the next item on the other groups.
+    let per_side = if job.is_reshard() { usize::MAX } else { 1 };
+    let steps: Vec<MoveStep> = [on_target, on_source]
+        .into_iter()
+        .flat_map(|items| items.iter().filter(|(cleanup, _)| job.cleanups.contains(cleanup)).take(per_side))
+        .map(|(cleanup, operation)| clean_up(progress, *cleanup, *operation))
+        .collect();
+    let position = ((progress.failures / FAILURES_PER_ITEM) as usize).checked_rem(steps.len())?;
+    steps.iter().find(|step| matches!(step, MoveStep::MarkCleaned(_))).or(steps.get(position)).cloned()
 }
 
-fn clean_up(progress: &PhaseProgress, cleanup: CleanupItem, side: MoveSide, operation: MoveOperation) -> MoveStep {
+fn clean_up(progress: &PhaseProgress, cleanup: CleanupItem, operation: MoveOperation) -> MoveStep {
     match progress.is_completed(operation) {
         true => MoveStep::MarkCleaned(cleanup),
-        false => MoveStep::Execute(side, operation),
+        false => MoveStep::Execute(cleanup.side(), operation),
     }
 }
 
+#[cfg(test)]
+#[path = "step_reshard_tests.rs"]
+mod reshard_tests;
 #[cfg(test)]
 #[path = "step_tests.rs"]
 mod tests;

@@ -7,6 +7,7 @@ use super::*;
 use crate::catalog::testing::{init, worker};
 use crate::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection};
 use crate::routing::RoutingTable;
+use atoll_proto::internal::moves::MoveResponse;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, MoveId, ShardId,
 };
@@ -52,9 +53,14 @@ fn respond(operation: MoveOperation, marker: &mut u64, hash_sum: &str) -> MoveRe
             *marker += 1;
             MoveResponse { marker: Some(*marker), checksums: checksums(), ..MoveResponse::done() }
         }
-        MoveOperation::ChecksumAt { .. } => MoveResponse { checksums: checksums(), ..MoveResponse::done() },
+        MoveOperation::ChecksumAt => MoveResponse { checksums: checksums(), ..MoveResponse::done() },
         _ => MoveResponse::done(),
     }
+}
+
+/// Returns the response of a side that has a single group.
+fn side_response(response: MoveResponse) -> SideResponse {
+    SideResponse::combine([(GroupId(3), Ok(response))]).unwrap()
 }
 
 /// Drives a move to its end, and returns the phases and commands that it went through. `intercept`
@@ -78,7 +84,7 @@ fn drive(
             MoveStep::Execute(side, operation) => {
                 commands.push((side, operation));
                 match intercept(&job, operation).unwrap_or_else(|| Ok(respond(operation, &mut marker, "1"))) {
-                    Ok(response) => progress.record_response(operation, response, 5),
+                    Ok(response) => progress.record_response(operation, side_response(response), 5),
                     Err(reason) => progress.record_failure(operation, reason, 5),
                 }
                 continue;
@@ -113,7 +119,7 @@ fn move_passes_all_phases_and_transfers_ownership() {
     let job = &catalog.moves[&MoveId(10)];
     assert!(job.cleanups.is_empty() && !job.is_open() && job.rows == Some(3), "{job:?}");
     let placement = catalog.placements[&ShardId(1)];
-    assert_eq!((placement.group, placement.generation), (job.to, Generation(from.generation.0 + 1)));
+    assert_eq!((placement.group, placement.generation), (job.target_group(), Generation(from.generation.0 + 1)));
     let position_of = |operation| commands.iter().position(|(_, other)| *other == operation).unwrap();
     let fence = position_of(MoveOperation::Fence { max_pause_ms: 500 });
     let checksum = position_of(MoveOperation::Checksum { max_pause_ms: 500 });
@@ -122,7 +128,7 @@ fn move_passes_all_phases_and_transfers_ownership() {
         commands[fence + 2..fence + 4],
         [
             (MoveSide::Source, MoveOperation::RetireSchema),
-            (MoveSide::Target, MoveOperation::TakeOver { marker: 3, max_pause_ms: 500 })
+            (MoveSide::Target, MoveOperation::TakeOver { max_pause_ms: 500 })
         ]
     );
 }
@@ -143,7 +149,11 @@ fn failed_cutover_is_rolled_back_and_retried() {
     assert_eq!((job.attempts, phases.iter().filter(|phase| **phase == MovePhase::Verifying).count()), (3, 1));
     assert_eq!(commands.iter().filter(|(_, operation)| *operation == MoveOperation::UndoRetire).count(), 3);
     let generation = catalog.placements[&ShardId(1)].generation;
-    assert_eq!(generation.0, job.source_generation.0 + 4, "a lagging standby may have any of the three earlier names");
+    assert_eq!(
+        generation.0,
+        job.sources[0].generation.0 + 4,
+        "a lagging standby may have any of the three earlier names"
+    );
 }
 
 #[test]
@@ -210,25 +220,19 @@ fn unresponsive_host_aborts_move_within_minutes() {
 #[test]
 fn marker_missed_by_first_wait_counts_as_late() {
     let mut progress = PhaseProgress::default();
-    let write_marker = |progress: &mut PhaseProgress| {
-        progress.record_response(
-            MoveOperation::WriteMarker,
-            MoveResponse { marker: Some(7), ..MoveResponse::done() },
-            1,
-        )
-    };
-    let wait = MoveOperation::WaitForMarker { marker: 7 };
+    let (wait, done) = (MoveOperation::WaitForMarker, || side_response(MoveResponse::done()));
+    let write_marker = |progress: &mut PhaseProgress| progress.record_response(MoveOperation::WriteMarker, done(), 1);
     write_marker(&mut progress);
-    progress.record_response(wait, MoveResponse { done: false, ..MoveResponse::done() }, 1_000);
-    progress.record_response(wait, MoveResponse::done(), 3);
-    assert!(progress.marker_delay_ms > Some(CAUGHT_UP_THRESHOLD_MS), "the first wait took a second");
+    progress.record_response(wait, side_response(MoveResponse::pending(None)), 1_000);
+    progress.record_response(wait, done(), 3);
+    assert_eq!(progress.prompt_markers, 0, "the first wait took a second");
     write_marker(&mut progress);
     progress.record_failure(wait, "no response".to_owned(), 90_000);
-    progress.record_response(wait, MoveResponse::done(), 3);
-    assert!(progress.marker_delay_ms > Some(CAUGHT_UP_THRESHOLD_MS));
+    progress.record_response(wait, done(), 3);
+    assert_eq!(progress.prompt_markers, 0);
     write_marker(&mut progress);
-    progress.record_response(wait, MoveResponse::done(), 3);
-    assert_eq!(progress.marker_delay_ms, Some(3));
+    progress.record_response(wait, done(), 3);
+    assert_eq!(progress.prompt_markers, 1);
 }
 
 #[test]
@@ -254,7 +258,7 @@ fn checksum_mismatch_prevents_cutover() {
     let mut catalog = catalog();
     start(&mut catalog, 10, 1);
     let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, operation| {
-        matches!(operation, MoveOperation::ChecksumAt { .. }).then(|| Ok(respond(operation, &mut 0, "2")))
+        (operation == MoveOperation::ChecksumAt).then(|| Ok(respond(operation, &mut 0, "2")))
     });
     assert!(!phases.contains(&MovePhase::Fencing));
     assert_eq!(phases.last(), Some(&MovePhase::Failed));

@@ -1,21 +1,23 @@
 //! The planner's working state: tracks each group's utilization as moves are applied, and finds the
 //! best shard to move between two groups.
 //!
-//! A shard's load is its bytes, its rows or 1, depending on the policy. A group's utilization is
-//! its shards' total load divided by its relative capacity. A shard is *counted* if its load is
-//! known, and a group is counted if all its shards are.
+//! A shard's load is its bytes, its rows, its query load or 1, depending on the policy. A group's
+//! utilization is its shards' total load divided by its relative capacity. A shard is *counted* if
+//! its load is known, and a group is counted if all its shards are.
 
 use super::plan::PlanStep;
 use super::utilization::Utilization;
 use super::{BalancePolicy, GroupAvailability, PlannerInput};
 use atoll_proto::api::rebalance::{GroupParticipation, MoveReason};
-use atoll_proto::{GroupId, ShardId};
+use atoll_proto::{GroupId, Namespace, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A move is *worthwhile* only if it lowers the higher of its two groups' utilizations by at least
 /// 1/4 of the moved load, divided by the capacity of the group that ends up fuller. Shard sizes are
 /// estimates, so a smaller gain does not justify the copy.
 const MIN_GAIN_DIVISOR: u128 = 4;
+/// Two loads are *similar* if they differ by at most 1/10.
+const SIMILAR_LOAD_DIVISOR: u64 = 10;
 
 /// The simulated distribution of shards over the reachable groups.
 #[derive(Debug, Clone, Default)]
@@ -29,6 +31,8 @@ pub(super) struct BalanceState {
     /// The summed load and capacity of `candidates`.
     total_load: u128,
     total_capacity: u128,
+    /// The namespace and the current group of each shard of a spread namespace.
+    spread_shards: BTreeMap<ShardId, (Namespace, GroupId)>,
 }
 
 /// The state of one reachable group.
@@ -91,6 +95,9 @@ impl BalanceState {
             let Some(entry) = balance.groups.get_mut(&shard.final_group()) else { continue };
             let load = shard.load(policy).unwrap_or(balance.assumed_load);
             entry.utilization = entry.utilization.with(load);
+            if let Some(tenant) = input.tenants.get(id).filter(|tenant| tenant.dedicated_shards > 1) {
+                balance.spread_shards.insert(*id, (tenant.namespace.clone(), shard.final_group()));
+            }
             if shard.moving_to.is_none() && entry.can_be_source {
                 entry.movable.insert((load, *id));
             }
@@ -195,9 +202,43 @@ impl BalanceState {
         to.with(step.load) < from && from.without(step.load) > to
     }
 
+    /// Returns `step`, unless it joins two shards of one namespace and a similar move does not. That
+    /// move takes a shard of similar load, or goes to a group of similar utilization.
+    pub(super) fn keep_siblings_apart(&self, step: PlanStep) -> PlanStep {
+        if !self.joins_siblings(&step) {
+            return step;
+        }
+        let (source, margin) = (&self.groups[&step.from], step.load / SIMILAR_LOAD_DIVISOR);
+        let similar_loads = (step.load - margin, ShardId(0))..=(step.load.saturating_add(margin), ShardId(u32::MAX));
+        // A drain moves all shards anyway, and a group that is too empty must stay the target.
+        let other_shards = source.movable.range(similar_loads).filter(|_| step.reason != MoveReason::Drain);
+        let other_shards = other_shards.map(|&(load, shard)| PlanStep { load, shard, ..step });
+        let target_after = |step: &PlanStep| self.groups[&step.to].utilization.with(step.load);
+        let limit = target_after(&step).with(target_after(&step).load / SIMILAR_LOAD_DIVISOR);
+        let other_targets = self.candidates.values().flatten().map(|&(_, to)| PlanStep { to, ..step });
+        let other_targets =
+            other_targets.filter(|other| step.reason != MoveReason::TooEmpty && target_after(other) <= limit);
+        let is_useful = |other: &PlanStep| {
+            let fuller = source.utilization.without(other.load).max(target_after(other));
+            step.reason == MoveReason::Drain
+                || (self.improves(other) && is_worthwhile(source.utilization, fuller, other.load))
+        };
+        let mut alternatives = other_shards.chain(other_targets);
+        alternatives.find(|other| !self.joins_siblings(other) && is_useful(other)).unwrap_or(step)
+    }
+
+    /// Returns true if the target already has a shard of the moved shard's spread namespace.
+    fn joins_siblings(&self, step: &PlanStep) -> bool {
+        let Some((namespace, _)) = self.spread_shards.get(&step.shard) else { return false };
+        self.spread_shards.values().any(|(other, group)| other == namespace && *group == step.to)
+    }
+
     /// Applies a move to the simulated state.
     pub(super) fn apply(&mut self, step: &PlanStep) {
         let PlanStep { shard, load, counted, from, to, reason: _ } = *step;
+        if let Some((_, group)) = self.spread_shards.get_mut(&shard) {
+            *group = to;
+        }
         for (group, is_source) in [(from, true), (to, false)] {
             let entry = self.groups.get_mut(&group).expect("planned moves involve only reachable groups");
             let before = entry.utilization;

@@ -2,8 +2,11 @@
 
 use super::BalancePolicy;
 use atoll_proto::api::rebalance::BalanceBy;
-use atoll_proto::{GroupId, ShardId};
+use atoll_proto::{GroupId, Namespace, ShardId};
 use std::collections::BTreeMap;
+
+/// A shard that reads and writes fewer rows per second is idle. Moving it would not pay for the copy.
+pub(super) const MIN_QUERY_LOAD: u64 = 50;
 
 /// A snapshot of the cluster's groups and shards.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -17,6 +20,20 @@ pub struct PlannerInput {
     /// The names of the ephemeral collections (unlogged tables, which are not replicated). A shard
     /// loses its entries in them when it moves.
     pub ephemeral: Vec<String>,
+    /// The largest namespace of each shard that has a large or a dedicated one.
+    pub tenants: BTreeMap<ShardId, ShardTenant>,
+    /// The size above which a shard should be resharded. `None` for no limit.
+    pub max_shard_bytes: Option<u64>,
+}
+
+/// A shard's largest namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardTenant {
+    pub namespace: Namespace,
+    /// The namespace's part of the shard. In a shared shard, the bytes are estimated from the rows.
+    pub size: ShardSize,
+    /// The number of shards that are dedicated to the namespace. 0 if this shard is shared.
+    pub dedicated_shards: usize,
 }
 
 /// The planner's view of a group.
@@ -48,10 +65,12 @@ pub struct PlannerShard {
     /// The current owner.
     pub group: GroupId,
     /// The target of the shard's unfinished move, or the current owner if that move is already
-    /// decided but not yet cleaned up. `None` if the shard is free to move.
+    /// decided but not yet cleaned up, or is a resharding job. `None` if the shard is free to move.
     pub moving_to: Option<GroupId>,
     /// `None` until an agent has reported the size.
     pub size: Option<ShardSize>,
+    /// The rows read and written per second on all of the group's workers. `None` until measured.
+    pub query_load: Option<u64>,
 }
 
 /// The size of a shard, summed over its tables.
@@ -69,6 +88,7 @@ impl PlannerShard {
             BalanceBy::Bytes => self.size.map(|size| size.bytes),
             BalanceBy::Rows => self.size.map(|size| size.rows),
             BalanceBy::Count => Some(1),
+            BalanceBy::Load => self.query_load.map(|load| if load < MIN_QUERY_LOAD { 0 } else { load }),
         }
     }
 

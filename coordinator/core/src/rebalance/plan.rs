@@ -1,8 +1,9 @@
 //! The greedy rebalance planner.
 //!
-//! A group's utilization is its load (bytes, rows or shard count) divided by its capacity. A group
-//! is out of balance if its utilization differs from the mean by more than the threshold. The
-//! planner aims for few, small moves, and for a plan that can be stopped after any move.
+//! A group's utilization is its load (bytes, rows, shard count or query load) divided by its
+//! capacity. A group is out of balance if its utilization differs from the mean by more than the
+//! threshold. The planner aims for few, small moves, and for a plan that can be stopped after any
+//! move. Among similar moves, it prefers one that keeps a spread namespace's shards apart.
 //!
 //! 1. Draining groups are emptied, largest shard first. Each shard goes to the group with the
 //!    lowest resulting utilization. A shard of unknown size is assumed to have the mean load.
@@ -20,7 +21,7 @@
 use super::balance::BalanceState;
 use super::report::build_report;
 use super::{BalancePolicy, PlannerInput};
-use atoll_proto::api::rebalance::{MoveReason, RebalanceReport};
+use atoll_proto::api::rebalance::{BalanceBy, MoveReason, RebalanceReport};
 use atoll_proto::{GroupId, ShardId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +62,12 @@ pub fn plan(input: &PlannerInput, policy: BalancePolicy) -> MovePlan {
     // If no shard has any load (for example, if all collections are ephemeral), one group could
     // receive them all without appearing fuller. Balance by shard count instead.
     let has_no_load = input.shards.values().all(|shard| shard.load(policy) == Some(0));
+    if has_no_load && policy.by() == BalanceBy::Load {
+        // An idle cluster needs no balancing, so only its drains go by shard count.
+        let drains = plan_drains(&mut BalanceState::new(input, policy.by_count()), |_| true);
+        let steps = drains.into_iter().map(|step| PlanStep { load: 0, ..step }).collect();
+        return finish_plan(input, policy, BalanceState::new(input, policy), steps);
+    }
     let policy = if has_no_load { policy.by_count() } else { policy };
     let start = BalanceState::new(input, policy);
     let mut balance = start.clone();
@@ -70,6 +77,10 @@ pub fn plan(input: &PlannerInput, policy: BalancePolicy) -> MovePlan {
     let max_steps = steps.len() + 2 * input.shards.len();
     balance_groups(&mut balance, policy, &mut steps, max_steps);
     let steps = collapse_repeated_moves(&start, steps);
+    finish_plan(input, policy, start, steps)
+}
+
+fn finish_plan(input: &PlannerInput, policy: BalancePolicy, start: BalanceState, steps: Vec<PlanStep>) -> MovePlan {
     // If the catalog would reject the moves, only explain them in the report.
     let (steps, blocked_steps) = match input.blocked_reason {
         None => (steps, Vec::new()),
@@ -85,6 +96,7 @@ fn plan_drains(balance: &mut BalanceState, is_counted: impl Fn(ShardId) -> bool)
     for (load, shard, from) in balance.shards_to_drain() {
         let Some(to) = balance.least_full_after(load) else { break };
         let step = PlanStep { shard, load, counted: is_counted(shard), from, to, reason: MoveReason::Drain };
+        let step = balance.keep_siblings_apart(step);
         balance.apply(&step);
         steps.push(step);
     }
@@ -96,6 +108,7 @@ fn balance_groups(balance: &mut BalanceState, policy: BalancePolicy, steps: &mut
         let before = steps.len();
         balance.reset_candidates();
         while let Some(step) = next_step(balance, policy).filter(|_| steps.len() < max_steps) {
+            let step = balance.keep_siblings_apart(step);
             balance.apply(&step);
             steps.push(step);
         }

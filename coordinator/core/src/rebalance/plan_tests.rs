@@ -21,7 +21,7 @@ fn make_input(groups: &[(u32, GroupAvailability, &[u64])]) -> PlannerInput {
         for bytes in *shards {
             let size = Some(ShardSize { rows: bytes / 2, bytes: *bytes });
             let shard = ShardId(input.shards.len() as u32);
-            input.shards.insert(shard, PlannerShard { group: id, moving_to: None, size });
+            input.shards.insert(shard, PlannerShard { group: id, moving_to: None, size, query_load: None });
         }
     }
     input
@@ -127,7 +127,7 @@ fn oversized_shard_stays_and_other_groups_are_balanced() {
     let plan = plan(&skewed, by_bytes());
     assert_eq!(stays(&plan)[0], ("g1", StayReason::TooLarge, 1));
     let obstacle = group_report(&plan, "g1").obstacle.clone().unwrap();
-    assert!(obstacle.ends_with("it has only one shard, which cannot be split"), "{obstacle}");
+    assert!(obstacle.contains("only one shard, and a move cannot divide it (see atoll shard split"), "{obstacle}");
     let counts: Vec<u32> = plan.report.groups.iter().map(|group| group.after.shards).collect();
     assert_eq!(counts, [1, 2, 2, 1], "the other groups are as balanced as possible");
     assert!(group_report(&plan, "g2").obstacle.clone().unwrap().contains("g1 raises the mean"));
@@ -320,7 +320,7 @@ fn any_input() -> impl Strategy<Value = PlannerInput> {
         let group = |index: prop::sample::Index| GroupId(index.index(groups.len()) as u64 + 1);
         for (number, (owner, bytes, moving_to)) in shards.into_iter().enumerate() {
             let size = bytes.map(|bytes| ShardSize { rows: bytes / 2, bytes });
-            let shard = PlannerShard { group: group(owner), moving_to: moving_to.map(group), size };
+            let shard = PlannerShard { group: group(owner), moving_to: moving_to.map(group), size, query_load: None };
             generated.shards.insert(ShardId(number as u32), shard);
         }
         generated
@@ -427,7 +427,7 @@ proptest! {
             make_input(&capacities.iter().map(|capacity| (*capacity, Active, &[][..])).collect::<Vec<_>>());
         for (number, bytes) in sizes.into_iter().enumerate() {
             let size = Some(ShardSize { rows: 1, bytes });
-            generated.shards.insert(ShardId(number as u32), PlannerShard { group: GroupId(1), moving_to: None, size });
+            generated.shards.insert(ShardId(number as u32), PlannerShard { group: GroupId(1), moving_to: None, size, query_load: None });
         }
         let plan = plan(&generated, by_bytes());
         prop_assert!(plan.report.imbalance_after <= 0.2 + 1e-9, "{:#?}", plan.report.groups);

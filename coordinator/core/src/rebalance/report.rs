@@ -2,11 +2,13 @@
 
 use super::balance::{BalanceState, group_participation};
 use super::cost::estimate_cost;
-use super::input::ShardSize;
+use super::input::{MIN_QUERY_LOAD, ShardSize};
 use super::plan::PlanStep;
+use super::suggest::suggest;
 use super::{BalancePolicy, GroupAvailability, PlannerGroup, PlannerInput};
 use atoll_proto::api::rebalance::{
-    GroupBalance, GroupLoad, GroupParticipation, MoveReason, PlannedMove, RebalanceReport, StayReason, UnmovedShards,
+    BalanceBy, GroupBalance, GroupLoad, GroupParticipation, MoveReason, PlannedMove, RebalanceReport, StayReason,
+    UnmovedShards,
 };
 use atoll_proto::{GroupId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +58,7 @@ pub(super) fn build_report(
         groups: builder.groups(steps),
         stays: builder.stays(steps),
         empties: if steps.is_empty() { Vec::new() } else { input.ephemeral.clone() },
+        suggestions: suggest(input, policy, &builder.end, steps),
     }
 }
 
@@ -92,6 +95,11 @@ impl ReportBuilder<'_> {
     fn relative_utilization(&self, balance: &BalanceState, group: GroupId) -> Option<f64> {
         let utilization = balance.utilization(group)?;
         Some(utilization.load as f64 / f64::from(utilization.capacity) / self.mean?)
+    }
+
+    /// Returns true if the plan is by query load, and the active groups have none.
+    fn is_idle(&self) -> bool {
+        self.policy.by() == BalanceBy::Load && self.mean.is_none()
     }
 
     fn active_groups(&self) -> impl Iterator<Item = GroupId> {
@@ -198,7 +206,10 @@ impl ReportBuilder<'_> {
             }
             GroupParticipation::Active if self.end.is_too_full(group, self.policy) => Some(match shards_after {
                 _ if !self.can_be_source(group) => format!("it remains {level}: {NOT_A_SOURCE}"),
-                1 => format!("it remains {level}: it has only one shard, which cannot be split"),
+                1 => format!(
+                    "it remains {level}: it has only one shard, and a move cannot divide it (see atoll shard split, \
+                     atoll namespace isolate)"
+                ),
                 _ => format!("it remains {level}: any of its shards would overload the target about as much"),
             }),
             GroupParticipation::Active if self.end.is_too_empty(group, self.policy) => {
@@ -231,7 +242,7 @@ impl ReportBuilder<'_> {
             GroupParticipation::Draining => Some("no active group can receive its shards".to_owned()),
             GroupParticipation::Unreachable => Some(format!("{UNREACHABLE}: no shard can move to or from it")),
             GroupParticipation::Uncounted => {
-                Some("its shard sizes are not known yet: plan again in a minute, or balance by count".to_owned())
+                Some("its shards have not been measured yet: plan again in a minute, or balance by count".to_owned())
             }
         }
     }
@@ -276,6 +287,7 @@ impl ReportBuilder<'_> {
                 if self.blocked_steps.is_empty() { StayReason::TooLarge } else { StayReason::Ephemeral }
             }
             Some(GroupParticipation::Active) if self.end.is_too_empty(group, self.policy) => StayReason::TooEmpty,
+            Some(GroupParticipation::Active) if self.is_idle() => StayReason::NoLoad,
             Some(GroupParticipation::Active) => StayReason::Balanced,
             Some(GroupParticipation::Draining) => StayReason::NoTarget,
             Some(GroupParticipation::Uncounted) => StayReason::Uncounted,
@@ -292,10 +304,13 @@ impl ReportBuilder<'_> {
             StayReason::TooEmpty => format!("{name} is {level} and needs more shards, not fewer"),
             StayReason::TooLarge if !self.can_be_source(group) => format!("{name} is {level}, but {NOT_A_SOURCE}"),
             StayReason::TooLarge => format!("{name} is {level}, but any of these shards would overload the target"),
+            StayReason::NoLoad if self.is_idle() => {
+                format!("the active groups are idle: no shard reads or writes {MIN_QUERY_LOAD} rows per second")
+            }
             StayReason::NoLoad => "these shards have no load, so moving them would not help".to_owned(),
             StayReason::Moving => format!("these shards are {ALREADY_MOVING}"),
             StayReason::Unreachable => format!("no shard can move from {name}: {UNREACHABLE}"),
-            StayReason::Uncounted => format!("the shard sizes of {name} are not known yet"),
+            StayReason::Uncounted => format!("the shards of {name} have not been measured yet"),
             StayReason::NoTarget => format!("{name} is draining, but no active group can receive its shards"),
             StayReason::Ephemeral => self.input.blocked_reason.clone().unwrap_or_default(),
         }

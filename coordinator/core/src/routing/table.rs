@@ -5,10 +5,10 @@
 //! stores a full copy.
 
 use crate::catalog::{Catalog, Collection, Group};
-use crate::ring::ShardRing;
 use atoll_proto::internal::agent::{PostgresAddress, shard_schema};
+use atoll_proto::types::shard_map::{ShardMap, ShardRange};
 use atoll_proto::{CatalogVersion, CollectionName, Generation, GroupId, Namespace, ShardId, WorkerId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 /// The connections per server that coordinators leave free for the agent, replication and
@@ -23,8 +23,14 @@ pub struct RoutingTable {
     pub version: CatalogVersion,
     /// The full catalog, for lookups that the table does not index.
     pub catalog: Arc<Catalog>,
-    ring: Arc<ShardRing>,
+    /// The version at which the last resharding job switched. Tables with the same layout version map
+    /// every entry to the same shard.
+    pub layout_version: CatalogVersion,
+    shard_map: Arc<ShardMap>,
+    /// Sorted by shard ID.
     shards: Vec<ShardRoute>,
+    /// The routes of each isolated or spread namespace.
+    dedicated: HashMap<Namespace, Vec<ShardRoute>>,
     reference: Option<ShardRoute>,
     collections: BTreeMap<CollectionName, Arc<Collection>>,
 }
@@ -38,6 +44,11 @@ pub struct ShardRoute {
     /// The schema of the shard's tables. Its name includes the shard and the generation, so a
     /// request with a stale route finds no tables.
     pub schema: Arc<str>,
+    /// The rows that the shard holds.
+    pub range: ShardRange,
+    /// The version at which the shard last gained or lost rows. Routes with the same shard and range
+    /// version lead to the same rows.
+    pub range_version: CatalogVersion,
     /// The owning group.
     pub group: GroupId,
     pub group_name: Arc<str>,
@@ -70,23 +81,28 @@ pub struct WorkerRoute {
 }
 
 impl RoutingTable {
-    /// Builds the table for `catalog`. Reuses the hash ring of `previous` if the shard count is
-    /// unchanged.
+    /// Builds the table for `catalog`. Reuses the shard map of `previous` if the layout is unchanged.
     pub fn new(catalog: Arc<Catalog>, previous: Option<&RoutingTable>) -> Self {
-        let shard_count = catalog.cluster.as_ref().map_or(1, |cluster| cluster.shard_count);
-        let ring = match previous {
-            Some(previous) if previous.ring.shard_count() == shard_count => previous.ring.clone(),
-            Some(_) | None => Arc::new(ShardRing::new(shard_count)),
+        let layout_version = catalog.layout_version();
+        let has_same_layout = |previous: &&RoutingTable| {
+            (previous.layout_version, previous.shards.len()) == (layout_version, catalog.placements.len())
+                && previous.catalog.initial_shard_count() == catalog.initial_shard_count()
+        };
+        let shard_map = match previous.filter(has_same_layout) {
+            Some(previous) => previous.shard_map.clone(),
+            None => Arc::new(catalog.shard_map(previous.map(|previous| previous.shard_map.ring()))),
         };
         let members: BTreeMap<GroupId, (Arc<WorkerRoute>, StandbyRoutes)> =
             catalog.groups.iter().map(|(id, group)| (*id, member_routes(&catalog, group))).collect();
-        let shards = catalog
+        let shards: Vec<ShardRoute> = catalog
             .placements
             .iter()
             .map(|(shard, placement)| ShardRoute {
                 shard: *shard,
                 generation: placement.generation,
                 schema: shard_schema(*shard, placement.generation).into(),
+                range: catalog.shard_range(*shard),
+                range_version: catalog.range_version(*shard),
                 group: placement.group,
                 group_name: catalog.groups[&placement.group].name.as_str().into(),
                 group_generation: catalog.groups[&placement.group].generation,
@@ -99,7 +115,14 @@ impl RoutingTable {
             .values()
             .map(|collection| (collection.name.clone(), Arc::new(collection.clone())))
             .collect();
-        let mut table = Self { version: catalog.version, catalog, ring, shards, reference: None, collections };
+        let mut dedicated: HashMap<Namespace, Vec<ShardRoute>> = HashMap::new();
+        for route in &shards {
+            if let Some(namespace) = route.range.namespace() {
+                dedicated.entry(namespace.clone()).or_default().push(route.clone());
+            }
+        }
+        let (version, reference) = (catalog.version, None);
+        let mut table = Self { version, catalog, layout_version, shard_map, shards, dedicated, reference, collections };
         table.reference = table.reference_copies().into_iter().next();
         table
     }
@@ -127,26 +150,38 @@ impl RoutingTable {
         self.collections.get(name)
     }
 
-    /// Returns the route of a namespace's shard, or `None` before the initial placement.
-    pub fn route(&self, namespace: &Namespace) -> Option<&ShardRoute> {
-        self.shard(self.ring.shard_of(namespace))
+    /// Returns the route of an entry's shard, or `None` before the initial placement.
+    pub fn route(&self, namespace: &Namespace, key: &str) -> Option<&ShardRoute> {
+        self.shard(self.shard_map.shard_of(namespace.as_str(), key)?)
     }
 
-    /// Returns the shard that a namespace hashes to, even before the initial placement.
-    pub fn shard_of(&self, namespace: &Namespace) -> ShardId {
-        self.ring.shard_of(namespace)
+    /// Returns the routes of a namespace's shards in shard order: several if the namespace is spread,
+    /// and none before the initial placement.
+    pub fn namespace_routes(&self, namespace: &Namespace) -> &[ShardRoute] {
+        match self.dedicated.get(namespace) {
+            Some(routes) => routes,
+            None => self.ring_route(namespace.as_str()).map_or(&[], std::slice::from_ref),
+        }
     }
 
     /// Returns the route of the one shard that stores the record of an idempotency key, regardless
     /// of which shards the request writes to.
     pub fn route_idempotency_key(&self, idempotency_key: &str) -> Option<&ShardRoute> {
-        self.shard(self.ring.shard_of_bytes(idempotency_key.as_bytes()))
+        self.ring_route(idempotency_key)
     }
 
-    /// Returns a shard's route, or `None` before the initial placement.
+    fn ring_route(&self, name: &str) -> Option<&ShardRoute> {
+        self.shard(self.shard_map.ring_shard_of(name)?)
+    }
+
+    /// Returns the mapping from entries to shard IDs.
+    pub fn shard_map(&self) -> &Arc<ShardMap> {
+        &self.shard_map
+    }
+
+    /// Returns a shard's route, or `None` if the shard is not placed.
     pub fn shard(&self, shard: ShardId) -> Option<&ShardRoute> {
-        // Shards are numbered from 0 and placed all at once, so a shard's ID is its index.
-        self.shards.get(shard.0 as usize)
+        self.shards.binary_search_by_key(&shard, |route| route.shard).ok().map(|index| &self.shards[index])
     }
 
     /// Returns all routes in shard order. Empty before the initial placement.
@@ -197,3 +232,7 @@ fn worker_route(catalog: &Catalog, id: WorkerId) -> WorkerRoute {
         version: catalog.version,
     }
 }
+
+#[cfg(test)]
+#[path = "table_tests.rs"]
+mod tests;

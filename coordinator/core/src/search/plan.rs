@@ -261,7 +261,7 @@ fn hnsw_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrateg
         Some(Some(selectivity)) => selectivity.matching,
         Some(None) => UNKNOWN_PASS_RATE,
     };
-    let in_scope = (input.rows.unwrap_or(input.table_rows) as f64 / input.table_rows.max(1) as f64).min(1.0);
+    let in_scope = input.rows.map_or(1.0, |rows| (rows as f64 / input.table_rows.max(1) as f64).min(1.0));
     let ef = match params.ef {
         Some(_) => params.base_ef().min(limits::MAX_EF),
         None => {

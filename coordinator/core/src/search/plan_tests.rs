@@ -31,6 +31,14 @@ fn only_small_counted_namespace_is_scanned_exactly() {
 }
 
 #[test]
+fn uncounted_table_uses_its_hnsw_index() {
+    for scope in [ScopeKind::One, ScopeKind::Range] {
+        let input = ShardInput { index: UsableIndex::Hnsw, scope, rows: None, table_rows: 0, ..LARGE };
+        assert!(matches!(strategy(input), SearchStrategy::Hnsw { .. }), "{scope:?}");
+    }
+}
+
+#[test]
 fn selectivity_chooses_among_gin_signatures_and_over_fetch() {
     let rare = plan_shard(&PARAMS, &filtered(0.001, true));
     assert_eq!((rare.strategy, rare.row_path), (SearchStrategy::Exact, RowPath::Filter));

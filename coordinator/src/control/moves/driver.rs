@@ -1,6 +1,6 @@
-//! The leader's loop for one shard move. Each iteration gets the next step from
-//! `atoll_core::moves::next_step`, executes it on an agent or in the catalog, and records the
-//! result.
+//! The leader's loop for one move or resharding job. Each iteration gets the next step from
+//! `atoll_core::moves::next_step`, executes it on the agents of one side or in the catalog, and
+//! records the result.
 //!
 //! The *cutover* (phase `Fencing`) blocks writes on the source, waits until a last *marker* write
 //! reaches the target, and renames both schemas. The *switch* then changes the owner in the
@@ -12,12 +12,14 @@ use crate::raft::CatalogNode;
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, failpoint, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome};
-use atoll_core::moves::{MoveJob, MoveSide, MoveStep, PhaseProgress, PhaseResult, next_step};
+use atoll_core::moves::{MoveJob, MoveSide, MoveStep, PhaseProgress, PhaseResult, SideResponse, next_step};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse};
-use atoll_proto::{CatalogVersion, MoveId};
+use atoll_proto::{CatalogVersion, GroupId, MoveId};
+use futures::future::{Either, join_all};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -26,15 +28,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default timeout for a command to an agent.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
-/// Timeout for a command after the switch, or once the move is being cancelled, so that a hung
-/// server cannot block the move. The agent continues a slower operation, and the command is sent
-/// again.
+/// Timeout for a command after the switch or in a rollback, so that a hung server cannot block the
+/// move or the other groups. The agent continues a slower operation, and the command is sent again.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for `UndoTakeOver`, which reverts the target's schema rename after a failed cutover.
+/// Timeout for a move's `UndoTakeOver`, which reverts the target's rename after a failed cutover.
 /// Short, because writes stay blocked until both schemas have their original names back.
 const UNDO_TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for building and warming indexes and for checksums, whose duration depends on the
-/// shard's size. When the command is sent again, the agent resumes the work.
+/// Timeout for index builds, checksums and a routed copy's catch-up, whose duration depends on the
+/// amount of data. When the command is sent again, the agent resumes the work.
 const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 /// Interval between checks of the agent's health during a long command.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -46,6 +47,8 @@ const MAX_FAILED_HEALTH_CHECKS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Replaces `RETRY_DELAY` when the wait is expected to take milliseconds, as during the cutover.
 const FAST_RETRY_DELAY: Duration = Duration::from_millis(2);
+/// Delay before `UndoRetire` is repeated on one group while another group has not responded.
+const UNDO_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The loop's in-memory state. A new leader starts with none of it.
 struct MoveDriver {
@@ -62,6 +65,13 @@ struct MoveDriver {
     /// Used to log a repeated failure only once.
     last_logged_failure: Option<String>,
     proposal_failures: FailureStreak,
+}
+
+/// The result of a command on one group.
+struct GroupReply {
+    group: GroupId,
+    result: Result<MoveResponse, CallError>,
+    received_at: Instant,
 }
 
 /// Runs until the move and its cleanup are finished, or the catalog node shuts down.
@@ -130,13 +140,92 @@ async fn wait_until_unresponsive(agents: &AgentClient, agent_url: &str) {
     }
 }
 
+/// Sends a command to one group's agent, and waits for at most `timeout`.
+async fn send_command(agents: &AgentClient, catalog: &Catalog, command: MoveCommand, timeout: Duration) -> GroupReply {
+    let group = command.spec.group;
+    let agent_url = &catalog.primary(&catalog.groups[&group]).agent_url;
+    let result = tokio::select! {
+        result = agents.send_move_command(agent_url, &command, Instant::now() + timeout) => result,
+        () = wait_until_unresponsive(agents, agent_url), if timeout == LONG_COMMAND_TIMEOUT => {
+            Err(CallError::Timeout { url: agent_url.clone() })
+        }
+    };
+    GroupReply { group, result, received_at: Instant::now() }
+}
+
+/// Repeats a failed command until `deadline`, as long as another group's call is in flight. A group
+/// that hangs therefore cannot delay this group's retry. `in_flight` counts the calls of all groups.
+async fn send_with_retries(
+    agents: &AgentClient,
+    catalog: &Catalog,
+    command: MoveCommand,
+    deadline: Instant,
+    in_flight: &AtomicUsize,
+) -> GroupReply {
+    loop {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        in_flight.fetch_add(1, Ordering::Relaxed);
+        let reply = send_command(agents, catalog, command.clone(), timeout).await;
+        in_flight.fetch_sub(1, Ordering::Relaxed);
+        if reply.result.is_ok() {
+            return reply;
+        }
+        sleep(UNDO_RETRY_DELAY).await;
+        if in_flight.load(Ordering::Relaxed) == 0 || Instant::now() >= deadline {
+            return reply;
+        }
+    }
+}
+
+/// Returns the timeout of a command that is sent `phase_ms` after the start of the job's phase.
+fn command_timeout(job: &MoveJob, operation: MoveOperation, phase_ms: u64) -> Duration {
+    let is_long =
+        matches!(operation, MoveOperation::BuildIndexes | MoveOperation::Checksum { .. } | MoveOperation::ChecksumAt)
+            || (operation == MoveOperation::WaitForMarker && job.is_reshard());
+    match job.phase == MovePhase::Fencing {
+        // All steps of the cutover share the `max_write_pause_ms` budget.
+        true => Duration::from_millis(u64::from(job.max_write_pause_ms).saturating_sub(phase_ms)),
+        false if operation == MoveOperation::UndoTakeOver && !job.is_reshard() => UNDO_TAKE_OVER_TIMEOUT,
+        false if is_long => LONG_COMMAND_TIMEOUT,
+        false if operation == MoveOperation::UndoRetire || !job.phase.is_cancellable() => CLEANUP_TIMEOUT,
+        false => COMMAND_TIMEOUT,
+    }
+}
+
+fn describe_failure(error: &CallError) -> String {
+    match error {
+        CallError::Rejected { problem, .. } => problem.to_string(),
+        CallError::Unreachable { source, .. } | CallError::ConnectionLost { source, .. } => {
+            format!("agent call failed: {error}: {source}")
+        }
+        CallError::Timeout { .. } | CallError::UnexpectedResponse { .. } => format!("agent call failed: {error}"),
+    }
+}
+
+impl GroupReply {
+    /// Returns the time from which a `Fence` that was sent at `sent_at` may have blocked this group's
+    /// writes, or `None` if the group took no lock.
+    fn locked_at(&self, sent_at: Instant) -> Option<Instant> {
+        match &self.result {
+            // A previous leader may have requested the lock long before this command was sent.
+            Ok(response) => {
+                let lock_held = Duration::from_millis(response.lock_held_ms.unwrap_or(0));
+                Some(self.received_at.checked_sub(lock_held).unwrap_or(sent_at))
+            }
+            // After a timeout, the source may hold the lock and be waiting for its marker to commit.
+            Err(error) => matches!(error, CallError::Timeout { .. }).then_some(sent_at),
+        }
+    }
+}
+
 impl MoveDriver {
     /// Updates `progress` from the catalog, and resets it if the move has entered a new phase.
     fn observe(&mut self, catalog: &Catalog, job: &MoveJob) {
         let started_at = match self.phase_start {
             Some((version, started_at)) if version == job.changed_at => started_at,
             Some(_) | None => {
-                tracing::info!(id = %self.id, shard = %job.shard, phase = %job.phase, error = job.error, "move phase");
+                let shard = job.shard();
+                tracing::info!(id = %self.id, %shard, phase = %job.phase, error = job.error, "move phase");
                 (self.progress, self.last_logged_failure) = (PhaseProgress::default(), None);
                 let now = Instant::now();
                 if job.phase.has_switched() {
@@ -150,84 +239,87 @@ impl MoveDriver {
         self.progress.may_start = catalog.move_wait_reason(self.id).is_none();
     }
 
-    /// Sends `operation` to the agent of the source or target primary, and records the result.
+    /// Sends `operation` to every group of one side concurrently, and records the combined result. A
+    /// failure on one group does not interrupt the others.
     async fn execute(&mut self, routing: &RoutingTable, job: &MoveJob, side: MoveSide, operation: MoveOperation) {
-        let catalog = &routing.catalog;
-        let group = match side {
-            MoveSide::Source => job.from,
-            MoveSide::Target => job.to,
-        };
-        let (Some(cluster), Some(spec)) = (&catalog.cluster, catalog.move_spec(self.id)) else {
+        let catalog: &Catalog = &routing.catalog;
+        let Some(commands) = self.commands(catalog, job, side, operation) else {
             return sleep(RETRY_DELAY).await;
-        };
-        let command = MoveCommand { cluster_id: cluster.id.clone(), phase_version: job.changed_at, spec, operation };
-        let agent_url = &catalog.primary(&catalog.groups[&group]).agent_url;
-        let sent_at = Instant::now();
-        let is_long = matches!(
-            operation,
-            MoveOperation::BuildIndexes | MoveOperation::Checksum { .. } | MoveOperation::ChecksumAt { .. }
-        );
-        let timeout = match job.phase == MovePhase::Fencing {
-            // All steps of the cutover share the `max_write_pause_ms` budget.
-            true => Duration::from_millis(u64::from(job.max_write_pause_ms).saturating_sub(self.progress.phase_ms)),
-            false if operation == MoveOperation::UndoTakeOver => UNDO_TAKE_OVER_TIMEOUT,
-            false if is_long => LONG_COMMAND_TIMEOUT,
-            false if !job.phase.is_cancellable() => CLEANUP_TIMEOUT,
-            false => COMMAND_TIMEOUT,
         };
         if operation == MoveOperation::RetireSchema {
             // The source's lock expires automatically, but a renamed schema keeps blocking writes.
             self.write_pause.remove_limit();
         }
-        let result = tokio::select! {
-            result = self.agents.send_move_command(agent_url, &command, sent_at + timeout) => result,
-            () = wait_until_unresponsive(&self.agents, agent_url), if timeout == LONG_COMMAND_TIMEOUT => {
-                Err(CallError::Timeout { url: agent_url.clone() })
-            }
-        };
-        if let (MoveOperation::Fence { max_pause_ms }, Err(CallError::Timeout { .. })) = (operation, &result) {
-            // The source may already hold the lock and be waiting for its marker to commit.
-            self.write_pause.begin(sent_at, sent_at.elapsed() + Duration::from_millis(u64::from(max_pause_ms)));
+        let (sent_at, timeout) = (Instant::now(), command_timeout(job, operation, self.progress.phase_ms));
+        let (in_flight, mut calls) = (AtomicUsize::new(0), Vec::new());
+        // Each source blocks its writes until its own `UndoRetire` succeeds.
+        let retries = operation == MoveOperation::UndoRetire && commands.len() > 1;
+        for command in commands {
+            calls.push(match retries {
+                true => Either::Left(send_with_retries(&self.agents, catalog, command, sent_at + timeout, &in_flight)),
+                false => Either::Right(send_command(&self.agents, catalog, command, timeout)),
+            });
         }
-        match result {
+        let replies = join_all(calls).await;
+        if let MoveOperation::Fence { max_pause_ms } = operation
+            && let Some(since) = replies.iter().filter_map(|reply| reply.locked_at(sent_at)).min()
+        {
+            self.write_pause.begin(since, since.elapsed() + Duration::from_millis(u64::from(max_pause_ms)));
+        }
+        let response = SideResponse::combine(replies.into_iter().map(|GroupReply { group, result, .. }| {
+            let describe = |error: CallError| match job.is_reshard() {
+                true => format!("group {}: {}", catalog.group_name(group), describe_failure(&error)),
+                false => describe_failure(&error),
+            };
+            (group, result.map_err(describe))
+        }));
+        match response {
             Ok(response) => self.handle_response(job, operation, response, sent_at).await,
-            Err(error) => self.handle_failure(job, operation, &error, millis(sent_at.elapsed())).await,
+            Err(reason) => self.handle_failure(job, operation, reason, millis(sent_at.elapsed())).await,
         }
+    }
+
+    /// Returns the command for each group of one side, or `None` if the catalog lacks the move.
+    fn commands(
+        &self,
+        catalog: &Catalog,
+        job: &MoveJob,
+        side: MoveSide,
+        operation: MoveOperation,
+    ) -> Option<Vec<MoveCommand>> {
+        let command = |group: GroupId| {
+            Some(MoveCommand {
+                cluster_id: catalog.cluster.as_ref()?.id.clone(),
+                phase_version: job.changed_at,
+                spec: catalog.move_spec(self.id, group)?,
+                operation,
+                markers: self.progress.markers.clone(),
+            })
+        };
+        catalog.move_groups(job, side).into_iter().map(command).collect()
     }
 
     async fn handle_response(
         &mut self,
         job: &MoveJob,
         operation: MoveOperation,
-        response: MoveResponse,
+        response: SideResponse,
         sent_at: Instant,
     ) {
-        if let MoveOperation::Fence { max_pause_ms } = operation {
-            let lock_held = Duration::from_millis(response.lock_held_ms.unwrap_or(0));
-            // A previous leader may have requested the lock long before this command was sent.
-            let locked_at = Instant::now().checked_sub(lock_held).unwrap_or(sent_at);
-            self.write_pause.begin(locked_at, lock_held + Duration::from_millis(u64::from(max_pause_ms)));
-        } else if operation == MoveOperation::UndoRetire {
+        let done = response.done;
+        if done && operation == MoveOperation::UndoRetire {
             self.write_pause.end(Instant::now());
         }
-        let done = response.done;
         self.progress.record_response(operation, response, millis(sent_at.elapsed()));
         if !done {
             let delay = if job.phase == MovePhase::Fencing { FAST_RETRY_DELAY } else { RETRY_DELAY };
-            // The delay counts from the request, so an agent that already waited is polled again
-            // immediately.
+            // The delay counts from the request, so an agent that has waited or copied for that long
+            // receives the next command immediately.
             sleep_until(sent_at + delay).await;
         }
     }
 
-    async fn handle_failure(&mut self, job: &MoveJob, operation: MoveOperation, error: &CallError, elapsed_ms: u64) {
-        let reason = match error {
-            CallError::Rejected { problem, .. } => problem.to_string(),
-            CallError::Unreachable { source, .. } | CallError::ConnectionLost { source, .. } => {
-                format!("agent call failed: {error}: {source}")
-            }
-            CallError::Timeout { .. } | CallError::UnexpectedResponse { .. } => format!("agent call failed: {error}"),
-        };
+    async fn handle_failure(&mut self, job: &MoveJob, operation: MoveOperation, reason: String, elapsed_ms: u64) {
         if self.last_logged_failure.as_ref() != Some(&reason) {
             tracing::info!(id = %self.id, phase = %job.phase, ?operation, reason, "move step failed; will retry");
             self.last_logged_failure = Some(reason.clone());

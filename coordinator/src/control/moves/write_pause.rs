@@ -1,4 +1,4 @@
-//! Measures how long cutovers blocked writes, as observed by the leader: from the source's lock
+//! Measures how long cutovers blocked writes, as observed by the leader: from the earliest lock
 //! until the switch or the rollback.
 
 use std::time::Duration;
@@ -14,7 +14,7 @@ pub(super) struct WritePauseTracker {
 }
 
 impl WritePauseTracker {
-    /// Starts a pause. The source locked the shard at `since` and releases the lock automatically
+    /// Starts a pause. The first source locked its shard at `since`, and all locks expire
     /// after `max_duration`.
     pub(super) fn begin(&mut self, since: Instant, max_duration: Duration) {
         self.current = Some((since, max_duration));

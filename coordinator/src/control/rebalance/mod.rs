@@ -9,6 +9,6 @@ mod planner;
 mod runner;
 mod scheduler;
 
-pub use planner::{CachedPlan, Rebalancer, can_acknowledge_writes};
+pub use planner::{CachedPlan, Rebalancer, can_acknowledge_writes, shard_size_limit};
 pub use runner::PlanRunner;
 pub use scheduler::RebalanceScheduler;

@@ -2,14 +2,14 @@
 //! [`atoll_core::rebalance`] on it, and caches the resulting plans so that they can be applied by
 //! ID.
 
-use crate::agents::AgentStatusCache;
+use crate::agents::{AgentStatusCache, largest_tenant, query_load};
 use crate::raft::CatalogNode;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::rebalance::{
     BalancePolicy, GroupAvailability, PlannerGroup, PlannerInput, PlannerShard, ShardMove, plan,
 };
 use atoll_proto::api::admin::GroupState;
-use atoll_proto::api::rebalance::RebalancePlan;
+use atoll_proto::api::rebalance::{RebalancePlan, RebalancePolicy};
 use atoll_proto::internal::agent::MoveCapabilities;
 use atoll_proto::{CollectionName, ShardId, WorkerId};
 use std::collections::VecDeque;
@@ -44,14 +44,20 @@ impl Rebalancer {
     }
 
     /// Creates and caches a plan for the current state of the cluster. Does not start any move.
-    pub fn plan(&self, policy: BalancePolicy) -> Arc<CachedPlan> {
+    /// `max_shard_bytes` overrides the size limit of the catalog's policy.
+    pub fn plan(&self, policy: BalancePolicy, max_shard_bytes: Option<u64>) -> Arc<CachedPlan> {
         let routing = self.node.routing_table();
         let is_available = |group: &Group| {
             self.status_cache.was_up_recently(group.primary) && can_acknowledge_writes(&self.status_cache, group)
         };
         let capabilities_of = |worker| self.status_cache.status(worker)?.move_capabilities;
         let size = |shard, collection: &CollectionName| self.status_cache.size(Some(shard), collection);
-        let input = planner_input(&routing.catalog, is_available, capabilities_of, size);
+        let mut input = planner_input(&routing.catalog, is_available, capabilities_of, size);
+        input.max_shard_bytes = Some(max_shard_bytes.unwrap_or_else(|| shard_size_limit(&routing.catalog)));
+        for (id, shard) in &mut input.shards {
+            shard.query_load = query_load(&self.status_cache, &routing.catalog, *id);
+            input.tenants.extend(largest_tenant(&self.status_cache, &routing.catalog, *id).map(|tenant| (*id, tenant)));
+        }
         let planned = plan(&input, policy);
         let summary = RebalancePlan {
             plan_id: format!("{:032x}", rand::random::<u128>()),
@@ -80,7 +86,13 @@ pub fn can_acknowledge_writes(status_cache: &AgentStatusCache, group: &Group) ->
     group.can_acknowledge_now(statuses.get(&group.primary).map(|status| &status.report))
 }
 
-/// Builds the planner's input.
+/// Returns the rebalance policy's `max_shard_bytes`.
+pub fn shard_size_limit(catalog: &Catalog) -> u64 {
+    let stored = catalog.schedule.as_ref().map(|stored| stored.policy.max_shard_bytes);
+    stored.unwrap_or_else(|| RebalancePolicy::default().max_shard_bytes)
+}
+
+/// Builds the planner's input, without query loads, namespaces and the size limit.
 ///
 /// `is_available` returns whether a group's primary responds and acknowledges writes. `size`
 /// returns the rows and bytes of a collection's table in a shard, or `None` if it has not been
@@ -114,15 +126,18 @@ fn planner_input(
         // Only data that a move would copy counts toward the balance.
         let shard_size = catalog.movable_shard_size(|collection| size(*id, collection));
         // A shard cannot move again until its previous move has been cleaned up.
-        let open_move = catalog.moves.values().find(|job| job.shard == *id && job.is_open());
-        let moving_to = open_move.map(|job| if job.phase.is_cancellable() { job.to } else { placement.group });
-        (*id, PlannerShard { group: placement.group, moving_to, size: shard_size })
+        let open_move = catalog.moves.values().find(|job| job.is_open() && job.involves_shard(*id));
+        // The sizes of a resharding job's targets are unknown, so its sources count where they are.
+        let moving_to = open_move
+            .map(|job| if job.is_pending() && !job.is_reshard() { job.target_group() } else { placement.group });
+        (*id, PlannerShard { group: placement.group, moving_to, size: shard_size, query_load: None })
     });
     PlannerInput {
         groups: groups.collect(),
         shards: shards.collect(),
         blocked_reason: catalog.check_shards_movable().map(|rejection| rejection.to_string()),
         ephemeral: catalog.ephemeral_collections().map(ToString::to_string).collect(),
+        ..PlannerInput::default()
     }
 }
 

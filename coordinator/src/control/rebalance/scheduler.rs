@@ -96,7 +96,7 @@ async fn next_command(
             let rebalancer = rebalancer.clone();
             // Planning a large cluster takes a large fraction of a second, which would block
             // requests on this runtime thread.
-            let planned = tokio::task::spawn_blocking(move || rebalancer.plan(policy)).await;
+            let planned = tokio::task::spawn_blocking(move || rebalancer.plan(policy, None)).await;
             let planned = planned.expect("planning does not panic");
             if !all_groups_reported(&planned.summary.report) && should_wait_for_agents(due_s, leader_since_s, now_s) {
                 return None;

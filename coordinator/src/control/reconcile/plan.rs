@@ -41,9 +41,15 @@ pub fn plan_reconciliation(
     if plan.newer_version.is_some() {
         return plan;
     }
+    // This function runs after each agent's response, so list the shard owners only once.
+    let mut hosts: BTreeMap<Distribution, Vec<GroupId>> = BTreeMap::new();
     for (id, collection) in &catalog.collections {
         let required_version = collection.changed_at.max(placed_at);
-        let lagging: BTreeSet<GroupId> = hosting_groups(catalog, collection)
+        let lagging: BTreeSet<GroupId> = hosts
+            .entry(collection.settings.distribution)
+            .or_insert_with(|| hosting_groups(catalog, collection).collect())
+            .iter()
+            .copied()
             .filter(|group| applied.get(group).is_none_or(|applied| *applied < required_version))
             .collect();
         // This includes converged collections: an agent that has regressed or received a shard must

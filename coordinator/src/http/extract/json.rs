@@ -9,6 +9,7 @@ use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::routing::json_input;
 use atoll_proto::api::problem::{Problem, ProblemCode};
+use axum::body::HttpBody;
 use axum::extract::{FromRequest, Request};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
@@ -65,6 +66,20 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
             (value?, reservation)
         };
         Ok(Self { value, raw, _reservation: reservation })
+    }
+}
+
+/// Like [`JsonBody`], but treats an empty body as `{}`.
+pub(crate) struct OptionalJsonBody<T>(pub(crate) T);
+
+impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for OptionalJsonBody<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, app: &AppState) -> ApiResult<Self> {
+        if request.body().size_hint().upper() == Some(0) {
+            return parse(b"{}").map(Self);
+        }
+        Ok(Self(JsonBody::<T>::from_request(request, app).await?.value))
     }
 }
 

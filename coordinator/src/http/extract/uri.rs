@@ -45,6 +45,7 @@ impl FromRequestParts<AppState> for EntryPath {
         if !caller(&parts.extensions)?.grant.covers(AccessScope::Namespace(&namespace)) {
             return Err(RequestError::NamespaceForbidden.into());
         }
+        app.findings.count_request(&namespace);
         Ok(Self { collection, id: EntryId { namespace, key } })
     }
 }

@@ -14,7 +14,7 @@ use crate::raft::{
 };
 use atoll_common::ClusterSecret;
 use atoll_common::http::client::{FORWARDED_HEADER, MAX_BODY_BYTES};
-use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection};
+use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection, RegistrationEffect};
 use atoll_core::diagnostics::reachability::AgentReachability;
 use atoll_proto::api::api_key::RECOVER_KEY_PATH;
 use atoll_proto::api::problem::{Problem, ProblemCode};
@@ -22,7 +22,6 @@ use atoll_proto::internal::agent::{
     PostgresAddress, REGISTER_PATH, RegistrationRequest, RegistrationResponse, WorkerRegistration,
 };
 use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, READY_PATH};
-use atoll_proto::{GroupId, WorkerId};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, Request, State};
@@ -162,10 +161,14 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
     // Agents register every few seconds, so avoid a Raft log entry if the local catalog shows that
     // the registration changes nothing or is rejected. If that catalog is stale, a later
     // registration corrects the result.
-    let (worker_id, group) = match dry_run_registration(&node.routing_table().catalog, worker.clone()) {
-        DryRunOutcome::Unchanged { worker, group } => (worker, group),
-        DryRunOutcome::Rejected(rejection) => return Err(rejection_problem(&rejection).into()),
-        DryRunOutcome::NeedsProposal => {
+    let effect = node.routing_table().catalog.check_registration(&worker);
+    let (worker_id, group) = match effect {
+        RegistrationEffect::Unchanged { worker, group } => (worker, group),
+        // A coordinator that has just joined still has an empty catalog, so let the leader decide.
+        RegistrationEffect::Rejected(rejection) if !matches!(rejection, CommandRejection::NotInitialized) => {
+            return Err(rejection_problem(&rejection).into());
+        }
+        RegistrationEffect::Rejected(_) | RegistrationEffect::Update { .. } | RegistrationEffect::Admit => {
             reject_cloned_worker(&node, &worker).await?;
             reject_taken_address(&node, &worker).await?;
             let name = worker.name.clone();
@@ -274,33 +277,6 @@ async fn reject_taken_address(
         }
     }
     Ok(())
-}
-
-/// The predicted effect of a registration on the catalog.
-enum DryRunOutcome {
-    Unchanged { worker: WorkerId, group: GroupId },
-    Rejected(CommandRejection),
-    NeedsProposal,
-}
-
-/// Applies a registration to a copy of the catalog, to find out whether it needs to be proposed.
-fn dry_run_registration(catalog: &Catalog, registration: WorkerRegistration) -> DryRunOutcome {
-    let name = registration.name.clone();
-    let mut copy = catalog.clone();
-    match copy.apply(catalog.version.0 + 1, CatalogCommand::RegisterWorker(registration)) {
-        // A coordinator that has just joined still has an empty catalog, so let the leader decide.
-        CommandOutcome::Rejected(CommandRejection::NotInitialized) => DryRunOutcome::NeedsProposal,
-        CommandOutcome::Rejected(rejection) => DryRunOutcome::Rejected(rejection),
-        CommandOutcome::Unchanged => match catalog.worker(&name) {
-            Some((worker, existing)) => DryRunOutcome::Unchanged { worker, group: existing.group },
-            None => DryRunOutcome::NeedsProposal,
-        },
-        CommandOutcome::Done
-        | CommandOutcome::CoordinatorAdded { .. }
-        | CommandOutcome::WorkerRegistered { .. }
-        | CommandOutcome::MoveStarted { .. }
-        | CommandOutcome::CollectionPut { .. } => DryRunOutcome::NeedsProposal,
-    }
 }
 
 fn request_origin(headers: &HeaderMap) -> RequestOrigin {

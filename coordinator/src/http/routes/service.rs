@@ -150,6 +150,7 @@ fn scrape(app: &AppState) -> String {
     metrics.retain_collections(|name| {
         routing.catalog.collections.values().any(|collection| collection.name.as_str() == name)
     });
+    metrics.retain_shards(|shard| routing.catalog.placements.contains_key(&shard));
     for finding in diagnose(&snapshot) {
         let (code, severity) = (finding.code.to_string(), finding.severity.to_string());
         metrics.findings.with_label_values(&[code.as_str(), severity.as_str()]).inc();

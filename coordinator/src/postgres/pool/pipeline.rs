@@ -64,10 +64,6 @@ impl<T> WriteOutput<T> {
     pub(crate) fn without_lsn(value: T) -> Self {
         Self { value, lsn: None }
     }
-
-    pub(crate) fn map<U>(self, transform: impl FnOnce(T) -> U) -> WriteOutput<U> {
-        WriteOutput { value: transform(self.value), lsn: self.lsn }
-    }
 }
 
 /// Forces a transaction that changed nothing to wait for the synchronous standbys, if there are

@@ -22,7 +22,7 @@ use tokio_postgres::types::{Json, ToSql, Type};
 pub async fn import(
     pool: &WorkerPool,
     table: &ShardTable,
-    rows: &[WriteRow],
+    rows: &[&WriteRow],
     batch_id: &str,
     deadline: Instant,
 ) -> Result<WriteOutput<()>, ShardError> {
@@ -76,7 +76,7 @@ fn staging_table(table: &ShardTable) -> &'static str {
     }
 }
 
-async fn copy_in(session: &WorkerSession, table: &ShardTable, rows: &[WriteRow]) -> Result<(), Error> {
+async fn copy_in(session: &WorkerSession, table: &ShardTable, rows: &[&WriteRow]) -> Result<(), Error> {
     let embedding = match table.has_vectors() {
         true => ", embedding",
         false => "",

@@ -1,10 +1,11 @@
 //! Deletes entries of one shard: by ID, by filter, or conditionally on an ETag.
 
 use super::filter::push_condition;
-use super::idempotency::{IdempotentOutcome, IdempotentRequest, run_write};
+use super::idempotency::{IdempotentOutcome, IdempotentPart, begin_or_replay, record_and_commit, run_write};
+use super::matching_keys::{self, KeySelection};
 use super::read::NOT_EXPIRED;
 use super::row::has_etag;
-use crate::postgres::pool::pipeline::{BoundStatement, PlanMode, WriteOutput};
+use crate::postgres::pool::pipeline::{self, BoundStatement, PlanMode, WriteOutput};
 use crate::postgres::pool::statement::SqlBuilder;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
@@ -15,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_postgres::Row;
 
+/// The number of keys that [`in_buckets`] deletes with one statement.
+const CHUNK_KEYS: u32 = 10_000;
+
 /// Deletes the entries in `ids` that still match `filter`. Returns the number of unexpired entries
 /// that were deleted.
 pub async fn by_ids(
@@ -22,7 +26,7 @@ pub async fn by_ids(
     table: &ShardTable,
     ids: &[EntryId],
     filter: Option<&Expr>,
-    idempotency: Option<&IdempotentRequest>,
+    idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
     let quoted = table.quoted();
@@ -50,7 +54,7 @@ pub async fn by_filter(
     namespace: &Namespace,
     filter: Option<&Expr>,
     limit: Option<u32>,
-    idempotency: Option<&IdempotentRequest>,
+    idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
     let quoted = table.quoted();
@@ -67,17 +71,50 @@ pub async fn by_filter(
     run_delete(pool, table, &sql, idempotency, deadline).await
 }
 
+/// Like [`by_filter`], but keeps the entries in other key buckets. It is slower, because the
+/// coordinator reads every matching key.
+pub async fn in_buckets(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    selection: KeySelection<'_>,
+    limit: Option<u32>,
+    idempotency: Option<IdempotentPart<'_>>,
+    deadline: Instant,
+) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
+    let text = format!("delete from {} where namespace = $1 and key = any($2::text[])", table.quoted());
+    let namespace = selection.namespace.as_str();
+    pool.run(deadline, async |session| {
+        let transaction = pipeline::write_transaction(table.settings.durability, deadline);
+        if let Some(replay) = begin_or_replay(session, &transaction, table, idempotency).await? {
+            return Ok(replay);
+        }
+        let (mut deleted, mut after) = (0_u64, None);
+        loop {
+            let wanted = limit.map_or(CHUNK_KEYS, |limit| (limit - deleted as u32).min(CHUNK_KEYS));
+            let keys = matching_keys::lock(session, table, selection, after.take(), wanted).await?;
+            let statement = BoundStatement { text: &text, params: vec![&namespace, &keys] };
+            pipeline::run_sequentially(session, &[statement]).await?;
+            deleted += keys.len() as u64;
+            if keys.len() < wanted as usize || limit.map(u64::from) == Some(deleted) {
+                return record_and_commit(session, &transaction, table, idempotency, vec![deleted]).await;
+            }
+            after = keys.last().cloned();
+        }
+    })
+    .await
+}
+
 async fn run_delete(
     pool: &WorkerPool,
     table: &ShardTable,
     sql: &SqlBuilder,
-    idempotency: Option<&IdempotentRequest>,
+    idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
     let count = |rows: Vec<Vec<Row>>| match rows.first().and_then(|rows| rows.first()) {
-        Some(row) => row.try_get::<_, i64>(0).map(i64::unsigned_abs),
-        None => Ok(0),
+        Some(row) => row.try_get::<_, i64>(0).map(|count| vec![count.unsigned_abs()]),
+        None => Ok(vec![0]),
     };
     run_write(pool, table, &[statement], PlanMode::Custom, count, idempotency, deadline).await
 }
@@ -99,7 +136,7 @@ pub async fn one(
     table: &ShardTable,
     id: &EntryId,
     if_match: Option<ETag>,
-    idempotency: Option<&IdempotentRequest>,
+    idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<DeleteOutcome>>, ShardError> {
     let quoted = table.quoted();
@@ -115,13 +152,13 @@ pub async fn one(
     let (version, updated_at_us) = if_match.map(|etag| (etag.version, etag.updated_at_us)).unzip();
     let statement = BoundStatement { text: &text, params: vec![&namespace, &key, &version, &updated_at_us] };
     let outcome = |rows: Vec<Vec<Row>>| {
-        let Some(row) = rows.first().and_then(|rows| rows.first()) else { return Ok(DeleteOutcome::Missing) };
+        let Some(row) = rows.first().and_then(|rows| rows.first()) else { return Ok(vec![DeleteOutcome::Missing]) };
         let (was_live, was_deleted): (bool, bool) = (row.try_get(1)?, row.try_get(2)?);
-        Ok(match (was_live, was_deleted) {
+        Ok(vec![match (was_live, was_deleted) {
             (true, true) => DeleteOutcome::Deleted,
             (true, false) => DeleteOutcome::EtagMismatch(row.try_get(0)?),
             (false, _) => DeleteOutcome::Missing,
-        })
+        }])
     };
     run_write(pool, table, &[statement], PlanMode::Custom, outcome, idempotency, deadline).await
 }

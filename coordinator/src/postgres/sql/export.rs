@@ -18,9 +18,9 @@ pub(super) const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for exporting one shard.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
-/// Sends all entries of a shard, or of one of its namespaces, in ID order from one snapshot. The
-/// channel provides backpressure. Returns the number of entries, or `None` if the receiver was
-/// dropped.
+/// Sends the wanted entries of a shard, or of one of its namespaces, in ID order from one snapshot.
+/// The channel provides backpressure. Returns the number of sent entries, or `None` if the receiver
+/// was dropped.
 ///
 /// The caller must drop the receiver if its client stops reading, because an export holds a
 /// connection and a snapshot that blocks vacuum.
@@ -33,15 +33,17 @@ pub async fn export<E>(
     pool: &WorkerPool,
     table: &ShardTable,
     namespace: Option<&str>,
+    is_wanted: impl Fn(&Entry) -> bool,
     sender: &mpsc::Sender<Result<Entry, E>>,
 ) -> Result<Option<u64>, ShardError> {
-    unless_superseded(pool, stream_table(pool, table, namespace, sender)).await
+    unless_superseded(pool, stream_table(pool, table, namespace, is_wanted, sender)).await
 }
 
 async fn stream_table<E>(
     pool: &WorkerPool,
     table: &ShardTable,
     namespace: Option<&str>,
+    is_wanted: impl Fn(&Entry) -> bool,
     sender: &mpsc::Sender<Result<Entry, E>>,
 ) -> Result<Option<u64>, ShardError> {
     let text = format!(
@@ -65,7 +67,9 @@ async fn stream_table<E>(
     let rows = timeout(EXPORT_TIMEOUT, session.query_raw(&statement, [namespace]));
     let Some(rows) = unless_closed(sender, rows).await else { return Ok(None) };
     let rows = rows.map_err(timed_out)?.map_err(|error| pool.handle_error(error))?;
-    let decode = |row: &Row| row::entry(pool.worker(), table, row::ALL_FIELDS, row);
+    let decode = |row: &Row| {
+        row::entry(pool.worker(), table, row::ALL_FIELDS, row).map(|entry| is_wanted(&entry).then_some(entry))
+    };
     let Some(count) = send_rows(pool, rows, EXPORT_TIMEOUT, sender, decode).await? else {
         // Dropping the connection cancels the statement.
         return Ok(None);
@@ -76,13 +80,14 @@ async fn stream_table<E>(
     Ok(Some(count))
 }
 
-/// Decodes and sends each row. Returns the number of rows, or `None` if the receiver was dropped.
+/// Sends each row that decodes to an item. Returns the number of items, or `None` if the receiver
+/// was dropped.
 pub(super) async fn send_rows<T, E>(
     pool: &WorkerPool,
     rows: RowStream,
     max_duration: Duration,
     sender: &mpsc::Sender<Result<T, E>>,
-    decode: impl Fn(&Row) -> Result<T, ShardError>,
+    decode: impl Fn(&Row) -> Result<Option<T>, ShardError>,
 ) -> Result<Option<u64>, ShardError> {
     let (mut rows, deadline, mut sent) = (pin!(rows), Instant::now() + max_duration, 0);
     loop {
@@ -90,7 +95,8 @@ pub(super) async fn send_rows<T, E>(
         let Some(next) = unless_closed(sender, next).await else { return Ok(None) };
         let next = next.map_err(|_| ShardError::DeadlineExceeded { worker: pool.worker().to_owned() })?;
         let Some(row) = next.map_err(|error| pool.handle_error(error))? else { return Ok(Some(sent)) };
-        if sender.send(Ok(decode(&row)?)).await.is_err() {
+        let Some(item) = decode(&row)? else { continue };
+        if sender.send(Ok(item)).await.is_err() {
             return Ok(None);
         }
         sent += 1;

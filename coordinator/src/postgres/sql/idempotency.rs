@@ -1,8 +1,8 @@
 //! Makes writes with an `Idempotency-Key` safe to retry. Each shard's idempotency table has three
 //! kinds of rows, which agents delete after 24 hours:
 //!
-//! - `done:` holds a write's outcome and commits with the write. A retry returns it and writes
-//!   nothing.
+//! - `done:` holds a request's [`OutcomeRecord`]. Each part of the request adds its outcome in the
+//!   transaction that executes it. A retry returns the recorded outcomes and writes nothing.
 //! - `claim:` holds the request's fingerprint, on the shard that the key hashes to. It detects a
 //!   key that is reused for another request, whichever shards the two requests touch.
 //! - `batch:` records a committed import batch (see `copy.rs`).
@@ -13,7 +13,9 @@ use crate::postgres::pool::pipeline::{BoundStatement, PlanMode, TransactionSpec,
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
 use crate::postgres::sql::ShardTable;
 use atoll_core::routing::ShardRoute;
+use atoll_core::routing::outcome_record::{OutcomeRecord, Replay, Unit};
 use atoll_proto::Durability;
+use atoll_proto::api::problem::FieldError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
@@ -38,13 +40,23 @@ pub struct IdempotentRequest {
     pub fingerprint: Vec<u8>,
 }
 
+/// The units of an idempotent request that are sent to one shard.
+#[derive(Debug, Clone, Copy)]
+pub struct IdempotentPart<'a> {
+    pub request: &'a IdempotentRequest,
+    pub units: &'a [Unit],
+}
+
 /// The result of a write that may be a retry.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum IdempotentOutcome<T> {
-    /// The write was executed by this call.
-    Executed(T),
-    /// An earlier attempt executed the write, and stored this outcome.
-    Replayed(T),
+    /// This call executed all units. Holds one value per unit, or a single count.
+    Executed(Vec<T>),
+    /// An earlier attempt executed some or all units, and this call wrote nothing. The caller must
+    /// send the missing units again.
+    Replayed(Replay<T>),
+    /// The write was rolled back, because it is invalid for the stored entries.
+    Rejected(Vec<FieldError>),
     /// The key was already used for a different request.
     KeyReused,
 }
@@ -80,13 +92,13 @@ pub async fn claim(
 ///
 /// Without an idempotency key, the transaction is a single pipeline. With a key, it takes several
 /// round trips and executes at most once.
-pub(crate) async fn run_write<T: Serialize + DeserializeOwned + Debug + Send + Sync>(
+pub(crate) async fn run_write<T: Serialize + DeserializeOwned + Clone + Debug + Send + Sync>(
     pool: &WorkerPool,
     table: &ShardTable,
     statements: &[BoundStatement<'_>],
     plan_mode: PlanMode,
-    decode_outcome: impl FnOnce(Vec<Vec<Row>>) -> Result<T, Error> + Send,
-    idempotency: Option<&IdempotentRequest>,
+    decode_outcome: impl FnOnce(Vec<Vec<Row>>) -> Result<Vec<T>, Error> + Send,
+    idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<T>>, ShardError> {
     let Some(idempotency) = idempotency else {
@@ -109,51 +121,54 @@ pub(crate) async fn run_write<T: Serialize + DeserializeOwned + Debug + Send + S
     .await
 }
 
-/// Begins the transaction and inserts the outcome's row, if there is an idempotency key. If that
-/// row already exists, ends the transaction and returns the stored outcome. Returns `None` if the
-/// caller should execute the write.
+/// Begins the transaction and, if there is an idempotency key, inserts or locks the request's record.
+/// If the record covers any of the units, ends the transaction and returns their outcome. Returns
+/// `None` if the caller should execute the write. Concurrent duplicates wait for the row lock.
 pub(super) async fn begin_or_replay<T: DeserializeOwned + Debug + Send + Sync>(
     session: &WorkerSession,
     transaction: &TransactionSpec,
     table: &ShardTable,
-    idempotency: Option<&IdempotentRequest>,
+    idempotency: Option<IdempotentPart<'_>>,
 ) -> Result<Option<WriteOutput<IdempotentOutcome<T>>>, Error> {
     session.batch_execute(&transaction.opening_sql(session)).await?;
-    let Some(idempotency) = idempotency else { return Ok(None) };
-    let (idempotency_table, entry_table) = (table.idempotency_table(), table.quoted());
-    let claim = format!(
-        "insert into {idempotency_table} (key, request_hash) values ({OUTCOME_KEY}, $3) on conflict (key) do nothing"
+    let Some(IdempotentPart { request, units }) = idempotency else { return Ok(None) };
+    let lock = format!(
+        "insert into {} as i (key, request_hash) values ({OUTCOME_KEY}, $3) \
+         on conflict (key) do update set key = i.key returning request_hash, outcome",
+        table.idempotency_table()
     );
-    let lookup = format!("select request_hash, outcome from {idempotency_table} where key = {OUTCOME_KEY}");
-    let claim = session.prepare_cached(&claim).await?;
-    if session.execute(&claim, &[&idempotency.key, &entry_table, &idempotency.fingerprint]).await? > 0 {
-        return Ok(None);
-    }
-    let row = session.query_one(&session.prepare_cached(&lookup).await?, &[&idempotency.key, &entry_table]).await?;
-    // The first attempt may be in doubt, so commit before replaying its outcome. A `quorum` commit
-    // waits for the standbys even if the transaction wrote nothing.
-    let lsn = transaction.commit(session).await?;
+    let lock = session.prepare_cached(&lock).await?;
+    let row = session.query_one(&lock, &[&request.key, &table.quoted(), &request.fingerprint]).await?;
     let stored_fingerprint: Vec<u8> = row.try_get(0)?;
-    if stored_fingerprint != idempotency.fingerprint {
+    if stored_fingerprint != request.fingerprint {
+        transaction.roll_back(session).await?;
         return Ok(Some(WriteOutput::without_lsn(IdempotentOutcome::KeyReused)));
     }
-    let Json(outcome) = row.try_get::<_, Json<T>>(1)?;
-    Ok(Some(WriteOutput { value: IdempotentOutcome::Replayed(outcome), lsn }))
+    let record: Option<Json<OutcomeRecord<T>>> = row.try_get(1)?;
+    let Some(replay) = record.and_then(|Json(record)| record.replay(units)) else { return Ok(None) };
+    // The first attempt may be in doubt, so commit before replaying its outcome. A `quorum` commit
+    // waits for the standbys.
+    let lsn = transaction.commit(session).await?;
+    Ok(Some(WriteOutput { value: IdempotentOutcome::Replayed(replay), lsn }))
 }
 
-/// Stores the outcome if there is an idempotency key, and commits.
-pub(super) async fn record_and_commit<T: Serialize + Debug + Sync>(
+/// Adds the part's values to the request's record if there is an idempotency key, and commits.
+pub(super) async fn record_and_commit<T: Serialize + Clone + Debug + Sync>(
     session: &WorkerSession,
     transaction: &TransactionSpec,
     table: &ShardTable,
-    idempotency: Option<&IdempotentRequest>,
-    outcome: T,
+    idempotency: Option<IdempotentPart<'_>>,
+    values: Vec<T>,
 ) -> Result<WriteOutput<IdempotentOutcome<T>>, Error> {
-    if let Some(idempotency) = idempotency {
-        let store = format!("update {} set outcome = $3 where key = {OUTCOME_KEY}", table.idempotency_table());
+    if let Some(IdempotentPart { request, units }) = idempotency {
+        let store = format!(
+            "update {} set outcome = coalesce(outcome, '{{}}') || $3::jsonb where key = {OUTCOME_KEY}",
+            table.idempotency_table()
+        );
         let store = session.prepare_cached(&store).await?;
-        session.execute(&store, &[&idempotency.key, &table.quoted(), &Json(&outcome)]).await?;
+        let part = Json(OutcomeRecord::of_part(units, values.clone()));
+        session.execute(&store, &[&request.key, &table.quoted(), &part]).await?;
     }
     let lsn = transaction.commit(session).await?;
-    Ok(WriteOutput { value: IdempotentOutcome::Executed(outcome), lsn })
+    Ok(WriteOutput { value: IdempotentOutcome::Executed(values), lsn })
 }

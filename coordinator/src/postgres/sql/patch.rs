@@ -1,7 +1,7 @@
 //! Partially updates one entry by read-modify-write under a row lock. The idempotency key is
 //! checked first, so a retry does not apply the change twice.
 
-use super::idempotency::{self, IdempotentOutcome, IdempotentRequest};
+use super::idempotency::{self, IdempotentOutcome, IdempotentPart};
 use super::read::NOT_EXPIRED;
 use super::row::{decode_ttl, etag};
 use super::write::{self, RowOutcome, WriteRow, WriteRule};
@@ -11,6 +11,7 @@ use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
 use atoll_proto::ETag;
 use atoll_proto::api::entry::{EntryId, Metadata};
+use atoll_proto::api::problem::FieldError;
 use atoll_proto::types::json::PlainJson;
 use std::num::NonZeroU32;
 use tokio::time::Instant;
@@ -27,17 +28,17 @@ pub struct StoredFields {
 }
 
 /// Applies `change` to one entry. If `if_match` is set and differs from the entry's ETag, the
-/// outcome is `RowOutcome::Exists`. If `change` fails, the transaction is rolled back and its error
-/// is returned as the inner `Err`.
-pub async fn patch<R: Send>(
+/// outcome is `RowOutcome::Exists`. If `change` fails, the transaction is rolled back and its errors
+/// are returned as `IdempotentOutcome::Rejected`.
+pub async fn patch(
     pool: &WorkerPool,
     table: &ShardTable,
     id: &EntryId,
     if_match: Option<ETag>,
-    change: impl Fn(StoredFields) -> Result<WriteRow, R> + Send + Sync,
-    idempotency: Option<&IdempotentRequest>,
+    change: impl Fn(StoredFields) -> Result<WriteRow, Vec<FieldError>> + Send + Sync,
+    idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
-) -> Result<WriteOutput<Result<IdempotentOutcome<RowOutcome>, R>>, ShardError> {
+) -> Result<WriteOutput<IdempotentOutcome<RowOutcome>>, ShardError> {
     let find = format!(
         "select version, value, metadata, tags, updated_at, ttl_seconds from {} where namespace = $1 and key = $2 \
          and {NOT_EXPIRED} for update",
@@ -47,7 +48,7 @@ pub async fn patch<R: Send>(
     pool.run(deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline);
         if let Some(replay) = idempotency::begin_or_replay(session, &transaction, table, idempotency).await? {
-            return Ok(replay.map(Ok));
+            return Ok(replay);
         }
         let found = session.query_opt(&session.prepare_cached(&find).await?, &[&namespace, &key]).await?;
         let outcome = match found {
@@ -66,9 +67,9 @@ pub async fn patch<R: Send>(
                 } else {
                     let row = match change(stored) {
                         Ok(row) => row,
-                        Err(rejection) => {
+                        Err(errors) => {
                             transaction.roll_back(session).await?;
-                            return Ok(WriteOutput::without_lsn(Err(rejection)));
+                            return Ok(WriteOutput::without_lsn(IdempotentOutcome::Rejected(errors)));
                         }
                     };
                     let plan = write::WritePlan::new(table, std::slice::from_ref(&row), WriteRule::IfMatch(current));
@@ -77,7 +78,7 @@ pub async fn patch<R: Send>(
                 }
             }
         };
-        Ok(idempotency::record_and_commit(session, &transaction, table, idempotency, outcome).await?.map(Ok))
+        idempotency::record_and_commit(session, &transaction, table, idempotency, vec![outcome]).await
     })
     .await
 }

@@ -83,7 +83,7 @@ impl BackupSnapshot {
         }
         let Some(rows) = rows? else { return Ok(None) };
         let (pool, (table, _)) = (&self.pool, &self.tables[table_index]);
-        let make_item = |row: &Row| row::entry(pool.worker(), table, row::ALL_FIELDS, row).map(&make_item);
+        let make_item = |row: &Row| row::entry(pool.worker(), table, row::ALL_FIELDS, row).map(&make_item).map(Some);
         let Some(count) = send_rows(pool, rows, TABLE_READ_TIMEOUT, sender, make_item).await? else { return Ok(None) };
         self.execute("rollback to savepoint table_read; release savepoint table_read").await?;
         Ok(Some(count))

@@ -1,16 +1,15 @@
-//! Updates the metadata and tags of the entries that match a filter, in one transaction.
+//! Updates the metadata and tags of a shard's entries that match a filter, in one transaction.
 //!
 //! All matching rows are locked first, in ID order like every other write. They are then read,
 //! merged and written in chunks, which bounds the coordinator's memory.
 
-use super::filter::push_condition;
-use super::idempotency::{self, IdempotentOutcome, IdempotentRequest};
-use super::read::NOT_EXPIRED;
+use super::idempotency::{self, IdempotentOutcome, IdempotentPart};
+use super::matching_keys::{self, KeySelection};
 use crate::postgres::pool::pipeline::{self, BoundStatement, PlanMode, WriteOutput};
-use crate::postgres::pool::statement::SqlBuilder;
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
 use crate::postgres::sql::ShardTable;
 use atoll_core::filter::Expr;
+use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::Namespace;
 use atoll_proto::api::entry::{EntryId, Metadata};
 use atoll_proto::api::problem::FieldError;
@@ -31,7 +30,7 @@ pub struct FilterUpdate<'a> {
     pub filter: &'a Expr,
     /// If set, only these entries of the namespace are considered.
     pub candidates: Option<&'a [EntryId]>,
-    /// The update is rejected if more entries match.
+    /// The update is rejected if more entries match on one shard.
     pub max_entries: u32,
     /// `None` keeps the metadata.
     pub merge: Option<MergeMetadata<'a>>,
@@ -39,35 +38,27 @@ pub struct FilterUpdate<'a> {
     pub tags: Option<&'a [String]>,
 }
 
-/// The reason that an update was rolled back.
-#[derive(Debug)]
-pub enum UpdateRejection {
-    TooManyEntries,
-    /// An entry's merged metadata is invalid.
-    InvalidMetadata(Vec<FieldError>),
-}
-
-/// Applies `update` to all matching entries or to none, and returns how many changed.
+/// Applies `update` to all matching entries in the key buckets `buckets` or to none, and returns how
+/// many changed. Rejects it if too many entries match, or if an entry's merged metadata is invalid.
 pub async fn by_filter(
     pool: &WorkerPool,
     table: &ShardTable,
     update: &FilterUpdate<'_>,
-    idempotency: Option<&IdempotentRequest>,
+    buckets: &[Unit],
+    idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
-) -> Result<WriteOutput<Result<IdempotentOutcome<u64>, UpdateRejection>>, ShardError> {
+) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
     pool.run(deadline, async |session| {
         let transaction =
             pipeline::write_transaction(table.settings.durability, deadline).with_plan_mode(PlanMode::Custom);
         if let Some(replay) = idempotency::begin_or_replay(session, &transaction, table, idempotency).await? {
-            return Ok(replay.map(Ok));
+            return Ok(replay);
         }
-        match update_rows(session, table, update).await? {
-            Ok(count) => {
-                Ok(idempotency::record_and_commit(session, &transaction, table, idempotency, count).await?.map(Ok))
-            }
-            Err(rejection) => {
+        match update_rows(session, table, update, buckets).await? {
+            Ok(count) => idempotency::record_and_commit(session, &transaction, table, idempotency, vec![count]).await,
+            Err(errors) => {
                 transaction.roll_back(session).await?;
-                Ok(WriteOutput::without_lsn(Err(rejection)))
+                Ok(WriteOutput::without_lsn(IdempotentOutcome::Rejected(errors)))
             }
         }
     })
@@ -78,10 +69,21 @@ async fn update_rows(
     session: &WorkerSession,
     table: &ShardTable,
     update: &FilterUpdate<'_>,
-) -> Result<Result<u64, UpdateRejection>, Error> {
-    let keys = lock_matches(session, table, update).await?;
+    buckets: &[Unit],
+) -> Result<Result<u64, Vec<FieldError>>, Error> {
+    let selection = KeySelection {
+        namespace: update.namespace,
+        filter: Some(update.filter),
+        candidates: update.candidates,
+        buckets,
+    };
+    let keys = matching_keys::lock(session, table, selection, None, update.max_entries + 1).await?;
     if keys.len() > update.max_entries as usize {
-        return Ok(Err(UpdateRejection::TooManyEntries));
+        let detail = format!(
+            "the filter matches more than {} entries; split the update, for example by ranges of key",
+            update.max_entries
+        );
+        return Ok(Err(vec![FieldError { pointer: "/filter".to_owned(), detail }]));
     }
     let (quoted, namespace) = (table.quoted(), update.namespace.as_str());
     let read = format!("select key, metadata from {quoted} where namespace = $1 and key = any($2::text[])");
@@ -103,7 +105,7 @@ async fn update_rows(
                 let Json(PlainJson(stored)) = row.try_get(1)?;
                 match merge(&key, stored) {
                     Ok(merged) => metadata.push(Json(merged)),
-                    Err(errors) => return Ok(Err(UpdateRejection::InvalidMetadata(errors))),
+                    Err(errors) => return Ok(Err(errors)),
                 }
                 chunk.push(key);
             }
@@ -112,24 +114,6 @@ async fn update_rows(
         updated += query(session, statement).await?.len() as u64;
     }
     Ok(Ok(updated))
-}
-
-/// Locks the matching entries and returns their keys, at most one more than the update allows.
-async fn lock_matches(
-    session: &WorkerSession,
-    table: &ShardTable,
-    update: &FilterUpdate<'_>,
-) -> Result<Vec<String>, Error> {
-    let mut sql = SqlBuilder::new(format!("select key from {} where {NOT_EXPIRED} and namespace = ", table.quoted()));
-    sql.bind(update.namespace.to_string()).push(" and ");
-    push_condition(&mut sql, update.filter);
-    if let Some(ids) = update.candidates {
-        let keys: Vec<String> = ids.iter().map(|id| id.key.to_string()).collect();
-        sql.push(" and key = any(").bind(keys).push("::text[])");
-    }
-    sql.push(" order by namespace, key limit ").bind(i64::from(update.max_entries) + 1).push(" for update");
-    let rows = query(session, BoundStatement { text: &sql.text, params: sql.params() }).await?;
-    rows.iter().map(|row| row.try_get(0)).collect()
 }
 
 async fn query(session: &WorkerSession, statement: BoundStatement<'_>) -> Result<Vec<Row>, Error> {

@@ -5,15 +5,15 @@
 //! set a vector locks its existing rows before it inserts any. It can deadlock with a batch that
 //! creates the same entry, in which case the aborted write is retried.
 
-use super::idempotency::{IdempotentOutcome, IdempotentRequest, run_write};
+use super::idempotency::{IdempotentOutcome, IdempotentPart, run_write};
 use super::read::{NOT_EXPIRED, by_id_sql};
 use super::row::{encode_ttl, etag, has_etag};
 use crate::postgres::pool::pipeline::{BoundStatement, PlanMode, WriteOutput};
 use crate::postgres::pool::statement::EncodedVector;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
-use atoll_proto::api::entry::{EntryId, Metadata};
-use atoll_proto::{ETag, EntryKey, Namespace};
+use atoll_proto::ETag;
+use atoll_proto::api::entry::Metadata;
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 use std::time::SystemTime;
@@ -73,11 +73,6 @@ impl WriteRow {
         let vector = self.vector.as_ref()?.as_ref()?;
         Some(EncodedVector::new(vector.as_slice(), table.settings.vector_type))
     }
-
-    /// Returns the row's ID, or `None` if its namespace or key is invalid.
-    pub fn id(&self) -> Option<EntryId> {
-        Some(EntryId { namespace: Namespace::parse(&self.namespace).ok()?, key: EntryKey::parse(&self.key).ok()? })
-    }
 }
 
 /// The outcome of writing one row.
@@ -100,12 +95,12 @@ pub enum RowOutcome {
 pub async fn write(
     pool: &WorkerPool,
     table: &ShardTable,
-    rows: &[WriteRow],
+    rows: &[&WriteRow],
     rule: WriteRule,
-    idempotency: Option<&IdempotentRequest>,
+    idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
-) -> Result<WriteOutput<IdempotentOutcome<Vec<RowOutcome>>>, ShardError> {
-    let plan = WritePlan::new(table, rows, rule);
+) -> Result<WriteOutput<IdempotentOutcome<RowOutcome>>, ShardError> {
+    let plan = WritePlan::new(table, rows.iter().copied(), rule);
     let outcomes = |results: Vec<Vec<Row>>| plan.outcomes(&results);
     run_write(pool, table, &plan.statements(), plan.plan_mode, outcomes, idempotency, deadline).await
 }
@@ -131,7 +126,8 @@ struct WriteStep {
 }
 
 impl WritePlan {
-    pub(crate) fn new(table: &ShardTable, rows: &[WriteRow], rule: WriteRule) -> Self {
+    pub(crate) fn new<'a>(table: &ShardTable, rows: impl IntoIterator<Item = &'a WriteRow>, rule: WriteRule) -> Self {
+        let rows: Vec<&WriteRow> = rows.into_iter().collect();
         let may_insert = match rule {
             WriteRule::Upsert | WriteRule::InsertOnly => true,
             WriteRule::UpdateOnly | WriteRule::IfMatch(_) => false,
@@ -146,7 +142,7 @@ impl WritePlan {
         };
         let build_step = |statement: fn(&ShardTable, WriteRule) -> String, row_indexes: Vec<usize>| {
             (!row_indexes.is_empty()).then(|| {
-                let columns = ColumnArrays::new(table, rows, &row_indexes);
+                let columns = ColumnArrays::new(table, &rows, &row_indexes);
                 WriteStep { text: statement(table, rule), row_indexes, columns }
             })
         };
@@ -239,8 +235,8 @@ struct ColumnArrays {
 }
 
 impl ColumnArrays {
-    fn new(table: &ShardTable, rows: &[WriteRow], row_indexes: &[usize]) -> Self {
-        let rows = || row_indexes.iter().map(|i| &rows[*i]);
+    fn new(table: &ShardTable, rows: &[&WriteRow], row_indexes: &[usize]) -> Self {
+        let rows = || row_indexes.iter().map(|i| rows[*i]);
         Self {
             namespaces: rows().map(|row| row.namespace.clone()).collect(),
             keys: rows().map(|row| row.key.clone()).collect(),

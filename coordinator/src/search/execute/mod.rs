@@ -13,12 +13,13 @@ mod respond;
 mod term_statistics;
 
 pub(super) use fetch::build_knn_batch;
-pub(crate) use plan::{SearchPlan, ShardBatch, ShardSearch, plan, split_scope_by_shard};
+pub(crate) use plan::{SearchPlan, ShardBatch, ShardSearch, plan};
 pub(super) use respond::{short_reason, summarize};
 
 use super::replicas::ReplicaReader;
 use super::{Searcher, explain};
 use crate::routing::error::RequestError;
+use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis;
@@ -67,9 +68,15 @@ pub(crate) struct ExecutionResult {
     pub(crate) plan: SearchPlan,
 }
 
-/// Runs a search. A round gets candidates, fetches and re-ranks, and nearly all searches need only
-/// one. The loop terminates because each further round splits a failed batch into single shards,
-/// requests more candidates, or switches to an exact scan, which is final.
+/// Runs [`search`], and starts again if resharding replaces one of its shards.
+pub(super) async fn search_with_restart(context: &SearchContext<'_>) -> Result<ExecutionResult, RequestError> {
+    let attempt = |scope: CollectionScope| async move { search(&SearchContext { scope: &scope, ..*context }).await };
+    read_in_one_layout(&context.searcher.routing_watch, context.scope, context.deadline, attempt).await
+}
+
+/// Runs a search in one shard layout. A round gets candidates, fetches and re-ranks, and nearly all
+/// searches need only one. The loop terminates because each further round splits a failed batch into
+/// single shards, requests more candidates, or switches to an exact scan, which is final.
 pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResult, RequestError> {
     let mut timer = PhaseTimer::new(context);
     let mut plan = plan::plan(context)?;

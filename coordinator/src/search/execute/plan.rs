@@ -6,10 +6,9 @@ use super::{RowRef, SearchContext, SearchQuery};
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::knn::{KnnRow, MAX_BATCH_TABLES, Ranking, SearchScope};
 use crate::routing::error::RequestError;
-use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::routing::layout::split_scope_by_shard;
+use crate::routing::scope::ShardTarget;
 use crate::search::samples::SelectivityEstimator;
-use atoll_core::routing::ShardRoute;
-use atoll_core::routing::grants::AccessScope;
 use atoll_core::search::bm25;
 use atoll_core::search::params::SearchParams;
 use atoll_core::search::plan::{
@@ -18,7 +17,7 @@ use atoll_core::search::plan::{
 use atoll_core::search::prefilter::{Prefilter, prefilter};
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{KeywordQuery, TermStatistics};
-use atoll_proto::{GroupId, IndexKind, Namespace, ShardId, WorkerId};
+use atoll_proto::{GroupId, IndexKind, WorkerId};
 use std::collections::BTreeMap;
 
 /// A costlier exact scan gets its own connection, so that a worker's CPUs run such scans in parallel.
@@ -125,31 +124,6 @@ pub(super) fn check_capacity(context: &SearchContext<'_>, plan: &SearchPlan) -> 
     }
 }
 
-/// Splits a search scope by shard. Returns each shard's route and its part of the scope, in shard
-/// order.
-pub(crate) fn split_scope_by_shard<'a>(
-    scope: &'a CollectionScope,
-    search_scope: &SearchScope,
-) -> Result<Vec<(&'a ShardRoute, SearchScope)>, RequestError> {
-    let for_all_routes = |routes: &'a [ShardRoute]| routes.iter().map(|route| (route, search_scope.clone())).collect();
-    Ok(match search_scope {
-        SearchScope::Prefix(prefix) => for_all_routes(scope.routes(AccessScope::Prefix(prefix))?),
-        SearchScope::All => for_all_routes(scope.routes(AccessScope::All)?),
-        SearchScope::Namespaces(namespaces) => {
-            let mut by_shard: BTreeMap<ShardId, (&ShardRoute, Vec<Namespace>)> = BTreeMap::new();
-            for namespace in namespaces {
-                let route = scope.route(namespace)?;
-                by_shard.entry(route.shard).or_insert((route, Vec::new())).1.push(namespace.clone());
-            }
-            let sorted = |(route, mut namespaces): (_, Vec<Namespace>)| {
-                namespaces.sort_unstable();
-                (route, SearchScope::Namespaces(namespaces))
-            };
-            by_shard.into_values().map(sorted).collect()
-        }
-    })
-}
-
 /// Collects the planner's input for one shard: usable index, row counts and filter selectivity.
 /// `is_covered_by_signatures` is true if the prefilter stands for the whole filter.
 fn shard_input(
@@ -162,13 +136,17 @@ fn shard_input(
 ) -> ShardInput {
     let SearchContext { searcher, scope, search, .. } = context;
     let (statistics, shard) = (&searcher.statistics, scope.table_shard(&target.route));
+    let counted_rows = statistics.rows(shard, &scope.name, None);
+    // A resharding job indexes its large copies before the cutover, but they are counted only after
+    // it. On a small copy without an index, the HNSW statement sorts the rows, which is correct too.
+    let is_uncounted_copy = counted_rows.is_none()
+        && shard.is_some_and(|shard| scope.routing.catalog.layout.resharded.contains_key(&shard));
     let index = match scope.collection.settings.index.kind {
         _ if context.is_keyword() => UsableIndex::Text,
         IndexKind::Quantized => UsableIndex::Quantized,
-        IndexKind::Hnsw if statistics.has_hnsw_index(shard, &scope.name) => UsableIndex::Hnsw,
+        IndexKind::Hnsw if is_uncounted_copy || statistics.has_hnsw_index(shard, &scope.name) => UsableIndex::Hnsw,
         IndexKind::Hnsw | IndexKind::None => UsableIndex::None,
     };
-    let counted_rows = statistics.rows(shard, &scope.name, None);
     let (kind, mut rows) = match search_scope {
         SearchScope::Namespaces(names) => {
             let kind = if names.len() == 1 { ScopeKind::One } else { ScopeKind::List };

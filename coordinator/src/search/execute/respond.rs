@@ -14,9 +14,14 @@ use atoll_proto::error_chain;
 use std::time::SystemTime;
 
 /// Fails if shards are missing and the request does not accept a result from the remaining ones.
+/// Also fails if resharding has replaced a missing shard, so that the search starts again.
 pub(super) fn check_coverage(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Result<(), RequestError> {
     let (failures, total) = (shard_failures(plan), plan.shards().count());
-    if context.search.partial.accepts(total - failures.len(), total) {
+    let failed_batches = plan.batches.iter().filter(|batch| matches!(batch.result, Some(Err(_))));
+    let is_resharded = failed_batches
+        .flat_map(|batch| &batch.shards)
+        .any(|shard| shard.target.is_resharded(&context.searcher.routing_watch));
+    if !is_resharded && context.search.partial.accepts(total - failures.len(), total) {
         return Ok(());
     }
     match plan.batches.iter_mut().find_map(|batch| batch.result.take()?.err()) {

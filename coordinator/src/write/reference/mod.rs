@@ -162,11 +162,6 @@ impl Writer {
 }
 
 impl ReferenceWriteGuard<'_> {
-    /// Returns the copy that is written first and serves reads.
-    pub(super) fn authoritative(&self) -> &ShardTarget {
-        &self.authoritative
-    }
-
     /// Releases the writer lock.
     async fn release(self) {
         let Self { writer_lock, _mutex_guard, .. } = self;

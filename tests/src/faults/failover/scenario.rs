@@ -68,7 +68,7 @@ struct CaseContext<'a> {
 impl Scenario for FailoverScenario {
     type Case = FailoverCase;
 
-    async fn start() -> Self {
+    async fn start(_first_case: FailoverCase) -> Self {
         let options = ClusterOptions { shards: 4, ..ClusterOptions::new("failover_faults").short_deadline() };
         let mut harness = Harness::start(options.workers(WORKERS).replicas(WORKERS)).await;
         let network = Network::set_up(&harness.cluster);

@@ -11,14 +11,16 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// An armed failpoint.
-pub(crate) struct Failpoint {
+#[derive(Debug)]
+pub struct Failpoint {
     name: &'static str,
     file: PathBuf,
     reached_file: PathBuf,
 }
 
 impl Failpoint {
-    pub(crate) fn arm(cluster: &Cluster, name: &'static str) -> Self {
+    /// Enables the failpoint, and forgets any earlier arrival at it.
+    pub fn arm(cluster: &Cluster, name: &'static str) -> Self {
         let (file, reached_file) =
             (cluster.failpoint_dir().join(name), cluster.failpoint_dir().join(format!("{name}.reached")));
         let _ = std::fs::remove_file(&reached_file);
@@ -26,7 +28,12 @@ impl Failpoint {
         Self { name, file, reached_file }
     }
 
-    pub(crate) async fn wait_until_reached(&self, timeout: Duration) -> Result<(), String> {
+    /// Waits until a process is paused at the failpoint.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message if no process arrives within `timeout`.
+    pub async fn wait_until_reached(&self, timeout: Duration) -> Result<(), String> {
         let deadline = Instant::now() + timeout;
         while !self.reached_file.exists() {
             if Instant::now() >= deadline {
@@ -38,7 +45,7 @@ impl Failpoint {
     }
 
     /// Lets the paused process continue. Calling it again has no effect.
-    pub(crate) fn release(&self) {
+    pub fn release(&self) {
         let _ = std::fs::remove_file(&self.file);
     }
 }

@@ -5,4 +5,5 @@ pub(crate) mod network;
 pub(crate) mod processes;
 pub(crate) mod slow_copy;
 
+pub use failpoints::Failpoint;
 pub use processes::{agent_pid, coordinator_name, coordinator_pid, kill_workers, restart_member};

@@ -1,4 +1,4 @@
-//! The matrix of move cases: a moment of the move, and the action taken at that moment.
+//! The matrix of move cases: a kind of job, a moment of the job, and the action taken at that moment.
 //!
 //! A *marker* is a numbered row that the source writes. Its arrival on the target proves that all
 //! earlier changes have arrived.
@@ -12,8 +12,22 @@ use std::fmt;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MoveCase {
+    pub(super) kind: JobKind,
     pub(super) moment: Moment,
     pub(super) action: Action,
+}
+
+/// The job that a case disturbs. All kinds use the move protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum JobKind {
+    /// Moves the workload's shard to the next group
+    Move,
+    /// Splits the workload's shard, with the new shard on the next group
+    Split,
+    /// Spreads the workload's namespace over 2 and 3 shards in turn
+    Spread,
+    /// Returns the workload's namespace from 2 dedicated shards to its shared shard
+    Merge,
 }
 
 /// A point in the move protocol (`docs/explanation/moves.md`) at which the harness pauses the move.
@@ -64,42 +78,43 @@ pub(super) enum Action {
 pub(super) enum Victim {
     /// The leading coordinator
     Leader,
-    /// PostgreSQL on the worker that the shard leaves
+    /// PostgreSQL on a worker that has a source
     SourcePostgres,
-    /// The agent on the worker that the shard leaves
+    /// The agent on a worker that has a source
     SourceAgent,
-    /// PostgreSQL on the worker that receives the shard
+    /// PostgreSQL on a worker that has a target, if possible without a source
     TargetPostgres,
-    /// The agent on the worker that receives the shard
+    /// The agent on a worker that has a target, if possible without a source
     TargetAgent,
 }
 
 impl MoveCase {
-    pub(super) fn all() -> Vec<Self> {
+    pub(super) fn all(kind: JobKind) -> Vec<Self> {
         let mut all = Vec::new();
         for &moment in Moment::value_variants() {
             for &victim in Victim::value_variants() {
                 for &fault in ProcessFault::value_variants() {
-                    all.push(Self { moment, action: Action::Inject(victim, fault) });
+                    all.push(Self { kind, moment, action: Action::Inject(victim, fault) });
                 }
             }
             if moment != Moment::Cancelling {
-                all.push(Self { moment, action: Action::Cancel });
+                all.push(Self { kind, moment, action: Action::Cancel });
             }
         }
-        all.push(Self { moment: Moment::CatchingUp, action: Action::CorruptCopy });
+        all.push(Self { kind, moment: Moment::CatchingUp, action: Action::CorruptCopy });
         all
     }
 }
 
 impl Moment {
-    /// Returns the failpoint that pauses a move at this moment. The failpoint of `Copying` precedes
-    /// the copy, which the harness then throttles.
-    pub(super) fn failpoint(self) -> &'static str {
+    /// Returns the failpoint that pauses a job at this moment. For a move, the failpoint of
+    /// `Copying` precedes the copy, which the harness then throttles.
+    pub(super) fn failpoint(self, kind: JobKind) -> &'static str {
         match self {
             Self::Planned => "record-preparing",
             Self::Preparing => "before-create_subscription",
-            Self::Copying => "subscribe",
+            Self::Copying if kind == JobKind::Move => "subscribe",
+            Self::Copying => "after-wait_for_copy",
             Self::Indexing => "index",
             Self::CatchingUp => "before-wait_for_marker",
             Self::Verifying => "before-checksum",
@@ -126,6 +141,7 @@ impl Moment {
 
 impl fmt::Display for MoveCase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:<7}", name(self.kind))?;
         let moment = name(self.moment);
         match self.action {
             Action::Inject(victim, fault) => write!(f, "{moment:<14}{:<6}{:<16}", name(fault), name(victim)),

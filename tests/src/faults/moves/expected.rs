@@ -6,7 +6,7 @@
 //! target the owner. A *gap* is a period without a successful request. A *stopped* process has
 //! received SIGSTOP.
 
-use super::case::{Action, Moment, MoveCase, Victim};
+use super::case::{Action, JobKind, Moment, MoveCase, Victim};
 use crate::faults::injectors::processes::ProcessFault;
 use serde_json::Value;
 use std::time::Duration;
@@ -94,6 +94,13 @@ impl MoveCase {
             // The switch is the commit point.
             (Action::Cancel, Moment::Switched | Moment::Cleaning) => MoveEnd::Done,
             (Action::Cancel, _) | (Action::Inject(..), Moment::Cancelling) => MoveEnd::Cancelled,
+            // A source of a resharding job can be a target too. A failpoint is reached as soon as one
+            // group is there, so another group may not have renamed its copies yet.
+            (Action::Inject(victim, _), Moment::Locked | Moment::Retiring | Moment::Retired | Moment::TakenOver)
+                if self.kind != JobKind::Move && victim != Victim::Leader =>
+            {
+                MoveEnd::DoneOrTargetLost
+            }
             // From `TakenOver` on, the target's rename is durable and only its agent has to report
             // it.
             (Action::Inject(Victim::TargetAgent, _), Moment::TakenOver)
@@ -118,10 +125,15 @@ impl MoveCase {
         }
         match victim {
             Victim::SourceAgent | Victim::TargetAgent => Impact::NoClient,
-            Victim::TargetPostgres if !self.moment.is_past_switch() => Impact::NoClient,
+            // In a spread or a merge, a target can also be a source.
+            Victim::TargetPostgres
+                if matches!(self.kind, JobKind::Move | JobKind::Split) && !self.moment.is_past_switch() =>
+            {
+                Impact::NoClient
+            }
             // `Cleaning` is one catalog entry after the switch, so all coordinators know the new
-            // owner.
-            Victim::SourcePostgres if self.moment == Moment::Cleaning => Impact::NoClient,
+            // owner. The source of a resharding job can keep rows.
+            Victim::SourcePostgres if self.kind == JobKind::Move && self.moment == Moment::Cleaning => Impact::NoClient,
             Victim::Leader if self.moment != Moment::Switched => Impact::LeaderClients,
             Victim::Leader | Victim::SourcePostgres | Victim::TargetPostgres => Impact::AllClients,
         }
@@ -138,8 +150,10 @@ impl MoveCase {
             (Action::Inject(..), Impact::AllClients) => RESTART_GAP,
         };
         let searches = match (self.action, self.moment) {
-            // The lock does not block reads.
-            (Action::Inject(Victim::SourceAgent | Victim::TargetAgent | Victim::TargetPostgres, _), Moment::Locked) => {
+            // The lock does not block reads. With several sources, the others may still be retired.
+            (Action::Inject(Victim::SourceAgent | Victim::TargetAgent | Victim::TargetPostgres, _), Moment::Locked)
+                if matches!(self.kind, JobKind::Move | JobKind::Split) =>
+            {
                 NO_OUTAGE_GAP
             }
             _ => writes,
@@ -158,18 +172,18 @@ mod tests {
         [Moment::Planned, Moment::Preparing, Moment::Copying, Moment::Indexing, Moment::CatchingUp, Moment::Verifying];
 
     fn fault_case(moment: Moment, victim: Victim, fault: ProcessFault) -> MoveCase {
-        MoveCase { moment, action: Action::Inject(victim, fault) }
+        MoveCase { kind: JobKind::Move, moment, action: Action::Inject(victim, fault) }
     }
 
     fn fault_cases(filter: impl Fn(Moment, Victim) -> bool) -> impl Iterator<Item = MoveCase> {
-        MoveCase::all()
+        MoveCase::all(JobKind::Move)
             .into_iter()
             .filter(move |case| matches!(case.action, Action::Inject(victim, _) if filter(case.moment, victim)))
     }
 
     #[test]
     fn matrix_has_154_cases() {
-        assert_eq!(MoveCase::all().len(), 154);
+        assert_eq!(MoveCase::all(JobKind::Move).len(), 154);
     }
 
     #[test]
@@ -187,7 +201,7 @@ mod tests {
 
     #[test]
     fn only_target_faults_in_the_cutover_may_fail_a_move() {
-        let may_fail: Vec<String> = MoveCase::all()
+        let may_fail: Vec<String> = MoveCase::all(JobKind::Move)
             .into_iter()
             .filter(|case| case.expected_end() == MoveEnd::DoneOrTargetLost)
             .map(|case| case.to_string().split_whitespace().collect::<Vec<_>>().join(" "))
@@ -195,24 +209,33 @@ mod tests {
         let mut expected = Vec::new();
         for moment in ["locked", "retiring", "retired"] {
             for victim in ["target-postgres", "target-agent"] {
-                expected.extend(["kill", "stop"].map(|fault| format!("{moment} {fault} {victim}")));
+                expected.extend(["kill", "stop"].map(|fault| format!("move {moment} {fault} {victim}")));
             }
         }
-        expected.extend(["kill", "stop"].map(|fault| format!("taken-over {fault} target-agent")));
+        expected.extend(["kill", "stop"].map(|fault| format!("move taken-over {fault} target-agent")));
         assert_eq!(may_fail, expected);
+    }
+
+    #[test]
+    fn only_worker_faults_in_the_cutover_may_fail_a_resharding_job() {
+        for case in [JobKind::Split, JobKind::Spread, JobKind::Merge].into_iter().flat_map(MoveCase::all) {
+            let hits_worker = matches!(case.action, Action::Inject(victim, _) if victim != Victim::Leader);
+            let may_fail = hits_worker && case.moment.is_in_cutover() && case.moment != Moment::BeforeSwitch;
+            assert_eq!(case.expected_end() == MoveEnd::DoneOrTargetLost, may_fail, "{case}");
+        }
     }
 
     #[test]
     fn cancelled_and_corrupted_moves_end_accordingly() {
         for moment in Moment::value_variants().iter().copied().filter(|moment| *moment != Moment::Cancelling) {
             let end = if moment.is_past_switch() { MoveEnd::Done } else { MoveEnd::Cancelled };
-            assert_eq!(MoveCase { moment, action: Action::Cancel }.expected_end(), end);
+            assert_eq!(MoveCase { kind: JobKind::Move, moment, action: Action::Cancel }.expected_end(), end);
         }
         assert!(
             fault_cases(|moment, _| moment == Moment::Cancelling).all(|case| case.expected_end() == MoveEnd::Cancelled)
         );
         assert_eq!(
-            MoveCase { moment: Moment::CatchingUp, action: Action::CorruptCopy }.expected_end(),
+            MoveCase { kind: JobKind::Move, moment: Moment::CatchingUp, action: Action::CorruptCopy }.expected_end(),
             MoveEnd::VerificationFailed
         );
     }
@@ -240,10 +263,14 @@ mod tests {
     fn agent_faults_affect_clients_only_in_the_cutover() {
         let agents = || fault_cases(|_, victim| matches!(victim, Victim::SourceAgent | Victim::TargetAgent));
         assert!(agents().all(|case| (case.impact() == Impact::NoClient) != case.moment.is_in_cutover()));
-        assert!(MoveCase::all().into_iter().filter(|case| !matches!(case.action, Action::Inject(..))).all(|case| {
-            case.impact() == Impact::NoClient
-                && case.gap_limits() == GapLimits { writes: NO_OUTAGE_GAP, searches: NO_OUTAGE_GAP }
-        }));
+        assert!(
+            MoveCase::all(JobKind::Move).into_iter().filter(|case| !matches!(case.action, Action::Inject(..))).all(
+                |case| {
+                    case.impact() == Impact::NoClient
+                        && case.gap_limits() == GapLimits { writes: NO_OUTAGE_GAP, searches: NO_OUTAGE_GAP }
+                }
+            )
+        );
     }
 
     #[test]
@@ -277,7 +304,7 @@ mod tests {
         assert_eq!(locked, GapLimits { writes: RESTART_GAP, searches: NO_OUTAGE_GAP });
         let hang = Duration::from_secs(30);
         assert!(
-            MoveCase::all()
+            MoveCase::all(JobKind::Move)
                 .into_iter()
                 .map(MoveCase::gap_limits)
                 .all(|gaps| gaps.writes < hang && gaps.searches < hang)

@@ -1,21 +1,28 @@
-//! Fault cases for shard moves: at each moment of a move, one process that it needs is killed or
-//! stopped, or the move is cancelled. One more case corrupts the copy.
+//! Fault cases for shard moves and resharding jobs: at each moment of a job, one process that it
+//! needs is killed or stopped, or the job is cancelled. One more case corrupts the copy.
 
 mod case;
 mod expected;
+mod placement;
 mod scenario;
 mod verify;
 
 use super::injectors::processes::ProcessFault;
 use super::runner::{self, RunOptions};
-use case::{Action, Moment, MoveCase, Victim};
+use case::{Action, JobKind, Moment, MoveCase, Victim};
 use scenario::MoveScenario;
 use std::process::ExitCode;
 
 /// The options of `faults moves`. Each list is separated by commas.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run only the cases at these moments of the move
+    /// Run the cases of these kinds of jobs
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "move")]
+    kind: Vec<JobKind>,
+    /// Run only one moment of each phase, which omits 4 of the 5 moments in the cutover
+    #[arg(long, conflicts_with = "moment")]
+    one_per_phase: bool,
+    /// Run only the cases at these moments of the job
     #[arg(long, value_enum, value_delimiter = ',')]
     moment: Vec<Moment>,
     /// Run only the cases that hit these processes
@@ -34,7 +41,8 @@ pub struct Options {
 
 /// Runs each selected case once.
 pub async fn run(options: &Options) -> ExitCode {
-    let cases: Vec<MoveCase> = MoveCase::all().into_iter().filter(|case| options.selects(*case)).collect();
+    let all = options.kind.iter().copied().flat_map(MoveCase::all);
+    let cases: Vec<MoveCase> = all.filter(|case| options.selects(*case)).collect();
     if options.list {
         cases.iter().for_each(|case| println!("{case}"));
         return ExitCode::SUCCESS;
@@ -57,6 +65,7 @@ impl Options {
             }
             Action::Cancel | Action::CorruptCopy => self.victim.is_empty() && self.fault.is_empty(),
         };
-        selects_action && (self.moment.is_empty() || self.moment.contains(&case.moment))
+        let is_omitted = self.one_per_phase && case.moment.is_in_cutover() && case.moment != Moment::Retired;
+        selects_action && !is_omitted && (self.moment.is_empty() || self.moment.contains(&case.moment))
     }
 }

@@ -1,11 +1,11 @@
-//! Runs move cases. Each case moves the same shard, which has a few thousand rows, to the next
-//! group.
+//! Runs move cases. Each case moves or reshards the rows of the workload's namespace.
 
-use super::case::{Action, Moment, MoveCase, Victim};
-use super::verify::{self, Placement};
+use super::case::{Action, JobKind, Moment, MoveCase, Victim};
+use super::placement::Placement;
+use super::verify;
 use crate::cluster::ClusterOptions;
 use crate::cluster::layout::WorkerLayout;
-use crate::cluster::sql;
+use crate::cluster::reshard::{self, ReshardRequest};
 use crate::data::wordnet::{self, SampleEntry};
 use crate::faults::harness::{COORDINATORS, Harness};
 use crate::faults::injectors::failpoints::Failpoint;
@@ -17,13 +17,17 @@ use crate::history::{self, CheckOptions, Operation, OperationCounts};
 use crate::support::{poll, processes};
 use crate::workload::recorded::single_namespace::{self, COLLECTION, NAMESPACE};
 use crate::workload::recorded::{ClientKind, Recording, Role, Workload};
+use atoll_proto::api::moves::{MoveInfo, MovePhase};
+use atoll_proto::types::ring::RING_POINTS;
 use http::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const PRELOADED_ENTRIES: usize = 2_500;
-/// Long enough for a fault to hit while the source holds its write lock.
-const MAX_WRITE_PAUSE_MS: u32 = 3_000;
+/// Enough for a fault to hit in the middle of a throttled copy.
+const PRELOADED_MOVE_ENTRIES: usize = 2_500;
+const PRELOADED_RESHARD_ENTRIES: usize = 400;
+/// After this many splits, the workload's shard has a single ring point.
+const MAX_SPLITS: u32 = RING_POINTS.ilog2();
 /// The time for which a victim stays under SIGSTOP.
 const STOP_DURATION: Duration = Duration::from_secs(8);
 const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,6 +61,10 @@ const EXPECTED_LOG_LINES: [&str; 5] = [
 
 pub(super) struct MoveScenario {
     harness: Harness,
+    /// The kind of job that the cluster is prepared for.
+    kind: JobKind,
+    /// The number of completed splits.
+    splits: u32,
     /// The entries that were imported at the start. The workload does not change them.
     preloaded: Vec<SampleEntry>,
     /// The workload's clients, which resume in each case.
@@ -69,6 +77,8 @@ pub(super) struct MoveScenario {
 struct PausedMove {
     /// The move's API path.
     path: String,
+    /// The worker that the target victims run on.
+    target: WorkerLayout,
     failpoint: Failpoint,
     slow_copy: Option<SlowCopy>,
 }
@@ -85,16 +95,31 @@ impl PausedMove {
 impl Scenario for MoveScenario {
     type Case = MoveCase;
 
-    async fn start() -> Self {
-        let harness = Harness::start(ClusterOptions::new("move_faults").short_deadline().with_restarts()).await;
+    async fn start(MoveCase { kind, .. }: MoveCase) -> Self {
+        let options = ClusterOptions::new("move_faults").short_deadline().with_restarts();
+        let (shards, entries) = match kind {
+            JobKind::Move => (options.shards, PRELOADED_MOVE_ENTRIES),
+            // Fewer shards put more bystanders into each source.
+            JobKind::Split | JobKind::Spread | JobKind::Merge => (options.workers, PRELOADED_RESHARD_ENTRIES),
+        };
+        let harness = Harness::start(ClusterOptions { shards, ..options }).await;
         let client = harness.cluster.client();
         client.wait_until_active(COLLECTION).await;
-        let samples = wordnet::sample().into_iter().take(PRELOADED_ENTRIES);
+        let samples = wordnet::sample().into_iter().take(entries);
         let preloaded: Vec<SampleEntry> =
             samples.map(|entry| SampleEntry { namespace: NAMESPACE.to_owned(), ..entry }).collect();
-        assert_eq!(client.import(COLLECTION, wordnet::ndjson(&preloaded)).await["written"], PRELOADED_ENTRIES);
+        let mut lines = wordnet::ndjson(&preloaded);
+        for mut bystander in verify::bystander_ids() {
+            bystander["vector"] = Value::Null;
+            lines.push_str(&format!("{bystander}\n"));
+        }
+        assert_eq!(client.import(COLLECTION, lines).await["written"], entries + verify::bystander_ids().len());
         let roles = single_namespace::roles(&preloaded[3].vector, &preloaded[11]);
-        Self { harness, preloaded, roles, history: Vec::new() }
+        Self { harness, kind, splits: 0, preloaded, roles, history: Vec::new() }
+    }
+
+    fn can_run(&self, case: MoveCase) -> bool {
+        case.kind == self.kind && self.splits < MAX_SPLITS
     }
 
     fn harness(&mut self) -> &mut Harness {
@@ -102,12 +127,15 @@ impl Scenario for MoveScenario {
     }
 
     async fn run(&mut self, case: MoveCase) -> CaseReport {
+        if case.kind == JobKind::Merge {
+            self.prepare_merge().await;
+        }
         let started = self.harness.now();
         let placement = Placement::fetch(&self.harness).await;
         let workload = self.harness.start_workload(std::mem::take(&mut self.roles));
         wait_until_served(&workload).await;
 
-        let paused = self.start_move(case.moment, &placement).await;
+        let paused = self.start_move(case, &placement).await;
         self.act(case, &placement, &paused).await;
         let status = self.wait_for_end(&paused.path).await;
         self.wait_for_recovery(&paused.path, &status["phase"]).await;
@@ -121,8 +149,10 @@ impl Scenario for MoveScenario {
         let mut report = CaseReport::new(case, &recording, started);
         check_expectations(case, &status, &recording, &mut report);
         self.history.extend(recording.into_history());
-        let owner = if status["phase"] == "done" { &placement.next_owner } else { &placement.owner };
-        match verify::read_shard(&self.harness, owner, &self.preloaded, &self.history).await {
+        let job: MoveInfo = serde_json::from_value(status.clone()).expect("the API returns a move's status");
+        self.splits += u32::from(case.kind == JobKind::Split && job.phase == MovePhase::Done);
+        report.problems.extend(verify::check_layout(&self.harness, &placement, &job).await.err());
+        match verify::read_namespace(&self.harness, &self.preloaded, &self.history).await {
             Ok(read) => self.history.push(read),
             Err(problem) => report.problems.push(problem),
         }
@@ -142,24 +172,34 @@ impl Scenario for MoveScenario {
 }
 
 impl MoveScenario {
-    /// Starts a move and lets it run until `moment`.
-    async fn start_move(&self, moment: Moment, placement: &Placement) -> PausedMove {
-        let Harness { cluster, client, .. } = &self.harness;
+    /// Spreads the namespace without a fault, unless it is spread already.
+    async fn prepare_merge(&self) {
+        if Placement::fetch(&self.harness).await.workload_shards.len() == 1 {
+            let job = ReshardRequest::spread(NAMESPACE, 2).run(&self.harness.cluster.client()).await;
+            self.wait_for_recovery(&format!("/v1/admin/moves/{}", job.id), &json!("done")).await;
+        }
+    }
+
+    /// Starts a job and lets it run until the case's moment.
+    async fn start_move(&self, case: MoveCase, placement: &Placement) -> PausedMove {
+        let (Harness { cluster, client, .. }, MoveCase { kind, moment, .. }) = (&self.harness, case);
         let first_moment = if moment == Moment::Cancelling { Moment::CatchingUp } else { moment };
-        let failpoint = Failpoint::arm(cluster, first_moment.failpoint());
-        let target = &placement.next_owner;
-        let body = json!({"shard": placement.shard, "to": target.group, "max_write_pause_ms": MAX_WRITE_PAUSE_MS});
-        let created = client.post("/v1/admin/moves", &body).await.expect(200).json();
-        let mut paused = PausedMove { path: format!("/v1/admin/moves/{}", created["id"]), failpoint, slow_copy: None };
+        let failpoint = Failpoint::arm(cluster, first_moment.failpoint(kind));
+        let request = placement.request(kind);
+        let created = client.post(&request.path, &request.body).await.expect(200).json();
+        let job: MoveInfo = serde_json::from_value(created).expect("the API returns a move's status");
+        let target = choose_target(&job, placement, cluster.layout().workers);
+        let mut paused = PausedMove { path: format!("/v1/admin/moves/{}", job.id), target, failpoint, slow_copy: None };
         self.wait_until_paused(&paused).await;
 
-        if moment == Moment::Copying {
-            let slow_copy = SlowCopy::install(target, &placement.table, cluster.failpoint_dir().join("slow")).await;
+        if moment == Moment::Copying && kind == JobKind::Move {
+            let flag_file = cluster.failpoint_dir().join("slow");
+            let slow_copy = SlowCopy::install(&paused.target, &placement.table(), flag_file).await;
             paused.failpoint.release();
             slow_copy.wait_until_in_progress().await;
             paused.slow_copy = Some(slow_copy);
         } else if moment == Moment::Cancelling {
-            let first = std::mem::replace(&mut paused.failpoint, Failpoint::arm(cluster, moment.failpoint()));
+            let first = std::mem::replace(&mut paused.failpoint, Failpoint::arm(cluster, moment.failpoint(kind)));
             client.post(&format!("{}/cancel", paused.path), &json!({})).await.expect(200);
             first.release();
             self.wait_until_paused(&paused).await;
@@ -182,13 +222,12 @@ impl MoveScenario {
                 response.expect(if case.moment.is_past_switch() { 422 } else { 200 });
             }
             Action::CorruptCopy => {
-                let (table, key) = (&placement.table, &self.preloaded[5].key);
-                let update = format!("update {table} set value = value || '?' where key = '{key}' returning key");
-                assert_eq!(sql::rows(&placement.next_owner.owner_dsn(), &update).await.len(), 1);
+                let cluster = &self.harness.cluster;
+                reshard::corrupt_copy(cluster, &cluster.client(), COLLECTION, &self.preloaded[5].key).await;
                 paused.resume();
             }
             Action::Inject(victim, fault) => {
-                let (source, target) = (self.reload(&placement.owner), self.reload(&placement.next_owner));
+                let (source, target) = (self.reload(&placement.owner), self.reload(&paused.target));
                 let cluster = &mut self.harness.cluster;
                 let victim = match victim {
                     Victim::Leader => Target::Coordinator(cluster.leader().await),
@@ -253,6 +292,16 @@ impl MoveScenario {
         })
         .await;
     }
+}
+
+/// Returns the worker of one of the job's targets. It prefers a group without a source, and then any
+/// group other than that of the source victims.
+fn choose_target(job: &MoveInfo, placement: &Placement, workers: Vec<WorkerLayout>) -> WorkerLayout {
+    let targets = workers.into_iter().filter(|worker| job.targets.iter().any(|target| target.group == worker.group));
+    let chosen = targets.min_by_key(|worker| {
+        (job.sources.iter().any(|source| source.group == worker.group), worker.group == placement.owner.group)
+    });
+    chosen.expect("a job has a target")
 }
 
 async fn wait_until_served(workload: &Workload) {

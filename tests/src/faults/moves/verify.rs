@@ -1,61 +1,60 @@
-//! Inspects the shard and the workers after a move.
+//! Inspects the shards and the workers after a job.
 
-use crate::cluster::layout::WorkerLayout;
+use super::placement::Placement;
 use crate::cluster::{moves, sql};
 use crate::data::wordnet::SampleEntry;
 use crate::faults::harness::Harness;
 use crate::history::{ObservedValue, Operation, OperationKind, ReadGuarantee, ReadOperation};
 use crate::support::poll;
 use crate::workload::recorded::single_namespace::{COLLECTION, IDEMPOTENT_PREFIX, NAMESPACE, entry_path};
-use serde_json::Value;
+use atoll_proto::api::moves::{MoveInfo, MovePhase};
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const FINDINGS_TIMEOUT: Duration = Duration::from_secs(90);
+/// At most 1,000, which is the limit of one get.
+const BYSTANDERS: usize = 900;
+const BYSTANDER_PREFIX: &str = "bystander-";
 
-/// The location of the workload's shard.
-pub(super) struct Placement {
-    pub(super) shard: Value,
-    /// The schema-qualified name of the workload's table.
-    pub(super) table: String,
-    pub(super) owner: WorkerLayout,
-    /// The target of the next move.
-    pub(super) next_owner: WorkerLayout,
+/// Returns the IDs of the entries that share the shards with the workload, one in each namespace.
+/// They give a resharding job rows for both sides of its ranges.
+pub(super) fn bystander_ids() -> Vec<Value> {
+    (0..BYSTANDERS).map(|number| json!({"namespace": format!("{BYSTANDER_PREFIX}{number}"), "key": "k"})).collect()
 }
 
-impl Placement {
-    pub(super) async fn fetch(harness: &Harness) -> Self {
-        let path = format!("/v1/collections/{COLLECTION}/namespaces/{NAMESPACE}");
-        let shard = harness.client.get(&path).await["shard"].clone();
-        let shards = harness.client.get("/v1/admin/shards").await;
-        let listed = shards["shards"].as_array().into_iter().flatten().find(|listed| listed["shard"] == shard);
-        let listed = listed.expect("every shard is listed");
-        let workers = harness.cluster.layout().workers;
-        let index = workers.iter().position(|worker| listed["group"] == worker.group.as_str());
-        let index = index.expect("every group has a worker");
-        Self {
-            shard,
-            table: format!("{}.{COLLECTION}", listed["schema"].as_str().expect("every shard has a schema")),
-            owner: workers[index].clone(),
-            next_owner: workers[(index + 1) % workers.len()].clone(),
-        }
+/// Checks that a finished job has replaced its sources by its targets if it is done, and has changed
+/// nothing otherwise. Every bystander must be stored once, on the shard that requests route it to.
+pub(super) async fn check_layout(harness: &Harness, before: &Placement, job: &MoveInfo) -> Result<(), String> {
+    let mut expected = before.groups();
+    if job.phase == MovePhase::Done {
+        expected.retain(|shard, _| job.sources.iter().all(|source| u64::from(source.shard.0) != *shard));
+        expected.extend(job.targets.iter().map(|target| (u64::from(target.shard.0), target.group.clone())));
     }
+    let actual = Placement::fetch(harness).await.groups();
+    if actual != expected {
+        return Err(format!("the shards are on {actual:?} instead of {expected:?}"));
+    }
+    let path = format!("/v1/collections/{COLLECTION}/entries");
+    let (by_id, by_prefix) = (json!({"ids": bystander_ids(), "include": []}), json!({"prefix": BYSTANDER_PREFIX}));
+    let found = harness.client.post(&format!("{path}/get"), &by_id).await.expect(200).json();
+    let found = found["entries"].as_array().map_or(0, Vec::len);
+    let counted = harness.client.post(&format!("{path}/count"), &by_prefix).await.expect(200).json();
+    if found == BYSTANDERS && counted["count"] == BYSTANDERS {
+        return Ok(());
+    }
+    Err(format!("of {BYSTANDERS} bystanders, a get found {found} and a count returned {counted}"))
 }
 
 /// Exports the namespace, and returns the workload's entries as a read for the history checker.
 ///
-/// Fails if `owner` does not own the shard, a key is duplicated, a preloaded entry is missing or
-/// changed, or the table and its index disagree.
-pub(super) async fn read_shard(
+/// Fails if a key is duplicated, a preloaded entry is missing or changed, or the tables and their
+/// indexes disagree.
+pub(super) async fn read_namespace(
     harness: &Harness,
-    owner: &WorkerLayout,
     preloaded: &[SampleEntry],
     history: &[Operation],
 ) -> Result<Operation, String> {
-    let placement = Placement::fetch(harness).await;
-    if placement.owner.group != owner.group {
-        return Err(format!("shard {} is on {} instead of {}", placement.shard, placement.owner.group, owner.group));
-    }
     let (client, invoked) = (harness.cluster.client(), harness.now());
     let exported = client.export(COLLECTION, Some(NAMESPACE)).await;
     let mut values = BTreeMap::new();
@@ -90,24 +89,35 @@ pub(super) async fn read_shard(
         }
         observed.insert(key.to_owned(), Some(ObservedValue { content, version }));
     }
-    check_row_counts(&placement, exported.len()).await?;
+    check_row_counts(harness, exported.len()).await?;
     Ok(harness.read_operation(invoked, ReadOperation { guarantee: ReadGuarantee::Latest, observed }))
 }
 
-async fn check_row_counts(placement: &Placement, exported: usize) -> Result<(), String> {
-    let rows = format!("{} where namespace = '{NAMESPACE}'", placement.table);
-    let queries = format!(
-        "set enable_indexscan = off; set enable_indexonlyscan = off; set enable_bitmapscan = off;
-         select count(*) from {rows};
-         select count(distinct key) from {rows};
-         reset enable_indexscan; reset enable_indexonlyscan; reset enable_bitmapscan; set enable_seqscan = off;
-         select count(*) from {rows}"
-    );
-    let counts = sql::rows(&placement.owner.owner_dsn(), &queries).await;
-    if counts == vec![exported.to_string(); 3] {
+/// Counts the namespace's rows in all shards, so that rows that stayed behind in one are noticed.
+async fn check_row_counts(harness: &Harness, exported: usize) -> Result<(), String> {
+    let shards = Placement::fetch(harness).await.shards;
+    let mut totals = [0; 3];
+    for worker in harness.cluster.layout().workers {
+        let mut queries = String::new();
+        for shard in shards.values().filter(|shard| shard.group == worker.group) {
+            let rows = format!("{}.{COLLECTION} where namespace = '{NAMESPACE}'", shard.schema);
+            queries.push_str(&format!(
+                "set enable_indexscan = off; set enable_indexonlyscan = off; set enable_bitmapscan = off;
+                 select count(*) from {rows};
+                 select count(distinct key) from {rows};
+                 reset all; set enable_seqscan = off;
+                 select count(*) from {rows};
+                 reset all;"
+            ));
+        }
+        for (index, count) in sql::rows(&worker.owner_dsn(), &queries).await.iter().enumerate() {
+            totals[index % 3] += count.parse::<usize>().expect("a count is a number");
+        }
+    }
+    if totals == [exported; 3] {
         return Ok(());
     }
-    Err(format!("{exported} entries were exported, but the heap rows, distinct keys and index rows are {counts:?}"))
+    Err(format!("{exported} entries were exported, but the heap rows, distinct keys and index rows are {totals:?}"))
 }
 
 /// Waits until no worker has a leftover of a move, and no finding mentions one. Panics on a

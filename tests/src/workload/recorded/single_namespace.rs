@@ -1,4 +1,4 @@
-//! Deterministic clients that use a single namespace, and therefore a single shard.
+//! Deterministic clients that use a single namespace.
 //!
 //! Each key has one writer. The history names entries by their keys.
 

@@ -287,7 +287,8 @@ async fn namespaces_are_listed_and_deleted(atoll: &CommandLine) {
     let cells: Vec<&str> = counted.stdout.split_whitespace().collect();
     assert_eq!(cells, ["NAMESPACE", "ENTRIES", "noun.animal", stored.to_string().as_str()]);
     let located = atoll.json(&["namespace", "locate", "noun.animal"]).await;
-    assert_eq!((&located["shard"], &located["schema"]), (&shown["shard"], &shown["schema"]));
+    let place = json!({"shard": shown["shard"], "group": shown["group"], "schema": shown["schema"]});
+    assert_eq!(located, json!({"namespace": "noun.animal", "shards": [place]}));
     let schema = shown["schema"].as_str().unwrap();
     atoll.run(&["namespace", "locate", "noun.animal"]).await.expect(0).expect_stdout(&[schema]);
     atoll.run(&["namespace", "locate", "nobody.wrote.here"]).await.expect(0).expect_stdout(&["nobody.wrote.here"]);

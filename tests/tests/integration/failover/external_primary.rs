@@ -14,7 +14,6 @@ use cluster_tests::workload::traffic::{RequestRecord, TrafficGenerator, longest_
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
 use http::Method;
 use serde_json::{Value, json};
-use std::path::PathBuf;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -58,7 +57,8 @@ async fn external_worker_follows_the_promoted_standby() {
     first.wait_for("select sync_state from pg_stat_replication", "sync").await;
 
     // List the standby first, so that the agent cannot simply use the first endpoint.
-    let agent_pid = cluster.start_with_config("w2", &write_agent_config(&cluster, &first, [ports[1], ports[0]]));
+    let config = first.write_agent_config(&cluster, SUPERUSER, &[ports[1], ports[0]]);
+    let agent_pid = cluster.start_with_config("w2", &config);
     wait_for_group(&client, |group| group["members"][0]["up"] == true).await;
     CommandLine::new(client.base_url()).run(&["group", "drain", "g1"]).await.expect(0);
     let drained = wait_for_group(&client, |group| group["shards"] == 2).await;
@@ -122,27 +122,6 @@ async fn external_worker_follows_the_promoted_standby() {
     second.kill().await;
     foreign.kill().await;
     cluster.finish(&ALLOWED_LOG_LINES).await;
-}
-
-/// Writes the configuration of an agent with both endpoints. The coordinator addresses and secrets
-/// are copied from the first worker's configuration.
-fn write_agent_config(cluster: &Cluster, server: &ExternalPostgres, ports: [u16; 2]) -> PathBuf {
-    let config_dir = cluster.dev_dir().join("config");
-    let first_config = std::fs::read_to_string(config_dir.join("w1.toml")).unwrap();
-    let shared = ["coordinators = ", "cluster_secret_file = ", "postgres_password_file = "];
-    let shared: Vec<&str> =
-        first_config.lines().filter(|line| shared.iter().any(|key| line.starts_with(key))).collect();
-    let endpoints = ports.map(|port| format!("127.0.0.1:{port}"));
-    let text = format!(
-        "name = \"w2\"\ngroup = \"g2\"\nmode = \"external\"\nlisten = \"127.0.0.1:{}\"\n{}\n\
-         [postgres]\nendpoints = {endpoints:?}\nuser = \"{SUPERUSER}\"\npassword_file = \"{}\"\n",
-        cluster.first_port() + 101,
-        shared.join("\n"),
-        server.password_file().display(),
-    );
-    let path = config_dir.join("w2.toml");
-    std::fs::write(&path, text).unwrap();
-    path
 }
 
 fn writer_entry_path(writer: u16, number: u64) -> String {

@@ -10,6 +10,7 @@ mod hnsw_index;
 mod lost_group;
 mod lost_slot;
 mod online_move;
+mod rebalance_advice;
 mod rebalance_plan;
 mod rebalance_run;
 mod stale_routing;

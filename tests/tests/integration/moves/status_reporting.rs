@@ -51,7 +51,7 @@ async fn move_status_reports_lag_write_pause_and_wait_reason() {
     // Simulate a target that was restored from an older backup, by erasing its record of the
     // takeover.
     wait_for_phase(&client, id, &["switching"]).await;
-    sql::rows(&target.owner_dsn(), "update atoll.moves set marker = null").await;
+    sql::rows(&target.owner_dsn(), "update atoll.moves set taken_over = false").await;
     std::fs::remove_file(failpoint("record-cleaning")).unwrap();
     let finished = wait_until_finished(&client, id).await;
     assert_eq!(finished["phase"], "done", "{finished}");

@@ -1,5 +1,5 @@
 //! Verifies managed PostgreSQL servers that accept only TLS connections, with certificates
-//! installed by their agents. Covers writes, searches, a shard move and certificate rotation.
+//! installed by their agents. Covers writes, searches, a shard move, a split and certificate rotation.
 //!
 //! Requires an installed PostgreSQL with TLS support and pgvector, such as a distribution package.
 //! The bundle that the tests download lacks TLS. Without such a server the test is reported as
@@ -10,7 +10,7 @@
 use cluster_tests::api::command_line::path_arg;
 use cluster_tests::cluster::external_postgres::installed_bin_dirs;
 use cluster_tests::cluster::moves::{shard_of, start, wait_until_finished};
-use cluster_tests::cluster::sql;
+use cluster_tests::cluster::{reshard, sql};
 use cluster_tests::support::certificates::{TestCa, agent_client, expiry_metric_line};
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
@@ -35,7 +35,8 @@ async fn tls_only_postgres_supports_moves_and_certificate_rotation() {
     let ca = TestCa::new("postgres");
     let server_cert = ca.issue(&[HOST], &cert_dir);
     let ca_file = ca.write(&cert_dir.join("ca.pem"));
-    let options = ClusterOptions::new("postgres_tls").coordinators(1).workers(2).encrypted().without_cache();
+    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("postgres_tls") };
+    let options = options.coordinators(1).workers(2).encrypted().without_cache();
     let options = options
         .env("ATOLL_PG_BIN", path_arg(&bin_dir))
         // The bug in old versions affects only HNSW indexes, and this test has none.
@@ -66,6 +67,10 @@ async fn tls_only_postgres_supports_moves_and_certificate_rotation() {
     let finished = wait_until_finished(&client, id).await;
     assert_eq!(finished["phase"], "done", "{finished}");
     assert_eq!(shard_of(&client, "c", "first-0").await, (shard, to));
+    assert_hit_count(&client, 20).await;
+
+    // Both targets of a split use TLS to read the source, although one of them is on its server.
+    reshard::split_and_compare(&client, "c", shard, &from).await;
     assert_hit_count(&client, 20).await;
 
     // The agent installs a valid new certificate for the server, but not one from an untrusted CA.

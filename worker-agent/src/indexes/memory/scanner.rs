@@ -76,7 +76,17 @@ impl Scanner {
             CandidateQuery::Vector { vector, .. } => (rows + k * ROWS_PER_CANDIDATE) * vector.len().max(64),
             CandidateQuery::Keyword(query) => text_work(query.terms.len(), request.tables.len(), rows, k),
         };
-        self.run(work, request.timeout_ms, move |deadline| snapshot.candidates(&request, deadline)).await
+        let worker = Arc::clone(&self.worker);
+        self.run(work, request.timeout_ms, move |deadline| {
+            let response = snapshot.candidates(&request, deadline)?;
+            for (scope, table) in request.tables.into_iter().zip(&response.tables) {
+                if let Ok(table) = table {
+                    worker.status.add_scanned_rows(scope.schema, table.scanned);
+                }
+            }
+            Ok(response)
+        })
+        .await
     }
 
     /// Returns the positions and the term statistics of the requested tables that have a text index.

@@ -5,11 +5,15 @@
 //! target takes its snapshot while its apply worker is blocked on marker `n`. Both snapshots
 //! therefore contain exactly the changes committed before that marker.
 //!
+//! In a routed copy, the source exports its snapshot instead, and the targets catch up inside it.
+//! Writes are not blocked.
+//!
 //! A *marker* is a numbered row that the source writes to a replicated table.
 
 use super::connection_pair::ConnectionPair;
 use super::fence::{cancel_maintenance, lock_shard};
-use super::{NO_TIMEOUT, STATEMENT_TIMEOUT, last_marker, subscription, write_marker};
+use super::routed::markers;
+use super::{NO_TIMEOUT, STATEMENT_TIMEOUT, connect, copies, is_routed, last_marker, source_schemas, write_marker};
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::connect::PgError;
 use crate::postgres::quoting::qualified;
@@ -19,7 +23,7 @@ use crate::state::worker::WorkerContext;
 use atoll_proto::CollectionSettings;
 use atoll_proto::internal::agent::IDEMPOTENCY_TABLE;
 use atoll_proto::internal::moves::{MoveSpec, TableChecksum};
-use postgres_protocol::escape::{escape_identifier, escape_literal};
+use postgres_protocol::escape::escape_literal;
 use std::time::{Duration, Instant};
 
 /// Time limit for the next marker to reach a paused target.
@@ -27,7 +31,7 @@ const MARKER_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The statement timeouts of the lock session and the snapshot session, in that order.
 const STATEMENT_TIMEOUTS: [Duration; 2] = [STATEMENT_TIMEOUT, NO_TIMEOUT];
-const BEGIN_SNAPSHOT: &str = "begin isolation level repeatable read read only";
+pub(super) const BEGIN_SNAPSHOT: &str = "begin isolation level repeatable read read only";
 
 /// Writes a marker, and returns it with the source's checksums as of that marker.
 ///
@@ -46,7 +50,7 @@ pub async fn checksum_source(
     max_pause: Duration,
 ) -> Result<(u64, Vec<TableChecksum>), PgError> {
     let [lock_session, snapshot_session] = connections.take(worker, spec, STATEMENT_TIMEOUTS).await?;
-    cancel_maintenance(marker_session, &spec.source_schema()).await?;
+    cancel_maintenance(marker_session, &source_schemas(spec)).await?;
     let take_snapshot = async {
         // Use the same lock timeout as the fence.
         lock_shard(&lock_session, spec, "share", max_pause / 4).await?;
@@ -60,10 +64,54 @@ pub async fn checksum_source(
     let marker =
         tokio::time::timeout(max_pause, take_snapshot).await.unwrap_or(Err(PgError::Timeout { timeout: max_pause }))?;
     lock_session.run("unlock a shard", "rollback").await?;
-    let checksums = checksum_tables(&snapshot_session, spec, &spec.source_schema()).await?;
+    let checksums = checksum_tables(&snapshot_session, spec, &source_schemas(spec)).await?;
     snapshot_session.run("release a snapshot", "rollback").await?;
     connections.store([lock_session, snapshot_session]);
     Ok((marker, checksums))
+}
+
+/// The checksums of a routed copy's source, and the snapshot in which they were computed.
+pub struct ExportedChecksums {
+    /// The marker that names the snapshot.
+    pub marker: u64,
+    pub checksums: Vec<TableChecksum>,
+    /// The session that exported the snapshot. Targets can import it until the session is dropped.
+    pub exporter: PgSession,
+}
+
+/// Exports a snapshot, records it in a marker, and checksums this group's sources in it.
+pub async fn checksum_routed_source(
+    marker_session: &PgSession,
+    worker: &WorkerContext,
+    spec: &MoveSpec,
+) -> Result<ExportedChecksums, PgError> {
+    let options = worker.connect_options();
+    let exporter = Box::pin(connect(&options, spec)).await?.reset(NO_TIMEOUT).await?;
+    let snapshot = markers::export_snapshot(&exporter).await?;
+    let marker = markers::write(marker_session, spec, Some(&snapshot)).await?;
+    let checksums = checksum_tables(&exporter, spec, &source_schemas(spec)).await?;
+    Ok(ExportedChecksums { marker, checksums, exporter })
+}
+
+/// Checksums and analyzes the copies of a routed copy's target. They change only during a command,
+/// so no snapshot is needed.
+pub async fn checksum_routed_target(
+    connections: &mut ConnectionPair,
+    worker: &WorkerContext,
+    spec: &MoveSpec,
+) -> Result<Vec<TableChecksum>, PgError> {
+    let [for_checksums, for_analyze] = connections.take(worker, spec, [NO_TIMEOUT; 2]).await?;
+    let schemas = copy_schemas(spec);
+    let (checksums, ()) = tokio::try_join!(
+        checksum_tables(&for_checksums, spec, &schemas),
+        copies::analyze(&for_analyze, spec, &schemas)
+    )?;
+    connections.store([for_checksums, for_analyze]);
+    Ok(checksums)
+}
+
+fn copy_schemas(spec: &MoveSpec) -> Vec<String> {
+    spec.local_targets().map(|target| spec.copy_schema(target)).collect()
 }
 
 /// A target whose subscription will block when it applies the next marker.
@@ -114,31 +162,39 @@ impl PausedTarget {
         snapshot_session.run("take a snapshot", BEGIN_SNAPSHOT).await?;
         let previous_marker = last_marker(&snapshot_session, &spec).await?;
         lock_session.run("unlock the marker table", "rollback").await?;
-        let schema =
-            subscription::find_copy_schema(&snapshot_session, &spec).await?.unwrap_or_else(|| spec.source_schema());
+        let (lock_session, schemas) = (lock_session.reset(NO_TIMEOUT).await?, copy_schemas(&spec));
         let compute = async {
-            let checksums = checksum_tables(&snapshot_session, &spec, &schema).await?;
+            let checksums = checksum_tables(&snapshot_session, &spec, &schemas).await?;
             snapshot_session.run("release a snapshot", "rollback").await.map(|()| checksums)
         };
-        let (checksums, ()) = tokio::try_join!(compute, subscription::analyze(lock_session, &spec, &schema))?;
+        let (checksums, ()) = tokio::try_join!(compute, copies::analyze(&lock_session, &spec, &schemas))?;
         Ok((previous_marker, checksums))
     }
 }
 
-/// Returns each copied table's row count and the sum of its 64-bit row hashes. The sum does not
-/// depend on row order.
-async fn checksum_tables(session: &PgSession, spec: &MoveSpec, schema: &str) -> Result<Vec<TableChecksum>, PgError> {
+/// Returns each copied table's row count and the sum of its 64-bit row hashes, over all `schemas`.
+/// The sum does not depend on row order, or on the schema that holds a row.
+async fn checksum_tables(
+    session: &PgSession,
+    spec: &MoveSpec,
+    schemas: &[String],
+) -> Result<Vec<TableChecksum>, PgError> {
+    let mut tables = Vec::new();
+    // A routed copy gives all idempotency records to every target, so their sums would not match.
+    if !is_routed(spec) {
+        tables.push((IDEMPOTENCY_TABLE, "row(key, request_hash, outcome, created_at)::text".to_owned()));
+    }
+    for collection in spec.copied_collections() {
+        tables.push((collection.name.as_str(), row_text_expression(&collection.settings)));
+    }
     let mut checksums = Vec::new();
-    let idempotency = (IDEMPOTENCY_TABLE, "row(t.*)::text".to_owned());
-    let collections = spec
-        .copied_collections()
-        .map(|collection| (collection.name.as_str(), row_text_expression(&collection.settings)));
-    for (table, row) in [idempotency].into_iter().chain(collections) {
-        let statement = format!(
-            "select count(*), coalesce(sum(hashtextextended({row}, 0)), 0)::text from {}.{} as t",
-            escape_identifier(schema),
-            escape_identifier(table)
-        );
+    for (table, row) in tables {
+        let scans: Vec<String> = schemas
+            .iter()
+            .map(|schema| format!("select hashtextextended({row}, 0) as hash from {}", qualified(schema, table)))
+            .collect();
+        let statement =
+            format!("select count(*), coalesce(sum(hash), 0)::text from ({}) as hashes", scans.join(" union all "));
         let row = session.query_one("compute a table's checksum", &statement, &[]).await?;
         checksums.push(TableChecksum { table: table.to_owned(), rows: from_bigint(row.get(0)), hash_sum: row.get(1) });
     }

@@ -5,7 +5,7 @@
 //! target proves that all earlier changes have arrived.
 
 use super::connection_pair::ConnectionPair;
-use super::{schemas, shard_tables, write_marker};
+use super::{schemas, source_schemas, source_tables, write_marker};
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
 use crate::state::worker::WorkerContext;
@@ -19,8 +19,8 @@ const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// running agent releases the lock itself, at the write pause limit.
 const MIN_IDLE_IN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An open transaction that holds EXCLUSIVE locks on all of a shard's tables. Dropping it closes
-/// the connection, which releases the locks and leaves the schema unchanged.
+/// An open transaction that holds EXCLUSIVE locks on all tables of this group's sources. Dropping
+/// it closes the connection, which releases the locks and leaves the schemas unchanged.
 pub struct WriteFence {
     session: PgSession,
     spec: MoveSpec,
@@ -32,12 +32,12 @@ pub struct WriteFence {
 }
 
 impl WriteFence {
-    /// Locks the shard against writes, then commits a marker on a second connection.
+    /// Locks the sources against writes, then commits a marker on a second connection.
     ///
     /// # Errors
     ///
-    /// Fails if the locks are not all granted within `lock_timeout`, or if the move's replication
-    /// slot is lost.
+    /// Fails if the locks are not all granted within `lock_timeout`, or if the source has failed
+    /// over or lost the move's replication slot.
     pub async fn acquire(
         connections: &mut ConnectionPair,
         worker: &WorkerContext,
@@ -48,30 +48,30 @@ impl WriteFence {
         let statement_timeout = (lock_timeout * 4).max(MIN_STATEMENT_TIMEOUT);
         // Connect before locking, so that connection setup does not extend the write pause.
         let [lock_session, marker_session] = connections.take(worker, spec, [statement_timeout; 2]).await?;
-        cancel_maintenance(&marker_session, &spec.source_schema()).await?;
+        cancel_maintenance(&marker_session, &source_schemas(spec)).await?;
         let requested_at = Instant::now();
         lock_shard(&lock_session, spec, "exclusive", lock_timeout).await?;
         let marker = write_marker(&marker_session, spec).await?;
         Ok(Self { session: lock_session, spec: spec.clone(), phase_version, marker, requested_at })
     }
 
-    /// Renames the schema to its retired name and commits. Writers that were waiting for the lock
-    /// then fail with "undefined table", having written nothing.
+    /// Renames the schemas to their retired names and commits. Writers that were waiting for the
+    /// lock then fail with "undefined table", having written nothing.
     pub async fn retire(self) -> Result<(), PgError> {
         let statements = schemas::retire_statements(&self.spec, self.phase_version, self.marker);
         self.session.run("retire a shard", &statements).await
     }
 }
 
-/// Begins a transaction and locks all of the shard's tables in `mode`. The idempotency table comes
-/// first, which matches the writers' lock order.
+/// Begins a transaction and locks all tables of this group's sources in `mode`. A schema's
+/// idempotency table comes first, which matches the writers' lock order.
 pub(super) async fn lock_shard(
     session: &PgSession,
     spec: &MoveSpec,
     mode: &str,
     lock_timeout: Duration,
 ) -> Result<(), PgError> {
-    let tables = shard_tables(&spec.source_schema(), spec.collections.iter()).join(", ");
+    let tables = source_tables(spec, spec.collections.iter()).join(", ");
     // PostgreSQL's `lock_timeout` applies to each table separately, while the tables already locked
     // block writers. `statement_timeout` bounds the total wait.
     let statements = format!(
@@ -88,9 +88,9 @@ pub(super) async fn lock_shard(
     session.run("lock a shard", &statements).await
 }
 
-/// Cancels restartable work that could block a lock on the schema's tables: autovacuum and the
+/// Cancels restartable work that could block a lock on the schemas' tables: autovacuum and the
 /// agent's own statements, such as index builds.
-pub(super) async fn cancel_maintenance(session: &PgSession, schema: &str) -> Result<(), PgError> {
+pub(super) async fn cancel_maintenance(session: &PgSession, schemas: &[String]) -> Result<(), PgError> {
     let statement = "select pg_cancel_backend(a.pid)
                        from pg_stat_activity a
                       where (a.backend_type = 'autovacuum worker' or a.application_name = 'atoll-agent')
@@ -98,11 +98,11 @@ pub(super) async fn cancel_maintenance(session: &PgSession, schema: &str) -> Res
                                       from pg_locks l
                                       join pg_class c on c.oid = l.relation
                                       join pg_namespace n on n.oid = c.relnamespace
-                                     where l.pid = a.pid and l.locktype = 'relation' and n.nspname = $1
+                                     where l.pid = a.pid and l.locktype = 'relation' and n.nspname = any ($1)
                                        and l.mode <> 'AccessShareLock'
                                        and l.database = (select oid from pg_database \
                                        where datname = current_database()))";
-    match session.query("cancel maintenance on a shard", statement, &[&schema]).await {
+    match session.query("cancel maintenance on a shard", statement, &[&schemas]).await {
         Ok(_) => Ok(()),
         // On an external server the agent may lack this privilege. The lock request then has to
         // wait.

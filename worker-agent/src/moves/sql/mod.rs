@@ -1,19 +1,22 @@
 //! The SQL for each step of a move, and the sessions and markers that all steps share.
 //!
-//! In order of use: [`publication`] and [`subscription`] start logical replication, which
-//! `throttle` rate-limits. [`indexes`] and [`prewarm`] prepare the copy, and [`checksum`] verifies
-//! it. [`fence`] and [`schemas`] perform the cutover. Schemas that a restore has orphaned are
-//! handled in [`crate::schema::sql::orphans`].
+//! In order of use: [`copies`] creates the target's schemas. [`publication`] and [`subscription`]
+//! fill them by logical replication, which `throttle` rate-limits, or [`routed`] fills them in a
+//! resharding job. [`indexes`] and [`prewarm`] prepare the copies, and [`checksum`] verifies them.
+//! [`fence`] and [`schemas`] perform the cutover. Schemas that a restore has orphaned are handled
+//! in [`crate::schema::sql::orphans`].
 //!
 //! A *marker* is a numbered row that the source writes to a replicated table. In the *cutover*, the
 //! source blocks writes and retires (renames) its schema, and the target takes over the shard.
 
 pub mod checksum;
 pub mod connection_pair;
+pub mod copies;
 pub mod fence;
 pub mod indexes;
 pub mod prewarm;
 pub mod publication;
+pub mod routed;
 pub mod schemas;
 pub mod subscription;
 mod throttle;
@@ -23,7 +26,7 @@ use crate::postgres::connect::{ConnectOptions, PgError};
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE};
-use atoll_proto::internal::moves::MoveSpec;
+use atoll_proto::internal::moves::{MoveSource, MoveSpec, MoveTransport};
 use atoll_proto::{CatalogVersion, MoveId};
 use std::time::Duration;
 
@@ -41,6 +44,11 @@ pub const NO_TIMEOUT: Duration = Duration::ZERO;
 /// - The connection check stops an abandoned table scan promptly.
 const SESSION_OPTIONS: &str = "-c synchronous_commit=on -c timezone=UTC -c datestyle=ISO,YMD -c extra_float_digits=1 \
                        -c bytea_output=hex -c client_connection_check_interval=1s";
+
+/// Returns true if the move is a resharding job, whose rows the targets' agents copy themselves.
+pub fn is_routed(spec: &MoveSpec) -> bool {
+    matches!(spec.transport, MoveTransport::RoutedCopy { .. })
+}
 
 /// Opens a session with the move's `application_name`.
 pub async fn connect(options: &ConnectOptions, spec: &MoveSpec) -> Result<PgSession, PgError> {
@@ -96,8 +104,12 @@ pub async fn advance_phase_version(
 ///
 /// Returns [`PgError::SlotLost`] unless the move's slot exists and is valid. A standby promoted at
 /// the same address has no slot and may lack recent markers. It could reuse a number that the
-/// target already has, and unreplicated writes would then appear to have arrived.
+/// target already has, and unreplicated writes would then appear to have arrived. A routed copy
+/// has no slot, and detects a failover by the timeline.
 pub async fn write_marker(session: &PgSession, spec: &MoveSpec) -> Result<u64, PgError> {
+    if is_routed(spec) {
+        return routed::markers::write(session, spec, None).await;
+    }
     let marker_table = qualified("atoll", &spec.marker_table());
     let statement = format!(
         "insert into {marker_table} (marker) select coalesce(max(marker), 0) + 1 from {marker_table}
@@ -115,11 +127,22 @@ pub async fn last_marker(session: &PgSession, spec: &MoveSpec) -> Result<u64, Pg
     Ok(from_bigint(session.query_one("read the last marker", &statement, &[]).await?.get(0)))
 }
 
-/// Returns the quoted, qualified names of the idempotency table and the collections' tables. The
-/// idempotency table comes first, as in the lock order of write transactions.
-fn shard_tables<'a>(schema: &str, collections: impl Iterator<Item = &'a DesiredCollection>) -> Vec<String> {
+/// Returns the schema names of this group's sources before the cutover.
+fn source_schemas(spec: &MoveSpec) -> Vec<String> {
+    spec.local_sources().map(MoveSource::schema).collect()
+}
+
+/// Returns the quoted, qualified names of the idempotency table and the collections' tables in each
+/// of this group's sources. A schema's idempotency table comes first, as in the lock order of write
+/// transactions.
+fn source_tables<'a>(spec: &MoveSpec, collections: impl Iterator<Item = &'a DesiredCollection>) -> Vec<String> {
     let names = collections.map(|collection| collection.name.as_str());
-    [IDEMPOTENCY_TABLE].into_iter().chain(names).map(|name| qualified(schema, name)).collect()
+    let names: Vec<&str> = [IDEMPOTENCY_TABLE].into_iter().chain(names).collect();
+    let mut tables = Vec::new();
+    for schema in source_schemas(spec) {
+        tables.extend(names.iter().map(|name| qualified(&schema, name)));
+    }
+    tables
 }
 
 fn create_marker_table(spec: &MoveSpec) -> String {

@@ -20,13 +20,13 @@ const ROWS_PER_SEARCH: u64 = 200;
 const MIN_SEARCHES: u64 = 10;
 const MAX_SEARCHES: u64 = 2_000;
 
-/// Warms up every HNSW index of the copy, and changes the session's settings. Errors are only
+/// Warms up every HNSW index of the copies, and changes the session's settings. Errors are only
 /// logged, because a cold copy is still correct.
 pub async fn warm(session: &PgSession, spec: &MoveSpec, indexes: &CopyIndexPlan) {
     let started_at = Instant::now();
-    for (collection, rows) in indexes.hnsw_tables() {
+    for (schema, collection, rows) in indexes.hnsw_tables() {
         let timeout = WARM_UP_TIMEOUT.saturating_sub(started_at.elapsed()) / 2;
-        if let Err(error) = warm_table(session, indexes.schema(), collection, rows, timeout).await {
+        if let Err(error) = warm_table(session, schema, collection, rows, timeout).await {
             let (id, collection) = (spec.id, &collection.name);
             tracing::info!(%id, %collection, error = error_chain(&error), "failed to warm up an HNSW index");
         }

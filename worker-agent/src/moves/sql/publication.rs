@@ -1,24 +1,25 @@
 //! The source's side of logical replication: the publication, slot, marker table and privileges.
 //!
 //! The marker table is published with the shard. Its numbered rows show how far replication has
-//! come.
+//! come. A routed copy shares the checks, the privileges and the cleanup.
 
 use super::fence::cancel_maintenance;
-use super::{create_marker_table, drop_marker_table, shard_tables};
+use super::{create_marker_table, drop_marker_table, is_routed, routed, source_schemas, source_tables};
 use crate::postgres::connect::PgError;
 use crate::postgres::move_slots::drop_slots;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
+use crate::schema::sql::move_records::IS_RESHARDING_SOURCE;
 use atoll_proto::internal::agent::{IDEMPOTENCY_TABLE, MOVE_ROLE};
-use atoll_proto::internal::moves::MoveSpec;
+use atoll_proto::internal::moves::{MoveSpec, MoveTransport};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::collections::BTreeSet;
 
-/// First key of the advisory lock that serializes granting and revoking USAGE on schema `atoll`.
-/// The second key is 0.
+/// First key of the advisory lock that serializes granting and revoking the privileges that
+/// outgoing moves share: USAGE on schema `atoll`, and SELECT on the tombstones. The second key is 0.
 ///
-/// All outgoing moves share that privilege, and it is revoked when no move's publication remains.
-/// The lock prevents a new publication from committing between that check and the revoke.
+/// A privilege is revoked when no move needs it. The lock prevents a new move from committing
+/// between that check and the revoke.
 const GRANT_LOCK_CLASS: i32 = 0x6174_6f72;
 
 /// Creates the publication and the logical replication slot, if they are missing.
@@ -32,8 +33,8 @@ pub async fn create(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError>
     session.query("create a replication slot", create_slot, &[&spec.replication_name()]).await.map(drop)
 }
 
-/// Returns PostgreSQL's descriptions of up to 10 objects that the move would not copy and would
-/// drop with the old schema.
+/// Returns PostgreSQL's descriptions of up to 10 objects per source that the move would not copy
+/// and would drop with the old schema.
 ///
 /// These are tables unknown to the catalog, and user objects that depend on the shard's tables,
 /// such as views, columns, triggers, foreign keys and publications.
@@ -41,15 +42,43 @@ pub async fn unmanaged_objects(session: &PgSession, spec: &MoveSpec) -> Result<V
     let collections = spec.collections.iter().map(|collection| collection.name.as_str());
     let managed_tables: Vec<&str> = collections.chain([IDEMPOTENCY_TABLE]).collect();
     let (operation, statement) = ("list a shard's unmanaged objects", include_str!("left_behind.sql"));
-    let rows = session.query(operation, statement, &[&spec.source_schema(), &managed_tables]).await?;
-    // The description is NULL for an object that was dropped concurrently.
-    Ok(rows.iter().filter_map(|row| row.get(0)).collect())
+    let mut objects = Vec::new();
+    for schema in source_schemas(spec) {
+        let rows = session.query(operation, statement, &[&schema, &managed_tables]).await?;
+        // The description is NULL for an object that was dropped concurrently.
+        objects.extend(rows.iter().filter_map(|row| row.get::<_, Option<String>>(0)));
+    }
+    Ok(objects)
+}
+
+/// Returns the quoted, qualified names of the tables that the targets read.
+fn published_tables(spec: &MoveSpec) -> Vec<String> {
+    let mut tables = source_tables(spec, spec.copied_collections());
+    tables.push(qualified("atoll", &spec.marker_table()));
+    tables
+}
+
+/// Returns the statements that let the move role read the sources. They must run in the transaction
+/// that creates the marker table.
+pub(super) fn grant_statements(spec: &MoveSpec) -> String {
+    let role = escape_identifier(MOVE_ROLE);
+    let schemas: Vec<String> = source_schemas(spec).iter().map(|schema| escape_identifier(schema)).collect();
+    let mut statements = format!(
+        "grant usage on schema {} to {role};
+         grant select on {} to {role};
+         select pg_advisory_xact_lock({GRANT_LOCK_CLASS}, 0);
+         grant usage on schema atoll to {role};\n",
+        schemas.join(", "),
+        published_tables(spec).join(", ")
+    );
+    if is_routed(spec) {
+        statements.push_str(&format!("grant select on atoll.deleted_rows to {role};\n"));
+    }
+    statements
 }
 
 async fn publish(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
-    let (role, schema, name) = (escape_identifier(MOVE_ROLE), spec.source_schema(), spec.replication_name());
-    let mut published = shard_tables(&schema, spec.copied_collections());
-    published.push(qualified("atoll", &spec.marker_table()));
+    let (name, published) = (spec.replication_name(), published_tables(spec));
     let existing = "select array(select '\"' || schemaname || '\".\"' || tablename || '\"' from pg_publication_tables \
                    where pubname = $1)
                    from pg_publication where pubname = $1";
@@ -63,18 +92,10 @@ async fn publish(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
         Some(_) => format!("alter publication {} set table {published};", escape_identifier(&name)),
         None => format!("create publication {} for table {published};", escape_identifier(&name)),
     };
-    let statements = format!(
-        "{}grant usage on schema {} to {role};
-         grant select on {published} to {role};
-         {publication}
-         select pg_advisory_xact_lock({GRANT_LOCK_CLASS}, 0);
-         grant usage on schema atoll to {role}",
-        create_marker_table(spec),
-        escape_identifier(&schema)
-    );
+    let statements = format!("{}{publication}\n{}", create_marker_table(spec), grant_statements(spec));
     // Autovacuum yields its lock only after `deadlock_timeout` (1 s), which is long enough to copy
     // a small shard.
-    cancel_maintenance(session, &spec.source_schema()).await?;
+    cancel_maintenance(session, &source_schemas(spec)).await?;
     session.run("publish a shard", &statements).await
 }
 
@@ -83,35 +104,68 @@ async fn publish(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
 /// `is_only_move` means that this server takes part in no other move, so all of the target's table
 /// synchronization slots belong to this one.
 pub async fn drop_all(session: &PgSession, spec: &MoveSpec, is_only_move: bool) -> Result<(), PgError> {
-    let name = spec.replication_name();
-    session.run("drop a publication", &format!("drop publication if exists {}", escape_identifier(&name))).await?;
-    drop_slots(session, &name).await?;
-    // PostgreSQL names a table synchronization slot after the subscription's OID, the table's OID
-    // and the subscriber's system identifier. The subscription's OID is unknown if the move was
-    // aborted while creating it.
-    let subscription = spec.subscription_oid.map(|oid| oid.to_string()).or(is_only_move.then(|| "%".to_owned()));
-    if let Some(subscription) = subscription {
-        drop_slots(session, &format!("pg\\_{subscription}\\_sync\\_%\\_{}", spec.target_system_id)).await?;
+    match &spec.transport {
+        MoveTransport::Subscription { target_system_id, subscription_oid } => {
+            let name = spec.replication_name();
+            let statement = format!("drop publication if exists {}", escape_identifier(&name));
+            session.run("drop a publication", &statement).await?;
+            drop_slots(session, &name).await?;
+            // PostgreSQL names a table synchronization slot after the subscription's OID, the
+            // table's OID and the subscriber's system identifier. The subscription's OID is unknown
+            // if the move was aborted while creating it.
+            let subscription = subscription_oid.map(|oid| oid.to_string()).or(is_only_move.then(|| "%".to_owned()));
+            if let Some(subscription) = subscription {
+                drop_slots(session, &format!("pg\\_{subscription}\\_sync\\_%\\_{target_system_id}")).await?;
+            }
+        }
+        MoveTransport::RoutedCopy { .. } => {
+            routed::readers::terminate(session, spec).await?;
+            routed::sentinel::drop_table(session, spec).await?;
+        }
     }
-    let (role, schema) = (escape_identifier(MOVE_ROLE), escape_identifier(&spec.source_schema()));
+    let statements = drop_marker_table(spec) + revoke_statement(spec).as_str();
+    session.run("drop the marker table and revoke privileges", &statements).await
+}
+
+/// Returns the statement that revokes the move's privileges, except those that another move needs.
+fn revoke_statement(spec: &MoveSpec) -> String {
+    let role = escape_identifier(MOVE_ROLE);
+    let mut revoke_sources = String::new();
+    let mut schemas = source_schemas(spec);
+    if !spec.has_switched {
+        // A resharding job's rollback can reach this step before it has renamed a schema back.
+        schemas.extend(spec.local_sources().map(|source| spec.retired_schema(source)));
+    }
+    for schema in schemas {
+        let schema = escape_identifier(&schema);
+        revoke_sources.push_str(&format!(
+            "if to_regnamespace({}) is not null then
+                 revoke select on all tables in schema {schema} from {role};
+                 revoke usage on schema {schema} from {role};
+             end if;\n",
+            escape_literal(&schema)
+        ));
+    }
+    let revoke_tombstones = match is_routed(spec) {
+        true => format!("revoke select on atoll.deleted_rows from {role};"),
+        false => String::new(),
+    };
     // The role may not exist if the agent lacks the privilege to create it.
-    let statements = format!(
-        "{}do $$ begin
+    format!(
+        "do $$ begin
              if to_regrole({}) is null then
                  return;
              end if;
-             if to_regnamespace({}) is not null then
-                 revoke select on all tables in schema {schema} from {role};
-                 revoke usage on schema {schema} from {role};
-             end if;
+             {revoke_sources}
              perform pg_advisory_xact_lock({GRANT_LOCK_CLASS}, 0);
+             if {IS_RESHARDING_SOURCE} then
+                 return;
+             end if;
+             {revoke_tombstones}
              if not exists (select from pg_publication where pubname ~ '^atoll_move_[0-9]+$') then
                  revoke usage on schema atoll from {role};
              end if;
          end $$",
-        drop_marker_table(spec),
-        escape_literal(&role),
-        escape_literal(&schema)
-    );
-    session.run("drop the marker table and revoke privileges", &statements).await
+        escape_literal(&role)
+    )
 }

@@ -1,21 +1,17 @@
-//! The target's side of logical replication: the copy's schema and the subscription that fills it.
+//! The target's side of logical replication: the subscription that fills the copy.
 //!
 //! The marker table is replicated with the shard, and its numbered rows show how far replication
-//! has come. This module also drops the source's *retired* schema, which the cutover renamed.
+//! has come.
 
-use super::fence::cancel_maintenance;
-use super::{NO_TIMEOUT, create_marker_table, drop_marker_table, throttle};
+use super::{copies, create_marker_table, drop_marker_table, throttle};
 use crate::config::secret::Secret;
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::connect::PgError;
-use crate::postgres::quoting::{conninfo_value, qualified};
+use crate::postgres::quoting::conninfo_value;
 use crate::postgres::session::PgSession;
-use crate::schema::sql::ddl;
-use crate::schema::sql::move_records::{COPY_COMMENT_PREFIX, schema_exists};
 use atoll_common::failpoint;
-use atoll_proto::Generation;
-use atoll_proto::internal::agent::{MOVE_ROLE, shard_schema};
-use atoll_proto::internal::moves::{MoveProgress, MoveSpec};
+use atoll_proto::internal::agent::{MOVE_ROLE, PostgresAddress};
+use atoll_proto::internal::moves::MoveSpec;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::path::Path;
 
@@ -38,29 +34,13 @@ const SUBSCRIPTION_OID_SQL: &str = "select oid from pg_subscription
 pub async fn create(
     session: &PgSession,
     spec: &MoveSpec,
+    source: &PostgresAddress,
     password: &Secret,
     ca_file: Option<&Path>,
     bytes_per_second: u64,
 ) -> Result<Option<u32>, PgError> {
-    if find_copy_schema(session, spec).await?.is_none() {
-        let schema = spec.source_schema();
-        let mut statements = ddl::create_schema(&schema);
-        statements.push_str(&format!(
-            "comment on schema {} is {};\n",
-            escape_identifier(&schema),
-            escape_literal(&copy_comment(spec))
-        ));
-        for collection in &spec.collections {
-            statements.push_str(&match spec.is_copied(collection) {
-                true => ddl::create_bare_table(&schema, collection),
-                // This table stays empty, so its indexes are free to build now.
-                false => ddl::create_table(&schema, collection),
-            });
-        }
-        statements.push_str(&throttle::create_statements(spec, &schema, bytes_per_second));
-        statements.push_str(&create_marker_table(spec));
-        session.run("create a copy's tables", &statements).await?;
-    }
+    copies::create(session, spec, bytes_per_second).await?;
+    session.run("create the marker table", &create_marker_table(spec)).await?;
     let existing = subscription_oid(session, spec).await?;
     if existing.is_some() {
         return Ok(existing);
@@ -73,7 +53,7 @@ pub async fn create(
     let statement = format!(
         "create subscription {name} connection {} publication {name} with (create_slot = false, slot_name = {}, \
          copy_data = true, binary = true, synchronous_commit = on)",
-        escape_literal(&source_conninfo(spec, password, ca_file)),
+        escape_literal(&source_conninfo(source, password, ca_file)),
         escape_literal(&spec.replication_name())
     );
     suppress_logging(session, true).await?;
@@ -137,8 +117,7 @@ async fn suppress_logging(session: &PgSession, suppress: bool) -> Result<(), PgE
 }
 
 /// Returns the libpq connection string for the source, including the password.
-fn source_conninfo(spec: &MoveSpec, password: &Secret, ca_file: Option<&Path>) -> String {
-    let source = &spec.source;
+fn source_conninfo(source: &PostgresAddress, password: &Secret, ca_file: Option<&Path>) -> String {
     let tls =
         ca_file.map(|file| format!(" sslmode=verify-full sslrootcert={}", conninfo_value(&file.to_string_lossy())));
     format!(
@@ -151,23 +130,6 @@ fn source_conninfo(spec: &MoveSpec, password: &Secret, ca_file: Option<&Path>) -
         conninfo_value(password.expose()),
         tls.unwrap_or_default()
     )
-}
-
-/// Returns the schema comment that marks a schema as this move's copy.
-fn copy_comment(spec: &MoveSpec) -> String {
-    format!("{COPY_COMMENT_PREFIX} {}", spec.id)
-}
-
-/// Returns the current name of this move's copy, or `None` if there is no copy. Only a schema with
-/// the move's comment matches.
-pub async fn find_copy_schema(session: &PgSession, spec: &MoveSpec) -> Result<Option<String>, PgError> {
-    let statement = "select nspname::text from pg_namespace
-                      where nspname = any ($1) and obj_description(oid, 'pg_namespace') = $2";
-    // On a promoted standby, the copy may still have the name from an earlier cutover attempt.
-    let generations = spec.source_generation.0..=spec.target_generation.0;
-    let names: Vec<String> = generations.map(|number| shard_schema(spec.shard, Generation(number))).collect();
-    let row = session.query_opt("look up a copy's schema", statement, &[&names, &copy_comment(spec)]).await?;
-    Ok(row.map(|row| row.get(0)))
 }
 
 /// Returns true while any of the subscription's tables has not finished its initial copy.
@@ -215,40 +177,15 @@ pub async fn status(session: &PgSession, spec: &MoveSpec) -> Result<Option<Subsc
     Ok(exists.then(to_status))
 }
 
-/// Returns the copy's estimated row count and its size in bytes.
-pub async fn progress(session: &PgSession, spec: &MoveSpec) -> Result<MoveProgress, PgError> {
-    let statement = "select coalesce(sum(greatest(coalesce(p.tuples_processed, 0), s.n_live_tup)), 0)::bigint,
-                            coalesce(sum(pg_total_relation_size(c.oid)), 0)::bigint
-                       from pg_class c
-                       join pg_namespace n on n.oid = c.relnamespace
-                       left join pg_stat_all_tables s on s.relid = c.oid
-                       left join pg_stat_progress_copy p on p.relid = c.oid
-                      where n.nspname = any ($1) and c.relkind = 'r' and c.relname <> '_idempotency'";
-    let names = [spec.source_schema(), spec.target_schema()];
-    let row = session.query_one("measure a copy", statement, &[&&names[..]]).await?;
-    let (rows, bytes) = (Some(from_bigint(row.get(0))), Some(from_bigint(row.get(1))));
-    Ok(MoveProgress { rows, bytes, ..MoveProgress::empty(spec.id) })
-}
-
 /// Switches the subscription to full speed after the initial copy: removes the rate limit and makes
 /// its commits asynchronous. The session must have no lock timeout.
 pub async fn finish_initial_copy(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
-    if let Some(schema) = find_copy_schema(session, spec).await? {
+    for schema in copies::find_all(session, spec).await? {
         throttle::remove(session, &schema).await?;
     }
     let statement =
         format!("alter subscription {} set (synchronous_commit = off)", escape_identifier(&spec.replication_name()));
     session.run("make a subscription commit asynchronously", &statement).await
-}
-
-/// Runs ANALYZE on the copied tables, without statement or lock timeouts.
-pub(super) async fn analyze(session: PgSession, spec: &MoveSpec, schema: &str) -> Result<(), PgError> {
-    let session = session.reset(NO_TIMEOUT).await?;
-    for collection in spec.copied_collections() {
-        let table = qualified(schema, collection.name.as_str());
-        session.run("analyze a copy", &format!("set local lock_timeout = 0; analyze {table}")).await?;
-    }
-    Ok(())
 }
 
 /// Drops the subscription and the marker table. Works even if the source is unreachable.
@@ -279,42 +216,4 @@ pub async fn drop_subscription(session: &PgSession, spec: &MoveSpec) -> Result<(
         }
     }
     session.run("drop the marker table", &drop_marker_table(spec)).await
-}
-
-/// Drops this move's copy, if it exists. A schema without the move's comment is never dropped.
-pub async fn drop_copy(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
-    let Some(schema) = find_copy_schema(session, spec).await? else { return Ok(()) };
-    drop_schema(session, "drop a copy", &schema, "").await
-}
-
-/// Drops the source's retired schema, if it exists.
-///
-/// # Errors
-///
-/// Fails with a lock timeout after 200 ms if a reader still uses the schema. Waiting longer would
-/// delay other moves, because their slot creation waits for every write transaction.
-pub async fn drop_retired(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
-    let schema = spec.retired_schema();
-    if !schema_exists(session, &schema).await? {
-        return Ok(());
-    }
-    cancel_maintenance(session, &schema).await?;
-    drop_schema(session, "drop a retired schema", &schema, "set local lock_timeout = '200ms'; ").await
-}
-
-/// Drops a schema one table per transaction, each prefixed with `timeout_settings`. Dropping a
-/// table takes about 20 locks, and the server's lock table has only a few thousand entries.
-async fn drop_schema(
-    session: &PgSession,
-    operation: &str,
-    schema: &str,
-    timeout_settings: &str,
-) -> Result<(), PgError> {
-    let tables = "select c.relname::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
-                   where n.nspname = $1 and c.relkind = 'r'";
-    for row in session.query(operation, tables, &[&schema]).await? {
-        let table = qualified(schema, row.get(0));
-        session.run(operation, &format!("{timeout_settings}drop table if exists {table} cascade")).await?;
-    }
-    session.run(operation, &format!("{timeout_settings}drop schema {} cascade", escape_identifier(schema))).await
 }

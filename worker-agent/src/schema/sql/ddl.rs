@@ -36,10 +36,11 @@ pub fn create_schema(schema: &str) -> String {
     let table = qualified(schema, IDEMPOTENCY_TABLE);
     let indexes = spec.indexes.iter().map(|index| create_index(&table, &index.name, &index.sql()));
     format!(
-        "create schema if not exists {};\n{}create table {table} {};\n{}{}",
+        "create schema if not exists {};\n{}create table {table} {};\n{}{}{}",
         escape_identifier(schema),
         grant_schema(schema),
         table_body(&spec),
+        spec.triggers.iter().map(|trigger| trigger.sql(&table)).collect::<String>(),
         indexes.collect::<String>(),
         grant_table(schema, IDEMPOTENCY_TABLE),
     )
@@ -242,6 +243,7 @@ grant select, insert, update, delete on "s0003_g2"."memories" to "atoll_rw";
         assert!(sql.contains("create table \"s0003_g2\".\"_idempotency\" ("));
         // These must differ from the index names of a collection called `idempotency`.
         assert!(sql.contains("\"__idempotency_pkey\"") && sql.contains("\"__idempotency_created\""));
+        assert!(sql.contains("\"__idempotency_written\"") && sql.contains("enable always trigger atoll_written"));
         assert!(sql.contains("grant usage on schema \"s0003_g2\" to \"atoll_rw\";"));
     }
 }

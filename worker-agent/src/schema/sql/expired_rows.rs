@@ -1,13 +1,14 @@
 //! Deletes expired entries, idempotency records older than 24 hours, and old tombstones.
 //!
 //! A *tombstone* is a row in `atoll.deleted_rows` from which agents learn to remove a deleted entry
-//! from their in-memory indexes.
+//! from their in-memory indexes, and from the copies of a resharding job.
 
 use crate::postgres::connect::PgError;
 use crate::postgres::parameter::TypedParameter;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl::COMMENT_PREFIX;
+use crate::schema::sql::move_records::IS_RESHARDING_SOURCE;
 use atoll_proto::internal::agent::IDEMPOTENCY_TABLE;
 
 /// Rows per `DELETE`. Small batches keep row locks brief.
@@ -39,7 +40,10 @@ pub async fn delete_expired(session: &PgSession, schemas: &[String]) -> Result<u
             Err(error) => tracing::debug!(schema, table = name, %error, "skipped TTL expiry of a table"),
         }
     }
-    Ok(deleted + delete_in_batches(session, &delete_batch("atoll.deleted_rows", TOMBSTONE_EXPIRED)).await?)
+    // A resharding job needs every tombstone that its first marker's snapshot does not see. That
+    // snapshot is taken after the marker table commits, so the check must be in the same statement.
+    let condition = format!("{TOMBSTONE_EXPIRED} and not {IS_RESHARDING_SOURCE}");
+    Ok(deleted + delete_in_batches(session, &delete_batch("atoll.deleted_rows", &condition)).await?)
 }
 
 async fn delete_in_batches(session: &PgSession, statement: &str) -> Result<u64, PgError> {

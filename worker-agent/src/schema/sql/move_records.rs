@@ -6,19 +6,25 @@
 
 use crate::postgres::bigint::{from_bigint, to_bigint};
 use crate::postgres::connect::PgError;
+use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::agent::DesiredState;
 use atoll_proto::internal::moves::retired_schema;
 use atoll_proto::{CatalogVersion, MoveId};
-use postgres_protocol::escape::escape_identifier;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 /// The start of the comment that marks a schema as a move's copy. The move's ID follows.
 pub(crate) const COPY_COMMENT_PREFIX: &str = "atoll move";
+/// An SQL condition that holds while this server is a source of any resharding job. Only the marker
+/// table of such a job has the column `snapshot`.
+pub(crate) const IS_RESHARDING_SOURCE: &str = "exists (select from pg_class c \
+    join pg_attribute a on a.attrelid = c.oid \
+    where c.relnamespace = 'atoll'::regnamespace and c.relname ~ '^move_[0-9]+$' and a.attname = 'snapshot')";
 
 /// Returns the original names of the schemas that moves have retired here. They must not be
 /// recreated.
 pub async fn retired_schemas(session: &PgSession) -> Result<Vec<String>, PgError> {
-    let statement = "select retired from atoll.moves where retired is not null";
+    let statement = "select unnest(retired) from atoll.moves";
     let rows = session.query("list the retired schemas", statement, &[]).await?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
 }
@@ -31,6 +37,32 @@ pub async fn delete_finished(session: &PgSession, open_moves: &[MoveId], as_of: 
         .execute("delete the records of finished moves", statement, &[&open_moves, &to_bigint(as_of.0)])
         .await
         .map(drop)
+}
+
+/// Drops the marker, progress and sentinel tables of finished resharding jobs.
+///
+/// They remain if the catalog was restored, or if a standby was promoted without their drop. A marker
+/// table would keep tombstones from expiring.
+pub async fn drop_finished_tables(session: &PgSession, desired: &DesiredState) -> Result<(), PgError> {
+    let operation = "drop the tables of finished resharding jobs";
+    // The pattern's fixed prefix makes this an index scan.
+    let statement = "select relname::text, split_part(relname::text, '_', 2)::bigint from pg_class c
+                      where relname ~ '^move_[0-9]{1,18}(_progress|_sentinel)?$'
+                        and relnamespace = 'atoll'::regnamespace and relkind = 'r'
+                        and exists (select from pg_attribute
+                                     where attrelid = c.oid and attname in ('snapshot', 'intact'))";
+    for row in session.query(operation, statement, &[]).await? {
+        if !desired.is_move_finished(MoveId(from_bigint(row.get(1)))) {
+            continue;
+        }
+        let table = qualified("atoll", row.get(0));
+        match session.run(operation, &format!("set local lock_timeout = '100ms'; drop table if exists {table}")).await {
+            // A command of the job is still running. The next apply tries again.
+            Err(error) if error.is_lock_timeout() => {}
+            result => result?,
+        }
+    }
+    Ok(())
 }
 
 /// Removes the comment that marks a move's copy from `schemas`, which now serve their shards.
@@ -54,7 +86,8 @@ pub async fn clear_copy_comments(session: &PgSession, schemas: &[String]) -> Res
 /// the move's record is deleted, the shard would be recreated empty.
 pub async fn restore_retired_schemas(session: &PgSession, desired: &DesiredState) -> Result<(), PgError> {
     let operation = "rename a retired schema back";
-    let statement = "select move_id, retired from atoll.moves where retired = any ($1) and phase_version < $2";
+    let statement = "select move_id, original from atoll.moves, unnest(retired) as original
+                      where original = any ($1) and phase_version < $2";
     for row in
         session.query(operation, statement, &[&desired.shard_schemas(), &to_bigint(desired.catalog_version.0)]).await?
     {
@@ -63,7 +96,10 @@ pub async fn restore_retired_schemas(session: &PgSession, desired: &DesiredState
             continue;
         }
         let retired_name = retired_schema(id, schema);
-        let mut statements = format!("update atoll.moves set retired = null, marker = null where move_id = {id};\n");
+        let mut statements = format!(
+            "update atoll.moves set retired = array_remove(retired, {}), marker = null where move_id = {id};\n",
+            escape_literal(schema)
+        );
         // The retired schema is missing if the catalog was restored to before a completed move.
         // Clearing the record recreates that shard now, instead of at some later change.
         if schema_exists(session, &retired_name).await? {

@@ -37,17 +37,20 @@ pub struct TriggerSpec {
     pub mode: &'static str,
 }
 
+/// The trigger that stores each row's last writer in the column `written`.
+const SET_WRITTEN: TriggerSpec = TriggerSpec {
+    name: "atoll_written",
+    events: "before insert or update",
+    // Most inserts take the column's default, which saves the function call.
+    action: "for each row when (new.written is distinct from pg_current_xact_id()) \
+             execute function atoll.set_written()",
+    mode: "always",
+};
+
 /// The triggers that let agents find changed and deleted rows. Logical replication, which applies a
 /// move's changes, fires only row-level triggers in mode `always` or `replica`.
 const CHANGE_TRACKING: [TriggerSpec; 3] = [
-    TriggerSpec {
-        name: "atoll_written",
-        events: "before insert or update",
-        // Most inserts take the column's default, which saves the function call.
-        action: "for each row when (new.written is distinct from pg_current_xact_id()) \
-                 execute function atoll.set_written()",
-        mode: "always",
-    },
+    SET_WRITTEN,
     TriggerSpec {
         name: "atoll_deleted",
         events: "after delete",
@@ -103,9 +106,7 @@ impl TableSpec {
             column("updated_at", "timestamptz not null"),
             column("expires_at", "timestamptz"),
             column("ttl_seconds", "bigint"),
-            // The last writer's transaction ID. Together with the triggers, it tracks changes for
-            // the in-memory indexes. Every table has it, because indexes can be enabled online.
-            ColumnSpec { default: Some("pg_current_xact_id()"), ..column("written", "xid8 not null") },
+            written_column(),
         ]);
         let index = |purpose, definition| index(name.as_str(), purpose, definition);
         Self {
@@ -137,10 +138,15 @@ impl TableSpec {
                 column("request_hash", "bytea not null"),
                 column("outcome", "jsonb"),
                 ColumnSpec { default: Some("now()"), ..column("created_at", "timestamptz not null") },
+                written_column(),
             ],
             primary_key: index(IDEMPOTENCY_TABLE, "pkey", "(key)"),
-            indexes: vec![index(IDEMPOTENCY_TABLE, "created", "(created_at)")],
-            triggers: &[],
+            indexes: vec![
+                index(IDEMPOTENCY_TABLE, "created", "(created_at)"),
+                index(IDEMPOTENCY_TABLE, "written", "(written)"),
+            ],
+            // Only expiry deletes records, and each shard expires its own, so they need no tombstones.
+            triggers: &[SET_WRITTEN],
         }
     }
 }
@@ -175,6 +181,12 @@ impl IndexSpec {
 
 fn column(name: &'static str, definition: &str) -> ColumnSpec {
     ColumnSpec { name, definition: definition.to_owned(), default: None }
+}
+
+/// Returns the column for the last writer's transaction ID. Together with the triggers, it tracks
+/// changes for the in-memory indexes and for resharding jobs.
+fn written_column() -> ColumnSpec {
+    ColumnSpec { default: Some("pg_current_xact_id()"), ..column("written", "xid8 not null") }
 }
 
 fn index(table: &str, purpose: &str, definition: &'static str) -> IndexSpec {

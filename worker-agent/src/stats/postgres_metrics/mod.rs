@@ -14,6 +14,7 @@ use crate::postgres::Row;
 use crate::postgres::connect::PgError;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
+use crate::stats::query_load::QueryLoadMeter;
 use crate::telemetry::{PgMetric, PgSample, postgres};
 use aggregation::{ObjectAggregator, ObjectSample};
 use atoll_common::{FailureStreak, log_failure};
@@ -77,6 +78,7 @@ fn collection_delay(interval: Duration, elapsed: Duration) -> Duration {
 struct MetricsCollector {
     idle_connection: IdleConnection,
     aggregator: ObjectAggregator,
+    query_load: QueryLoadMeter,
     /// The queries whose last run failed.
     failing: HashMap<&'static str, FailureStreak>,
 }
@@ -93,8 +95,8 @@ impl MetricsCollector {
         samples
     }
 
-    /// Appends the results of all queries to `samples`. Fails only if no usable connection is
-    /// available.
+    /// Appends the results of all queries to `samples`, and samples the query load. Fails if no
+    /// usable connection is available, or if the query load cannot be read.
     async fn run_queries(
         &mut self,
         worker: &WorkerContext,
@@ -116,6 +118,7 @@ impl MetricsCollector {
                 }
             }
         }
+        self.query_load.sample(&session, &worker.status).await?;
         self.idle_connection.store(session);
         Ok(())
     }

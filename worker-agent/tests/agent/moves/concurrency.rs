@@ -106,8 +106,8 @@ async fn start_two_moves(fixture: &WorkerFixture) -> (RunningAgent, PgSession, [
     let state = desired_state(2, vec![collection(5, "memories")], Vec::new());
     let shard = &state.shards[0];
     let first_move = move_spec(fixture, "atoll");
-    let second_move =
-        MoveSpec { id: MoveId(4), shard: shard.shard, source_generation: shard.generation, ..first_move.clone() };
+    let mut second_move = MoveSpec { id: MoveId(4), ..first_move.clone() };
+    (second_move.sources[0].shard, second_move.targets[0].shard) = (shard.shard, shard.shard);
     fixture.coordinator.set_desired(state);
     let agent = fixture.start_agent();
     fixture.wait_until_applied(&agent, 2).await;

@@ -2,6 +2,7 @@
 
 mod concurrency;
 mod durability;
+mod routed_copy;
 mod stale_commands;
 mod timeouts;
 mod unknown_tables;

@@ -8,7 +8,7 @@
 //! schema (renames it).
 #![allow(clippy::unwrap_used)]
 
-use crate::support::{RunningAgent, WorkerFixture, collection, desired_state, move_spec};
+use crate::support::{GROUP, OTHER_GROUP, RunningAgent, WorkerFixture, collection, desired_state, move_spec};
 use atoll_proto::internal::agent::DesiredState;
 use atoll_proto::internal::moves::{MoveOperation, MoveSpec};
 use atoll_proto::{CatalogVersion, ShardId};
@@ -22,7 +22,7 @@ const MAX_PAUSE_MS: u32 = 60_000;
 async fn stale_command_is_rejected_and_changes_nothing() {
     let fixture = WorkerFixture::new("stale-commands").await;
     let (agent, spec) = start_with_retired_schema(&fixture).await;
-    let expected = [spec.replication_name(), spec.retired_schema()];
+    let expected = [spec.replication_name(), spec.retired_schema(&spec.sources[0])];
     assert_eq!(move_objects(&fixture).await, expected);
 
     for operation in [MoveOperation::UndoRetire, MoveOperation::DropRetiredSchema, MoveOperation::DropPublication] {
@@ -48,7 +48,7 @@ async fn stale_command_is_rejected_and_changes_nothing() {
 async fn retired_schema_is_restored_without_a_command_if_shard_stays() {
     let fixture = WorkerFixture::new("restore-schema").await;
     let (agent, spec) = start_with_retired_schema(&fixture).await;
-    let (retired, original) = (spec.retired_schema(), spec.source_schema());
+    let (retired, original) = (spec.retired_schema(&spec.sources[0]), spec.sources[0].schema());
     // The desired states date from before the fence, during the move, and (twice) after its end.
     for (version, moves, schema) in
         [(19, vec![], &retired), (25, vec![spec.id], &retired), (30, vec![], &original), (31, vec![], &original)]
@@ -69,7 +69,8 @@ async fn retired_schema_is_restored_without_a_command_if_shard_stays() {
 #[tokio::test(flavor = "multi_thread")]
 async fn target_without_the_shard_blocks_cleanup_of_the_source() {
     let fixture = WorkerFixture::new("restored-target").await;
-    let spec = move_spec(&fixture, "atoll");
+    let mut spec = move_spec(&fixture, "atoll");
+    (spec.sources[0].group, spec.targets[0].group) = (OTHER_GROUP, GROUP);
     let before =
         DesiredState { moves: vec![spec.id], ..desired_state(25, vec![collection(5, "memories")], Vec::new()) };
     fixture.coordinator.set_desired(before.clone());

@@ -46,7 +46,7 @@ async fn checksum_timeouts_follow_the_maximum_write_pause() {
     assert!(problem["detail"].as_str().is_some_and(|detail| detail.contains("within 1.5 s")), "{code}: {problem}");
 
     // With a long maximum pause, the agent waits for a slow writer.
-    let write = format!("rollback; begin; lock table {}.memories in row exclusive mode", spec.source_schema());
+    let write = format!("rollback; begin; lock table {}.memories in row exclusive mode", spec.sources[0].schema());
     blocker.run("write", &write).await.unwrap();
     let finish_write = async {
         poll::until("the agent to wait for the shard lock", WAIT_TIMEOUT, async || {

@@ -48,14 +48,14 @@ async fn shard_with_unmanaged_objects_does_not_move() {
     fixture.wait_until_applied(&agent, 2).await;
     let owner = fixture.owner_options().connect(Duration::from_secs(30)).await.unwrap();
     let spec = move_spec(&fixture, "atoll");
-    let table = format!("{}.forgotten", spec.source_schema());
+    let table = format!("{}.forgotten", spec.sources[0].schema());
     owner.run("create an unmanaged table", &format!("create table {table} (key text)")).await.unwrap();
 
     let (code, body) = agent.send_command(&spec, 3, MoveOperation::CreatePublication).await;
     assert!(code == 503 && body.to_string().contains(&format!("table {table}.")), "{code}: {body}");
     // The unmanaged table has no `namespace` column, so counting its rows fails. That must not mark
     // the collections' statistics as failing.
-    let (mut counter, schemas) = (RowCounter::default(), [spec.source_schema()]);
+    let (mut counter, schemas) = (RowCounter::default(), [spec.sources[0].schema()]);
     assert_eq!(counter.count(&owner, &schemas, RecountPolicy::Outdated).await.unwrap().len(), 1);
     assert_eq!(counter.failing_since(), None);
     owner.run("move the table out of the shard", &format!("alter table {table} set schema public")).await.unwrap();

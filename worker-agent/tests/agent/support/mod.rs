@@ -15,7 +15,10 @@ use atoll_proto::internal::agent::{
     AgentStatus, COORDINATOR_ROLE, DESIRED_STATE_PATH, DesiredCollection, DesiredShard, DesiredState, PostgresAddress,
     STATUS_PATH,
 };
-use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveOperation, MoveSpec};
+use atoll_proto::internal::moves::{
+    MOVE_PATH, MoveCommand, MoveOperation, MoveSource, MoveSpec, MoveTarget, MoveTransport,
+};
+use atoll_proto::types::shard_map::ShardRange;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, MoveId, ShardId, WorkerId,
 };
@@ -24,6 +27,7 @@ use cluster_tests::support::ports::PortRange;
 use coordinator::FakeCoordinator;
 use rustix::process::{Pid, Signal};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -34,6 +38,7 @@ pub(crate) const PASSWORD: &str = "pass'word \\ of the test";
 pub(crate) const CLUSTER: &str = "cluster-a";
 pub(crate) const WORKER: WorkerId = WorkerId(11);
 pub(crate) const GROUP: GroupId = GroupId(21);
+pub(crate) const OTHER_GROUP: GroupId = GroupId(22);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A worker's temporary directory, ports, configuration and fake coordinator. A test can start and
@@ -258,8 +263,20 @@ impl RunningAgent {
         version: u64,
         operation: MoveOperation,
     ) -> (u16, serde_json::Value) {
+        self.send_command_at(spec, version, operation, None).await
+    }
+
+    /// Like `send_command`, with the latest marker that the agent's own group wrote as a source.
+    pub(crate) async fn send_command_at(
+        &self,
+        spec: &MoveSpec,
+        version: u64,
+        operation: MoveOperation,
+        marker: Option<u64>,
+    ) -> (u16, serde_json::Value) {
+        let markers = marker.map(|marker| (GROUP, marker)).into_iter().collect();
         let (cluster_id, phase_version, spec) = (CLUSTER.to_owned(), CatalogVersion(version), spec.clone());
-        self.put_json(MOVE_PATH, &MoveCommand { cluster_id, phase_version, spec, operation }).await
+        self.put_json(MOVE_PATH, &MoveCommand { cluster_id, phase_version, spec, operation, markers }).await
     }
 
     /// Repeats a move command, as the leader does, until the agent reports it as done.
@@ -317,22 +334,22 @@ pub(crate) fn collection(id: u64, name: &str) -> DesiredCollection {
     DesiredCollection { id: CollectionId(id), name: CollectionName::parse(name).unwrap(), settings, reindex_epoch: 0 }
 }
 
-/// Returns the spec of move 3, which moves shard 1, with the collection `memories`, whose source is
-/// `database` on the fixture's server.
+/// Returns the spec of move 3, which moves shard 1, with the collection `memories`, from `database`
+/// on the fixture's server to another group.
 pub(crate) fn move_spec(fixture: &WorkerFixture, database: &str) -> MoveSpec {
+    let shard = ShardId(1);
+    let address =
+        PostgresAddress { host: "127.0.0.1".to_owned(), port: fixture.postgres_port, database: database.to_owned() };
     MoveSpec {
         id: MoveId(3),
-        shard: ShardId(1),
-        source_generation: Generation(1),
+        group: GROUP,
+        sources: vec![MoveSource { shard, group: GROUP, generation: Generation(1) }],
+        targets: vec![MoveTarget { shard, group: OTHER_GROUP, range: ShardRange::initial(shard) }],
+        source_addresses: BTreeMap::from([(GROUP, address)]),
+        copy_generation: Generation(1),
         target_generation: Generation(2),
         collections: vec![collection(5, "memories")],
-        source: PostgresAddress {
-            host: "127.0.0.1".to_owned(),
-            port: fixture.postgres_port,
-            database: database.to_owned(),
-        },
-        target_system_id: "1".to_owned(),
-        subscription_oid: None,
+        transport: MoveTransport::Subscription { target_system_id: "1".to_owned(), subscription_oid: None },
         empties_ephemeral: false,
         has_switched: false,
     }

@@ -6,5 +6,7 @@ pub(crate) mod groups;
 pub(crate) mod keys;
 pub(crate) mod moves;
 pub(crate) mod rebalance;
+pub(crate) mod reshard;
+pub(crate) mod resize;
 pub(crate) mod status;
 pub(crate) mod topology;

@@ -1,4 +1,5 @@
 //! `atoll shard move` and `atoll move`: start, watch, list, show and cancel shard moves.
+//! Resharding jobs are watched, listed and cancelled in the same way.
 //!
 //! A move copies a shard to another group by logical replication. At the cutover, writes pause and
 //! ownership switches. Moves run in the cluster, so they continue if the command exits.
@@ -10,16 +11,18 @@ use crate::output::eta::EtaEstimator;
 use crate::output::{CliOutput, format_bytes, format_table, or_dash};
 use atoll_client::{Client, Response};
 use atoll_proto::ShardId;
-use atoll_proto::api::moves::{DEFAULT_MAX_WRITE_PAUSE_MS, MoveInfo, MoveList, MovePhase, StartMoveRequest};
+use atoll_proto::api::moves::{
+    DEFAULT_MAX_WRITE_PAUSE_MS, MoveInfo, MoveKind, MoveList, MovePhase, MoveShard, StartMoveRequest,
+};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Instant;
 
 /// Subcommands of `atoll move`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum MoveSubcommand {
-    /// List shard moves, newest first. The cluster retains about 200 finished moves.
+    /// List moves and resharding jobs, newest first. The cluster retains about 200 finished ones.
     List,
-    /// Show the status of a move.
+    /// Show the status of a move or a resharding job.
     Show {
         /// ID of the move (see `atoll move list`).
         id: u64,
@@ -27,7 +30,7 @@ pub(crate) enum MoveSubcommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Cancel a move and roll it back, leaving the shard on its source group.
+    /// Cancel a move or a resharding job and roll it back, leaving its shards unchanged.
     ///
     /// The request is rejected once ownership has switched to the target group.
     Cancel {
@@ -44,10 +47,17 @@ pub(crate) struct StartMoveArgs {
     /// Name of the target group (see `atoll group list`).
     #[arg(long, value_name = "GROUP")]
     to: String,
+    #[command(flatten)]
+    job: JobOptions,
+}
+
+/// The options of the commands that start one move or resharding job.
+#[derive(Debug, clap::Args)]
+pub(crate) struct JobOptions {
     /// Maximum pause of writes to the shard at the cutover, in milliseconds (50 to 4000). A cutover
     /// that would take longer is aborted and retried. The move fails after 20 aborted cutovers.
     #[arg(long, value_name = "MS", default_value_t = DEFAULT_MAX_WRITE_PAUSE_MS)]
-    max_write_pause_ms: u32,
+    pub(super) max_write_pause_ms: u32,
     /// Return as soon as the move has started.
     #[arg(long)]
     no_wait: bool,
@@ -56,14 +66,21 @@ pub(crate) struct StartMoveArgs {
 impl StartMoveArgs {
     /// Starts the move and, unless `--no-wait` is set, watches it until it ends.
     pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-        let Self { shard, to, max_write_pause_ms, no_wait } = self;
-        let body = StartMoveRequest { shard: ShardId(shard), to, max_write_pause_ms };
-        let response = client.post("/v1/admin/moves", &body).await?;
-        let started: MoveInfo = response.json()?;
-        if no_wait {
-            return output.print_response(&response, |started: MoveInfo| render_move(&started));
+        let Self { shard, to, job } = self;
+        let body = StartMoveRequest { shard: ShardId(shard), to, max_write_pause_ms: job.max_write_pause_ms };
+        let started: MoveInfo = client.post("/v1/admin/moves", &body).await?.json()?;
+        job.follow(&started, client, output).await
+    }
+}
+
+impl JobOptions {
+    /// Watches a job until it ends, or only prints it if `--no-wait` is set.
+    pub(super) async fn follow(&self, job: &MoveInfo, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+        match (self.no_wait, output.json) {
+            (false, _) => watch_move(job.id.0, client, output).await,
+            (true, false) => output.print_line(render_move(job)),
+            (true, true) => output.print_line(serde_json::json!(job)),
         }
-        watch_move(started.id.0, client, output).await
     }
 }
 
@@ -100,14 +117,16 @@ async fn watch_move(id: u64, client: &Client, output: &CliOutput) -> Result<(), 
     bar.finish_and_clear();
     let response = result?;
     output.print_response(&response, |info: MoveInfo| render_move(&info))?;
-    let MoveInfo { phase, shard, error, .. } = response.json()?;
+    let MoveInfo { kind, phase, shard, error, .. } = response.json()?;
     if phase == MovePhase::Done {
         return Ok(());
     }
     let reason = error.map(|reason| format!(": {reason}")).unwrap_or_default();
-    Err(CommandError::Failed(format!(
-        "move {id} ended in phase {phase}{reason}; shard {shard} remains on its source group"
-    )))
+    let outcome = match kind == MoveKind::Move {
+        true => format!("shard {shard} remains on its source group"),
+        false => "the shards are unchanged".to_owned(),
+    };
+    Err(CommandError::Failed(format!("move {id} ended in phase {phase}{reason}; {outcome}")))
 }
 
 async fn poll_until_terminal(id: u64, client: &Client, bar: &ProgressBar) -> Result<Response, CommandError> {
@@ -122,6 +141,35 @@ async fn poll_until_terminal(id: u64, client: &Client, bar: &ProgressBar) -> Res
             return Ok(response);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the moves and resharding jobs that have not ended, newest first.
+pub(super) async fn active_jobs(client: &Client) -> Result<Vec<MoveInfo>, CommandError> {
+    let MoveList { moves } = get_with_retry(client, "/v1/admin/moves").await?.json()?;
+    Ok(moves.into_iter().filter(|job| !job.phase.is_terminal()).collect())
+}
+
+/// Describes a job's purpose, such as `split of shard 3 into 3 (g1) and 12 (g2)`.
+pub(super) fn describe_job(info: &MoveInfo) -> String {
+    let namespace = or_dash(info.namespace.as_ref());
+    let is_new = |target: &&MoveShard| info.sources.iter().all(|source| source.shard != target.shard);
+    let (targets, created) = (list_shards(info.targets.iter()), list_shards(info.targets.iter().filter(is_new)));
+    match info.kind {
+        MoveKind::Move => format!("shard {} from {} to {}", info.shard, info.from, info.to),
+        MoveKind::Split => format!("split of shard {} into {targets}", info.shard),
+        MoveKind::Isolate => format!("isolation of namespace {namespace} on shard {created}"),
+        MoveKind::Spread => format!("spread of namespace {namespace} over shards {created}"),
+        MoveKind::Merge => format!("merge of namespace {namespace} into shard {targets}"),
+    }
+}
+
+/// Formats shards as `3 (g1), 4 (g2) and 5 (g3)`.
+fn list_shards<'a>(shards: impl Iterator<Item = &'a MoveShard>) -> String {
+    let names: Vec<String> = shards.map(|MoveShard { shard, group }| format!("{shard} ({group})")).collect();
+    match names.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        Some(_) | None => names.concat(),
     }
 }
 
@@ -140,7 +188,10 @@ pub(crate) fn progress_line(info: &MoveInfo) -> String {
 }
 
 fn render_move(info: &MoveInfo) -> String {
-    let mut text = format!("move {}: shard {} from {} to {}\n", info.id, info.shard, info.from, info.to);
+    let mut text = format!("move {}: {}\n", info.id, describe_job(info));
+    if info.kind != MoveKind::Move {
+        text.push_str(&format!("  sources      {}\n", list_shards(info.sources.iter())));
+    }
     text.push_str(&format!("  phase        {}\n", info.phase));
     text.push_str(&format!("  rows         {} of {}\n", info.rows_done, info.rows_total));
     text.push_str(&format!("  size         {} of {}\n", format_bytes(info.bytes_done), format_bytes(info.bytes_total)));
@@ -158,9 +209,7 @@ fn moves_table(moves: &[MoveInfo]) -> String {
     let rows = moves.iter().map(|info| {
         [
             info.id.to_string(),
-            info.shard.to_string(),
-            info.from.clone(),
-            info.to.clone(),
+            describe_job(info),
             info.phase.to_string(),
             format!("{}/{}", info.rows_done, info.rows_total),
             or_dash(info.lag_bytes.map(format_bytes)),
@@ -168,7 +217,7 @@ fn moves_table(moves: &[MoveInfo]) -> String {
             or_dash(info.error.clone()),
         ]
     });
-    format_table(&["MOVE>", "SHARD>", "FROM", "TO", "PHASE", "ROWS>", "LAG>", "PAUSE>", "ERROR"], rows)
+    format_table(&["MOVE>", "JOB", "PHASE", "ROWS>", "LAG>", "PAUSE>", "ERROR"], rows)
 }
 
 #[cfg(test)]
@@ -177,14 +226,32 @@ mod tests {
     use super::*;
     use atoll_proto::api::moves::MoveIndexProgress;
 
-    #[test]
-    fn move_is_rendered_with_pause_indexes_and_wait_reason() {
-        let info: MoveInfo = serde_json::from_value(serde_json::json!({
+    fn finished_move() -> MoveInfo {
+        serde_json::from_value(serde_json::json!({
+            "kind":"move","sources":[{"shard":7,"group":"g1"}],"targets":[{"shard":7,"group":"g3"}],
             "id":12,"shard":7,"from":"g1","to":"g3","phase":"done","rows_done":10,"rows_total":10,"bytes_done":2048,
             "bytes_total":2048,"indexes":null,"lag_bytes":null,"write_pause_ms":41,"attempts":0,"error":null}))
-        .unwrap();
+        .unwrap()
+    }
+
+    #[test]
+    fn resharding_job_is_described_by_its_targets() {
+        let describe = |kind, targets: &[u32]| {
+            let targets = targets.iter().map(|id| MoveShard { shard: ShardId(*id), group: format!("g{id}") }).collect();
+            describe_job(&MoveInfo { kind, namespace: "acme".parse().ok(), targets, ..finished_move() })
+        };
+        assert_eq!(describe(MoveKind::Split, &[7, 8]), "split of shard 7 into 7 (g7) and 8 (g8)");
+        assert_eq!(describe(MoveKind::Isolate, &[7, 8]), "isolation of namespace acme on shard 8 (g8)");
+        let spread = describe(MoveKind::Spread, &[7, 1, 2, 3]);
+        assert_eq!(spread, "spread of namespace acme over shards 1 (g1), 2 (g2) and 3 (g3)");
+        assert_eq!(describe(MoveKind::Merge, &[7]), "merge of namespace acme into shard 7 (g7)");
+    }
+
+    #[test]
+    fn move_is_rendered_with_pause_indexes_and_wait_reason() {
+        let info = finished_move();
         assert!(render_move(&info).contains("write pause  41 ms"), "{}", render_move(&info));
-        assert!(moves_table(std::slice::from_ref(&info)).contains("12      7  g1    g3  done"), "alignment");
+        assert!(moves_table(std::slice::from_ref(&info)).contains("12  shard 7 from g1 to g3  done"), "alignment");
         let indexes = Some(MoveIndexProgress { done: 3, total: 14, percent: 41 });
         let indexing = MoveInfo { phase: MovePhase::Indexing, indexes, ..info };
         assert_eq!(progress_line(&indexing), "indexing 41 %, 3/14 indexes");

@@ -1,6 +1,7 @@
 //! `atoll status`: prints an overview of the cluster.
 
 use super::groups::groups_table;
+use super::moves::{active_jobs, describe_job, progress_line};
 use super::topology::{coordinators_table, workers_table};
 use crate::commands::data::index_status::status_lines;
 use crate::output::error::CommandError;
@@ -8,7 +9,9 @@ use crate::output::{CliOutput, format_bytes, or_dash, pluralize, print_stderr};
 use atoll_client::{Client, Method};
 use atoll_proto::api::admin::{ClusterInfo, GroupList, IndexBuildList, ReadinessResponse, ShardList, WorkerList};
 use atoll_proto::api::collection::CollectionList;
+use atoll_proto::api::moves::MoveInfo;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 /// The responses of the coordinator's status endpoints.
 pub(crate) struct ClusterOverview {
@@ -24,6 +27,8 @@ pub(crate) struct ClusterOverview {
     pub(crate) collections: CollectionList,
     /// `GET /v1/admin/builds`.
     pub(crate) builds: IndexBuildList,
+    /// The jobs in progress, from `GET /v1/admin/moves`.
+    moves: Vec<MoveInfo>,
     /// `GET /readyz`.
     pub(super) readiness: ReadinessResponse,
     /// The raw responses, combined into one object for `--json`.
@@ -39,6 +44,7 @@ impl ClusterOverview {
         let shards = client.get("/v1/admin/shards").await?;
         let collections = client.get("/v1/collections").await?;
         let builds = client.get("/v1/admin/builds").await?;
+        let moves = active_jobs(client).await?;
         // A cluster that is not ready responds with an error status, but still lists the reasons.
         let readiness = client.request(Method::GET, "/readyz").send_unchecked().await?;
         Ok(Self {
@@ -49,6 +55,7 @@ impl ClusterOverview {
                 "shards": shards.json::<Value>()?["shards"],
                 "collections": collections.json::<Value>()?["collections"],
                 "builds": builds.json::<Value>()?["builds"],
+                "moves": moves,
                 "readiness": readiness.json::<Value>()?,
             }),
             cluster: cluster.json()?,
@@ -57,6 +64,7 @@ impl ClusterOverview {
             shards: shards.json()?,
             collections: collections.json()?,
             builds: builds.json()?,
+            moves,
             readiness: readiness.json()?,
         })
     }
@@ -69,7 +77,7 @@ pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), Comma
     if output.json {
         return output.print_line(&overview.json);
     }
-    let ClusterOverview { cluster, workers, groups, shards, collections, builds, readiness, json: _ } = overview;
+    let ClusterOverview { cluster, workers, groups, shards, collections, builds, moves, readiness, json: _ } = overview;
     output.print_line(format_args!("cluster       {}", or_dash(cluster.cluster_id.as_ref())))?;
     let build = &cluster.build;
     output.print_line(format_args!("served by     coordinator {} ({build}) at {}", cluster.served_by, client.url()))?;
@@ -85,6 +93,16 @@ pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), Comma
     };
     let (rows, size) = (pluralize(rows, "row"), format_bytes(size));
     output.print_line(format_args!("shards        {placed} of {total} placed, {rows}, {size}{uncounted_note}"))?;
+    let dedicated: Vec<_> = shards.shards.iter().filter_map(|shard| shard.namespace.as_ref()).collect();
+    if !dedicated.is_empty() {
+        let namespaces: BTreeSet<&str> = dedicated.iter().map(|namespace| namespace.as_str()).collect();
+        let namespaces = pluralize(namespaces.len() as u64, "namespace");
+        output.print_line(format_args!("{:14}{} dedicated to {namespaces}", "", dedicated.len()))?;
+    }
+    for (index, job) in moves.iter().enumerate() {
+        let title = if index == 0 { "moves" } else { "" };
+        output.print_line(format_args!("{title:14}{}: {}: {}", job.id, describe_job(job), progress_line(job)))?;
+    }
     for (index, line) in status_lines(&collections.collections, &builds.builds).iter().enumerate() {
         output.print_line(format_args!("{:14}{line}", if index == 0 { "indexes" } else { "" }))?;
     }

@@ -2,9 +2,11 @@
 //! topology. `atoll group` is in [`super::groups`].
 
 use super::moves::StartMoveArgs;
+use super::reshard::SplitArgs;
+use super::resize::ResizeArgs;
 use crate::commands::confirm::Confirmation;
 use crate::output::error::CommandError;
-use crate::output::{CliOutput, format_bytes, format_table, or_dash, yes_no};
+use crate::output::{CliOutput, format_bytes, format_table, or_dash, pluralize, yes_no};
 use atoll_client::{Client, path};
 use atoll_proto::api::admin::{ClusterInfo, ShardInfo, ShardList, WorkerInfo, WorkerList, WorkerMode};
 use atoll_proto::{CoordinatorId, GroupName};
@@ -13,7 +15,7 @@ use serde::de::IgnoredAny;
 /// Subcommands of `atoll shard`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ShardCommand {
-    /// List shards with their group, row count and size.
+    /// List shards with their group, row count, size and contents.
     List {
         /// List only the shards of this group.
         #[arg(long, value_name = "GROUP")]
@@ -30,6 +32,27 @@ pub(crate) enum ShardCommand {
     ///
     /// Example: `atoll shard move 7 --to g2`
     Move(StartMoveArgs),
+    /// Give half of a shard to a new shard, and wait for the job to finish.
+    ///
+    /// A shared shard gives up about half of its namespaces, and a dedicated shard about half of its
+    /// keys. Searches and writes continue, except for a short write pause. The job copies both
+    /// halves, so the shard's group needs free disk space. Ctrl-C only stops the progress display.
+    ///
+    /// Shared shards cannot be merged again.
+    ///
+    /// Example: `atoll shard split 7 --to g4`
+    Split(SplitArgs),
+    /// Split shards until the cluster has a given number of them.
+    ///
+    /// Each round splits the shared shards with the most ring points, the largest first. 2 splits
+    /// run at a time, and each new shard goes to the group with the fewest shards for its capacity.
+    /// The number of shards cannot be reduced.
+    ///
+    /// After Ctrl-C, the splits in progress finish and no more start. Run the command again to
+    /// continue. With --json, it prints the resulting shard list, or the plan of a dry run.
+    ///
+    /// Example: `atoll shard resize --shards 48 --dry-run`
+    Resize(ResizeArgs),
 }
 
 /// Subcommands of `atoll worker`.
@@ -65,6 +88,8 @@ impl ShardCommand {
                 output.print_response(&response, |list: ShardList| shards_table(&list.shards))
             }
             Self::Move(args) => args.run(client, output).await,
+            Self::Split(args) => args.run(client, output).await,
+            Self::Resize(args) => args.run(client, output).await,
         }
     }
 }
@@ -97,6 +122,10 @@ impl CoordinatorCommand {
 
 fn shards_table(shards: &[ShardInfo]) -> String {
     let rows = shards.iter().map(|shard| {
+        let contents = match &shard.namespace {
+            Some(namespace) => format!("namespace {namespace}"),
+            None => pluralize(shard.ring_points.unwrap_or(0), "ring point"),
+        };
         [
             shard.shard.to_string(),
             shard.group.clone(),
@@ -104,9 +133,10 @@ fn shards_table(shards: &[ShardInfo]) -> String {
             or_dash(shard.rows),
             or_dash(shard.bytes.map(format_bytes)),
             or_dash(shard.move_id),
+            contents,
         ]
     });
-    format_table(&["SHARD>", "GROUP", "SCHEMA", "ROWS>", "SIZE>", "MOVE>"], rows)
+    format_table(&["SHARD>", "GROUP", "SCHEMA", "ROWS>", "SIZE>", "MOVE>", "HOLDS"], rows)
 }
 
 pub(super) fn workers_table(workers: &[WorkerInfo]) -> String {

@@ -16,11 +16,11 @@ use atoll_proto::{
 use serde::Serialize;
 
 const METRICS: &[&str] = &["cosine", "l2", "dot"];
-const VECTOR_TYPES: &[&str] = &["float32", "float16"];
+pub(crate) const VECTOR_TYPES: &[&str] = &["float32", "float16"];
 const DISTRIBUTIONS: &[&str] = &["hash", "reference"];
 const DURABILITIES: &[&str] = &["quorum", "local", "ephemeral"];
 const INDEX_PROFILES: &[&str] = &["accuracy", "balanced", "speed"];
-const INDEX_KINDS: &[&str] = &["quantized", "hnsw", "none"];
+pub(crate) const INDEX_KINDS: &[&str] = &["quantized", "hnsw", "none"];
 
 /// The enum-valued options of `atoll collection create` and the values that each accepts.
 #[cfg(test)]
@@ -95,7 +95,7 @@ pub(crate) struct CreateArgs {
     /// float32).
     #[arg(long, value_parser = one_of::<VectorType>(VECTOR_TYPES))]
     vector_type: Option<VectorType>,
-    /// Data layout (default: hash). With `hash`, each namespace is stored on one shard. With
+    /// Data layout (default: hash). With `hash`, entries are sharded by namespace. With
     /// `reference`, every group stores a full copy of the collection.
     #[arg(long, value_parser = one_of::<Distribution>(DISTRIBUTIONS))]
     distribution: Option<Distribution>,

@@ -1,26 +1,49 @@
-//! `atoll namespace`: lists, shows, locates and deletes the namespaces of a collection.
+//! `atoll namespace`: lists, shows, locates and deletes the namespaces of a collection, and
+//! isolates and spreads them.
 
 use crate::commands::CollectionSelector;
+use crate::commands::admin::reshard::{IsolateArgs, SpreadArgs};
 use crate::commands::confirm::Confirmation;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_table, or_dash, pluralize, print_stderr};
 use atoll_client::{Client, path};
 use atoll_proto::Namespace;
+use atoll_proto::api::admin::ShardList;
 use atoll_proto::api::entry::{DeleteResponse, NamespaceInfo, NamespacePage};
 use atoll_proto::types::limits;
+use serde_json::json;
 
 /// Subcommands of `atoll namespace`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum NamespaceCommand {
     /// List the namespaces that contain entries, with their entry counts.
     List(ListNamespacesArgs),
-    /// Show a namespace's entry count, shard, group and PostgreSQL schema.
+    /// Show a namespace's entry count, shards, group and PostgreSQL schema.
     Show(NamespaceArgs),
-    /// Show the shard that a namespace hashes to, even if the namespace is empty or its worker is
-    /// down.
+    /// Show a namespace's shards, even if the namespace is empty or its worker is down.
     ///
-    /// The shard is the same in every collection, except that reference collections have no shards.
+    /// The shards are the same in every collection, except that reference collections have none.
     Locate(NamespaceArgs),
+    /// Give a namespace a shard of its own, and wait for the job to finish.
+    ///
+    /// The job applies to all hash-distributed collections. Searches and writes continue, except for
+    /// a short write pause. The job also copies the rest of the namespace's current shard, so that
+    /// shard's group needs free disk space. Ctrl-C only stops the progress display.
+    ///
+    /// To undo it, run `atoll namespace spread` with `--shards 1`.
+    ///
+    /// Example: `atoll namespace isolate acme --to g4`
+    Isolate(IsolateArgs),
+    /// Distribute a namespace over several shards by key, and wait for the job to finish.
+    ///
+    /// The job applies to all hash-distributed collections, and places the shards on different
+    /// groups if possible. Searches and writes continue, except for a short write pause. Ctrl-C only
+    /// stops the progress display.
+    ///
+    /// Afterwards, the namespace's batches, updates and deletes are atomic only per shard.
+    ///
+    /// Example: `atoll namespace spread acme --shards 4`
+    Spread(SpreadArgs),
     /// Permanently delete a namespace's entries from one collection.
     Delete {
         #[command(flatten)]
@@ -64,8 +87,10 @@ impl NamespaceCommand {
     pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         match self {
             Self::List(args) => list(args, client, output).await,
-            Self::Show(args) => show(&args, client, output, true).await,
-            Self::Locate(args) => show(&args, client, output, false).await,
+            Self::Show(args) => show(&args, client, output).await,
+            Self::Locate(args) => locate(&args, client, output).await,
+            Self::Isolate(args) => args.run(client, output).await,
+            Self::Spread(args) => args.run(client, output).await,
             Self::Delete { args, confirmation } => {
                 confirmation.prompt_on_terminal(&format!(
                     "Permanently delete all entries of namespace {} from collection {}?",
@@ -124,15 +149,54 @@ async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> 
     Ok(())
 }
 
-async fn show(args: &NamespaceArgs, client: &Client, output: &CliOutput, with_count: bool) -> Result<(), CommandError> {
+async fn show(args: &NamespaceArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let response = client.get(&path::namespace(&args.collection.collection, &args.namespace)).await?;
     output.print_response(&response, |info: NamespaceInfo| {
         let mut header = vec!["NAMESPACE", "SHARD>", "GROUP", "SCHEMA"];
-        let mut row = vec![info.namespace.to_string(), or_dash(info.shard), info.group, info.schema];
-        if with_count {
-            header.push("ENTRIES>");
-            row.push(or_dash(info.count));
+        let mut row = vec![info.namespace.to_string()];
+        if info.shards.len() > 1 {
+            print_stderr("the namespace is spread by key; `atoll namespace locate` shows each shard's group");
+            header = vec!["NAMESPACE", "SHARDS"];
+            row.push(info.shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
+        } else {
+            row.extend([or_dash(info.shard), info.group, info.schema]);
         }
+        header.push("ENTRIES>");
+        row.push(or_dash(info.count));
         format_table(&header, [row])
     })
+}
+
+/// Prints each shard of a namespace with its group and schema.
+async fn locate(args: &NamespaceArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+    let info: NamespaceInfo =
+        client.get(&path::namespace(&args.collection.collection, &args.namespace)).await?.json()?;
+    // The response describes only the first shard.
+    let mut places = vec![(info.shard, Some(info.group), Some(info.schema))];
+    if info.shards.len() > 1 {
+        let listed = match client.get("/v1/admin/shards").await {
+            Ok(response) => response.json::<ShardList>()?.shards,
+            Err(error) => {
+                print_stderr(format_args!("cannot list the other shards' groups, which needs an admin key: {error}"));
+                Vec::new()
+            }
+        };
+        places.extend(info.shards.iter().skip(1).map(|id| {
+            let found = listed.iter().find(|shard| shard.shard == *id);
+            (Some(*id), found.map(|shard| shard.group.clone()), found.map(|shard| shard.schema.clone()))
+        }));
+    }
+    if output.json {
+        // A reference collection has no shards.
+        let shards: Vec<serde_json::Value> = places
+            .iter()
+            .filter(|(shard, _, _)| shard.is_some())
+            .map(|(shard, group, schema)| json!({"shard": shard, "group": group, "schema": schema}))
+            .collect();
+        return output.print_line(json!({"namespace": args.namespace, "shards": shards}));
+    }
+    let rows = places
+        .into_iter()
+        .map(|(shard, group, schema)| [args.namespace.to_string(), or_dash(shard), or_dash(group), or_dash(schema)]);
+    output.print_line(format_table(&["NAMESPACE", "SHARD>", "GROUP", "SCHEMA"], rows))
 }

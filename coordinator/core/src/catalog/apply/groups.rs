@@ -31,9 +31,11 @@ impl Catalog {
             return CommandOutcome::Rejected(rejection);
         }
         let Some(group) = self.groups.remove(&id) else { return CommandOutcome::Unchanged };
-        // Drop the cleanup tasks for this group's servers. Only a lost group can still have any.
+        // Drop the cleanup tasks that no remaining group has. Only a lost group can still have any.
+        // This never releases a retired schema early: an open job's shards cannot move, so every
+        // target group of a job that has switched still owns a shard and cannot be removed.
         for job in self.moves.values_mut().filter(|job| job.phase.is_terminal()) {
-            job.cleanups = cleanups_on_other_groups(job, id).collect();
+            job.cleanups = cleanups_on(job, |group| self.groups.contains_key(&group)).collect();
         }
         let members = group.members.iter().filter_map(|member| self.workers.remove(member));
         let workers = members.map(|worker| RemovedWorker {
@@ -60,13 +62,13 @@ impl Catalog {
         if shards > 0 {
             return Some(CommandRejection::GroupHoldsShards { group: name, shards });
         }
-        // Even a lost group must stay until the move's other group has cleaned up, because that
-        // cleanup needs both groups in the catalog.
-        let is_abandoned =
-            |job: &MoveJob| lost && job.phase.is_terminal() && cleanups_on_other_groups(job, id).next().is_none();
-        let blocks_removal = |job: &MoveJob| job.is_open() && [job.from, job.to].contains(&id) && !is_abandoned(job);
+        // Even a lost group must stay until a move's other group has cleaned up, because removing a
+        // subscription needs both groups in the catalog. A resharding job's groups clean up alone.
+        let needs_group = |job: &MoveJob| !job.is_reshard() && cleanups_on(job, |group| group != id).next().is_some();
+        let is_abandoned = |job: &MoveJob| lost && job.phase.is_terminal() && !needs_group(job);
+        let blocks_removal = |job: &MoveJob| job.is_open() && job.involves_group(id) && !is_abandoned(job);
         if let Some((id, job)) = self.moves.iter().find(|(_, job)| blocks_removal(job)) {
-            return Some(CommandRejection::GroupHasMove { group: name, id: *id, shard: job.shard });
+            return Some(CommandRejection::GroupHasMove { group: name, id: *id, shard: job.shard() });
         }
         // Every group has a copy of each reference collection, and the oldest group's is
         // authoritative. See `RoutingTable::reference`.
@@ -102,13 +104,9 @@ impl Catalog {
     }
 }
 
-/// Returns the move's pending cleanup tasks that run on groups other than `group`.
-fn cleanups_on_other_groups(job: &MoveJob, group: GroupId) -> impl Iterator<Item = CleanupItem> {
-    let is_on_other_group = move |cleanup: &&CleanupItem| match cleanup {
-        CleanupItem::Publication | CleanupItem::RetiredSchema => job.from != group,
-        CleanupItem::Subscription | CleanupItem::Copy => job.to != group,
-    };
-    job.cleanups.iter().filter(is_on_other_group).copied()
+/// Returns the move's pending cleanup tasks that run on at least one of the selected groups.
+fn cleanups_on(job: &MoveJob, is_selected: impl Fn(GroupId) -> bool) -> impl Iterator<Item = CleanupItem> {
+    job.cleanups.iter().copied().filter(move |cleanup| job.groups(cleanup.side()).into_iter().any(&is_selected))
 }
 
 #[cfg(test)]

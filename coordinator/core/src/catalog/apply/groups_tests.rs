@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::catalog::CatalogCommand;
 use crate::catalog::testing::{self, worker};
+use crate::catalog::{CatalogCommand, RegistrationEffect};
 use crate::moves::{CleanupItem, PhaseResult};
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::agent::PostgresAddress;
@@ -259,4 +259,17 @@ fn expect_next_copy_stale(rejection: CommandRejection) -> StaleCopyDetails {
         panic!("unexpected rejection: {rejection}")
     };
     StaleCopyDetails { group, name, next }
+}
+
+#[test]
+fn registration_effect_is_known_without_applying_it() {
+    let catalog = catalog();
+    let heartbeat = RegistrationEffect::Unchanged { worker: WorkerId(3), group: SECOND };
+    assert_eq!(catalog.check_registration(&worker("w3")), heartbeat);
+    let moved = WorkerRegistration { agent_url: "http://elsewhere:1".to_owned(), ..worker("w3") };
+    assert_eq!(catalog.check_registration(&moved), RegistrationEffect::Update { worker: WorkerId(3) });
+    assert_eq!(catalog.check_registration(&worker("w5")), RegistrationEffect::Admit);
+    let impostor = WorkerRegistration { uid: "another agent".to_owned(), ..worker("w3") };
+    let name_taken = CommandRejection::NameTaken { name: "w3".to_owned() };
+    assert_eq!(catalog.check_registration(&impostor), RegistrationEffect::Rejected(name_taken));
 }

@@ -8,6 +8,7 @@ mod moves;
 mod rebalance;
 pub(crate) mod reference_copies;
 mod replication;
+mod reshard;
 pub(crate) mod schedule;
 
 use super::{
@@ -24,6 +25,19 @@ use atoll_proto::{
     WorkerId,
 };
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The effect that a worker's registration has on the catalog.
+#[derive(Debug, Clone, PartialEq)]
+pub enum RegistrationEffect {
+    /// The registration is a heartbeat, which needs no Raft log entry.
+    Unchanged { worker: WorkerId, group: GroupId },
+    /// The registration changes an existing worker.
+    Update { worker: WorkerId },
+    /// The registration adds a worker.
+    Admit,
+    /// The registration is invalid and changes nothing.
+    Rejected(CommandRejection),
+}
 
 impl Catalog {
     /// Applies the command in the Raft log entry at `index`.
@@ -48,7 +62,7 @@ impl Catalog {
             } => {
                 let cluster = ClusterParameters {
                     id: cluster_id,
-                    hash: crate::ring::HASH_FUNCTION.to_owned(),
+                    hash: atoll_proto::types::ring::HASH_FUNCTION.to_owned(),
                     shard_count,
                     initial_groups,
                     replicas: replicas.max(1),
@@ -76,6 +90,9 @@ impl Catalog {
             }
             CatalogCommand::StartMove { token, shard, to, max_write_pause_ms } => {
                 self.start_move(version, token, shard, to, max_write_pause_ms)
+            }
+            CatalogCommand::StartReshard { token, request, max_write_pause_ms } => {
+                self.start_reshard(version, token, &request, max_write_pause_ms)
             }
             CatalogCommand::AdvanceMove { id, decided_at, to, phase_result } => {
                 self.advance_move(version, id, decided_at, to, phase_result)
@@ -164,61 +181,77 @@ impl Catalog {
     }
 
     fn register_worker(&mut self, version: u64, registration: WorkerRegistration) -> CommandOutcome {
-        if self.cluster.is_none() {
-            return CommandOutcome::Rejected(CommandRejection::NotInitialized);
-        }
-        // Check this before the lookup by name, because another worker may have reused the name.
-        if let Some(rejection) = self.check_not_removed(&registration) {
-            return CommandOutcome::Rejected(rejection);
-        }
-        if let Some(rejection) = self.check_replication_support(&registration) {
-            return CommandOutcome::Rejected(rejection);
-        }
-        let existing = self.workers.iter().find(|(_, existing)| existing.name == registration.name).map(|(id, _)| *id);
-        match existing {
-            Some(id) => self.update_worker(version, id, registration),
-            None => self.admit_worker(version, registration),
+        match self.check_registration(&registration) {
+            RegistrationEffect::Rejected(rejection) => CommandOutcome::Rejected(rejection),
+            // Keep the version, so that heartbeats do not make coordinators rebuild their routing
+            // tables.
+            RegistrationEffect::Unchanged { .. } => CommandOutcome::Unchanged,
+            RegistrationEffect::Update { worker } => self.update_worker(version, worker, registration),
+            RegistrationEffect::Admit => self.admit_worker(version, registration),
         }
     }
 
-    /// Handles a registration under an existing name: a heartbeat, changed details, or a new agent
+    /// Returns the effect that [`CatalogCommand::RegisterWorker`] would have. Every heartbeat calls
+    /// this, so it must not copy the catalog.
+    pub fn check_registration(&self, registration: &WorkerRegistration) -> RegistrationEffect {
+        if self.cluster.is_none() {
+            return RegistrationEffect::Rejected(CommandRejection::NotInitialized);
+        }
+        // Check for a removal before the lookup by name, because another worker may have reused the
+        // name.
+        let rejection = self.check_not_removed(registration).or_else(|| self.check_replication_support(registration));
+        if let Some(rejection) = rejection {
+            return RegistrationEffect::Rejected(rejection);
+        }
+        let Some((worker, existing)) = self.worker(&registration.name) else {
+            let name = requested_group_name(registration);
+            let group = self.groups.values().find(|group| group.name == name);
+            let rejection = group.and_then(|group| self.check_group_capacity(group));
+            return rejection.map_or(RegistrationEffect::Admit, RegistrationEffect::Rejected);
+        };
+        if let Some(rejection) = self.check_worker_update(worker, registration) {
+            return RegistrationEffect::Rejected(rejection);
+        }
+        if *existing == updated_worker(existing, registration.clone()) {
+            return RegistrationEffect::Unchanged { worker, group: existing.group };
+        }
+        RegistrationEffect::Update { worker }
+    }
+
+    /// Checks a registration under an existing name: a heartbeat, changed details, or a new agent
     /// that replaces a lost member.
-    fn update_worker(&mut self, version: u64, id: WorkerId, registration: WorkerRegistration) -> CommandOutcome {
+    fn check_worker_update(&self, id: WorkerId, registration: &WorkerRegistration) -> Option<CommandRejection> {
         let before = &self.workers[&id];
         let name = registration.name.to_string();
-        let group = before.group;
+        let group = &self.groups[&before.group];
         let is_new_agent = before.uid != registration.uid;
         if before.replaced_uids.contains(&registration.uid) {
-            return CommandOutcome::Rejected(CommandRejection::WorkerReplaced { name });
+            return Some(CommandRejection::WorkerReplaced { name });
         }
-        if is_new_agent && !self.is_replaceable(&self.groups[&group], id) {
-            return CommandOutcome::Rejected(CommandRejection::NameTaken { name });
+        if is_new_agent && !self.is_replaceable(group, id) {
+            return Some(CommandRejection::NameTaken { name });
         }
         let same_data = before.server_info.system_identifier == registration.server_info.system_identifier;
-        if !same_data && !is_new_agent && !self.is_clone_of_member(&self.groups[&group], id, &registration.server_info)
-        {
-            return CommandOutcome::Rejected(CommandRejection::DataDirectoryChanged {
+        if !same_data && !is_new_agent && !self.is_clone_of_member(group, id, &registration.server_info) {
+            return Some(CommandRejection::DataDirectoryChanged {
                 name,
                 expected: before.server_info.system_identifier.clone(),
-                actual: registration.server_info.system_identifier,
+                actual: registration.server_info.system_identifier.clone(),
             });
         }
-        let group_name = &self.groups[&group].name;
-        if registration.group.as_ref().is_some_and(|requested| requested != group_name) {
-            return CommandOutcome::Rejected(CommandRejection::GroupMismatch { name, group: group_name.to_string() });
+        if registration.group.as_ref().is_some_and(|requested| *requested != group.name) {
+            return Some(CommandRejection::GroupMismatch { name, group: group.name.to_string() });
         }
-        let mut replaced_uids = before.replaced_uids.clone();
-        replaced_uids.extend(is_new_agent.then(|| before.uid.clone()));
-        let follows_primary = registration.follows_primary;
-        let after = Worker { replaced_uids, ..new_worker(registration, group) };
-        if *before == after {
-            // Keep the version, so that heartbeats do not make coordinators rebuild their routing
-            // tables.
-            return CommandOutcome::Unchanged;
-        }
-        let address_changed = before.postgres != after.postgres;
+        None
+    }
+
+    fn update_worker(&mut self, version: u64, id: WorkerId, registration: WorkerRegistration) -> CommandOutcome {
+        let before = &self.workers[&id];
+        let group = before.group;
+        let has_failed_over = registration.follows_primary && before.postgres != registration.postgres;
+        let after = updated_worker(before, registration);
         self.workers.insert(id, after);
-        if follows_primary && address_changed {
+        if has_failed_over {
             self.record_external_failover(version, group);
         }
         CommandOutcome::WorkerRegistered { worker: id, group }
@@ -227,14 +260,8 @@ impl Catalog {
     /// Adds a new worker. It joins or creates the requested group, or else one named after itself.
     fn admit_worker(&mut self, version: u64, registration: WorkerRegistration) -> CommandOutcome {
         let id = WorkerId(version);
-        let group_name = match &registration.group {
-            Some(name) => name.clone(),
-            None => GroupName::parse(registration.name.as_str()).expect("worker and group names have the same syntax"),
-        };
+        let group_name = requested_group_name(&registration);
         let existing = self.groups.iter().find(|(_, group)| group.name == group_name);
-        if let Some(rejection) = existing.and_then(|(_, group)| self.check_group_capacity(group)) {
-            return CommandOutcome::Rejected(rejection);
-        }
         let group = match existing.map(|(group, _)| *group) {
             Some(group) => {
                 self.join_group(version, group, id);
@@ -369,6 +396,19 @@ impl Catalog {
         }
         CommandOutcome::Done
     }
+}
+
+fn requested_group_name(registration: &WorkerRegistration) -> GroupName {
+    match &registration.group {
+        Some(name) => name.clone(),
+        None => GroupName::parse(registration.name.as_str()).expect("worker and group names have the same syntax"),
+    }
+}
+
+fn updated_worker(before: &Worker, registration: WorkerRegistration) -> Worker {
+    let mut replaced_uids = before.replaced_uids.clone();
+    replaced_uids.extend((before.uid != registration.uid).then(|| before.uid.clone()));
+    Worker { replaced_uids, ..new_worker(registration, before.group) }
 }
 
 fn new_worker(registration: WorkerRegistration, group: GroupId) -> Worker {

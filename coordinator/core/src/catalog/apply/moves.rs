@@ -3,12 +3,11 @@
 //! A move is open while it is in progress or has cleanup left. A shard's generation increases with
 //! each change of owner, and is part of its schema's name.
 
-use crate::catalog::{Catalog, CommandOutcome, CommandRejection, Placement};
-use crate::moves::{CleanupItem, MoveJob, PhaseResult};
+use crate::catalog::{Catalog, CommandOutcome, CommandRejection, Placement, ReshardedShard};
+use crate::moves::{CleanupItem, MoveJob, MoveSource, MoveTarget, PhaseResult};
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::{CatalogVersion, CollectionName, Distribution, Durability, Generation, GroupId, MoveId, ShardId};
-use std::collections::BTreeSet;
 
 /// The number of finished moves that the catalog retains for display. Older ones are pruned when a
 /// move starts.
@@ -23,56 +22,66 @@ impl Catalog {
         to: GroupId,
         max_write_pause_ms: u32,
     ) -> CommandOutcome {
-        if let Some((id, _)) = self.moves.iter().find(|(_, job)| job.token == token) {
-            return CommandOutcome::MoveStarted { id: *id };
+        if let Some(id) = self.move_with_token(&token) {
+            return CommandOutcome::MoveStarted { id };
         }
-        let Some(placement) = self.placements.get(&shard).copied() else {
-            return CommandOutcome::Rejected(CommandRejection::NoSuchShard { shard });
+        let Placement { group, generation } = match self.check_move(shard, to) {
+            Ok(placement) => placement,
+            Err(rejection) => return CommandOutcome::Rejected(rejection),
         };
-        let Some(target) = self.groups.get(&to) else {
-            return CommandOutcome::Rejected(CommandRejection::NoSuchGroup { group: to.to_string() });
-        };
-        if placement.group == to {
-            return CommandOutcome::Rejected(CommandRejection::AlreadyOwner { shard, group: target.name.to_string() });
-        }
-        if target.state == GroupState::Draining {
-            return CommandOutcome::Rejected(CommandRejection::GroupDraining { group: target.name.to_string() });
-        }
-        if let Some((id, job)) = self.moves.iter().find(|(_, job)| job.shard == shard && job.is_open()) {
-            return CommandOutcome::Rejected(match job.phase.is_terminal() {
-                false => CommandRejection::MoveInProgress { id: *id, shard },
-                true => CommandRejection::MoveCleanupPending { id: *id, shard },
-            });
-        }
-        if let Some(rejection) = self.check_shards_movable() {
-            return CommandOutcome::Rejected(rejection);
-        }
-        // The new generation must exceed that of every earlier move of this shard, even an aborted
-        // one.
-        let issued = self.moves.values().filter(|job| job.shard == shard).map(|job| job.target_generation);
-        let highest = issued.chain([placement.generation]).max().unwrap_or(placement.generation);
+        let sources = vec![MoveSource { shard, group, generation }];
+        let targets = vec![MoveTarget { shard, group: to, range: self.shard_range(shard) }];
         let job = MoveJob {
-            token,
-            shard,
-            from: placement.group,
-            to,
-            source_generation: placement.generation,
-            target_generation: Generation(highest.0 + 1),
-            phase: MovePhase::Planned,
-            changed_at: CatalogVersion(version),
-            max_write_pause_ms,
-            verified: false,
-            attempts: 0,
-            write_pause_ms: None,
-            rows: None,
-            subscription: None,
+            target_generation: Generation(self.highest_generation(&[shard]).0 + 1),
             empties_ephemeral: self.empties_ephemeral(),
-            error: None,
-            cleanups: BTreeSet::new(),
+            ..MoveJob::new(token, sources, targets, generation, CatalogVersion(version), max_write_pause_ms)
         };
-        self.moves.insert(MoveId(version), job);
+        self.insert_move(MoveId(version), job)
+    }
+
+    /// Returns the placement of a shard that may move to group `to`.
+    fn check_move(&self, shard: ShardId, to: GroupId) -> Result<Placement, CommandRejection> {
+        let placement = *self.placements.get(&shard).ok_or(CommandRejection::NoSuchShard { shard })?;
+        if placement.group == to {
+            return Err(CommandRejection::AlreadyOwner { shard, group: self.group_name(to) });
+        }
+        self.check_target_group(to)?;
+        self.check_no_open_move(shard)?;
+        self.check_shards_movable().map_or(Ok(placement), Err)
+    }
+
+    pub(super) fn move_with_token(&self, token: &str) -> Option<MoveId> {
+        self.moves.iter().find(|(_, job)| job.token == token).map(|(id, _)| *id)
+    }
+
+    pub(super) fn check_target_group(&self, id: GroupId) -> Result<(), CommandRejection> {
+        let group = self.groups.get(&id).ok_or_else(|| CommandRejection::NoSuchGroup { group: id.to_string() })?;
+        match group.state == GroupState::Draining {
+            true => Err(CommandRejection::GroupDraining { group: group.name.to_string() }),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn check_no_open_move(&self, shard: ShardId) -> Result<(), CommandRejection> {
+        match self.moves.iter().find(|(_, job)| job.involves_shard(shard) && job.is_open()) {
+            Some((id, job)) if job.phase.is_terminal() => Err(CommandRejection::MoveCleanupPending { id: *id, shard }),
+            Some((id, _)) => Err(CommandRejection::MoveInProgress { id: *id, shard }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the highest generation that any of the shards has had or was offered, even by an
+    /// aborted move. A new generation must exceed it.
+    pub(super) fn highest_generation(&self, shards: &[ShardId]) -> Generation {
+        let jobs = self.moves.values().filter(|job| shards.iter().any(|shard| job.involves_shard(*shard)));
+        let placed = shards.iter().filter_map(|shard| self.placements.get(shard)).map(|placement| placement.generation);
+        jobs.map(|job| job.target_generation).chain(placed).max().unwrap_or(Generation(1))
+    }
+
+    pub(super) fn insert_move(&mut self, id: MoveId, job: MoveJob) -> CommandOutcome {
+        self.moves.insert(id, job);
         self.prune_finished_moves();
-        CommandOutcome::MoveStarted { id: MoveId(version) }
+        CommandOutcome::MoveStarted { id }
     }
 
     pub(super) fn advance_move(
@@ -92,11 +101,27 @@ impl Catalog {
             return CommandOutcome::Unchanged;
         };
         if to == MovePhase::Switching {
-            self.placements.insert(next.shard, Placement { group: next.to, generation: next.target_generation });
+            self.switch_placements(&next);
         }
         self.record_move_in_run(id, &next);
         self.moves.insert(id, next);
         CommandOutcome::Done
+    }
+
+    /// Replaces all of a job's sources by all of its targets.
+    fn switch_placements(&mut self, job: &MoveJob) {
+        for source in &job.sources {
+            self.placements.remove(&source.shard);
+        }
+        for target in &job.targets {
+            self.placements.insert(target.shard, Placement { group: target.group, generation: job.target_generation });
+        }
+        if job.is_reshard() {
+            self.layout.resharded.retain(|shard, _| !job.involves_shard(*shard));
+            for MoveTarget { shard, range, .. } in job.targets.iter().cloned() {
+                self.layout.resharded.insert(shard, ReshardedShard { range, changed_at: job.changed_at });
+            }
+        }
     }
 
     pub(super) fn cancel_move(&mut self, version: u64, id: MoveId) -> CommandOutcome {
@@ -123,7 +148,7 @@ impl Catalog {
     pub(super) fn abort_moves_involving(&mut self, version: u64, group: GroupId) {
         let name = self.group_name(group);
         let has_begun = |job: &MoveJob| job.phase.is_cancellable() && job.phase != MovePhase::Planned;
-        let is_affected = |job: &MoveJob| [job.from, job.to].contains(&group) && has_begun(job);
+        let is_affected = |job: &MoveJob| job.involves_group(group) && has_begun(job);
         for (_, job) in self.moves.iter_mut().filter(|(_, job)| is_affected(job)) {
             let error = Some(format!("the primary of group {name} changed during the move; start the move again"));
             let phase_result = PhaseResult { error, ..PhaseResult::default() };
@@ -147,14 +172,14 @@ impl Catalog {
 
     /// Returns the shard's move in progress, if any.
     pub fn active_move(&self, shard: ShardId) -> Option<(MoveId, &MoveJob)> {
-        let is_active = |(_, job): &(&MoveId, &MoveJob)| job.shard == shard && !job.phase.is_terminal();
+        let is_active = |(_, job): &(&MoveId, &MoveJob)| job.involves_shard(shard) && !job.phase.is_terminal();
         self.moves.iter().find(is_active).map(|(id, job)| (*id, job))
     }
 
     /// Returns a rejection if a move in progress prevents changes to collections.
     pub(super) fn check_collections_mutable(&self) -> Option<CommandRejection> {
         let (id, job) = self.moves.iter().find(|(_, job)| job.blocks_collection_changes())?;
-        Some(CommandRejection::MoveInProgress { id: *id, shard: job.shard })
+        Some(CommandRejection::MoveInProgress { id: *id, shard: job.shard() })
     }
 
     /// Returns a rejection if no shard can move: an ephemeral collection exists, and the policy

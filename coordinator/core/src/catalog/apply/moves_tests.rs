@@ -50,7 +50,7 @@ fn ephemeral_collection_blocks_moves_unless_policy_empties_it() {
     assert_eq!(catalog.check_shards_movable(), None);
     assert_eq!(start(&mut catalog, 9), CommandOutcome::MoveStarted { id: MoveId(9) });
     catalog.apply(10, set_empties_ephemeral(false));
-    let spec = catalog.move_spec(MoveId(9)).unwrap();
+    let spec = catalog.move_spec(MoveId(9), GroupId(2)).unwrap();
     let copied: Vec<&str> = spec.copied_collections().map(|collection| collection.name.as_str()).collect();
     assert_eq!(
         (copied, spec.collections.len()),
@@ -65,7 +65,7 @@ fn policy_change_does_not_let_existing_move_discard_entries() {
     assert_eq!(start(&mut catalog, 5), CommandOutcome::MoveStarted { id: MoveId(5) });
     catalog.apply(6, set_empties_ephemeral(true));
     assert!(matches!(catalog.apply(7, put_ephemeral("memory_entries")), CommandOutcome::CollectionPut { .. }));
-    let spec = catalog.move_spec(MoveId(5)).unwrap();
+    let spec = catalog.move_spec(MoveId(5), GroupId(2)).unwrap();
     assert_eq!(
         spec.copied_collections().count(),
         1,

@@ -35,8 +35,8 @@ impl Catalog {
         let begin = CatalogCommand::BeginPlannedMove { run_began_at, move_index };
         // If the move will be skipped anyway, do not wait for its groups, which may never recover.
         let is_on_source = self.placements.get(&shard).is_some_and(|placement| placement.group == from);
-        let is_blocked =
-            self.check_shards_movable().is_some() || self.moves.values().any(|job| job.shard == shard && job.is_open());
+        let is_blocked = self.check_shards_movable().is_some()
+            || self.moves.values().any(|job| job.involves_shard(shard) && job.is_open());
         if !is_on_source || is_blocked || target.is_none_or(|group| group.state == GroupState::Draining) {
             return Some(begin);
         }
@@ -183,7 +183,8 @@ impl Catalog {
     }
 
     /// Returns the version of the last change to the groups or placements that plans are based on.
-    /// Placements change only through moves, or initially when a group registers.
+    /// Placements change only through moves and resharding jobs, which are both in `moves`, or
+    /// initially when a group registers.
     fn layout_changed_at(&self) -> CatalogVersion {
         let moves = self.moves.values().map(|job| job.changed_at);
         let groups = self.groups.iter().map(|(id, group)| CatalogVersion(id.0).max(group.state_changed_at));
@@ -237,6 +238,12 @@ fn skip_reason(rejection: &CommandRejection) -> MoveSkipReason {
         | CommandRejection::NameIsAlias { .. }
         | CommandRejection::AliasOfAlias { .. }
         | CommandRejection::CollectionHasAlias { .. }
+        | CommandRejection::ShardIndivisible { .. }
+        | CommandRejection::AlreadyDedicated { .. }
+        | CommandRejection::NotDedicated { .. }
+        | CommandRejection::InvalidSpread { .. }
+        | CommandRejection::TooManyShards
+        | CommandRejection::NoActiveGroup
         | CommandRejection::NoSuchMove { .. }
         | CommandRejection::TooLateToCancel { .. }
         | CommandRejection::RebalanceInProgress { .. }

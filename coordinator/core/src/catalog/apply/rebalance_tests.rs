@@ -105,7 +105,7 @@ fn planned_move_starts_once_and_next_starts_after_it_ends() {
     let CommandOutcome::Rejected(rejection) = catalog.apply(12, CatalogCommand::CancelMove { id }) else {
         panic!("a finished move was cancelled")
     };
-    assert!(rejection.to_string().ends_with("the shard is still on the source group"), "{rejection}");
+    assert!(rejection.to_string().ends_with("its shards are unchanged"), "{rejection}");
     assert_eq!(
         catalog.apply(12, request_state(RequestedRunState::Pause)),
         CommandOutcome::Rejected(CommandRejection::NoRebalance)

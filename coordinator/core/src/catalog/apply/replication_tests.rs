@@ -12,6 +12,7 @@ use crate::moves::PhaseResult;
 use crate::routing::{RoutingTable, ShardRoute};
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::moves::MovePhase;
+use atoll_proto::internal::moves::MoveTransport;
 use atoll_proto::internal::replication::{Incarnation, RestoreNonce};
 use atoll_proto::{Generation, MoveId};
 use std::sync::Arc;
@@ -273,9 +274,10 @@ fn move_spec_uses_current_primaries() {
     let started =
         catalog.apply(12, CatalogCommand::StartMove { token: "t".to_owned(), shard, to, max_write_pause_ms: 500 });
     let CommandOutcome::MoveStarted { id } = started else { panic!("not started: {started:?}") };
-    let spec = catalog.move_spec(id).unwrap();
-    assert_eq!(spec.source, catalog.workers[&WorkerId(3)].postgres);
-    assert_eq!(spec.target_system_id, "system of w6");
+    let spec = catalog.move_spec(id, to).unwrap();
+    assert_eq!(spec.source_addresses[&GROUP], catalog.workers[&WorkerId(3)].postgres);
+    let target_system_id = "system of w6".to_owned();
+    assert_eq!(spec.transport, MoveTransport::Subscription { target_system_id, subscription_oid: None });
 }
 
 /// Returns a catalog at version 11 in which the first shard is being copied to a second group.

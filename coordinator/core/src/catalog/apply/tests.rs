@@ -393,14 +393,15 @@ proptest! {
             catalog.groups.is_empty() || catalog.active_groups().next().is_some(), "at least one group must stay active"
         );
         for job in catalog.moves.values().filter(|job| job.is_open()) {
-            prop_assert!(catalog.groups.contains_key(&job.from) && catalog.groups.contains_key(&job.to), "{job:?}");
+            let groups = [job.source_group(), job.target_group()];
+            prop_assert!(groups.iter().all(|id| catalog.groups.contains_key(id)), "{job:?}");
         }
         for (shard, placement) in &catalog.placements {
             prop_assert!(*shard < ShardId(12) && catalog.groups.contains_key(&placement.group));
         }
         for (id, shard) in catalog.rebalance.iter().flat_map(|run| run.moves_in_progress()) {
             let job = &catalog.moves[&id];
-            prop_assert!(job.shard == shard && !job.phase.is_terminal());
+            prop_assert!(job.shard() == shard && !job.phase.is_terminal());
         }
         prop_assert!(catalog.placements.is_empty() || catalog.placements.len() == 12);
         let _ = crate::routing::RoutingTable::new(std::sync::Arc::new(catalog), None);

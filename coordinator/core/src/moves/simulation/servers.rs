@@ -1,293 +1,247 @@
-//! A model of a move's source and target servers, and of the effect of each command on them. It
-//! follows `docs/explanation/moves.md`.
+//! A model of each group's server, and of the effect of a source's commands on it. It follows
+//! `docs/explanation/moves.md` and `docs/explanation/resharding.md`.
 //!
-//! A *marker* is a numbered write on the source, whose arrival on the target shows that all earlier
-//! changes have arrived. A schema's name includes the *generation* (version number) of the shard's
-//! placement.
+//! A *marker* is a numbered write on a source, whose arrival on a target shows that all earlier
+//! changes have arrived.
 
-#![allow(clippy::wildcard_enum_match_arm)]
+use super::bugs::MoveBug;
+use super::target::TargetModel;
+use crate::catalog::Catalog;
+use crate::moves::MoveSide;
+use crate::routing::ShardRoute;
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, TableChecksum};
+use atoll_proto::{Generation, GroupId, ShardId};
+use std::collections::{BTreeMap, BTreeSet};
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::world::MoveBug;
-use atoll_proto::internal::moves::{MoveOperation, MoveResponse, TableChecksum};
-use std::collections::BTreeMap;
-
-/// Maps each key to the number of the write that last set it.
+/// Maps each row number to the number of the write that last set the row.
 pub(super) type Rows = BTreeMap<u8, u64>;
+pub(super) type SchemaName = (ShardId, Generation);
+pub(super) type CommandResult = Result<MoveResponse, String>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LogicalChange {
-    Put(u8, u64),
-    Delete(u8),
+    /// A row's new value, or `None` for a delete.
+    Write(u8, Option<u64>),
     Marker(u64),
 }
 
-/// The names that a shard's schema can have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SchemaName {
-    /// The name for the source's generation. The copy has it too, until the cutover.
-    Source,
-    /// The name for the target's generation.
-    Target,
-    /// A name that no coordinator routes to.
-    Retired,
+/// All groups' servers. Each has an entry in both maps, because it can be on both sides of a job.
+pub(super) struct Servers {
+    pub(super) hosts: BTreeMap<GroupId, Host>,
+    pub(super) targets: BTreeMap<GroupId, TargetModel>,
 }
 
-#[derive(Debug, Clone)]
-pub(super) struct SourceServer {
-    /// `None` once the retired schema has been dropped.
-    pub(super) shard: Option<(SchemaName, Rows)>,
-    /// A schema that was wrongly created under the retired schema's original name.
-    pub(super) recreated: Option<Rows>,
+/// A server's shards and its state as a source. A crash loses only `fence` and `snapshot`.
+#[derive(Debug, Default)]
+pub(super) struct Host {
+    pub(super) is_down: bool,
+    shards: BTreeMap<SchemaName, Rows>,
+    retired: BTreeMap<SchemaName, Rows>,
+    /// The fencing token: the highest phase version of any command so far.
+    newest_version: u64,
+    /// The job's sources on this server. Empty without a publication.
+    pub(super) published: Vec<SchemaName>,
+    /// The changes of the published schemas.
     pub(super) wal: Vec<LogicalChange>,
-    pub(super) has_publication: bool,
+    last_marker: u64,
     /// The write lock, if it is held: the phase version of its command, and the marker written
     /// under it.
     pub(super) fence: Option<(u64, u64)>,
-    /// The marker of the fence under which the schema was retired. `None` if it is not retired.
+    /// The marker of the fence under which the schemas were retired. `None` if they are not retired.
     retired_marker: Option<u64>,
-    /// The fencing token: the highest phase version of any command so far.
-    newest_version: u64,
-    marker: u64,
+    /// The marker and the rows of the snapshot that the last `Checksum` exported.
+    pub(super) snapshot: Option<(u64, Rows)>,
 }
 
-#[derive(Debug, Clone, Default)]
-pub(super) struct TargetServer {
-    pub(super) memory: TargetState,
-    /// The state that survives a crash.
-    disk: TargetState,
-    newest_version: u64,
-    pause_requested: bool,
-    /// The last marker applied before the pause, and the checksum at that point.
-    paused_at: Option<(u64, TableChecksum)>,
+pub(super) fn checksum<'a>(rows: impl IntoIterator<Item = (&'a u8, &'a u64)>) -> TableChecksum {
+    let hash = |(row, value): (&u8, &u64)| i128::from(xxh3_64(&((*value << 8) | u64::from(*row)).to_le_bytes()));
+    let hashes: Vec<i128> = rows.into_iter().map(hash).collect();
+    let hash_sum = hashes.iter().sum::<i128>().to_string();
+    TableChecksum { table: "t".to_owned(), rows: hashes.len() as u64, hash_sum }
 }
 
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct TargetState {
-    pub(super) copy: Option<(SchemaName, Rows)>,
-    pub(super) subscribed: bool,
-    /// The number of the source's WAL records that the copy reflects. `None` before the initial
-    /// copy.
-    pub(super) applied: Option<usize>,
-    indexed: bool,
-    marker: u64,
+/// Sets a row, or deletes it if `value` is `None`.
+pub(super) fn set_row(rows: &mut Rows, row: u8, value: Option<u64>) {
+    match value {
+        Some(value) => rows.insert(row, value),
+        None => rows.remove(&row),
+    };
 }
 
-type CommandResult = Result<MoveResponse, String>;
+impl Servers {
+    /// Returns servers with the catalog's shards, all empty.
+    pub(super) fn new(catalog: &Catalog) -> Self {
+        let mut hosts: BTreeMap<GroupId, Host> = catalog.groups.keys().map(|id| (*id, Host::default())).collect();
+        for (shard, placement) in &catalog.placements {
+            hosts.get_mut(&placement.group).unwrap().shards.insert((*shard, placement.generation), Rows::new());
+        }
+        Self { hosts, targets: catalog.groups.keys().map(|id| (*id, TargetModel::default())).collect() }
+    }
 
-fn stale_command() -> CommandResult {
-    Err("stale phase version".to_owned())
-}
+    pub(super) fn host(&mut self, group: GroupId) -> &mut Host {
+        self.hosts.get_mut(&group).unwrap()
+    }
 
-fn checksum(rows: &Rows) -> TableChecksum {
-    let mix = |key: u8, value: u64| (u64::from(key) + 1).wrapping_mul(0x9e37_79b9).wrapping_add(value).rotate_left(17);
-    let hash_sum = rows.iter().fold(0_u64, |hash_sum, (key, value)| hash_sum.wrapping_add(mix(*key, *value)));
-    TableChecksum { table: "t".to_owned(), rows: rows.len() as u64, hash_sum: hash_sum.to_string() }
-}
+    pub(super) fn target(&mut self, group: GroupId) -> &mut TargetModel {
+        self.targets.get_mut(&group).unwrap()
+    }
 
-impl SourceServer {
-    pub(super) fn new() -> Self {
-        Self {
-            shard: Some((SchemaName::Source, Rows::new())),
-            recreated: None,
-            wal: Vec::new(),
-            has_publication: false,
-            fence: None,
-            retired_marker: None,
-            newest_version: 0,
-            marker: 0,
+    pub(super) fn crash(&mut self, group: GroupId) {
+        let host = self.host(group);
+        (host.fence, host.snapshot) = (None, None);
+        self.target(group).crash();
+    }
+
+    /// Advances each subscription by one change.
+    pub(super) fn replicate(&mut self) {
+        for target in self.targets.values_mut() {
+            target.replicate(&self.hosts);
         }
     }
 
-    /// Crashes the agent or the server. The lock is released, and committed changes survive.
-    pub(super) fn crash(&mut self) {
-        self.fence = None;
+    /// Returns the table that a route names, or `None` if it is missing or its server is down.
+    pub(super) fn table(&self, route: &ShardRoute) -> Option<&Rows> {
+        let (host, name) = (&self.hosts[&route.group], (route.shard, route.generation));
+        host.shards.get(&name).or_else(|| self.targets[&route.group].table(name)).filter(|_| !host.is_down)
+    }
+
+    pub(super) fn is_writable(&self, route: &ShardRoute, bug: Option<MoveBug>) -> bool {
+        let host = &self.hosts[&route.group];
+        let is_locked = host.fence.is_some() && host.published.contains(&(route.shard, route.generation));
+        self.table(route).is_some() && (!is_locked || bug == Some(MoveBug::FenceAdmitsWrites))
+    }
+
+    /// Commits a client's write synchronously. The route's table must be writable.
+    pub(super) fn write(&mut self, route: &ShardRoute, row: u8, value: Option<u64>) {
+        let (host, name) = (self.host(route.group), (route.shard, route.generation));
+        if let Some(rows) = host.shards.get_mut(&name) {
+            set_row(rows, row, value);
+            if host.published.contains(&name) {
+                host.wal.push(LogicalChange::Write(row, value));
+            }
+        } else {
+            self.target(route.group).write(route.shard, row, value);
+        }
+    }
+
+    pub(super) fn execute(&mut self, side: MoveSide, command: &MoveCommand, bug: Option<MoveBug>) -> CommandResult {
+        let host = self.hosts.get_mut(&command.spec.group).unwrap();
+        let target = self.targets.get_mut(&command.spec.group).unwrap();
+        if host.is_down {
+            return Err("unreachable".to_owned());
+        }
+        if command.phase_version.0 < host.newest_version && bug != Some(MoveBug::StaleCommandsAccepted) {
+            return Err("stale phase version".to_owned());
+        }
+        host.newest_version = host.newest_version.max(command.phase_version.0);
+        match (command.operation, side) {
+            // An agent undoes both kinds of rename for either command.
+            (MoveOperation::UndoRetire | MoveOperation::UndoTakeOver, _) => {
+                (host.fence, host.retired_marker) = (None, None);
+                host.shards.append(&mut host.retired);
+                target.undo_take_over();
+                Ok(MoveResponse::done())
+            }
+            (_, MoveSide::Source) => host.execute(command, bug),
+            (_, MoveSide::Target) => target.execute(command, &self.hosts, bug),
+        }
+    }
+
+    /// Checks that an ended job has left exactly the catalog's shards, and resets the job's state.
+    pub(super) fn finish_job(&mut self, catalog: &Catalog) -> Result<(), String> {
+        for (group, host) in &mut self.hosts {
+            if !host.published.is_empty() || !host.retired.is_empty() || host.fence.is_some() {
+                return Err(format!("group {group} still has a publication, a retired schema or a lock"));
+            }
+            let mut shards = std::mem::take(&mut host.shards);
+            shards.extend(std::mem::take(self.targets.get_mut(group).unwrap()).into_shards()?);
+            let placed = catalog.placements.iter().filter(|(_, placement)| placement.group == *group);
+            let placed: BTreeSet<SchemaName> = placed.map(|(id, placement)| (*id, placement.generation)).collect();
+            if !shards.keys().eq(&placed) {
+                return Err(format!("group {group} has the schemas {:?} instead of {placed:?}", shards.keys()));
+            }
+            *host = Host { shards, ..Host::default() };
+        }
+        Ok(())
+    }
+}
+
+impl Host {
+    /// Returns the current rows of all published schemas.
+    pub(super) fn source_rows(&self) -> Result<Rows, String> {
+        if self.is_down || self.published.is_empty() {
+            return Err("the source is unavailable".to_owned());
+        }
+        let mut rows = Rows::new();
+        for name in &self.published {
+            rows.extend(self.shards.get(name).ok_or("the source's schema is missing")?);
+        }
+        Ok(rows)
+    }
+
+    /// Returns the rows that were written or deleted between 2 markers.
+    pub(super) fn changed_rows(&self, after: u64, until: u64) -> Vec<u8> {
+        let changes = self.wal.iter().skip_while(|change| **change != LogicalChange::Marker(after));
+        let changes = changes.take_while(|change| **change != LogicalChange::Marker(until));
+        changes.filter_map(|change| if let LogicalChange::Write(row, _) = change { Some(*row) } else { None }).collect()
     }
 
     fn write_marker(&mut self) -> u64 {
-        self.marker += 1;
-        self.wal.push(LogicalChange::Marker(self.marker));
-        self.marker
+        self.last_marker += 1;
+        self.wal.push(LogicalChange::Marker(self.last_marker));
+        self.last_marker
     }
 
-    pub(super) fn execute(
-        &mut self,
-        operation: MoveOperation,
-        phase_version: u64,
-        bug: Option<MoveBug>,
-    ) -> CommandResult {
-        if phase_version < self.newest_version && bug != Some(MoveBug::StaleCommandsAccepted) {
-            return stale_command();
-        }
-        self.newest_version = self.newest_version.max(phase_version);
-        match operation {
-            MoveOperation::CreatePublication => self.has_publication = true,
-            MoveOperation::WriteMarker => {
-                return Ok(MoveResponse { marker: Some(self.write_marker()), ..MoveResponse::done() });
+    fn execute(&mut self, command: &MoveCommand, bug: Option<MoveBug>) -> CommandResult {
+        let (mut response, version) = (MoveResponse::done(), command.phase_version.0);
+        match command.operation {
+            MoveOperation::CreatePublication => {
+                self.published = command.spec.local_sources().map(|source| (source.shard, source.generation)).collect();
+                self.write_marker();
             }
+            MoveOperation::WriteMarker => response.marker = Some(self.write_marker()),
             MoveOperation::Checksum { .. } => {
-                let marker = self.write_marker();
-                let Some((_, rows)) = &self.shard else { return Err("no shard".to_owned()) };
-                return Ok(MoveResponse {
-                    marker: Some(marker),
-                    checksums: Some(vec![checksum(rows)]),
-                    ..MoveResponse::done()
-                });
+                let (rows, marker) = (self.source_rows()?, self.write_marker());
+                (response.marker, response.checksums) = (Some(marker), Some(vec![checksum(&rows)]));
+                self.snapshot = Some((marker, rows));
             }
             MoveOperation::Fence { .. } => {
-                if self.retired_marker.is_none()
-                    && self.fence.is_none_or(|(fence_version, _)| fence_version != phase_version)
-                {
-                    self.fence = Some((phase_version, self.write_marker()));
+                if self.retired_marker.is_none() && self.fence.is_none_or(|(locked_in, _)| locked_in != version) {
+                    self.fence = Some((version, self.write_marker()));
                 }
-                let marker = self.retired_marker.or(self.fence.map(|(_, marker)| marker));
-                return Ok(MoveResponse { marker, ..MoveResponse::done() });
+                response.marker = self.retired_marker.or(self.fence.map(|(_, marker)| marker));
             }
-            MoveOperation::RetireSchema => {
-                if self.retired_marker.is_none() {
-                    let Some((_, marker)) =
-                        self.fence.take().filter(|(fence_version, _)| *fence_version == phase_version)
-                    else {
-                        return Err("the lock was released".to_owned());
-                    };
-                    self.retired_marker = Some(marker);
-                    self.rename(SchemaName::Retired);
-                }
-            }
-            MoveOperation::UndoRetire => {
-                (self.fence, self.retired_marker) = (None, None);
-                self.rename(SchemaName::Source);
-            }
-            MoveOperation::DropPublication => self.has_publication = false,
-            MoveOperation::DropRetiredSchema => {
-                if self.shard.as_ref().is_some_and(|(name, _)| *name == SchemaName::Retired) {
-                    self.shard = None;
-                }
-            }
-            other => return Err(format!("not a source operation: {other:?}")),
+            MoveOperation::RetireSchema => self.retire(command, bug)?,
+            MoveOperation::DropPublication => (self.published, self.fence) = (Vec::new(), None),
+            MoveOperation::DropRetiredSchema => self.retired.clear(),
+            other => panic!("not a source operation: {other:?}"),
         }
-        Ok(MoveResponse::done())
+        Ok(response)
     }
 
-    fn rename(&mut self, to: SchemaName) {
-        if let Some((name, _)) = &mut self.shard {
-            *name = to;
+    fn retire(&mut self, command: &MoveCommand, bug: Option<MoveBug>) -> Result<(), String> {
+        let fence = self.fence.filter(|(locked_in, _)| *locked_in == command.phase_version.0);
+        let marker = self.retired_marker.or(fence.map(|(_, marker)| marker)).ok_or("the lock was released")?;
+        // A lock can be lost and taken again within a phase. The targets have received only the
+        // changes up to the marker that the leader knows.
+        if command.markers.get(&command.spec.group) != Some(&marker) && bug != Some(MoveBug::RetireIgnoresMarker) {
+            return Err("the lock was released and taken again".to_owned());
         }
-    }
-}
-
-impl TargetServer {
-    pub(super) fn crash(&mut self) {
-        self.memory = self.disk.clone();
-        (self.pause_requested, self.paused_at) = (false, None);
-    }
-
-    pub(super) fn flush(&mut self) {
-        self.disk = self.memory.clone();
-    }
-
-    /// Advances the subscription: performs the initial copy, or applies one change.
-    pub(super) fn replicate(&mut self, source: &SourceServer) {
-        let TargetState { copy, subscribed, applied, marker, .. } = &mut self.memory;
-        let (true, true, Some((name, rows))) = (*subscribed, source.has_publication, copy) else { return };
-        let Some(position) = applied else {
-            let Some((_, source_rows)) = &source.shard else { return };
-            *rows = source_rows.clone();
-            *applied = Some(source.wal.len());
-            return;
-        };
-        let Some(change) = source.wal.get(*position) else { return };
-        if *name == SchemaName::Target && !matches!(change, LogicalChange::Marker(_)) {
-            // Logical replication maps tables by name, so it stalls while the copy has the target's
-            // name.
-            return;
+        if self.retired_marker.replace(marker).is_some() {
+            return Ok(());
         }
-        match change {
-            LogicalChange::Marker(number) => {
-                if std::mem::take(&mut self.pause_requested) {
-                    self.paused_at = Some((*marker, checksum(rows)));
-                }
-                *marker = *number;
+        self.fence = None;
+        for name in &self.published {
+            let is_kept = command.spec.local_targets().any(|target| target.shard == name.0);
+            if is_kept && bug == Some(MoveBug::KeptSourceNotRetired) {
+                continue;
             }
-            LogicalChange::Put(key, value) => {
-                rows.insert(*key, *value);
-            }
-            LogicalChange::Delete(key) => {
-                rows.remove(key);
+            self.retired.extend(self.shards.remove_entry(name));
+            if bug == Some(MoveBug::RetiredSchemaRecreated) {
+                self.shards.insert(*name, Rows::new());
             }
         }
-        *applied = Some(*position + 1);
-    }
-
-    pub(super) fn execute(
-        &mut self,
-        operation: MoveOperation,
-        phase_version: u64,
-        bug: Option<MoveBug>,
-    ) -> CommandResult {
-        if phase_version < self.newest_version && bug != Some(MoveBug::StaleCommandsAccepted) {
-            return stale_command();
-        }
-        self.newest_version = self.newest_version.max(phase_version);
-        match operation {
-            MoveOperation::CreateSubscription => {
-                if self.memory.copy.is_none() {
-                    self.memory.copy = Some((SchemaName::Source, Rows::new()));
-                }
-                self.memory.subscribed = true;
-            }
-            MoveOperation::WaitForCopy if self.memory.applied.is_none() => return Ok(MoveResponse::pending(None)),
-            MoveOperation::WaitForCopy => return Ok(MoveResponse::done()),
-            MoveOperation::BuildIndexes => self.memory.indexed = true,
-            MoveOperation::WaitForMarker { marker } => {
-                let arrived = self.memory.marker >= marker || bug == Some(MoveBug::LastMarkerNotAwaited);
-                return Ok(if arrived { MoveResponse::done() } else { MoveResponse::pending(None) });
-            }
-            MoveOperation::PauseAtMarker => {
-                (self.pause_requested, self.paused_at) = (true, None);
-                return Ok(MoveResponse::done());
-            }
-            MoveOperation::ChecksumAt { marker } => {
-                let Some((previous_marker, table_checksum)) = self.paused_at.clone() else {
-                    // If the pause was requested again after the marker had passed, the wait for
-                    // another marker times out.
-                    let is_past = self.memory.marker >= marker;
-                    return if is_past {
-                        Err("timed out waiting for the marker".to_owned())
-                    } else {
-                        Ok(MoveResponse::pending(None))
-                    };
-                };
-                if previous_marker + 1 != marker {
-                    return Err("paused at the wrong marker".to_owned());
-                }
-                return Ok(MoveResponse { checksums: Some(vec![table_checksum]), ..MoveResponse::done() });
-            }
-            MoveOperation::TakeOver { marker, max_pause_ms: _ } => {
-                if self.memory.marker < marker && bug != Some(MoveBug::LastMarkerNotAwaited) {
-                    return Ok(MoveResponse::pending(None));
-                }
-                self.rename(SchemaName::Target);
-                if bug == Some(MoveBug::TargetNotFlushed) {
-                    // Only the rename is flushed, not the changes before it.
-                    if let (Some((name, _)), Some((current, _))) = (&mut self.disk.copy, &self.memory.copy) {
-                        *name = *current;
-                    }
-                    return Ok(MoveResponse::done());
-                }
-            }
-            MoveOperation::UndoTakeOver => self.rename(SchemaName::Source),
-            MoveOperation::DropSubscription => self.memory.subscribed = false,
-            MoveOperation::DropCopy => self.memory.copy = None,
-            other => return Err(format!("not a target operation: {other:?}")),
-        }
-        // Each remaining operation commits synchronously, which also flushes all earlier changes.
-        self.flush();
-        Ok(MoveResponse::done())
-    }
-
-    fn rename(&mut self, to: SchemaName) {
-        if let Some((name, _)) = &mut self.memory.copy {
-            *name = to;
-        }
+        Ok(())
     }
 }

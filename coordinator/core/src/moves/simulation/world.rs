@@ -1,167 +1,201 @@
-//! The state, network and main loop of the move simulation, and the check of its final state.
+//! The leaders, network and main loop of the move simulation.
 //!
-//! A run injects faults for `FAULT_STEPS`, then ends all faults and requires the move to finish.
-//!
-//! At the cutover, the source is *fenced* (locked against writes), writes a last *marker* for the
-//! target to wait for, and *retires* its schema by renaming it.
+//! A run injects faults for at most `FAULT_STEPS`, then ends all faults and requires the job to
+//! finish.
 
-#![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
-
-use super::servers::{LogicalChange, SchemaName, SourceServer, TargetServer};
+use super::bugs::MoveBug;
+use super::clients::Clients;
+use super::scenario::{INITIAL_SHARDS, ROW_COUNT, Scenario, WORKERS};
+use super::servers::{CommandResult, Servers};
 use crate::catalog::testing::{init, worker};
 use crate::catalog::{Catalog, CatalogCommand, CommandOutcome};
-use crate::moves::{MoveJob, MoveSide, MoveStep, PhaseProgress, next_step};
+use crate::moves::{CleanupItem, MoveJob, MoveSide, MoveStep, PhaseProgress, SideResponse, next_step};
 use atoll_proto::api::moves::MovePhase;
-use atoll_proto::internal::moves::{MoveOperation, MoveResponse};
-use atoll_proto::{CatalogVersion, CollectionId, Generation, GroupId, MoveId, ShardId};
-use std::collections::BTreeMap;
+use atoll_proto::internal::agent::WorkerRegistration;
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation};
+use atoll_proto::{CatalogVersion, CollectionId, GroupId, MoveId};
+use std::sync::Arc;
 
-const SHARD: ShardId = ShardId(1);
-const MOVE: MoveId = MoveId(10);
-/// The key of the row that corrupts the copy. Writers never use it.
-const CORRUPT_KEY: u8 = 200;
 /// The prefix of the error for a liveness failure, as opposed to a safety violation.
-pub(super) const STUCK_PREFIX: &str = "the move did not finish";
+pub(super) const STUCK_PREFIX: &str = "the job did not finish";
 const FAULT_STEPS: u32 = 1_500;
 const MAX_RECOVERY_STEPS: u32 = 20_000;
-
-/// A deliberate protocol bug, which the final check must detect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MoveBug {
-    /// The catalog accepts transitions that were decided in an earlier phase.
-    NoVersionCheck,
-    /// Servers ignore the fencing token.
-    StaleCommandsAccepted,
-    /// The cutover proceeds before the target has received the last marker.
-    LastMarkerNotAwaited,
-    /// The target becomes the owner before it has flushed the last changes.
-    TargetNotFlushed,
-    /// The source's rename is undone before the catalog has left `Fencing`.
-    UndoBeforeCommit,
-    /// Cleanup items are not recorded.
-    NoCleanupItems,
-    /// A cancelled move leaves the source's schema retired.
-    CancelSkipsUndo,
-    /// The reconciler recreates the schema that the source has retired.
-    RetiredSchemaRecreated,
-    /// The source accepts writes while it is fenced.
-    FenceAdmitsWrites,
-    /// Verification passes although the checksums differ.
-    MismatchIgnored,
-    /// Ownership switches before the target's schema is renamed.
-    SwitchBeforeTakeOver,
-}
-
-impl MoveBug {
-    pub(super) const ALL: [Self; 11] = [
-        Self::NoVersionCheck,
-        Self::StaleCommandsAccepted,
-        Self::LastMarkerNotAwaited,
-        Self::TargetNotFlushed,
-        Self::UndoBeforeCommit,
-        Self::NoCleanupItems,
-        Self::CancelSkipsUndo,
-        Self::RetiredSchemaRecreated,
-        Self::FenceAdmitsWrites,
-        Self::MismatchIgnored,
-        Self::SwitchBeforeTakeOver,
-    ];
-}
+/// The time after which a leader stops waiting for a proposal.
+const PROPOSE_TIMEOUT_MS: u64 = 5_000;
 
 struct MoveLeader {
-    /// This leader's copy of the job. A deposed leader's may be far behind.
-    job: MoveJob,
+    /// This leader's copy of the catalog. A deposed leader's may be far behind.
+    catalog: Arc<Catalog>,
     progress: PhaseProgress,
     phase_version: CatalogVersion,
-    /// The number of the message whose response this leader is waiting for.
-    awaited: Option<u64>,
+    awaited: Option<PendingCall>,
     is_stale: bool,
+}
+
+/// A proposal, or a command to all groups of a side, whose responses a leader is waiting for.
+struct PendingCall {
+    number: u64,
+    recipients: usize,
+    results: Vec<(GroupId, CommandResult)>,
 }
 
 #[derive(Clone)]
 enum MoveMessage {
-    Command { side: MoveSide, operation: MoveOperation, phase_version: u64 },
+    Command(MoveSide, Box<MoveCommand>),
     Proposal(Box<CatalogCommand>),
 }
 
 struct Envelope {
-    number: u64,
+    /// The call that waits for the response. `None` for a duplicate, and after a timeout.
+    call: Option<u64>,
     message: MoveMessage,
 }
 
 pub(super) struct MoveWorld {
     rng_state: u64,
     bug: Option<MoveBug>,
-    catalog: Catalog,
+    catalog: Arc<Catalog>,
     /// The Raft log index of the last catalog command.
     index: u64,
-    source: SourceServer,
-    target: TargetServer,
+    /// The current job.
+    id: MoveId,
+    servers: Servers,
+    clients: Clients,
     leaders: Vec<MoveLeader>,
     network: Vec<Envelope>,
-    last_message: u64,
-    last_write: u64,
-    /// For each key, the number of its last acknowledged write, and whether that was a delete.
-    acknowledged: BTreeMap<u8, (u64, bool)>,
-    /// Every placement that the shard has had, oldest first. The oldest serves as a stale view.
-    views: Vec<(GroupId, Generation)>,
-    corrupted: bool,
-    /// True once fault injection has ended.
-    healed: bool,
+    /// The messages that may arrive many phases later.
+    delayed: Vec<MoveMessage>,
+    last_call: u64,
+    /// One in this many messages is lost, as many are delayed, and as many responses are lost.
+    loss_period: u64,
+    is_corrupted: bool,
+    injects_faults: bool,
+}
+
+impl MoveLeader {
+    /// Returns the messages that send an operation to every group of a side.
+    fn commands(&self, id: MoveId, side: MoveSide, operation: MoveOperation, bug: Option<MoveBug>) -> Vec<MoveMessage> {
+        let job = &self.catalog.moves[&id];
+        let awaited_groups = match (bug, job.phase, side) {
+            (Some(MoveBug::LastMarkerNotAwaited), MovePhase::Fencing, MoveSide::Target) => 0,
+            (Some(MoveBug::OneSourceAwaited), MovePhase::Fencing, MoveSide::Target) => 1,
+            _ => usize::MAX,
+        };
+        let command = |group| MoveCommand {
+            cluster_id: String::new(),
+            phase_version: job.changed_at,
+            spec: self.catalog.move_spec(id, group).unwrap(),
+            operation,
+            markers: self.progress.markers.clone().into_iter().take(awaited_groups).collect(),
+        };
+        let groups = self.catalog.move_groups(job, side);
+        groups.into_iter().map(|group| MoveMessage::Command(side, Box::new(command(group)))).collect()
+    }
+
+    /// Records one group's result, and completes the awaited call if it was the last.
+    fn receive(&mut self, command: &MoveCommand, result: CommandResult) {
+        let mut call = self.awaited.take().unwrap();
+        call.results.push((command.spec.group, result));
+        if call.results.len() < call.recipients {
+            self.awaited = Some(call);
+            return;
+        }
+        match SideResponse::combine(call.results) {
+            Ok(response) => self.progress.record_response(command.operation, response, 5),
+            Err(reason) => self.progress.record_failure(command.operation, reason, 5),
+        }
+    }
 }
 
 impl MoveWorld {
     pub(super) fn new(seed: u64, bug: Option<MoveBug>) -> Self {
         let mut catalog = Catalog::default();
-        catalog.apply(2, init(4, 2));
-        catalog.apply(3, CatalogCommand::RegisterWorker(worker("w1")));
-        catalog.apply(4, CatalogCommand::RegisterWorker(worker("w2")));
+        catalog.apply(1, init(INITIAL_SHARDS, 2));
+        for (index, name) in (2..).zip(WORKERS) {
+            catalog.apply(index, CatalogCommand::RegisterWorker(worker(name)));
+        }
         catalog
-            .apply(5, CatalogCommand::MarkCollectionConverged { id: CollectionId(2), changed_at: CatalogVersion(2) });
-        let owner = catalog.placements[&SHARD];
-        let to = *catalog.groups.keys().find(|group| **group != owner.group).unwrap();
-        let start = CatalogCommand::StartMove { token: "t".to_owned(), shard: SHARD, to, max_write_pause_ms: 500 };
-        assert_eq!(catalog.apply(MOVE.0, start), CommandOutcome::MoveStarted { id: MOVE });
-        let mut world = Self {
+            .apply(5, CatalogCommand::MarkCollectionConverged { id: CollectionId(1), changed_at: CatalogVersion(1) });
+        let catalog = Arc::new(catalog);
+        Self {
             rng_state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678_9abc_def1,
             bug,
+            index: 5,
+            id: MoveId(0),
+            servers: Servers::new(&catalog),
+            clients: Clients::new(&catalog, bug),
             catalog,
-            index: MOVE.0,
-            source: SourceServer::new(),
-            target: TargetServer::default(),
             leaders: Vec::new(),
             network: Vec::new(),
-            last_message: 0,
-            last_write: 0,
-            acknowledged: BTreeMap::new(),
-            views: vec![(owner.group, owner.generation)],
-            corrupted: false,
-            healed: false,
-        };
-        world.elect_leader();
-        world
+            delayed: Vec::new(),
+            last_call: 0,
+            loss_period: [15, 30, 100][(seed % 3) as usize],
+            is_corrupted: false,
+            injects_faults: false,
+        }
     }
 
-    /// Runs the simulation, and returns true if the shard moved. Fails if the final state is
-    /// incorrect, or if the move does not finish.
-    pub(super) fn run(mut self) -> Result<bool, String> {
-        for _ in 0..FAULT_STEPS {
-            self.step();
+    /// Runs a scenario, and returns true if its job switched. Fails if a check fails, or if the job
+    /// does not finish.
+    pub(super) fn run(mut self, scenario: Scenario) -> Result<bool, String> {
+        for _ in 0..ROW_COUNT {
+            self.write()?;
         }
-        self.healed = true;
+        if let Some(prerequisite) = scenario.prerequisite()
+            && !self.run_job(prerequisite, 0)?
+        {
+            return Err(format!("{STUCK_PREFIX} without faults: {:?}", self.job()));
+        }
+        self.run_job(scenario, FAULT_STEPS)
+    }
+
+    fn run_job(&mut self, scenario: Scenario, fault_steps: u32) -> Result<bool, String> {
+        let before = self.catalog.placements.clone();
+        let start = scenario.command(self.clients.latest());
+        let outcome = self.apply(start);
+        let CommandOutcome::MoveStarted { id } = outcome else { panic!("{scenario:?} did not start: {outcome:?}") };
+        (self.id, self.injects_faults) = (id, true);
+        self.leaders.clear();
+        self.elect_leader();
+        for _ in 0..fault_steps {
+            if self.job().is_open() {
+                self.step()?;
+            }
+        }
+        self.recover()?;
+
+        let job = self.job();
+        let has_switched = self.catalog.placements != before;
+        if has_switched != (job.phase == MovePhase::Done) {
+            return Err(format!("the job is {}, but the placements are {:?}", job.phase, self.catalog.placements));
+        }
+        if self.bug.is_none() && !self.is_corrupted && job.error.as_deref().is_some_and(is_mismatch) {
+            return Err("an intact copy failed its verification".to_owned());
+        }
+        self.servers.finish_job(&self.catalog)?;
+        self.clients.check_final_state(&self.servers).map(|()| has_switched)
+    }
+
+    /// Ends all faults, and runs until the job has ended and every message has arrived.
+    fn recover(&mut self) -> Result<(), String> {
+        self.injects_faults = false;
+        self.servers.hosts.values_mut().for_each(|host| host.is_down = false);
         self.leaders.clear();
         self.elect_leader();
         for _ in 0..MAX_RECOVERY_STEPS {
-            if !self.job().is_open() && self.network.is_empty() {
-                return self.check_final_state();
+            if !self.job().is_open() {
+                self.network.extend(self.delayed.drain(..).map(|message| Envelope { call: None, message }));
+                if self.network.is_empty() {
+                    return Ok(());
+                }
             }
-            self.step();
+            self.step()?;
         }
         Err(format!("{STUCK_PREFIX}: {:?}", self.job()))
     }
 
     fn job(&self) -> &MoveJob {
-        &self.catalog.moves[&MOVE]
+        &self.catalog.moves[&self.id]
     }
 
     /// Returns a pseudo-random number in `0..n` (xorshift).
@@ -172,33 +206,78 @@ impl MoveWorld {
         self.rng_state % n
     }
 
+    fn random_index(&mut self, len: usize) -> usize {
+        self.random_below(len as u64) as usize
+    }
+
     fn one_in(&mut self, n: u64) -> bool {
         self.random_below(n) == 0
     }
 
-    fn step(&mut self) {
+    /// Returns true with probability 1/`period` while faults are injected.
+    fn has_fault(&mut self, period: u64) -> bool {
+        self.injects_faults && self.one_in(period)
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        let position = self.random_index(WORKERS.len());
+        let group = *self.catalog.groups.keys().nth(position).unwrap();
         match self.random_below(100) {
-            0..30 => self.step_leader(),
-            30..55 => self.deliver(),
+            0..25 => self.step_leader(),
+            25..53 => self.deliver(),
             // Replication must outpace the writers, or the copy would never catch up.
-            55..75 => (0..=self.random_below(6)).for_each(|_| self.target.replicate(&self.source)),
-            75..94 => self.write(),
-            94 if !self.healed && self.one_in(20) => self.corrupt_copy(),
-            94 => {}
-            95 => self.target.flush(),
-            _ if self.healed => {}
-            96 if self.one_in(4) => self.target.crash(),
-            97 if self.one_in(4) => self.source.crash(),
-            98 if self.one_in(3) => self.elect_leader(),
-            99 if self.one_in(25) => drop(self.apply(CatalogCommand::CancelMove { id: MOVE })),
+            53..65 => (0..=self.random_below(8)).for_each(|_| self.servers.replicate()),
+            65..82 => self.write()?,
+            82..86 => {
+                let table = self.random_index(self.clients.tables.len());
+                self.clients.read(&self.servers, table)?;
+            }
+            86 => self.servers.target(group).flush(),
+            87..90 => self.servers.host(group).is_down = false,
+            90..94 if !self.delayed.is_empty() => {
+                // Some messages are late by one command, and others by several phases.
+                let position = self.random_index(self.delayed.len().max(3));
+                if position < self.delayed.len() {
+                    self.network.push(Envelope { call: None, message: self.delayed.remove(position) });
+                }
+            }
+            94 if self.has_fault(30) => self.corrupt_copy(group),
+            // The lock expires, or its session is terminated.
+            95 if self.injects_faults => self.servers.host(group).fence = None,
+            96 if self.has_fault(2) => {
+                let stays_down = self.one_in(4);
+                self.servers.crash(group);
+                self.servers.host(group).is_down |= stays_down;
+            }
+            97 if self.has_fault(80) => self.fail_over(group, WORKERS[position]),
+            98 if self.has_fault(3) => self.elect_leader(),
+            99 if self.has_fault(35) => drop(self.apply(CatalogCommand::CancelMove { id: self.id })),
             _ => {}
         }
-        if self.bug == Some(MoveBug::RetiredSchemaRecreated)
-            && self.source.shard.as_ref().is_some_and(|(name, _)| *name == SchemaName::Retired)
-            && self.source.recreated.is_none()
-        {
-            self.source.recreated = Some(BTreeMap::new());
+        Ok(())
+    }
+
+    /// Sends a client write. A third of the writes use a random, possibly stale routing table.
+    fn write(&mut self) -> Result<(), String> {
+        let tables = self.clients.tables.len();
+        let table = if self.one_in(3) { self.random_index(tables) } else { tables - 1 };
+        let (row, deletes) = (self.random_below(u64::from(ROW_COUNT)) as u8, self.one_in(5));
+        self.clients.write(&mut self.servers, table, row, deletes)
+    }
+
+    /// Inserts a stray row into a copy before verification, which must detect it.
+    fn corrupt_copy(&mut self, group: GroupId) {
+        if [MovePhase::Indexing, MovePhase::CatchingUp].contains(&self.job().phase) && !self.job().verified {
+            self.is_corrupted |= self.servers.target(group).corrupt();
         }
+    }
+
+    /// Replaces a group's primary by a standby that has only the flushed changes.
+    fn fail_over(&mut self, group: GroupId, name: &str) {
+        self.servers.crash(group);
+        let mut registration = WorkerRegistration { follows_primary: true, ..worker(name) };
+        registration.postgres.host = format!("standby-{}", self.index);
+        self.apply(CatalogCommand::RegisterWorker(registration));
     }
 
     /// Elects a new leader with no progress. The deposed leader may keep running.
@@ -206,103 +285,111 @@ impl MoveWorld {
         if let Some(old) = self.leaders.last_mut() {
             old.is_stale = true;
         }
-        let job = self.job().clone();
-        let phase_version = job.changed_at;
-        self.leaders.push(MoveLeader {
-            job,
-            progress: PhaseProgress::default(),
-            phase_version,
-            awaited: None,
-            is_stale: false,
-        });
+        let (catalog, phase_version) = (self.catalog.clone(), self.job().changed_at);
+        let progress = PhaseProgress::default();
+        self.leaders.push(MoveLeader { catalog, progress, phase_version, awaited: None, is_stale: false });
         if self.leaders.len() > 2 {
             self.leaders.remove(0);
         }
     }
 
     fn step_leader(&mut self) {
-        let newest = self.leaders.len() - 1;
-        let chosen = if self.one_in(3) { 0 } else { newest };
-        let (refreshes, elapsed_ms) = (!self.leaders[chosen].is_stale || self.one_in(5), self.random_below(60));
-        let job = self.job().clone();
+        let chosen = if self.one_in(3) { 0 } else { self.leaders.len() - 1 };
+        let refreshes = !self.leaders[chosen].is_stale || self.one_in(5);
+        let elapsed_ms = self.random_below(if self.injects_faults { 60 } else { 10 });
         let leader = &mut self.leaders[chosen];
         if refreshes {
-            leader.job = job;
+            leader.catalog = self.catalog.clone();
         }
-        if leader.phase_version != leader.job.changed_at {
-            (leader.progress, leader.phase_version, leader.awaited) =
-                (PhaseProgress::default(), leader.job.changed_at, None);
+        let changed_at = leader.catalog.moves[&self.id].changed_at;
+        if leader.phase_version != changed_at {
+            (leader.progress, leader.phase_version, leader.awaited) = (PhaseProgress::default(), changed_at, None);
         }
         leader.progress.phase_ms += elapsed_ms;
         leader.progress.may_start = true;
         if leader.awaited.is_some() {
             return;
         }
-        let decided_at = leader.job.changed_at;
-        let fencing = leader.job.phase == MovePhase::Fencing;
-        let message = match next_step(&leader.job, &leader.progress) {
-            MoveStep::Finished => return,
-            MoveStep::Wait { ms } => {
-                leader.progress.phase_ms += ms;
-                return;
-            }
-            MoveStep::Execute(_, operation @ MoveOperation::TakeOver { .. })
-                if self.bug == Some(MoveBug::SwitchBeforeTakeOver) =>
-            {
-                leader.progress.record_response(operation, MoveResponse::done(), 1);
-                return;
-            }
-            MoveStep::Execute(side, operation) => MoveMessage::Command { side, operation, phase_version: decided_at.0 },
-            MoveStep::Advance(to, phase_result) => {
-                if self.bug == Some(MoveBug::UndoBeforeCommit) && fencing && to == MovePhase::CatchingUp {
-                    let _ = self.source.execute(MoveOperation::UndoRetire, decided_at.0, None);
-                }
-                let ignores_mismatch = self.bug == Some(MoveBug::MismatchIgnored)
-                    && phase_result.error.as_ref().is_some_and(|error| error.starts_with("verification"));
-                let to = if ignores_mismatch { MovePhase::Fencing } else { to };
-                MoveMessage::Proposal(Box::new(CatalogCommand::AdvanceMove { id: MOVE, decided_at, to, phase_result }))
-            }
-            MoveStep::MarkCleaned(cleanup) => {
-                MoveMessage::Proposal(Box::new(CatalogCommand::CompleteCleanup { id: MOVE, decided_at, cleanup }))
-            }
-        };
-        self.last_message += 1;
-        self.leaders[chosen].awaited = Some(self.last_message);
-        self.network.push(Envelope { number: self.last_message, message });
+        let messages = self.next_messages(chosen);
+        if !messages.is_empty() {
+            self.last_call += 1;
+            let number = self.last_call;
+            self.leaders[chosen].awaited =
+                Some(PendingCall { number, recipients: messages.len(), results: Vec::new() });
+            self.network.extend(messages.into_iter().map(|message| Envelope { call: Some(number), message }));
+        }
     }
 
-    /// Picks a random message, and delivers, drops or duplicates it. The response may be lost too.
+    /// Runs `next_step` for a leader, with its output distorted by the injected bug.
+    fn next_messages(&mut self, chosen: usize) -> Vec<MoveMessage> {
+        let (id, bug, leader) = (self.id, self.bug, &mut self.leaders[chosen]);
+        let job = &leader.catalog.moves[&id];
+        let (decided_at, phase, step) = (job.changed_at, job.phase, next_step(job, &leader.progress));
+        let proposal = match step {
+            MoveStep::Finished => return Vec::new(),
+            MoveStep::Wait { ms } => {
+                leader.progress.phase_ms += ms;
+                return Vec::new();
+            }
+            MoveStep::Execute(_, operation @ MoveOperation::TakeOver { .. })
+                if bug == Some(MoveBug::SwitchBeforeTakeOver) =>
+            {
+                leader.progress.completed.push(operation);
+                return Vec::new();
+            }
+            MoveStep::Execute(side, operation) => return leader.commands(id, side, operation, bug),
+            MoveStep::Advance(to, phase_result) => {
+                if bug == Some(MoveBug::UndoBeforeCommit) && (phase, to) == (MovePhase::Fencing, MovePhase::CatchingUp)
+                {
+                    for message in leader.commands(id, MoveSide::Source, MoveOperation::UndoRetire, bug) {
+                        if let MoveMessage::Command(side, command) = message {
+                            let _ = self.servers.execute(side, &command, bug);
+                        }
+                    }
+                }
+                let ignores_mismatch =
+                    bug == Some(MoveBug::MismatchIgnored) && phase_result.error.as_deref().is_some_and(is_mismatch);
+                let to = if ignores_mismatch { MovePhase::Fencing } else { to };
+                CatalogCommand::AdvanceMove { id, decided_at, to, phase_result }
+            }
+            MoveStep::MarkCleaned(cleanup) => CatalogCommand::CompleteCleanup { id, decided_at, cleanup },
+        };
+        vec![MoveMessage::Proposal(Box::new(proposal))]
+    }
+
+    /// Picks a random message, and delivers, drops, delays or duplicates it. The response may be lost
+    /// too.
     fn deliver(&mut self) {
         if self.network.is_empty() {
             return;
         }
-        let position = self.random_below(self.network.len() as u64) as usize;
-        let envelope = self.network.remove(position);
-        let (lost, duplicated) = (!self.healed && self.one_in(12), !self.healed && self.one_in(8));
-        let result = match &envelope.message {
-            _ if lost => Err("lost".to_owned()),
-            MoveMessage::Command { side, operation, phase_version } => match side {
-                MoveSide::Source => self.source.execute(*operation, *phase_version, self.bug),
-                MoveSide::Target => self.target.execute(*operation, *phase_version, self.bug),
-            },
-            MoveMessage::Proposal(command) => {
-                self.apply(command.as_ref().clone());
-                Ok(MoveResponse::done())
+        let position = self.random_index(self.network.len());
+        let Envelope { call, message } = self.network.remove(position);
+        let (is_lost, is_delayed) = (self.has_fault(self.loss_period), self.has_fault(self.loss_period));
+        let arrives = !is_lost && !is_delayed;
+        let is_answered = arrives && !self.has_fault(self.loss_period);
+        let is_waiting = |leader: &MoveLeader| leader.awaited.as_ref().is_some_and(|own| Some(own.number) == call);
+        let sender = self.leaders.iter().position(is_waiting);
+        match &message {
+            MoveMessage::Command(side, command) => {
+                let result = arrives.then(|| self.servers.execute(*side, command, self.bug));
+                let result = result.filter(|_| is_answered).unwrap_or_else(|| Err("no response".to_owned()));
+                if let Some(sender) = sender {
+                    self.leaders[sender].receive(command, result);
+                }
             }
-        };
-        let response_lost = !self.healed && self.one_in(12);
-        if let Some(leader) = self.leaders.iter_mut().find(|leader| leader.awaited == Some(envelope.number)) {
-            leader.awaited = None;
-            if let MoveMessage::Command { operation, .. } = &envelope.message {
-                match result {
-                    Ok(response) if !response_lost => leader.progress.record_response(*operation, response, 5),
-                    Ok(_) => leader.progress.record_failure(*operation, "no response".to_owned(), 5),
-                    Err(reason) => leader.progress.record_failure(*operation, reason, 5),
+            MoveMessage::Proposal(command) => {
+                if arrives {
+                    self.apply(command.as_ref().clone());
+                }
+                if let Some(sender) = sender {
+                    self.leaders[sender].awaited = None;
+                    self.leaders[sender].progress.phase_ms += if is_answered { 0 } else { PROPOSE_TIMEOUT_MS };
                 }
             }
         }
-        if duplicated {
-            self.network.push(envelope);
+        if is_delayed || self.has_fault(10) {
+            self.delayed.push(message);
         }
     }
 
@@ -314,108 +401,21 @@ impl MoveWorld {
             other => other,
         };
         self.index += 1;
-        let outcome = self.catalog.apply(self.index, command);
-        let job = self.catalog.moves.get_mut(&MOVE).unwrap();
-        if self.bug == Some(MoveBug::NoCleanupItems) && job.phase == MovePhase::Preparing {
-            job.cleanups.clear();
+        let catalog = Arc::make_mut(&mut self.catalog);
+        let outcome = catalog.apply(self.index, command);
+        if let Some(job) = catalog.moves.get_mut(&self.id) {
+            if self.bug == Some(MoveBug::NoCleanupItems) && job.phase == MovePhase::Preparing {
+                job.cleanups.clear();
+            }
+            if self.bug == Some(MoveBug::CancelSkipsUndo) && job.phase == MovePhase::Cancelling {
+                job.cleanups.remove(&CleanupItem::RetiredSchema);
+            }
         }
-        if self.bug == Some(MoveBug::CancelSkipsUndo) && job.phase == MovePhase::Cancelling {
-            job.cleanups.remove(&crate::moves::CleanupItem::RetiredSchema);
-        }
-        let owner = self.catalog.placements[&SHARD];
-        if self.views.last() != Some(&(owner.group, owner.generation)) {
-            self.views.push((owner.group, owner.generation));
-        }
+        self.clients.observe(&self.catalog);
         outcome
     }
+}
 
-    /// Sends a client write, routed by a possibly stale placement.
-    fn write(&mut self) {
-        let newest = self.views.len() - 1;
-        let position = if self.one_in(3) { 0 } else { newest };
-        let (group, _) = self.views[position];
-        let (key, deletes) = (self.random_below(12) as u8, self.one_in(5));
-        self.last_write += 1;
-        let number = self.last_write;
-        let rows = match group == self.job().from {
-            true => {
-                let locked = self.source.fence.is_some() && self.bug != Some(MoveBug::FenceAdmitsWrites);
-                match (&mut self.source.shard, &mut self.source.recreated) {
-                    (Some((SchemaName::Source, rows)), _) if !locked => {
-                        self.source.wal.push(if deletes {
-                            LogicalChange::Delete(key)
-                        } else {
-                            LogicalChange::Put(key, number)
-                        });
-                        rows
-                    }
-                    (_, Some(recreated)) => recreated,
-                    // The write waits for the lock or finds no table, so it is not acknowledged.
-                    _ => return,
-                }
-            }
-            false => match &mut self.target.memory.copy {
-                Some((SchemaName::Target, rows)) => rows,
-                _ => return,
-            },
-        };
-        match deletes {
-            true => rows.remove(&key),
-            false => rows.insert(key, number),
-        };
-        if group != self.job().from {
-            // Client commits on the new owner are synchronous.
-            self.target.flush();
-        }
-        self.acknowledged.insert(key, (number, deletes));
-    }
-
-    /// Inserts a stray row into the copy before verification, which must detect it.
-    fn corrupt_copy(&mut self) {
-        let before_verification =
-            [MovePhase::Indexing, MovePhase::CatchingUp].contains(&self.job().phase) && !self.job().verified;
-        if let (true, Some((_, rows))) = (before_verification && !self.corrupted, &mut self.target.memory.copy) {
-            rows.insert(CORRUPT_KEY, 0);
-            self.corrupted = true;
-            self.target.flush();
-        }
-    }
-
-    /// Checks the final state, and returns true if the shard moved.
-    ///
-    /// The target owns the shard if and only if the move is `Done`. The owner has the only copy,
-    /// under the right name. No publication or subscription remains. The rows are exactly those
-    /// that the acknowledged writes produce.
-    fn check_final_state(&self) -> Result<bool, String> {
-        let job = self.job();
-        let owner = self.catalog.placements[&SHARD];
-        let moved = owner.group == job.to;
-        if moved != (job.phase == MovePhase::Done) {
-            return Err(format!("the move's phase is {}, but the owner is {}", job.phase, owner.group));
-        }
-        let source = self.source.shard.as_ref().map(|(name, rows)| (*name, rows));
-        let target = self.target.memory.copy.as_ref().map(|(name, rows)| (*name, rows));
-        let (rows, other) = match moved {
-            true => (target.filter(|(name, _)| *name == SchemaName::Target), source),
-            false => (source.filter(|(name, _)| *name == SchemaName::Source), target),
-        };
-        let Some((_, rows)) = rows else { return Err(format!("the owner has no shard: {source:?} {target:?}")) };
-        if let Some(other) = other {
-            return Err(format!("a second copy remains: {other:?}"));
-        }
-        if self.source.has_publication || self.target.memory.subscribed || self.source.recreated.is_some() {
-            return Err("an orphaned publication, subscription or schema remains".to_owned());
-        }
-        for (key, (number, deleted)) in &self.acknowledged {
-            match (rows.get(key), deleted) {
-                (Some(found), false) if found == number => {}
-                (None, true) => {}
-                (found, _) => return Err(format!("key {key}: {found:?} instead of {number} (deleted: {deleted})")),
-            }
-        }
-        match rows.keys().find(|key| !self.acknowledged.contains_key(key)) {
-            Some(key) => Err(format!("key {key} was never written")),
-            None => Ok(moved),
-        }
-    }
+fn is_mismatch(error: &str) -> bool {
+    error.starts_with("verification failed")
 }

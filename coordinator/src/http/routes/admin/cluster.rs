@@ -9,6 +9,7 @@ use crate::raft::RequestOrigin;
 use atoll_proto::api::admin::{AddCoordinatorRequest, ClusterInfo, ShardInfo, ShardList, WorkerInfo, WorkerList};
 use atoll_proto::api::finding::FindingList;
 use atoll_proto::internal::agent::PostgresAddress;
+use atoll_proto::types::shard_map::ShardRange;
 use atoll_proto::{CoordinatorId, Generation, WorkerId, error_chain};
 use axum::extract::State;
 use futures::future::join_all;
@@ -107,11 +108,17 @@ pub(crate) async fn shards(
     let shards = selected.map(|route| {
         let size = app.status_cache.shard_size(&routing.catalog, route.shard);
         let generation: Generation = route.generation;
+        let (namespace, ring_points) = match routing.catalog.shard_range(route.shard) {
+            ShardRange::Ring { points, .. } => (None, Some(points.end - points.start)),
+            ShardRange::Namespace { namespace, .. } => (Some(namespace), None),
+        };
         ShardInfo {
             shard: route.shard,
             group: route.group_name.to_string(),
             generation,
             schema: route.schema.to_string(),
+            namespace,
+            ring_points,
             rows: size.map(|size| size.rows),
             bytes: size.map(|size| size.bytes),
             move_id: routing.catalog.active_move(route.shard).map(|(id, _)| id.0),

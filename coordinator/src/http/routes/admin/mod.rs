@@ -10,3 +10,4 @@ pub(super) mod propose;
 pub(crate) mod rebalance;
 pub(crate) mod rebalance_policy;
 pub(crate) mod rebalance_run;
+pub(crate) mod reshard;

@@ -12,15 +12,18 @@ use axum::extract::State;
 
 /// Compute a rebalance plan.
 ///
-/// The plan lists the shard moves that would balance the groups. Nothing moves until the plan is
-/// applied.
+/// The plan lists the shard moves that would balance the groups, and suggests resharding where moves
+/// do not suffice. Nothing moves until the plan is applied.
 #[utoipa::path(post, path = "/v1/admin/rebalance/plan", tag = "admin", request_body = RebalanceRequest,
     responses((status = 200, description = "The new plan, which is not applied yet", body = RebalancePlan)))]
 pub(crate) async fn plan(
     State(app): State<AppState>,
     body: JsonBody<RebalanceRequest>,
 ) -> ApiResult<Json<RebalancePlan>> {
-    let RebalanceRequest { by, threshold } = body.value;
+    let RebalanceRequest { by, threshold, max_shard_bytes } = body.value;
+    if max_shard_bytes == Some(0) {
+        return Err(Problem::invalid("/max_shard_bytes", "must be at least 1".to_owned()).into());
+    }
     let Some(policy) = BalancePolicy::new(by, threshold) else {
         let allowed = limits::REBALANCE_THRESHOLD_RANGE;
         let detail = format!("must be {} to {}", allowed.start(), allowed.end());
@@ -28,7 +31,7 @@ pub(crate) async fn plan(
     };
     // Planning for a large cluster takes a substantial fraction of a second, which would stall
     // other requests on the async runtime.
-    let planned = tokio::task::spawn_blocking(move || app.rebalancer.plan(policy)).await;
+    let planned = tokio::task::spawn_blocking(move || app.rebalancer.plan(policy, max_shard_bytes)).await;
     let planned = planned.expect("planning does not panic");
     Ok(Json(planned.summary.clone()))
 }

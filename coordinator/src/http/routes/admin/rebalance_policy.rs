@@ -64,6 +64,9 @@ fn validate(policy: RebalancePolicy, now_s: i64) -> Result<RebalancePolicy, Box<
     if policy.window_minutes.is_some_and(|minutes| !windows.contains(&minutes)) {
         return invalid("/window_minutes", format!("must be {} to {}, or null", windows.start(), windows.end()));
     }
+    if policy.max_shard_bytes == 0 {
+        return invalid("/max_shard_bytes", "must be at least 1".to_owned());
+    }
     Ok(policy)
 }
 

@@ -205,7 +205,7 @@ async fn fresh_info(app: &AppState, name: &CollectionName, options: &RequestOpti
 /// Omits the totals for a key that is limited to some namespaces, because they reveal the others.
 fn collection_info(collection: &Collection, totals: CollectionTotals, options: &RequestOptions) -> CollectionInfo {
     let Collection { name, settings, state, .. } = collection;
-    let visible = options.grant.covers(AccessScope::All).then_some(totals);
+    let visible = (options.grant.covers(AccessScope::All) && !totals.lacks_resharded_rows).then_some(totals);
     let redact = |status: IndexStatus| match visible {
         Some(_) => status,
         None => IndexStatus { state: status.state, indexed_entries: None, bytes: None },

@@ -132,7 +132,7 @@ pub(crate) async fn get_many(
 
 /// Update the metadata and tags of a namespace's entries that match a filter.
 ///
-/// The update is atomic: it is applied to all matching entries or to none.
+/// The update is atomic on each shard. Only a spread namespace has more than one shard.
 #[utoipa::path(post, path = "/v1/collections/{c}/entries/update", tag = "entries", params(("c" = CollectionName, Path)),
     request_body = UpdateEntriesRequest,
     responses((status = 200, description = "The outcome of the update", body = UpdateResponse)))]

@@ -67,16 +67,16 @@ pub(crate) async fn show(
     PathParams((collection, namespace)): PathParams<(CollectionName, Namespace)>,
     options: RequestOptions,
 ) -> ApiResult<Json<NamespaceInfo>> {
-    let NamespaceLocation { route, table_shard, count } =
+    let NamespaceLocation { route, shards, count } =
         app.reader.locate_namespace(&collection, &namespace, options.into_read_options()).await?;
-    let group = route.group_name.to_string();
+    let (shard, group) = (shards.first().copied(), route.group_name.to_string());
     // The route to a reference collection (one that is copied to every group) names a shard, but
     // the rows are stored in the reference schema.
-    let schema = match table_shard {
+    let schema = match shard {
         Some(_) => route.schema.to_string(),
         None => REFERENCE_SCHEMA.to_owned(),
     };
-    Ok(Json(NamespaceInfo { namespace, shard: table_shard, group, schema, count }))
+    Ok(Json(NamespaceInfo { namespace, shard, shards, group, schema, count }))
 }
 
 /// Delete every entry of a namespace.

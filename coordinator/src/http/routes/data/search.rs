@@ -133,6 +133,9 @@ async fn run_search(
     if let Some(executed) = executed.filter(|_| response.coverage.shards.total > 0) {
         app.recall.observe(executed, &response);
     }
+    if let Some([namespace]) = request.namespaces.as_deref() {
+        app.findings.count_request(namespace);
+    }
     let scope = match (&request.namespaces, &request.prefix) {
         (Some(namespaces), _) if namespaces.len() == 1 => "one",
         (Some(_), _) => "several",

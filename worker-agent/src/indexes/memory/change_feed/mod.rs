@@ -85,6 +85,7 @@ impl ChangeFeed {
     pub async fn connect(connect_options: &ConnectOptions) -> Result<Self, PgError> {
         let session =
             connect_options.open(&connect_options.database, APPLICATION_NAME, RESPONSE_TIMEOUT, OPTIONS).await?;
+        session.disable_access_statistics().await?;
         let epoch = Epoch(rand::random_range(1..i64::MAX));
         session.query("lock the index epoch", "select pg_advisory_lock_shared($1)", &[&epoch.0]).await?;
         Ok(Self { session, epoch, statements: LruCache::new(MAX_PREPARED_STATEMENTS), cursor: Cursor::default() })

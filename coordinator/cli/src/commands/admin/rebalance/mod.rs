@@ -23,12 +23,16 @@ const AFTER_HELP: &str = "\
 Examples:
   atoll rebalance plan                             Plan moves that balance the groups by size
   atoll rebalance plan --by count --threshold 0.1  Balance shard counts to within 10 % of the mean
+  atoll rebalance plan --by load                   Balance the rows read and written per second
 
 This command moves nothing. Run `atoll rebalance apply` to execute a plan. Groups are balanced in
-proportion to their capacity, which is the `capacity` setting of the primary's agent.";
+proportion to their capacity, which is the `capacity` setting of the primary's agent.
+
+Where moves do not suffice, the plan suggests commands that split a shard, or isolate or spread a
+namespace. Applying the plan does not run them.";
 
 /// The valid values of `--by`.
-pub(crate) const MEASURES: &[&str] = &["bytes", "rows", "count"];
+pub(crate) const MEASURES: &[&str] = &["bytes", "rows", "count", "load"];
 
 /// Maximum number of rows in a table and of lines in the list of reasons. `--json` is not limited.
 const MAX_LISTED_LINES: usize = 40;
@@ -73,12 +77,15 @@ pub(crate) enum RebalanceCommand {
 /// Arguments of `atoll rebalance plan`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PlanArgs {
-    /// Measure of load to balance: size in bytes, number of rows, or number of shards.
+    /// Measure of load to balance: size in bytes, number of rows, number of shards, or query load.
     #[arg(long, value_name = "MEASURE", default_value = "bytes", value_parser = one_of::<BalanceBy>(MEASURES))]
     by: BalanceBy,
     /// Tolerated deviation of a group's load from the mean, from 0.01 to 1 (0.2 means 20 %).
     #[arg(long, value_name = "FRACTION", default_value_t = 0.2, value_parser = parse_threshold)]
     threshold: f64,
+    /// Suggest resharding for shards larger than this many GiB. Defaults to the policy's limit.
+    #[arg(long, value_name = "GIB", value_parser = clap::value_parser!(u32).range(1..))]
+    max_shard_gib: Option<u32>,
 }
 
 impl RebalanceCommand {
@@ -99,8 +106,22 @@ impl RebalanceCommand {
 
 impl PlanArgs {
     async fn request_plan(self, client: &Client) -> Result<Response, CommandError> {
-        let Self { by, threshold } = self;
-        Ok(client.post("/v1/admin/rebalance/plan", &RebalanceRequest { by, threshold }).await?)
+        let Self { by, threshold, max_shard_gib } = self;
+        let max_shard_bytes = max_shard_gib.map(gib_to_bytes);
+        Ok(client.post("/v1/admin/rebalance/plan", &RebalanceRequest { by, threshold, max_shard_bytes }).await?)
+    }
+}
+
+fn gib_to_bytes(gib: u32) -> u64 {
+    u64::from(gib) << 30
+}
+
+fn measure_label(by: BalanceBy) -> &'static str {
+    match by {
+        BalanceBy::Bytes => "bytes",
+        BalanceBy::Rows => "rows",
+        BalanceBy::Count => "number of shards",
+        BalanceBy::Load => "query load",
     }
 }
 
@@ -114,18 +135,27 @@ fn parse_threshold(text: &str) -> Result<f64, String> {
 }
 
 fn render_plan(plan: &RebalancePlan) -> String {
-    let RebalanceReport { by, threshold, imbalance_before, imbalance_after, groups, moves, stays, cost, empties } =
-        &plan.report;
-    let by = match by {
-        BalanceBy::Bytes => "bytes",
-        BalanceBy::Rows => "rows",
-        BalanceBy::Count => "number of shards",
-    };
+    let RebalanceReport {
+        by,
+        threshold,
+        imbalance_before,
+        imbalance_after,
+        groups,
+        moves,
+        stays,
+        cost,
+        empties,
+        suggestions,
+    } = &plan.report;
+    let by = measure_label(*by);
     let (id, version) = (&plan.plan_id, plan.catalog_version);
     let mut text = format!("plan          {id} at catalog version {version}, by {by}\n");
     let percent = |fraction: f64| format!("{:.0} %", fraction * 100.0);
-    let (before, after) = (percent(*imbalance_before), percent(*imbalance_after));
-    push_line(&mut text, format_args!("imbalance     {before} before, {after} after, {} allowed", percent(*threshold)));
+    let imbalance = match groups.iter().any(|group| group.state == GroupParticipation::Uncounted) {
+        true => "unknown until all groups are counted".to_owned(),
+        false => format!("{} before, {} after", percent(*imbalance_before), percent(*imbalance_after)),
+    };
+    push_line(&mut text, format_args!("imbalance     {imbalance}, {} allowed", percent(*threshold)));
     push_line(&mut text, format_args!("moves         {}", summarize_moves(plan)));
     if !moves.is_empty() {
         let size = format!("{} and {}", format_bytes(cost.bytes), pluralize(cost.rows, "row"));
@@ -162,6 +192,13 @@ fn render_plan(plan: &RebalancePlan) -> String {
         text.push_str(reason);
     }
     text.push_str(&omitted_note(reasons.len()));
+    if !suggestions.is_empty() {
+        text.push_str("\n\nSuggested resharding, which applying the plan does not run:");
+    }
+    for suggestion in suggestions.iter().take(MAX_LISTED_LINES) {
+        text.push_str(&format!("\n  {}\n    {}", suggestion.command, suggestion.reason));
+    }
+    text.push_str(&omitted_note(suggestions.len()));
     text
 }
 
@@ -335,6 +372,13 @@ mod tests {
     }
 
     #[test]
+    fn imbalance_is_unknown_while_a_group_is_uncounted() {
+        let mut plan: RebalancePlan = serde_json::from_value(plan()).unwrap();
+        plan.report.groups[0].state = GroupParticipation::Uncounted;
+        assert!(render_plan(&plan).contains("imbalance     unknown"));
+    }
+
+    #[test]
     fn large_plan_is_truncated() {
         let mut plan: RebalancePlan = serde_json::from_value(plan()).unwrap();
         let report = &mut plan.report;
@@ -350,7 +394,7 @@ mod tests {
     #[tokio::test]
     async fn plan_options_are_sent_in_the_request() {
         let fake = FakeCoordinator::with_response(200, &plan().to_string()).await;
-        let command = RebalanceCommand::Plan(PlanArgs { by: BalanceBy::Count, threshold: 0.1 });
+        let command = RebalanceCommand::Plan(PlanArgs { by: BalanceBy::Count, threshold: 0.1, max_shard_gib: None });
         command.run(&fake.client(), &CliOutput::detect(true)).await.unwrap();
         let request = fake.next_request().await;
         assert!(

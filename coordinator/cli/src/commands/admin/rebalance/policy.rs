@@ -1,9 +1,9 @@
 //! `atoll rebalance policy`: shows and changes the policy for scheduled rebalancing.
 
-use super::{MEASURES, parse_threshold};
+use super::{MEASURES, gib_to_bytes, measure_label, parse_threshold};
 use crate::commands::one_of;
 use crate::output::error::CommandError;
-use crate::output::{CliOutput, pluralize};
+use crate::output::{CliOutput, format_bytes, pluralize};
 use atoll_client::Client;
 use atoll_proto::api::rebalance::{BalanceBy, RebalancePolicy, RebalancePolicyInfo};
 use atoll_proto::types::limits;
@@ -41,8 +41,8 @@ pub(crate) struct PolicyArgs {
     /// Initially `0 2 * * 0`.
     #[arg(long, value_name = "CRON")]
     schedule: Option<String>,
-    /// Measure of load to balance: size in bytes, number of rows, or number of shards. Initially
-    /// bytes.
+    /// Measure of load to balance: size in bytes, number of rows, number of shards, or query load.
+    /// Initially bytes.
     #[arg(long, value_name = "MEASURE", value_parser = one_of::<BalanceBy>(MEASURES))]
     by: Option<BalanceBy>,
     /// Tolerated deviation of a group's load from the mean, from 0.01 to 1. Initially 0.2, which
@@ -66,6 +66,9 @@ pub(crate) struct PolicyArgs {
     /// collection exists, not even manually. Reference collections are exempt.
     #[arg(long, value_name = "BOOL")]
     empties_ephemeral: Option<bool>,
+    /// Size in GiB above which plans and `atoll doctor` suggest resharding a shard. Initially 50.
+    #[arg(long, value_name = "GIB", value_parser = clap::value_parser!(u32).range(1..))]
+    max_shard_gib: Option<u32>,
 }
 
 impl PolicyArgs {
@@ -95,6 +98,7 @@ impl PolicyArgs {
             window_minutes,
             no_window,
             empties_ephemeral,
+            max_shard_gib,
         } = self;
         RebalancePolicy {
             enabled: enable || current.enabled && !disable,
@@ -104,19 +108,24 @@ impl PolicyArgs {
             max_parallel_moves: max_parallel_moves.unwrap_or(current.max_parallel_moves),
             window_minutes: if no_window { None } else { window_minutes.or(current.window_minutes) },
             empties_ephemeral: empties_ephemeral.unwrap_or(current.empties_ephemeral),
+            max_shard_bytes: max_shard_gib.map_or(current.max_shard_bytes, gib_to_bytes),
         }
     }
 }
 
 fn render_policy(info: &RebalancePolicyInfo) -> String {
     let RebalancePolicyInfo { policy, next_at } = info;
-    let RebalancePolicy { enabled, by, threshold, schedule, max_parallel_moves, window_minutes, empties_ephemeral } =
-        policy;
-    let by = match by {
-        BalanceBy::Bytes => "bytes",
-        BalanceBy::Rows => "rows",
-        BalanceBy::Count => "number of shards",
-    };
+    let RebalancePolicy {
+        enabled,
+        by,
+        threshold,
+        schedule,
+        max_parallel_moves,
+        window_minutes,
+        empties_ephemeral,
+        max_shard_bytes,
+    } = policy;
+    let (by, size_limit) = (measure_label(*by), format_bytes(*max_shard_bytes));
     let next = match (enabled, next_at) {
         (true, Some(next_at)) => format!("next at {next_at}"),
         (true, None) => "never due".to_owned(),
@@ -137,6 +146,7 @@ fn render_policy(info: &RebalancePolicyInfo) -> String {
          window        {window}\n\
          balance by    {by}, to within {:.0} % of the mean\n\
          moves         {max_parallel_moves} at a time\n\
+         shard size    resharding is suggested above {size_limit}\n\
          ephemeral     {ephemeral}",
         threshold * 100.0
     )

@@ -41,9 +41,9 @@ const DRAIN_BALANCE_THRESHOLD: f64 = 0.2;
 pub(crate) struct ApplyArgs {
     /// ID of a plan that `atoll rebalance plan` created on the same coordinator, which caches its
     /// last 8 plans. The plan is applied without a prompt, or rejected if groups or moves have
-    /// changed since. Cannot be combined with --by or --threshold. If omitted, the command creates
+    /// changed since. Cannot be combined with planning options. If omitted, the command creates
     /// a plan, shows it and prompts for confirmation.
-    #[arg(value_name = "PLAN_ID", conflicts_with_all = ["by", "threshold"])]
+    #[arg(value_name = "PLAN_ID", conflicts_with_all = ["by", "threshold", "max_shard_gib"])]
     plan_id: Option<String>,
     #[command(flatten)]
     plan: PlanArgs,
@@ -147,7 +147,7 @@ pub(crate) async fn drain_group(
             wait_for_incoming_moves(group, client).await?;
             continue;
         }
-        let plan = PlanArgs { by: BalanceBy::default(), threshold: DRAIN_BALANCE_THRESHOLD };
+        let plan = PlanArgs { by: BalanceBy::default(), threshold: DRAIN_BALANCE_THRESHOLD, max_shard_gib: None };
         let plan: RebalancePlan = plan.request_plan(client).await?.json()?;
         if !output.json {
             // A failure to print must not abort the drain.
@@ -216,11 +216,12 @@ async fn watch_until_idle(client: &Client, interrupt_message: &str) -> Result<Re
     result
 }
 
-/// Returns whether a move to `group` is in progress. A move that started before the group was
-/// marked as draining continues.
+/// Returns whether a job with a target on `group` is in progress. One that started before the group
+/// was marked as draining continues.
 pub(crate) async fn has_incoming_moves(group: &GroupName, client: &Client) -> Result<bool, CommandError> {
     let list: MoveList = get_with_retry(client, "/v1/admin/moves").await?.json()?;
-    Ok(list.moves.iter().any(|info| info.to == group.as_str() && !info.phase.is_terminal()))
+    let mut targets = list.moves.iter().filter(|info| !info.phase.is_terminal()).flat_map(|info| &info.targets);
+    Ok(targets.any(|target| target.group == group.as_str()))
 }
 
 async fn wait_for_incoming_moves(group: &GroupName, client: &Client) -> Result<(), CommandError> {
@@ -396,7 +397,7 @@ mod tests {
     async fn apply_sends_plan_and_waits_until_done() {
         let (running, done) = (status("running", json!(null)).to_string(), status("done", json!(null)).to_string());
         let fake = FakeCoordinator::with_responses(vec![(200, &running), (200, &running), (200, &done)]).await;
-        let plan = PlanArgs { by: Default::default(), threshold: 0.2 };
+        let plan = PlanArgs { by: Default::default(), threshold: 0.2, max_shard_gib: None };
         let args = ApplyArgs {
             plan_id: Some("p1".to_owned()),
             plan,

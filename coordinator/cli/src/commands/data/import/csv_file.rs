@@ -1,13 +1,13 @@
 //! Reads CSV and TSV files that have a header row. An empty cell is null, and all others are text.
 
 use super::reader::{ImportInputError, UTF8_BOM, explain_early_end};
-use super::table::{Cells, Defect, Record, Schema, Table, to_cell};
+use super::table::{Cells, Defect, Record, Schema, TabularInput, to_cell};
 use csv::{ByteRecord, ReaderBuilder};
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
 
 /// Reads the header.
-pub(super) fn open(mut input: impl BufRead + Send + 'static, delimiter: u8) -> Result<Table, ImportInputError> {
+pub(super) fn open(mut input: impl BufRead + Send + 'static, delimiter: u8) -> Result<TabularInput, ImportInputError> {
     let header_error = |source| ImportInputError::Read { line: 1, source };
     if input.fill_buf().map_err(header_error)?.starts_with(UTF8_BOM) {
         input.consume(UTF8_BOM.len());
@@ -28,7 +28,7 @@ pub(super) fn open(mut input: impl BufRead + Send + 'static, delimiter: u8) -> R
         });
         Some(record.map_err(|source| ImportInputError::ReadRow { row: position, source }))
     });
-    Ok(Table { schema, rows: None, records: Box::new(records) })
+    Ok(TabularInput { schema, rows: None, records: Box::new(records) })
 }
 
 fn to_record(position: u64, columns: &[String], row: &ByteRecord) -> Record {

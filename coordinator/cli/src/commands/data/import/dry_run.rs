@@ -1,7 +1,7 @@
 //! `atoll import --dry-run`: validates all rows with the coordinator's rules, and writes no entry.
 
 use super::report::{RejectsFile, Totals, find_problem};
-use super::source::Source;
+use super::source::ImportSource;
 use super::{ImportArgs, progress_bar, run_blocking};
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, pluralize, to_single_line};
@@ -16,7 +16,7 @@ const SAMPLE_WIDTH_CHARS: usize = 300;
 pub(super) async fn run(
     args: &ImportArgs,
     settings: CollectionSettings,
-    mut source: Source,
+    mut source: ImportSource,
     output: &CliOutput,
 ) -> Result<(), CommandError> {
     let info = source.info.clone();

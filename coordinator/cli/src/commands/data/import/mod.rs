@@ -36,7 +36,7 @@ use atoll_proto::{CollectionName, CollectionSettings, IndexKind};
 use format::Format;
 use indicatif::{ProgressBar, ProgressStyle};
 use mapping::MappingOptions;
-use source::{Source, SourceInfo};
+use source::{ImportSource, SourceInfo};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -123,7 +123,7 @@ impl ImportArgs {
 pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let collection = &args.collection.collection;
     check_rejects_path(&args)?;
-    let source = Source::open(&args).await?;
+    let source = ImportSource::open(&args).await?;
     let settings = match client.get_collection(collection).await {
         Ok(info) => info.settings,
         Err(error) if error.is(ProblemCode::CollectionNotFound) => {
@@ -169,7 +169,7 @@ fn check_rejects_path(args: &ImportArgs) -> Result<(), CommandError> {
 }
 
 /// Returns the command that creates a collection with the dimensions of the source's first row.
-async fn suggest_creation(collection: &CollectionName, mut source: Source) -> String {
+async fn suggest_creation(collection: &CollectionName, mut source: ImportSource) -> String {
     let first = run_blocking(move || Ok(source.next_row()?)).await.ok().flatten();
     let entry = first.and_then(|row| serde_json::from_slice::<NewEntry>(&row.line).ok());
     let dimensions = entry.and_then(|entry| entry.vector.flatten()).map(|vector| vector.dimensions().to_string());
@@ -219,7 +219,7 @@ fn check_outcome(args: &ImportArgs, info: &SourceInfo, outcome: &Outcome) -> Res
     totals.require_no_failures(args.rejects.as_deref())
 }
 
-/// Runs `task`, which reads a [`Source`], on a blocking thread.
+/// Runs `task`, which reads a [`ImportSource`], on a blocking thread.
 async fn run_blocking<T: Send + 'static>(
     task: impl FnOnce() -> Result<T, CommandError> + Send + 'static,
 ) -> Result<T, CommandError> {

@@ -1,7 +1,7 @@
 //! Reads a Parquet file row by row.
 
 use super::reader::ImportInputError;
-use super::table::{Cells, Record, Schema, Table, to_cell};
+use super::table::{Cells, Record, Schema, TabularInput, to_cell};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -28,7 +28,7 @@ thread_local! {
 }
 
 /// Reads the footer. Fails if the file is truncated or uses an unsupported codec.
-pub(super) fn open(path: &Path) -> io::Result<Table> {
+pub(super) fn open(path: &Path) -> io::Result<TabularInput> {
     let file = File::open(path)?;
     let reader = catch_panic(|| SerializedFileReader::new(file)).map_err(|reason| {
         io::Error::other(format!("the file is truncated or is not Parquet ({reason}); copy it again"))
@@ -58,7 +58,7 @@ pub(super) fn open(path: &Path) -> io::Result<Table> {
             ImportInputError::ReadRow { row: position, source: io::Error::other(message) }
         }))
     });
-    Ok(Table { schema, rows, records: Box::new(records) })
+    Ok(TabularInput { schema, rows, records: Box::new(records) })
 }
 
 /// Runs `read`, and returns its error or panic as a message. The row reader panics on corrupt pages

@@ -4,7 +4,7 @@
 
 use super::field::EntryField;
 use super::reader::ImportInputError;
-use super::table::{Record, Schema, Table};
+use super::table::{Record, Schema, TabularInput};
 use crate::output::error::CommandError;
 use atoll_common::{PostgresTls, TrustRoots};
 use atoll_proto::error_chain;
@@ -59,7 +59,7 @@ pub(super) fn is_postgres_scheme(scheme: &str) -> bool {
 /// Starts to read `table`. `address` is the URL after `://`.
 ///
 /// The rows must be consumed on a blocking thread, while the runtime drives the connection.
-pub(super) async fn open(address: &str, table: &str) -> Result<Table, CommandError> {
+pub(super) async fn open(address: &str, table: &str) -> Result<TabularInput, CommandError> {
     let client = connect(address).await?;
     let failed = |error: tokio_postgres::Error| {
         CommandError::Failed(format!("failed to read table {table}: {}", error_chain(&error)))
@@ -86,7 +86,7 @@ pub(super) async fn open(address: &str, table: &str) -> Result<Table, CommandErr
             }
         })
     });
-    Ok(Table { schema, rows: u64::try_from(count).ok(), records: Box::new(records) })
+    Ok(TabularInput { schema, rows: u64::try_from(count).ok(), records: Box::new(records) })
 }
 
 /// Returns a table's columns and the query that selects them, or `None` if it does not exist.

@@ -3,7 +3,7 @@
 use super::format::{self, Format};
 use super::mapping::{Mapping, MappingOptions};
 use super::reader::{ImportInputError, ImportReader, explain_early_end, open_maybe_gzipped};
-use super::table::{self, Cells, Record, Records, Table};
+use super::table::{self, Cells, Record, Records, TabularInput};
 use super::upload::explain_input_error;
 use super::vector_file::VectorReader;
 use super::{ImportArgs, csv_file, parquet_file, postgres};
@@ -13,7 +13,7 @@ use std::io::{self, BufRead};
 use std::path::Path;
 
 /// The rows to import. Reading blocks, so it must not run on the async runtime's thread.
-pub(super) struct Source {
+pub(super) struct ImportSource {
     reader: RowReader,
     /// Rows to skip before the next one is returned.
     skip: u64,
@@ -22,7 +22,7 @@ pub(super) struct Source {
     pub(super) info: SourceInfo,
 }
 
-/// The properties of a [`Source`] that are known before its rows are read.
+/// The properties of a [`ImportSource`] that are known before its rows are read.
 #[derive(Clone)]
 pub(super) struct SourceInfo {
     /// The number of rows after `--skip` and `--limit`, if it is known.
@@ -35,7 +35,7 @@ pub(super) struct SourceInfo {
     pub(super) dimensions: Option<u32>,
 }
 
-/// One row of a [`Source`].
+/// One row of a [`ImportSource`].
 pub(super) struct Row {
     /// The line or row number in the source, starting at 1.
     pub(super) position: u64,
@@ -73,7 +73,7 @@ struct MappedReader {
 /// An opened source, before its columns are mapped.
 enum Input {
     Native(ImportReader),
-    Table(Table),
+    Tabular(TabularInput),
     Vectors(VectorReader),
 }
 
@@ -86,7 +86,7 @@ fn read_error(path: &Path) -> impl Fn(io::Error) -> CommandError {
     move |source| CommandError::File { operation: "read", path: path.to_owned(), source }
 }
 
-impl Source {
+impl ImportSource {
     /// Opens the source and resolves its mapping. Fails if a vector file has too few or too many
     /// rows, because one missing row would pair all later entries with the wrong vectors.
     pub(super) async fn open(args: &ImportArgs) -> Result<Self, CommandError> {
@@ -110,7 +110,7 @@ impl Source {
                 let info = SourceInfo { rows, unit: "line", mapping: Vec::new(), dimensions };
                 return Ok(Self::new(RowReader::Native(reader), info, args));
             }
-            Input::Table(table) => table,
+            Input::Tabular(table) => table,
             Input::Vectors(_) if vectors.is_some() => {
                 return Err(CommandError::Usage("the source is a vector file already; omit --vectors".to_owned()));
             }
@@ -122,7 +122,7 @@ impl Source {
         if let Some(vectors) = &vectors {
             if table.rows.is_none()
                 && is_regular_file(&args.source)
-                && let Input::Table(mut again) = open_file(args)?
+                && let Input::Tabular(mut again) = open_file(args)?
             {
                 table.rows = Some(again.records.try_fold(0_u64, |rows, record| record.map(|_| rows + 1))?);
             }
@@ -130,7 +130,7 @@ impl Source {
                 return Err(ImportInputError::CountMismatch { vectors: vectors.rows(), entries: table.rows }.into());
             }
         }
-        let Table { schema, rows, records } = table;
+        let TabularInput { schema, rows, records } = table;
         let mapping = Mapping::resolve(&options, &schema).map_err(CommandError::Usage)?;
         let vector_file = vectors.as_ref().map(|_| args.vector_path().display().to_string());
         let info = SourceInfo {
@@ -213,7 +213,7 @@ async fn open_input(args: &ImportArgs) -> Result<Input, CommandError> {
         (Some(_), Some(_)) if args.skip > 0 || args.vectors.is_some() || args.mapping.row_keys => {
             usage("a table's rows have no fixed order, so --skip, --vectors and --row-keys do not apply")
         }
-        (Some((_, address)), Some(table)) => Ok(Input::Table(Box::pin(postgres::open(address, table)).await?)),
+        (Some((_, address)), Some(table)) => Ok(Input::Tabular(Box::pin(postgres::open(address, table)).await?)),
         (None, table) if table.is_some() || name.contains("password=") => {
             usage("a PostgreSQL source must be a URL: postgres://USER@HOST/DATABASE")
         }
@@ -240,15 +240,15 @@ fn open_file(args: &ImportArgs) -> Result<Input, CommandError> {
         }
         Format::Jsonl => {
             let table = table::from_json_lines(ImportReader::new(input).map_err(&failed)?);
-            Input::Table(table.map_err(|error| explain_input_error(&error, None))?)
+            Input::Tabular(table.map_err(|error| explain_input_error(&error, None))?)
         }
-        Format::Csv => Input::Table(csv_file::open(input, b',')?),
-        Format::Tsv => Input::Table(csv_file::open(input, b'\t')?),
+        Format::Csv => Input::Tabular(csv_file::open(input, b',')?),
+        Format::Tsv => Input::Tabular(csv_file::open(input, b'\t')?),
         Format::Parquet | Format::Npy | Format::Fvecs | Format::F16bin if !is_seekable => {
             let message = "this format cannot be read from a pipe or through gzip; save it as an uncompressed file";
             return Err(failed(io::Error::other(message)));
         }
-        Format::Parquet => Input::Table(parquet_file::open(path).map_err(&failed)?),
+        Format::Parquet => Input::Tabular(parquet_file::open(path).map_err(&failed)?),
         Format::Npy | Format::Fvecs | Format::F16bin => {
             Input::Vectors(VectorReader::open_as(path, format).map_err(&failed)?)
         }

@@ -17,14 +17,14 @@ pub(super) type Cells = BTreeMap<String, Box<RawValue>>;
 pub(super) type Records = Box<dyn Iterator<Item = Result<Record, ImportInputError>> + Send>;
 
 /// A source of rows with named columns.
-pub(super) struct Table {
+pub(super) struct TabularInput {
     pub(super) schema: Schema,
     /// The number of rows, if it is known in advance.
     pub(super) rows: Option<u64>,
     pub(super) records: Records,
 }
 
-/// The columns of a [`Table`].
+/// The columns of a [`TabularInput`].
 #[derive(Debug, Default)]
 pub(super) struct Schema {
     pub(super) columns: Vec<String>,
@@ -39,7 +39,7 @@ pub(super) struct Schema {
     pub(super) langchain_layout: &'static [(EntryField, &'static str)],
 }
 
-/// One row of a [`Table`].
+/// One row of a [`TabularInput`].
 pub(super) struct Record {
     /// The line number in JSON Lines, and otherwise the row number. Both start at 1.
     pub(super) position: u64,
@@ -74,17 +74,17 @@ pub(super) fn to_cell(value: &(impl Serialize + ?Sized)) -> Box<RawValue> {
 }
 
 /// Reads JSON Lines with arbitrary fields. The columns are those of the first rows.
-pub(super) fn from_json_lines(mut reader: ImportReader) -> Result<Table, ImportInputError> {
+pub(super) fn from_json_lines(mut reader: ImportReader) -> Result<TabularInput, ImportInputError> {
     let lines = iter::from_fn(move || reader.next_raw_line().transpose()).fuse();
     let mut records = lines.map(|line| line.map(|(number, json)| Record::from_json(number, &json)));
     let sample = records.by_ref().take(SAMPLE_ROWS).collect::<Result<Vec<Record>, _>>()?;
     let columns: BTreeSet<&String> = sample.iter().flat_map(|record| record.cells.keys()).collect();
     let schema = Schema { columns: columns.into_iter().cloned().collect(), is_open: true, ..Schema::default() };
-    Ok(Table { schema, rows: None, records: Box::new(sample.into_iter().map(Ok).chain(records)) })
+    Ok(TabularInput { schema, rows: None, records: Box::new(sample.into_iter().map(Ok).chain(records)) })
 }
 
 /// Returns a table of `rows` rows without columns, to pair with a vector file.
-pub(super) fn without_columns(rows: u64) -> Table {
+pub(super) fn without_columns(rows: u64) -> TabularInput {
     let records = (1..=rows).map(|position| Ok(Record { position, cells: Cells::new(), defect: None }));
-    Table { schema: Schema::default(), rows: Some(rows), records: Box::new(records) }
+    TabularInput { schema: Schema::default(), rows: Some(rows), records: Box::new(records) }
 }

@@ -6,7 +6,7 @@
 use super::checkpoint::CheckpointFile;
 use super::reader::{CHUNK_BYTES, CHUNK_FLUSH_INTERVAL, ImportInputError};
 use super::report::{MAX_LISTED_FAILURES, RejectsFile, Totals, find_problem};
-use super::source::{Row, Source};
+use super::source::{ImportSource, Row};
 use super::upload::{upload_to, with_session};
 use super::{ImportArgs, progress_bar, run_blocking};
 use crate::output::error::CommandError;
@@ -62,7 +62,7 @@ pub(super) async fn run(
     args: &ImportArgs,
     client: &Client,
     settings: &CollectionSettings,
-    mut source: Source,
+    mut source: ImportSource,
 ) -> Result<Outcome, CommandError> {
     let checkpoint = CheckpointFile::locate(args, client);
     let saved = match &checkpoint {
@@ -117,7 +117,7 @@ async fn count_entries(args: &ImportArgs, client: &Client, session: Option<&str>
 }
 
 impl Transfer<'_> {
-    async fn send_all(&mut self, mut source: Source, bar: &ProgressBar) -> Result<(), CommandError> {
+    async fn send_all(&mut self, mut source: ImportSource, bar: &ProgressBar) -> Result<(), CommandError> {
         loop {
             let start = self.outcome.totals.source_rows;
             let max_rows = start.clamp(MIN_SEGMENT_ROWS, MAX_SEGMENT_ROWS);
@@ -200,7 +200,7 @@ fn match_failures(sent: &[Row], progress: ImportProgress) -> Vec<(&Row, Problem)
 
 /// The rows of one request.
 struct Segment {
-    source: Source,
+    source: ImportSource,
     settings: CollectionSettings,
     /// Set with `--rejects`. The coordinator lists only a few rejected rows per request, so the
     /// CLI then validates all rows itself, and `sent` keeps their lines.
@@ -217,7 +217,7 @@ struct Segment {
 }
 
 impl Segment {
-    fn new(source: Source, settings: CollectionSettings, saves_rejects: bool, max_rows: u64) -> Self {
+    fn new(source: ImportSource, settings: CollectionSettings, saves_rejects: bool, max_rows: u64) -> Self {
         let (sent, rejected, last_line) = (Vec::new(), Vec::new(), Vec::new());
         Self { source, settings, saves_rejects, max_rows, sent, rejected, retained_bytes: 0, last_line, at_end: false }
     }

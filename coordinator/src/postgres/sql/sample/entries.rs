@@ -1,14 +1,14 @@
 //! Samples stored entries with their vectors, as queries for measuring recall.
 
 use super::random_rows::random_rows;
-use super::read::NOT_EXPIRED;
-use super::row;
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::BoundStatement;
 use crate::postgres::pool::session::ReadSettings;
 use crate::postgres::pool::statement::SqlBuilder;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
+use crate::postgres::sql::read::NOT_EXPIRED;
+use crate::postgres::sql::row;
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::{EntryKey, Namespace, Vector};
 use tokio::time::Instant;

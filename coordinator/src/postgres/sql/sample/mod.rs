@@ -1,7 +1,9 @@
 //! Samples a table's filterable columns, from which the search planner estimates filter
 //! selectivity.
 
-use super::random_rows::random_rows;
+pub mod entries;
+mod random_rows;
+
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::BoundStatement;
 use crate::postgres::pool::session::ReadSettings;
@@ -10,6 +12,7 @@ use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
 use atoll_core::search::sample::{SampledRow, TableSample};
 use atoll_proto::types::json::PlainJson;
+use random_rows::random_rows;
 use std::time::SystemTime;
 use tokio::time::Instant;
 use tokio_postgres::Row;

@@ -1,9 +1,10 @@
-//! Consistent hashing of namespaces to shards.
+//! Consistent hashing of namespaces to ring points. Each of a cluster's initial shards owns
+//! [`RING_POINTS`] points (virtual nodes), and a split gives half of them to a new shard.
 //!
 //! The mapping must never change, because existing clusters store their data by it. Golden tests
 //! pin the hash function, the hashed bytes and the number of virtual nodes.
 
-use atoll_proto::{Namespace, ShardId};
+use crate::ShardId;
 use hashring::HashRing;
 use std::hash::{BuildHasher, Hash, Hasher};
 use xxhash_rust::xxh3::Xxh3;
@@ -12,12 +13,12 @@ use xxhash_rust::xxh3::Xxh3;
 pub const HASH_FUNCTION: &str = "xxh3-64/v1";
 /// With 256 virtual nodes per shard, 100,000 namespaces spread over 12 shards with a standard
 /// deviation of about 6%.
-pub const VNODES_PER_SHARD: u32 = 256;
+pub const RING_POINTS: u32 = 256;
 
-/// Maps namespaces to shards. The mapping depends only on the shard count.
+/// Maps names to ring points. The mapping depends only on the initial shard count.
 #[derive(Clone)]
 pub struct ShardRing {
-    ring: HashRing<VirtualNode, Xxh3BuildHasher>,
+    ring: HashRing<RingPoint, Xxh3BuildHasher>,
     shard_count: u32,
 }
 
@@ -26,7 +27,7 @@ impl ShardRing {
     pub fn new(shard_count: u32) -> Self {
         let mut ring = HashRing::with_hasher(Xxh3BuildHasher);
         let vnodes = (0..shard_count.max(1))
-            .flat_map(|shard| (0..VNODES_PER_SHARD).map(move |index| VirtualNode { shard, index }));
+            .flat_map(|shard| (0..RING_POINTS).map(move |index| RingPoint { origin: ShardId(shard), index }));
         ring.batch_add(vnodes.collect());
         Self { ring, shard_count: shard_count.max(1) }
     }
@@ -35,15 +36,9 @@ impl ShardRing {
         self.shard_count
     }
 
-    /// Returns the shard that stores a namespace.
-    pub fn shard_of(&self, namespace: &Namespace) -> ShardId {
-        self.shard_of_bytes(namespace.as_str().as_bytes())
-    }
-
-    /// Returns the shard for a key that is not a namespace, such as an idempotency key.
-    pub fn shard_of_bytes(&self, bytes: &[u8]) -> ShardId {
-        let vnode = self.ring.get(&RoutingKey(bytes)).expect("a ring of at least one shard is never empty");
-        ShardId(vnode.shard)
+    /// Returns the point that a namespace or an idempotency key hashes to.
+    pub fn point_of(&self, name: &str) -> RingPoint {
+        *self.ring.get(&RoutingKey(name.as_bytes())).expect("a ring of at least one shard is never empty")
     }
 }
 
@@ -53,18 +48,21 @@ impl std::fmt::Debug for ShardRing {
     }
 }
 
-#[derive(Clone, Copy)]
-struct VirtualNode {
-    shard: u32,
-    index: u32,
+/// A virtual node of the ring.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RingPoint {
+    /// The initial shard that the point belongs to.
+    pub origin: ShardId,
+    /// The point's number within that shard, below [`RING_POINTS`].
+    pub index: u32,
 }
 
-impl Hash for VirtualNode {
+impl Hash for RingPoint {
     fn hash<H: Hasher>(&self, state: &mut H) {
         // Write explicit bytes once, so the hash does not depend on how `std` hashes integers or
         // tuples.
         let mut bytes = [0; 8];
-        bytes[..4].copy_from_slice(&self.shard.to_le_bytes());
+        bytes[..4].copy_from_slice(&self.origin.0.to_le_bytes());
         bytes[4..].copy_from_slice(&self.index.to_le_bytes());
         state.write(&bytes);
     }
@@ -90,19 +88,18 @@ impl BuildHasher for Xxh3BuildHasher {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use proptest::prelude::*;
 
     fn shard(ring: &ShardRing, name: &str) -> u32 {
-        ring.shard_of(&Namespace::parse(name).unwrap()).0
+        ring.point_of(name).origin.0
     }
 
     #[test]
     fn keys_and_virtual_nodes_hash_with_xxh3_64() {
         assert_eq!(xxhash_rust::xxh3::xxh3_64(b"tenant-1"), 0x6201_1ddf_6cec_20c3);
         assert_eq!(Xxh3BuildHasher.hash_one(RoutingKey(b"tenant-1")), 0x6201_1ddf_6cec_20c3);
-        let vnode = VirtualNode { shard: 7, index: 3 };
+        let vnode = RingPoint { origin: ShardId(7), index: 3 };
         assert_eq!(Xxh3BuildHasher.hash_one(vnode), xxhash_rust::xxh3::xxh3_64(&[7, 0, 0, 0, 3, 0, 0, 0]));
     }
 
@@ -136,17 +133,15 @@ mod tests {
     proptest! {
         #[test]
         fn routing_is_total_and_stable(name in "\\PC{1,64}", shards in 1_u32..40) {
-            let namespace = Namespace::parse(&name).unwrap();
-            let first = ShardRing::new(shards).shard_of(&namespace);
+            let first = ShardRing::new(shards).point_of(&name).origin;
             prop_assert!(first.0 < shards);
-            prop_assert_eq!(first, ShardRing::new(shards).shard_of(&namespace));
+            prop_assert_eq!(first, ShardRing::new(shards).point_of(&name).origin);
         }
 
         #[test]
         fn adding_a_shard_only_moves_namespaces_to_it(name in "[a-z]{1,20}", shards in 1_u32..40) {
-            let namespace = Namespace::parse(&name).unwrap();
-            let before = ShardRing::new(shards).shard_of(&namespace);
-            let after = ShardRing::new(shards + 1).shard_of(&namespace);
+            let before = ShardRing::new(shards).point_of(&name).origin;
+            let after = ShardRing::new(shards + 1).point_of(&name).origin;
             prop_assert!(after == before || after.0 == shards);
         }
     }

@@ -1,8 +1,8 @@
 //! Builds statements that read random rows.
 
-use super::read::NOT_EXPIRED;
 use crate::postgres::pool::statement::SqlBuilder;
 use crate::postgres::sql::ShardTable;
+use crate::postgres::sql::read::NOT_EXPIRED;
 
 /// The number of rows to scan per returned row, because rows on the same page may be correlated.
 const OVERSAMPLING_FACTOR: f64 = 2.0;

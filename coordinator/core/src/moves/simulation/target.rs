@@ -1,0 +1,252 @@
+//! A model of a server's copies, which a subscription or a routed copy fills, and of the effect of a
+//! target's commands on them.
+
+use super::bugs::MoveBug;
+use super::scenario::{INITIAL_SHARDS, ROW_COUNT, row_name};
+use super::servers::{CommandResult, Host, LogicalChange, Rows, SchemaName, checksum, set_row};
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec, MoveTransport, TableChecksum};
+use atoll_proto::types::ring::ShardRing;
+use atoll_proto::types::shard_map::ShardMap;
+use atoll_proto::{Generation, GroupId, ShardId};
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+/// The number of rows that a routed copy reads per `WaitForCopy`.
+const BATCH_ROWS: u8 = 8;
+/// The marker that `CreatePublication` writes first.
+const FIRST_MARKER: u64 = 1;
+/// The row that corrupts a copy. Clients never write it.
+const CORRUPT_ROW: u8 = 200;
+
+static RING: LazyLock<Arc<ShardRing>> = LazyLock::new(|| Arc::new(ShardRing::new(INITIAL_SHARDS)));
+
+type Hosts = BTreeMap<GroupId, Host>;
+
+#[derive(Debug, Default)]
+pub(super) struct TargetModel {
+    memory: CopyState,
+    /// The state that survives a crash.
+    disk: CopyState,
+    pause_requested: bool,
+    /// The last marker that a subscription applied before its pause, and the checksum at that point.
+    paused_at: Option<(u64, TableChecksum)>,
+    /// True once a routed copy has returned its checksum.
+    is_checksummed: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+struct CopyState {
+    copies: BTreeMap<ShardId, Rows>,
+    /// The generation that the take-over gave to the copies. No route names them without one.
+    generation: Option<Generation>,
+    /// True while the subscription or the routed copy's progress table exists.
+    is_subscribed: bool,
+    /// The last marker that arrived from each source group.
+    arrived: BTreeMap<GroupId, u64>,
+    /// A subscription's source. `None` for a routed copy.
+    publisher: Option<GroupId>,
+    /// The number of WAL records that a subscription has applied. `None` before its initial copy.
+    applied: Option<usize>,
+    /// The position of a routed copy's initial copy.
+    next_row: u8,
+}
+
+impl TargetModel {
+    pub(super) fn crash(&mut self) {
+        self.memory = self.disk.clone();
+        (self.pause_requested, self.paused_at) = (false, None);
+    }
+
+    pub(super) fn flush(&mut self) {
+        self.disk = self.memory.clone();
+    }
+
+    pub(super) fn table(&self, (shard, generation): SchemaName) -> Option<&Rows> {
+        self.memory.copies.get(&shard).filter(|_| self.memory.generation == Some(generation))
+    }
+
+    /// Commits a write to a copy synchronously.
+    pub(super) fn write(&mut self, shard: ShardId, row: u8, value: Option<u64>) {
+        set_row(self.memory.copies.get_mut(&shard).unwrap(), row, value);
+        self.flush();
+    }
+
+    /// Inserts a stray row into a copy. Returns false if there is no copy.
+    pub(super) fn corrupt(&mut self) -> bool {
+        let Some(shard) = self.memory.copies.keys().next().copied() else { return false };
+        self.write(shard, CORRUPT_ROW, Some(0));
+        true
+    }
+
+    pub(super) fn undo_take_over(&mut self) {
+        self.memory.generation = None;
+        self.flush();
+    }
+
+    /// Returns the copies of an ended job, which have become shards. Fails if anything else remains.
+    pub(super) fn into_shards(self) -> Result<Vec<(SchemaName, Rows)>, String> {
+        let CopyState { copies, generation, is_subscribed, .. } = self.memory;
+        if is_subscribed || (generation.is_none() && !copies.is_empty()) {
+            return Err("an orphaned subscription or copy remains".to_owned());
+        }
+        Ok(copies.into_iter().map(|(shard, rows)| ((shard, generation.unwrap()), rows)).collect())
+    }
+
+    /// Advances the subscription: performs the initial copy, or applies one change.
+    pub(super) fn replicate(&mut self, hosts: &Hosts) {
+        let CopyState { copies, generation, is_subscribed, arrived, publisher, applied, .. } = &mut self.memory;
+        let (true, Some(group), Some(rows)) = (*is_subscribed, *publisher, copies.values_mut().next()) else { return };
+        let source = &hosts[&group];
+        if source.is_down || source.published.is_empty() {
+            return;
+        }
+        let Some(position) = *applied else {
+            if let Ok(source_rows) = source.source_rows() {
+                (*rows, *applied) = (source_rows, Some(source.wal.len()));
+            }
+            return;
+        };
+        match source.wal.get(position).copied() {
+            Some(LogicalChange::Marker(marker)) => {
+                let previous = arrived.insert(group, marker).unwrap_or(0);
+                if std::mem::take(&mut self.pause_requested) {
+                    self.paused_at = Some((previous, checksum(rows.iter())));
+                }
+            }
+            Some(LogicalChange::Write(row, value)) if generation.is_none() => set_row(rows, row, value),
+            // Logical replication maps tables by name, so it stalls while the copy has its new name.
+            Some(LogicalChange::Write(..)) | None => return,
+        }
+        *applied = Some(position + 1);
+    }
+
+    pub(super) fn execute(&mut self, command: &MoveCommand, hosts: &Hosts, bug: Option<MoveBug>) -> CommandResult {
+        let spec = &command.spec;
+        let is_routed = matches!(spec.transport, MoveTransport::RoutedCopy { .. });
+        let mut done = true;
+        match command.operation {
+            MoveOperation::CreateSubscription => {
+                for target in spec.local_targets() {
+                    self.memory.copies.entry(target.shard).or_default();
+                }
+                self.memory.is_subscribed = true;
+                self.memory.publisher = (!is_routed).then_some(spec.sources[0].group);
+            }
+            MoveOperation::WaitForCopy if is_routed => done = self.copy_batch(spec, hosts)?,
+            MoveOperation::WaitForCopy => done = self.memory.applied.is_some(),
+            MoveOperation::BuildIndexes => {}
+            MoveOperation::WaitForMarker => {
+                for (group, marker) in &command.markers {
+                    if is_routed && self.arrived(*group) < *marker {
+                        let host = &hosts[group];
+                        self.catch_up(spec, (*group, *marker), host, &host.source_rows()?, bug);
+                    }
+                }
+                return Ok(MoveResponse { done: self.has_arrived(command), ..MoveResponse::default() });
+            }
+            MoveOperation::PauseAtMarker => {
+                (self.pause_requested, self.paused_at) = (!is_routed, None);
+                return Ok(MoveResponse::done());
+            }
+            MoveOperation::ChecksumAt if is_routed => return self.checksum_in_snapshots(command, hosts, bug),
+            MoveOperation::ChecksumAt => return self.checksum_at_pause(command),
+            MoveOperation::TakeOver { .. } if !self.has_arrived(command) => return Ok(MoveResponse::pending(None)),
+            MoveOperation::TakeOver { .. } => {
+                self.memory.generation = Some(spec.target_generation);
+                if bug == Some(MoveBug::TargetNotFlushed) {
+                    // Only the rename is flushed, not the changes before it.
+                    self.disk.generation = self.memory.generation;
+                    return Ok(MoveResponse::done());
+                }
+            }
+            MoveOperation::DropSubscription => self.memory.is_subscribed = false,
+            MoveOperation::DropCopy => self.memory.copies.clear(),
+            other => panic!("not a target operation: {other:?}"),
+        }
+        // Each remaining operation commits synchronously, which also flushes all earlier changes.
+        self.flush();
+        Ok(MoveResponse { done, ..MoveResponse::default() })
+    }
+
+    fn arrived(&self, group: GroupId) -> u64 {
+        self.memory.arrived.get(&group).copied().unwrap_or(FIRST_MARKER)
+    }
+
+    fn has_arrived(&self, command: &MoveCommand) -> bool {
+        command.markers.iter().all(|(group, marker)| self.arrived(*group) >= *marker)
+    }
+
+    /// Copies the next batch of rows from every source. Returns true once all rows are copied.
+    fn copy_batch(&mut self, spec: &MoveSpec, hosts: &Hosts) -> Result<bool, String> {
+        let start = self.memory.next_row;
+        if start < ROW_COUNT {
+            let mut rows = Rows::new();
+            for group in spec.source_addresses.keys() {
+                rows.extend(hosts[group].source_rows()?);
+            }
+            self.copy_rows(spec, start..start + BATCH_ROWS, &rows, None);
+            self.memory.next_row += BATCH_ROWS;
+        }
+        Ok(self.memory.next_row >= ROW_COUNT)
+    }
+
+    /// Copies the rows that changed up to a source group's marker, with their values in `rows`.
+    fn catch_up(
+        &mut self,
+        spec: &MoveSpec,
+        (group, marker): (GroupId, u64),
+        host: &Host,
+        rows: &Rows,
+        bug: Option<MoveBug>,
+    ) {
+        let (changed, bug) = (host.changed_rows(self.arrived(group), marker), bug.filter(|_| self.is_checksummed));
+        self.copy_rows(spec, changed, rows, bug);
+        self.memory.arrived.insert(group, marker);
+    }
+
+    /// Gives the selected rows their values in `rows`, each in the copy whose range has the row.
+    fn copy_rows(
+        &mut self,
+        spec: &MoveSpec,
+        selected: impl IntoIterator<Item = u8>,
+        rows: &Rows,
+        bug: Option<MoveBug>,
+    ) {
+        let ranges = spec.targets.iter().map(|target| (target.shard, target.range.clone()));
+        let shard_map = ShardMap::new(Arc::clone(&RING), ranges);
+        for row in selected {
+            let ((namespace, key), value) = (row_name(row), rows.get(&row).copied());
+            let owner = shard_map.shard_of(namespace.as_str(), key);
+            for (shard, copy) in &mut self.memory.copies {
+                let is_in_range = owner == Some(*shard) || bug == Some(MoveBug::CopyIgnoresRange);
+                if is_in_range && (value.is_some() || bug != Some(MoveBug::CopySkipsDeletes)) {
+                    set_row(copy, row, value);
+                }
+            }
+        }
+    }
+
+    fn checksum_in_snapshots(&mut self, command: &MoveCommand, hosts: &Hosts, bug: Option<MoveBug>) -> CommandResult {
+        for (group, marker) in &command.markers {
+            let host = &hosts[group];
+            let snapshot = host.snapshot.as_ref().filter(|(exported_at, _)| exported_at == marker);
+            let (_, rows) = snapshot.ok_or("the snapshot no longer exists")?;
+            self.catch_up(&command.spec, (*group, *marker), host, rows, bug);
+        }
+        self.is_checksummed = true;
+        let checksums = Some(vec![checksum(self.memory.copies.values().flatten())]);
+        Ok(MoveResponse { checksums, ..MoveResponse::done() })
+    }
+
+    fn checksum_at_pause(&self, command: &MoveCommand) -> CommandResult {
+        match &self.paused_at {
+            Some((previous, table)) if command.markers.values().all(|marker| *marker == previous + 1) => {
+                Ok(MoveResponse { checksums: Some(vec![table.clone()]), ..MoveResponse::done() })
+            }
+            Some(_) => Err("paused at the wrong marker".to_owned()),
+            // The pause was requested again after the marker had passed, so no other marker follows.
+            None if self.has_arrived(command) => Err("timed out waiting for the marker".to_owned()),
+            None => Ok(MoveResponse::pending(None)),
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Divides a write into one *part* per shard, and routes a part again if resharding has replaced its
+//! shard. A part is a set of [`Unit`]s that one transaction writes.
+
+use super::{WriteOptions, Writer, merge_errors, write_with_retry};
+use crate::postgres::pool::{ShardError, WriteOutput};
+use crate::postgres::sql::idempotency::IdempotentOutcome;
+use crate::routing::error::RequestError;
+use crate::routing::scope::{CollectionScope, ShardTarget};
+use atoll_core::consistency::CounterSet;
+use atoll_core::routing::ShardRoute;
+use atoll_core::routing::grants::AccessScope;
+use atoll_core::routing::outcome_record::{Replay, Unit};
+use atoll_proto::api::entry::EntryId;
+use atoll_proto::types::shard_map::KEY_BUCKETS;
+use atoll_proto::{Namespace, ShardId};
+use futures::future::join_all;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Tracks the unwritten parts of a write, and the routing snapshot that they were derived from.
+pub(super) struct PartRouter<'a> {
+    writer: &'a Writer,
+    scope: CollectionScope,
+    items: WriteItems<'a>,
+    /// A namespace's parts are in bucket order.
+    pending: Vec<Part>,
+}
+
+/// The rows that a write applies to.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum WriteItems<'a> {
+    /// The units are indexes into this list.
+    Entries(&'a [EntryId]),
+    /// The units are key buckets.
+    Namespace(&'a Namespace),
+}
+
+/// One shard's share of a write.
+pub(super) struct Part {
+    pub(super) target: ShardTarget,
+    pub(super) units: Arc<[Unit]>,
+    /// The write counters that invalidate the cached search results for these units.
+    pub(super) counters: CounterSet,
+}
+
+/// The outcome of sending a part to its shard.
+pub(super) enum PartOutcome<T> {
+    Finished(IdempotentOutcome<T>),
+    /// The shard was replaced, and no attempt had any effect.
+    Resharded,
+}
+
+/// The final result of some units.
+pub(super) struct PartResult<T> {
+    pub(super) units: Arc<[Unit]>,
+    /// One value per unit, or counts to add up.
+    pub(super) values: Result<Vec<T>, RequestError>,
+    /// True if the values come from an idempotency record.
+    pub(super) is_replayed: bool,
+}
+
+impl<'a> PartRouter<'a> {
+    /// Routes all of `items` by the routing snapshot of `scope`.
+    pub(super) fn new(
+        writer: &'a Writer,
+        scope: &CollectionScope,
+        items: WriteItems<'a>,
+    ) -> Result<Self, RequestError> {
+        let unit_count = match items {
+            WriteItems::Entries(ids) => ids.len(),
+            WriteItems::Namespace(_) => KEY_BUCKETS as usize,
+        };
+        let units: Vec<Unit> = (0..).take(unit_count).collect();
+        let mut router = Self { writer, scope: scope.clone(), items, pending: Vec::new() };
+        router.pending = router.route(&units)?;
+        Ok(router)
+    }
+
+    /// Fails if any pending part's group has too few replicas to acknowledge a write.
+    pub(super) fn check_quorum(&self) -> Result<(), RequestError> {
+        self.pending.iter().try_for_each(|part| self.writer.check_quorum(&part.target))
+    }
+
+    /// Returns true if every unit has a result.
+    pub(super) fn is_done(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Returns the number of parts that have not been sent.
+    pub(super) fn pending_count(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Writes all parts concurrently, and returns results that cover each unit once. Fails only if
+    /// the collection was dropped.
+    pub(super) async fn run<T, F: Future<Output = Result<PartOutcome<T>, RequestError>>>(
+        mut self,
+        write: impl Fn(Part) -> F,
+    ) -> Result<Vec<PartResult<T>>, RequestError> {
+        let mut results = Vec::new();
+        // A further round follows only a change of the layout, or a replay of at least one unit.
+        while !self.is_done() {
+            let finished = self.run_next(usize::MAX, &write).await?;
+            results.extend(finished);
+        }
+        Ok(results)
+    }
+
+    /// Writes the first `max_parts` pending parts concurrently. Their units become pending again if
+    /// their shard was replaced, or if the shard replayed only the part's other units.
+    pub(super) async fn run_next<T, F: Future<Output = Result<PartOutcome<T>, RequestError>>>(
+        &mut self,
+        max_parts: usize,
+        write: impl Fn(Part) -> F,
+    ) -> Result<Vec<PartResult<T>>, RequestError> {
+        let (mut sent_units, mut writes) = (Vec::new(), Vec::new());
+        for part in self.pending.drain(..max_parts.min(self.pending.len())) {
+            sent_units.push(part.units.clone());
+            writes.push(write(part));
+        }
+        let outcomes = join_all(writes).await;
+        let mut results = Vec::with_capacity(outcomes.len());
+        let mut unwritten: Vec<Unit> = Vec::new();
+        for (units, outcome) in sent_units.into_iter().zip(outcomes) {
+            let values = match outcome {
+                Ok(PartOutcome::Resharded) => {
+                    unwritten.extend_from_slice(&units);
+                    continue;
+                }
+                Ok(PartOutcome::Finished(IdempotentOutcome::Replayed(Replay { covered, values, missing }))) => {
+                    unwritten.extend(missing);
+                    results.push(PartResult { units: covered.into(), values: Ok(values), is_replayed: true });
+                    continue;
+                }
+                Ok(PartOutcome::Finished(IdempotentOutcome::Executed(values))) => Ok(values),
+                Ok(PartOutcome::Finished(IdempotentOutcome::Rejected(errors))) => Err(RequestError::Invalid(errors)),
+                Ok(PartOutcome::Finished(IdempotentOutcome::KeyReused)) => Err(RequestError::IdempotencyKeyReused),
+                Err(error) => Err(error),
+            };
+            results.push(PartResult { units, values, is_replayed: false });
+        }
+        if !unwritten.is_empty() {
+            for part in &self.pending {
+                unwritten.extend_from_slice(&part.units);
+            }
+            unwritten.sort_unstable();
+            self.scope = self.scope.refresh(&self.writer.routing_watch)?;
+            self.pending = self.route(&unwritten)?;
+        }
+        Ok(results)
+    }
+
+    /// Groups `units` by shard.
+    fn route(&self, units: &[Unit]) -> Result<Vec<Part>, RequestError> {
+        let scope = &self.scope;
+        let new_part = |route: &ShardRoute, units: Vec<Unit>, counters: CounterSet| Part {
+            target: scope.shard_target(&self.writer.workers, route),
+            units: units.into(),
+            counters,
+        };
+        let mut parts = Vec::new();
+        match self.items {
+            WriteItems::Entries(ids) => {
+                let mut by_shard: BTreeMap<ShardId, (&ShardRoute, Vec<Unit>)> = BTreeMap::new();
+                for unit in units {
+                    let id = &ids[*unit as usize];
+                    let route = scope.route(&id.namespace, id.key.as_str())?;
+                    by_shard.entry(route.shard).or_insert_with(|| (route, Vec::new())).1.push(*unit);
+                }
+                for (route, indexes) in by_shard.into_values() {
+                    let namespaces = indexes.iter().map(|index| ids[*index as usize].namespace.as_str());
+                    let counters = CounterSet::for_write(&scope.name, namespaces);
+                    parts.push(new_part(route, indexes, counters));
+                }
+            }
+            WriteItems::Namespace(namespace) => {
+                for route in scope.routes(AccessScope::Namespace(namespace))? {
+                    let range = route.range.buckets();
+                    let buckets: Vec<Unit> = units.iter().copied().filter(|bucket| range.contains(bucket)).collect();
+                    if !buckets.is_empty() {
+                        parts.push(new_part(route, buckets, CounterSet::for_write(&scope.name, [namespace.as_str()])));
+                    }
+                }
+                parts.sort_by_key(|part| part.units[0]);
+            }
+        }
+        Ok(parts)
+    }
+}
+
+impl Writer {
+    /// Writes `items` on all of their shards concurrently. Writes nothing if one of their groups has
+    /// too few replicas. `write` makes one attempt to write some units.
+    pub(super) async fn write_parts<T, F: Future<Output = Result<WriteOutput<IdempotentOutcome<T>>, ShardError>>>(
+        &self,
+        scope: &CollectionScope,
+        items: WriteItems<'_>,
+        options: &WriteOptions,
+        write: impl Fn(ShardTarget, Arc<[Unit]>) -> F,
+    ) -> Result<Vec<PartResult<T>>, RequestError> {
+        let router = PartRouter::new(self, scope, items)?;
+        router.check_quorum()?;
+        let write = &write;
+        router.run(|part: Part| self.write_part(options, part, write)).await
+    }
+
+    /// Writes one part, with the retries of `write_with_retry`.
+    pub(super) async fn write_part<T, F: Future<Output = Result<WriteOutput<IdempotentOutcome<T>>, ShardError>>>(
+        &self,
+        options: &WriteOptions,
+        part: Part,
+        write: impl Fn(ShardTarget, Arc<[Unit]>) -> F,
+    ) -> Result<PartOutcome<T>, RequestError> {
+        let Part { target, units, counters } = part;
+        let attempt = |target: ShardTarget| write(target, units.clone());
+        match write_with_retry(self, options.for_shard(), counters, &target, attempt).await {
+            Ok(outcome) => Ok(PartOutcome::Finished(outcome)),
+            Err(error) if self.needs_rerouting(&target, &error) && Instant::now() < options.deadline => {
+                Ok(PartOutcome::Resharded)
+            }
+            Err(error) => Err(target.write_error(error)),
+        }
+    }
+}
+
+/// Returns the items at the indexes `units`.
+pub(super) fn select<'a, T>(items: &'a [T], units: &[Unit]) -> Vec<&'a T> {
+    units.iter().map(|index| &items[*index as usize]).collect()
+}
+
+/// Adds up the counts of all parts. If only some parts failed, the error says so, so that the client
+/// does not assume that nothing changed. `operation` names the request in that error.
+pub(super) fn total_count(parts: Vec<PartResult<u64>>, operation: &'static str) -> Result<u64, RequestError> {
+    let part_count = parts.len();
+    let (mut count, mut errors) = (0, Vec::new());
+    for part in parts {
+        match part.values {
+            Ok(counts) => count += counts.iter().sum::<u64>(),
+            Err(error) => errors.push(error),
+        }
+    }
+    let any_succeeded = errors.len() < part_count;
+    match merge_errors(errors, part_count) {
+        None => Ok(count),
+        Some(RequestError::ShardsFailed { failures, total, cause }) if any_succeeded => {
+            Err(RequestError::PartialWrite { operation, changed: count, failures, total, untried: 0, cause })
+        }
+        Some(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use atoll_proto::api::problem::{ProblemCode, ShardFailure};
+
+    fn total(results: Vec<Result<Vec<u64>, RequestError>>) -> Result<u64, RequestError> {
+        let part = |values| PartResult { units: Vec::new().into(), values, is_replayed: false };
+        total_count(results.into_iter().map(part).collect(), "delete")
+    }
+
+    #[test]
+    fn counts_of_all_parts_are_added() {
+        assert_eq!(total(vec![Ok(vec![1, 2]), Ok(vec![]), Ok(vec![4])]).unwrap(), 7);
+    }
+
+    #[test]
+    fn partial_delete_is_not_reported_as_rejected() {
+        let failure = || ShardFailure { shard: ShardId(1), group: "g".to_owned(), reason: "overloaded".to_owned() };
+        let cause = || Box::new(ShardError::Overloaded { worker: "w".to_owned() });
+        let rejected = || RequestError::ShardsFailed { failures: vec![failure()], total: 1, cause: cause() };
+        assert_eq!(total(vec![Err(rejected())]).unwrap_err().to_problem().code, ProblemCode::Overloaded);
+        let problem = total(vec![Ok(vec![1]), Err(rejected()), Ok(vec![0])]).unwrap_err().to_problem();
+        assert_eq!((problem.code, problem.failures.len()), (ProblemCode::ShardUnavailable, 1));
+        assert!(problem.detail.contains("the delete failed on 1 of 3 shards"), "{}", problem.detail);
+        let mut stopped = total(vec![Ok(vec![3]), Err(rejected())]).unwrap_err();
+        if let RequestError::PartialWrite { untried, .. } = &mut stopped {
+            *untried = 6;
+        }
+        assert_eq!(
+            stopped.to_problem().detail,
+            "the delete failed on 1 of 8 shards and was not tried on 6; it changed 3 entries on the others; retry \
+             it unchanged"
+        );
+        let unknown = total(vec![Ok(vec![1]), Err(RequestError::OutcomeUnknown { cause: cause() })]);
+        assert_eq!(unknown.unwrap_err().to_problem().code, ProblemCode::WriteOutcomeUnknown);
+    }
+}

@@ -1,0 +1,140 @@
+//! Creates, finds, measures and drops the *copies*, the schemas that a move builds on a target.
+//!
+//! This module also drops the sources' *retired* schemas, which the cutover renamed.
+
+use super::fence::cancel_maintenance;
+use super::throttle;
+use crate::postgres::bigint::from_bigint;
+use crate::postgres::connect::PgError;
+use crate::postgres::quoting::qualified;
+use crate::postgres::session::PgSession;
+use crate::schema::sql::ddl;
+use crate::schema::sql::move_records::{COPY_COMMENT_PREFIX, schema_exists};
+use atoll_proto::Generation;
+use atoll_proto::internal::agent::shard_schema;
+use atoll_proto::internal::moves::{MoveProgress, MoveSpec, MoveTarget};
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+
+/// Creates this group's missing copies, each in one transaction and without secondary indexes.
+///
+/// `bytes_per_second` limits a subscription's initial copy, and 0 installs no limit.
+pub(super) async fn create(session: &PgSession, spec: &MoveSpec, bytes_per_second: u64) -> Result<(), PgError> {
+    for target in spec.local_targets() {
+        if find(session, spec, target).await?.is_some() {
+            continue;
+        }
+        let schema = spec.copy_schema(target);
+        let mut statements = ddl::create_schema(&schema);
+        statements.push_str(&format!(
+            "comment on schema {} is {};\n",
+            escape_identifier(&schema),
+            escape_literal(&copy_comment(spec))
+        ));
+        for collection in &spec.collections {
+            statements.push_str(&match spec.is_copied(collection) {
+                true => ddl::create_bare_table(&schema, collection),
+                // This table stays empty, so its indexes are free to build now.
+                false => ddl::create_table(&schema, collection),
+            });
+        }
+        statements.push_str(&throttle::create_statements(spec, &schema, bytes_per_second));
+        session.run("create a copy's tables", &statements).await?;
+    }
+    Ok(())
+}
+
+/// Returns the schema comment that marks a schema as this move's copy.
+fn copy_comment(spec: &MoveSpec) -> String {
+    format!("{COPY_COMMENT_PREFIX} {}", spec.id)
+}
+
+/// Returns the current name of a target's copy, or `None` if there is no copy. Only a schema with
+/// the move's comment matches.
+pub(super) async fn find(session: &PgSession, spec: &MoveSpec, target: &MoveTarget) -> Result<Option<String>, PgError> {
+    let statement = "select nspname::text from pg_namespace
+                      where nspname = any ($1) and obj_description(oid, 'pg_namespace') = $2";
+    // On a promoted standby, the copy may still have the name from an earlier cutover attempt.
+    let generations = spec.copy_generation.0..=spec.target_generation.0;
+    let names: Vec<String> = generations.map(|number| shard_schema(target.shard, Generation(number))).collect();
+    let row = session.query_opt("look up a copy's schema", statement, &[&names, &copy_comment(spec)]).await?;
+    Ok(row.map(|row| row.get(0)))
+}
+
+/// Returns the current names of this group's copies. A missing copy is omitted.
+pub async fn find_all(session: &PgSession, spec: &MoveSpec) -> Result<Vec<String>, PgError> {
+    let mut schemas = Vec::new();
+    for target in spec.local_targets() {
+        let schema = find(session, spec, target).await?;
+        schemas.extend(schema);
+    }
+    Ok(schemas)
+}
+
+/// Returns the estimated row count and the size in bytes of this group's copies.
+pub async fn progress(session: &PgSession, spec: &MoveSpec) -> Result<MoveProgress, PgError> {
+    let statement = "select coalesce(sum(greatest(coalesce(p.tuples_processed, 0), s.n_live_tup)), 0)::bigint,
+                            coalesce(sum(pg_total_relation_size(c.oid)), 0)::bigint
+                       from pg_class c
+                       join pg_namespace n on n.oid = c.relnamespace
+                       left join pg_stat_all_tables s on s.relid = c.oid
+                       left join pg_stat_progress_copy p on p.relid = c.oid
+                      where n.nspname = any ($1) and c.relkind = 'r' and c.relname <> '_idempotency'";
+    let names: Vec<String> =
+        spec.local_targets().flat_map(|target| [spec.copy_schema(target), spec.target_schema(target)]).collect();
+    let row = session.query_one("measure a copy", statement, &[&names]).await?;
+    let (rows, bytes) = (Some(from_bigint(row.get(0))), Some(from_bigint(row.get(1))));
+    Ok(MoveProgress { rows, bytes, ..MoveProgress::empty(spec.id) })
+}
+
+/// Runs ANALYZE on the copied tables in `schemas`. The session must have no statement timeout.
+pub(super) async fn analyze(session: &PgSession, spec: &MoveSpec, schemas: &[String]) -> Result<(), PgError> {
+    for schema in schemas {
+        for collection in spec.copied_collections() {
+            let table = qualified(schema, collection.name.as_str());
+            session.run("analyze a copy", &format!("set local lock_timeout = 0; analyze {table}")).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Drops this group's copies. A schema without the move's comment is never dropped.
+pub async fn drop_all(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
+    for schema in find_all(session, spec).await? {
+        drop_schema(session, "drop a copy", &schema, "").await?;
+    }
+    Ok(())
+}
+
+/// Drops this group's retired schemas, if they exist.
+///
+/// # Errors
+///
+/// Fails with a lock timeout after 200 ms if a reader still uses a schema. Waiting longer would
+/// delay other moves, because their slot creation waits for every write transaction.
+pub async fn drop_retired(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
+    for source in spec.local_sources() {
+        let schema = spec.retired_schema(source);
+        if schema_exists(session, &schema).await? {
+            cancel_maintenance(session, std::slice::from_ref(&schema)).await?;
+            drop_schema(session, "drop a retired schema", &schema, "set local lock_timeout = '200ms'; ").await?;
+        }
+    }
+    Ok(())
+}
+
+/// Drops a schema one table per transaction, each prefixed with `timeout_settings`. Dropping a
+/// table takes about 20 locks, and the server's lock table has only a few thousand entries.
+async fn drop_schema(
+    session: &PgSession,
+    operation: &str,
+    schema: &str,
+    timeout_settings: &str,
+) -> Result<(), PgError> {
+    let tables = "select c.relname::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
+                   where n.nspname = $1 and c.relkind = 'r'";
+    for row in session.query(operation, tables, &[&schema]).await? {
+        let table = qualified(schema, row.get(0));
+        session.run(operation, &format!("{timeout_settings}drop table if exists {table} cascade")).await?;
+    }
+    session.run(operation, &format!("{timeout_settings}drop schema {} cascade", escape_identifier(schema))).await
+}

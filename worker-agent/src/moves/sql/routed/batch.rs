@@ -1,0 +1,235 @@
+//! Lists a source's keys in batches, and copies the rows of a batch to this group's copies.
+
+use super::blocked;
+use super::markers::Marker;
+use crate::postgres::connect::PgError;
+use crate::postgres::copy_pipe::pipe;
+use crate::postgres::quoting::qualified;
+use crate::postgres::session::PgSession;
+use crate::schema::sql::table_spec::TableSpec;
+use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE};
+use atoll_proto::internal::moves::MoveSpec;
+use atoll_proto::types::shard_map::ShardMap;
+use atoll_proto::{GroupId, ShardId};
+use postgres_protocol::escape::escape_literal;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The keys in one batch of the initial copy.
+const INITIAL_BATCH_KEYS: usize = 2_000;
+/// The keys in one batch of changes. Fewer, because each row also updates the copy's indexes.
+const CHANGE_BATCH_KEYS: usize = 500;
+/// The idempotency records that are held in memory at once. One can describe a large request.
+const RECORD_BATCH_KEYS: usize = 200;
+
+/// A row's primary key. An idempotency record has an empty namespace.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RowKey {
+    pub(super) namespace: String,
+    pub(super) key: String,
+}
+
+/// A table of a source shard.
+#[derive(Debug)]
+pub(super) struct SourceTable<'a> {
+    /// The quoted, qualified name.
+    pub(super) name: String,
+    /// `None` for the idempotency table.
+    collection: Option<&'a DesiredCollection>,
+}
+
+/// The result of one batch of the initial copy.
+pub(super) struct InitialBatch {
+    /// The key after which the next batch starts. `None` at the end of the table.
+    pub(super) resume_after: Option<RowKey>,
+    pub(super) bytes: u64,
+}
+
+/// Copies rows from one source group. The caller begins and ends the sessions' transactions.
+pub(super) struct BatchCopier<'a> {
+    pub(super) spec: &'a MoveSpec,
+    /// The ranges of all targets, including those on other groups.
+    pub(super) targets: &'a ShardMap,
+    /// A session on the source.
+    pub(super) reader: &'a PgSession,
+    /// A session on this server.
+    pub(super) writer: &'a PgSession,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WriteMode {
+    /// The copies do not have the keys yet.
+    Insert,
+    /// The keys are deleted from the copies first, so a key that the source lacks stays deleted.
+    Replace,
+}
+
+/// The keys that belong to one copy, as parallel arrays.
+#[derive(Default)]
+struct KeyArrays<'a> {
+    namespaces: Vec<&'a str>,
+    keys: Vec<&'a str>,
+}
+
+impl<'a> SourceTable<'a> {
+    /// Returns all tables of a source group.
+    pub(super) fn list(spec: &'a MoveSpec, group: GroupId) -> Vec<Self> {
+        let mut tables = Vec::new();
+        for source in spec.sources.iter().filter(|source| source.group == group) {
+            let schema = source.schema();
+            tables.push(Self { name: qualified(&schema, IDEMPOTENCY_TABLE), collection: None });
+            for collection in spec.copied_collections() {
+                tables.push(Self { name: qualified(&schema, collection.name.as_str()), collection: Some(collection) });
+            }
+        }
+        tables
+    }
+}
+
+impl BatchCopier<'_> {
+    /// Copies the next rows of a table, in key order.
+    pub(super) async fn copy_after(&self, table: &SourceTable<'_>, after: &RowKey) -> Result<InitialBatch, PgError> {
+        let name = &table.name;
+        let query = match table.collection {
+            Some(_) => {
+                format!("select namespace, key from {name} where (namespace, key) > ($1, $2) order by namespace, key")
+            }
+            None => format!("select $1::text, key from {name} where key > $2 order by key"),
+        };
+        let statement = format!("{query} limit {INITIAL_BATCH_KEYS}");
+        let rows = self.reader.query("list a source's keys", &statement, &[&after.namespace, &after.key]).await?;
+        let mut keys: Vec<RowKey> = rows.iter().map(|row| RowKey { namespace: row.get(0), key: row.get(1) }).collect();
+        let bytes = self.copy_keys(table, &keys, WriteMode::Insert).await?;
+        let resume_after = if keys.len() == INITIAL_BATCH_KEYS { keys.pop() } else { None };
+        Ok(InitialBatch { resume_after, bytes })
+    }
+
+    /// Copies every key of `tables` with a write or a delete that the snapshot of `since` does not
+    /// see. The reader must be in a REPEATABLE READ transaction.
+    pub(super) async fn copy_changes(&self, tables: &[SourceTable<'_>], since: &Marker) -> Result<(), PgError> {
+        let operation = "list a source's changes";
+        let declare = format!("declare changed_keys no scroll cursor for\n{}", changes_query(tables));
+        self.reader.query(operation, &declare, &[&since.snapshot]).await?;
+        let fetch = format!("fetch {CHANGE_BATCH_KEYS} from changed_keys");
+        loop {
+            let rows = self.reader.query(operation, &fetch, &[]).await?;
+            // A key can have several tombstones and a row. Copying it again in a later batch is
+            // harmless, but twice in one batch would violate the primary key.
+            let mut changes: BTreeMap<usize, BTreeSet<RowKey>> = BTreeMap::new();
+            for row in &rows {
+                let number = row.get::<_, i32>(0) as usize;
+                changes.entry(number).or_default().insert(RowKey { namespace: row.get(1), key: row.get(2) });
+            }
+            for (number, keys) in changes {
+                let keys: Vec<RowKey> = keys.into_iter().collect();
+                self.copy_keys(&tables[number], &keys, WriteMode::Replace).await?;
+            }
+            if rows.len() < CHANGE_BATCH_KEYS {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Copies the rows with these distinct keys that belong to this group's copies. Returns the
+    /// number of bytes.
+    ///
+    /// The copies are addressed by their names before the cutover, so a shard that was taken over is
+    /// never changed.
+    async fn copy_keys(&self, table: &SourceTable<'_>, keys: &[RowKey], mode: WriteMode) -> Result<u64, PgError> {
+        let mut bytes = 0;
+        let Some(collection) = table.collection else {
+            for keys in keys.chunks(RECORD_BATCH_KEYS) {
+                bytes += self.copy_records(table, keys).await?;
+            }
+            return Ok(bytes);
+        };
+        let (routed, columns) = (self.route(table, keys, mode)?, copied_columns(collection));
+        let copy_out = include_str!("read_rows.sql").replace("{columns}", &columns).replace("{table}", &table.name);
+        for target in self.spec.local_targets() {
+            let Some(KeyArrays { namespaces, keys }) = routed.get(&target.shard) else { continue };
+            let copy = qualified(&self.spec.copy_schema(target), collection.name.as_str());
+            if mode == WriteMode::Replace {
+                let delete = include_str!("delete_rows.sql").replace("{table}", &copy);
+                self.writer.execute("delete changed rows from a copy", &delete, &[namespaces, keys]).await?;
+            }
+            let bind = "select set_config('atoll.namespaces', $1::text, false) is null,
+                               set_config('atoll.keys', $2::text, false) is null";
+            self.reader.query("select a source's rows", bind, &[namespaces, keys]).await?;
+            let copy_in = format!("copy {copy} ({columns}) from stdin (format binary)");
+            bytes += Box::pin(pipe(self.reader, &copy_out, self.writer, &copy_in)).await?;
+        }
+        Ok(bytes)
+    }
+
+    /// Groups keys by the target that holds them.
+    fn route<'k>(
+        &self,
+        table: &SourceTable<'_>,
+        keys: &'k [RowKey],
+        mode: WriteMode,
+    ) -> Result<BTreeMap<ShardId, KeyArrays<'k>>, PgError> {
+        let mut routed: BTreeMap<ShardId, KeyArrays<'k>> = BTreeMap::new();
+        for RowKey { namespace, key } in keys {
+            match self.targets.shard_of(namespace, key) {
+                Some(shard) => {
+                    let arrays = routed.entry(shard).or_default();
+                    arrays.namespaces.push(namespace.as_str());
+                    arrays.keys.push(key.as_str());
+                }
+                // This can be the tombstone of a row that an operator deleted after the error below.
+                None if mode == WriteMode::Replace => {}
+                None => {
+                    return Err(blocked(format!(
+                        "table {} has rows of namespace `{namespace}` that are outside its shard's range and would \
+                         be lost: save them and delete them from that table",
+                        table.name
+                    )));
+                }
+            }
+        }
+        Ok(routed)
+    }
+
+    /// Adds idempotency records to each of this group's copies. Returns their approximate size.
+    async fn copy_records(&self, table: &SourceTable<'_>, keys: &[RowKey]) -> Result<u64, PgError> {
+        let keys: Vec<&str> = keys.iter().map(|row| row.key.as_str()).collect();
+        let statement = format!(
+            "select key, encode(request_hash, 'hex'), outcome::text, created_at::text from {} where key = any ($1)",
+            table.name
+        );
+        let rows = self.reader.query("read a source's idempotency records", &statement, &[&keys]).await?;
+        let columns: [Vec<Option<&str>>; 4] =
+            std::array::from_fn(|column| rows.iter().map(|row| row.get(column)).collect());
+        let bytes: usize = columns.iter().flatten().flatten().map(|text| text.len()).sum();
+        let [keys, hashes, outcomes, times] = &columns;
+        for target in self.spec.local_targets() {
+            let copy = qualified(&self.spec.copy_schema(target), IDEMPOTENCY_TABLE);
+            let unite = include_str!("unite_records.sql").replace("{table}", &copy);
+            self.writer.execute("copy idempotency records", &unite, &[keys, hashes, outcomes, times]).await?;
+        }
+        Ok(bytes as u64)
+    }
+}
+
+/// Returns one query for the changed keys of all `tables`, each with its table's index. `$1` is the
+/// earlier snapshot.
+fn changes_query(tables: &[SourceTable<'_>]) -> String {
+    let mut branches = Vec::new();
+    for (number, SourceTable { name, collection }) in tables.iter().enumerate() {
+        let number = number.to_string();
+        let namespace = if collection.is_some() { "namespace" } else { "''::text" };
+        let changed = include_str!("changed_keys.sql").replace("{number}", &number);
+        branches.push(changed.replace("{namespace}", namespace).replace("{table}", name));
+        if collection.is_some() {
+            let deleted = include_str!("deleted_keys.sql").replace("{number}", &number);
+            branches.push(deleted.replace("{table_literal}", &escape_literal(name)));
+        }
+    }
+    branches.join("union all\n")
+}
+
+/// Returns a collection's columns without `written`, whose transaction IDs are valid on one server
+/// only.
+fn copied_columns(collection: &DesiredCollection) -> String {
+    let names = TableSpec::for_collection(collection).columns.into_iter().map(|column| column.name);
+    names.filter(|name| *name != "written").collect::<Vec<_>>().join(", ")
+}

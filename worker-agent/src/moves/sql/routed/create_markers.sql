@@ -1,0 +1,8 @@
+-- `snapshot` is a pg_snapshot. `exported_as` is its name for SET TRANSACTION SNAPSHOT, if it was exported.
+create table if not exists {markers} (
+    marker bigint primary key,
+    snapshot text not null,
+    exported_as text,
+    timeline text not null,
+    written_at timestamptz not null default clock_timestamp()
+);

@@ -1,0 +1,10 @@
+-- Lists the keys of a table's tombstones that the snapshot $1 does not see.
+-- With OR in place of the union, the planner could read all tombstones of the table.
+select {number}, namespace, key
+  from atoll.deleted_rows
+ where table_oid = {table_literal}::regclass::oid
+   and written >= pg_snapshot_xmax($1::pg_snapshot) and written < pg_snapshot_xmax(pg_current_snapshot())
+union all
+select {number}, namespace, key
+  from atoll.deleted_rows
+ where table_oid = {table_literal}::regclass::oid and written = any (array(select pg_snapshot_xip($1::pg_snapshot)))

@@ -1,0 +1,131 @@
+//! The marker table of a routed copy's source. Each marker stores a snapshot.
+//!
+//! A marker commits synchronously after its snapshot was taken. That commit flushes every
+//! transaction that the snapshot sees, and its own ID is above all of theirs. A snapshot therefore
+//! keeps its meaning after a crash.
+
+use super::{blocked, sentinel};
+use crate::moves::sql::checksum::BEGIN_SNAPSHOT;
+use crate::moves::sql::{publication, source_tables};
+use crate::postgres::bigint::{from_bigint, to_bigint};
+use crate::postgres::connect::PgError;
+use crate::postgres::quoting::qualified;
+use crate::postgres::session::PgSession;
+use atoll_proto::internal::moves::MoveSpec;
+use postgres_protocol::escape::escape_literal;
+
+/// The number of the marker that [`start`] writes.
+pub(super) const FIRST_MARKER: u64 = 1;
+/// The longest time that an exported snapshot waits for the targets. They import it only after the
+/// slowest source has computed its checksums, for which the leader allows this long.
+const EXPORT_TIMEOUT: &str = "6h";
+
+/// A marker's identity. A source that was restored from a backup can reuse a number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Marker {
+    pub(super) number: u64,
+    /// A `pg_snapshot` in text form.
+    pub(super) snapshot: String,
+    /// The time of the insert, in text form.
+    pub(super) written_at: String,
+}
+
+/// A row of the marker table.
+pub(super) struct MarkerRow {
+    pub(super) marker: Marker,
+    /// The snapshot's name for `SET TRANSACTION SNAPSHOT`. `None` if it was not exported.
+    pub(super) exported_as: Option<String>,
+}
+
+/// A snapshot that other sessions can import while its transaction is open.
+pub struct ExportedSnapshot {
+    /// A `pg_snapshot` in text form.
+    snapshot: String,
+    name: String,
+}
+
+/// Creates the marker table, grants access to this group's sources, and writes a marker.
+///
+/// # Errors
+///
+/// Fails if a source does not track its changes.
+pub async fn start(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
+    check_change_tracking(session, spec).await?;
+    sentinel::create(session, spec).await?;
+    let mut statements = include_str!("create_markers.sql").replace("{markers}", &marker_table(spec));
+    statements.push_str(&publication::grant_statements(spec));
+    session.run("let the targets read the sources", &statements).await?;
+    // The committed table pauses the expiry of tombstones. Only a later snapshot is sure to see all
+    // transactions whose tombstones are gone.
+    write(session, spec, None).await.map(drop)
+}
+
+/// Checks that all tables of this group's sources record their writes and deletes.
+pub async fn check_change_tracking(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
+    let tables = source_tables(spec, spec.copied_collections());
+    let rows = session.query("check the change tracking", include_str!("untracked_tables.sql"), &[&tables]).await?;
+    let untracked: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
+    if untracked.is_empty() {
+        return Ok(());
+    }
+    Err(blocked(format!(
+        "resharding would miss changes to {}: the column `written`, or the trigger `atoll_written` or \
+         `atoll_deleted`, is missing or disabled. Run `atoll doctor` and resolve the schema drift",
+        untracked.join(", ")
+    )))
+}
+
+/// Commits the next marker and returns its number. The marker stores `exported`, or else the
+/// current snapshot.
+///
+/// # Errors
+///
+/// Fails after a failover. The new primary may lack writes that a target has already copied. Also
+/// fails after a crash that emptied an ephemeral collection.
+pub async fn write(session: &PgSession, spec: &MoveSpec, exported: Option<&ExportedSnapshot>) -> Result<u64, PgError> {
+    sentinel::check(session, spec).await?;
+    let statement = include_str!("write_marker.sql").replace("{markers}", &marker_table(spec));
+    let snapshot = exported.map(|exported| exported.snapshot.as_str());
+    let name = exported.map(|exported| exported.name.as_str());
+    let row = session.query_opt("write a marker", &statement, &[&snapshot, &name]).await?;
+    let failed_over = || blocked("a source failed over during the job: cancel the job and start it again".to_owned());
+    row.map(|row| from_bigint(row.get(0))).ok_or_else(failed_over)
+}
+
+/// Begins a read-only transaction and exports its snapshot.
+pub async fn export_snapshot(session: &PgSession) -> Result<ExportedSnapshot, PgError> {
+    let begin = format!("{BEGIN_SNAPSHOT}; set local idle_in_transaction_session_timeout = '{EXPORT_TIMEOUT}'");
+    session.run("take a snapshot", &begin).await?;
+    let statement = "select pg_current_snapshot()::text, pg_export_snapshot()";
+    let row = session.query_one("export a snapshot", statement, &[]).await?;
+    Ok(ExportedSnapshot { snapshot: row.get(0), name: row.get(1) })
+}
+
+/// Reads a marker from a source. Returns `None` if it does not exist.
+pub(super) async fn read(reader: &PgSession, spec: &MoveSpec, number: u64) -> Result<Option<MarkerRow>, PgError> {
+    let statement =
+        format!("select snapshot, written_at::text, exported_as from {} where marker = $1", marker_table(spec));
+    let row = reader.query_opt("read a source's marker", &statement, &[&to_bigint(number)]).await?;
+    Ok(row.map(|row| MarkerRow {
+        marker: Marker { number, snapshot: row.get(0), written_at: row.get(1) },
+        exported_as: row.get(2),
+    }))
+}
+
+/// Begins a read-only transaction in the marker's snapshot if that was exported, and otherwise in a
+/// later one. `row` must have been read on the same session.
+pub(super) async fn begin_snapshot(reader: &PgSession, row: &MarkerRow) -> Result<(), PgError> {
+    let Some(name) = &row.exported_as else { return reader.run("take a snapshot", BEGIN_SNAPSHOT).await };
+    let operation = "import a source's snapshot";
+    reader.run(operation, &format!("{BEGIN_SNAPSHOT}; set transaction snapshot {}", escape_literal(name))).await?;
+    // A restarted server can reuse the name for another snapshot.
+    let imported: String = reader.query_one(operation, "select pg_current_snapshot()::text", &[]).await?.get(0);
+    match imported == row.marker.snapshot {
+        true => Ok(()),
+        false => Err(blocked("a source restarted during verification, which will be repeated".to_owned())),
+    }
+}
+
+fn marker_table(spec: &MoveSpec) -> String {
+    qualified("atoll", &spec.marker_table())
+}
