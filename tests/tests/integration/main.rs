@@ -6,6 +6,7 @@ mod cli;
 mod failover;
 mod moves;
 mod operations;
+mod reshard;
 mod search;
 mod security;
 mod text;
