@@ -68,6 +68,33 @@ def test_rebalance_is_previewed_paused_and_watched_to_its_end(console, cluster):
     console.check("rebalance-done")
 
 
+def test_split_is_watched_to_its_end_and_dedicated_shard_is_marked(console):
+    with start_cluster(FIRST_PORT + 20, "--workers 2 --shards 2") as cluster:
+        entries = [{"namespace": f"tenant-{number}", "key": "k", "vector": None} for number in range(40)]
+        cluster.call("POST", "/v1/collections/memory_entries/entries", {"entries": entries})
+        page = console.open(cluster, "cluster")
+        shard_map = console.card("Shard map")
+        expect(shard_map.locator(".shard")).to_have_count(2)
+
+        split = console.card("Moves").get_by_role("row").filter(has_text="Split of shard 0")
+        with cluster.failpoint("record-verifying"):
+            job = cluster.call("POST", "/v1/admin/shards/0/split", {"to": "g2"})
+            expect(split).to_contain_text("Catching up")
+            expect(split).to_contain_text(f"→ 0 ({job['from']}), 2 (g2)")
+            expect(shard_map.get_by_role("img", name="Shards of g2").locator(".incoming")).to_have_count(1)
+            console.check("cluster-split")
+
+        expect(split).to_contain_text("Done")
+        expect(shard_map.locator(".incoming")).to_have_count(0)
+        expect(shard_map.locator(".shard")).to_have_count(3)
+
+        cluster.call("POST", "/v1/admin/namespaces/tenant-1/isolate", {})
+        expect(console.card("Moves").get_by_role("row").filter(has_text="Isolation of")).to_contain_text("Done")
+        expect(shard_map.locator(".dedicated:not(.incoming)")).to_contain_text("Shard 3, dedicated to tenant-1")
+        console.check("cluster-dedicated")
+        page.close()
+
+
 def test_killed_primary_is_shown_as_down_and_replaced(console):
     with start_cluster(FIRST_PORT + 10, "--workers 3 --replicas 3 --shards 2") as cluster:
 

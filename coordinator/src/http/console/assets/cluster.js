@@ -3,7 +3,7 @@
 import { get, poll } from './api.js';
 import { fill, h, patch } from './dom.js';
 import { bytes, count, label, milliseconds, plural, total } from './format.js';
-import { direction, isActive, moveProgress } from './moves.js';
+import { incomingShards, isActive, jobDirection, jobTitle, moveProgress } from './moves.js';
 import { shardMap } from './shard-map.js';
 import { badge, card, empty, failure, href, loading, pageHeader, stat, table } from './ui.js';
 
@@ -72,7 +72,7 @@ function summary(state) {
     health(state.findings),
     stat('Workers', up(members(state)), `in ${plural(state.groups.length, 'group')}`),
     stat('Coordinators', up(state.coordinators), state.leader ? `Coordinator ${state.leader} leads` : 'No leader'),
-    stat('Shards', count(state.shard_count), moving ? `${moving} moving` : 'None moving'),
+    stat('Shards', count(state.shards.length || state.shard_count), moving ? `${moving} moving` : 'None moving'),
     stat('Entries', count(total(state.shards, 'rows')), `${bytes(total(state.shards, 'bytes'))} on disk`));
 }
 
@@ -99,24 +99,25 @@ function mapCard({ groups, shards, moves = [] }) {
   if (!shards.length) {
     return card('Shard map', null, empty('cluster', 'No shards are placed yet', 'Start the agents of the initial groups.'));
   }
-  const targets = new Map(moves.filter(isActive).map((move) => [move.shard, move.to]));
+  const highlighted = new Set(moves.filter(isActive).flatMap((move) => [...move.sources, ...move.targets]).map(({ shard }) => shard));
   const rows = groups.map((group) => ({
     group: group.group,
     status: groupStatus(group),
     down: !isPrimaryUp(group),
     shards: shards.filter((shard) => shard.group === group.group),
-    incoming: shards.filter((shard) => shard.group !== group.group && targets.get(shard.shard) === group.group),
+    incoming: incomingShards(group.group, shards, moves),
   }));
-  return card('Shard map', [h('span', 'Width shows size on disk'), h('a', { href: href('rebalance') }, 'Plan a rebalance')],
-    h('div.body', shardMap(rows, { highlighted: new Set(targets.keys()) })));
+  const legend = `Width shows size on disk${shards.some(({ namespace }) => namespace) ? ' · A dot marks a dedicated shard' : ''}`;
+  return card('Shard map', [h('span', legend), h('a', { href: href('rebalance') }, 'Plan a rebalance')],
+    h('div.body', shardMap(rows, { highlighted })));
 }
 
 function movesCard(moves) {
   const tones = { done: 'good', failed: 'bad', cancelled: 'plain' };
   const finished = moves.filter((move) => !isActive(move)).slice(0, MAX_FINISHED_MOVES);
   return card('Moves', null, table('Moves', {
-    Shard: (move) => h('strong', `Shard ${move.shard}`),
-    Groups: direction,
+    Job: (move) => h('strong', jobTitle(move)),
+    Placement: jobDirection,
     Progress: (move) => (isActive(move) ? moveProgress(move) : [badge(tones[move.phase], label(move.phase)), ' ', move.error]),
     '#Size': (move) => bytes(move.bytes_total),
     '#Write pause': (move) => milliseconds(move.write_pause_ms),

@@ -1,6 +1,6 @@
 // Builds and updates DOM nodes. Strings always become text nodes, so data is never parsed as HTML.
 
-const SVG_TAGS = new Set(['svg', 'g', 'rect', 'path', 'line', 'text', 'title']);
+const SVG_TAGS = new Set(['svg', 'g', 'rect', 'circle', 'path', 'line', 'text', 'title']);
 const HANDLERS = ['onclick', 'onchange', 'oninput', 'onsubmit', 'onclose'];
 
 const isPresent = (value) => value !== null && value !== undefined && value !== false;

@@ -15,7 +15,7 @@ const TONES = {
 };
 
 export function rebalancePage({ root, signal }) {
-  const by = select({ bytes: 'Size on disk', rows: 'Entries', count: 'Number of shards' });
+  const by = select({ bytes: 'Size on disk', rows: 'Entries', count: 'Number of shards', load: 'Query load' });
   const threshold = h('input', { type: 'number', min: 1, max: 100, value: 20, required: true });
   const runView = h('div.stack', { tabindex: -1 });
   const errorView = h('div.stack');
@@ -95,10 +95,11 @@ function planCards(report, shards, apply) {
   const options = { by: report.by, scaleRows: [...before, ...after], highlighted: new Set(targets.keys()) };
   const obstacles = report.groups.filter((group) => group.obstacle).map(({ group, obstacle }) =>
     notice('warn', `Group ${group}`, h('p', obstacle)));
+  const suggestions = suggestionsCard(report.suggestions);
   if (!moves.length) {
     const title = obstacles.length ? 'No move is possible' : 'Nothing to move';
     const text = `The imbalance is ${percent(report.imbalance_before)}, and ${percent(report.threshold)} is tolerated.`;
-    return [obstacles, card('Current placement', null,
+    return [obstacles, suggestions, card('Current placement', null,
       empty(obstacles.length ? 'alert' : 'check', title, text), h('div.body', shardMap(before, options)))];
   }
   return [
@@ -119,7 +120,18 @@ function planCards(report, shards, apply) {
       '#Entries': (move) => count(move.rows),
       '#Size': (move) => bytes(move.bytes),
     }, moves)),
+    suggestions,
   ];
+}
+
+function suggestionsCard(suggestions) {
+  if (!suggestions?.length) return null;
+  return card('Suggestions', 'Applying the plan does not run these commands', table('Suggestions', {
+    Action: ({ kind, shard, namespace }) =>
+      h('strong', kind === 'split' ? `Split shard ${shard}` : `${label(kind)} namespace ${namespace}`),
+    Reason: ({ reason }) => reason,
+    Command: ({ command }) => h('code', command),
+  }, suggestions));
 }
 
 function runCard({ state, counts, moves, note }, control) {
