@@ -1,7 +1,7 @@
 //! Defines the top-level command line and dispatches to the subcommands.
 
 use crate::commands::connection::ConnectionArgs;
-use crate::commands::{admin, data, server};
+use crate::commands::{admin, data, plan, server};
 use crate::output::CliOutput;
 use crate::output::error::CommandError;
 use crate::{bench, dev};
@@ -65,6 +65,8 @@ pub(crate) enum Command {
     /// The entries are built into the binary. They are written to the collection `memory_entries`
     /// of a running cluster. Existing entries are not overwritten.
     Sample,
+    /// Estimate the shards, groups, disk and index memory that a collection needs.
+    Plan(plan::PlanArgs),
     /// Print a coordinator's effective configuration, including environment overrides.
     Config(server::ConfigArgs),
     /// Show the cluster's coordinators, groups, workers and readiness.
@@ -78,7 +80,7 @@ pub(crate) enum Command {
     /// Set, list and remove aliases, which are second names for collections.
     #[command(subcommand)]
     Alias(data::alias::AliasCommand),
-    /// List, show, locate and delete namespaces.
+    /// List, show, locate, isolate, spread and delete namespaces.
     #[command(subcommand)]
     Namespace(data::namespace::NamespaceCommand),
     /// Write one entry.
@@ -97,10 +99,10 @@ pub(crate) enum Command {
     Backup(data::backup::BackupArgs),
     /// Restore entries from a backup.
     Restore(data::restore::RestoreArgs),
-    /// List shards and move them between groups.
+    /// List and split shards, and move them between groups.
     #[command(subcommand)]
     Shard(admin::topology::ShardCommand),
-    /// List, show and cancel shard moves.
+    /// List, show and cancel shard moves and resharding jobs.
     #[command(subcommand)]
     Move(admin::moves::MoveSubcommand),
     /// List, fail over, drain and remove groups of workers.
@@ -145,6 +147,7 @@ impl Command {
         match self {
             Self::Serve(args) => Box::pin(server::serve(args)),
             Self::Config(args) => Box::pin(async move { server::print_config(&args, output) }),
+            Self::Plan(args) => Box::pin(async move { plan::run(&args, output) }),
             Self::Dev(args) => Box::pin(async move { dev::run(args, connection.api_key()?, output).await }),
             Self::Sample => with_client(connection, async move |client| dev::run_sample(client, output).await),
             Self::Status => with_client(connection, async move |client| admin::status::run(client, output).await),

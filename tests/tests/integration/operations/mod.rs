@@ -1,6 +1,7 @@
 //! Backups, restarts, diagnostics and the generated reference pages.
 
 mod backup_restore;
+mod capacity_plan;
 mod configuration_reference;
 mod emptied_shard;
 mod metrics_reference;

@@ -1,0 +1,191 @@
+//! Chooses the numbers of shards and groups for a collection. The functions do no I/O.
+
+use super::sizes::EntryShape;
+use atoll_proto::IndexKind;
+use atoll_proto::types::limits::{MAX_PARALLEL_MOVES, MAX_SHARDS};
+use serde::Serialize;
+
+/// With fewer shards, a new server would need a split before it could take any load.
+pub(super) const MIN_SHARDS: u64 = 4;
+/// Bounds the duration of a move, a split and an index build.
+pub(super) const MAX_SHARD_ENTRIES: u64 = 3_000_000;
+/// The default size above which the rebalancer proposes a split.
+pub(super) const MAX_SHARD_BYTES: u64 = 50 << 30;
+/// The allowance for dead rows and uneven shards.
+pub(super) const SLACK_PERCENT: u64 = 25;
+/// Each concurrent move or resharding job can put one more shard on a server.
+pub(super) const HEADROOM_SHARDS: u64 = MAX_PARALLEL_MOVES as u64;
+/// A managed server's `max_wal_size` plus its `max_slot_wal_keep_size`.
+pub(super) const WAL_BYTES: u64 = 6 << 30;
+/// `atoll doctor` warns if less of a disk is free.
+pub(super) const FREE_DISK_PERCENT: u64 = 10;
+
+/// The collection to plan for, and the size of each server.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct PlanInput {
+    pub(super) entries: u64,
+    #[serde(flatten)]
+    pub(super) shape: EntryShape,
+    pub(super) index_kind: IndexKind,
+    pub(super) text_index: bool,
+    /// The number of workers per group, including the primary.
+    pub(super) replicas: u64,
+    pub(super) server_memory_bytes: u64,
+    pub(super) server_disk_bytes: u64,
+}
+
+impl PlanInput {
+    /// Returns the disk space of a server that shards may use.
+    pub(super) fn usable_disk_bytes(&self) -> u64 {
+        (self.server_disk_bytes / 100 * (100 - FREE_DISK_PERCENT)).saturating_sub(WAL_BYTES)
+    }
+}
+
+/// An amount of each resource that a server can run out of.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct Footprint {
+    /// Tables and all indexes in PostgreSQL, including `hnsw_bytes`.
+    pub(super) disk_bytes: u64,
+    /// The quantized and text indexes in the agents.
+    pub(super) index_memory_bytes: u64,
+    /// The HNSW indexes, which are fast only while they are cached.
+    pub(super) hnsw_bytes: u64,
+}
+
+/// A cluster that can hold the collection.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct CapacityPlan {
+    pub(super) shards: u64,
+    pub(super) groups: u64,
+    pub(super) workers: u64,
+    /// The number of shards on the fullest group.
+    pub(super) shards_per_group: u64,
+    /// The resource that a server runs out of first. `None` if one group suffices.
+    pub(super) limited_by: Option<&'static str>,
+    /// One copy of the collection directly after a load.
+    pub(super) data: Footprint,
+    /// The fullest server, with slack.
+    pub(super) server: Footprint,
+    /// The fullest server during moves and resharding jobs.
+    pub(super) server_peak: Footprint,
+    /// The share of a server that shards may use.
+    pub(super) server_limit: Footprint,
+}
+
+impl CapacityPlan {
+    /// Returns the plan with the fewest shards, or `None` if the servers are too small for any
+    /// permitted number of shards.
+    pub(super) fn new(input: &PlanInput) -> Option<Self> {
+        let table_bytes = input.shape.table_bytes();
+        let min_shards = input.entries.div_ceil(MAX_SHARD_ENTRIES).max(MIN_SHARDS);
+        (min_shards..=u64::from(MAX_SHARDS)).find_map(|shards| Self::with_shards(input, table_bytes, shards))
+    }
+
+    fn with_shards(input: &PlanInput, table_bytes: f64, shards: u64) -> Option<Self> {
+        let data = data_footprint(input, table_bytes, input.entries.div_ceil(shards));
+        let shard = data.map(|bytes| bytes.div_ceil(shards).saturating_mul(100 + SLACK_PERCENT) / 100);
+        let server_limit = Footprint {
+            disk_bytes: input.usable_disk_bytes(),
+            // The default of `index.memory_limit_mb`.
+            index_memory_bytes: input.server_memory_bytes / 4,
+            hnsw_bytes: input.server_memory_bytes / 2,
+        };
+        let capacities = [
+            ("disk", server_limit.disk_bytes.checked_div(shard.disk_bytes)),
+            ("index memory", server_limit.index_memory_bytes.checked_div(shard.index_memory_bytes)),
+            ("HNSW cache", server_limit.hnsw_bytes.checked_div(shard.hnsw_bytes)),
+        ];
+        let used = capacities.into_iter().filter_map(|(resource, capacity)| Some((resource, capacity?)));
+        let (limited_by, capacity) = used.min_by_key(|(_, capacity)| *capacity)?;
+        if shard.disk_bytes > MAX_SHARD_BYTES || capacity <= HEADROOM_SHARDS {
+            return None;
+        }
+        let groups = shards.div_ceil(capacity - HEADROOM_SHARDS);
+        let shards_per_group = shards.div_ceil(groups);
+        Some(Self {
+            shards,
+            groups,
+            workers: groups * input.replicas,
+            shards_per_group,
+            limited_by: (groups > 1).then_some(limited_by),
+            data,
+            server: shard.map(|bytes| bytes * shards_per_group),
+            server_peak: shard.map(|bytes| bytes * (shards_per_group + HEADROOM_SHARDS)),
+            server_limit,
+        })
+    }
+}
+
+impl Footprint {
+    fn map(self, change: impl Fn(u64) -> u64) -> Self {
+        Self {
+            disk_bytes: change(self.disk_bytes),
+            index_memory_bytes: change(self.index_memory_bytes),
+            hnsw_bytes: change(self.hnsw_bytes),
+        }
+    }
+}
+
+/// Returns the size of all entries. `table_bytes` is the size of one without its vector index.
+fn data_footprint(input: &PlanInput, table_bytes: f64, shard_rows: u64) -> Footprint {
+    let (quantized, hnsw) = match input.index_kind {
+        IndexKind::Quantized => (input.shape.quantized_bytes(), 0.0),
+        IndexKind::Hnsw => (0.0, input.shape.hnsw_bytes(shard_rows)),
+        IndexKind::None => (0.0, 0.0),
+    };
+    let text = if input.text_index { input.shape.text_index_bytes(shard_rows) } else { 0.0 };
+    let total = |entry_bytes: f64| (entry_bytes * input.entries as f64) as u64;
+    Footprint {
+        disk_bytes: total(table_bytes + hnsw),
+        index_memory_bytes: total(quantized + text),
+        hnsw_bytes: total(hnsw),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::commands::plan::sizes::tests::shape;
+
+    fn input(entries: u64) -> PlanInput {
+        PlanInput {
+            entries,
+            shape: shape(768),
+            index_kind: IndexKind::Quantized,
+            text_index: false,
+            replicas: 3,
+            server_memory_bytes: 64 << 30,
+            server_disk_bytes: 1 << 40,
+        }
+    }
+
+    #[test]
+    fn shards_hold_at_most_3_million_entries() {
+        for (entries, shards) in [(1, 4), (100_000_000, 34), (1_000_000_000, 334)] {
+            assert_eq!(CapacityPlan::new(&input(entries)).unwrap().shards, shards);
+        }
+    }
+
+    #[test]
+    fn groups_keep_headroom_for_resharding() {
+        // A server has index memory for 8 shards of 1.9 GiB, of which 2 are headroom.
+        let plan = CapacityPlan::new(&input(100_000_000)).unwrap();
+        assert_eq!((plan.groups, plan.workers, plan.shards_per_group), (6, 18, 6));
+        assert_eq!(plan.limited_by, Some("index memory"));
+        assert_eq!(CapacityPlan::new(&input(1)).unwrap().limited_by, None);
+    }
+
+    #[test]
+    fn small_servers_get_smaller_shards() {
+        let plan = CapacityPlan::new(&PlanInput { server_disk_bytes: 20 << 30, ..input(100_000_000) }).unwrap();
+        assert!(plan.shards > 34 && plan.limited_by == Some("disk"), "{plan:?}");
+        assert!(plan.server_peak.disk_bytes <= plan.server_limit.disk_bytes, "{plan:?}");
+    }
+
+    #[test]
+    fn impossible_input_has_no_plan() {
+        assert!(CapacityPlan::new(&input(u64::MAX)).is_none());
+        assert!(CapacityPlan::new(&PlanInput { server_disk_bytes: WAL_BYTES, ..input(1_000) }).is_none());
+    }
+}

@@ -1,0 +1,210 @@
+//! Estimates the bytes that one entry takes on disk and in the indexes, directly after a load.
+//!
+//! The formulas follow the table in the agent's `schema/sql/table_spec.rs`, the segments in
+//! `atoll-index`, and the chapter "Database Physical Storage" of the PostgreSQL manual. The
+//! integration test `capacity_plan` compares them with a loaded cluster.
+
+use atoll_proto::VectorType;
+use serde::Serialize;
+
+const PAGE_BYTES: u64 = 8_192;
+const PAGE_HEADER_BYTES: u64 = 24;
+const LINE_POINTER_BYTES: u64 = 4;
+/// The tuple header, with the null bitmap of 12 columns.
+const ROW_HEADER_BYTES: u64 = 32;
+/// The columns `version`, `created_at`, `updated_at` and `written`.
+const FIXED_COLUMN_BYTES: u64 = 32;
+const EMPTY_TAGS_BYTES: u64 = 13;
+/// The agent gives a larger embedding the storage `external` instead of `plain`.
+const MAX_INLINE_EMBEDDING_BYTES: u64 = 6_000;
+
+/// PostgreSQL moves the largest columns of a longer row to the TOAST table (`TOAST_TUPLE_TARGET`).
+const TOAST_TARGET_BYTES: u64 = 2_032;
+/// A column of at most this size stays in its row.
+const MAX_UNTOASTED_BYTES: u64 = 24;
+const TOAST_POINTER_BYTES: u64 = 18;
+/// `TOAST_MAX_CHUNK_SIZE`.
+const TOAST_CHUNK_BYTES: u64 = 1_996;
+/// The tuple header, `chunk_id`, `chunk_seq` and the length of `chunk_data`.
+const TOAST_CHUNK_HEADER_BYTES: u64 = 36;
+
+/// The leaf density of a B-tree under random inserts is ln 2 (Yao, 1978).
+const RANDOM_BTREE_FILL: f64 = 0.69;
+/// The leaf density of a B-tree under ascending inserts is the default `fillfactor`.
+const ASCENDING_BTREE_FILL: f64 = 0.9;
+/// Appending to many key ranges leaves every split page half full.
+const APPENDED_BTREE_FILL: f64 = 0.5;
+/// The assumed JSON size of one metadata field.
+const METADATA_FIELD_BYTES: f64 = 25.0;
+/// One GIN item takes about 2 bytes for a common value, and 30 for a unique one.
+const GIN_ITEM_BYTES: f64 = 16.0;
+
+/// English has about 6 bytes per word, and 40 % of the words are stop words or repetitions.
+const VALUE_BYTES_PER_TERM: f64 = 10.0;
+/// A term's text, its offset and its `TermSummary`.
+const DICTIONARY_TERM_BYTES: f64 = 32.0;
+/// Segments stop merging between 131,072 and 262,144 rows.
+const LARGE_SEGMENT_ROWS: u64 = 196_608;
+
+/// The average entry of a collection.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct EntryShape {
+    pub(super) dimensions: u64,
+    pub(super) vector_type: VectorType,
+    pub(super) namespace_bytes: u64,
+    pub(super) key_bytes: u64,
+    pub(super) value_bytes: u64,
+    /// The size as compact JSON.
+    pub(super) metadata_bytes: u64,
+}
+
+impl EntryShape {
+    /// Returns the bytes in the heap, the TOAST table, and the B-tree and GIN indexes. Compression is
+    /// ignored.
+    pub(super) fn table_bytes(&self) -> f64 {
+        let (row, chunks) = self.stored_row();
+        let toast_index = chunks.len() as f64 * btree_item_bytes(8) / ASCENDING_BTREE_FILL;
+        paged_bytes(&[row]) + paged_bytes(&chunks) + toast_index + self.secondary_index_bytes()
+    }
+
+    /// Returns the bytes in the quantized index (`EncodedRows`).
+    pub(super) fn quantized_bytes(&self) -> f64 {
+        // A 1-bit and a 4-bit code for each dimension, padded to a multiple of 64.
+        let codes = self.dimensions.next_multiple_of(64) * 5 / 8;
+        // 5 `f32` factors, the filter signature, and the key's offset.
+        (codes + 20 + 32 + 8 + self.key_bytes) as f64
+    }
+
+    /// Returns the bytes in the text index (`InvertedRows`) of a shard with `shard_rows` rows.
+    pub(super) fn text_index_bytes(&self, shard_rows: u64) -> f64 {
+        let terms = self.value_bytes as f64 / VALUE_BYTES_PER_TERM;
+        // Each segment has its own dictionary. Heaps' law gives its size, with the constants of
+        // Manning et al., Introduction to Information Retrieval, section 5.1.1.
+        let segment_rows = shard_rows.clamp(1, LARGE_SEGMENT_ROWS) as f64;
+        let new_terms = (44.0 * (terms * segment_rows).powf(0.49) / segment_rows).min(terms);
+        // The row's length, the filter signature and the key's offset, and 4 bytes per posting.
+        (8 + 32 + 8 + self.key_bytes) as f64 + 4.0 * terms + DICTIONARY_TERM_BYTES * new_terms
+    }
+
+    /// Returns the bytes in the HNSW index of a shard with `shard_rows` rows, for the profile
+    /// `balanced`. pgvector stores a copy of the vector in the index (`hnsw.h`).
+    pub(super) fn hnsw_bytes(&self, shard_rows: u64) -> f64 {
+        let m = match shard_rows {
+            0..1_000_000 => 16,
+            1_000_000..5_000_000 => 24,
+            5_000_000..10_000_000 => 32,
+            10_000_000.. => 48,
+        };
+        let element = align(72 + self.embedding_bytes());
+        // The bottom layer has 2m links of 6 bytes. The upper layers add about 1 link on average.
+        let neighbours = align(4 + (2 * m + 1) * 6);
+        // pgvector keeps both tuples on one page if they fit.
+        let both = element + LINE_POINTER_BYTES + neighbours;
+        let fits = PAGE_HEADER_BYTES + LINE_POINTER_BYTES + both <= PAGE_BYTES;
+        if fits { paged_bytes(&[both]) } else { paged_bytes(&[element, neighbours]) }
+    }
+
+    /// Returns the size of a `vector` or `halfvec`, which has a header of 8 bytes.
+    fn embedding_bytes(&self) -> u64 {
+        8 + match self.vector_type {
+            VectorType::Float32 => 4 * self.dimensions,
+            VectorType::Float16 => 2 * self.dimensions,
+        }
+    }
+
+    /// Returns the sizes of the heap tuple and of its TOAST tuples.
+    fn stored_row(&self) -> (u64, Vec<u64>) {
+        // The offsets of `jsonb` take about as much space as the punctuation of JSON.
+        let mut toastable = vec![self.namespace_bytes, self.key_bytes, self.value_bytes, self.metadata_bytes + 4];
+        let mut row = ROW_HEADER_BYTES + FIXED_COLUMN_BYTES + EMPTY_TAGS_BYTES;
+        match self.embedding_bytes() {
+            bytes if bytes - 8 <= MAX_INLINE_EMBEDDING_BYTES => row += bytes,
+            bytes => toastable.push(bytes - 4),
+        }
+        row += toastable.iter().copied().map(varlena_bytes).sum::<u64>();
+        toastable.sort_unstable();
+        let mut chunks = Vec::new();
+        for data in toastable.into_iter().rev() {
+            if row <= TOAST_TARGET_BYTES || varlena_bytes(data) <= MAX_UNTOASTED_BYTES {
+                break;
+            }
+            row = row + TOAST_POINTER_BYTES - varlena_bytes(data);
+            let starts = (0..data).step_by(TOAST_CHUNK_BYTES as usize);
+            chunks.extend(starts.map(|start| align(TOAST_CHUNK_HEADER_BYTES + TOAST_CHUNK_BYTES.min(data - start))));
+        }
+        (align(row), chunks)
+    }
+
+    fn secondary_index_bytes(&self) -> f64 {
+        let (namespace, key) = (varlena_bytes(self.namespace_bytes), varlena_bytes(self.key_bytes));
+        let primary_key = btree_item_bytes(namespace + key) / RANDOM_BTREE_FILL;
+        // `(namespace, created_at, key)` and `(namespace, updated_at, key)`.
+        let by_time = 2.0 * btree_item_bytes(align(namespace) + 8 + key) / APPENDED_BTREE_FILL;
+        let written = btree_item_bytes(8) / ASCENDING_BTREE_FILL;
+        // The index on `tags` has 1 item even for an empty array.
+        let gin_items = 1.0 + (self.metadata_bytes as f64 / METADATA_FIELD_BYTES).max(1.0);
+        primary_key + by_time + written + gin_items * GIN_ITEM_BYTES
+    }
+}
+
+/// Returns the page space per entry if every entry appends these tuples. A tuple never spans pages,
+/// so the result includes the space that remains free on each page.
+fn paged_bytes(tuples: &[u64]) -> f64 {
+    const SAMPLE_PAGES: u64 = 256;
+    if tuples.is_empty() {
+        return 0.0;
+    }
+    let (mut entries, mut pages, mut free) = (0_u32, 0, 0);
+    while pages < SAMPLE_PAGES {
+        for bytes in tuples.iter().map(|tuple| tuple + LINE_POINTER_BYTES) {
+            if bytes > free {
+                (pages, free) = (pages + 1, PAGE_BYTES - PAGE_HEADER_BYTES);
+            }
+            free = free.saturating_sub(bytes);
+        }
+        entries += 1;
+    }
+    (pages * PAGE_BYTES) as f64 / f64::from(entries)
+}
+
+fn btree_item_bytes(key_bytes: u64) -> f64 {
+    (LINE_POINTER_BYTES + align(8 + key_bytes)) as f64
+}
+
+/// Adds the header of a variable-length value.
+fn varlena_bytes(data_bytes: u64) -> u64 {
+    data_bytes + if data_bytes < 127 { 1 } else { 4 }
+}
+
+fn align(bytes: u64) -> u64 {
+    bytes.next_multiple_of(8)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in crate::commands::plan) fn shape(dimensions: u64) -> EntryShape {
+        let vector_type = VectorType::Float32;
+        EntryShape { dimensions, vector_type, namespace_bytes: 16, key_bytes: 11, value_bytes: 200, metadata_bytes: 0 }
+    }
+
+    #[test]
+    fn columns_are_toasted_from_the_largest_until_the_row_is_short() {
+        assert!(shape(384).stored_row().1.is_empty());
+        // An inline embedding keeps the row long, so the value moves out.
+        assert_eq!(shape(768).stored_row().1, [240]);
+        assert_eq!(shape(1_536).stored_row().1, [2_032, 2_032, 2_032, 200]);
+    }
+
+    #[test]
+    fn quantized_size_matches_the_published_benchmark() {
+        assert_eq!(shape(384).quantized_bytes(), 311.0);
+    }
+
+    #[test]
+    fn hnsw_size_counts_whole_pages() {
+        assert_eq!(shape(1_536).hnsw_bytes(1_000), 8_192.0);
+        assert!((4_096.0..4_128.0).contains(&shape(768).hnsw_bytes(1_000)));
+    }
+}
