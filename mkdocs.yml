@@ -61,6 +61,7 @@ nav:
       - tutorial/failover.md
   - How-to guides:
       - Deploy:
+          - how-to/capacity.md
           - how-to/install.md
           - how-to/external-postgresql.md
           - how-to/replicas.md
@@ -81,6 +82,7 @@ nav:
           - how-to/monitor.md
           - how-to/backup.md
           - how-to/rebalance.md
+          - how-to/reshard.md
           - how-to/drain.md
           - how-to/coordinators.md
           - how-to/upgrade.md
@@ -109,7 +111,9 @@ nav:
       - explanation/indexes.md
       - explanation/consistency.md
       - explanation/moves.md
+      - explanation/resharding.md
       - explanation/failover.md
+      - explanation/scaling.md
       - explanation/security.md
       - explanation/comparison.md
       - explanation/adr/index.md

@@ -142,6 +142,9 @@ pub(super) struct MeasureArgs {
     /// Measure only recall, without load.
     #[arg(long, conflicts_with = "background_writes")]
     pub(super) recall_only: bool,
+    /// Number of namespaces that upserts write to. With many workers, raise it to load them evenly.
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u32).range(1..=4_096))]
+    pub(super) upsert_namespaces: u32,
     /// Also measure Atoll's first search setting while N upserts per second are running.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub(super) background_writes: Option<u32>,

@@ -103,7 +103,7 @@ impl<'a> Benchmark<'a> {
     }
 
     fn upsert_variants(&self) -> Result<Vec<Variant<'a>>, CommandError> {
-        let upserts = Upserts::generate(self.scratch_prefix, self.queries)?;
+        let upserts = Upserts::generate(self.scratch_prefix, self.args.upsert_namespaces, self.queries)?;
         let mut drivers = vec![Driver::Atoll(self.target.upsert_requests(&upserts, self.args.base64))];
         if let Some(baseline) = self.baseline {
             drivers.push(Driver::Baseline { baseline, statements: baseline.table.upserts(upserts), ef: None });
@@ -125,7 +125,7 @@ impl<'a> Benchmark<'a> {
             }
         }
         if let Some(rate_per_second) = args.background_writes {
-            let upserts = Upserts::generate(self.scratch_prefix, self.queries)?;
+            let upserts = Upserts::generate(self.scratch_prefix, self.args.upsert_namespaces, self.queries)?;
             let driver = Driver::AtollWithWrites {
                 searches: self.target.search_requests(searches, settings[0], args),
                 upserts: self.target.upsert_requests(&upserts, args.base64),

@@ -16,7 +16,6 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Prefix of all namespaces that benchmarks write to.
 pub(super) const SCRATCH_PREFIX: &str = "bench:";
 
-const UPSERT_NAMESPACES: usize = 64;
 const UPSERT_KEYS: usize = 4_096;
 /// Must be even; see [`upsert_indexes`].
 const PAYLOADS_PER_QUERY: usize = 8;
@@ -129,13 +128,14 @@ fn five_namespaces(first: &str, namespaces: &[String]) -> Vec<String> {
 }
 
 impl Upserts {
-    /// Generates upserts into namespaces that start with `prefix`.
+    /// Generates upserts into `namespaces` namespaces that start with `prefix`.
     ///
     /// Each payload's vector blends a different pair of queries, because pgvector's HNSW index adds
     /// a duplicate vector to an existing graph node, which is cheaper than a normal insert. Pairs
     /// repeat if there are fewer than `PAYLOADS_PER_QUERY` queries.
-    pub(super) fn generate(prefix: &str, queries: &[Query]) -> Result<Self, CommandError> {
-        let id = |n| UpsertId { namespace: format!("{prefix}{}", n % UPSERT_NAMESPACES), key: format!("k{n}") };
+    pub(super) fn generate(prefix: &str, namespaces: u32, queries: &[Query]) -> Result<Self, CommandError> {
+        let id =
+            |n: usize| UpsertId { namespace: format!("{prefix}{}", n % namespaces as usize), key: format!("k{n}") };
         let mut payloads = Vec::new();
         for n in 0..queries.len() * PAYLOADS_PER_QUERY {
             let first = queries[n % queries.len()].vector.as_slice();

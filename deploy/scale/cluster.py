@@ -1,0 +1,133 @@
+"""Generates a data set, and runs a temporary `atoll dev` cluster for it."""
+
+import json
+import random
+import signal
+import struct
+import subprocess
+import tempfile
+import time
+import urllib.request
+from contextlib import contextmanager
+from pathlib import Path
+
+COLLECTION = "scale"
+QUERIES = 4_000
+TIMEOUT_MS = 60_000
+# Maps a random byte to the high byte of a float16 with a random sign and a magnitude of 1/16 to 1.
+HIGH_BYTES = bytes(byte & 0x80 | 0x2C + (byte & 0x0F) for byte in range(256))
+VALUE = "a short text that stands in for the content of an entry"
+
+
+class DataSet:
+    """Files with entries in namespaces of equal size, and with queries for all parts of them."""
+
+    def __init__(self, directory, rows, namespaces, dimensions):
+        self.rows, self.namespaces, self.dimensions = rows, namespaces, dimensions
+        self.entries, self.vectors = directory / "entries.jsonl", directory / "entries.f16bin"
+        self.queries, self.query_vectors = directory / "queries.jsonl", directory / "queries.f16bin"
+        self.write(self.entries, self.vectors, rows, seed=1)
+        self.write(self.queries, self.query_vectors, QUERIES, seed=2)
+
+    def write(self, entries, vectors, rows, seed):
+        with open(entries, "w", encoding="utf-8") as file:
+            file.writelines(
+                f'{{"namespace":"{namespace_name(row * self.namespaces // rows)}","key":"k{row:09}",'
+                f'"value":"{VALUE}","metadata":{{"mod20":{row % 20}}}}}\n'
+                for row in range(rows)
+            )
+        generator = random.Random(seed)
+        with open(vectors, "wb") as file:
+            file.write(struct.pack("<II", rows, self.dimensions))
+            for start in range(0, rows, 10_000):
+                block = bytearray(generator.randbytes(min(10_000, rows - start) * self.dimensions * 2))
+                block[1::2] = block[1::2].translate(HIGH_BYTES)
+                file.write(block)
+
+    def plan_arguments(self):
+        """Returns the arguments that describe the data set to `atoll plan`."""
+        return [
+            "--entries", self.rows, "--dimensions", self.dimensions, "--namespace-bytes", len(namespace_name(0)),
+            "--key-bytes", 10, "--value-bytes", len(VALUE), "--metadata-bytes", 12,
+        ]
+
+
+def namespace_name(number):
+    """Permutes the numbers, because rows that arrive in key order pack B-trees unusually well."""
+    return f"tenant-{number * 6_180_339 % 10_000_000:07}"
+
+
+class Cluster:
+    """A running cluster with one coordinator."""
+
+    def __init__(self, binary, directory, url):
+        self.binary, self.url = binary, url
+        layout = json.loads((directory / "cluster.json").read_text())
+        self.coordinator, self.workers = layout["coordinators"][0], layout["workers"]
+
+    def command(self, *arguments):
+        return [str(part) for part in (self.binary, *arguments, "--url", self.url)]
+
+    def run(self, *arguments):
+        """Runs a CLI command, and returns its standard output."""
+        return subprocess.run(self.command(*arguments), check=True, stdout=subprocess.PIPE, text=True).stdout
+
+    def request(self, method, path, body=None):
+        headers = {"Content-Type": "application/json", "X-Timeout-Ms": str(TIMEOUT_MS)}
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(self.url + path, data, headers, method=method)
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=90) as response:
+            return json.load(response)
+
+    def load(self, data):
+        """Imports a data set, and returns the seconds until it was indexed."""
+        self.run("collection", "create", COLLECTION, "--dimensions", data.dimensions)
+        started = time.monotonic()
+        self.run("import", data.entries, "--vectors", data.vectors, "--collection", COLLECTION, "--wait-for-index")
+        return time.monotonic() - started
+
+    def vacuum(self):
+        """Does the maintenance after a load now, so that it does not run during a measurement."""
+        sessions = []
+        for worker in self.workers:
+            psql = Path(f"/proc/{worker['postgres_pid']}/exe").resolve().with_name("psql")
+            port = worker["dsn"].rpartition(":")[2].partition("/")[0]
+            dsn = f"host={worker['data_dir']}.sock port={port} user=atoll_owner dbname=atoll"
+            sessions.append(subprocess.Popen([psql, "-Xq", dsn, "-c", "vacuum analyze", "-c", "checkpoint"]))
+        if any([session.wait() for session in sessions]):
+            raise RuntimeError("VACUUM failed; see the output of psql above")
+
+    def bench_command(self, data, scenario, clients, seconds, warm_up):
+        """Returns an `atoll bench` command that prints one measurement as JSON."""
+        return self.command(
+            "bench", scenario, "--collection", COLLECTION, "--queries", data.queries, "--vectors", data.query_vectors,
+            "--query-limit", QUERIES, "--clients", clients, "--rounds", 1, "--seconds", seconds, "--warm-up", warm_up,
+            "--recall-queries", 0, "--upsert-namespaces", 1_024, "--base64", "--timeout-ms", TIMEOUT_MS, "--json",
+        )
+
+
+@contextmanager
+def temporary_directory():
+    with tempfile.TemporaryDirectory(prefix="atoll-scale-") as name:
+        # Under root, PostgreSQL runs as another user.
+        Path(name).chmod(0o755)
+        yield Path(name)
+
+
+@contextmanager
+def dev_cluster(binary, port, workers, shards):
+    """Starts a cluster. Afterwards, stops it and deletes its data."""
+    with temporary_directory() as parent:
+        directory = parent / "cluster"
+        options = ["--workers", workers, "--shards", shards, "--port", port, "--data-dir", directory, "--no-restart"]
+        # In its own session, the cluster does not receive the terminal's Ctrl-C in addition to ours.
+        process = subprocess.Popen(
+            [binary, "dev", *map(str, options)], stdout=subprocess.PIPE, text=True, start_new_session=True
+        )
+        try:
+            if not any(line.startswith("ready:") for line in process.stdout):
+                raise RuntimeError("`atoll dev` failed to start; if its ports are in use, pass --port")
+            yield Cluster(binary, directory, f"http://127.0.0.1:{port}")
+        finally:
+            process.send_signal(signal.SIGINT)
+            process.communicate()
