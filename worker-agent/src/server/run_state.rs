@@ -88,10 +88,10 @@ impl RunControl {
             .await;
     }
 
-    /// Waits until the server should run. Cancel safe.
-    pub(super) async fn wait_until_start_requested(&self) {
-        let _ =
-            self.0.subscribe().wait_for(|state| matches!(state, ServerRunState::Always | ServerRunState::Once)).await;
+    /// Waits until a stopped server has a request. That can be a stop which replaced a start before
+    /// the supervisor saw it, and which needs a confirmation too. Cancel safe.
+    pub(super) async fn wait_for_request(&self) {
+        let _ = self.0.subscribe().wait_for(|state| *state != ServerRunState::Stopped).await;
     }
 
     fn transition(&self, from: ServerRunState, to: ServerRunState) {
@@ -102,5 +102,28 @@ impl RunControl {
             }
             matches_from
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+    use std::pin::pin;
+
+    #[test]
+    fn stop_that_replaces_an_unseen_start_wakes_the_supervisor() {
+        let control = RunControl::new(true);
+        control.record_exit();
+        assert_eq!(control.confirm_not_running(), ServerRunState::Stopped);
+        let mut supervisor = pin!(control.wait_for_request());
+        assert!(supervisor.as_mut().now_or_never().is_none());
+
+        control.start();
+        let mut stopped = pin!(control.stop());
+        assert!(stopped.as_mut().now_or_never().is_none());
+        assert!(supervisor.now_or_never().is_some(), "only the supervisor can confirm the stop");
+        assert_eq!(control.confirm_not_running(), ServerRunState::Stopped);
+        assert!(stopped.now_or_never().is_some());
     }
 }

@@ -57,7 +57,7 @@ impl ServerSupervisor {
             }
             if running.is_none() && self.run_control.confirm_not_running() == ServerRunState::Stopped {
                 tokio::select! {
-                    () = self.run_control.wait_until_start_requested() => {}
+                    () = self.run_control.wait_for_request() => {}
                     () = stop.cancelled() => {}
                 }
                 continue;
