@@ -117,18 +117,24 @@ async fn load(cluster: &Cluster, shape: &Shape, entries: &[Value]) -> Value {
     let lines: String = entries.iter().map(|entry| format!("{entry}\n")).collect();
     assert_eq!(client.import(shape.name, lines).await["written"], shape.entries);
 
-    // Index after the import. Otherwise the number of segments, each with its own dictionary of
-    // terms, would depend on timing.
+    // Index after the import. The number of segments, each with its own dictionary of terms, then
+    // depends less on timing.
     settings["index"]["kind"] = json!(shape.index_kind);
     if shape.text_index {
         settings["text_index"] = json!({"language": "english"});
     }
     client.put(&path, &settings).await.expect(200);
     let status = if shape.text_index { "text_index_status" } else { "index_status" };
+    let mut previous_sizes = None;
     poll::until("all entries to be counted and indexed", Duration::from_secs(180), async || {
         let info = client.get(&path).await.expect(200).json();
         let is_indexed = info[status]["state"] == "ready" && info[status]["indexed_entries"] == shape.entries;
-        if is_indexed && info["entries"] == shape.entries { Ok(info) } else { Err(info.to_string()) }
+        let is_ready = is_indexed && info["entries"] == shape.entries;
+        // The first response with a ready HNSW index can have sizes from before the last build.
+        let sizes = is_ready.then(|| [info["bytes"].clone(), info[status]["bytes"].clone()]);
+        let is_stable = is_ready && sizes == previous_sizes;
+        previous_sizes = sizes;
+        if is_stable { Ok(info) } else { Err(info.to_string()) }
     })
     .await
 }

@@ -43,6 +43,9 @@ const GIN_ITEM_BYTES: f64 = 16.0;
 const VALUE_BYTES_PER_TERM: f64 = 10.0;
 /// A term's text, its offset and its `TermSummary`.
 const DICTIONARY_TERM_BYTES: f64 = 32.0;
+/// A small shard has a few unmerged segments, whose dictionaries repeat terms. Fitted to a loaded
+/// cluster.
+const UNMERGED_DICTIONARY_FACTOR: f64 = 1.25;
 /// Segments stop merging between 131,072 and 262,144 rows.
 const LARGE_SEGMENT_ROWS: u64 = 196_608;
 
@@ -81,7 +84,8 @@ impl EntryShape {
         // Each segment has its own dictionary. Heaps' law gives its size, with the constants of
         // Manning et al., Introduction to Information Retrieval, section 5.1.1.
         let segment_rows = shard_rows.clamp(1, LARGE_SEGMENT_ROWS) as f64;
-        let new_terms = (44.0 * (terms * segment_rows).powf(0.49) / segment_rows).min(terms);
+        let repetition = if shard_rows < LARGE_SEGMENT_ROWS { UNMERGED_DICTIONARY_FACTOR } else { 1.0 };
+        let new_terms = (repetition * 44.0 * (terms * segment_rows).powf(0.49) / segment_rows).min(terms);
         // The row's length, the filter signature and the key's offset, and 4 bytes per posting.
         (8 + 32 + 8 + self.key_bytes) as f64 + 4.0 * terms + DICTIONARY_TERM_BYTES * new_terms
     }
