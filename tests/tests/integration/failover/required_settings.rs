@@ -18,6 +18,7 @@ use http::Method;
 use rustix::process::Signal;
 use serde_json::json;
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -85,9 +86,13 @@ async fn alter_system(worker: &WorkerLayout, assignment: &str) {
 
 /// Rewrites a file in the worker's data directory and reloads the server. Returns the old content.
 async fn edit_file(worker: &WorkerLayout, file: &str, edit: impl FnOnce(&str) -> String) -> String {
-    let path = worker.data_dir.join(file);
+    let path = worker.data_dir.join(file).canonicalize().unwrap();
     let before = std::fs::read_to_string(&path).unwrap();
-    std::fs::write(&path, edit(&before)).unwrap();
+    // Replace the file atomically, because a process may still be reading it for an earlier reload.
+    let (edited, owner) = (path.with_extension("edited"), std::fs::metadata(&path).unwrap());
+    std::fs::write(&edited, edit(&before)).unwrap();
+    std::os::unix::fs::chown(&edited, Some(owner.uid()), Some(owner.gid())).unwrap();
+    std::fs::rename(&edited, &path).unwrap();
     sql::rows(&worker.socket_dsn(), "select pg_reload_conf()").await;
     before
 }

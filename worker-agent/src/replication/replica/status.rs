@@ -72,9 +72,12 @@ impl ReplicaServer {
             None => self.owner_options()?.connect(QUERY_TIMEOUT).await?,
         };
         let result = query_status(&session).await?;
-        // A failed query has returned above and dropped the connection.
+        // Keep the connection only after a complete observation. Each backend reloads the
+        // configuration files itself, so one that read a half-written file can report wrong
+        // settings indefinitely. A new backend inherits the postmaster's.
+        let observed = result?;
         *cached = Some(session);
-        self.account_for_pending_config(result?)
+        self.account_for_pending_config(observed)
     }
 
     /// Reports a detached server as following if its configuration file names an upstream. Any
@@ -97,7 +100,7 @@ impl ReplicaServer {
 }
 
 /// Queries the server. The outer error is a failed query. The inner error means that the server is
-/// in transition, and the session is still usable.
+/// in transition.
 async fn query_status(session: &PgSession) -> Result<Result<ServerObservation, ReplicaError>, PgError> {
     let row = session.query_one("report its replication status", include_str!("status.sql"), &[]).await?;
     let lsn = |name: &str| row.get::<_, Option<PgLsn>>(name).map_or(Lsn(0), |lsn| Lsn(lsn.into()));
