@@ -64,6 +64,8 @@ nav:
           - how-to/capacity.md
           - how-to/install.md
           - how-to/external-postgresql.md
+          - how-to/pgbouncer.md
+          - how-to/patroni.md
           - how-to/replicas.md
           - how-to/secure.md
           - how-to/api-keys.md
@@ -74,13 +76,19 @@ nav:
           - how-to/frameworks.md
           - how-to/mcp.md
           - how-to/import.md
+          - how-to/migrate-from-ruvector.md
           - how-to/embedders.md
           - how-to/search-by-text.md
           - how-to/tune-recall.md
+          - how-to/vectorchord.md
+          - how-to/event-log.md
+          - how-to/sql.md
           - how-to/benchmark.md
       - Operate:
           - how-to/monitor.md
+          - how-to/tracing.md
           - how-to/backup.md
+          - how-to/point-in-time-recovery.md
           - how-to/rebalance.md
           - how-to/reshard.md
           - how-to/drain.md
@@ -88,6 +96,7 @@ nav:
           - how-to/upgrade.md
       - Runbooks:
           - how-to/runbooks/index.md
+          - how-to/runbooks/routine.md
           - how-to/runbooks/coordinators.md
           - how-to/runbooks/workers.md
           - how-to/runbooks/replication.md
@@ -113,6 +122,7 @@ nav:
       - explanation/moves.md
       - explanation/resharding.md
       - explanation/failover.md
+      - explanation/point-in-time-recovery.md
       - explanation/scaling.md
       - explanation/security.md
       - explanation/comparison.md

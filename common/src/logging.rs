@@ -1,14 +1,22 @@
 //! Logging to standard error: text on a terminal, and JSON lines otherwise.
 
 use std::io::IsTerminal;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{Layer, Registry};
 
 pub use tracing_subscriber::EnvFilter;
 
 /// Installs the global logger. Does nothing if the process already has one.
 pub fn init(filter: EnvFilter) {
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    let _ = match std::io::stderr().is_terminal() {
-        true => builder.try_init(),
-        false => builder.json().flatten_event(true).with_ansi(false).try_init(),
-    };
+    let _ = tracing_subscriber::registry().with(layer()).with(filter).try_init();
+}
+
+/// Returns the unfiltered layer that writes the log, for a subscriber that has further layers.
+pub fn layer() -> Box<dyn Layer<Registry> + Send + Sync> {
+    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).log_internal_errors(true);
+    match std::io::stderr().is_terminal() {
+        true => layer.boxed(),
+        false => layer.json().flatten_event(true).with_ansi(false).boxed(),
+    }
 }

@@ -23,7 +23,8 @@
 //! 8. [`raft`], [`agents`]: the replicated catalog; the agent client and status cache.
 //! 9. [`postgres::sql`]: the SQL statements.
 //! 10. [`postgres::pool`]: connections, pipelining and admission control.
-//! 11. [`consistency`], [`auth`]: tracks writes and LSNs to detect stale cached results; API keys.
+//! 11. [`consistency`], [`auth`], [`fairness`], `traces`: tracks writes and LSNs to detect stale
+//!     cached results; API keys; each key's share of limited resources; distributed tracing.
 //! 12. [`config`], [`telemetry`]: settings and credentials; metrics.
 //!
 //! # Example
@@ -40,6 +41,9 @@
 //! # }
 //! ```
 
+// Proving that the nested futures of a search are `Send` exceeds the default limit.
+#![recursion_limit = "256"]
+
 pub mod agents;
 pub mod auth;
 pub mod cache;
@@ -47,6 +51,7 @@ pub mod config;
 pub mod consistency;
 pub mod control;
 pub mod embedding;
+pub mod fairness;
 pub mod http;
 pub mod postgres;
 pub mod raft;
@@ -56,4 +61,5 @@ pub mod routing;
 pub mod search;
 pub mod server;
 pub mod telemetry;
+mod traces;
 pub mod write;

@@ -5,13 +5,15 @@ use crate::cache::results::ResultCache;
 use crate::cache::shared::{self, CacheCipher, SharedCache};
 use crate::config::{ClusterSettings, Config, ConfigError, Credentials, ImportLimits};
 use crate::consistency::FreshnessTracker;
+use crate::control::archive::{RestoreDriver, RestoreFlags, RestoreStartError};
 use crate::control::diagnostics::Diagnostics;
 use crate::control::failover::DowntimeMonitor;
 use crate::control::rebalance::{PlanRunner, RebalanceScheduler, Rebalancer};
 use crate::control::reconcile::CollectionReconciler;
 use crate::control::{failover, moves};
 use crate::embedding::Embedders;
-use crate::http::{self, AppComponents, AppState, BodyBudget, HttpListener, OriginPolicy, ServeTimeouts};
+use crate::fairness::SharedQuota;
+use crate::http::{self, Admission, AppComponents, AppState, HttpListener, OriginPolicy, ServeTimeouts};
 use crate::postgres::pool::{PoolSettings, WorkerPools};
 use crate::raft::{CatalogNode, FirstStart, NodeStopReason, REJOIN_HINT, RaftSettings, RaftStartError};
 use crate::read::{CursorSigner, EntryReader};
@@ -19,6 +21,7 @@ use crate::recall::{RecallMonitor, RecallMonitorDeps};
 use crate::routing::failover_retry::{FailoverWaiter, max_waiting_requests};
 use crate::search::{PlannerStatistics, Searcher, SearcherDeps};
 use crate::telemetry::Metrics;
+use crate::traces::TraceExporter;
 use crate::write::{self, ImportSettings, Writer};
 use atoll_common::{LogLevel, ServerConfig, TlsListener};
 use atoll_proto::CoordinatorId;
@@ -33,12 +36,12 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Upper limit for the TLS handshake timeout. Concurrent handshakes are limited, so a stalled
-/// client can keep others out.
+/// one must not keep its slot for long.
 const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time to keep retrying while a previous process still holds a listen address.
@@ -69,6 +72,8 @@ pub enum ServeError {
     },
     #[error("failed to start the catalog")]
     Catalog(#[from] RaftStartError),
+    #[error("failed to restore the cluster")]
+    Restore(#[from] RestoreStartError),
     #[error("failed to install a signal handler")]
     Signals(#[source] std::io::Error),
     /// Raft hit a fatal error.
@@ -93,7 +98,7 @@ impl ServeError {
 }
 
 /// Startup options that come from the command line rather than the configuration file.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct ServeOptions {
     /// Shut down when standard input is closed, so that the coordinator exits with the parent
     /// process that holds the pipe.
@@ -101,6 +106,7 @@ pub struct ServeOptions {
     /// Remove all other coordinators from the Raft membership and continue as the only one. For
     /// disaster recovery, when the others are permanently lost.
     pub force_new_cluster: bool,
+    pub restore: RestoreFlags,
 }
 
 /// Loads the configuration, sets up logging, and runs a coordinator until SIGTERM, SIGINT or, if
@@ -120,17 +126,20 @@ pub fn run(config_path: &Path, options: ServeOptions) -> BoxFuture<'static, Resu
 
 async fn run_until_signal(config_path: PathBuf, options: ServeOptions) -> Result<(), ServeError> {
     let config = Config::load(&config_path)?;
-    crate::telemetry::start_logging();
+    let exporter = TraceExporter::start_with_logging(&config.tracing, crate::telemetry::log_filter())?;
     let mut terminate = signal(SignalKind::terminate()).map_err(ServeError::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(ServeError::Signals)?;
+    let stop_on_stdin_eof = options.stop_on_stdin_eof;
     let stop = async move {
         tokio::select! {
             _ = terminate.recv() => tracing::info!("received SIGTERM"),
             _ = interrupt.recv() => tracing::info!("received SIGINT"),
-            () = wait_for_stdin_eof(), if options.stop_on_stdin_eof => tracing::info!("standard input was closed"),
+            () = wait_for_stdin_eof(), if stop_on_stdin_eof => tracing::info!("standard input was closed"),
         }
     };
-    serve(config, options, Box::pin(stop)).await
+    let result = serve(config, options, Box::pin(stop)).await;
+    exporter.shutdown().await;
+    result
 }
 
 async fn wait_for_stdin_eof() {
@@ -180,19 +189,23 @@ async fn serve_until(
     let handshake_timeout = header_timeout.min(MAX_HANDSHAKE_TIMEOUT);
     let tls_config = credentials.public.clone().map(|tls| move || Arc::clone(&tls.current().server));
     let mut public = open_listener(config.server.listen, tls_config, handshake_timeout, LogLevel::Debug).await?;
+    public.limit_connections(config.limits.connections, &metrics);
     let tls_config = credentials.peers.clone().map(|tls| move || Arc::clone(&tls.current().server));
     let mut internal =
         open_listener(config.server.internal_listen, tls_config, handshake_timeout, LogLevel::Warn).await?;
     let timeouts = ServeTimeouts { headers: header_timeout, drain: Duration::from_millis(config.server.drain_ms) };
-    let starting = Box::pin(CatalogNode::start(raft_settings(&config, options, &credentials)));
+    let restore = RestoreDriver::new(&config, &options.restore)?;
+    let settings = raft_settings(&config, &options, &credentials, restore.is_requested());
+    let starting = Box::pin(start_catalog(settings, restore.clone()));
+    let router = http::routes::internal::startup_router(restore.clone(), credentials.cluster.clone());
     // Respond to other coordinators immediately, because they may be starting too and waiting for
     // this one.
-    let mut starting = Box::pin(http::serve_while(&mut internal, http::startup_router(), starting, timeouts));
+    let mut starting = Box::pin(http::serve_while(&mut internal, router, starting, timeouts));
     let started = async {
         // Startup is usually quick, so public clients first wait in the listen backlog.
         match tokio::time::timeout(STARTUP_RESPONSE_DELAY, &mut starting).await {
             Ok(started) => started,
-            Err(_) => http::serve_while(&mut public, http::startup_router(), starting, timeouts).await,
+            Err(_) => http::serve_while(&mut public, http::startup_router(restore), starting, timeouts).await,
         }
     };
     let node = tokio::select! {
@@ -200,6 +213,7 @@ async fn serve_until(
         // Startup can wait indefinitely for a coordinator that accepts the join request.
         () = &mut stop => return Ok(()),
     };
+    node.report_to(&metrics);
 
     let freshness = FreshnessTracker::new(write::max_write_lifetime(config.statement_timeout()));
     let status_cache =
@@ -273,6 +287,12 @@ async fn serve_until(
     result
 }
 
+async fn start_catalog(settings: RaftSettings, restore: RestoreDriver) -> Result<CatalogNode, ServeError> {
+    let node = CatalogNode::start(settings).await?;
+    restore.run(&node).await?;
+    Ok(node)
+}
+
 /// Binds `address`, retrying while it is in use. A process that was just killed may hold it until
 /// the kernel has cleaned up.
 async fn bind(address: SocketAddr) -> Result<TcpListener, ServeError> {
@@ -303,8 +323,9 @@ fn import_settings(config: &Config) -> ImportSettings {
     ImportSettings { batch_rows, batch_bytes, parallel, max_line_bytes: limits::MAX_IMPORT_LINE_BYTES }
 }
 
-fn raft_settings(config: &Config, options: ServeOptions, credentials: &Credentials) -> RaftSettings {
+fn raft_settings(config: &Config, options: &ServeOptions, credentials: &Credentials, restores: bool) -> RaftSettings {
     let first_start = match config.cluster.bootstrap {
+        true if restores => FirstStart::Restore,
         true => {
             let ClusterSettings { shards, initial_groups, replicas, .. } = config.cluster;
             FirstStart::Bootstrap { shard_count: shards, initial_groups, replicas }
@@ -402,8 +423,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
     let table_stats: Arc<dyn PlannerStatistics> = Arc::new(status_cache.clone());
     // Requests that wait for a group's new primary must not use up the whole concurrency limit.
     let (max_waiting_reads, max_waiting_writes) = max_waiting_requests(config.limits.concurrency);
-    let read_waiter =
-        FailoverWaiter::new(routing_watch.clone(), workers.clone(), Arc::new(Semaphore::new(max_waiting_reads)));
+    let read_waiter = FailoverWaiter::new(routing_watch.clone(), workers.clone(), SharedQuota::new(max_waiting_reads));
     let cipher = CacheCipher::new(&credentials.cluster.active(), node.cluster_id());
     let shared = redis.map(|server| SharedCache::start(server, cipher, metrics.clone()));
     let cache = ResultCache::new(&config.cache, shared.clone(), freshness.clone(), metrics.clone());
@@ -448,13 +468,10 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         data_dir: config.cluster.data_dir.clone(),
         limits: config.limits.clone(),
         requires_api_keys: config.requires_api_keys(),
+        audit_all_requests: config.server.audit_all_requests,
         origin_policy: OriginPolicy::new(&config.http_url(), &config.server.allowed_hosts),
-        request_permits: Semaphore::new(config.limits.concurrency),
-        // The budget always fits one body of the maximum size, unless that body expands into many
-        // JSON objects.
-        body_budget: BodyBudget::new(config.limits.bodies_bytes.max(config.limits.body_bytes)),
+        admission: Admission::new(&config.limits),
         shutting_down: AtomicBool::new(false),
-        stream_permits: Arc::new(Semaphore::new(config.limits.streams)),
     })
 }
 

@@ -372,7 +372,9 @@ async fn move_is_rejected_if_a_server_lacks_capabilities() {
         logical_wal: true,
         has_move_role: true,
         can_create_slots: true,
+        names_standbys: true,
         can_create_subscriptions: true,
+        can_monitor_standbys: true,
         slots_unbounded: false,
     };
     for (agent, capabilities, expected) in [

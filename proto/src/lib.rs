@@ -34,5 +34,5 @@ pub use types::error_chain::error_chain;
 pub use types::id::{CatalogVersion, CollectionId, CoordinatorId, Generation, GroupId, MoveId, ShardId, WorkerId};
 pub use types::lsn::Lsn;
 pub use types::metadata::StoredMetadata;
-pub use types::name::{CollectionName, EntryKey, GroupName, NameError, Namespace, WorkerName};
+pub use types::name::{CollectionName, EntryKey, GroupName, NameError, Namespace, SqlLoginName, WorkerName};
 pub use types::vector::{Metric, Vector, VectorError, VectorType};

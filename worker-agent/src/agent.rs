@@ -4,6 +4,7 @@
 //! them in order. A managed server is initialized and supervised by the agent. An external server
 //! is run by the operator, and the agent only connects to it.
 
+use crate::archive::{ArchiveError, Archiver};
 use crate::config::credentials::{AgentCredentials, CredentialsError};
 use crate::config::machine::MachineResources;
 use crate::config::secret::{Secret, SecretError};
@@ -14,6 +15,8 @@ use crate::moves::MoveExecutor;
 use crate::postgres::connect::ConnectOptions;
 use crate::replication::replica::{ReplicaError, ReplicaServer};
 use crate::replication::{GroupMember, PersistedMemberState, RepairMethod, settings_monitor, standby_password};
+use crate::restore::{self, RestoreError};
+use crate::schema::access::{AccessReconciler, watchdog};
 use crate::schema::apply::SchemaApplier;
 use crate::schema::{DriftMonitor, expiry};
 use crate::server::account::{AccountError, ServerAccount};
@@ -78,6 +81,10 @@ pub enum AgentError {
     Identity(#[from] IdentityError),
     #[error("failed to configure PostgreSQL as a standby")]
     Replica(#[from] ReplicaError),
+    #[error("failed to prepare the empty data directory for a restore")]
+    Restore(#[from] RestoreError),
+    #[error("failed to set up WAL archiving")]
+    Archive(#[from] ArchiveError),
     #[error("the task that prepares PostgreSQL panicked or was cancelled")]
     PreparationFailed,
     /// A task that should run until shutdown has returned or panicked.
@@ -138,6 +145,9 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     let identity_file = identity_file.ok_or_else(|| missing_setting("identity_file"))?;
     let _identity_lock = WorkerIdentity::lock(&identity_file)?;
     tokio::pin!(shutdown);
+    if Box::pin(restore::run(&config, &credentials, &identity_file, &mut shutdown)).await?.is_break() {
+        return Ok(());
+    }
     let preparation = tokio::task::spawn_blocking({
         let (config, identity_file, tls) = (config.clone(), identity_file.clone(), credentials.postgres_tls.clone());
         move || prepare_server(&config, &identity_file, tls)
@@ -155,6 +165,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     };
     let PreparedServer { connect_options, supervised, member, server_tls } = prepared;
     let worker = Arc::new(WorkerContext::new(config, credentials, connect_options, identity_file)?);
+    let archiver = Archiver::new(&worker).await?;
     credential_reload::update_expiry_metrics(&worker, server_tls.as_ref());
     let ca_file = server_tls.as_ref().map(ServerTls::ca_copy_path).or_else(|| worker.config.postgres.ca_file.clone());
     let applier = Arc::new(SchemaApplier::new(Arc::clone(&worker)));
@@ -187,6 +198,9 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     for kind in MemoryIndexKind::ALL {
         tasks.spawn(memory::maintain(Arc::clone(&worker), kind, socket.clone(), stop.clone()));
     }
+    let access = Arc::new(AccessReconciler::new(Arc::clone(&worker), Arc::clone(&applier)));
+    tasks.spawn(Arc::clone(&access).run(stop.clone()));
+    tasks.spawn(watchdog::run(Arc::clone(&worker), socket.clone(), stop.clone()));
     tasks.spawn(expiry::run_expiry_loop(Arc::clone(&worker), Arc::clone(&applier), stop.clone()));
     tasks.spawn({
         let (worker, stop) = (Arc::clone(&worker), stop.clone());
@@ -214,6 +228,9 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         let (drift, stop) = (Arc::clone(&drift), stop.clone());
         async move { drift.run(stop).await }
     });
+    if let Some(archiver) = archiver.clone() {
+        tasks.spawn(archiver.run(stop.clone()));
+    }
     let leaving_member = member.clone();
     let mover = Arc::new(MoveExecutor::new(Arc::clone(&worker), Arc::clone(&applier), ca_file));
     let scanner = Arc::new(Scanner::new(Arc::clone(&worker), MachineResources::cores() as usize));
@@ -222,7 +239,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         async move {
             if let Err(error) = http::serve(
                 listener,
-                http::AgentApiState { worker, applier, mover, member, drift, scanner },
+                http::AgentApiState { worker, applier, access, mover, member, drift, scanner, archiver },
                 stop_signal,
             )
             .await
@@ -296,6 +313,10 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
     let server_tls = managed_server_tls(config, &layout, account.as_ref());
     let settings = ServerSettings {
         tls_dir: server_tls.as_ref().map(|_| layout.tls_dir()),
+        worker_name: config.name.to_string(),
+        major: install.major,
+        archive_file: config.archive.as_ref().map(|_| layout.archive_settings_file()),
+        has_vectorchord: install.has_vectorchord(),
         ..ServerSettings::for_machine(host, port, config.postgres.shared_buffers_mb, fsync, machine)
     };
     let local_address = settings.local_connect_host();

@@ -14,6 +14,7 @@
 //! - [`agent`] starts and stops all tasks.
 //! - [`http`] serves the agent's API, and [`registration`] registers with the coordinators.
 //! - [`moves`] executes the steps of shard moves, and [`replication`] those of failovers.
+//!   [`archive`] archives WAL and takes base backups.
 //! - [`indexes`] maintains the vector indexes, and [`stats`] collects table and server statistics.
 //! - [`schema`] applies the desired state and deletes expired rows.
 //! - [`server`] installs, configures, supervises and health-checks PostgreSQL.
@@ -38,6 +39,7 @@
 //! ```
 
 pub mod agent;
+pub mod archive;
 pub mod config;
 pub mod http;
 pub mod indexes;
@@ -45,6 +47,7 @@ pub mod moves;
 pub mod postgres;
 pub mod registration;
 pub mod replication;
+pub mod restore;
 pub mod schema;
 pub mod server;
 pub mod state;

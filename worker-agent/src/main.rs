@@ -1,14 +1,14 @@
 //! The `atoll-agent` binary: a command line around the `atoll_agent` library.
 //!
 //! Without a subcommand, it runs one worker's agent until SIGTERM or SIGINT. `config` prints the
-//! configuration, and `pg` finds or downloads a PostgreSQL installation.
+//! configuration, `backups` lists the archive, and `pg` finds or downloads a PostgreSQL installation.
 
 use anyhow::{Context, anyhow};
-use atoll_agent::agent;
 use atoll_agent::config::{AgentConfig, ConfigOverrides};
 use atoll_agent::server::account::ServerAccount;
 use atoll_agent::server::install::find::InstallCriteria;
 use atoll_agent::server::install::version::PgvectorVersion;
+use atoll_agent::{agent, archive, restore};
 use atoll_common::logging::{self, EnvFilter};
 use clap::{Args, Parser, Subcommand};
 use std::io::Read;
@@ -37,7 +37,7 @@ struct AgentCli {
 
 #[derive(Debug, Args)]
 struct RunArguments {
-    /// Configuration file (TOML), required to run the agent and for `config` without --schema.
+    /// Configuration file (TOML), required to run the agent, for `backups` and for `config` without --schema.
     /// Ignored by `pg`. Variables of the form `ATOLL_AGENT__SECTION__KEY` override its settings.
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -58,6 +58,13 @@ enum AgentSubcommand {
         /// Print the JSON Schema of all settings instead, without reading a configuration file.
         #[arg(long)]
         schema: bool,
+    },
+    /// List the clusters, groups, base backups and restore points in the repository of the
+    /// `[archive]` section. No cluster needs to be running.
+    Backups {
+        /// Also read every file, and exit with status 1 if one is invalid or missing.
+        #[arg(long)]
+        verify: bool,
     },
     /// Print the binary directory of a PostgreSQL installation with pgvector 0.8.4 or later. If
     /// none is found, download one into a cache directory (set ATOLL_CACHE_DIR to choose it).
@@ -98,6 +105,18 @@ fn execute(cli: AgentCli) -> anyhow::Result<()> {
         }
         Some(AgentSubcommand::Config { schema: false }) => {
             print!("{}", toml::to_string(&load_config(cli.run)?)?);
+            Ok(())
+        }
+        Some(AgentSubcommand::Backups { verify }) => {
+            let runtime = tokio::runtime::Runtime::new().context("failed to start the async runtime")?;
+            let config = load_config(cli.run)?;
+            print!("{}", runtime.block_on(archive::list_repository(&config))?);
+            if verify {
+                let problems = runtime.block_on(restore::verify_repository(&config))?.join("\n");
+                let advice = "replace the files, or run `atoll backup base --full`";
+                anyhow::ensure!(problems.is_empty(), "the repository failed verification: {advice}\n{problems}");
+                println!("All files are valid.");
+            }
             Ok(())
         }
         Some(AgentSubcommand::Pg { major, no_fetch, allow_old_pgvector }) => {

@@ -66,6 +66,9 @@ pub struct ApiError {
     pub detail: String,
     /// Whether the same request may succeed later.
     pub retryable: bool,
+    /// The time to wait before a retry, from the `Retry-After` header of status 429 and 503.
+    #[serde(skip)]
+    pub retry_after: Option<Duration>,
     /// Identifies the request in the coordinator's log.
     pub request_id: Option<String>,
     /// The invalid fields of the request.

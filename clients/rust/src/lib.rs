@@ -8,7 +8,7 @@
 //! - [`Client::request`] adds custom headers, streaming bodies and unchecked responses.
 //!
 //! The client never repeats a request that a coordinator may have received. [`Error`] shows whether
-//! a retry is safe.
+//! a retry is safe, and [`ApiError::retry_after`] how long to wait first.
 //!
 //! # Example
 //!

@@ -4,8 +4,9 @@
 use crate::client::Client;
 use crate::error::Error;
 use crate::path;
-use atoll_proto::api::alias::{AliasInfo, AliasList, PutAliasRequest};
-use atoll_proto::api::collection::{CollectionInfo, CollectionList, DropCollectionResponse};
+use atoll_proto::api::collection::{
+    AliasInfo, AliasList, CollectionInfo, CollectionList, DropCollectionResponse, PutAliasRequest,
+};
 use atoll_proto::api::entry::{
     DeleteResponse, Entry, EntryBody, EntryList, GetEntriesRequest, WriteBatchRequest, WriteResponse,
 };

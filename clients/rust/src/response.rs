@@ -2,12 +2,13 @@
 
 use crate::error::{ApiError, Error};
 use bytes::Bytes;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A response whose body has been read completely.
 #[derive(Debug)]
@@ -46,7 +47,11 @@ impl Response {
     /// Converts a response with an error status into [`Error::Api`], or into
     /// [`Error::UnexpectedResponse`] if its body is not a problem document.
     pub fn into_error(self) -> Error {
-        ApiError::parse(&self.text()).map_or_else(|source| self.unexpected(source), Error::from)
+        let seconds = self.headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+        match ApiError::parse(&self.text()) {
+            Ok(error) => ApiError { retry_after: seconds.map(Duration::from_secs), ..error }.into(),
+            Err(source) => self.unexpected(source),
+        }
     }
 
     fn unexpected(&self, source: serde_json::Error) -> Error {
@@ -84,5 +89,19 @@ impl StreamingResponse {
         let Self { status, headers, body, url } = self;
         let body = body.collect().await.map_err(|error| Error::connection_lost(&url, error))?.to_bytes();
         Ok(Response { status, headers, body, url })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http::HeaderValue;
+
+    #[test]
+    fn error_has_the_delay_of_retry_after() {
+        let headers = HeaderMap::from_iter([(header::RETRY_AFTER, HeaderValue::from_static("3"))]);
+        let body = Bytes::from_static(br#"{"code":"rate-limited"}"#);
+        let error = Response { status: StatusCode::TOO_MANY_REQUESTS, headers, body, url: "url".into() }.into_error();
+        assert_eq!(error.api_error().and_then(|error| error.retry_after), Some(Duration::from_secs(3)));
     }
 }

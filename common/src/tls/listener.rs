@@ -4,6 +4,7 @@
 use crate::tls::diagnosis::explain_tls_error;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use rustls::ServerConfig;
+use std::collections::VecDeque;
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -11,13 +12,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-/// While this many handshakes are in progress, new connections are closed. Waiting for a permit
-/// would stall the accept loop.
+/// While this many handshakes are in progress, a new connection displaces the oldest one.
+/// Closing the new one instead would let a few idle sockets keep all clients out.
 const MAX_CONCURRENT_HANDSHAKES: usize = 512;
 /// The capacity of the queue of established connections that the server has not accepted yet.
 const MAX_READY_CONNECTIONS: usize = 64;
@@ -70,18 +71,20 @@ impl TlsListener {
         let (sender, ready) = mpsc::channel(MAX_READY_CONNECTIONS);
         let rejection_log = Arc::new(RejectionLog { address, log_level, last_warning: Mutex::default() });
         let accept_task = tokio::spawn(async move {
-            let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES));
+            let mut handshakes: VecDeque<(JoinHandle<()>, SocketAddr)> = VecDeque::new();
             loop {
                 let (stream, peer) = accept_with_retry(&listener).await;
-                let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-                    rejection_log.log(peer, "too many TLS handshakes are in progress");
-                    continue;
-                };
+                handshakes.retain(|(task, _)| !task.is_finished());
+                if handshakes.len() >= MAX_CONCURRENT_HANDSHAKES
+                    && let Some((oldest, oldest_peer)) = handshakes.pop_front()
+                {
+                    oldest.abort();
+                    rejection_log.log(oldest_peer, "too many TLS handshakes are in progress");
+                }
                 let (config, sender, rejection_log) = (current_config(), sender.clone(), Arc::clone(&rejection_log));
-                tokio::spawn(async move {
+                let task = tokio::spawn(async move {
                     match tokio::time::timeout(handshake_timeout, handshake(stream, config)).await {
                         Ok(Ok(stream)) => {
-                            drop(permit);
                             // Sending fails only if the listener was dropped.
                             drop(sender.send((stream, peer)).await);
                         }
@@ -92,6 +95,7 @@ impl TlsListener {
                         Err(_) => rejection_log.log(peer, "the TLS handshake timed out"),
                     }
                 });
+                handshakes.push_back((task, peer));
             }
         });
         Ok(Self { ready, accept_task, address })

@@ -1,7 +1,7 @@
 //! Defines the top-level command line and dispatches to the subcommands.
 
 use crate::commands::connection::ConnectionArgs;
-use crate::commands::{admin, data, plan, server};
+use crate::commands::{admin, data, plan, server, sql};
 use crate::output::CliOutput;
 use crate::output::error::CommandError;
 use crate::{bench, dev};
@@ -89,13 +89,15 @@ pub(crate) enum Command {
     Get(data::entry::GetArgs),
     /// Search by text, by a vector or by a stored entry.
     Search(data::search::SearchArgs),
+    /// Query shards with read-only psql, and manage SQL logins.
+    Sql(Box<sql::SqlArgs>),
     /// Measure search recall and latency.
     Recall(data::recall::RecallArgs),
     /// Import entries in bulk from a file or a PostgreSQL table.
     Import(data::import::ImportArgs),
     /// Export entries in the format that `atoll import` reads.
     Export(data::export::ExportArgs),
-    /// Back up all collections to a file, without blocking writes.
+    /// Back up all collections to a file, or manage base backups and restore points.
     Backup(data::backup::BackupArgs),
     /// Restore entries from a backup.
     Restore(data::restore::RestoreArgs),
@@ -163,6 +165,7 @@ impl Command {
             Self::Search(args) => {
                 with_client(connection, async move |client| data::search::run(args, client, output).await)
             }
+            Self::Sql(args) => with_client(connection, async move |client| sql::run(*args, client, output).await),
             Self::Recall(args) => {
                 with_client(connection, async move |client| data::recall::run(args, client, output).await)
             }

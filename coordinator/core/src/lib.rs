@@ -6,11 +6,13 @@
 //! - [`catalog`]: the cluster metadata, as a Raft state machine.
 //! - [`routing`]: the routing table, API key grants, replica selection and retry policy.
 //! - [`consistency`]: freshness checks for cached results and standby reads.
+//! - [`fairness`]: each API key's share of a coordinator's limited resources.
 //! - [`filter`]: validation and typing of client filters.
 //! - [`search`]: per-shard query planning and result merging.
 //! - [`failover`]: failure detection and replacement of a group's primary.
 //! - [`moves`]: the protocol that moves a shard between groups.
 //! - [`rebalance`]: initial shard placement and rebalance planning.
+//! - [`restore`]: the decision of a point-in-time recovery.
 //! - [`diagnostics`]: findings about cluster health, reachability and index status.
 //!
 //! # Example
@@ -28,8 +30,10 @@ pub mod catalog;
 pub mod consistency;
 pub mod diagnostics;
 pub mod failover;
+pub mod fairness;
 pub mod filter;
 pub mod moves;
 pub mod rebalance;
+pub mod restore;
 pub mod routing;
 pub mod search;

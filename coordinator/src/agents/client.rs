@@ -1,15 +1,18 @@
 //! HTTP client for the worker agents' internal API.
 
 use atoll_common::http::client::{CallError, InternalClient};
+use atoll_proto::api::archive::ArchiveStatus;
 use atoll_proto::internal::agent::{
     AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
 };
+use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
 use atoll_proto::internal::index::{
     CANDIDATES_PATH, CandidateRequest, CandidateResponse, StatisticsRequest, StatisticsResponse, TERM_STATISTICS_PATH,
 };
 use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse};
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
 use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
+use atoll_proto::internal::sql_access::{SQL_ACCESS_PATH, SqlAccessAck};
 use tokio::time::Instant;
 
 /// Sends requests to worker agents, addressed by base URL. Clones share a connection pool.
@@ -74,6 +77,16 @@ impl AgentClient {
         self.client.put(agent_url, DESIRED_STATE_PATH, desired, deadline).await
     }
 
+    /// Sends the desired state and waits until the agent has applied its SQL logins. Idempotent.
+    pub async fn put_sql_access(
+        &self,
+        agent_url: &str,
+        desired: &DesiredState,
+        deadline: Instant,
+    ) -> Result<SqlAccessAck, CallError> {
+        self.client.put(agent_url, SQL_ACCESS_PATH, desired, deadline).await
+    }
+
     /// Sends the agent a command to execute one step of a shard move.
     ///
     /// After an error or cancellation, the step may or may not have run. The request is idempotent,
@@ -85,6 +98,21 @@ impl AgentClient {
         deadline: Instant,
     ) -> Result<MoveResponse, CallError> {
         self.client.put(agent_url, MOVE_PATH, command, deadline).await
+    }
+
+    /// Makes the agent read its repository, and returns the state of its group's archive.
+    pub async fn archive_status(&self, agent_url: &str, deadline: Instant) -> Result<ArchiveStatus, CallError> {
+        self.client.get(agent_url, ARCHIVE_STATUS_PATH, deadline).await
+    }
+
+    /// Sends a primary's agent a command for a base backup or a restore point.
+    pub async fn send_archive_command(
+        &self,
+        agent_url: &str,
+        command: &ArchiveCommand,
+        deadline: Instant,
+    ) -> Result<ArchiveResponse, CallError> {
+        self.client.post(agent_url, ARCHIVE_COMMAND_PATH, command, deadline).await
     }
 
     /// Sends the agent its group's replication state and returns the member's report. Idempotent.

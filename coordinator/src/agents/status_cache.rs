@@ -282,7 +282,7 @@ impl AgentStatusCache {
         Some(rows + remaining_rows.min(small_count * LARGE_NAMESPACE_ROWS))
     }
 
-    /// Returns true if a collection's table has a usable HNSW index.
+    /// Returns true if a collection's table has a usable `hnsw` or `vchordrq` index.
     pub fn hnsw_ready(&self, shard: Option<ShardId>, collection: &CollectionName) -> bool {
         self.round().tables.get(&(shard, collection.clone())).is_some_and(|table| table.hnsw_ready)
     }

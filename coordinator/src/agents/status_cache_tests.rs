@@ -55,6 +55,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         emptied_schemas: Vec::new(),
         data_dir: None,
         applied_version: None,
+        partial_apply: None,
         apply_error: None,
         bytes: 0,
         tables: tables.collect(),
@@ -69,6 +70,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         visible_lsn: postgres_up.then_some(Lsn(rows)),
         member: None,
         disk: None,
+        archive: None,
     };
     AgentStatusEntry {
         status: Some(status.into()),

@@ -6,6 +6,7 @@ use atoll_core::catalog::{Catalog, Collection};
 use atoll_core::diagnostics::index_status::{CollectionTotals, TableLocation, TableReport, table_locations};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::WorkerId;
+use atoll_proto::api::collection::IndexState;
 use atoll_proto::internal::agent::{AgentStatus, FRESH_STATUS_TIMEOUT};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,6 +69,10 @@ fn totals(
     });
     let reports: Vec<_> = reports.collect();
     let mut totals = CollectionTotals::from_reports(&collection.name, collection.settings.index_kind(), &reports);
+    let mut groups = tables.iter().filter_map(|table| catalog.workers.get(&table.primary)).map(|worker| worker.group);
+    if !groups.all(|group| catalog.can_build_index(&collection.settings, group)) {
+        totals.state = IndexState::Unavailable;
+    }
     totals.lacks_resharded_rows = reports.iter().any(|report| {
         let mut counted = report.status.into_iter().flat_map(|status| &status.tables);
         report.shard.is_some_and(|shard| catalog.layout.resharded.contains_key(&shard))

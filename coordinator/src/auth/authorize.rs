@@ -151,6 +151,7 @@ mod tests {
                 digest: key.digest(),
                 created_s: 0,
                 expires_s: *expires_s,
+                rate_limit: None,
             };
             catalog.keys.insert(key.id, stored);
         }

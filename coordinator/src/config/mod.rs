@@ -4,20 +4,24 @@
 mod cache;
 mod credentials;
 mod embedder;
+mod traces;
 mod validation;
 
 pub(crate) use cache::RedisAddress;
 pub use cache::{CacheSettings, SharedCacheSettings};
 pub(crate) use credentials::Credentials;
 pub use embedder::EmbedderSettings;
+pub use traces::TracingSettings;
 
 use atoll_common::{PeerTlsFiles, PostgresTlsMode, ServerTlsFiles, TlsError};
+use atoll_proto::api::api_key::RateLimit;
 use atoll_proto::types::limits;
 use schemars::JsonSchema;
 use secrecy::SecretString;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -84,6 +88,9 @@ pub struct Config {
     /// Shard moves.
     #[serde(default)]
     pub moves: MoveDriverSettings,
+    /// Distributed tracing.
+    #[serde(default)]
+    pub tracing: TracingSettings,
 }
 
 /// The `[server]` section.
@@ -116,6 +123,9 @@ pub struct HttpServerSettings {
     /// and the host of `advertise` need no entry.
     #[serde(default)]
     pub allowed_hosts: Vec<String>,
+    /// Write every API request to the audit log, including successful reads and writes of entries.
+    #[serde(default)]
+    pub audit_all_requests: bool,
     /// Time that the coordinator keeps serving after a shutdown signal while `/readyz` reports not
     /// ready, in milliseconds. Make it long enough for the load balancer to notice, or connections
     /// will close during requests. Use 0 without a load balancer.
@@ -149,6 +159,15 @@ pub struct ClusterSettings {
     /// worker (see `docs/explanation/failover.md`).
     #[serde(default = "default_replicas")]
     pub replicas: u32,
+    /// Restore the new cluster from the agents' archive, to a time with an offset, a restore point's
+    /// name or ID, or `latest`. Ignored unless this coordinator bootstraps and has no cluster yet.
+    /// `shards` and `initial_groups` then come from the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_to: Option<String>,
+    /// ID of the cluster to restore, or a prefix of it. Needed only if several clusters in the archive
+    /// cover `restore_to`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_from: Option<String>,
     /// File that contains the secret shared by coordinators and agents. If it has several lines,
     /// the first is sent and all are accepted, which allows rotation.
     pub secret_file: PathBuf,
@@ -192,10 +211,22 @@ pub struct RequestLimits {
     /// Maximum deadline that a request may set, in milliseconds. Streams have no deadline, but each
     /// SQL statement is limited to 300 s in an import and to 4 h in an export.
     pub deadline_ms_max: u64,
-    /// Maximum number of concurrent requests. Further requests get status 429.
+    /// Maximum number of concurrent requests, which API keys share. Further requests get status
+    /// 429. Administrators have a reserve on top.
     pub concurrency: usize,
-    /// Maximum number of concurrent imports and exports. Further ones get status 429.
+    /// Maximum number of concurrent imports and exports, which API keys share. Further ones get
+    /// status 429. Administrators have a reserve on top.
     pub streams: usize,
+    /// Maximum number of open connections to the public API, capped at half of the process's limit
+    /// on open files. A further connection displaces the oldest one of the API key that has the
+    /// most. Unauthenticated connections count as one key.
+    pub connections: usize,
+    /// Rate limit of each non-admin API key that has none of its own, in requests per second on
+    /// this coordinator. 0 means unlimited.
+    pub key_requests_per_second: u32,
+    /// Number of requests that an idle key may send at once under `key_requests_per_second`. 0
+    /// means the same number as that rate.
+    pub key_burst: u32,
     /// Maximum time that a client may be idle while it sends request headers, sends an import or
     /// reads an export, in milliseconds.
     pub idle_ms: u64,
@@ -242,6 +273,14 @@ pub struct SearchSettings {
     pub recheck_share: f64,
 }
 
+impl RequestLimits {
+    /// Returns the rate limit of non-admin keys that have none of their own.
+    pub fn default_rate_limit(&self) -> Option<RateLimit> {
+        let requests_per_second = NonZeroU32::new(self.key_requests_per_second)?;
+        Some(RateLimit { requests_per_second, burst: NonZeroU32::new(self.key_burst) })
+    }
+}
+
 impl Default for RequestLimits {
     fn default() -> Self {
         Self {
@@ -251,6 +290,9 @@ impl Default for RequestLimits {
             deadline_ms_max: limits::MAX_DEADLINE_MS,
             concurrency: 512,
             streams: 16,
+            connections: 16_384,
+            key_requests_per_second: 0,
+            key_burst: 0,
             idle_ms: limits::DEFAULT_IDLE_TIMEOUT_MS,
         }
     }

@@ -2,6 +2,7 @@
 
 use super::{Config, ConfigError, scheme};
 use atoll_common::PostgresTlsMode;
+use atoll_core::restore::RestoreTarget;
 use atoll_proto::types::limits;
 use std::net::IpAddr;
 
@@ -15,7 +16,8 @@ const MAX_REPLICAS: u32 = 5;
 impl Config {
     /// Returns an error for the first invalid setting.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let Self { server, cluster, postgres, tls, limits, import, search, cache, embedders, failover, moves } = self;
+        let Self { server, cluster, postgres, tls, limits, import, search, cache, embedders, failover, moves, tracing } =
+            self;
         let invalid = |key, detail: &str| Err(ConfigError::InvalidValue { key, detail: detail.to_owned() });
         for (key, listen, has_tls, section) in [
             ("server.listen", server.listen, server.tls.is_some(), "server.tls"),
@@ -60,6 +62,9 @@ impl Config {
         if let Some(detail) = cluster.join.iter().find_map(|url| validate_base_url(url, internal, "tls").err()) {
             return invalid("cluster.join", &detail);
         }
+        if let Some(Err(error)) = cluster.restore_to.as_deref().map(RestoreTarget::parse) {
+            return invalid("cluster.restore_to", &error.to_string());
+        }
         if !(1..=limits::MAX_SHARDS).contains(&cluster.shards) {
             return invalid("cluster.shards", "must be 1 to 9999");
         }
@@ -85,6 +90,7 @@ impl Config {
             }
         }
         embedders.iter().try_for_each(|(name, embedder)| embedder.validate(name))?;
+        tracing.validate()?;
         if !(0.0..=1.0).contains(&search.recheck_share) {
             return invalid("search.recheck_share", "must be 0 to 1");
         }
@@ -95,6 +101,7 @@ impl Config {
             ("limits.deadline_ms", limits.deadline_ms as usize),
             ("limits.concurrency", limits.concurrency),
             ("limits.streams", limits.streams),
+            ("limits.connections", limits.connections),
             ("limits.idle_ms", limits.idle_ms as usize),
             ("import.batch_rows", import.batch_rows),
             ("import.batch_bytes", import.batch_bytes),

@@ -12,8 +12,8 @@ use crate::recall::RecallMonitor;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::diagnostics::reachability::{UnreachableCause, find_partitions, unreachable_cause};
 use atoll_core::diagnostics::{
-    ClusterHealth, CoordinatorPartition, GroupHealth, HotNamespace, MemberHealth, MoveHealth, MoveObservation,
-    RequestCounter, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes, diagnose,
+    ArchiveHealth, ClusterHealth, CoordinatorPartition, GroupHealth, HotNamespace, MemberHealth, MoveHealth,
+    MoveObservation, RequestCounter, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes, diagnose,
 };
 use atoll_core::moves::MoveSide;
 use atoll_core::rebalance::suggest_for_size;
@@ -65,6 +65,8 @@ struct TrackedProblems {
     /// The time at which this coordinator first observed each stale copy of a reference collection.
     stale_since: BTreeMap<(CollectionId, GroupId), Instant>,
     stalls: StallTracker,
+    /// The time since which each archiving group has been observed without a base backup.
+    no_backup_since: BTreeMap<GroupId, Instant>,
     /// The hot namespace of the last complete [`REQUEST_WINDOW`].
     hot_namespace: Option<HotNamespace>,
 }
@@ -165,13 +167,17 @@ impl Diagnostics {
             // The agent may report a shard as unplaced because it has not yet received the shard's
             // new placement.
             let is_placed = |schema: &str| {
-                routing.shards().iter().any(|route| route.group == worker.group && *route.schema == *schema)
+                catalog.is_restoring()
+                    || routing.shards().iter().any(|route| route.group == worker.group && *route.schema == *schema)
             };
             let primary_status = || status.iter().filter(|_| !is_standby);
             let unplaced = primary_status().flat_map(|status| &status.unplaced_schemas);
             WorkerHealth {
                 unplaced_schemas: unplaced.filter(|schema| !is_placed(schema)).cloned().collect(),
                 emptied_schemas: primary_status().flat_map(|status| status.emptied_schemas.clone()).collect(),
+                blocked_collections: primary_status()
+                    .flat_map(|status| status.partial_apply.iter().flat_map(|ack| ack.blocked.clone()))
+                    .collect(),
                 name: worker.name.to_string(),
                 group: group.name.to_string(),
                 is_standby,
@@ -185,11 +191,15 @@ impl Diagnostics {
                 // A standby's values date from the time when it was a primary.
                 move_capabilities: status.as_ref().and_then(|status| status.move_capabilities).filter(|_| !is_standby),
                 disk: status.as_ref().and_then(|status| status.disk),
-                indexes: status.as_deref().map(worker_indexes).unwrap_or_default(),
+                indexes: WorkerIndexes {
+                    missing_vectorchord: catalog.collections_missing_vectorchord(worker),
+                    ..status.as_deref().map(worker_indexes).unwrap_or_default()
+                },
                 statistics_age_seconds: status.and_then(|status| status.stats_age_seconds).filter(|_| !is_standby),
             }
         });
-        let TrackedProblems { stale_since, stalls, hot_namespace } = self.tracked.lock().expect(NOT_POISONED).clone();
+        let TrackedProblems { stale_since, stalls, no_backup_since, hot_namespace } =
+            self.tracked.lock().expect(NOT_POISONED).clone();
         let stale_copies = stale_since.into_iter().filter_map(|((collection, group), since)| {
             let collection = catalog.collections.get(&collection)?.name.to_string();
             Some(StaleCopy { collection, group: catalog.group_name(group), seconds: since.elapsed().as_secs() })
@@ -217,6 +227,8 @@ impl Diagnostics {
             groups: (catalog.full_groups().count() as u32, cluster.initial_groups.max(1)),
             // Resharding adds shards to the initial ones.
             placed_shards: (placed_shards, cluster.shard_count.max(placed_shards)),
+            restore_waits_for: catalog.restore_waits_for(),
+            archives: self.archive_health(catalog, &no_backup_since),
             coordinators_down: down.map(|coordinator| (coordinator.id.0, coordinator.http.clone())).collect(),
             partitions: partitions.collect(),
             workers: workers.collect(),
@@ -240,6 +252,26 @@ impl Diagnostics {
             oversized_shards: self.oversized_shards(catalog),
             hot_namespace,
         }
+    }
+
+    fn archive_health(&self, catalog: &Catalog, no_backup_since: &BTreeMap<GroupId, Instant>) -> Vec<ArchiveHealth> {
+        let with_data = catalog.groups_with_data();
+        let health = catalog.groups.iter().map(|(id, group)| {
+            let members = || group.members.iter().filter_map(|member| catalog.workers.get(member));
+            let status = self.status_cache.status(group.primary).filter(|_| self.status_cache.is_up(group.primary));
+            ArchiveHealth {
+                group: group.name.to_string(),
+                has_data: with_data.contains(id),
+                archives: members().any(|worker| worker.archives),
+                unarchived_workers: members()
+                    .filter(|worker| !worker.archives)
+                    .map(|worker| worker.name.to_string())
+                    .collect(),
+                status: status.and_then(|status| status.archive.clone()),
+                seconds_without_backup: no_backup_since.get(id).map_or(0, |since| since.elapsed().as_secs()),
+            }
+        });
+        health.collect()
     }
 
     /// Returns the remedy for each shard that is over the size limit and has no job in progress.
@@ -290,6 +322,7 @@ fn worker_indexes(status: &AgentStatus) -> WorkerIndexes {
         text: status.text_indexes.clone(),
         memory_limit_bytes: status.index_memory_limit_bytes,
         hnsw_builds: status.builds.clone(),
+        ..WorkerIndexes::default()
     }
 }
 
@@ -310,6 +343,10 @@ async fn track_problems(
         let mut tracked = tracked.lock().expect(NOT_POISONED);
         let stale_since = stale.into_iter().map(|copy| (copy, tracked.stale_since.get(&copy).copied().unwrap_or(now)));
         tracked.stale_since = stale_since.collect();
+        let no_backup_since = groups_without_backup(&routing.catalog, &status_cache)
+            .into_iter()
+            .map(|group| (group, tracked.no_backup_since.get(&group).copied().unwrap_or(now)));
+        tracked.no_backup_since = no_backup_since.collect();
         tracked.stalls = tracked.stalls.advance(TRACKING_INTERVAL.as_secs(), moves);
         if now - window_start >= REQUEST_WINDOW {
             let counter = std::mem::take(&mut *requests.lock().expect(NOT_POISONED));
@@ -318,6 +355,14 @@ async fn track_problems(
             window_start = now;
         }
     }
+}
+
+/// Returns the groups whose primary reports an archive without a base backup.
+fn groups_without_backup(catalog: &Catalog, status_cache: &AgentStatusCache) -> Vec<GroupId> {
+    let lacks_backup = |status: Arc<AgentStatus>| status.archive.as_ref().is_some_and(|found| found.backups.is_empty());
+    let groups =
+        catalog.groups.iter().filter(|(_, group)| status_cache.status(group.primary).is_some_and(lacks_backup));
+    groups.map(|(id, _)| *id).collect()
 }
 
 /// Returns the progress of the moves that have neither switched nor started to roll back.

@@ -1,5 +1,6 @@
 //! The control plane: tasks that run on the Raft leader, and cluster diagnostics.
 
+pub mod archive;
 pub mod diagnostics;
 pub mod failover;
 pub mod moves;

@@ -4,6 +4,7 @@
 use super::endpoint::Endpoint;
 use super::error::EmbedError;
 use crate::config::{ConfigError, EmbedderSettings};
+use crate::fairness::FairSemaphore;
 use crate::routing::vectors;
 use crate::telemetry::Metrics;
 use atoll_common::backoff::Backoff;
@@ -12,7 +13,6 @@ use atoll_proto::{CollectionSettings, Vector, error_chain};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::StatusCode;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Maximum size of the texts in one call. A longer text is sent alone.
@@ -30,7 +30,7 @@ pub(super) struct Embedder {
     endpoint: Reloadable<Endpoint, ConfigError>,
     /// Limits the concurrent calls for documents. Queries take no permit, so that they never queue
     /// behind an import.
-    document_permits: Semaphore,
+    document_permits: FairSemaphore,
     metrics: Metrics,
 }
 
@@ -41,7 +41,7 @@ impl Embedder {
             name: name.to_owned(),
             settings: settings.clone(),
             endpoint: Reloadable::new(move || Endpoint::load(&endpoint_name, &endpoint_settings))?,
-            document_permits: Semaphore::new(settings.concurrency),
+            document_permits: FairSemaphore::new(settings.concurrency),
             metrics: metrics.clone(),
         })
     }
@@ -72,7 +72,7 @@ impl Embedder {
         let mut calls = Vec::new();
         for batch in split_batches(texts, self.settings.batch_size) {
             calls.push(async move {
-                let _permit = self.document_permits.acquire().await.expect("the semaphore is never closed");
+                let _permit = self.document_permits.acquire().await;
                 self.call(&self.settings.document_prefix, batch, collection, deadline).await
             });
         }

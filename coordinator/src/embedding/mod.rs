@@ -12,6 +12,7 @@ use crate::config::{ConfigError, EmbedderSettings};
 use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
 use crate::telemetry::Metrics;
+use crate::traces;
 use atoll_proto::Vector;
 use embedder::Embedder;
 use error::EmbedError;
@@ -20,6 +21,7 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// Size limit of the query cache, which is enough for about 20,000 vectors of 384 dimensions.
 const QUERY_CACHE_BYTES: u64 = 32 * 1024 * 1024;
@@ -99,7 +101,7 @@ impl Embedders {
             self.count_texts(name, "cached_query", 1);
             return Ok(vector);
         }
-        let vector = Box::pin(embedder.embed_query(text, settings, deadline)).await;
+        let vector = Box::pin(embedder.embed_query(text, settings, deadline)).instrument(traces::phase("embed")).await;
         let vector = vector.map_err(|error| error.into_request_error(name))?;
         self.count_texts(name, "query", 1);
         self.query_cache.insert(key, vector.clone());
@@ -119,7 +121,8 @@ impl Embedders {
         deadline: Option<Instant>,
     ) -> Result<Vec<Vector>, RequestError> {
         let (name, embedder) = self.embedder_of(scope)?;
-        let vectors = Box::pin(embedder.embed_documents(texts, &scope.collection.settings, deadline)).await;
+        let embedding = Box::pin(embedder.embed_documents(texts, &scope.collection.settings, deadline));
+        let vectors = embedding.instrument(traces::phase("embed")).await;
         let vectors = vectors.map_err(|error| error.into_request_error(name))?;
         self.count_texts(name, "document", vectors.len());
         Ok(vectors)

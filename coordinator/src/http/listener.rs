@@ -1,21 +1,29 @@
 //! The accept loop for plain and TLS connections. It replaces `axum::serve`, which has no timeouts
 //! for clients that send their headers slowly or stop reading the response.
 
+use super::connections::{ConnectionLimit, RequestGuard};
+use crate::telemetry::Metrics;
 use atoll_common::{TlsListener, TlsStream};
-use axum::Router;
+use axum::body::{Body, Bytes, HttpBody};
 use axum::serve::Listener;
+use axum::{Extension, Router};
+use futures::TryFutureExt;
+use http_body_util::BodyExt;
 use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Sleep, sleep};
+use tower::Layer;
 
 /// Connection-level timeouts of a server.
 #[derive(Debug, Clone, Copy)]
@@ -28,20 +36,32 @@ pub struct ServeTimeouts {
 }
 
 /// A bound listening socket, with or without TLS.
-pub enum HttpListener {
+pub struct HttpListener {
+    acceptor: Acceptor,
+    limit: Arc<ConnectionLimit>,
+}
+
+enum Acceptor {
     Plain(PlainAcceptor),
     Tls(TlsAcceptor),
 }
 
+impl HttpListener {
+    /// Applies the public API's connection limit in place of the default for an internal listener.
+    pub fn limit_connections(&mut self, max_connections: usize, metrics: &Metrics) {
+        self.limit = ConnectionLimit::public(max_connections, metrics);
+    }
+}
+
 impl From<TcpListener> for HttpListener {
     fn from(listener: TcpListener) -> Self {
-        Self::Plain(PlainAcceptor(listener))
+        Self { acceptor: Acceptor::Plain(PlainAcceptor(listener)), limit: ConnectionLimit::internal() }
     }
 }
 
 impl From<TlsListener> for HttpListener {
     fn from(listener: TlsListener) -> Self {
-        Self::Tls(TlsAcceptor(listener))
+        Self { acceptor: Acceptor::Tls(TlsAcceptor(listener)), limit: ConnectionLimit::internal() }
     }
 }
 
@@ -77,14 +97,16 @@ async fn accept_until<T>(
     until: impl Future<Output = T>,
     timeouts: ServeTimeouts,
 ) -> (T, GracefulShutdown) {
-    match listener {
-        HttpListener::Plain(listener) => accept_loop(listener, router, until, timeouts).await,
-        HttpListener::Tls(listener) => accept_loop(listener, router, until, timeouts).await,
+    let HttpListener { acceptor, limit } = listener;
+    match acceptor {
+        Acceptor::Plain(listener) => accept_loop(listener, limit, router, until, timeouts).await,
+        Acceptor::Tls(listener) => accept_loop(listener, limit, router, until, timeouts).await,
     }
 }
 
 async fn accept_loop<T>(
     listener: &mut impl Listener,
+    limit: &Arc<ConnectionLimit>,
     router: Router,
     until: impl Future<Output = T>,
     timeouts: ServeTimeouts,
@@ -101,12 +123,31 @@ async fn accept_loop<T>(
         // Twice the idle timeout, so that an export times out first and can report the reason to
         // its client.
         let stream = WriteTimeoutStream { stream, timeout: 2 * timeouts.headers, timer: None };
-        let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
+        let (slot, evicted) = limit.open();
+        let routes = TowerToHyperService::new(Extension(slot.clone()).layer(router.clone()));
+        let service = service_fn(move |request| {
+            let guard = slot.begin_request();
+            routes.call(request).map_ok(|response| response.map(|body| with_guard(body, guard)))
+        });
+        let connection = http.serve_connection(TokioIo::new(stream), service);
         // Connection errors (disconnects, wrong protocol) are the client's problem, and are not
         // logged.
         let connection = connections.watch(connection);
-        tokio::spawn(async move { drop(connection.await) });
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = connection => {}
+                _ = evicted => {}
+            }
+        });
     }
+}
+
+/// Keeps `guard` until the body has been sent. Unlike `map_frame`, `map_err` preserves the length.
+fn with_guard(body: Body, guard: RequestGuard) -> impl HttpBody<Data = Bytes, Error = axum::Error> {
+    body.map_err(move |error| {
+        let _guard = &guard;
+        error
+    })
 }
 
 async fn drain_connections(connections: GracefulShutdown, timeouts: ServeTimeouts) {
@@ -178,7 +219,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
 }
 
 /// Accepts plain TCP connections.
-pub struct PlainAcceptor(TcpListener);
+struct PlainAcceptor(TcpListener);
 
 impl Listener for PlainAcceptor {
     type Io = TcpStream;
@@ -197,7 +238,7 @@ impl Listener for PlainAcceptor {
 }
 
 /// Yields connections that have completed the TLS handshake.
-pub struct TlsAcceptor(TlsListener);
+struct TlsAcceptor(TlsListener);
 
 impl Listener for TlsAcceptor {
     type Io = TlsStream<TcpStream>;

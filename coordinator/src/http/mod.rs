@@ -5,6 +5,7 @@
 //! in `routes`. `problem` maps errors to responses, and `openapi` lists the routes.
 //! `console` and `swagger_ui` serve the pages for browsers, and `mcp` serves AI agents.
 
+mod connections;
 mod console;
 pub mod extract;
 mod listener;
@@ -18,7 +19,7 @@ mod state;
 mod swagger_ui;
 
 pub use listener::{HttpListener, ServeTimeouts, serve, serve_while};
-pub use middleware::body_budget::BodyBudget;
+pub use middleware::admission::Admission;
 pub use middleware::origin::OriginPolicy;
 pub use openapi::openapi;
 pub use routes::starting::startup_router;

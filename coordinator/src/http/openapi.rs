@@ -3,7 +3,8 @@
 //! for browsers are routed elsewhere and left undocumented.
 
 use super::routes::admin::{
-    cluster, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy, rebalance_run, reshard,
+    archive, cluster, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy, rebalance_run, reshard,
+    sql,
 };
 use super::routes::data::{aliases, backup, collections, entries, import_export, namespaces, recall, search};
 use super::routes::service;
@@ -70,6 +71,9 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(reshard::isolate))
         .routes(routes!(reshard::spread))
         .routes(routes!(index_builds::builds))
+        .routes(routes!(archive::show))
+        .routes(routes!(archive::start_backups))
+        .routes(routes!(archive::create_restore_point))
         .routes(routes!(rebalance::plan))
         .routes(routes!(rebalance::show_plan))
         .routes(routes!(rebalance_run::apply))
@@ -80,6 +84,10 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(rebalance_policy::show, rebalance_policy::put))
         .routes(routes!(keys::list, keys::create))
         .routes(routes!(keys::remove))
+        .routes(routes!(sql::list, sql::create))
+        .routes(routes!(sql::remove))
+        .routes(routes!(sql::shards))
+        .routes(routes!(sql::namespace_shards))
         .routes(routes!(service::healthz))
         .routes(routes!(service::readyz))
         .routes(routes!(service::version))

@@ -110,6 +110,8 @@ pub(super) fn rejection_problem(rejection: &CommandRejection) -> Problem {
         CommandRejection::StalePlan { .. } => ProblemCode::StalePlan,
         CommandRejection::NoRebalance => ProblemCode::OperationNotFound,
         CommandRejection::NoSuchKey { .. } => ProblemCode::KeyNotFound,
+        CommandRejection::SqlLoginTaken { .. } => ProblemCode::AlreadyExists,
+        CommandRejection::TooManySqlLogins => ProblemCode::ValidationFailed,
         CommandRejection::KeyNotValid => ProblemCode::Unauthenticated,
         CommandRejection::FirstKeyNotAdmin | CommandRejection::TooManyKeys => ProblemCode::ValidationFailed,
         CommandRejection::LastAdminKey { .. } | CommandRejection::LastKey { .. } => ProblemCode::KeyInUse,
@@ -138,7 +140,9 @@ pub(super) fn rejection_problem(rejection: &CommandRejection) -> Problem {
         | CommandRejection::TooLateToCancel { .. } => ProblemCode::ValidationFailed,
         // Retryable: the cluster is still being initialized.
         CommandRejection::NotInitialized => ProblemCode::NoLeader,
-        CommandRejection::NoActiveGroup => ProblemCode::ShardUnavailable,
+        CommandRejection::NoActiveGroup
+        | CommandRejection::RestoreInProgress
+        | CommandRejection::RestoredWorkerExpected { .. } => ProblemCode::ShardUnavailable,
         CommandRejection::AlreadyInitialized { .. }
         | CommandRejection::NameTaken { .. }
         | CommandRejection::NameIsCollection { .. }

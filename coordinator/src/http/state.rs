@@ -1,6 +1,6 @@
 //! The state that all handlers of the public API share.
 
-use super::middleware::body_budget::BodyBudget;
+use super::middleware::admission::Admission;
 use super::middleware::origin::OriginPolicy;
 use crate::agents::AgentStatusCache;
 use crate::config::RequestLimits;
@@ -18,7 +18,6 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use tokio::sync::Semaphore;
 
 /// A handle to the shared state. It is a single `Arc`, because every layer clones it for each
 /// request.
@@ -49,16 +48,15 @@ pub struct AppComponents {
     /// Whether the API listens beyond loopback without `server.insecure`. If so, all `/v1/`
     /// requests are rejected until the first key exists.
     pub requires_api_keys: bool,
+    /// The setting `server.audit_all_requests`.
+    pub audit_all_requests: bool,
     /// Rejects requests from foreign web pages while the cluster has no API keys.
     pub origin_policy: OriginPolicy,
-    /// Limits the number of concurrent non-streaming requests.
-    pub request_permits: Semaphore,
-    pub body_budget: BodyBudget,
+    /// The rate limits, and the API keys' shares of requests, streams and body memory.
+    pub admission: Admission,
     /// Set when shutdown begins. `/readyz` then fails, and requests are still served until load
     /// balancers have had time to notice.
     pub shutting_down: AtomicBool,
-    /// Limits the number of concurrent imports, exports, backups and restores.
-    pub stream_permits: Arc<Semaphore>,
 }
 
 impl AppState {

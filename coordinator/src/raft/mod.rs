@@ -3,13 +3,14 @@
 //!
 //! - [`CatalogNode`] is the handle for reading the routing table, proposing commands and changing
 //!   the membership. [`LeaderTasks`] runs background tasks on the leader.
-//! - `start` opens the data directory and starts Raft.
+//! - `start` opens the data directory and starts Raft. `address` handles changed addresses.
 //! - `rejoin` has the safety checks for a restart, and `--force-new-cluster`.
 //! - `propose` sends commands to the leader. `membership` adds and removes coordinators.
 //! - `membership_status` detects this coordinator's removal. `peer_health` polls the others.
 //! - `network` sends Raft RPCs, and `receive` handles them.
 //! - [`storage`] has the log, the snapshot, the state machine and the identity file.
 
+mod address;
 mod leader_tasks;
 mod membership;
 mod membership_status;

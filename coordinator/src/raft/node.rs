@@ -4,13 +4,14 @@
 use super::peer_health::PeerMonitor;
 use super::storage::state_machine::AppliedWatch;
 use super::types::{LogId, Raft, RaftMember, RaftMetrics};
+use crate::telemetry::Metrics;
 use atoll_common::http::client::InternalClient;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::CoordinatorId;
 use atoll_proto::api::admin::{ClusterInfo, CoordinatorInfo};
 use openraft::ServerState;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -42,6 +43,8 @@ pub(super) struct NodeState {
     pub(super) removed: CancellationToken,
     /// Whether [`CatalogNode::catch_up`] has succeeded since startup.
     pub(super) caught_up: AtomicBool,
+    /// Receives the commit latencies. Empty until [`CatalogNode::report_to`] is called.
+    pub(super) telemetry: OnceLock<Metrics>,
     /// Serializes membership changes on the leader. Two concurrent changes can both report success
     /// and still leave the membership partly changed.
     pub(super) membership_change: tokio::sync::Mutex<()>,
@@ -78,6 +81,11 @@ const UNPOISONED: &str = "no code panics while holding this lock";
 impl CatalogNode {
     pub(super) fn new(shared: NodeState) -> Self {
         Self { shared: Arc::new(shared) }
+    }
+
+    /// Records the latency of later commits in `metrics`. Only the first call has an effect.
+    pub fn report_to(&self, metrics: &Metrics) {
+        self.shared.telemetry.get_or_init(|| metrics.clone());
     }
 
     pub fn id(&self) -> CoordinatorId {

@@ -78,6 +78,7 @@ impl CatalogNode {
     /// the command may or may not take effect.
     pub async fn propose(&self, command: CatalogCommand, deadline: Instant) -> Result<CommittedCommand, ProposeError> {
         let envelope = CommandEnvelope::new(command);
+        let started = Instant::now();
         let mut may_have_committed = false;
         loop {
             if self.metrics().running_state.is_err() {
@@ -95,6 +96,11 @@ impl CatalogNode {
             };
             match attempt {
                 AttemptOutcome::Committed(committed) => {
+                    if let Some(metrics) = self.shared().telemetry.get() {
+                        let role = if leader == LeaderLocation::Local { "leader" } else { "follower" };
+                        let seconds = started.elapsed().as_secs_f64();
+                        metrics.catalog_commit_seconds.with_label_values(&[role]).observe(seconds);
+                    }
                     self.wait_for_applied(committed.index, deadline).await;
                     return Ok(committed);
                 }

@@ -26,7 +26,7 @@ use openraft::{Config, ServerState, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -71,6 +71,8 @@ pub enum FirstStart {
         /// Number of workers per group.
         replicas: u32,
     },
+    /// Like `Bootstrap`, but leaves the catalog uninitialized. The caller restores it from an archive.
+    Restore,
     /// Joins an existing cluster through any of these internal base URLs.
     Join(Vec<String>),
 }
@@ -78,6 +80,9 @@ pub enum FirstStart {
 /// The end of the error messages for a coordinator whose data directory must not be reused.
 pub(crate) const REJOIN_HINT: &str =
     "join it as a new coordinator with cluster.join (not cluster.bootstrap, which creates a separate cluster)";
+/// The advice for a damaged data directory that may hold the only copy of the catalog.
+const ONLY_COPY_HINT: &str =
+    "if it is the only coordinator, keep the directory, and restore the missing file or the directory from a backup";
 
 /// The reason why a node failed to start. In each variant, `path` is the data directory.
 #[derive(Debug, thiserror::Error)]
@@ -86,21 +91,23 @@ pub enum RaftStartError {
     DataDir { path: PathBuf, source: std::io::Error },
     /// The identity exists but the log does not, so a vote may have been lost.
     #[error(
-        "{} belongs to coordinator {id}, but its Raft log is missing, so it must not vote again: remove \
-         coordinator {id} from the cluster, empty the directory and {}", path.display(), REJOIN_HINT
+        "{} belongs to coordinator {id}, but its Raft log is missing, so it must not vote again: if \
+         other coordinators are running, remove coordinator {id} from the cluster, empty the directory and {}; {}",
+        path.display(), REJOIN_HINT, ONLY_COPY_HINT
     )]
     LogMissing { path: PathBuf, id: CoordinatorId },
     /// A log or snapshot exists, but no identity.
     #[error(
-        "{} contains a Raft log or snapshot but no identity file: remove its coordinator from the cluster, \
-         empty the directory and {}",
-        path.display(), REJOIN_HINT
+        "{} contains a Raft log or snapshot but no identity file: if other coordinators are running, remove \
+         its coordinator from the cluster, empty the directory and {}; {}",
+        path.display(), REJOIN_HINT, ONLY_COPY_HINT
     )]
     IdentityMissing { path: PathBuf },
     /// The log was purged beyond the snapshot on disk, or the snapshot is missing.
     #[error(
-        "{} is missing the snapshot that its Raft log depends on: remove coordinator {id} from the cluster, \
-         empty the directory and {}", path.display(), REJOIN_HINT
+        "{} is missing the snapshot that its Raft log depends on: if other coordinators are running, remove \
+         coordinator {id} from the cluster, empty the directory and {}; {}",
+        path.display(), REJOIN_HINT, ONLY_COPY_HINT
     )]
     SnapshotMissing { path: PathBuf, id: CoordinatorId },
     /// The coordinator was removed, or has lost entries and votes that it had acknowledged.
@@ -253,11 +260,15 @@ impl CatalogNode {
             leader_contact,
             removed,
             caught_up: AtomicBool::new(false),
+            telemetry: OnceLock::new(),
             membership_change: tokio::sync::Mutex::new(()),
             tasks: Mutex::new(tasks),
             log_writer: Mutex::new(Some(log_writer)),
         });
-        node.warn_if_address_changed(&local_member);
+        node.reconcile_addresses(&local_member).await;
+        if id == FIRST_ID && !matches!(first_start, FirstStart::Join(_)) {
+            node.init_membership(local_member.clone()).await?;
+        }
         if let FirstStart::Bootstrap { shard_count, initial_groups, replicas } = first_start
             && id == FIRST_ID
         {
@@ -267,36 +278,16 @@ impl CatalogNode {
                 initial_groups,
                 replicas,
                 coordinator: id,
-                http: local_member.http.clone(),
-                internal: local_member.internal.clone(),
+                http: local_member.http,
+                internal: local_member.internal,
             };
-            node.init_cluster(local_member, command).await?;
+            node.init_cluster(command).await?;
         }
         Ok(node)
     }
 
-    /// Warns if the configured addresses differ from those in the catalog, which the peers keep
-    /// using.
-    fn warn_if_address_changed(&self, local_member: &RaftMember) {
-        let routing = self.routing_table();
-        let Some(recorded) = routing.catalog.coordinators.get(&self.id()) else { return };
-        if strip_scheme(&recorded.internal) != strip_scheme(&local_member.internal)
-            || strip_scheme(&recorded.http) != strip_scheme(&local_member.http)
-        {
-            tracing::warn!(
-                known_internal = recorded.internal,
-                internal = local_member.internal,
-                known_http = recorded.http,
-                http = local_member.http,
-                "the configured addresses differ from those in the catalog; to change them, remove this \
-                 coordinator and join it again with an empty data directory"
-            );
-        }
-    }
-
-    /// Initializes a new cluster with this coordinator as its only voter. Resumes an interrupted
-    /// initialization.
-    async fn init_cluster(&self, local_member: RaftMember, command: CatalogCommand) -> Result<(), RaftStartError> {
+    /// Makes this coordinator the only voter of a new Raft cluster, unless Raft is initialized.
+    async fn init_membership(&self, local_member: RaftMember) -> Result<(), RaftStartError> {
         let raft_failed = |reason: String| RaftStartError::Raft { reason };
         let initialized = self.raft().is_initialized().await.map_err(|error| raft_failed(error.to_string()))?;
         if !initialized {
@@ -306,6 +297,11 @@ impl CatalogNode {
                 Err(error) => return Err(raft_failed(error.to_string())),
             }
         }
+        Ok(())
+    }
+
+    /// Initializes a new cluster's catalog. Resumes an interrupted initialization.
+    async fn init_cluster(&self, command: CatalogCommand) -> Result<(), RaftStartError> {
         if self.routing_table().catalog.cluster.is_some() {
             return Ok(());
         }
@@ -328,7 +324,7 @@ async fn new_identity(
     local_member: &RaftMember,
 ) -> CoordinatorIdentity {
     match first_start {
-        FirstStart::Bootstrap { .. } => {
+        FirstStart::Bootstrap { .. } | FirstStart::Restore => {
             let cluster_id = format!("{:032x}", rand::random::<u128>());
             tracing::info!(cluster_id, "creating a new cluster");
             CoordinatorIdentity::new(cluster_id, FIRST_ID)
@@ -381,12 +377,6 @@ async fn track_leadership(
             return;
         }
     }
-}
-
-/// Returns `url` without its scheme. Addresses are compared this way because TLS may be enabled
-/// after they were recorded in the catalog.
-fn strip_scheme(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, address)| address)
 }
 
 /// Returns the Raft configuration. The timeouts, in milliseconds, allow for loaded machines and

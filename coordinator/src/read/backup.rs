@@ -14,6 +14,8 @@ use crate::postgres::pool::ShardError;
 use crate::postgres::sql::snapshot::BackupSnapshot;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, ShardTarget};
+use crate::routing::worker_span;
+use crate::traces;
 use atoll_core::catalog::Catalog;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_proto::api::backup::{
@@ -85,7 +87,7 @@ impl EntryReader {
         let backed_up: Vec<_> =
             snapshots.collections.iter().map(|included| (included.id, included.collection.name.clone())).collect();
         let routing_watch = self.routing_watch.clone();
-        let producer = tokio::spawn(async move {
+        let producer = tokio::spawn(traces::inherit(async move {
             if let Err(error) = snapshots.stream(header, &sender).await {
                 // Dropping a collection terminates the sessions that lock its tables, even if they
                 // are reading another collection. Report the drop as the cause.
@@ -94,7 +96,7 @@ impl EntryReader {
                 // Sending fails only if the client is gone.
                 let _ = sender.send(Err(error)).await;
             }
-        });
+        }));
         Ok(ReadStream { items, producer })
     }
 
@@ -127,7 +129,8 @@ impl EntryReader {
             collections.push(CollectionTables { id, collection, tables });
         }
         let pending = servers.into_iter().map(|(worker, (target, tables))| async move {
-            match BackupSnapshot::take(target.pool.clone(), tables).await {
+            let span = worker_span::for_server("snapshot", &target);
+            match span.finish(BackupSnapshot::take(target.pool.clone(), tables).await) {
                 Ok(snapshot) => Ok((worker, snapshot)),
                 Err(error) => Err((target, error)),
             }
@@ -159,7 +162,7 @@ impl BackupSnapshots {
             for (worker, table_index, target) in tables {
                 let snapshot = self.snapshots.get_mut(&worker).expect("every table's server has a snapshot");
                 let item = |entry| BackupItem::Entry(Box::new(entry));
-                let result = snapshot.read(table_index, sender, item).await;
+                let result = worker_span::sql("export", &target).finish(snapshot.read(table_index, sender, item).await);
                 entries += result.map_err(|error| target.read_error(error))?.ok_or(RequestError::DeadlineExceeded)?;
             }
         }

@@ -5,10 +5,13 @@
 //! skips the rows that belonged to a finished shard, so each row is sent once.
 
 use super::EntryReader;
+use crate::fairness;
 use crate::postgres::pool::{ShardError, WorkerPools};
 use crate::postgres::sql::export;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, RoutingWatch, ShardTarget, retry_across_move};
+use crate::routing::worker_span;
+use crate::traces;
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_core::routing::{RoutingTable, ShardRoute};
@@ -80,12 +83,12 @@ impl EntryReader {
             progress: ExportProgress::default(),
             sender,
         };
-        let producer = tokio::spawn(async move {
+        let producer = tokio::spawn(traces::inherit(fairness::inherit(async move {
             if let Err(error) = task.run().await {
                 // Sending fails only if the client is gone.
                 let _ = task.sender.send(Err(error)).await;
             }
-        });
+        })));
         Ok(ReadStream { items, producer })
     }
 }
@@ -131,7 +134,8 @@ impl ExportTask {
         let export = |target: ShardTarget| async move {
             target.check_not_superseded(session, catalog_version)?;
             let is_wanted = |entry: &Entry| !progress.covers(layout_version, &entry.namespace, &entry.key);
-            export::export(&target.pool, &target.table, namespace, is_wanted, sender).await
+            let span = worker_span::sql("export", &target);
+            span.finish(export::export(&target.pool, &target.table, namespace, is_wanted, sender).await)
         };
         // Earlier shards may have taken hours, during which this one may have moved or failed over.
         let target = target.refresh(routing_watch, workers).unwrap_or(target);

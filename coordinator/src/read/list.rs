@@ -8,6 +8,7 @@ use crate::routing::error::RequestError;
 use crate::routing::layout::{read_in_one_layout, split_scope_by_shard};
 use crate::routing::namespace_selection;
 use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::traces;
 use atoll_core::filter;
 use atoll_proto::api::entry::{CountEntriesRequest, EntryPage, ListEntriesRequest};
 use atoll_proto::api::filter::Filter;
@@ -15,6 +16,7 @@ use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use tracing::Instrument;
 
 /// Maximum number of shards that one list or count reads concurrently. It bounds the connections
 /// that the request takes, and the pages that it holds in memory.
@@ -67,8 +69,8 @@ impl EntryReader {
             include: &request.include,
         };
         let attempt = |scope: CollectionScope| async move { self.merge_pages(&scope, selected, page, options).await };
-        let MergedPage { entries, has_more } =
-            read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt).await?;
+        let reading = read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt);
+        let MergedPage { entries, has_more } = reading.instrument(traces::phase("read")).await?;
         let next_cursor =
             entries.last().filter(|_| has_more).map(|last| self.cursor_signer.sign(&list_id, &last.position));
         Ok(EntryPage { entries: entries.into_iter().map(|listed| listed.entry).collect(), next_cursor })
@@ -134,7 +136,8 @@ impl EntryReader {
         let filter = validate_filter(filter)?;
         let filter = filter.as_ref();
         let attempt = |scope: CollectionScope| async move { self.sum_counts(&scope, selected, filter, options).await };
-        read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt).await
+        let reading = read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt);
+        reading.instrument(traces::phase("read")).await
     }
 
     async fn sum_counts(

@@ -14,6 +14,8 @@ use crate::routing::error::RequestError;
 use crate::routing::failover_retry::{FailoverWaiter, WaitPermit};
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
+use crate::routing::worker_span;
+use crate::traces;
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::ShardRoute;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
@@ -27,6 +29,7 @@ use futures::future::try_join_all;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// Serves all reads other than searches.
 #[derive(Clone)]
@@ -94,7 +97,8 @@ impl EntryReader {
         }
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         let attempt = |scope: CollectionScope| async move { self.get_entries(&scope, request, options).await };
-        read_in_one_layout(&self.routing_watch, &scope, options.deadline, attempt).await
+        let reading = read_in_one_layout(&self.routing_watch, &scope, options.deadline, attempt);
+        reading.instrument(traces::phase("read")).await
     }
 
     async fn get_entries(
@@ -168,7 +172,8 @@ impl EntryReader {
         let (read, catalog_version) = (&read, scope.routing.version);
         let read = |target: ShardTarget| async move {
             target.check_not_superseded(&options.session, catalog_version)?;
-            read(target).await
+            let span = worker_span::sql("read", &target);
+            span.finish(read(target).await)
         };
         let (target, result) =
             self.failover_waiter.read_with_failover(target, options.deadline, &options.wait_permit, read).await;

@@ -6,12 +6,14 @@ use crate::postgres::sql::read;
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::traces;
 use atoll_core::routing::grants::AccessScope;
 use atoll_proto::api::entry::NamespacePage;
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace};
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
+use tracing::Instrument;
 
 impl EntryReader {
     /// Returns one page of the non-empty namespaces that the request may access, in byte order.
@@ -41,7 +43,8 @@ impl EntryReader {
         let attempt = |scope: CollectionScope| async move {
             self.namespace_page(&scope, prefix, limit, cursor, with_counts, options).await
         };
-        read_in_one_layout(&self.routing_watch, &scope, options.deadline, attempt).await
+        let reading = read_in_one_layout(&self.routing_watch, &scope, options.deadline, attempt);
+        reading.instrument(traces::phase("read")).await
     }
 
     async fn namespace_page(

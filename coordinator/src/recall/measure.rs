@@ -119,7 +119,7 @@ impl RecallMonitor {
         deadline: Instant,
     ) -> Result<QueryMeasurement, RequestError> {
         // The permits are shared by all clients, so that measurements cannot starve live searches.
-        let _permit = self.measurement_permits.acquire().await.expect("the semaphore is never closed");
+        let _permit = self.measurement_permits.acquire().await;
         // With outdated routes, a restart would count toward the measured latency of every search.
         let scope = &scope.refresh(&self.routing_watch)?;
         let search_scope = match request.scope {

@@ -11,6 +11,7 @@ mod recent;
 mod recheck;
 mod sample;
 
+use crate::fairness::FairSemaphore;
 use crate::postgres::pool::WorkerPools;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, RoutingWatch};
@@ -41,7 +42,7 @@ pub struct RecallMonitor {
     recheck_share: f64,
     recent_queries: RecentQueries,
     estimates: LiveEstimates,
-    measurement_permits: Semaphore,
+    measurement_permits: FairSemaphore,
     /// Held during a recheck and the pause after it.
     recheck_permit: Arc<Semaphore>,
 }
@@ -73,7 +74,7 @@ impl RecallMonitor {
             recheck_share,
             recent_queries: RecentQueries::default(),
             estimates: LiveEstimates::default(),
-            measurement_permits: Semaphore::new(MAX_CONCURRENT_MEASUREMENTS),
+            measurement_permits: FairSemaphore::new(MAX_CONCURRENT_MEASUREMENTS),
             recheck_permit: Arc::new(Semaphore::new(1)),
         }
     }

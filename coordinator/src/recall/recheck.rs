@@ -33,7 +33,8 @@ impl RecallMonitor {
         if search.offset > 0 {
             return;
         }
-        let used_index = response.plan.strategies.quantized + response.plan.strategies.hnsw > 0;
+        let strategies = response.plan.strategies;
+        let used_index = strategies.quantized + strategies.hnsw + strategies.vchordrq > 0;
         let Some(profile) = response.plan.profile.filter(|_| used_index && response.complete) else { return };
         if !rand::random_bool(self.recheck_share.clamp(0.0, 1.0)) || self.workers.has_waiters() {
             return;

@@ -268,6 +268,9 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
         Problem::new(ProblemCode::Internal, "a shard failed to execute the request; search the log for the request ID")
     } else if any_reason_is("overloaded") && all_reasons_in(&["overloaded", "deadline"]) {
         Problem::new(ProblemCode::Overloaded, format!("{summary}: too many requests are queued for their workers"))
+    } else if cause.is_connection_limit() {
+        let reason = "a worker's PostgreSQL has no free connection (too_many_connections); see atoll doctor";
+        Problem::new(ProblemCode::ShardUnavailable, format!("{summary}: {reason}"))
     } else if let ShardError::IndexUnavailable { .. } = cause {
         let advice = "retry, or raise X-Timeout-Ms; `atoll status` shows the state of the indexes";
         Problem::new(ProblemCode::ShardUnavailable, format!("{summary}: {cause}; {advice}"))

@@ -8,6 +8,7 @@
 //! If a group stays unreachable for longer than the timeout, its requests fail fast until one
 //! succeeds, like a circuit breaker. They would otherwise occupy the slots of other requests.
 
+use crate::fairness::{QuotaPermit, SharedQuota};
 use crate::postgres::pool::{ShardError, WorkerPools};
 use crate::routing::scope::{RoutingWatch, ShardTarget, read_with_retry};
 use atoll_core::routing::RoutingTable;
@@ -17,7 +18,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Maximum time that a request waits for a new primary. Its own deadline may expire first.
@@ -33,7 +33,7 @@ const RESPONSE_RESERVE_DIVISOR: u32 = 8;
 pub struct FailoverWaiter {
     routing_watch: RoutingWatch,
     workers: Arc<WorkerPools>,
-    permits: Arc<Semaphore>,
+    permits: SharedQuota,
     outages: Arc<OutageTracker>,
 }
 
@@ -66,13 +66,13 @@ pub fn max_waiting_requests(concurrency: usize) -> (usize, usize) {
 /// A request's permit to wait, acquired on first use. All shard operations of the request share it,
 /// so a request over many shards still takes only one permit.
 #[derive(Debug, Default)]
-pub struct WaitPermit(OnceLock<OwnedSemaphorePermit>);
+pub struct WaitPermit(OnceLock<QuotaPermit>);
 
 impl WaitPermit {
     /// Returns whether the request may wait. Takes one of `permits` unless it already holds one.
-    pub fn try_acquire(&self, permits: &Arc<Semaphore>) -> bool {
+    pub fn try_acquire(&self, permits: &SharedQuota) -> bool {
         if self.0.get().is_none()
-            && let Ok(permit) = permits.clone().try_acquire_owned()
+            && let Some(permit) = permits.try_acquire()
         {
             // If two shard operations race, the loser releases its permit.
             drop(self.0.set(permit));
@@ -84,7 +84,7 @@ impl WaitPermit {
 impl FailoverWaiter {
     /// Creates a waiter. Each waiting request holds one of `permits`, and requests that get none
     /// fail immediately.
-    pub fn new(routing_watch: RoutingWatch, workers: Arc<WorkerPools>, permits: Arc<Semaphore>) -> Self {
+    pub fn new(routing_watch: RoutingWatch, workers: Arc<WorkerPools>, permits: SharedQuota) -> Self {
         Self { routing_watch, workers, permits, outages: Arc::default() }
     }
 
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn shard_operations_of_a_request_share_one_permit() {
-        let permits = Arc::new(Semaphore::new(1));
+        let permits = SharedQuota::new(1);
         let (multi_shard, other) = (WaitPermit::default(), WaitPermit::default());
         assert!(multi_shard.try_acquire(&permits) && multi_shard.try_acquire(&permits));
         assert!(!other.try_acquire(&permits));

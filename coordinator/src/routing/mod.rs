@@ -9,3 +9,4 @@ pub(crate) mod namespace_selection;
 pub mod scope;
 pub(crate) mod search_request;
 pub(crate) mod vectors;
+pub(crate) mod worker_span;

@@ -9,6 +9,7 @@ use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::{self, ValidatedSearch};
+use crate::routing::worker_span;
 use crate::telemetry::{millis, millis_since};
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
@@ -21,7 +22,7 @@ use atoll_proto::api::explain::{
 };
 use atoll_proto::api::search::{PlanSummary, SearchResponse};
 use atoll_proto::api::text::SearchMode;
-use atoll_proto::{CollectionName, IndexKind, error_chain};
+use atoll_proto::{CollectionName, error_chain};
 use futures::future::{join_all, try_join};
 use tokio::time::Instant;
 
@@ -138,11 +139,11 @@ pub(super) fn explain_plan(
     if is_restricted {
         explained.iter_mut().for_each(|(_, shard)| hide_other_namespaces(shard));
     }
-    let wants_hnsw = context.scope.collection.settings.index.kind == IndexKind::Hnsw && !context.search.exact;
+    let wants_index = context.scope.collection.settings.index.kind.is_in_postgres() && !context.search.exact;
     let evidence = explained.iter().map(|(shard, explained)| ShardEvidence {
         explained,
         statistics_age_seconds: context.searcher.statistics.statistics_age_seconds(shard.target.route.primary.worker),
-        lacks_hnsw_index: wants_hnsw && shard.input.index == UsableIndex::None,
+        lacks_hnsw_index: wants_index && shard.input.index == UsableIndex::None,
     });
     let mut warnings = warnings(&SearchEvidence {
         shards: evidence.collect(),
@@ -189,12 +190,14 @@ fn explain_shard(
         why: shard.plan.reason.to_owned(),
         ef: match shard.plan.strategy {
             SearchStrategy::Hnsw { ef } => Some(ef),
-            SearchStrategy::Exact | SearchStrategy::AgentIndex { .. } => None,
+            SearchStrategy::Exact | SearchStrategy::AgentIndex { .. } | SearchStrategy::Vchordrq => None,
         },
         rows_by: (shard.strategy() == SearchStrategy::Exact).then(|| shard.plan.row_path.as_str().to_owned()),
         candidates_wanted: match shard.strategy() {
             SearchStrategy::AgentIndex { .. } => plan.neighbours,
-            SearchStrategy::Exact | SearchStrategy::Hnsw { .. } => plan.params.row_limit(shard.strategy()),
+            SearchStrategy::Exact | SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq => {
+                plan.params.row_limit(shard.strategy())
+            }
         },
         rows: shard.input.rows,
         exact_cost_us: shard.plan.exact_cost_us,
@@ -246,7 +249,8 @@ async fn add_pg_plans(
         let (mut knn_batch, _) = execute::build_knn_batch(context, plan, batch, batch.lead_target(), candidates);
         knn_batch.tables = vec![knn_batch.tables.swap_remove(table)];
         let analyze = analyze && batch.fetched().is_some() && !shard.fallback_timed_out;
-        (shard, knn::pg_plan(&shard.target.pool, &knn_batch, analyze, context.deadline).await)
+        let span = worker_span::sql("explain", &shard.target);
+        (shard, span.finish(knn::pg_plan(&shard.target.pool, &knn_batch, analyze, context.deadline).await))
     });
     for (shard, result) in join_all(requests.collect::<Vec<_>>()).await {
         let id = shard.target.route.shard;
@@ -256,7 +260,7 @@ async fn add_pg_plans(
                 let expected = ExpectedPlan {
                     shard: id,
                     // An uncounted table may be too small to have an index.
-                    uses_hnsw: matches!(shard.strategy(), SearchStrategy::Hnsw { .. }) && shard.input.rows.is_some(),
+                    uses_hnsw: shard.strategy().scans_postgres_index() && shard.input.rows.is_some(),
                     all_namespaces: matches!(shard.search_scope, SearchScope::All),
                     table_rows: shard.input.rows.map(|_| shard.input.table_rows),
                 };

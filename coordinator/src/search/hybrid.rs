@@ -9,6 +9,7 @@ use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis_since;
+use crate::traces;
 use atoll_core::search::fusion::{MIN_RANKING_DEPTH, contributions};
 use atoll_core::search::merge::{MergeCandidate, merge};
 use atoll_proto::Metric;
@@ -52,7 +53,7 @@ async fn search_and_fuse(
         let by_vector = SearchContext { search, ..*context };
         let by_keyword = SearchContext { query: keyword, ..by_vector };
         let (vector, keyword) = try_join(execute::search(&by_vector), execute::search(&by_keyword)).await?;
-        Ok::<_, RequestError>(fuse(context, vector, keyword))
+        Ok::<_, RequestError>(traces::phase("fuse").in_scope(|| fuse(context, vector, keyword)))
     };
     let mut fused = run(&ranking_search(context.search)).await?;
     if fused.lacks_groups {

@@ -5,6 +5,7 @@ use crate::postgres::pool::WorkerPools;
 use crate::postgres::sql::read;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::routing::worker_span;
 use atoll_proto::Vector;
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use tokio::time::Instant;
@@ -21,8 +22,8 @@ pub(super) async fn fetch_entry_vector(
     let target = scope.shard_target(workers, scope.route(&id.namespace, id.key.as_str())?);
     let ids = std::slice::from_ref(id);
     let look_up = |target: ShardTarget, lsn_tracking| async move {
-        read::get_with_lsn(&target.pool, &target.table, ids, None, &[IncludeField::Vector], lsn_tracking, deadline)
-            .await
+        let (span, include) = (worker_span::sql("read", &target), &[IncludeField::Vector]);
+        span.finish(read::get_with_lsn(&target.pool, &target.table, ids, None, include, lsn_tracking, deadline).await)
     };
     let (target, result) = reader.read(&target, ReplicaPreference::Any, deadline, look_up).await;
     let entries = result.map_err(|error| target.read_error(error))?;

@@ -27,6 +27,7 @@ use crate::routing::scope::{CollectionScope, RoutingWatch};
 use crate::routing::search_request::{self, ValidatedSearch};
 use crate::routing::vectors;
 use crate::telemetry::Metrics;
+use crate::traces;
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::NamespaceGrant;
 use atoll_core::routing::replicas::HedgeBudget;
@@ -38,6 +39,7 @@ use replicas::ReplicaReader;
 use samples::TableSamples;
 use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// Runs searches.
 #[derive(Clone)]
@@ -126,7 +128,8 @@ impl Searcher {
 
         let mut lookup = self.cache.prepare_lookup(&scope, &search, query_vector);
         if let Some(lookup) = &mut lookup
-            && let Some(response) = self.cache.get(lookup, session, started, deadline).await
+            && let Some(response) =
+                self.cache.get(lookup, session, started, deadline).instrument(traces::phase("cache")).await
         {
             let response = SearchResponse { session: reader.session_token().encode(), ..response };
             return Ok(SearchOutput { response, executed: None });

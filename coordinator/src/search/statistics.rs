@@ -16,7 +16,7 @@ pub trait PlannerStatistics: Send + Sync {
         namespaces: Option<&[Namespace]>,
     ) -> Option<u64>;
 
-    /// Returns true if a table has a valid HNSW index.
+    /// Returns true if a table has a valid `hnsw` or `vchordrq` index.
     fn has_hnsw_index(&self, shard: Option<ShardId>, collection: &CollectionName) -> bool;
 
     /// Returns true if a standby is known to lag behind its primary by more than `max_lag`.

@@ -1,14 +1,14 @@
-//! Logging setup and Prometheus metrics. Each metric's name is a constant in [`names`], and
+//! The log filter and Prometheus metrics. Each metric's name is a constant in [`names`], and
 //! [`Metrics::new`] defines its help text and labels.
 
 mod process;
 
-use atoll_common::logging::{self, EnvFilter};
+use atoll_common::logging::EnvFilter;
 use atoll_proto::{ShardId, error_chain};
 use prometheus::core::{Collector, MetricVec, MetricVecBuilder};
 use prometheus::{
-    Encoder, GaugeVec, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-    TextEncoder,
+    Counter, Encoder, GaugeVec, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
+    Registry, TextEncoder,
 };
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,6 +34,7 @@ pub mod names {
     pub const CACHE_SHARED_CONNECTED: &str = "cache_shared_connected";
     pub const HTTP_REQUESTS: &str = "atoll_http_requests_total";
     pub const HTTP_SECONDS: &str = "atoll_http_request_duration_seconds";
+    pub const REJECTIONS: &str = "atoll_rejections_total";
     pub const ENTRIES_WRITTEN: &str = "atoll_entries_written_total";
     pub const EMBEDDER_REQUESTS: &str = "atoll_embedder_requests_total";
     pub const EMBEDDER_SECONDS: &str = "atoll_embedder_request_duration_seconds";
@@ -59,11 +60,13 @@ pub mod names {
     pub const MOVES_ACTIVE: &str = "atoll_moves_active";
     pub const WORKER_UP: &str = "atoll_worker_up";
     pub const CATALOG_VERSION: &str = "atoll_catalog_version";
+    pub const CATALOG_COMMIT_SECONDS: &str = "atoll_catalog_commit_seconds";
     pub const LEADER: &str = "atoll_raft_leader";
     pub const DISK_BYTES: &str = "atoll_disk_bytes";
     pub const DISK_FREE_BYTES: &str = "atoll_disk_free_bytes";
     pub const CERTIFICATE_EXPIRES_AT: &str = "atoll_certificate_expires_at_seconds";
     pub const FINDINGS: &str = "atoll_findings";
+    pub const CPU_SECONDS: &str = "process_cpu_seconds_total";
     pub const RESIDENT_BYTES: &str = "process_resident_memory_bytes";
     pub const OPEN_FDS: &str = "process_open_fds";
 }
@@ -107,6 +110,8 @@ pub struct Metrics {
     pub http_requests: IntCounterVec,
     /// [`names::HTTP_SECONDS`] by `method` and `route`.
     pub http_seconds: HistogramVec,
+    /// [`names::REJECTIONS`] by `reason`.
+    pub rejections: IntCounterVec,
     /// [`names::ENTRIES_WRITTEN`] by `outcome`.
     pub entries_written: IntCounterVec,
     /// [`names::EMBEDDER_REQUESTS`] by `embedder` and `outcome`.
@@ -157,6 +162,8 @@ pub struct Metrics {
     pub worker_up: IntGaugeVec,
     /// [`names::CATALOG_VERSION`].
     pub catalog_version: IntGauge,
+    /// [`names::CATALOG_COMMIT_SECONDS`] by `role`.
+    pub catalog_commit_seconds: HistogramVec,
     /// [`names::LEADER`].
     pub leader: IntGauge,
     /// [`names::DISK_BYTES`].
@@ -167,6 +174,7 @@ pub struct Metrics {
     pub certificate_expires_at: IntGaugeVec,
     /// [`names::FINDINGS`] by `code` and `severity`.
     pub findings: IntGaugeVec,
+    cpu_seconds: Counter,
     resident_bytes: IntGauge,
     open_fds: IntGauge,
 }
@@ -205,6 +213,11 @@ impl Metrics {
             registry.register(Box::new(metric.clone())).expect("every name is registered once");
             metric
         };
+        let real_counter = |name: &str, help: &str| {
+            let metric = Counter::new(name, help).expect("constant names are valid");
+            registry.register(Box::new(metric.clone())).expect("every name is registered once");
+            metric
+        };
         let plain_gauge = |name: &str, help: &str| {
             let metric = IntGauge::new(name, help).expect("constant names are valid");
             registry.register(Box::new(metric.clone())).expect("every name is registered once");
@@ -239,6 +252,7 @@ impl Metrics {
             cache_shared_connected: plain_gauge(names::CACHE_SHARED_CONNECTED, "1 if the shared cache is connected."),
             http_requests: counter(names::HTTP_REQUESTS, "HTTP requests served.", &["method", "route", "status"]),
             http_seconds: histogram(names::HTTP_SECONDS, "HTTP request latency.", &["method", "route"]),
+            rejections: counter(names::REJECTIONS, "Requests and connections shed at a limit.", &["reason"]),
             entries_written: counter(names::ENTRIES_WRITTEN, "Entries written, by outcome.", &["outcome"]),
             embedder_requests: counter(names::EMBEDDER_REQUESTS, "Requests to embedders.", &["embedder", "outcome"]),
             embedder_seconds: histogram(names::EMBEDDER_SECONDS, "Latency of requests to embedders.", &["embedder"]),
@@ -292,6 +306,7 @@ impl Metrics {
             moves_active: plain_gauge(names::MOVES_ACTIVE, "Shard moves that are running or queued."),
             worker_up: gauge(names::WORKER_UP, "1 if a worker's agent and server are up.", &["worker"]),
             catalog_version: plain_gauge(names::CATALOG_VERSION, "Latest catalog version applied here."),
+            catalog_commit_seconds: histogram(names::CATALOG_COMMIT_SECONDS, "Catalog commit latency.", &["role"]),
             leader: plain_gauge(names::LEADER, "1 if this coordinator is the Raft leader."),
             disk_bytes: plain_gauge(names::DISK_BYTES, "Size of the file system that holds the catalog."),
             disk_free_bytes: plain_gauge(names::DISK_FREE_BYTES, "Free space on the catalog's file system."),
@@ -301,6 +316,7 @@ impl Metrics {
                 &["setting"],
             ),
             findings: gauge(names::FINDINGS, "Number of current diagnostic findings.", &["code", "severity"]),
+            cpu_seconds: real_counter(names::CPU_SECONDS, "User and system CPU time."),
             resident_bytes: plain_gauge(names::RESIDENT_BYTES, "Resident memory size in bytes."),
             open_fds: plain_gauge(names::OPEN_FDS, "Number of open file descriptors."),
             scrape_lock: Arc::default(),
@@ -324,6 +340,7 @@ impl Metrics {
 
     /// Returns all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
+        self.cpu_seconds.inc_by((process::cpu_seconds() - self.cpu_seconds.get()).max(0.0));
         self.resident_bytes.set(process::resident_bytes().unwrap_or_default() as i64);
         self.open_fds.set(process::open_fds().unwrap_or_default() as i64);
         let mut text = Vec::new();
@@ -367,11 +384,9 @@ fn with_audit(directives: &str) -> String {
     if directives.contains("audit") { directives.to_owned() } else { format!("{directives},audit=info") }
 }
 
-/// Starts logging to stderr: human-readable on a terminal, JSON otherwise. `RUST_LOG` sets the
-/// filter, which defaults to `info`.
-pub fn start_logging() {
+/// Returns the log filter that `RUST_LOG` sets, which defaults to `info`.
+pub fn log_filter() -> EnvFilter {
     let directives = std::env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
     let custom = if directives.is_empty() { None } else { EnvFilter::try_new(with_audit(&directives)).ok() };
-    let filter = custom.unwrap_or_else(|| EnvFilter::new("info,openraft=warn,deadpool=error,rmcp=error"));
-    logging::init(filter);
+    custom.unwrap_or_else(|| EnvFilter::new("info,openraft=warn,deadpool=error,rmcp=error"))
 }

@@ -1,4 +1,12 @@
-//! Reads this process's resource usage from Linux's `/proc`.
+//! Reads this process's resource usage from Linux.
+
+use rustix::time::{ClockId, clock_gettime};
+
+/// Returns the user and system CPU time of all threads.
+pub(super) fn cpu_seconds() -> f64 {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
 
 /// Returns the resident set size in bytes, or `None` if `/proc` is unavailable.
 pub(super) fn resident_bytes() -> Option<u64> {

@@ -29,12 +29,14 @@ mod validate;
 use crate::agents::AgentStatusCache;
 use crate::consistency::FreshnessTracker;
 use crate::embedding::Embedders;
+use crate::fairness::SharedQuota;
 use crate::postgres::pool::{ShardError, TCP_USER_TIMEOUT, WorkerPools, WriteOutput};
 use crate::postgres::sql::idempotency;
 use crate::raft::CatalogNode;
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::{FAILOVER_WAIT_TIMEOUT, FailoverWaiter, WaitPermit, no_primary_error};
 use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, Relocation, RoutingWatch, ShardTarget};
+use crate::routing::worker_span;
 use atoll_core::consistency::{CounterSet, GroupPosition};
 use atoll_core::routing::retry::{RetryAction, WriteKind};
 use atoll_proto::Durability;
@@ -44,7 +46,7 @@ use retry::into_fenced;
 pub use single::Precondition;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// Delay before an idempotency key is claimed again on a moving shard, unless the routing table
@@ -77,7 +79,7 @@ pub struct Writer {
     reference_mutex: Arc<Mutex<()>>,
     copy_failures: Arc<reference::CopyFailures>,
     /// Limits the number of writes that wait for a cutover or a failover.
-    wait_permits: Arc<Semaphore>,
+    wait_permits: SharedQuota,
     failover: FailoverWaiter,
 }
 
@@ -96,7 +98,7 @@ impl Writer {
         embedders: Arc<Embedders>,
         max_waiting: usize,
     ) -> Self {
-        let (routing_watch, wait_permits) = (node.watch_routing(), Arc::new(Semaphore::new(max_waiting)));
+        let (routing_watch, wait_permits) = (node.watch_routing(), SharedQuota::new(max_waiting));
         let failover = FailoverWaiter::new(routing_watch.clone(), workers.clone(), wait_permits.clone());
         let (reference_mutex, copy_failures) = (Arc::default(), Arc::default());
         Self {
@@ -134,7 +136,9 @@ impl Writer {
             let Some(route) = scope.routing.route_idempotency_key(&request.key) else { return Ok(()) };
             let target = scope.shard_target(&self.workers, route);
             self.check_quorum(&target)?;
-            let error = match idempotency::claim(&target.pool, route, durability, request, options.deadline).await {
+            let span = worker_span::for_server("claim", &target);
+            let result = idempotency::claim(&target.pool, route, durability, request, options.deadline).await;
+            let error = match span.finish(result) {
                 Ok(true) => {
                     self.failover.record_success(&target);
                     return Ok(());
@@ -230,7 +234,7 @@ async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardErro
     }
     let result = loop {
         attempts += 1;
-        let error = match write(target.clone()).await {
+        let error = match worker_span::sql("write", &target).finish(write(target.clone()).await) {
             Ok(output) => break Ok(output),
             Err(error) if writer.needs_rerouting(&target, &error) => break Err(error),
             Err(error) => error,

@@ -6,6 +6,7 @@ use crate::postgres::pool::{ShardError, WriteOutput};
 use crate::postgres::sql::idempotency::IdempotentOutcome;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::traces;
 use atoll_core::consistency::CounterSet;
 use atoll_core::routing::ShardRoute;
 use atoll_core::routing::grants::AccessScope;
@@ -17,6 +18,7 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// Tracks the unwritten parts of a write, and the routing snapshot that they were derived from.
 pub(super) struct PartRouter<'a> {
@@ -119,7 +121,7 @@ impl<'a> PartRouter<'a> {
             sent_units.push(part.units.clone());
             writes.push(write(part));
         }
-        let outcomes = join_all(writes).await;
+        let outcomes = join_all(writes).instrument(traces::phase("write")).await;
         let mut results = Vec::with_capacity(outcomes.len());
         let mut unwritten: Vec<Unit> = Vec::new();
         for (units, outcome) in sent_units.into_iter().zip(outcomes) {

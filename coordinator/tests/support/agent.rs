@@ -69,6 +69,7 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
             .as_ref()
             .map(|desired| desired.catalog_version)
             .max(state.preexisting_version),
+        partial_apply: None,
         apply_error: None,
         bytes: 0,
         tables: Vec::new(),
@@ -83,6 +84,7 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
         moves: Vec::new(),
         member: None,
         disk: None,
+        archive: None,
     })
 }
 
@@ -102,5 +104,5 @@ async fn put_desired_state(
         return Err((StatusCode::CONFLICT, Json(problem)));
     }
     state.last_applied = Some(desired);
-    Ok(Json(DesiredStateAck { catalog_version }))
+    Ok(Json(DesiredStateAck { catalog_version, blocked: Vec::new() }))
 }

@@ -6,6 +6,7 @@
 use crate::api::key_scope::KeyNamespaces;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::num::NonZeroU32;
 
 /// Maximum number of API keys in a cluster. Key recovery ignores this limit.
 pub const MAX_API_KEYS: usize = 10_000;
@@ -95,6 +96,33 @@ impl fmt::Display for KeyAccess {
     }
 }
 
+/// A limit on the rate of an API key's requests. Each coordinator applies it separately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RateLimit {
+    /// The sustained rate. A batch, an import or an export counts as one request.
+    #[cfg_attr(feature = "openapi", schema(value_type = u32, minimum = 1))]
+    pub requests_per_second: NonZeroU32,
+    /// The number of requests that an idle key may send at once. Null means `requests_per_second`.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub burst: Option<NonZeroU32>,
+}
+
+impl RateLimit {
+    /// Returns `burst`, or its default.
+    pub fn effective_burst(self) -> NonZeroU32 {
+        self.burst.unwrap_or(self.requests_per_second)
+    }
+}
+
+impl fmt::Display for RateLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/s (burst {})", self.requests_per_second, self.effective_burst())
+    }
+}
+
 /// Body of `POST /v1/admin/keys`, which creates an API key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -112,6 +140,9 @@ pub struct CreateKeyRequest {
     /// The key's lifetime in seconds. Null for a key that never expires.
     #[serde(default)]
     pub expires_in_seconds: Option<u64>,
+    /// The key's rate limit. Null for the coordinators' default. Not allowed with `admin` access.
+    #[serde(default)]
+    pub rate_limit: Option<RateLimit>,
 }
 
 /// An API key's properties, without its secret.
@@ -132,6 +163,8 @@ pub struct KeyInfo {
     pub expires_at: Option<String>,
     /// Whether the key has expired.
     pub expired: bool,
+    /// The key's own rate limit. Null if it has none.
+    pub rate_limit: Option<RateLimit>,
 }
 
 /// Response of `POST /v1/admin/keys`: the new key, including its secret.

@@ -1,4 +1,5 @@
-//! Collection settings and status. A collection is a table that is distributed over the groups.
+//! Collection settings, status and aliases. A collection is a table that is distributed over the
+//! groups, and an alias is a second name for one.
 
 use crate::api::text::TextIndexSettings;
 use crate::types::limits;
@@ -44,8 +45,21 @@ pub enum IndexKind {
     Quantized,
     /// One pgvector HNSW index per shard table. Searches run entirely inside PostgreSQL.
     Hnsw,
+    /// One VectorChord `vchordrq` index per shard table. A group without that extension scans
+    /// exactly.
+    Vchordrq,
     /// No index. Every search is an exact scan.
     None,
+}
+
+impl IndexKind {
+    /// Returns true if the index is a PostgreSQL index, which agents build and can rebuild.
+    pub fn is_in_postgres(self) -> bool {
+        match self {
+            Self::Hnsw | Self::Vchordrq => true,
+            Self::Quantized | Self::None => false,
+        }
+    }
 }
 
 /// The trade-off between an HNSW index's recall and its size and build time.
@@ -71,8 +85,8 @@ pub struct IndexSettings {
     pub kind: IndexKind,
     /// The density of an HNSW index.
     pub profile: IndexProfile,
-    /// A five-field cron schedule, in UTC, for rebuilding the HNSW indexes. Other index kinds
-    /// ignore it.
+    /// A five-field cron schedule, in UTC, for rebuilding `hnsw` and `vchordrq` indexes. Other
+    /// index kinds ignore it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reindex_schedule: Option<String>,
 }
@@ -139,6 +153,9 @@ pub enum CollectionSettingsError {
         /// The limit for the vector type.
         max: u32,
     },
+    /// VectorChord cannot index an unlogged table.
+    #[error("index kind vchordrq does not support durability ephemeral; use index kind quantized or hnsw")]
+    EphemeralVchordrq,
     /// The reindex schedule is not a cron schedule.
     #[error(transparent)]
     ReindexSchedule(#[from] ScheduleError),
@@ -155,6 +172,7 @@ impl CollectionSettingsError {
     pub fn pointer(&self) -> &'static str {
         match self {
             Self::Dimensions { .. } | Self::HnswNeedsFloat16 { .. } | Self::HnswDimensions { .. } => "/dimensions",
+            Self::EphemeralVchordrq => "/index/kind",
             Self::ReindexSchedule(_) => "/index/reindex_schedule",
             Self::ZeroTtl => "/ttl_seconds",
             Self::EmbedderWithoutDimensions => "/embedder",
@@ -218,11 +236,14 @@ impl CollectionSettings {
     ///
     /// # Errors
     ///
-    /// Fails if the dimensions are out of range for the index kind, the reindex schedule is
-    /// invalid, the TTL is 0, or an embedder is set without dimensions.
+    /// Fails if the index kind does not support the dimensions or the durability, the reindex
+    /// schedule is invalid, the TTL is 0, or an embedder is set without dimensions.
     pub fn validate(&self) -> Result<(), CollectionSettingsError> {
         if let Some(dimensions) = self.dimensions {
             self.validate_dimensions(dimensions)?;
+        }
+        if self.index_kind() == IndexKind::Vchordrq && self.durability == Durability::Ephemeral {
+            return Err(CollectionSettingsError::EphemeralVchordrq);
         }
         if let Some(schedule) = &self.index.reindex_schedule {
             CronSchedule::parse(schedule)?;
@@ -310,7 +331,7 @@ pub struct IndexStatus {
     pub state: IndexState,
     /// The number of indexed entries. Null if the API key is limited to some namespaces.
     pub indexed_entries: Option<u64>,
-    /// The index's size in bytes: disk for `hnsw`, and memory otherwise. Null if
+    /// The index's size in bytes: disk for `hnsw` and `vchordrq`, and memory otherwise. Null if
     /// `indexed_entries` is null.
     pub bytes: Option<u64>,
 }
@@ -345,6 +366,35 @@ pub struct DropCollectionResponse {
     pub dropped: bool,
 }
 
+crate::types::object::only_objects!(PutAliasRequest);
+
+/// Body of `PUT /v1/aliases/{name}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(remote = "Self", deny_unknown_fields)]
+pub struct PutAliasRequest {
+    /// The collection to point to. It cannot be another alias.
+    pub collection: CollectionName,
+}
+
+/// An alias and its collection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AliasInfo {
+    /// The alias's name.
+    pub name: CollectionName,
+    /// The collection that the alias points to.
+    pub collection: CollectionName,
+}
+
+/// Response of `GET /v1/aliases`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AliasList {
+    /// All aliases, sorted by name.
+    pub aliases: Vec<AliasInfo>,
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -361,6 +411,7 @@ mod tests {
         for (kind, vector_type, max) in [
             (IndexKind::Quantized, VectorType::Float32, 16_000),
             (IndexKind::None, VectorType::Float16, 16_000),
+            (IndexKind::Vchordrq, VectorType::Float32, 16_000),
             (IndexKind::Hnsw, VectorType::Float32, 2_000),
             (IndexKind::Hnsw, VectorType::Float16, 4_000),
         ] {

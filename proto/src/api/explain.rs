@@ -76,8 +76,8 @@ pub struct ShardExplain {
     pub role: String,
     /// The generation of the shard's placement, which increases when the shard moves.
     pub generation: Generation,
-    /// `quantized`, `hnsw`, `text_index`, `exact`, or `exact_fallback` if an exact scan replaced the
-    /// index.
+    /// `quantized`, `hnsw`, `vchordrq`, `text_index`, `exact`, or `exact_fallback` if an exact scan
+    /// replaced the index.
     pub strategy: String,
     /// The planner's reason for its choice.
     pub why: String,
@@ -225,7 +225,7 @@ pub enum WarningCode {
     StatisticsMissing,
     /// The row counts are out of date.
     StatisticsOld,
-    /// The collection's HNSW index is not built yet.
+    /// The collection's `hnsw` or `vchordrq` index is not built.
     IndexMissing,
     /// The agent's index lacks many recent writes.
     IndexLagging,
@@ -239,7 +239,7 @@ pub enum WarningCode {
     ConnectionsShort,
     /// The search used most of its deadline.
     DeadlineClose,
-    /// PostgreSQL did not use the HNSW index.
+    /// PostgreSQL did not use the `hnsw` or `vchordrq` index.
     IndexNotUsed,
     /// PostgreSQL scans an entire table to find a subset of its rows.
     SequentialScan,

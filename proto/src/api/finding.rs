@@ -78,12 +78,20 @@ pub enum FindingCode {
     SettingRaised,
     /// PostgreSQL cannot reload its configuration files.
     ConfigFileInvalid,
+    /// Autovacuum is disabled on a worker's server.
+    AutovacuumOff,
     /// A standby does not replay WAL.
     ReplayStopped,
     /// A worker's PostgreSQL exited and is not running again.
     ServerExited,
+    /// A session has held a lock on one of Atoll's tables for seconds, and blocks other statements.
+    TableLocked,
+    /// A worker's PostgreSQL has no free connection for its agent.
+    NoFreeConnection,
     /// One of Atoll's tables was changed manually.
     SchemaDrift,
+    /// A worker has not fully applied the SQL logins.
+    SqlAccessIncomplete,
     /// A worker has rows of a shard in a location that the catalog does not route to.
     OrphanedRows,
     /// A worker lost a shard's schema or one of its tables, and serves empty tables instead.
@@ -92,12 +100,21 @@ pub enum FindingCode {
     PgvectorOld,
     /// A worker's disk is nearly full.
     DiskFilling,
+    /// A group's primary fails to archive its WAL.
+    ArchiveFailing,
+    /// Some groups with data, or some members of one group, archive their WAL and others do not.
+    ArchiveIncomplete,
+    /// A group's base backup is missing, has failed, or is older than 2 backup intervals.
+    BaseBackupOld,
     /// A TLS certificate expires soon.
     CertificateExpiring,
     /// The row counts and sizes of a worker's tables are out of date.
     StatisticsStale,
     /// The creation, change or removal of a collection has not been applied on every worker yet.
     CollectionNotConverged,
+    /// A worker cannot create, change or drop a collection's table, for example because a view
+    /// depends on it or another session locks it.
+    CollectionBlocked,
     /// A group's copy of a reference collection (one that every group stores in full) has been out
     /// of date for a long time.
     ReferenceCopyStale,
@@ -107,8 +124,10 @@ pub enum FindingCode {
     IndexMemory,
     /// An agent cannot maintain a quantized index.
     IndexUnavailable,
-    /// An HNSW index build failed, or is blocked by an old transaction.
+    /// A vector index build in PostgreSQL failed, or is blocked by an old transaction.
     IndexBuildStuck,
+    /// A worker lacks the PostgreSQL extension that a collection's index kind needs.
+    ExtensionMissing,
     /// The estimated recall of live searches is significantly below the profile's target.
     RecallBelowTarget,
     /// One shard is much larger than the others.
@@ -121,6 +140,10 @@ pub enum FindingCode {
     MoveStuck,
     /// A move has ended, but a server still has objects that the move left behind.
     MoveCleanupPending,
+    /// Objects that Atoll did not create keep a shard from moving or being resharded.
+    ShardPinned,
+    /// A move kept a part of its old copy of a shard, because Atoll did not create all of it.
+    StaleSchema,
     /// A worker's server lacks the settings or privileges that shard moves require.
     CannotMoveShards,
     /// `max_slot_wal_keep_size` is unlimited, so a stalled move could fill a worker's disk with

@@ -1,9 +1,9 @@
-//! The progress of HNSW index builds.
+//! The progress of builds of the index kinds `hnsw` and `vchordrq`.
 
 use crate::{CollectionName, ShardId};
 use serde::{Deserialize, Serialize};
 
-/// The build of one table's HNSW index.
+/// The build of one table's `hnsw` or `vchordrq` index.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HnswBuild {

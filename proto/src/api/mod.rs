@@ -4,8 +4,8 @@
 //! written for API users.
 
 pub mod admin;
-pub mod alias;
 pub mod api_key;
+pub mod archive;
 pub mod backup;
 pub mod collection;
 pub mod entry;
@@ -20,5 +20,6 @@ pub mod problem;
 pub mod rebalance;
 pub mod recall;
 pub mod search;
+pub mod sql;
 pub mod text;
 pub mod update;

@@ -73,6 +73,8 @@ codes! {
     GroupNotFound = "group-not-found", 404, "Group not found", false;
     /// The API key does not exist.
     KeyNotFound = "key-not-found", 404, "Key not found", false;
+    /// The SQL login does not exist.
+    LoginNotFound = "login-not-found", 404, "Login not found", false;
     /// The rebalance plan, rebalance run or coordinator does not exist.
     OperationNotFound = "operation-not-found", 404, "Operation not found", false;
     /// The endpoint does not support this HTTP method.

@@ -267,6 +267,8 @@ pub enum StayReason {
     /// The shards should move, but that would discard the entries of an ephemeral collection. See
     /// `empties_ephemeral` in the rebalance policy.
     Ephemeral,
+    /// The shards have objects that Atoll did not create, such as views, which a move would lose.
+    Pinned,
 }
 
 /// The estimated cost of a plan's moves.

@@ -307,6 +307,9 @@ pub struct StrategyCounts {
     pub quantized: u32,
     /// PostgreSQL scanned an HNSW index.
     pub hnsw: u32,
+    /// PostgreSQL scanned a VectorChord index.
+    #[serde(default)]
+    pub vchordrq: u32,
     /// The agent's text index proposed the candidates.
     #[serde(default)]
     pub text_index: u32,

@@ -8,15 +8,18 @@
 //! repairs a lost push.
 
 use crate::api::admin::WorkerMode;
+use crate::api::archive::ArchiveStatus;
 use crate::api::index_build::HnswBuild;
 use crate::api::problem::Problem;
+use crate::internal::archive::{CatalogCopy, Stanza};
 use crate::internal::index::AgentIndexStatus;
 use crate::internal::moves::MoveProgress;
 use crate::internal::replication::{Incarnation, MemberStatus};
 use crate::internal::server_issue::ServerIssue;
+use crate::internal::sql_access::SqlLogin;
 use crate::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, GroupName, Lsn, MoveId,
-    ShardId, WorkerId, WorkerName,
+    ShardId, SqlLoginName, WorkerId, WorkerName,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -34,6 +37,10 @@ pub const DESIRED_STATE_PATH: &str = "/agent/v1/desired";
 /// Internal coordinator endpoint: `POST` takes a [`RegistrationRequest`] and returns a
 /// [`RegistrationResponse`].
 pub const REGISTER_PATH: &str = "/internal/v1/workers/register";
+
+/// The custom PostgreSQL setting that holds a managed server's worker name. Coordinators read it to
+/// check which server a pooler leads to.
+pub const WORKER_NAME_SETTING: &str = "atoll.worker_name";
 
 /// The address of a worker's PostgreSQL server. The password is never sent: each process reads it
 /// from its own configuration.
@@ -55,6 +62,9 @@ pub struct PostgresInfo {
     pub version_num: u32,
     /// The version of the `vector` extension, such as `0.8.5`.
     pub pgvector: String,
+    /// True if VectorChord is preloaded, and its extension exists or the agent may create it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_vectorchord: bool,
     /// The system identifier that `initdb` generated for the data directory.
     pub system_identifier: String,
     pub max_connections: u32,
@@ -71,8 +81,14 @@ pub struct MoveCapabilities {
     pub has_move_role: bool,
     /// True if the agent's user may create replication slots. Required on the source.
     pub can_create_slots: bool,
+    /// False if `synchronous_standby_names` contains `*`, which would let a move's subscription confirm
+    /// commits in place of a standby. Required on the source.
+    pub names_standbys: bool,
     /// True if the agent's user may create subscriptions. Required on the target.
     pub can_create_subscriptions: bool,
+    /// True if the agent's user can read the standbys' positions in `pg_stat_replication`. Required on
+    /// the target, which waits for a standby before the source drops its copy.
+    pub can_monitor_standbys: bool,
     /// True if a slot can retain unlimited WAL (`max_slot_wal_keep_size` is -1). This does not
     /// prevent moves.
     pub slots_unbounded: bool,
@@ -81,12 +97,12 @@ pub struct MoveCapabilities {
 impl MoveCapabilities {
     /// Returns true if shards can move away from this server.
     pub fn can_be_source(self) -> bool {
-        self.logical_wal && self.has_move_role && self.can_create_slots
+        self.logical_wal && self.has_move_role && self.can_create_slots && self.names_standbys
     }
 
     /// Returns true if shards can move to this server.
     pub fn can_be_target(self) -> bool {
-        self.can_create_subscriptions
+        self.can_create_subscriptions && self.can_monitor_standbys
     }
 }
 
@@ -97,6 +113,9 @@ pub struct RegistrationRequest {
     /// receiving coordinator checks it; it is not part of the catalog command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
+    /// The catalog version of the last applied desired state. `None` before the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub applied_version: Option<CatalogVersion>,
     #[serde(flatten)]
     pub worker: WorkerRegistration,
 }
@@ -115,6 +134,9 @@ pub struct WorkerRegistration {
     /// The agent's base URL, such as `http://127.0.0.1:7801`.
     pub agent_url: String,
     pub postgres: PostgresAddress,
+    /// The connection pooler that coordinators use instead of `postgres`, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pooler: Option<PostgresAddress>,
     pub server_info: PostgresInfo,
     /// The relative capacity for shard placement. The default is 100.
     pub capacity: u32,
@@ -127,6 +149,9 @@ pub struct WorkerRegistration {
     /// change of `postgres` then means that a failover has happened.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_primary: bool,
+    /// True if the agent archives WAL whenever its server is the primary.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub archives: bool,
 }
 
 /// The response to a [`RegistrationRequest`].
@@ -138,6 +163,10 @@ pub struct RegistrationResponse {
     pub worker: WorkerId,
     pub group: GroupId,
     pub desired: DesiredState,
+    /// The group's stanza, if the worker is the group's primary. A worker that has joined as a
+    /// standby runs its own empty server at first, which must not create the stanza.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stanza: Option<Stanza>,
 }
 
 /// The shards and collections that should exist on a group's servers.
@@ -159,6 +188,13 @@ pub struct DesiredState {
     pub dropping: Vec<DesiredCollection>,
     /// The moves that involve this group and are in progress or still need cleanup.
     pub moves: Vec<MoveId>,
+    /// The read-only SQL logins, including expired ones.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sql_logins: BTreeMap<SqlLoginName, SqlLogin>,
+    /// The whole catalog at `catalog_version`, which an archiving server stores before it applies
+    /// the state. `None` if the worker does not archive, or has reported this version as applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog: Option<CatalogCopy>,
 }
 
 impl DesiredState {
@@ -201,6 +237,26 @@ pub struct DesiredCollection {
 pub struct DesiredStateAck {
     /// The catalog version of the applied state.
     pub catalog_version: CatalogVersion,
+    /// The collections that the acknowledgement excludes. The agent keeps trying them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked: Vec<BlockedCollection>,
+}
+
+impl DesiredStateAck {
+    /// Returns true if the acknowledgement excludes the collection.
+    pub fn is_blocked(&self, id: CollectionId) -> bool {
+        self.blocked.iter().any(|blocked| blocked.id == id)
+    }
+}
+
+/// A collection with a table that the agent cannot create, change or drop, for example because a
+/// view depends on it or another session locks it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedCollection {
+    pub id: CollectionId,
+    pub name: CollectionName,
+    /// The cause, in PostgreSQL's words if it gave any.
+    pub reason: String,
 }
 
 /// An agent's report on its PostgreSQL server, tables, indexes and moves.
@@ -226,6 +282,10 @@ pub struct AgentStatus {
     pub data_dir: Option<String>,
     /// The catalog version of the last applied desired state. `None` before the first.
     pub applied_version: Option<CatalogVersion>,
+    /// The latest acknowledgement, if it has blocked collections. `applied_version` stays behind
+    /// until there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partial_apply: Option<DesiredStateAck>,
     /// The error from applying the last desired state, unless an outage or a role change caused it.
     pub apply_error: Option<String>,
     /// The reason why the server is not a reliable standby, if there is one.
@@ -271,6 +331,18 @@ pub struct AgentStatus {
     /// The space on the data directory's file system. `None` for an external server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskSpace>,
+    /// The state of the WAL archive, which only the active primary fills in. `None` if the agent has
+    /// no `[archive]` section.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveStatus>,
+}
+
+impl AgentStatus {
+    /// Returns the agent's latest acknowledgement, whether it is partial or not.
+    pub fn latest_ack(&self) -> Option<DesiredStateAck> {
+        let complete = |catalog_version| DesiredStateAck { catalog_version, blocked: Vec::new() };
+        self.partial_apply.clone().or_else(|| self.applied_version.map(complete))
+    }
 }
 
 /// The total and free space of a file system.
@@ -298,7 +370,7 @@ pub struct TableStats {
     /// table above 1,000,000 rows the list comes from PostgreSQL's statistics and can miss a large
     /// namespace.
     pub large_namespaces: Vec<NamespaceRows>,
-    /// Whether the collection's index kind is `hnsw` and the table has a valid HNSW index.
+    /// Whether the collection's index kind is `hnsw` or `vchordrq`, and the table has a valid index.
     pub hnsw_ready: bool,
 }
 
@@ -312,7 +384,8 @@ pub struct NamespaceRows {
 /// The minimum row count of a namespace in [`TableStats::large_namespaces`].
 pub const LARGE_NAMESPACE_ROWS: u64 = 500;
 
-/// A table of index kind `hnsw` gets its index at this many rows. An exact scan of fewer is as fast.
+/// A table of index kind `hnsw` or `vchordrq` gets its index at this many rows. An exact scan of
+/// fewer is as fast.
 pub const HNSW_MIN_ROWS: u64 = 1_000;
 
 /// The body of an agent's error response.
@@ -330,6 +403,10 @@ pub fn shard_schema(shard: ShardId, generation: Generation) -> String {
 pub const REFERENCE_SCHEMA: &str = "atoll_reference";
 /// The table in each shard's schema that stores the outcomes of requests with an `Idempotency-Key`.
 pub const IDEMPOTENCY_TABLE: &str = "_idempotency";
+/// The predicate of the index on `created_at` that a collection without vectors has. It holds for
+/// every row, so only statements that repeat it can use the index. The planner would otherwise scan
+/// all namespaces in time order to find the rows of one that has stopped writing.
+pub const TIME_INDEX_PREDICATE: &str = "version > 0";
 /// The role that coordinators connect as. It can read and write rows, and owns no objects.
 pub const COORDINATOR_ROLE: &str = "atoll_rw";
 /// The role that a move's target uses to connect to the source. It can replicate, and read the

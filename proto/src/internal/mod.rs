@@ -1,15 +1,21 @@
 //! The cluster's internal protocols. They are not part of the public API.
 //!
 //! - [`agent`]: worker registration, desired state and agent status.
+//! - [`archive`]: WAL archiving, base backups and restore points.
+//! - [`restore`]: restoring a cluster from its archive.
 //! - [`join`]: adding a coordinator to the Raft cluster.
 //! - [`moves`]: the commands of a shard move.
 //! - [`index`]: requests to an agent's in-memory indexes.
 //! - [`replication`]: a group's replication state, and the failover rules for its members.
 //! - [`server_issue`]: problems that an agent found on its PostgreSQL server.
+//! - [`sql_access`]: read-only SQL logins.
 
 pub mod agent;
+pub mod archive;
 pub mod index;
 pub mod join;
 pub mod moves;
 pub mod replication;
+pub mod restore;
 pub mod server_issue;
+pub mod sql_access;

@@ -12,6 +12,7 @@
 //! sends each command to every group of one side. See `docs/explanation/resharding.md`.
 
 use crate::api::moves::MoveIndexProgress;
+use crate::api::problem::ProblemCode;
 use crate::internal::agent::{DesiredCollection, PostgresAddress, shard_schema};
 use crate::types::shard_map::ShardRange;
 use crate::{CatalogVersion, Durability, Generation, GroupId, MoveId, ShardId};
@@ -20,6 +21,10 @@ use std::collections::BTreeMap;
 
 /// Agent endpoint: `PUT` takes a [`MoveCommand`] and returns a [`MoveResponse`].
 pub const MOVE_PATH: &str = "/agent/v1/move";
+
+/// The code with which an agent rejects a move command that a retry cannot make succeed. Before the
+/// switch, the leader then fails the move immediately.
+pub const PERMANENT_FAILURE_CODE: ProblemCode = ProblemCode::ValidationFailed;
 
 /// A command from the leader to the source or target agent of a move. The leader can safely repeat
 /// a command.

@@ -1,5 +1,6 @@
 //! Problems that an agent found on its PostgreSQL server. Coordinators turn them into findings.
 
+use crate::ShardId;
 use serde::{Deserialize, Serialize};
 
 /// Agent endpoint: `GET` checks the schema now and returns a list of [`ServerIssue`].
@@ -55,6 +56,8 @@ pub enum IssueKind {
         /// PostgreSQL's message.
         error: String,
     },
+    /// `autovacuum` or `track_counts` is off.
+    AutovacuumOff,
     /// `pg_wal_replay_pause()` paused WAL replay on a standby.
     ReplayPaused,
     /// A standby has WAL to replay and makes no progress.
@@ -67,6 +70,34 @@ pub enum IssueKind {
         /// The end of the server's log.
         log: String,
     },
+    /// Objects that Atoll did not create keep shards from moving or being resharded.
+    ShardsPinned {
+        /// All such shards of the server.
+        shards: Vec<PinnedShard>,
+    },
+    /// A move kept a part of its old copy of a shard, because Atoll did not create all of it.
+    StaleSchema {
+        /// The schema's name, such as `stale_12_s0007_g3`.
+        schema: String,
+        /// A list of the objects that are in the schema or depend on it. Empty if none is left.
+        objects: String,
+        /// The number of Atoll's tables in the schema.
+        stale_tables: usize,
+    },
+    /// The agent cannot give the SQL logins the access that the catalog lists.
+    SqlAccess {
+        /// The missing access and its cause, as a sentence.
+        problem: String,
+        /// The operator's next step.
+        remedy: String,
+    },
+    /// A session holds a lock that blocks statements on one of Atoll's tables.
+    TableLocked(TableLock),
+    /// The server rejected the agent's connection because of a connection limit.
+    NoFreeConnection {
+        /// PostgreSQL's message.
+        error: String,
+    },
     /// One of Atoll's tables differs from the definition that the agent created.
     SchemaDrift {
         /// The schema-qualified table.
@@ -78,6 +109,30 @@ pub enum IssueKind {
         /// True if requests can fail or return wrong results. False if they only get slower.
         affects_results: bool,
     },
+}
+
+/// A shard that cannot move or be resharded.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PinnedShard {
+    pub shard: ShardId,
+    /// A list of the objects that a move would lose, such as `view report.keys, table s0001_g1.saved`.
+    pub objects: String,
+}
+
+/// A lock on a table or one of its indexes, and the session that holds it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TableLock {
+    /// The schema-qualified table.
+    pub table: String,
+    /// The strongest mode that the session holds, such as `AccessExclusiveLock`.
+    pub mode: String,
+    pub pid: i32,
+    pub user: String,
+    pub application: String,
+    /// The session's state, such as `idle in transaction`. `None` if the agent's user may not see it.
+    pub state: Option<String>,
+    /// The age of the session's transaction. `None` if the agent's user may not see it.
+    pub age_seconds: Option<i64>,
 }
 
 impl IssueKind {

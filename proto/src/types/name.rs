@@ -135,10 +135,15 @@ name!(
     "collection",
     limits::MAX_COLLECTION_NAME_BYTES,
     "^[a-z][a-z0-9_]{0,47}$",
-    |text| {
-        text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
-            && text.as_bytes()[0].is_ascii_lowercase()
-    }
+    is_valid_identifier
+);
+name!(
+    /// The name of a read-only SQL login, which is part of the name of its PostgreSQL role.
+    SqlLoginName,
+    "login",
+    limits::MAX_COLLECTION_NAME_BYTES,
+    "^[a-z][a-z0-9_]{0,47}$",
+    is_valid_identifier
 );
 name!(
     /// A group's name, chosen by the operator.
@@ -168,6 +173,12 @@ pub fn namespace_prefix_end(prefix: &str) -> String {
     }
     // No character can be incremented. This text is longer than any namespace, and sorts after all.
     char::MAX.to_string().repeat(limits::MAX_NAMESPACE_BYTES / char::MAX.len_utf8() + 1)
+}
+
+/// Checks the characters of a name that is used in SQL. `text` must not be empty.
+fn is_valid_identifier(text: &str) -> bool {
+    text.as_bytes()[0].is_ascii_lowercase()
+        && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
 }
 
 /// Checks the characters of a group or worker name. `text` must not be empty.

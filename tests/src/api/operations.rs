@@ -134,6 +134,9 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("get", "/v1/admin/moves/{id}", Admin, No, no_body),
     op("post", "/v1/admin/moves/{id}/cancel", Admin, No, no_body),
     op("get", "/v1/admin/builds", Admin, No, no_body),
+    op("get", "/v1/admin/archive", Admin, No, no_body),
+    op("post", "/v1/admin/archive/backups", Admin, No, no_body),
+    op("post", "/v1/admin/archive/restore-points", Admin, No, no_body),
     op("post", "/v1/admin/rebalance/plan", Admin, No, no_body),
     op("get", "/v1/admin/rebalance/plan/{id}", Admin, No, no_body),
     op("post", "/v1/admin/rebalance/apply", Admin, No, no_body),
@@ -146,6 +149,12 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("get", "/v1/admin/keys", Admin, No, no_body),
     op("post", "/v1/admin/keys", Admin, No, no_body),
     op("delete", "/v1/admin/keys/{id}", Admin, No, no_body),
+    op("get", "/v1/admin/sql/logins", Admin, No, no_body),
+    op("post", "/v1/admin/sql/logins", Admin, No, no_body),
+    op("delete", "/v1/admin/sql/logins/{login}", Admin, No, no_body),
+    // A restricted key is also sufficient if it covers the prefix of a SQL login.
+    op("get", "/v1/sql/shards", Read, All, no_body),
+    op("get", "/v1/sql/namespaces/{ns}", Read, One, no_body),
 ];
 
 impl ApiOperation {

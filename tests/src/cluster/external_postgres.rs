@@ -90,22 +90,7 @@ impl ExternalPostgres {
     /// `user` must have the superuser's password. The coordinator addresses and secrets are copied from
     /// the first worker's configuration.
     pub fn write_agent_config(&self, cluster: &Cluster, user: &str, ports: &[u16]) -> PathBuf {
-        let config_dir = cluster.dev_dir().join("config");
-        let first_config = std::fs::read_to_string(config_dir.join("w1.toml")).expect("failed to read w1.toml");
-        let shared = ["coordinators = ", "cluster_secret_file = ", "postgres_password_file = "];
-        let shared: Vec<&str> =
-            first_config.lines().filter(|line| shared.iter().any(|key| line.starts_with(key))).collect();
-        let endpoints: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let text = format!(
-            "name = \"w2\"\ngroup = \"g2\"\nmode = \"external\"\nlisten = \"127.0.0.1:{}\"\n{}\n\
-             [postgres]\nendpoints = {endpoints:?}\nuser = \"{user}\"\npassword_file = \"{}\"\n",
-            cluster.first_port() + 101,
-            shared.join("\n"),
-            self.password_file().display(),
-        );
-        let path = config_dir.join("w2.toml");
-        std::fs::write(&path, text).expect("failed to write w2.toml");
-        path
+        write_agent_config(cluster, user, &self.password_file(), ports)
     }
 
     /// Starts the server and waits until it accepts connections.
@@ -199,6 +184,26 @@ impl ExternalPostgres {
     }
 }
 
+/// Writes the configuration of the external worker `w2` in group `g2`, and returns its path.
+pub(super) fn write_agent_config(cluster: &Cluster, user: &str, password_file: &Path, ports: &[u16]) -> PathBuf {
+    let config_dir = cluster.dev_dir().join("config");
+    let first_config = std::fs::read_to_string(config_dir.join("w1.toml")).expect("failed to read w1.toml");
+    let shared = ["coordinators = ", "cluster_secret_file = ", "postgres_password_file = "];
+    let shared: Vec<&str> =
+        first_config.lines().filter(|line| shared.iter().any(|key| line.starts_with(key))).collect();
+    let endpoints: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let text = format!(
+        "name = \"w2\"\ngroup = \"g2\"\nmode = \"external\"\nlisten = \"127.0.0.1:{}\"\n{}\n\
+         [postgres]\nendpoints = {endpoints:?}\nuser = \"{user}\"\npassword_file = \"{}\"\n",
+        cluster.first_port() + 101,
+        shared.join("\n"),
+        password_file.display(),
+    );
+    let path = config_dir.join("w2.toml");
+    std::fs::write(&path, text).expect("failed to write w2.toml");
+    path
+}
+
 /// Returns the `bin` directories of the installed PostgreSQL versions: Debian's, and those in the
 /// colon-separated `ATOLL_TEST_PG_BINS`.
 pub fn installed_bin_dirs() -> Vec<PathBuf> {
@@ -207,6 +212,24 @@ pub fn installed_bin_dirs() -> Vec<PathBuf> {
     let debian =
         std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten().map(|entry| entry.path().join("bin"));
     debian.chain(configured).filter(|bin| bin.join("initdb").exists()).collect()
+}
+
+/// Returns the `bin` directory of an installed PostgreSQL that has an extension. Reports the calling
+/// test as skipped if there is none.
+#[track_caller]
+pub fn require_extension(name: &str) -> Option<PathBuf> {
+    let found = installed_bin_dirs().into_iter().find(|bin| has_extension(bin, name));
+    if found.is_none() {
+        crate::report_skipped(&format!("no PostgreSQL in ATOLL_TEST_PG_BINS has the extension `{name}`"));
+    }
+    found
+}
+
+/// Returns true if the installation in `bin` has `pg_config` and an extension's control file.
+pub fn has_extension(bin: &Path, name: &str) -> bool {
+    Command::new(bin.join("pg_config")).arg("--sharedir").output().is_ok_and(|output| {
+        Path::new(String::from_utf8_lossy(&output.stdout).trim()).join(format!("extension/{name}.control")).is_file()
+    })
 }
 
 fn read_or_empty(path: &Path) -> String {

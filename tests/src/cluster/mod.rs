@@ -9,8 +9,12 @@ pub mod layout;
 pub mod logs;
 pub mod moves;
 mod options;
+pub mod patroni;
+pub mod pgbouncer;
+pub mod recovery;
 pub mod redis_server;
 pub mod reshard;
+pub mod seaweedfs;
 pub mod small_disk;
 pub mod sql;
 pub mod standbys;
@@ -56,6 +60,8 @@ pub struct Cluster {
     root: PathBuf,
     dev: Option<Child>,
     spawned: Vec<SpawnedMember>,
+    /// One for each worker if the cluster is pooled.
+    pgbouncers: Vec<pgbouncer::PgBouncer>,
     /// The coordinators' PIDs at startup, used to detect that the test has stopped one.
     initial_coordinator_pids: Vec<u32>,
     finished: bool,
@@ -80,6 +86,7 @@ impl Cluster {
             root,
             dev: None,
             spawned: Vec::new(),
+            pgbouncers: Vec::new(),
             initial_coordinator_pids: Vec::new(),
             finished: false,
             keep_directory: false,
@@ -102,15 +109,25 @@ impl Cluster {
     /// Runs `atoll dev` and waits until the cluster is ready. Also restarts the cluster after
     /// [`Cluster::kill_all`].
     pub async fn start_all(&mut self) {
+        self.run_dev(&[]).await.unwrap_or_else(|error| panic!("{error}"));
+    }
+
+    /// Runs `atoll dev` with additional arguments until the cluster is ready. If it exits instead,
+    /// returns its status and its standard error.
+    async fn run_dev(&mut self, arguments: &[&str]) -> Result<(), String> {
         assert!(
             self.dev.is_none() && self.spawned.is_empty(),
             "all processes must be stopped before the cluster is restarted"
         );
-        let stdout_path = self.root.join("dev.out");
+        let (stdout_path, stderr_path) = (self.root.join("dev.out"), self.root.join("dev.err"));
         let start_offset = std::fs::metadata(&stdout_path).map_or(0, |file| file.len());
         let mut command = Command::new(binary_path("atoll"));
-        command.args(["dev", "--data-dir"]).arg(self.dev_dir());
+        command.args(["dev", "--data-dir"]).arg(self.dev_dir()).args(arguments);
         command.args((!self.options.restarts).then_some("--no-restart"));
+        command.args(self.options.pooled.then_some("--poolers"));
+        if self.options.archived {
+            command.arg("--archive").arg(self.archive_dir());
+        }
         if self.options.encrypted {
             command.arg("--tls").arg(self.cert_dir());
         }
@@ -124,21 +141,22 @@ impl Cluster {
             command.arg(flag).arg(value.to_string());
         }
         command.envs(self.options.environment.iter().map(|(name, value)| (*name, value.as_str())));
-        let log = open_for_append(&self.root.join("dev.err"));
+        let log = open_for_append(&stderr_path);
         command.stdin(Stdio::null()).stdout(open_for_append(&stdout_path)).stderr(log);
         self.dev = Some(command.spawn().expect("failed to spawn atoll dev"));
+        self.start_pgbouncers().await;
         let dev = self.dev.as_mut().expect("atoll dev was just spawned");
         poll::until("atoll dev to be ready", START_TIMEOUT, async || {
             let text = std::fs::read_to_string(&stdout_path).unwrap_or_default();
             if text.get(start_offset as usize..).is_some_and(|new| new.contains("ready: ")) {
-                return Ok(());
+                return Ok(Ok(()));
             }
             if let Ok(Some(status)) = dev.try_wait() {
-                panic!("atoll dev exited ({status}): {}", read_tail(&self.root.join("dev.err")));
+                return Ok(Err(format!("atoll dev exited ({status}): {}", read_tail(&stderr_path))));
             }
-            Err(read_tail(&self.root.join("dev.err")))
+            Err(read_tail(&stderr_path))
         })
-        .await;
+        .await
     }
 
     /// Returns the `--data-dir` of `atoll dev`, which holds the configuration, logs and data.

@@ -23,6 +23,11 @@ pub struct ClusterOptions {
     /// Whether all connections except those to PostgreSQL use TLS, with a CA generated for the
     /// cluster. See [`Cluster::cert_dir`](super::Cluster::cert_dir).
     pub encrypted: bool,
+    /// Whether coordinators connect to each worker through PgBouncer. `ATOLL_TEST_PGBOUNCER=1` makes
+    /// this the default.
+    pub pooled: bool,
+    /// Whether the agents archive to [`Cluster::archive_dir`](super::Cluster::archive_dir).
+    pub archived: bool,
     /// Environment variables for all processes.
     pub environment: Vec<(&'static str, String)>,
 }
@@ -38,6 +43,8 @@ impl ClusterOptions {
             shards: 12,
             restarts: false,
             encrypted: false,
+            pooled: std::env::var("ATOLL_TEST_PGBOUNCER").is_ok_and(|value| value == "1"),
+            archived: false,
             environment: vec![(DEADLINE_VARIABLE, REQUEST_DEADLINE.as_millis().to_string())],
         }
     }
@@ -64,6 +71,16 @@ impl ClusterOptions {
     /// Enables TLS for all connections except those to PostgreSQL.
     pub fn encrypted(self) -> Self {
         Self { encrypted: true, ..self }
+    }
+
+    /// Puts PgBouncer in front of every worker.
+    pub fn pooled(self) -> Self {
+        Self { pooled: true, ..self }
+    }
+
+    /// Archives WAL to a directory with pgBackRest, every 3 s.
+    pub fn archived(self) -> Self {
+        Self { archived: true, ..self }.env("ATOLL_AGENT__ARCHIVE__TIMEOUT_SECONDS", "3")
     }
 
     /// Disables the result cache, so that every search queries the workers.

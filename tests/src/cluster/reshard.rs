@@ -14,8 +14,8 @@ use std::time::Duration;
 pub const MAX_WRITE_PAUSE_MS: u32 = 3_000;
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The findings that report an incomplete job or its leftovers.
-const JOB_FINDINGS: [&str; 5] =
-    ["move-stuck", "move-cleanup-pending", "orphaned-rows", "shard-emptied", "schema-drift"];
+const JOB_FINDINGS: [&str; 6] =
+    ["move-stuck", "move-cleanup-pending", "orphaned-rows", "shard-emptied", "schema-drift", "stale-schema"];
 /// Lists the jobs' records, and the tables that the targets' role may still read.
 const LEFTOVERS_SQL: &str = "
     select 'record ' || m::text from atoll.moves m

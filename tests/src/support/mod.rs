@@ -4,4 +4,5 @@ pub mod certificates;
 pub mod poll;
 pub mod ports;
 pub mod processes;
+pub mod programs;
 pub mod temp;

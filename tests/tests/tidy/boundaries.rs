@@ -72,6 +72,7 @@ fn libraries_are_used_only_by_their_modules() {
     assert_confined(COORDINATOR, &["axum::", "axum_"], &["http/"]);
     assert_confined(COORDINATOR, &["redis::"], &["cache/shared/connection.rs"]);
     assert_confined(COORDINATOR, &["openraft::"], &["raft/"]);
+    assert_confined(COORDINATOR, &["opentelemetry", "tracing_opentelemetry"], &["traces/"]);
     assert_confined(COORDINATOR, POSTGRES_DRIVER, &["postgres/"]);
     assert_confined(CLI, &["axum::", "axum_", "redis::", "openraft::"], &[]);
     assert_confined(CLI, POSTGRES_DRIVER, &["bench/baseline/", "commands/data/import/postgres.rs"]);
@@ -88,10 +89,13 @@ fn sql_is_written_only_in_database_modules() {
         SQL_STATEMENTS,
         &[
             "postgres/",
+            "archive/sql.rs",
             "indexes/sql/",
             "indexes/memory/change_feed/",
             "moves/sql/",
             "replication/replica/",
+            "restore/sql/",
+            "schema/access/sql/",
             "schema/sql/",
             "server/",
             "stats/",
@@ -125,6 +129,8 @@ fn only_listed_modules_bypass_the_grant_check() {
         "http/routes/admin/cluster.rs",
         "http/routes/admin/groups.rs",
         "http/routes/service.rs",
+        // Checks the grant itself, and returns only addresses.
+        "http/routes/admin/sql.rs",
     ];
     assert_confined(
         COORDINATOR,

@@ -29,7 +29,7 @@ const MODULE_LAYERS: &[(&str, Layers)] = &[
         "coordinator/core/src",
         &[
             &["diagnostics", "search"],
-            &["routing", "consistency"],
+            &["routing", "consistency", "fairness", "restore"],
             &["catalog"],
             &["moves", "failover", "rebalance", "filter"],
         ],
@@ -47,7 +47,7 @@ const MODULE_LAYERS: &[(&str, Layers)] = &[
             &["raft", "agents"],
             &["postgres::sql"],
             &["postgres::pool"],
-            &["consistency", "auth"],
+            &["consistency", "auth", "fairness", "traces"],
             &["config", "telemetry"],
         ],
     ),
@@ -56,8 +56,8 @@ const MODULE_LAYERS: &[(&str, Layers)] = &[
         "worker-agent/src",
         &[
             &["agent"],
-            &["http", "registration"],
-            &["moves", "replication"],
+            &["http", "registration", "restore"],
+            &["moves", "replication", "archive"],
             &["indexes", "stats"],
             &["schema"],
             &["server"],

@@ -4,6 +4,7 @@
 //! then from flags; later sources win. Unknown keys are errors, so that a typo is noticed at
 //! startup.
 
+pub mod archive;
 pub mod credentials;
 mod endpoint;
 pub mod machine;
@@ -13,6 +14,7 @@ pub mod secret;
 pub use endpoint::Endpoint;
 pub use postgres::PostgresSection;
 
+use crate::config::archive::ArchiveSection;
 use crate::config::machine::MachineResources;
 use atoll_common::{PeerTlsFiles, PostgresTlsMode};
 use atoll_proto::api::admin::WorkerMode;
@@ -90,6 +92,9 @@ pub struct AgentConfig {
     /// Shard moves to this worker.
     #[serde(default)]
     pub moves: MovesSection,
+    /// WAL archiving and base backups of a managed server. Without this section, there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveSection>,
 }
 
 /// The `[stats]` section.
@@ -222,6 +227,7 @@ impl AgentConfig {
             return reject("capacity", "must be at least 1");
         }
         self.postgres.check_endpoints()?;
+        self.postgres.check_pooler()?;
         if self.stats.interval_seconds == 0 {
             return reject("stats.interval_seconds", "must be at least 1");
         }
@@ -305,7 +311,8 @@ impl AgentConfig {
         let required = [&mut self.cluster_secret_file, &mut self.postgres_password_file];
         let optional = [&mut self.identity_file, bin, password_file, ca_file, cert_file, key_file];
         let tls_files = self.tls.iter_mut().flat_map(|tls| [&mut tls.ca_file, &mut tls.cert_file, &mut tls.key_file]);
-        for path in required.into_iter().chain(optional.into_iter().flatten()).chain(tls_files) {
+        let archive_files = self.archive.iter_mut().flat_map(|archive| archive.local_paths());
+        for path in required.into_iter().chain(optional.into_iter().flatten()).chain(tls_files).chain(archive_files) {
             *path = std::path::absolute(&*path)?;
         }
         Ok(())
@@ -346,10 +353,13 @@ impl AgentConfig {
         if address.is_unspecified() && self.postgres.advertise_host.is_none() {
             return reject("postgres.advertise_host", "is required when `postgres.host` is a wildcard address");
         }
-        Ok(())
+        self.archive.as_ref().map_or(Ok(()), ArchiveSection::validate)
     }
 
     fn validate_external(&self) -> Result<(), ConfigError> {
+        if self.archive.is_some() {
+            return reject("archive", "is only for managed servers; back up an external server with its own tools");
+        }
         if self.postgres.user.is_none() {
             return reject("postgres.user", "is required for an external server");
         }

@@ -2,6 +2,7 @@
 
 use super::{ConfigError, Endpoint, reject};
 use atoll_common::PostgresTlsMode;
+use atoll_proto::internal::agent::PostgresAddress;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
@@ -30,6 +31,17 @@ pub struct PostgresSection {
     #[schemars(with = "Vec<String>")]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<Endpoint>,
+    /// Port of a PgBouncer in transaction mode, which coordinators then connect to. The agent and
+    /// shard moves still connect to the server directly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pooler_port: Option<u16>,
+    /// Host of the pooler. Defaults to the host advertised to coordinators, which with `endpoints` is
+    /// the current primary's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pooler_host: Option<String>,
+    /// The pooler's name for the worker's database. Defaults to `database`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pooler_database: Option<String>,
     /// Directory of the PostgreSQL binaries. If unset, the agent searches for an installation or
     /// downloads one. Managed only.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,6 +90,27 @@ impl PostgresSection {
         match self.endpoints.is_empty() {
             true => vec![Endpoint { host: self.host.clone(), port: self.port }],
             false => self.endpoints.clone(),
+        }
+    }
+
+    /// Returns the pooler's address, if there is a pooler. `server_host` is the server's advertised
+    /// host.
+    pub fn pooler_address(&self, server_host: &str) -> Option<PostgresAddress> {
+        Some(PostgresAddress {
+            port: self.pooler_port?,
+            host: self.pooler_host.as_deref().unwrap_or(server_host).to_owned(),
+            database: self.pooler_database.as_ref().unwrap_or(&self.database).clone(),
+        })
+    }
+
+    /// Checks that a pooler has a port.
+    pub(super) fn check_pooler(&self) -> Result<(), ConfigError> {
+        match self.pooler_port {
+            Some(0) => reject("postgres.pooler_port", "must be a fixed port, because coordinators store it"),
+            None if self.pooler_host.is_some() || self.pooler_database.is_some() => {
+                reject("postgres.pooler_port", "is required with postgres.pooler_host or postgres.pooler_database")
+            }
+            Some(_) | None => Ok(()),
         }
     }
 

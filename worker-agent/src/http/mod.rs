@@ -7,27 +7,32 @@
 //! The *desired state* lists the collections and shards that the server must hold. A *member* is a
 //! managed server's part in its replication group.
 
+use crate::archive::{ArchiveError, Archiver};
 use crate::config::machine::MachineResources;
 use crate::indexes::memory::{ScanError, Scanner};
 use crate::moves::{MoveCommandError, MoveExecutor};
 use crate::postgres::connect::PgError;
 use crate::replication::{GroupMember, MemberError};
 use crate::schema::DriftMonitor;
+use crate::schema::access::AccessReconciler;
 use crate::schema::apply::{ApplyError, SchemaApplier};
 use crate::state::memory_index::MemoryIndexKind;
 use crate::state::worker::WorkerContext;
 use crate::stats;
 use crate::stats::postgres_metrics;
 use atoll_common::{LogLevel, TlsListener, TlsStream};
+use atoll_proto::api::archive::ArchiveStatus;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{
     AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
 };
+use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
 use atoll_proto::internal::index::{self, CANDIDATES_PATH, TERM_STATISTICS_PATH};
-use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse};
+use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse, PERMANENT_FAILURE_CODE};
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
 use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
+use atoll_proto::internal::sql_access::{SQL_ACCESS_PATH, SqlAccessAck};
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -53,6 +58,8 @@ pub struct AgentApiState {
     pub worker: Arc<WorkerContext>,
     /// Applies the desired state to PostgreSQL.
     pub applier: Arc<SchemaApplier>,
+    /// Applies the SQL logins to PostgreSQL.
+    pub access: Arc<AccessReconciler>,
     /// Executes this worker's steps of shard moves.
     pub mover: Arc<MoveExecutor>,
     /// The worker's failover logic. `None` for an external server.
@@ -61,6 +68,8 @@ pub struct AgentApiState {
     pub drift: Arc<DriftMonitor>,
     /// Serves requests for candidates and term statistics.
     pub scanner: Arc<Scanner>,
+    /// Archives WAL and takes base backups. `None` without an `[archive]` section.
+    pub archiver: Option<Arc<Archiver>>,
 }
 
 /// Serves the API until `shutdown` completes, then waits for in-flight requests. Uses TLS if it is
@@ -82,6 +91,9 @@ pub async fn serve(
         .route(TERM_STATISTICS_PATH, post(count_terms))
         .route(ISSUES_PATH, get(get_issues))
         .route(DESIRED_STATE_PATH, put(put_desired_state))
+        .route(SQL_ACCESS_PATH, put(put_sql_access))
+        .route(ARCHIVE_STATUS_PATH, get(get_archive_status))
+        .route(ARCHIVE_COMMAND_PATH, post(post_archive_command))
         .route(MOVE_PATH, put(put_move_command))
         .route(STATE_UPDATE_PATH, put(put_replication_state).get(get_member_report))
         .layer(from_fn_with_state(state.clone(), require_cluster_secret))
@@ -121,6 +133,7 @@ async fn get_status(State(state): State<AgentApiState>) -> Json<AgentStatus> {
     let indexes = &state.worker.indexes;
     Json(AgentStatus {
         member,
+        archive: state.archiver.as_ref().map(|archiver| archiver.status()),
         quantized_indexes: indexes.status(MemoryIndexKind::Quantized),
         text_indexes: indexes.status(MemoryIndexKind::Text),
         index_memory_limit_bytes: indexes.memory_limit_bytes(),
@@ -152,10 +165,10 @@ fn malformed_request(kind: &str) -> ProblemResponse {
     ProblemResponse(Problem::new(ProblemCode::ValidationFailed, format!("the body is not a valid {kind} request")))
 }
 
-/// Checks the tables for manual changes, and returns the server's issues.
+/// Checks the tables for manual changes and blocking locks, and returns the server's issues.
 async fn get_issues(State(state): State<AgentApiState>) -> Json<Vec<ServerIssue>> {
-    state.drift.check_now().await;
-    Json(state.worker.status.issues.report())
+    let ((), locks) = tokio::join!(state.drift.check_now(), stats::table_locks::find(&state.worker));
+    Json([locks, state.worker.status.issues.report()].concat())
 }
 
 async fn put_desired_state(
@@ -165,6 +178,15 @@ async fn put_desired_state(
     let Json(desired) = body?;
     let ack = state.applier.apply(desired).await;
     ack.map(Json).map_err(|error| ProblemResponse(apply_problem(&error)))
+}
+
+async fn put_sql_access(
+    State(state): State<AgentApiState>,
+    body: Result<Json<DesiredState>, JsonRejection>,
+) -> Result<Json<SqlAccessAck>, ProblemResponse> {
+    let Json(desired) = body?;
+    let ack = state.access.apply(desired).await;
+    ack.map(Json).map_err(|error| ProblemResponse(Problem::new(ProblemCode::ShardUnavailable, error_chain(&error))))
 }
 
 /// Accepts the group's replication state from a coordinator, and returns the member's report.
@@ -216,11 +238,29 @@ async fn put_move_command(
     state.mover.execute(command).await.map(Json).map_err(|error| ProblemResponse(move_problem(&error)))
 }
 
+/// Reads the repository, and returns the archive's status.
+async fn get_archive_status(State(state): State<AgentApiState>) -> Result<Json<ArchiveStatus>, ProblemResponse> {
+    let archiver = state.archiver.ok_or(ArchiveError::NotConfigured)?;
+    Ok(Json(archiver.fresh_status().await?))
+}
+
+async fn post_archive_command(
+    State(state): State<AgentApiState>,
+    body: Result<Json<ArchiveCommand>, JsonRejection>,
+) -> Result<Json<ArchiveResponse>, ProblemResponse> {
+    let Json(command) = body?;
+    let archiver = state.archiver.ok_or(ArchiveError::NotConfigured)?;
+    Ok(Json(archiver.execute(command).await?))
+}
+
 async fn get_metrics(State(state): State<AgentApiState>) -> Response {
     let metrics = &state.worker.metrics;
     metrics.resident_bytes.set(MachineResources::process_memory_bytes().unwrap_or_default() as i64);
     metrics.open_fds.set(MachineResources::process_open_files().unwrap_or_default() as i64);
     crate::indexes::memory::update_gauges(metrics, &state.worker.indexes);
+    if let Some(archiver) = &state.archiver {
+        archiver.update_gauges();
+    }
     let text = metrics.render(&postgres_metrics::scrape_time_samples(&state.worker));
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
 }
@@ -260,18 +300,9 @@ fn apply_problem(error: &ApplyError) -> Problem {
         ApplyError::Stale { .. } => ProblemCode::StalePlan,
         ApplyError::MembershipMismatch { .. } => ProblemCode::Forbidden,
         ApplyError::NotReady { .. } | ApplyError::WrongDatabase { .. } => ProblemCode::ShardUnavailable,
-        ApplyError::Conflict { .. } => ProblemCode::AlreadyExists,
         ApplyError::Postgres { source } => postgres_problem_code(source),
     };
-    let detail = match error {
-        ApplyError::Conflict { source } => source.to_string(),
-        ApplyError::Stale { .. }
-        | ApplyError::MembershipMismatch { .. }
-        | ApplyError::WrongDatabase { .. }
-        | ApplyError::NotReady { .. }
-        | ApplyError::Postgres { .. } => error.to_string(),
-    };
-    Problem::new(code, detail)
+    Problem::new(code, error_chain(error))
 }
 
 fn move_problem(error: &MoveCommandError) -> Problem {
@@ -280,6 +311,8 @@ fn move_problem(error: &MoveCommandError) -> Problem {
         MoveCommandError::WrongCluster => ProblemCode::Forbidden,
         MoveCommandError::NotReady { .. } => ProblemCode::ShardUnavailable,
         MoveCommandError::Secret(_) => ProblemCode::Internal,
+        MoveCommandError::Impossible { .. } => PERMANENT_FAILURE_CODE,
+        MoveCommandError::Postgres { source } if source.is_permanent() => PERMANENT_FAILURE_CODE,
         MoveCommandError::Postgres { source } => postgres_problem_code(source),
     };
     // The leader shows this detail to operators, so it includes the error's causes.
@@ -312,6 +345,14 @@ impl From<ScanError> for ProblemResponse {
             ScanError::Timeout => ProblemCode::DeadlineExceeded,
             ScanError::InvalidQuery(_) => ProblemCode::ValidationFailed,
         };
+        Self(Problem::new(code, error_chain(&error)))
+    }
+}
+
+impl From<ArchiveError> for ProblemResponse {
+    fn from(error: ArchiveError) -> Self {
+        let is_permanent = matches!(error, ArchiveError::NotConfigured | ArchiveError::NoBaseBackup);
+        let code = if is_permanent { ProblemCode::ValidationFailed } else { ProblemCode::ShardUnavailable };
         Self(Problem::new(code, error_chain(&error)))
     }
 }

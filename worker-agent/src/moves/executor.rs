@@ -86,9 +86,12 @@ pub enum MoveCommandError {
     Stale { id: MoveId },
     #[error("this worker belongs to another cluster or has not joined one yet")]
     WrongCluster,
-    /// The server is unavailable, or a precondition of the command does not hold.
+    /// The server is unavailable, or a precondition of the command does not hold yet.
     #[error("not ready: {reason}")]
     NotReady { reason: String },
+    /// A precondition of the move does not hold, and a retry cannot change that.
+    #[error("{reason}")]
+    Impossible { reason: String },
     #[error("failed to read the cluster's PostgreSQL password")]
     Secret(#[from] SecretError),
     #[error("a move step failed in PostgreSQL")]
@@ -141,7 +144,9 @@ impl MoveExecutor {
         let wait_reason = match result {
             Ok(response) => response.wait_reason.clone(),
             Err(MoveCommandError::Stale { .. } | MoveCommandError::WrongCluster) => return,
-            Err(MoveCommandError::NotReady { reason }) => Some(reason.clone()),
+            Err(MoveCommandError::NotReady { reason } | MoveCommandError::Impossible { reason }) => {
+                Some(reason.clone())
+            }
             Err(error @ (MoveCommandError::Secret(_) | MoveCommandError::Postgres { .. })) => {
                 Some(format!("the last attempt failed: {}", error_chain(error)))
             }
@@ -242,6 +247,12 @@ impl MoveExecutor {
                 reason: "the agent has not received a desired state yet".to_owned(),
             });
         };
+        // A restore must find a move in the stored catalog if it finds the move's retired schemas.
+        let started_at = CatalogVersion(command.spec.id.0);
+        if command.operation == MoveOperation::CreatePublication && self.applier.lacks_catalog_copy(started_at) {
+            let reason = "the source has not stored a catalog that contains the move yet".to_owned();
+            return Err(MoveCommandError::NotReady { reason });
+        }
         // The fencing token of a finished move is deleted from `atoll.moves`, so only the desired
         // state can reject that move's delayed commands.
         if desired.catalog_version >= command.phase_version && desired.is_move_finished(command.spec.id) {

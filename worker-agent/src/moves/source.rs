@@ -16,7 +16,9 @@ use crate::moves::sql::{checksum, copies, publication, schemas};
 use crate::postgres::connect::PgError;
 use crate::postgres::move_slots;
 use crate::postgres::session::PgSession;
-use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse};
+use crate::schema::sql::foreign_objects;
+use atoll_proto::Distribution;
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec};
 use std::time::Duration;
 
 /// Executes a source-side command. Rejects any other command.
@@ -31,16 +33,7 @@ pub(super) async fn execute(
     resources.snapshot_exporter = None;
     match command.operation {
         MoveOperation::CreatePublication => {
-            let unmanaged = publication::unmanaged_objects(session, spec).await?;
-            if !unmanaged.is_empty() {
-                let reason = format!(
-                    "the move would lose objects on the source that the catalog does not manage: {}. Move \
-                     such tables to another schema. Drop the other objects, and recreate them on the target \
-                     afterwards",
-                    unmanaged.join(", ")
-                );
-                return Err(MoveCommandError::NotReady { reason });
-            }
+            check_no_foreign_objects(executor, session, spec).await?;
             if sql::is_routed(spec) {
                 markers::start(session, spec).await?;
                 resources.connections.preconnect(&executor.worker, spec).await;
@@ -103,6 +96,39 @@ pub(super) async fn execute(
             Err(MoveCommandError::NotReady { reason: "the command is not a source operation".to_owned() })
         }
     }
+}
+
+/// Fails if a source has objects that the move would not copy.
+async fn check_no_foreign_objects(
+    executor: &MoveExecutor,
+    session: &PgSession,
+    spec: &MoveSpec,
+) -> Result<(), MoveCommandError> {
+    // Read the desired state first. A drop that it includes has then been attempted.
+    let desired = executor.applier.current().borrow().clone();
+    let found = publication::unmanaged_objects(session, spec).await?;
+    let objects = foreign_objects::describe(&found);
+    if objects.is_empty() {
+        return Ok(());
+    }
+    let reason = format!(
+        "the move would lose objects on the source that the catalog does not manage: {objects}. Move such tables to \
+         another schema. Drop the other objects, and recreate them on the target afterwards"
+    );
+    // The objects may be the tables of a collection whose drop has not reached this agent yet.
+    let awaits_drop = desired.iter().flat_map(|desired| &desired.collections).any(|collection| {
+        collection.settings.distribution == Distribution::Hash
+            && spec.collections.iter().all(|moved| moved.id != collection.id)
+    });
+    // The agent retries a drop that is blocked.
+    let is_dropping = desired.iter().flat_map(|desired| &desired.dropping).any(|collection| {
+        collection.settings.distribution == Distribution::Hash
+            && found.iter().any(|object| object.is_table(collection.name.as_str()))
+    });
+    if awaits_drop || is_dropping {
+        return Err(MoveCommandError::NotReady { reason });
+    }
+    Err(MoveCommandError::Impossible { reason })
 }
 
 /// Converts a lock timeout into a pending response with `wait_reason`, so that the leader retries.

@@ -58,7 +58,7 @@ impl SubscriptionHealth {
             return Err(MoveCommandError::NotReady { reason: reason.to_owned() });
         }
         let stall_message = "the target's PostgreSQL server receives nothing from the source; \
-             check that it can connect to the source";
+             check that it can connect to the source, and that the source still has the move's replication slot";
         Ok((errors > 0)
             .then_some(error_message)
             .or_else(|| (stalled_for > STALL_WARNING_THRESHOLD).then(|| stall_message.to_owned())))

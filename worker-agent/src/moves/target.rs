@@ -66,7 +66,7 @@ pub(super) async fn execute(
             Ok(MoveResponse { checksums: Some(checksums), ..MoveResponse::done() })
         }
         MoveOperation::CreateSubscription => {
-            let no_source = || MoveCommandError::NotReady { reason: "the source's group was removed".to_owned() };
+            let no_source = || MoveCommandError::Impossible { reason: "the source's group was removed".to_owned() };
             let source = spec.source_addresses.values().next().ok_or_else(no_source)?;
             let (password, ca_file) = (executor.read_password()?, &executor.ca_file);
             let rate = worker.config.moves.copy_bytes_per_second();
@@ -272,5 +272,5 @@ async fn build_indexes(
 
 async fn subscription_status(session: &PgSession, spec: &MoveSpec) -> Result<SubscriptionStatus, MoveCommandError> {
     let status = subscription::status(session, spec).await?;
-    status.ok_or_else(|| MoveCommandError::NotReady { reason: "the move's subscription does not exist".to_owned() })
+    status.ok_or_else(|| MoveCommandError::Impossible { reason: "the move's subscription does not exist".to_owned() })
 }

@@ -25,16 +25,19 @@ pub struct AppliedVersionRow {
     pub begun: CatalogVersion,
     /// The newest version that was applied in full, if any.
     pub applied: Option<CatalogVersion>,
+    /// The collections created up to this version have had all their tables, so a missing one is lost.
+    pub created_through: CatalogVersion,
 }
 
 /// Reads the row. Returns `None` before the first desired state.
 pub async fn read(session: &PgSession) -> Result<Option<AppliedVersionRow>, PgError> {
-    let statement = "select cluster_id, begun, applied from atoll.applied";
+    let statement = "select cluster_id, begun, applied, created_through from atoll.applied";
     let row = session.query_opt("read the applied version", statement, &[]).await?;
     Ok(row.map(|row| AppliedVersionRow {
         cluster_id: row.get(0),
         begun: CatalogVersion(from_bigint(row.get(1))),
         applied: row.get::<_, Option<i64>>(2).map(from_bigint).map(CatalogVersion),
+        created_through: CatalogVersion(from_bigint(row.get(3))),
     }))
 }
 
@@ -45,6 +48,13 @@ pub async fn begin(session: &PgSession, cluster_id: &str, version: CatalogVersio
     session
         .execute("record the catalog version being applied", statement, &[&cluster_id, &to_bigint(version.0)])
         .await?;
+    Ok(())
+}
+
+/// Records [`AppliedVersionRow::created_through`].
+pub async fn set_created_through(session: &PgSession, version: CatalogVersion) -> Result<(), PgError> {
+    let statement = "update atoll.applied set created_through = $1 where created_through <> $1";
+    session.execute("record the collections that have their tables", statement, &[&to_bigint(version.0)]).await?;
     Ok(())
 }
 

@@ -49,11 +49,20 @@ pub enum PgError {
     #[error("the PostgreSQL user lacks the privilege to {operation}")]
     PermissionDenied { operation: String, source: tokio_postgres::Error },
     /// A move's replication slot was lost, together with changes that the target has not received.
-    #[error("the move's replication slot was lost: the source failed over or exceeded `max_slot_wal_keep_size`")]
+    #[error(
+        "the move's replication slot was lost: the source failed over or exceeded `max_slot_wal_keep_size`, or \
+         Patroni dropped the slot because `ignore_slots` does not match it"
+    )]
     SlotLost,
-    /// The state of a source or a copy does not let a resharding job continue.
+    /// The state of a source or a copy does not let a resharding job continue yet.
     #[error("{reason}")]
     CopyBlocked { reason: String },
+    /// The state of a source or a copy does not let a move continue, and a retry cannot change that.
+    #[error("{reason}")]
+    CopyFailed { reason: String },
+    /// Other transactions hold locks on a table that the statement needs exclusively.
+    #[error("PostgreSQL could not {operation}: the table is locked by {holders}")]
+    Locked { operation: String, holders: String },
     /// The server returned any other error.
     #[error("PostgreSQL could not {operation}")]
     Rejected { operation: String, source: tokio_postgres::Error },
@@ -109,8 +118,14 @@ impl PgError {
 
     /// Returns true if a lock was not granted in time.
     pub fn is_lock_timeout(&self) -> bool {
-        let Self::Rejected { source, .. } = self else { return false };
+        let Self::Rejected { source, .. } = self else { return matches!(self, Self::Locked { .. }) };
         source.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)
+    }
+
+    /// Returns true if other objects depend on the object to drop.
+    pub fn has_dependent_objects(&self) -> bool {
+        let Self::Rejected { source, .. } = self else { return false };
+        source.code() == Some(&SqlState::DEPENDENT_OBJECTS_STILL_EXIST)
     }
 
     /// Returns true if `statement_timeout` or another session cancelled the statement.
@@ -145,6 +160,13 @@ impl PgError {
     pub fn is_starting_or_stopping(&self) -> bool {
         let Self::Rejected { source, .. } = self else { return false };
         source.code() == Some(&SqlState::CANNOT_CONNECT_NOW)
+    }
+
+    /// Returns PostgreSQL's message if it rejected a connection because of a connection limit.
+    pub fn connection_limit_message(&self) -> Option<&str> {
+        let Self::Rejected { source, .. } = self else { return None };
+        let error = source.as_db_error()?;
+        (*error.code() == SqlState::TOO_MANY_CONNECTIONS).then_some(error.message())
     }
 
     /// Returns true if password authentication failed.

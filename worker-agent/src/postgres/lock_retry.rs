@@ -2,7 +2,8 @@
 //!
 //! A waiting request for an exclusive lock blocks every statement that queues behind it. Each
 //! attempt but the last therefore uses a short `lock_timeout`, with exponential backoff between
-//! attempts.
+//! attempts. The attempts end early if an old transaction holds the lock, because such a wait would
+//! delay all other schema changes, and probably fail.
 
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
@@ -21,6 +22,8 @@ const SHORT_ATTEMPTS: u32 = 5;
 const ATTEMPTS_BEFORE_CANCEL: u32 = 2;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(1_600);
+/// The most lock holders that an error names.
+const MAX_LISTED_BLOCKERS: usize = 3;
 
 /// Selects the sessions to cancel when a table stays locked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,8 +42,9 @@ pub enum CancelPolicy {
 ///
 /// # Errors
 ///
-/// Fails if the last attempt is still blocked, or on any error other than a lock timeout or a
-/// transient conflict.
+/// Fails with [`PgError::Locked`] if the last attempt is still blocked. Unless the policy is
+/// [`CancelPolicy::Never`], it does so as soon as a holder that the policy spares is 2 seconds old.
+/// Also fails on any error other than a lock timeout or a transient conflict.
 pub async fn run(
     session: &PgSession,
     operation: &str,
@@ -53,6 +57,10 @@ pub async fn run(
     };
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     for attempts in 1..=SHORT_ATTEMPTS {
+        if cancel_policy != CancelPolicy::Never {
+            let blockers = list_blockers(session, table).await?;
+            check_unlocked(operation, blockers.iter().filter(|blocker| blocker.outlasts(cancel_policy)))?;
+        }
         match attempt(LOCK_TIMEOUT_MS).await {
             Err(error) if error.is_lock_timeout() || error.is_transient_conflict() => {}
             result => return result,
@@ -62,7 +70,52 @@ pub async fn run(
             cancel_blockers(session, table, cancel_policy).await?;
         }
     }
-    attempt(FINAL_LOCK_TIMEOUT_MS).await
+    let result = attempt(FINAL_LOCK_TIMEOUT_MS).await;
+    if result.as_ref().is_err_and(PgError::is_lock_timeout) {
+        check_unlocked(operation, list_blockers(session, table).await?.iter())?;
+    }
+    result
+}
+
+/// A transaction that holds a lock on a table.
+struct Blocker {
+    description: String,
+    is_old: bool,
+    is_agent: bool,
+    is_coordinator: bool,
+}
+
+impl Blocker {
+    /// Returns true if the transaction will probably outlast all attempts.
+    fn outlasts(&self, cancel_policy: CancelPolicy) -> bool {
+        let is_cancelled = match cancel_policy {
+            CancelPolicy::Never => false,
+            CancelPolicy::Agent => self.is_agent,
+            CancelPolicy::AgentAndCoordinators => self.is_agent || self.is_coordinator,
+        };
+        self.is_old && !is_cancelled
+    }
+}
+
+async fn list_blockers(session: &PgSession, table: &str) -> Result<Vec<Blocker>, PgError> {
+    let statement = include_str!("describe_blockers.sql");
+    let rows = session.query("list the sessions that block a table", statement, &[&table, &COORDINATOR_ROLE]).await?;
+    let blockers = rows.iter().map(|row| Blocker {
+        description: row.get("description"),
+        is_old: row.get("is_old"),
+        is_agent: row.get("is_agent"),
+        is_coordinator: row.get("is_coordinator"),
+    });
+    Ok(blockers.collect())
+}
+
+/// Fails with an error that names the first blockers, if there are any.
+fn check_unlocked<'a>(operation: &str, blockers: impl Iterator<Item = &'a Blocker>) -> Result<(), PgError> {
+    let holders: Vec<&str> = blockers.take(MAX_LISTED_BLOCKERS).map(|blocker| blocker.description.as_str()).collect();
+    match holders.is_empty() {
+        true => Ok(()),
+        false => Err(PgError::Locked { operation: operation.to_owned(), holders: holders.join(" and ") }),
+    }
 }
 
 async fn cancel_blockers(session: &PgSession, table: &str, cancel_policy: CancelPolicy) -> Result<(), PgError> {

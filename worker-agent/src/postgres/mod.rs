@@ -10,6 +10,7 @@ pub(crate) mod copy_pipe;
 pub mod lock_retry;
 pub mod move_slots;
 pub(crate) mod parameter;
+mod permanent;
 pub mod quoting;
 pub mod session;
 pub mod wal_position;

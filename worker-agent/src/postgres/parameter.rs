@@ -1,5 +1,6 @@
 //! Statement parameters whose PostgreSQL types are known at compile time.
 
+use std::time::SystemTime;
 use tokio_postgres::types::{PgLsn, ToSql, Type};
 
 /// A statement parameter that supplies its own PostgreSQL type.
@@ -25,6 +26,7 @@ parameters! {
     i64 => INT8,
     f64 => FLOAT8,
     PgLsn => PG_LSN,
+    SystemTime => TIMESTAMPTZ,
     &str => TEXT,
     String => TEXT,
     Option<&str> => TEXT,

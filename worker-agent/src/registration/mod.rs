@@ -138,13 +138,21 @@ impl WorkerRegistrar {
                 port: connect_options.port,
                 database: config.postgres.database.clone(),
             },
+            pooler: config.postgres.pooler_address(config.advertised_host(&connect_options.host)),
             server_info,
             capacity: config.capacity,
             incarnation: self.member.as_ref().map(|member| member.incarnation()),
             follows_primary: !config.postgres.endpoints.is_empty(),
+            archives: config.archive.is_some(),
         };
         Some(RegistrationRequest {
             cluster_id: self.worker.membership().map(|membership| membership.cluster_id),
+            // Coordinators omit the catalog for a version that is reported as applied.
+            applied_version: self
+                .worker
+                .status
+                .applied_version()
+                .filter(|applied| !self.applier.lacks_catalog_copy(*applied)),
             worker,
         })
     }
@@ -173,7 +181,7 @@ impl WorkerRegistrar {
 
     /// Persists the cluster membership, and starts applying the desired state.
     fn handle_response(&mut self, url: &str, response: RegistrationResponse) {
-        let RegistrationResponse { cluster_id, worker, group, desired } = response;
+        let RegistrationResponse { cluster_id, worker, group, desired, stanza } = response;
         if let Err(error) =
             self.worker.save_membership(ClusterMembership { cluster_id: cluster_id.clone(), worker, group })
         {
@@ -182,6 +190,9 @@ impl WorkerRegistrar {
         }
         if !self.has_registered || !self.last_logged_error.is_empty() {
             tracing::info!(coordinator = url, cluster_id, worker = worker.0, group = group.0, "registered");
+        }
+        if let Some(stanza) = stanza {
+            self.worker.stanza.get_or_init(|| stanza);
         }
         self.has_registered = true;
         self.last_logged_error.clear();

@@ -7,28 +7,32 @@
 //! A queued state is skipped if a newer one is also queued, or if the same version failed in the
 //! meantime. A running state that is superseded stops after its current schemas.
 //!
+//! A collection whose table cannot be changed is [blocked](super::blocked), and delays nothing else.
+//!
 //! A *desired state* lists a group's shards and collections as of one catalog version.
 
+pub use super::apply_error::ApplyError;
+use super::blocked::{TableFailure, blocked_collections, created_through};
+use super::execute::{ExecutionOutcome, STATEMENT_TIMEOUT, execute_plans};
 use crate::postgres::applied_version;
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
-use crate::schema::plan::{ProvisionPlan, SchemaPlan, TableConflict, plan};
+use crate::schema::plan::{ProvisionPlan, plan};
 use crate::schema::sql::existing::ExistingSchemas;
-use crate::schema::sql::{move_records, provision};
+use crate::schema::sql::{catalog_copy, move_records, provision};
 use crate::server::endpoints::claim;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::{ServerState, WorkerContext};
 use atoll_proto::api::admin::WorkerMode;
-use atoll_proto::internal::agent::{DesiredState, DesiredStateAck, shard_schema};
+use atoll_proto::internal::agent::{BlockedCollection, DesiredState, DesiredStateAck, shard_schema};
+use atoll_proto::internal::archive::CatalogCopy;
 use atoll_proto::{CatalogVersion, error_chain};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
-/// The number of schemas that are provisioned concurrently, each over its own connection.
-const MAX_CONNECTIONS: usize = 2;
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time that `pause` and `last_attempt` wait for a running apply.
 const APPLY_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 /// Backoff after a failed table rewrite, as a multiple of the attempt's duration (counted up to
@@ -45,6 +49,8 @@ pub struct SchemaApplier {
     pause_guard: Mutex<Weak<OwnedMutexGuard<ApplyState>>>,
     /// The catalog version of the most recent request.
     requested_version: AtomicU64,
+    /// The version of the server's copy of the catalog at the last attempt, or 0 if none is known.
+    stored_version: AtomicU64,
     current: watch::Sender<Option<Arc<DesiredState>>>,
 }
 
@@ -57,7 +63,8 @@ pub struct ApplyState {
     idle_connection: IdleConnection,
     last_success: Option<ApplySuccess>,
     last_failure: Option<ApplyFailure>,
-    rewrite_failure: Option<RewriteFailure>,
+    /// The recently failed rewrites, by table name.
+    rewrite_failures: BTreeMap<String, RewriteFailure>,
     /// True if tables may have become logged without the standbys' acknowledgement. `None` until
     /// the server has been checked.
     needs_standby_ack: Option<bool>,
@@ -83,12 +90,18 @@ struct ApplyFailure {
     error: Arc<ApplyError>,
 }
 
-/// A failed attempt that included table rewrites.
+/// A failed attempt to rewrite a collection's tables.
 #[derive(Debug)]
 struct RewriteFailure {
     /// Rewrites are deferred until this time.
     retry_at: Instant,
     error: String,
+}
+
+/// The result of provisioning all schemas.
+struct Provisioning {
+    schemas_changed: usize,
+    blocked: Vec<BlockedCollection>,
 }
 
 impl ApplyState {
@@ -99,44 +112,6 @@ impl ApplyState {
     }
 }
 
-/// An error from applying a desired state.
-#[derive(Debug, thiserror::Error)]
-pub enum ApplyError {
-    /// A newer desired state arrived first.
-    #[error("catalog version {requested} is stale: this server has already received version {newest}")]
-    Stale {
-        requested: CatalogVersion,
-        /// The newest version that was started or is queued.
-        newest: CatalogVersion,
-    },
-    /// The desired state is for another cluster or group.
-    #[error("this worker belongs to {ours}, but the desired state is for {theirs}")]
-    MembershipMismatch { ours: String, theirs: String },
-    /// The worker provisioned a database before, but this one has no record of it. Applying the
-    /// state would recreate the worker's shards empty.
-    #[error(
-        "database `{database}` has no Atoll data, but this worker has provisioned a database before: check \
-         `postgres.database` and the server's address, or restore the database; to continue with empty \
-         shards, set `provisioned` to false in the identity file and restart the agent"
-    )]
-    WrongDatabase { database: String },
-    /// A temporary condition: for example, the server is down, is a standby, or failed validation.
-    #[error("the server is not ready: {reason}")]
-    NotReady { reason: String },
-    /// A table conflicts with the desired state, or its change was deferred.
-    #[error("a table was left unchanged")]
-    Conflict {
-        /// The first conflict.
-        source: TableConflict,
-    },
-    /// A statement or the connection failed.
-    #[error("failed to apply the schema")]
-    Postgres {
-        #[from]
-        source: PgError,
-    },
-}
-
 impl SchemaApplier {
     pub fn new(worker: Arc<WorkerContext>) -> Self {
         Self {
@@ -144,6 +119,7 @@ impl SchemaApplier {
             state: Arc::default(),
             pause_guard: Mutex::default(),
             requested_version: AtomicU64::new(0),
+            stored_version: AtomicU64::new(0),
             current: watch::Sender::new(None),
         }
     }
@@ -194,6 +170,12 @@ impl SchemaApplier {
         self.state.try_lock().is_err()
     }
 
+    /// Returns true if the server archives its WAL, and is not known to store a copy of catalog
+    /// `version` or a later one.
+    pub fn lacks_catalog_copy(&self, version: CatalogVersion) -> bool {
+        self.worker.config.archive.is_some() && self.stored_version.load(Ordering::Relaxed) < version.0
+    }
+
     /// Applies `desired` to the server.
     ///
     /// The work runs in its own task, so it completes even if this future is dropped.
@@ -210,7 +192,9 @@ impl SchemaApplier {
         })
     }
 
-    async fn apply_serialized(&self, desired: DesiredState) -> Result<DesiredStateAck, Arc<ApplyError>> {
+    async fn apply_serialized(&self, mut desired: DesiredState) -> Result<DesiredStateAck, Arc<ApplyError>> {
+        // The copy is large, and must not make otherwise equal states differ.
+        let copy = desired.catalog.take();
         let (catalog_version, requested_at) = (desired.catalog_version.0, Instant::now());
         let is_member = self.check_membership(&desired).is_ok();
         if is_member {
@@ -221,11 +205,15 @@ impl SchemaApplier {
         if is_member && let Some(error) = state.failure_since(requested_at, desired.catalog_version) {
             return Err(error);
         }
-        let error = match self.reconcile(&desired, &mut state).await {
+        let error = match self.reconcile(&desired, copy.as_ref(), &mut state).await {
             Ok(ack) => {
-                self.worker.status.record_apply_success(ack.catalog_version);
+                self.worker.status.record_apply_success(&ack);
                 state.last_failure = None;
-                state.last_logged_error.clear();
+                let error = ack.blocked.iter().map(|blocked| blocked.reason.as_str()).collect::<Vec<_>>().join("; ");
+                if !error.is_empty() && state.last_logged_error != error {
+                    tracing::warn!(catalog_version, error, "desired state not applied to some collections");
+                }
+                state.last_logged_error = error;
                 state.was_disconnected = false;
                 return Ok(ack);
             }
@@ -255,10 +243,7 @@ impl SchemaApplier {
                 state.was_disconnected = true;
                 tracing::info!(catalog_version, error = message, "desired state not applied yet");
             }
-            ApplyError::MembershipMismatch { .. }
-            | ApplyError::WrongDatabase { .. }
-            | ApplyError::Conflict { .. }
-            | ApplyError::Postgres { .. } => {
+            ApplyError::MembershipMismatch { .. } | ApplyError::WrongDatabase { .. } | ApplyError::Postgres { .. } => {
                 if state.last_logged_error != message {
                     tracing::error!(catalog_version, error = message, "desired state not applied");
                     state.last_logged_error.clone_from(&message);
@@ -275,22 +260,27 @@ impl SchemaApplier {
     }
 
     /// Checks that `desired` is current and meant for this database, and then applies it.
-    async fn reconcile(&self, desired: &DesiredState, state: &mut ApplyState) -> Result<DesiredStateAck, ApplyError> {
+    async fn reconcile(
+        &self,
+        desired: &DesiredState,
+        copy: Option<&CatalogCopy>,
+        state: &mut ApplyState,
+    ) -> Result<DesiredStateAck, ApplyError> {
         self.check_membership(desired)?;
         let server_started_at_us =
             self.worker.server.check_ready().map_err(|reason| ApplyError::NotReady { reason })?;
         let success = ApplySuccess { catalog_version: desired.catalog_version, server_started_at_us };
-        if state.last_success == Some(success) {
-            return Ok(DesiredStateAck { catalog_version: desired.catalog_version });
+        if state.last_success == Some(success) && copy.is_none_or(|copy| !self.lacks_catalog_copy(copy.version)) {
+            return Ok(DesiredStateAck { catalog_version: desired.catalog_version, blocked: Vec::new() });
         }
         let requested_version = CatalogVersion(self.requested_version.load(Ordering::Relaxed));
         if desired.catalog_version < requested_version {
             return Err(ApplyError::Stale { requested: desired.catalog_version, newest: requested_version });
         }
         let session = state.idle_connection.take(&self.worker, STATEMENT_TIMEOUT).await?;
-        let mut completed = None;
+        let (mut completed, mut is_begun) = (CatalogVersion(0), false);
         if let Some(row) = applied_version::read(&session).await? {
-            completed = row.applied.filter(|applied| *applied == row.begun);
+            completed = row.created_through;
             if row.cluster_id != desired.cluster_id {
                 return Err(ApplyError::MembershipMismatch {
                     ours: format!("cluster {}", row.cluster_id),
@@ -300,10 +290,18 @@ impl SchemaApplier {
             if desired.catalog_version < row.begun {
                 return Err(ApplyError::Stale { requested: desired.catalog_version, newest: row.begun });
             }
+            is_begun = desired.catalog_version == row.begun;
             // A previous agent process may have stopped at any point of an unfinished apply.
             state.needs_standby_ack.get_or_insert(row.applied != Some(row.begun));
         } else if self.worker.identity().provisioned {
             return Err(ApplyError::WrongDatabase { database: self.worker.config.postgres.database.clone() });
+        }
+        if self.worker.config.archive.is_some() {
+            self.stored_version.store(catalog_copy::store(&session, copy).await?.0, Ordering::Relaxed);
+        }
+        // The WAL must contain a catalog version before its changes. The next registration fetches it.
+        if !is_begun && self.lacks_catalog_copy(desired.catalog_version) {
+            return Err(ApplyError::NotReady { reason: "the desired state lacks the catalog to archive".to_owned() });
         }
         state.last_success = None;
         applied_version::begin(&session, &desired.cluster_id, desired.catalog_version).await?;
@@ -316,31 +314,38 @@ impl SchemaApplier {
         let result = self.provision_schemas(&session, desired, completed, state).await;
         // Publish the state even on failure, so that one persistently failing step does not block
         // background tasks. A repeated failure of the same state does not notify them again.
-        if result.is_ok() || self.current.borrow().as_deref() != Some(desired) {
+        let is_complete = result.as_ref().is_ok_and(|provisioning| provisioning.blocked.is_empty());
+        if is_complete || self.current.borrow().as_deref() != Some(desired) {
             self.current.send_replace(Some(Arc::new(desired.clone())));
         }
         self.worker.indexes.request_refresh();
-        let changed = result?;
-        applied_version::finish(&session, desired.catalog_version).await?;
+        let Provisioning { schemas_changed, blocked } = result?;
+        let ack = DesiredStateAck { catalog_version: desired.catalog_version, blocked };
+        applied_version::set_created_through(&session, created_through(&ack, desired, completed)).await?;
+        if is_complete {
+            applied_version::finish(&session, desired.catalog_version).await?;
+        }
         move_records::delete_finished(&session, &desired.moves, desired.catalog_version).await?;
         move_records::drop_finished_tables(&session, desired).await?;
         state.idle_connection.store(session);
         self.worker.status.retain_moves(&desired.moves);
-        state.last_success = Some(success);
-        tracing::info!(catalog_version = desired.catalog_version.0, schemas_changed = changed, "desired state applied");
-        Ok(DesiredStateAck { catalog_version: desired.catalog_version })
+        if is_complete {
+            state.last_success = Some(success);
+            tracing::info!(catalog_version = desired.catalog_version.0, schemas_changed, "desired state applied");
+        }
+        Ok(ack)
     }
 
-    /// Executes every step that is possible, and returns the number of schemas that needed changes.
+    /// Executes every step that is possible.
     ///
-    /// `completed` is the previous catalog version, if it was applied in full.
+    /// `completed` is a catalog version whose collections have all had their tables.
     async fn provision_schemas(
         &self,
         session: &PgSession,
         desired: &DesiredState,
-        completed: Option<CatalogVersion>,
-        ApplyState { rewrite_failure, needs_standby_ack, .. }: &mut ApplyState,
-    ) -> Result<usize, ApplyError> {
+        completed: CatalogVersion,
+        ApplyState { rewrite_failures, needs_standby_ack, .. }: &mut ApplyState,
+    ) -> Result<Provisioning, ApplyError> {
         provision::terminate_orphaned_steps(session).await?;
         let mut effective = desired.clone();
         // A move retires a schema by renaming it. Its shard belongs, or will belong, to another
@@ -351,43 +356,49 @@ impl SchemaApplier {
         let retired = move_records::retired_schemas(session).await?;
         effective.shards.retain(|shard| !retired.contains(&shard_schema(shard.shard, shard.generation)));
         let mut plan = plan(&effective, &existing);
-        if let Some(completed) = completed {
-            plan.mark_lost_tables(&effective, &existing, completed);
-        }
+        plan.mark_lost_tables(&effective, &existing, completed);
         let started_at = Instant::now();
-        if let Some(failure) = rewrite_failure.as_ref().filter(|failure| started_at < failure.retry_at) {
-            plan.defer_rewrites(&failure.error);
+        rewrite_failures.retain(|_, failure| started_at < failure.retry_at);
+        for (table, failure) in rewrite_failures.iter() {
+            plan.defer_rewrites(table, &failure.error);
         }
-        let rewrites = plan.has_rewrites();
+        let rewritten = plan.rewritten_tables();
         let needs_standby_ack = needs_standby_ack.get_or_insert(false);
         *needs_standby_ack |= plan.makes_durable();
         let ProvisionPlan { schemas: plans, conflicts } = plan;
-        let changed = plans.len();
+        let schemas_changed = plans.len();
         let result =
             execute_plans(&self.worker.connect_options(), plans, desired.catalog_version, &self.requested_version)
                 .await;
-        if rewrites && let Err(error) = &result {
-            let retry_at = Instant::now() + started_at.elapsed().min(STATEMENT_TIMEOUT) * REWRITE_BACKOFF_FACTOR;
-            *rewrite_failure = Some(RewriteFailure { retry_at, error: error_chain(error) });
+        let retry_at = Instant::now() + started_at.elapsed().min(STATEMENT_TIMEOUT) * REWRITE_BACKOFF_FACTOR;
+        for table in rewritten {
+            let error = match &result {
+                Ok(outcome) => outcome.failures.iter().find(|failed| failed.table == table).map(|f| f.reason.clone()),
+                Err(error) => Some(error_chain(error)),
+            };
+            rewrite_failures.extend(error.map(|error| (table, RewriteFailure { retry_at, error })));
         }
-        if !result? {
+        let ExecutionOutcome { is_superseded, mut failures } = result?;
+        if is_superseded {
             let newest = CatalogVersion(self.requested_version.load(Ordering::Relaxed));
             return Err(ApplyError::Stale { requested: desired.catalog_version, newest });
         }
-        if let Some(source) = conflicts.into_iter().next() {
-            return Err(ApplyError::Conflict { source });
+        for conflict in conflicts {
+            failures.push(TableFailure { table: conflict.table().to_owned(), reason: conflict.to_string() });
         }
+        let blocked = blocked_collections(desired, &failures);
+        let has_dropped = desired.dropping.iter().any(|dropped| blocked.iter().all(|other| other.id != dropped.id));
         // The catalog forgets a drop once this state is acknowledged, so a standby promoted without
         // the drop would bring the table back. A standby without the rows of a newly logged table
         // would serve it empty.
-        if (*needs_standby_ack || !desired.dropping.is_empty())
+        if (*needs_standby_ack || has_dropped)
             && !applied_version::wait_for_standbys(&self.worker.connect_options(), session).await?
         {
             let reason = "too few standbys have acknowledged a dropped table or a durability change".to_owned();
             return Err(ApplyError::NotReady { reason });
         }
         *needs_standby_ack = false;
-        Ok(changed)
+        Ok(Provisioning { schemas_changed, blocked })
     }
 
     /// Marks an external server's data as this worker's, now that the catalog has accepted it. The
@@ -417,44 +428,6 @@ impl SchemaApplier {
         }
         Ok(())
     }
-}
-
-/// Executes the plans, up to `MAX_CONNECTIONS` at a time. A failed plan does not stop the others,
-/// and the first error is returned.
-///
-/// Returns false if plans were skipped because a version newer than `version` was requested. Those
-/// plans might rewrite tables that the newer version leaves unchanged.
-async fn execute_plans(
-    connect_options: &ConnectOptions,
-    plans: Vec<SchemaPlan>,
-    version: CatalogVersion,
-    requested_version: &AtomicU64,
-) -> Result<bool, PgError> {
-    let queue = std::sync::Mutex::new(plans.into_iter());
-    let next = || {
-        let is_newest = version.0 >= requested_version.load(Ordering::Relaxed);
-        if is_newest { queue.lock().expect("the plan queue's lock is never poisoned").next() } else { None }
-    };
-    let tasks = (0..MAX_CONNECTIONS).map(|_| async {
-        let mut first_error = None;
-        let Some(mut plan) = next() else {
-            return Ok(());
-        };
-        let session = connect_options.connect(STATEMENT_TIMEOUT).await?;
-        loop {
-            match provision::execute_plan(&session, &plan).await {
-                Ok(()) => {}
-                Err(error) if error.is_connection_unusable() => return Err(error),
-                Err(error) => first_error = first_error.or(Some(error)),
-            }
-            match next() {
-                Some(next_plan) => plan = next_plan,
-                None => return first_error.map_or(Ok(()), Err),
-            }
-        }
-    });
-    futures::future::join_all(tasks).await.into_iter().collect::<Result<(), PgError>>()?;
-    Ok(queue.into_inner().expect("the plan queue's lock is never poisoned").next().is_none())
 }
 
 /// Returns true if [`ApplyError::NotReady`] belongs in the status, where `atoll doctor` reports it

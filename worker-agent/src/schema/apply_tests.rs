@@ -1,6 +1,8 @@
 //! Tests of how concurrent requests to apply a desired state interact.
 
 use super::*;
+use crate::postgres::connect::ConnectOptions;
+use crate::schema::plan::SchemaPlan;
 use atoll_common::PostgresTls;
 
 /// Returns options for a port that no server listens on.
@@ -48,6 +50,6 @@ async fn plans_are_skipped_once_newer_version_is_requested() {
         execute_plans(&unreachable_server(), plans, CatalogVersion(5), &requested_version).await
     };
     assert!(execute(vec![plan.clone()], 5).await.is_err(), "the plan should start and fail to connect");
-    assert!(matches!(execute(vec![plan], 6).await, Ok(false)));
-    assert!(matches!(execute(Vec::new(), 6).await, Ok(true)), "no plans were skipped");
+    assert!(execute(vec![plan], 6).await.is_ok_and(|outcome| outcome.is_superseded));
+    assert!(execute(Vec::new(), 6).await.is_ok_and(|outcome| !outcome.is_superseded), "no plans were skipped");
 }

@@ -5,19 +5,22 @@
 
 use crate::postgres::connect::PgError;
 use crate::schema::apply::SchemaApplier;
-use crate::schema::sql::expired_rows;
+use crate::schema::sql::expired_rows::{self, ExpiryCursors};
+use crate::state::memory_index::MemoryIndexKind;
 use crate::state::worker::WorkerContext;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
-use atoll_proto::internal::agent::{DesiredState, REFERENCE_SCHEMA};
+use atoll_proto::internal::agent::{DesiredCollection, DesiredState, REFERENCE_SCHEMA};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
-/// The delay after a round that may have left expired rows. Without it, a table whose rows expire
-/// faster than the regular rounds delete them would grow indefinitely.
+/// The delay after a round that deleted at least a batch of rows. Reads must skip expired rows, so
+/// a busy table must not accumulate them for a whole interval.
 const BACKLOG_DELAY: Duration = Duration::from_secs(1);
+/// Interval for scanning each index from its start, which finds the rows that a cursor has skipped.
+const CURSOR_RESET_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the shard schemas in `desired`, plus the schema of the reference (unsharded)
@@ -32,6 +35,7 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
     let current = applier.current();
     let mut delay = EXPIRY_INTERVAL;
     let mut failures = FailureStreak::default();
+    let (mut cursors, mut reset_at) = (ExpiryCursors::default(), Instant::now());
     loop {
         tokio::select! {
             _ = tokio::time::sleep(delay) => delay = EXPIRY_INTERVAL,
@@ -44,12 +48,15 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
         if worker.server.check_ready().is_err() {
             continue;
         }
-        match expire_once(&worker, &desired).await {
+        if reset_at.elapsed() >= CURSOR_RESET_INTERVAL {
+            (cursors, reset_at) = (ExpiryCursors::default(), Instant::now());
+        }
+        match expire_once(&worker, &desired, &mut cursors).await {
             Ok(0) => failures.reset(),
             Ok(rows) => {
                 failures.reset();
                 tracing::debug!(rows, "deleted expired rows");
-                if rows >= expired_rows::MAX_ROWS_PER_ROUND {
+                if rows >= expired_rows::BATCH_ROWS {
                     delay = BACKLOG_DELAY;
                 }
             }
@@ -63,7 +70,18 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
     }
 }
 
-async fn expire_once(worker: &WorkerContext, desired: &DesiredState) -> Result<u64, PgError> {
+async fn expire_once(
+    worker: &WorkerContext,
+    desired: &DesiredState,
+    cursors: &mut ExpiryCursors,
+) -> Result<u64, PgError> {
     let session = worker.connect_options().connect(STATEMENT_TIMEOUT).await?;
-    expired_rows::delete_expired(&session, &served_schemas(desired)).await
+    expired_rows::delete_expired(&session, &served_schemas(desired), &unindexed_collections(desired), cursors).await
+}
+
+/// Returns the names of the collections that have no in-memory index.
+fn unindexed_collections(desired: &DesiredState) -> Vec<&str> {
+    let is_unindexed =
+        |collection: &&DesiredCollection| MemoryIndexKind::ALL.iter().all(|kind| kind.definition(collection).is_none());
+    desired.collections.iter().filter(is_unindexed).map(|collection| collection.name.as_str()).collect()
 }

@@ -1,10 +1,14 @@
 //! Keeps Atoll's schemas and tables in the desired state.
 //!
 //! [`plan`] computes the missing steps and [`apply`] executes them. [`drift`] detects manual
-//! changes, and [`expiry`] deletes expired rows.
+//! changes, and [`expiry`] deletes expired rows. [`access`] gives SQL logins their privileges.
 
+pub mod access;
 pub mod apply;
+mod apply_error;
+pub mod blocked;
 pub mod drift;
+mod execute;
 pub mod expiry;
 pub mod plan;
 pub mod sql;

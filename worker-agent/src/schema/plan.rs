@@ -13,7 +13,7 @@ use atoll_proto::internal::agent::{
     DesiredCollection, DesiredState, IDEMPOTENCY_TABLE, REFERENCE_SCHEMA, shard_schema,
 };
 use atoll_proto::{CatalogVersion, CollectionId, CollectionName, Distribution, Generation};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The steps that a server needs, and the conflicts that prevent other steps.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -25,11 +25,12 @@ pub struct ProvisionPlan {
 }
 
 impl ProvisionPlan {
-    /// Returns true if a step rewrites a table and its indexes, which blocks all access to the
-    /// table.
-    pub fn has_rewrites(&self) -> bool {
-        let mut steps = self.schemas.iter().flat_map(|schema| &schema.steps);
-        steps.any(|step| matches!(step, SchemaStep::SetDurability { .. }))
+    /// Returns the names of the tables that a step rewrites with their indexes, which blocks all
+    /// access to them.
+    pub fn rewritten_tables(&self) -> BTreeSet<String> {
+        let steps = self.schemas.iter().flat_map(|schema| &schema.steps);
+        let rewrites = steps.filter(|step| matches!(step, SchemaStep::SetDurability { .. }));
+        rewrites.map(|step| step.table().to_owned()).collect()
     }
 
     /// Returns true if a step makes an unlogged table logged, so that its rows must reach the
@@ -40,8 +41,8 @@ impl ProvisionPlan {
     }
 
     /// Marks each shard that gets an empty table in place of one that was dropped manually, so that
-    /// the loss is still reported afterwards. `completed` is the last catalog version that was
-    /// applied in full.
+    /// the loss is still reported afterwards. `completed` is a catalog version whose collections
+    /// have all had their tables.
     pub fn mark_lost_tables(&mut self, desired: &DesiredState, existing: &ExistingSchemas, completed: CatalogVersion) {
         // If no shard schema exists yet, this is the initial placement, which creates them all.
         if !desired.shard_schemas().iter().any(|schema| existing.schemas.contains_key(schema)) {
@@ -64,11 +65,14 @@ impl ProvisionPlan {
         }
     }
 
-    /// Replaces each table rewrite with a conflict. `failure` is the error of the previous attempt.
-    pub fn defer_rewrites(&mut self, failure: &str) {
+    /// Replaces each rewrite of `table` with a conflict. `failure` is the previous attempt's error.
+    pub fn defer_rewrites(&mut self, table: &str, failure: &str) {
         for SchemaPlan { schema, steps } in &mut self.schemas {
             steps.retain(|step| {
                 let SchemaStep::SetDurability { collection, .. } = step else { return true };
+                if collection.as_str() != table {
+                    return true;
+                }
                 let (schema, collection, failure) = (schema.clone(), collection.clone(), failure.to_owned());
                 self.conflicts.push(TableConflict::RewriteDeferred { schema, collection, failure });
                 false
@@ -154,6 +158,17 @@ pub enum TableConflict {
         /// The error of the failed attempt.
         failure: String,
     },
+}
+
+impl TableConflict {
+    /// Returns the name of the affected table.
+    pub fn table(&self) -> &str {
+        match self {
+            Self::OtherCollection { collection, .. }
+            | Self::MissingComment { collection, .. }
+            | Self::RewriteDeferred { collection, .. } => collection.as_str(),
+        }
+    }
 }
 
 /// Plans the steps for each schema that differs from the desired state. Schemas of shards that the
@@ -281,6 +296,8 @@ mod tests {
             collections,
             dropping,
             moves: Vec::new(),
+            catalog: None,
+            sql_logins: BTreeMap::new(),
         }
     }
 
@@ -380,15 +397,16 @@ mod tests {
         ephemeral.settings.durability = Durability::Ephemeral;
         let server = existing(vec![table(7, "a")]);
         let mut mixed = plan(&desired(vec![ephemeral.clone(), collection(8, "b")], Vec::new()), &server);
-        assert!(mixed.has_rewrites());
-        mixed.defer_rewrites("no space left");
-        assert!(!mixed.has_rewrites());
+        mixed.defer_rewrites("other", "no space left");
+        assert!(mixed.rewritten_tables().contains("a"), "only the table that failed is deferred");
+        mixed.defer_rewrites("a", "no space left");
+        assert!(mixed.rewritten_tables().is_empty());
         assert_eq!(mixed.schemas[0].steps, [SchemaStep::CreateTable(collection(8, "b"))]);
         assert!(
             matches!(&mixed.conflicts[..], [TableConflict::RewriteDeferred { failure, .. }] if failure == "no space left")
         );
         let mut rewrite_only = plan(&desired(vec![ephemeral], Vec::new()), &server);
-        rewrite_only.defer_rewrites("no space left");
+        rewrite_only.defer_rewrites("a", "no space left");
         assert_eq!((rewrite_only.schemas, rewrite_only.conflicts.len()), (Vec::new(), 1));
     }
 

@@ -4,6 +4,7 @@ create table if not exists atoll.applied (
     cluster_id text not null,
     begun bigint not null,
     applied bigint,
+    created_through bigint not null default 0,
     changed_at timestamptz not null default now()
 );
 create table if not exists atoll.moves (
@@ -33,6 +34,7 @@ create table if not exists atoll.deleted_rows (
     deleted_at timestamptz not null default now()
 );
 create index if not exists deleted_rows_written on atoll.deleted_rows (table_oid, written);
+create index if not exists deleted_rows_deleted_at on atoll.deleted_rows (deleted_at);
 comment on table atoll.deleted_rows is 'keys of recently deleted entries, which agents remove from their indexes';
 
 create or replace function atoll.set_written() returns trigger language plpgsql as $$
@@ -46,7 +48,8 @@ create or replace function atoll.record_deletes() returns trigger language plpgs
 begin
     if tg_level = 'ROW' then
         insert into atoll.deleted_rows (table_oid, namespace, key) values (tg_relid, old.namespace, old.key);
-    else
+    -- TTL expiry sets this if nothing would read the tombstones.
+    elsif current_setting('atoll.skip_tombstones', true) is distinct from 'true' then
         insert into atoll.deleted_rows (table_oid, namespace, key) select tg_relid, namespace, key from old_rows;
     end if;
     return null;

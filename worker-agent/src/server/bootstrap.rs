@@ -62,11 +62,26 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
     grant_extension_schema(&session).await?;
     grant_deleted_rows(&session).await?;
     disable_role_timeouts(&session).await?;
+    if options.maintenance_database.is_some() {
+        grant_reserved_connections(&session).await?;
+        // Coordinators bind their values. Other roles' statements can contain passwords or entries.
+        let statement = format!("alter role {COORDINATOR_ROLE} set log_min_duration_statement = '1s'");
+        session.run("enable the logging of slow statements", &statement).await?;
+    }
     // Only a managed server has a maintenance database, and only a replicated one has this role.
     if options.maintenance_database.is_some() && query_exists(&session, ROLE_EXISTS_SQL, REPLICA_ROLE).await? {
         grant_replication_access(&session, &options.database, password).await?;
     }
     Ok(())
+}
+
+/// Creates the tables that only an archiving server needs.
+pub async fn ensure_archive_tables(options: &ConnectOptions) -> Result<(), PgError> {
+    let session = options.connect(STATEMENT_TIMEOUT).await?;
+    if query_exists(&session, "select to_regclass($1) is not null", "atoll.catalog").await? {
+        return Ok(());
+    }
+    session.run("create the tables for archiving", include_str!("archive_tables.sql")).await
 }
 
 /// Creates the role that standbys use for streaming, base backups and `pg_rewind`. Also lets
@@ -124,29 +139,25 @@ async fn ensure_extension(session: &PgSession) -> Result<(), PgError> {
 ///
 /// Attributes that are already correct are omitted, because specifying `nosuperuser` requires a
 /// superuser even if nothing changes. The password cannot be read back, so it is always set.
+/// `BYPASSRLS` is left alone, because the policies of SQL logins require it.
 async fn ensure_role(session: &PgSession, role: &str, extra_attribute: &str, password: &Secret) -> Result<(), PgError> {
-    let statement = "select rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolbypassrls, rolreplication
+    let statement = "select rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolreplication
                        from pg_roles where rolname = $1";
     let existing = session.query_opt("look up a role", statement, &[&role]).await?;
     let (verb, attributes) = match &existing {
         None => ("create", format!(" login{extra_attribute}")),
         Some(row) => {
-            let has_replication: bool = row.get(5);
+            let has_replication: bool = row.get(4);
             if !extra_attribute.is_empty() && !has_replication {
                 // A separate statement, because a user who cannot grant this attribute may still be
                 // able to set the password.
                 grant_or_warn(session, &format!("alter role {}{extra_attribute}", escape_identifier(role))).await?;
             }
-            let [can_login, is_granted @ ..] = [
-                row.get::<_, bool>(0),
-                row.get(1),
-                row.get(2),
-                row.get(3),
-                row.get(4),
-                has_replication && extra_attribute.is_empty(),
-            ];
+            let is_excess_replication = has_replication && extra_attribute.is_empty();
+            let [can_login, is_granted @ ..] =
+                [row.get::<_, bool>(0), row.get(1), row.get(2), row.get(3), is_excess_replication];
             let login = if can_login { "" } else { " login" };
-            let revocations = [" nosuperuser", " nocreatedb", " nocreaterole", " nobypassrls", " noreplication"];
+            let revocations = [" nosuperuser", " nocreatedb", " nocreaterole", " noreplication"];
             let excess = revocations.into_iter().zip(is_granted);
             ("alter", excess.filter(|(_, is_set)| *is_set).fold(login.to_owned(), |text, (keyword, _)| text + keyword))
         }
@@ -224,6 +235,15 @@ async fn grant_deleted_rows(session: &PgSession) -> Result<(), PgError> {
     let role = escape_identifier(COORDINATOR_ROLE);
     grant_or_warn(session, &format!("grant usage on schema atoll to {role}")).await?;
     grant_or_warn(session, &format!("grant select on atoll.deleted_rows to {role}")).await
+}
+
+/// Lets coordinators use a managed server's `reserved_connections`, which PostgreSQL 16 added.
+async fn grant_reserved_connections(session: &PgSession) -> Result<(), PgError> {
+    if !query_exists(session, ROLE_EXISTS_SQL, "pg_use_reserved_connections").await? {
+        return Ok(());
+    }
+    grant_or_warn(session, &format!("grant pg_use_reserved_connections to {}", escape_identifier(COORDINATOR_ROLE)))
+        .await
 }
 
 /// Disables timeouts for Atoll's roles. A database-wide or server-wide timeout would abort long

@@ -8,11 +8,14 @@ use crate::postgres::{applied_version, wal_position};
 use crate::server::endpoints::{EndpointSelector, NoPrimaryError};
 use crate::server::validation::{ServerRejection, validate_server};
 use crate::server::{bootstrap, endpoints, info};
+use crate::state::issues::IssueSource;
 use crate::state::server_info::ServerInfo;
 use crate::state::worker::{ServerState, WorkerContext};
+use atoll_common::backoff::Backoff;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::error_chain;
+use atoll_proto::internal::server_issue::IssueKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -23,6 +26,11 @@ const STATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay after a failed connection. Short, so that a starting server is detected quickly.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// The bounds of the delay between connections to an address that belongs to a pooler.
+const MIN_POOLER_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_POOLER_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// PgBouncer's response to the agent's startup options, unless it is configured to ignore them.
+const POOLER_LOGIN_ERROR: &str = "unsupported startup parameter";
 
 #[derive(Debug, thiserror::Error)]
 enum NotReadyReason {
@@ -48,6 +56,7 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
         WorkerMode::Managed => None,
     };
     let mut outage = FailureStreak::default();
+    let mut pooler_backoff = Backoff::new(MIN_POOLER_RETRY_DELAY, MAX_POOLER_RETRY_DELAY);
     loop {
         if worker.is_passive() {
             outage.reset();
@@ -61,7 +70,12 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
             reason = monitor_until_unready(&worker, &mut endpoints, &mut last_logged, &mut outage) => reason,
             () = stop.cancelled() => return,
         };
+        let reason = match error_chain(&reason).contains(POOLER_LOGIN_ERROR) {
+            true => NotReadyReason::Rejected(ServerRejection::BehindPooler),
+            false => reason,
+        };
         let message = error_chain(&reason);
+        worker.status.issues.set(IssueSource::Connection, reason.connection_issue().into_iter().collect());
         let retry_delay = match &reason {
             NotReadyReason::Rejected(rejection) => {
                 log_if_changed(
@@ -70,7 +84,12 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
                     || tracing::error!(reason = %rejection, "the server does not meet the requirements for a worker"),
                 );
                 worker.server.set(ServerState::Rejected { reason: rejection.to_string() });
-                worker.config.poll_interval()
+                if *rejection == ServerRejection::BehindPooler {
+                    worker.status.set_rejection(rejection.to_string());
+                    pooler_backoff.next_delay()
+                } else {
+                    worker.config.poll_interval()
+                }
             }
             NotReadyReason::NoPrimary(NoPrimaryError::ForeignServers { details }) => {
                 log_if_changed(&mut last_logged, &message, || {
@@ -129,6 +148,7 @@ async fn monitor_until_unready(
                 "PostgreSQL is ready"
             );
             last_logged.clear();
+            worker.status.issues.set(IssueSource::Connection, Vec::new());
             outage.reset();
             worker.server.set(ServerState::Ready(Box::new(server_info)));
             let selector = endpoints.as_mut().filter(|endpoints| endpoints.has_multiple());
@@ -148,6 +168,9 @@ async fn prepare_server(worker: &WorkerContext) -> Result<(PgSession, ServerInfo
         .await?;
     bootstrap::ensure_database(options).await?;
     bootstrap::prepare_database(options, &Secret::read(&worker.config.postgres_password_file)?).await?;
+    if worker.config.archive.is_some() {
+        bootstrap::ensure_archive_tables(options).await?;
+    }
     let session = options.connect(STATEMENT_TIMEOUT).await?;
     // Validate again, now that the installed pgvector version is known.
     let server_info = validate(worker, &session, ValidationStage::AfterBootstrap).await?;
@@ -223,6 +246,12 @@ async fn check_periodically(
 }
 
 impl NotReadyReason {
+    /// Returns the issue to report if the server has no free connection.
+    fn connection_issue(&self) -> Option<IssueKind> {
+        let Self::Postgres(error) = self else { return None };
+        Some(IssueKind::NoFreeConnection { error: error.connection_limit_message()?.to_owned() })
+    }
+
     /// Returns true if the server did not respond, or is no longer the one to use.
     fn is_postgres_down(&self) -> bool {
         match self {

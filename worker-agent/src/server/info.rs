@@ -32,12 +32,15 @@ pub async fn read(session: &PgSession, identity: &WorkerIdentity) -> Result<Serv
         pgvector_installed: row.get("pgvector_installed"),
         pgvector_available: row.get("pgvector_available"),
         pgvector_inaccessible_schema: row.get("pgvector_inaccessible_schema"),
+        has_vectorchord: row.get("has_vectorchord"),
         pending_restart: row.get("pending_restart"),
         move_capabilities: MoveCapabilities {
             logical_wal: row.get("logical_wal"),
             has_move_role: row.get("move_role_replicates"),
             can_create_slots: row.get("can_create_slots"),
+            names_standbys: row.get("names_standbys"),
             can_create_subscriptions: row.get("can_create_subscriptions"),
+            can_monitor_standbys: row.get("can_monitor_standbys"),
             slots_unbounded: row.get("slots_unbounded"),
         },
     })

@@ -20,11 +20,18 @@ select current_setting('server_version') as version,
          where extname = 'vector'
            and (to_regtype('vector') is null or not has_schema_privilege(to_regrole('atoll_rw')::oid, extnamespace, 'usage'))
        ) as pgvector_inaccessible_schema,
+       -- pg_settings lists VectorChord's settings only if its library is preloaded.
+       exists (select from pg_settings where name = 'vchordrq.epsilon')
+           and exists (select from pg_available_extensions
+                        where name = 'vchord' and (installed_version is not null or current_setting('is_superuser')::bool)
+       ) as has_vectorchord,
        (select string_agg(name, ', ' order by name) from pg_settings where pending_restart and source <> 'command line') as pending_restart,
        current_setting('wal_level') = 'logical' as logical_wal,
        current_setting('max_slot_wal_keep_size') = '-1' as slots_unbounded,
        exists (select from replicating where rolname = 'atoll_move') as move_role_replicates,
        exists (select from replicating where rolname = current_user) as can_create_slots,
+       current_setting('synchronous_standby_names') not like '%*%' as names_standbys,
+       pg_has_role('pg_read_all_stats', 'usage') as can_monitor_standbys,
        -- Before PostgreSQL 16, this requires a superuser, or rds_superuser on Amazon RDS.
        exists (select from pg_roles r
                 where r.rolname = current_user and r.rolsuper

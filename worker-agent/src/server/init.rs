@@ -121,14 +121,9 @@ pub fn data_major(layout: &ServerLayout) -> Result<Option<u32>, InitError> {
     layout.data_major().map_err(file_error(&layout.version_file()))
 }
 
-fn create_data_dir(
-    layout: &ServerLayout,
-    identity_file: &Path,
-    install: &PostgresInstall,
-    account: Option<&ServerAccount>,
-) -> Result<(), InitError> {
+/// Checks that a staged data directory can be renamed to the data directory's path.
+pub(crate) fn check_vacant(layout: &ServerLayout) -> Result<(), InitError> {
     let data_dir = layout.data_dir();
-    // The final rename cannot replace a symbolic link, so fail before running initdb.
     if data_dir.is_symlink() {
         return Err(InitError::SymlinkWithoutData { path: data_dir.to_owned() });
     }
@@ -137,12 +132,21 @@ fn create_data_dir(
         return Err(InitError::MountPoint { path: data_dir.to_owned() });
     }
     match std::fs::read_dir(data_dir).map(|mut entries| entries.next().is_some()) {
-        Ok(true) => return Err(InitError::NotEmpty { path: data_dir.to_owned() }),
-        Ok(false) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(file_error(data_dir)(error)),
+        Ok(true) => Err(InitError::NotEmpty { path: data_dir.to_owned() }),
+        Ok(false) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(file_error(data_dir)(error)),
     }
-    tracing::info!(data_dir = %data_dir.display(), postgres = install.major, "creating the data directory");
+}
+
+fn create_data_dir(
+    layout: &ServerLayout,
+    identity_file: &Path,
+    install: &PostgresInstall,
+    account: Option<&ServerAccount>,
+) -> Result<(), InitError> {
+    check_vacant(layout)?;
+    tracing::info!(data_dir = %layout.data_dir().display(), postgres = install.major, "creating the data directory");
     // An initdb that outlived a killed agent may still be writing. Remove its directory, and use a
     // new random name.
     let parent = layout.staging_dir();
@@ -169,11 +173,24 @@ fn create_data_dir(
     write_atomically(&atoll_conf, b"", 0o600).map_err(file_error(&atoll_conf))?;
     set_owner(account, &atoll_conf)?;
     // Archive the previous files only after the steps that are likely to fail.
+    install_data_dir(layout, identity_file, &staging_dir, &password)?;
+    remove_tree(&parent)
+}
+
+/// Makes `staged` the data directory of a new worker whose superuser has `password`. The rename is
+/// the last step, so an interrupted call can be repeated.
+pub(crate) fn install_data_dir(
+    layout: &ServerLayout,
+    identity_file: &Path,
+    staged: &Path,
+    password: &Secret,
+) -> Result<(), InitError> {
+    // The file names the previous worker's stanza, which would accept the WAL of a restored server.
+    remove_file(&layout.archive_settings_file())?;
     archive_previous_identity(layout, identity_file)?;
     write_atomically(&layout.owner_password_file(), password.expose().as_bytes(), 0o600)
         .map_err(file_error(&layout.owner_password_file()))?;
-    rename_durably(&staging_dir, data_dir).map_err(file_error(data_dir))?;
-    remove_tree(&parent)
+    rename_durably(staged, layout.data_dir()).map_err(file_error(layout.data_dir()))
 }
 
 /// Appends a line to a configuration file. Symbolic links are not followed, because the agent may
@@ -290,6 +307,10 @@ pub(crate) fn write_settings(
     for (path, text) in files {
         write_atomically(&path, text.as_bytes(), 0o600).map_err(file_error(&path))?;
         set_owner(account, &path)?;
+    }
+    // If archiving is enabled again later, it must start with a new base backup.
+    if settings.archive_file.is_none() {
+        remove_file(&layout.archive_settings_file())?;
     }
     // Only standbys have a passfile. The data directory's owner may have changed since the file was
     // written.

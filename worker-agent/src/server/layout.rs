@@ -50,6 +50,11 @@ impl ServerLayout {
         self.sibling(".init")
     }
 
+    /// The directory in which a point-in-time restore builds a new data directory.
+    pub fn restore_dir(&self) -> PathBuf {
+        self.sibling(".restore")
+    }
+
     /// A temporary copy of the superuser's password for `initdb --pwfile`.
     pub fn initdb_password_file(&self) -> PathBuf {
         self.sibling(".pwfile")
@@ -101,6 +106,26 @@ impl ServerLayout {
     /// The directory with the server's copies of its certificate, its key and the CA certificates.
     pub fn tls_dir(&self) -> PathBuf {
         self.sibling(".tls")
+    }
+
+    /// The private directory with pgBackRest's configuration and locks.
+    pub fn pgbackrest_dir(&self) -> PathBuf {
+        self.sibling(".pgbackrest")
+    }
+
+    /// Sets `archive_command`. The file exists only on a server that may archive its WAL.
+    pub fn archive_settings_file(&self) -> PathBuf {
+        self.pgbackrest_dir().join("archive.conf")
+    }
+
+    /// Exists from a possible gap in the archive until a later base backup has succeeded.
+    pub fn archive_gap_file(&self) -> PathBuf {
+        self.pgbackrest_dir().join("archive.gap")
+    }
+
+    /// The output of the last `archive_command` that failed.
+    pub fn archive_error_file(&self) -> PathBuf {
+        self.pgbackrest_dir().join("archive.error")
     }
 
     pub fn pid_file(&self) -> PathBuf {

@@ -11,6 +11,7 @@ pub mod info;
 pub mod init;
 pub mod install;
 pub mod layout;
+pub mod pgbackrest;
 pub mod process;
 pub mod run_state;
 pub mod settings;

@@ -106,6 +106,21 @@ impl Postmaster {
         self.signal(Signal::HUP);
     }
 
+    /// Sends SIGTERM to the archiver's process group, which includes a running `archive_command`. A
+    /// shutdown then completes cleanly without archiving. Does nothing on systems without `/proc`.
+    pub fn terminate_archiver(&self) {
+        for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
+            let read = |name: &str| std::fs::read_to_string(process.path().join(name)).unwrap_or_default();
+            if let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw)
+                && parent_pid(&read("stat")) == Some(self.pid())
+                && is_archiver_title(&read("cmdline"))
+            {
+                // An error means that the archiver has exited in the meantime.
+                let _ = rustix::process::kill_process_group(pid, Signal::TERM);
+            }
+        }
+    }
+
     /// Stops the server with a fast shutdown. On timeout, escalates to an immediate shutdown and
     /// then to SIGKILL.
     pub async fn stop(mut self) {
@@ -150,6 +165,16 @@ impl PidFile {
     }
 }
 
+/// Parses `/proc/<pid>/stat`, in which the state and the parent's PID follow the name in parentheses.
+fn parent_pid(stat: &str) -> Option<u32> {
+    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+}
+
+/// The title is `postgres: archiver <activity>`. A `cluster_name` adds another prefix with a colon.
+fn is_archiver_title(cmdline: &str) -> bool {
+    cmdline.contains(": archiver ")
+}
+
 /// Returns true if `pid` is a live postmaster of `data_dir`.
 ///
 /// PIDs are reused, so on Linux this checks the process's `-D` argument. The command line is
@@ -184,6 +209,15 @@ mod tests {
         assert_eq!(PidFile::parse(text), Some(PidFile { pid: 4711, port: 7900 }));
         assert_eq!(PidFile::parse("4711\n/x/w1\n"), None);
         assert_eq!(PidFile::parse(""), None);
+    }
+
+    #[test]
+    fn archiver_is_identified_by_its_parent_and_title() {
+        assert_eq!(parent_pid("5149 (post) gres) S 5140 5149 5149 0"), Some(5140));
+        assert_eq!(parent_pid(""), None);
+        assert!(is_archiver_title("postgres: archiver archiving 000000010000000000000003\0"));
+        assert!(is_archiver_title("postgres: main: archiver \0"));
+        assert!(!is_archiver_title("postgres: checkpointer \0"));
     }
 
     #[test]

@@ -68,8 +68,9 @@ pub(crate) fn ignore_stale_pid(layout: &ServerLayout, command: &mut Command) {
     }
 }
 
-/// Finds `postgres` processes by their working directory, and `pg_rewind` and `pg_basebackup` by an
-/// argument in the data or staging directory. Zombies have neither, so they do not match.
+/// Finds `postgres` processes by their working directory, and `pg_rewind`, `pg_basebackup` and
+/// `pgbackrest restore` by an argument in the data or staging directory. Zombies have neither, so
+/// they do not match.
 fn find_processes(layout: &ServerLayout) -> Vec<Pid> {
     let (data_dir, staging_dir) = (layout.data_dir(), layout.staging_dir());
     let canonical_dir = data_dir.canonicalize().ok();
@@ -80,6 +81,13 @@ fn find_processes(layout: &ServerLayout) -> Vec<Pid> {
             let cmdline = std::fs::read(process.join("cmdline")).unwrap_or_default();
             let mut paths = cmdline.split(|byte| *byte == 0).map(|argument| Path::new(OsStr::from_bytes(argument)));
             paths.any(|path| path.starts_with(data_dir) || path.starts_with(&staging_dir))
+        }
+        b"pgbackrest\n" => {
+            let cmdline = std::fs::read(process.join("cmdline")).unwrap_or_default();
+            let arguments = || cmdline.split(|byte| *byte == 0);
+            let path_option = [b"--pg1-path=".as_slice(), data_dir.as_os_str().as_bytes()].concat();
+            arguments().any(|argument| argument.starts_with(b"restore"))
+                && arguments().any(|argument| argument == path_option.as_slice())
         }
         _ => false,
     };

@@ -13,11 +13,11 @@ pub enum ServerRejection {
     /// The server is a standby.
     #[error("the server is in recovery: register its primary, or promote it")]
     InRecovery,
-    /// Behind a connection pooler, commits might not be durable, session settings would leak
-    /// between searches, and session locks would not be released.
+    /// The agent needs session settings, session locks and replication connections.
     #[error(
         "connection startup options do not reach the server, which suggests a pooler such as PgBouncer: \
-         configure the server's own address and port. Coordinators have their own connection pools"
+         give the agent the server's own address and port, and set `postgres.pooler_port` to send \
+         coordinators through the pooler"
     )]
     BehindPooler,
     /// A crash would lose acknowledged writes.
@@ -117,12 +117,15 @@ mod tests {
             pgvector_installed: Some("0.8.5".to_owned()),
             pgvector_available: Some("0.8.5".to_owned()),
             pgvector_inaccessible_schema: None,
+            has_vectorchord: false,
             pending_restart: None,
             move_capabilities: MoveCapabilities {
                 logical_wal: true,
                 has_move_role: true,
                 can_create_slots: true,
+                names_standbys: true,
                 can_create_subscriptions: true,
+                can_monitor_standbys: true,
                 slots_unbounded: false,
             },
         }

@@ -87,7 +87,7 @@ impl IndexRegistry {
     pub fn set_desired(&self, desired: &DesiredState) {
         let mut current = self.desired.lock().unwrap_or_else(PoisonError::into_inner);
         if current.as_ref().is_none_or(|current| current.catalog_version < desired.catalog_version) {
-            *current = Some(Arc::new(desired.clone()));
+            *current = Some(Arc::new(DesiredState { catalog: None, ..desired.clone() }));
             self.request_refresh();
         }
     }

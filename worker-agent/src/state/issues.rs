@@ -17,8 +17,14 @@ pub enum IssueSource {
     Exit,
     /// The periodic check of settings and WAL replay.
     Settings,
+    /// The health check, when it cannot connect.
+    Connection,
     /// The check before the server starts.
     Startup,
+    /// The periodic check for objects that Atoll did not create.
+    ForeignObjects,
+    /// The reconciliation of SQL logins.
+    SqlAccess,
     /// The periodic check for schema drift. It is last, so that the report limit applies to it first.
     Schema,
 }

@@ -32,6 +32,8 @@ pub struct ServerInfo {
     /// The extension's schema, quoted as needed, if it is outside the agent's `search_path` or
     /// coordinators may not use it.
     pub pgvector_inaccessible_schema: Option<String>,
+    /// See [`PostgresInfo::has_vectorchord`].
+    pub has_vectorchord: bool,
     /// A comma-separated list of the changed settings that take effect only after a restart.
     pub pending_restart: Option<String>,
     /// The server's support for shard moves.
@@ -59,6 +61,7 @@ impl ServerInfo {
             version: self.version.split_whitespace().next().unwrap_or_default().to_owned(),
             version_num: self.version_num,
             pgvector: self.pgvector().unwrap_or_default().to_owned(),
+            has_vectorchord: self.has_vectorchord,
             system_identifier: self.system_identifier.clone(),
             max_connections: self.max_connections,
             cores: MachineResources::cores(),

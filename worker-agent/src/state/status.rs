@@ -9,7 +9,7 @@ use crate::config::secret::random_hex;
 use crate::state::issues::{IssueLog, IssueSource};
 use crate::state::server_info::ServerInfo;
 use atoll_proto::api::index_build::HnswBuild;
-use atoll_proto::internal::agent::{AgentStatus, MoveCapabilities, PostgresInfo, TableStats};
+use atoll_proto::internal::agent::{AgentStatus, DesiredStateAck, MoveCapabilities, PostgresInfo, TableStats};
 use atoll_proto::internal::moves::MoveProgress;
 use atoll_proto::{CatalogVersion, CollectionName, Lsn, MoveId, ShardId, WorkerId};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -46,7 +46,7 @@ pub struct StatsSnapshot {
 /// The state of all HNSW indexes.
 #[derive(Debug, Clone, Default)]
 pub struct HnswStatus {
-    /// The tables of index kind `hnsw` that have a valid index.
+    /// The tables of index kind `hnsw` or `vchordrq` that have a valid index.
     pub ready: HashSet<TableKey>,
     /// The running and queued builds.
     pub builds: Vec<HnswBuild>,
@@ -80,6 +80,7 @@ struct ObservedStatus {
     unplaced_schemas: Vec<String>,
     emptied_schemas: Vec<String>,
     applied_version: Option<CatalogVersion>,
+    partial_apply: Option<DesiredStateAck>,
     apply_error: Option<String>,
     bytes: u64,
     tables: Vec<TableStats>,
@@ -101,6 +102,11 @@ impl ObservedStatus {
 }
 
 impl StatusStore {
+    /// Returns the catalog version of the last desired state that was applied in full.
+    pub fn applied_version(&self) -> Option<CatalogVersion> {
+        self.read(|observed| observed.applied_version)
+    }
+
     /// Builds the status report for coordinators.
     pub fn report(&self, config: &AgentConfig) -> AgentStatus {
         let disk = config.data_dir().and_then(disk_space);
@@ -114,6 +120,7 @@ impl StatusStore {
             postgres_pid: observed.postgres_pid,
             data_dir: config.data_dir().map(|path| path.display().to_string()),
             applied_version: observed.applied_version,
+            partial_apply: observed.partial_apply.clone(),
             apply_error: observed.rejection.clone().or_else(|| observed.apply_error.clone()),
             standby_problem: observed.standby_problem.clone(),
             issues: self.issues.report(),
@@ -135,7 +142,8 @@ impl StatusStore {
             visible_lsn: observed.visible_lsn,
             moves: observed.moves.values().cloned().collect(),
             disk,
-            // The caller fills in these two, and the 3 fields of in-memory indexes above.
+            // The caller fills in these, and the 3 fields of in-memory indexes above.
+            archive: None,
             member: None,
             stats_pending: false,
         })
@@ -221,12 +229,18 @@ impl StatusStore {
 
     /// Sets the applied catalog version, as read from the server.
     pub fn set_applied_version(&self, version: Option<CatalogVersion>) {
-        self.write(|observed| observed.applied_version = version);
+        self.write(|observed| (observed.applied_version, observed.partial_apply) = (version, None));
     }
 
-    /// Records that a desired state was applied, and clears the last error.
-    pub fn record_apply_success(&self, version: CatalogVersion) {
-        self.write(|observed| (observed.applied_version, observed.apply_error) = (Some(version), None));
+    /// Records that a desired state was applied, except to blocked collections. Clears the last error.
+    pub fn record_apply_success(&self, ack: &DesiredStateAck) {
+        self.write(|observed| {
+            observed.apply_error = None;
+            match ack.blocked.is_empty() {
+                true => (observed.applied_version, observed.partial_apply) = (Some(ack.catalog_version), None),
+                false => observed.partial_apply = Some(ack.clone()),
+            }
+        });
     }
 
     /// Records why a desired state could not be applied.

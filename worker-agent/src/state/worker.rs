@@ -9,9 +9,10 @@ use crate::state::server_info::ServerInfo;
 use crate::state::status::StatusStore;
 use crate::telemetry::AgentMetrics;
 use atoll_proto::internal::agent::PostgresInfo;
+use atoll_proto::internal::archive::Stanza;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use tokio::sync::watch;
 
 /// The local worker's configuration, identity and runtime state.
@@ -26,6 +27,8 @@ pub struct WorkerContext {
     /// The in-memory indexes.
     pub indexes: IndexRegistry,
     pub metrics: AgentMetrics,
+    /// The group's stanza in the archive. It is set once this worker has registered as the primary.
+    pub stanza: OnceLock<Stanza>,
     /// True if the server is a member of a replicated group but not its active primary.
     passive: AtomicBool,
     connect_options: watch::Sender<ConnectOptions>,
@@ -126,6 +129,7 @@ impl WorkerContext {
             server: SharedServerState::unknown(),
             status,
             metrics: AgentMetrics::new(),
+            stanza: OnceLock::new(),
             passive: AtomicBool::new(false),
             connect_options: watch::Sender::new(connect_options),
             identity: Mutex::new(identity),

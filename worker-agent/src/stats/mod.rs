@@ -7,6 +7,7 @@
 pub mod postgres_metrics;
 mod query_load;
 pub mod row_counts;
+pub mod table_locks;
 
 use crate::postgres::connect::PgError;
 use crate::postgres::move_slots;

@@ -67,7 +67,7 @@ pub struct TableSize {
     pub rows: u64,
     /// The total size of the heap, TOAST and indexes.
     pub bytes: u64,
-    /// The size of the table's HNSW indexes.
+    /// The size of the table's vector indexes.
     pub vector_index_bytes: u64,
     /// Namespaces of at least [`LARGE_NAMESPACE_ROWS`] rows, largest first.
     pub large_namespaces: Vec<NamespaceRows>,

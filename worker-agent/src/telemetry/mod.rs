@@ -33,6 +33,14 @@ pub mod names {
     pub const INDEX_SCAN_SECONDS: &str = "atoll_agent_index_scan_seconds";
     /// Finished builds of in-memory indexes.
     pub const INDEX_BUILDS: &str = "atoll_agent_index_builds_total";
+    /// 1 if WAL is not being archived, else 0.
+    pub const ARCHIVE_FAILING: &str = "atoll_agent_archive_failing";
+    /// Completed WAL segments that are not archived yet.
+    pub const ARCHIVE_PENDING_SEGMENTS: &str = "atoll_agent_archive_pending_segments";
+    /// Unix time at which the newest base backup ended, or 0.
+    pub const BASE_BACKUP_FINISHED_AT: &str = "atoll_agent_base_backup_finished_at_seconds";
+    /// Configured time between base backups.
+    pub const BASE_BACKUP_INTERVAL: &str = "atoll_agent_base_backup_interval_seconds";
     /// Expiry time of a certificate that the agent or its server presents or trusts.
     pub const CERTIFICATE_EXPIRES_AT: &str = "atoll_certificate_expires_at_seconds";
     /// Resident memory of the agent process.
@@ -185,6 +193,14 @@ pub struct AgentMetrics {
     pub index_tables: IntGaugeVec,
     /// [`names::INDEX_MEMORY_LIMIT_BYTES`].
     pub index_memory_limit_bytes: IntGauge,
+    /// [`names::ARCHIVE_FAILING`] by `stanza`.
+    pub archive_failing: IntGaugeVec,
+    /// [`names::ARCHIVE_PENDING_SEGMENTS`] by `stanza`.
+    pub archive_pending_segments: IntGaugeVec,
+    /// [`names::BASE_BACKUP_FINISHED_AT`] by `stanza`.
+    pub base_backup_finished_at: IntGaugeVec,
+    /// [`names::BASE_BACKUP_INTERVAL`] by `stanza`.
+    pub base_backup_interval: IntGaugeVec,
     /// [`names::CERTIFICATE_EXPIRES_AT`] by `setting`.
     pub certificate_expires_at: IntGaugeVec,
     /// [`names::RESIDENT_BYTES`].
@@ -235,6 +251,22 @@ impl AgentMetrics {
             index_memory_limit_bytes: plain_gauge(
                 names::INDEX_MEMORY_LIMIT_BYTES,
                 "Memory that all in-memory indexes may use.",
+            ),
+            archive_failing: gauge(names::ARCHIVE_FAILING, "1 if WAL is not being archived, else 0.", &["stanza"]),
+            archive_pending_segments: gauge(
+                names::ARCHIVE_PENDING_SEGMENTS,
+                "Completed WAL segments that are not archived yet.",
+                &["stanza"],
+            ),
+            base_backup_finished_at: gauge(
+                names::BASE_BACKUP_FINISHED_AT,
+                "Unix time at which the newest base backup ended, or 0.",
+                &["stanza"],
+            ),
+            base_backup_interval: gauge(
+                names::BASE_BACKUP_INTERVAL,
+                "Configured time between base backups.",
+                &["stanza"],
             ),
             postgres_samples: Mutex::default(),
             registry,

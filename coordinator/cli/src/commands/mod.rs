@@ -8,6 +8,7 @@ pub(crate) mod plan;
 pub(crate) mod poll;
 pub(crate) mod server;
 pub(crate) mod signals;
+pub(crate) mod sql;
 
 use atoll_proto::CollectionName;
 use clap::builder::{PossibleValuesParser, TypedValueParser};

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 /// Interval between progress polls, and between retries.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Upper limit for the delay that a `Retry-After` header requests.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Maximum number of consecutive retries after transient errors.
 const MAX_TRANSIENT_RETRIES: u32 = 40;
 /// Maximum number of consecutive retries when a shard move is not found. Another coordinator may
@@ -26,11 +28,12 @@ pub(crate) async fn get_with_retry(client: &Client, path: &str) -> Result<Respon
 pub(crate) async fn retry_transient<T>(mut operation: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
     let mut retries = 0;
     loop {
-        match operation().await {
-            Err(error) if retries < max_retries_for(&error) => retries += 1,
+        let retry_after = match operation().await {
+            Err(error) if retries < max_retries_for(&error) => error.api_error().and_then(|error| error.retry_after),
             outcome => return outcome,
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        retries += 1;
+        tokio::time::sleep(retry_after.unwrap_or_default().clamp(POLL_INTERVAL, MAX_RETRY_DELAY)).await;
     }
 }
 

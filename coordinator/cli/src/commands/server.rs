@@ -3,6 +3,7 @@
 use crate::output::CliOutput;
 use crate::output::error::CommandError;
 use atoll_coordinator::config::Config;
+use atoll_coordinator::control::archive::RestoreFlags;
 use schemars::schema_for;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -37,6 +38,19 @@ pub(crate) struct ServeArgs {
     /// their old data afterwards.
     #[arg(long)]
     force_new_cluster: bool,
+    /// Restore the cluster from the agents' archive, to a time, a restore point or `latest`.
+    ///
+    /// TARGET is a time with an offset (2026-12-30T08:15:00Z), a restore point's ID, the name of a
+    /// restore point (the newest with that name), or `latest`.
+    ///
+    /// Pass this option to the coordinator that bootstraps a new cluster. Start the agents with empty
+    /// data directories, the original group names and the original [archive] settings. If the restore
+    /// fails, the coordinator exits, and you can start it again with another target.
+    #[arg(long, value_name = "TARGET", conflicts_with = "force_new_cluster")]
+    restore_to: Option<String>,
+    /// ID of the cluster to restore, or a prefix. Needed only if several clusters cover TARGET.
+    #[arg(long, value_name = "ID", requires = "restore_to")]
+    restore_from: Option<String>,
 }
 
 /// Arguments of `atoll config`.
@@ -57,6 +71,7 @@ pub(crate) async fn serve(args: ServeArgs) -> Result<(), CommandError> {
     let options = atoll_coordinator::server::ServeOptions {
         stop_on_stdin_eof: args.stop_on_stdin_eof,
         force_new_cluster: args.force_new_cluster,
+        restore: RestoreFlags { target: args.restore_to, cluster_prefix: args.restore_from },
     };
     atoll_coordinator::server::run(&args.config, options).await.map_err(|error| CommandError::Serve(Box::new(error)))
 }

@@ -74,6 +74,8 @@ struct AgentConfigFile {
     tls: Option<PeerTlsFiles>,
     postgres: AgentPostgresSection,
     stats: StatsSection,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    archive: Option<ArchiveSection>,
 }
 
 #[derive(Debug, Serialize)]
@@ -83,6 +85,13 @@ struct AgentPostgresSection {
     host: &'static str,
     bin: PathBuf,
     servers_on_machine: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pooler_port: Option<u16>,
+}
+
+#[derive(Debug, Serialize)]
+struct ArchiveSection {
+    path: PathBuf,
 }
 
 #[derive(Debug, Serialize)]
@@ -173,8 +182,10 @@ fn agent_config(directory: &ClusterDirectory, topology: &Topology, worker: u16) 
             host: "127.0.0.1",
             bin: topology.pg_bin.clone(),
             servers_on_machine: topology.workers,
+            pooler_port: topology.pooler_port(worker),
         },
         stats: StatsSection { interval_seconds: STATS_INTERVAL_SECONDS },
+        archive: topology.archive.clone().map(|path| ArchiveSection { path }),
     }
 }
 

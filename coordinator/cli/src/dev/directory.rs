@@ -199,6 +199,30 @@ impl ClusterDirectory {
         Ok(secret)
     }
 
+    /// Checks the `--archive` directory and creates its parents. Returns its absolute path.
+    ///
+    /// When run as root, the agents create a missing repository for PostgreSQL's user. An empty one that
+    /// belongs to root is therefore removed.
+    pub(super) fn prepare_archive(&self, path: &Path) -> Result<PathBuf, CommandError> {
+        let path = std::path::absolute(path).map_err(file_error("access", path))?;
+        let parent = path.parent().unwrap_or(&path);
+        create_directory(parent, 0o755)?;
+        let resolved = path.canonicalize().or_else(|_| parent.canonicalize()).map_err(file_error("access", parent))?;
+        if resolved.starts_with(&self.root) {
+            return Err(CommandError::Usage(
+                "--archive must be outside --data-dir, which it has to outlive".to_owned(),
+            ));
+        }
+        if rustix::process::geteuid().is_root() {
+            check_traversable(parent)?;
+            if std::fs::metadata(&path).is_ok_and(|metadata| metadata.uid() == 0) {
+                // This fails if the directory has contents.
+                let _ = std::fs::remove_dir(&path);
+            }
+        }
+        Ok(path)
+    }
+
     pub(super) fn create_subdirectory(&self, name: &str) -> Result<(), CommandError> {
         create_directory(&self.root.join(name), 0o755)
     }

@@ -11,6 +11,7 @@ mod embedder;
 mod ports;
 mod process;
 mod progress;
+mod restore;
 mod sample;
 mod startup;
 mod supervisor;
@@ -26,6 +27,7 @@ use atoll_proto::types::limits;
 use cluster_file::ClusterFile;
 use directory::ClusterDirectory;
 use process::{Binaries, ProcessSpec};
+use restore::RecoveryArgs;
 use sample::TextSearchSetup;
 use secrecy::SecretString;
 use std::path::{Path, PathBuf};
@@ -43,6 +45,8 @@ Examples:
   atoll dev                                   start one coordinator and three workers
   atoll dev --sample                          also load 5,000 entries, and search them by text
   atoll dev --coordinators 3 --workers 5      start a larger cluster, if none exists yet
+  atoll dev --archive /srv/archive            also archive WAL and base backups with pgBackRest
+  atoll dev --archive /srv/archive --data-dir /srv/new --restore-to latest
 
 When the cluster is up, the command prints `ready: URL` and lists addresses and PIDs in cluster.json in
 the data directory. Ctrl-C stops the cluster, and a second Ctrl-C kills it immediately. The data is
@@ -106,9 +110,14 @@ pub(crate) struct DevArgs {
     /// With --sample: do not download or run the embedder, and search by keyword instead.
     #[arg(long)]
     no_embedder: bool,
+    #[command(flatten)]
+    recovery: RecoveryArgs,
     /// Do not restart coordinators and agents that exit.
     #[arg(long)]
     no_restart: bool,
+    /// Connect through poolers that the caller runs, each 80 ports above its server. For tests.
+    #[arg(long, hide = true)]
+    poolers: bool,
     /// Log filter for the coordinators and agents, such as `debug` or `atoll=debug`.
     #[arg(long, value_name = "FILTER")]
     log_level: Option<String>,
@@ -120,6 +129,7 @@ struct DevCluster {
     topology: Topology,
     binaries: Binaries,
     log_filter: Option<String>,
+    recovery: RecoveryArgs,
     /// API key for this command's own requests. It is needed if keys were created during an earlier
     /// run.
     api_key: Option<SecretString>,
@@ -127,11 +137,26 @@ struct DevCluster {
 
 impl DevCluster {
     fn coordinator_spec(&self, number: u16) -> ProcessSpec {
-        ProcessSpec::coordinator(&self.directory, &self.binaries, number, self.log_filter.as_deref())
+        let spec = ProcessSpec::coordinator(&self.directory, &self.binaries, number, self.log_filter.as_deref());
+        if number == 1 { spec.with_arguments(self.recovery.coordinator_arguments()) } else { spec }
     }
 
     fn agent_spec(&self, number: u16) -> ProcessSpec {
         ProcessSpec::agent(&self.directory, &self.binaries, number, self.log_filter.as_deref())
+    }
+
+    /// Builds the error for a process that failed to start, including the end of its log.
+    fn startup_failure(&self, name: &str) -> CommandError {
+        let coordinators = self.topology.coordinators().map(|number| self.coordinator_spec(number));
+        let agents = self.topology.workers().map(|number| self.agent_spec(number));
+        match coordinators.chain(agents).find(|process| process.name == name) {
+            Some(process) => CommandError::Failed(format!(
+                "{name} failed to start; last lines of its log ({}):{}",
+                process.log_file().display(),
+                process.log_tail()
+            )),
+            None => CommandError::Failed(format!("{name} failed to start")),
+        }
     }
 }
 
@@ -178,8 +203,12 @@ async fn prepare(args: &DevArgs, api_key: Option<SecretString>) -> Result<DevClu
         shards: args.shards,
         port: args.port,
     };
-    let saved_topology = directory.load_topology()?;
-    if let Some(saved_topology) = &saved_topology {
+    let mut saved_topology = directory.load_topology()?;
+    if let Some(saved_topology) = &mut saved_topology {
+        // The retry of a restore may add workers. `RecoveryArgs::prepare` rejects a finished restore.
+        if args.recovery.is_restore() {
+            saved_topology.workers = saved_topology.workers.max(flags.workers.unwrap_or(0));
+        }
         let conflicts = saved_topology.conflicting_flags(&flags);
         if !conflicts.is_empty() {
             return Err(CommandError::Usage(format!(
@@ -197,8 +226,10 @@ async fn prepare(args: &DevArgs, api_key: Option<SecretString>) -> Result<DevClu
         return Err(CommandError::Usage(format!("--workers {workers} must be a multiple of --replicas {replicas}")));
     }
     directory.check_socket_path_length(&topology)?;
+    args.recovery.prepare(&directory, &mut topology)?;
     let tls = args.tls.as_deref().map(std::path::absolute).transpose();
     topology.tls = tls.map_err(|error| CommandError::Failed(format!("--tls: {error}")))?.map(TlsDirectory);
+    topology.has_poolers = args.poolers;
     topology.has_embedder = (args.sample || args.embedder) && !args.no_embedder;
     // Check the ports first, because downloading PostgreSQL below can take minutes.
     ports::wait_until_free(&directory, &topology, is_restart).await?;
@@ -216,7 +247,8 @@ async fn prepare(args: &DevArgs, api_key: Option<SecretString>) -> Result<DevClu
     {
         return Err(directory::file_error("remove", &directory.cluster_file())(error));
     }
-    Ok(DevCluster { directory, topology, binaries, log_filter: args.log_level.clone(), api_key })
+    let (log_filter, recovery) = (args.log_level.clone(), args.recovery.clone());
+    Ok(DevCluster { directory, topology, binaries, log_filter, recovery, api_key })
 }
 
 /// Returns the directory of the PostgreSQL binaries by running `atoll-agent pg`, which downloads

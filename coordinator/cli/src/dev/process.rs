@@ -22,7 +22,7 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for the fast shutdown of a PostgreSQL server whose agent has exited.
 const POSTGRES_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const LOG_TAIL_BYTES: u64 = 4_096;
+const LOG_TAIL_BYTES: u64 = 32_768;
 
 /// Paths of the executables that make up a cluster.
 #[derive(Debug, Clone)]
@@ -136,6 +136,12 @@ impl ProcessSpec {
         Self { name, binary: binary.to_owned(), arguments, log_file, log_filter, postgres_data_dir: None }
     }
 
+    /// Appends `arguments` to the command line.
+    pub(super) fn with_arguments(mut self, arguments: Vec<String>) -> Self {
+        self.arguments.extend(arguments.into_iter().map(PathBuf::from));
+        self
+    }
+
     /// Spawns the process with its output appended to the log file. The process stops when its
     /// stdin is closed, which also happens if `atoll dev` is killed.
     pub(super) fn spawn(&self) -> io::Result<Child> {
@@ -206,6 +212,13 @@ impl ProcessSpec {
         let text = read_tail(&self.log_file).unwrap_or_default();
         let lines: Vec<&str> = text.lines().rev().take(8).collect();
         lines.into_iter().rev().map(|line| format!("\n  {line}")).collect()
+    }
+
+    /// Returns the error that the process printed when it exited, or `None` if log lines follow it.
+    pub(super) fn final_error(&self) -> Option<String> {
+        let text = format!("\n{}", read_tail(&self.log_file).ok()?);
+        let (_, error) = text.rsplit_once("\nerror: ")?;
+        (!error.contains("\n{")).then(|| error.trim_end().to_owned())
     }
 
     pub(super) fn log_file(&self) -> &Path {

@@ -3,8 +3,8 @@
 
 use super::DevCluster;
 use super::cluster_file::ClusterFile;
-use super::process::ProcessSpec;
 use super::progress::{self, StallReporter};
+use super::restore;
 use super::supervisor::Supervisor;
 use super::topology::{coordinator_name, worker_name};
 use crate::output::error::CommandError;
@@ -24,7 +24,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Timeout for the entire startup. Running `initdb` for many workers takes minutes on a busy
+/// Timeout for the startup, after any restore. Running `initdb` for many workers takes minutes on a busy
 /// machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time that a restarted cluster waits for its remaining PostgreSQL servers once it is otherwise
@@ -32,7 +32,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 const POSTGRES_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for one status request to a coordinator or an agent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Startup fails once a process has exited this many times.
 const MAX_STARTUP_EXITS: u32 = 5;
 
@@ -93,7 +93,6 @@ async fn start_and_wait(
     clients: &ClusterClients,
     spinner: &ProgressBar,
 ) -> Result<ClusterFile, CommandError> {
-    let deadline = Instant::now() + STARTUP_TIMEOUT;
     let is_new = cluster.directory.postgres_major_version(&cluster.topology)?.is_none();
     let (first, others) = clients.public.split_first().expect("a cluster has at least one coordinator");
 
@@ -101,6 +100,10 @@ async fn start_and_wait(
     for number in cluster.topology.workers() {
         supervisor.start(cluster.agent_spec(number));
     }
+    if cluster.recovery.is_restore() {
+        restore::wait_for_catalog(cluster, supervisor, first, &clients.internal[0], spinner).await?;
+    }
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     let coordinators = cluster.topology.coordinators().collect();
     let stall_reporter = StallReporter::new(Instant::now());
     let mut waiter = StartupWaiter {
@@ -217,26 +220,12 @@ impl StartupWaiter<'_> {
                 let exit_count = self.exit_counts.entry(exit.name.clone()).or_default();
                 *exit_count += 1;
                 if exit.restart_delay.is_none() || *exit_count >= MAX_STARTUP_EXITS {
-                    return Err(self.startup_failure(&exit.name));
+                    return Err(self.cluster.startup_failure(&exit.name));
                 }
             }
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         Ok(())
-    }
-
-    /// Builds the error for a process that failed to start, including the end of its log.
-    fn startup_failure(&self, name: &str) -> CommandError {
-        let coordinators = self.cluster.topology.coordinators().map(|number| self.cluster.coordinator_spec(number));
-        let agents = self.cluster.topology.workers().map(|number| self.cluster.agent_spec(number));
-        match coordinators.chain(agents).find(|process| process.name == name) {
-            Some(process) => CommandError::Failed(format!(
-                "{name} failed to start; last lines of its log ({}):{}",
-                process.log_file().display(),
-                ProcessSpec::log_tail(&process)
-            )),
-            None => CommandError::Failed(format!("{name} failed to start")),
-        }
     }
 }
 
@@ -249,12 +238,12 @@ fn format_reasons(names_by_reason: &BTreeMap<String, Vec<String>>, coordinator_c
 }
 
 /// Sends a `GET` request. Returns the response, whatever its status, or `None` if none arrives.
-async fn probe(client: &Client, path: &str) -> Option<Response> {
+pub(super) async fn probe(client: &Client, path: &str) -> Option<Response> {
     tokio::time::timeout(PROBE_TIMEOUT, client.request(Method::GET, path).send_unchecked()).await.ok()?.ok()
 }
 
 /// Returns the JSON body of a successful `GET` request, or `None` after any failure.
-async fn fetch<T: DeserializeOwned>(client: &Client, path: &str) -> Option<T> {
+pub(super) async fn fetch<T: DeserializeOwned>(client: &Client, path: &str) -> Option<T> {
     probe(client, path).await.filter(|response| response.status.is_success())?.json().ok()
 }
 

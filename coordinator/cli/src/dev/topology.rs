@@ -16,6 +16,8 @@ const FORMAT_VERSION: u32 = 1;
 const INTERNAL_PORT_OFFSET: u16 = 50;
 const AGENT_PORT_OFFSET: u16 = 100;
 const POSTGRES_PORT_OFFSET: u16 = 200;
+/// A pooler's port is this far above its server's.
+const POOLER_PORT_DISTANCE: u16 = 80;
 /// Offset of the local embedder's port, which follows those of the internal listeners.
 const EMBEDDER_PORT_OFFSET: u16 = 99;
 /// Default base port. The other CLI commands connect to it by default.
@@ -44,12 +46,18 @@ pub(super) struct Topology {
     /// Directory of the PostgreSQL binaries. It is saved because the data directories require the
     /// same major version at every start.
     pub(super) pg_bin: PathBuf,
+    /// The agents' pgBackRest repository. It is saved so that a later start leaves no gap in it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) archive: Option<PathBuf>,
     /// The current run's `--tls` directory, if any. Connections to PostgreSQL do not use it.
     #[serde(skip)]
     pub(super) tls: Option<TlsDirectory>,
     /// True if the current run starts the local embedder.
     #[serde(skip)]
     pub(super) has_embedder: bool,
+    /// True if, in the current run, coordinators connect to each worker through a pooler.
+    #[serde(skip)]
+    pub(super) has_poolers: bool,
 }
 
 /// The `--tls` directory. It contains `ca.pem`, and `cert.pem` and `key.pem` for 127.0.0.1.
@@ -95,8 +103,10 @@ impl Topology {
             shards: flags.shards.unwrap_or(12),
             port: flags.port.unwrap_or(DEFAULT_PORT),
             pg_bin,
+            archive: None,
             tls: None,
             has_embedder: false,
+            has_poolers: false,
         }
     }
 
@@ -168,6 +178,11 @@ impl Topology {
 
     pub(super) fn postgres_port(&self, worker: u16) -> u16 {
         self.port + POSTGRES_PORT_OFFSET + worker - 1
+    }
+
+    /// Returns the port of a worker's pooler, or `None` if this run has no poolers.
+    pub(super) fn pooler_port(&self, worker: u16) -> Option<u16> {
+        self.postgres_port(worker).checked_add(POOLER_PORT_DISTANCE).filter(|_| self.has_poolers)
     }
 
     /// Returns the local embedder's port, or `None` if this run has no embedder.

@@ -1,6 +1,6 @@
 //! The commands stored in the Raft log, and the outcomes of applying them.
 
-use super::{ApiKey, CommandRejection, ScheduledPlan};
+use super::{ApiKey, CommandRejection, RestorePlan, RestoredClusterSettings, ScheduledPlan};
 use crate::failover::ReplicationChange;
 use crate::moves::{CleanupItem, PhaseResult};
 use crate::rebalance::{RequestedRunState, ShardMove};
@@ -9,9 +9,10 @@ use atoll_proto::api::api_key::KeyId;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::api::rebalance::RebalancePolicy;
 use atoll_proto::internal::agent::WorkerRegistration;
+use atoll_proto::internal::sql_access::SqlLogin;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, GroupId, MoveId, Namespace,
-    ShardId, WorkerId,
+    ShardId, SqlLoginName, WorkerId,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -53,6 +54,8 @@ pub enum CatalogCommand {
         /// The coordinator's base URL for other coordinators and agents.
         internal: String,
     },
+    /// Initializes the cluster from an archived catalog, in place of `InitCluster`.
+    RestoreCluster { settings: RestoredClusterSettings, plan: Box<RestorePlan> },
     /// Assigns an ID to a joining coordinator. A retry from the same internal address gets the same
     /// ID, so a coordinator that crashed before persisting its ID leaves no orphaned record.
     AddCoordinator {
@@ -61,6 +64,8 @@ pub enum CatalogCommand {
         /// The base URL for other coordinators and agents.
         internal: String,
     },
+    /// Records a coordinator's new base URLs. No-op if the coordinator does not exist.
+    SetCoordinatorAddresses { id: CoordinatorId, http: String, internal: String },
     /// Deletes the record of a coordinator that has left the Raft cluster.
     RemoveCoordinator { id: CoordinatorId },
     /// Adds a worker, or updates the addresses and server info of an existing one.
@@ -235,6 +240,10 @@ pub enum CatalogCommand {
         id: KeyId,
         key: ApiKey,
     },
+    /// Creates a SQL login, and forgets the expired ones.
+    PutSqlLogin { name: SqlLoginName, login: SqlLogin },
+    /// Removes a SQL login. No-op if it does not exist.
+    RemoveSqlLogin { name: SqlLoginName },
     /// Makes versions and IDs continue after `past`. Used after the catalog has reverted to an
     /// earlier state: later versions were already issued and applied to servers, so they must not
     /// be reused.

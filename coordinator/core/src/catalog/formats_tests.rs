@@ -6,7 +6,7 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::catalog::testing::{init_replicated, member};
+use crate::catalog::testing::{init_replicated, member, restore_command, two_groups};
 use crate::failover::ReplicationChange;
 use crate::moves::{CleanupItem, PhaseResult};
 use crate::rebalance::{RequestedRunState, ShardMove};
@@ -18,6 +18,7 @@ use atoll_proto::api::rebalance::{BalanceBy, RebalancePolicy};
 use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
 use atoll_proto::internal::agent::WorkerRegistration;
 use atoll_proto::internal::replication::{Incarnation, ReplicaId, RestoreNonce};
+use atoll_proto::internal::sql_access::ScramVerifier;
 use atoll_proto::{Distribution, Durability, IndexKind, IndexProfile, IndexSettings, Metric, VectorType};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -138,7 +139,7 @@ fn build_sample_log() -> LogBuilder {
     let mut builder = LogBuilder::default();
     builder.push(init_replicated(4, 2, 2));
     for (name, group) in [("a1", "a"), ("a2", "a"), ("b1", "b"), ("b2", "b")] {
-        builder.push(CatalogCommand::RegisterWorker(member(name, group)));
+        builder.push(CatalogCommand::RegisterWorker(WorkerRegistration { archives: true, ..member(name, group) }));
     }
     builder.push(CatalogCommand::MarkCollectionConverged { id: CollectionId(1), changed_at: CatalogVersion(1) });
     let add_coordinator = |port_offset: u64| {
@@ -147,6 +148,8 @@ fn build_sample_log() -> LogBuilder {
     };
     builder.push(add_coordinator(1));
     let id = CoordinatorId(builder.push(add_coordinator(2)));
+    let (http, internal) = ("http://127.0.0.3:7700".to_owned(), "http://127.0.0.3:7750".to_owned());
+    builder.push(CatalogCommand::SetCoordinatorAddresses { id, http, internal });
     builder.push(CatalogCommand::RemoveCoordinator { id });
     let (a, b) = (GroupId(2), GroupId(4));
     change_groups(&mut builder, a);
@@ -154,6 +157,7 @@ fn build_sample_log() -> LogBuilder {
     run_scheduled_rebalance(&mut builder, a, b);
     reshard(&mut builder, a);
     manage_keys(&mut builder);
+    manage_sql_logins(&mut builder);
     let settings = CollectionSettings {
         dimensions: Some(3),
         metric: Metric::L2,
@@ -182,6 +186,8 @@ fn build_sample_log() -> LogBuilder {
     builder.push(CatalogCommand::RemoveAlias { name: "old".parse().unwrap() });
     builder.push(CatalogCommand::DropCollection { id: CollectionId(1) });
     builder.push(CatalogCommand::CatchUp);
+    // An initialized catalog rejects this command, so the log only fixes its encoding.
+    builder.log.push(CommandEnvelope::new(restore_command(&two_groups(&["a", "b"]), 3)));
     // This must come last, because versions differ from log indexes afterwards.
     builder.push(CatalogCommand::SkipVersions { past: CatalogVersion(1_000) });
     builder
@@ -206,7 +212,8 @@ fn change_groups(builder: &mut LogBuilder, id: GroupId) {
         let decided_at = builder.catalog.groups[&id].replication.as_ref().unwrap().changed_at;
         builder.push(CatalogCommand::ChangeGroup { id, decided_at, change });
     }
-    let worker = WorkerRegistration { follows_primary: true, ..member("c1", "c") };
+    let worker = member("c1", "c");
+    let worker = WorkerRegistration { follows_primary: true, pooler: Some(worker.postgres.clone()), ..worker };
     let id = GroupId(builder.push(CatalogCommand::RegisterWorker(worker)));
     builder.push(CatalogCommand::SetGroupState { id, state: GroupState::Draining });
     builder.push(CatalogCommand::RemoveGroup { id, lost: true });
@@ -286,6 +293,15 @@ fn reshard(builder: &mut LogBuilder, to: GroupId) {
     }
 }
 
+fn manage_sql_logins(builder: &mut LogBuilder) {
+    let verifier = ScramVerifier("SCRAM-SHA-256$4096:salt$stored:server".to_owned());
+    let login = SqlLogin { prefix: Some("a:".parse().unwrap()), verifier, created_s: 100, expires_s: Some(200) };
+    for name in ["ada", "bob"] {
+        builder.push(CatalogCommand::PutSqlLogin { name: name.parse().unwrap(), login: login.clone() });
+    }
+    builder.push(CatalogCommand::RemoveSqlLogin { name: "bob".parse().unwrap() });
+}
+
 fn manage_keys(builder: &mut LogBuilder) {
     let [admin, writer, recovered] = [1, 2, 3].map(KeyId::from_u64);
     let key = |access| ApiKey {
@@ -295,9 +311,11 @@ fn manage_keys(builder: &mut LogBuilder) {
         digest: KeyDigest([0xa5; 32]),
         created_s: 100,
         expires_s: None,
+        rate_limit: None,
     };
     let namespaces = serde_json::from_value(json!(["a:*", "b"])).unwrap();
-    let scoped = ApiKey { namespaces, expires_s: Some(200), ..key(KeyAccess::Write) };
+    let rate_limit = serde_json::from_value(json!({"requests_per_second": 50, "burst": 200})).unwrap();
+    let scoped = ApiKey { namespaces, expires_s: Some(200), rate_limit, ..key(KeyAccess::Write) };
     builder.push(CatalogCommand::CreateKey { caller: None, id: admin, key: key(KeyAccess::Admin) });
     builder.push(CatalogCommand::CreateKey { caller: Some(admin), id: writer, key: scoped });
     builder.push(CatalogCommand::RecoverKey { id: recovered, key: key(KeyAccess::Admin) });

@@ -29,9 +29,15 @@ pub struct Worker {
     /// The agent's base URL.
     pub agent_url: String,
     pub postgres: PostgresAddress,
+    /// The connection pooler that coordinators use instead of `postgres`, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pooler: Option<PostgresAddress>,
     pub server_info: PostgresInfo,
     /// Relative capacity for placement.
     pub capacity: u32,
+    /// Whether the agent has an archive, and so needs a copy of each catalog version.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub archives: bool,
     /// The UIDs of agents that previously had this name. They cannot register again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replaced_uids: BTreeSet<String>,

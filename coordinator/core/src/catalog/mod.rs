@@ -11,9 +11,12 @@ mod members;
 pub(crate) mod name_list;
 mod queries;
 mod rejection;
+mod restore;
 mod shard_size;
+mod sql_logins;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod vectorchord;
 
 pub use apply::RegistrationEffect;
 pub use apply::keys::{ApiKey, KeyDigest};
@@ -23,14 +26,16 @@ pub use command::{CatalogCommand, CommandEnvelope, CommandOutcome, ReshardReques
 pub use layout::{ReshardedShard, ShardLayout};
 pub use members::{Coordinator, Group, RemovedGroup, RemovedWorker, Worker};
 pub use rejection::CommandRejection;
+pub use restore::{PendingRestore, RestorePlan, RestoreRecord, RestoredClusterSettings, RestoredGroup};
 
 use crate::moves::MoveJob;
 use crate::rebalance::{RebalanceRun, ScheduleState};
 use atoll_proto::api::api_key::KeyId;
 use atoll_proto::api::collection::CollectionState;
+use atoll_proto::internal::sql_access::SqlLogin;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, Generation, GroupId, MoveId,
-    ShardId, WorkerId,
+    ShardId, SqlLoginName, WorkerId,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -52,7 +57,7 @@ pub struct Catalog {
     /// detect restored data directories) and renewing a reference copy's stale mark do not advance
     /// it.
     pub version: CatalogVersion,
-    /// The number of versions skipped by [`CatalogCommand::SkipVersions`].
+    /// The number of versions skipped by [`CatalogCommand::SkipVersions`] and by a restore.
     pub version_offset: u64,
     /// `None` until the cluster is initialized.
     pub cluster: Option<ClusterParameters>,
@@ -79,6 +84,12 @@ pub struct Catalog {
     pub removed_groups: BTreeMap<GroupId, RemovedGroup>,
     /// The API keys. Authentication is off while there are none.
     pub keys: BTreeMap<KeyId, ApiKey>,
+    /// The restore that created this cluster, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<RestoreRecord>,
+    /// The read-only SQL logins. An expired one stays until the next login is created.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sql_logins: BTreeMap<SqlLoginName, SqlLogin>,
 }
 
 /// The parameters that are fixed when the cluster is initialized.
@@ -142,6 +153,8 @@ impl Default for Catalog {
             schedule: None,
             removed_groups: BTreeMap::new(),
             keys: BTreeMap::new(),
+            restore: None,
+            sql_logins: BTreeMap::new(),
         }
     }
 }

@@ -62,7 +62,7 @@ impl Catalog {
                 .map(|(id, collection)| DesiredCollection {
                     id: *id,
                     name: collection.name.clone(),
-                    settings: collection.settings.clone(),
+                    settings: self.settings_for_group(&collection.settings, group),
                     reindex_epoch: collection.reindex_epoch,
                 })
                 .collect()
@@ -75,6 +75,8 @@ impl Catalog {
             collections: collections_where(|state| state != CollectionState::Dropping),
             dropping: collections_where(|state| state == CollectionState::Dropping),
             moves: self.open_moves(group),
+            catalog: None,
+            sql_logins: self.sql_logins.clone(),
         })
     }
 
@@ -145,7 +147,7 @@ impl Catalog {
             ));
         }
         Some(format!(
-            "collection {} is being created, changed or dropped on all servers",
+            "collection {} is being created or changed on all servers",
             self.collection_blocking_moves()?.name
         ))
     }
@@ -158,6 +160,9 @@ impl Catalog {
     /// Returns an unconverged collection that moves must wait for. An agent does not rename a
     /// shard's schema while it is applying table changes.
     ///
+    /// A collection that is being dropped is ignored, because a move does not copy it. The source
+    /// rejects the move of a shard that still has its table.
+    ///
     /// Reference collections (copied to every group) are ignored while the oldest group is drained
     /// but not yet removed. If that group is lost they never converge, and its removal may require
     /// draining a group with a stale copy first (see `CommandRejection::LaterCopyInSync`).
@@ -169,7 +174,8 @@ impl Catalog {
             collection.settings.distribution == Distribution::Hash
                 || !self.groups.first_key_value().is_some_and(is_leaving)
         };
-        self.unconverged_collections().map(|(_, collection)| collection).find(blocks_moves)
+        let unconverged = self.unconverged_collections().map(|(_, collection)| collection);
+        unconverged.filter(|collection| collection.state != CollectionState::Dropping).find(blocks_moves)
     }
 
     /// Returns the collections whose last change may not have reached every server yet.

@@ -5,7 +5,7 @@
 use atoll_proto::api::api_key::KeyId;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::types::limits::{MAX_SHARDS, MAX_SPREAD_SHARDS};
-use atoll_proto::{CatalogVersion, CollectionName, MoveId, Namespace, ShardId};
+use atoll_proto::{CatalogVersion, CollectionName, MoveId, Namespace, ShardId, SqlLoginName};
 use serde::{Deserialize, Serialize};
 
 /// The reason that a command was rejected. The caller can act on each of them.
@@ -16,6 +16,13 @@ pub enum CommandRejection {
     AlreadyInitialized { cluster_id: String },
     #[error("the cluster is not initialized yet")]
     NotInitialized,
+    #[error("the cluster is being restored; retry once its groups have registered (see `atoll doctor`)")]
+    RestoreInProgress,
+    #[error(
+        "group {group} is being restored, so worker {worker} must register first, with the restored data; its \
+         agent needs the [archive] settings and its staging directory"
+    )]
+    RestoredWorkerExpected { group: String, worker: String },
     #[error(
         "the name {name} belongs to another worker; choose a different name, or restore that worker's data \
          directory. In a group with standbys, a lost worker's name can be reused once it leaves the in-sync \
@@ -254,4 +261,8 @@ pub enum CommandRejection {
     KeyTaken { id: KeyId },
     #[error("the cluster has the maximum number of API keys; remove expired ones (see `atoll key list`)")]
     TooManyKeys,
+    #[error("SQL login {name} already exists; choose another name, or run: atoll sql revoke {name}")]
+    SqlLoginTaken { name: SqlLoginName },
+    #[error("the cluster has the maximum number of SQL logins; revoke unused ones (see `atoll sql list`)")]
+    TooManySqlLogins,
 }

@@ -2,12 +2,16 @@
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
-use super::{Catalog, CatalogCommand, CommandOutcome, ReshardRequest};
+use super::{
+    Catalog, CatalogCommand, CommandOutcome, ReshardRequest, RestorePlan, RestoredClusterSettings, RestoredGroup,
+};
 use crate::moves::{CleanupItem, PhaseResult};
 use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::agent::{PostgresAddress, PostgresInfo, WorkerRegistration};
+use atoll_proto::internal::archive::Stanza;
 use atoll_proto::internal::replication::Incarnation;
+use atoll_proto::internal::restore::{RecoveryJob, RecoveryTarget, SchemaRepairs};
 use atoll_proto::{CoordinatorId, MoveId};
 
 pub fn init(shard_count: u32, initial_groups: u32) -> CatalogCommand {
@@ -27,6 +31,29 @@ pub fn init_replicated(shard_count: u32, initial_groups: u32, replicas: u32) -> 
     }
 }
 
+/// Returns the command that restores all groups of `archived`, each on its primary.
+pub fn restore_command(archived: &Catalog, replicas: u32) -> CatalogCommand {
+    let groups = archived.groups.iter().map(|(id, group)| {
+        let stanza = Stanza { cluster_id: "c".to_owned(), group: *id, group_name: group.name.clone() };
+        RestoredGroup {
+            job: RecoveryJob { attempt: "attempt".to_owned(), stanza, target: RecoveryTarget::Latest },
+            worker: archived.primary(group).name.clone(),
+            system_identifier: archived.primary(group).server_info.system_identifier.clone(),
+            repairs: SchemaRepairs { drop: ["s0000_g9".to_owned()].into(), ..SchemaRepairs::default() },
+            last_commit_unix_micros: Some(7),
+        }
+    });
+    let plan = RestorePlan { target: "latest".to_owned(), catalog: archived.clone(), groups: groups.collect() };
+    let settings = RestoredClusterSettings {
+        cluster_id: "restored".to_owned(),
+        replicas,
+        coordinator_id: CoordinatorId(1),
+        coordinator: archived.coordinators[&CoordinatorId(1)].clone(),
+        now_s: 1_000,
+    };
+    CatalogCommand::RestoreCluster { settings, plan: Box::new(plan) }
+}
+
 /// Returns the registration of a worker that forms its own group.
 pub fn worker(name: &str) -> WorkerRegistration {
     WorkerRegistration {
@@ -36,10 +63,12 @@ pub fn worker(name: &str) -> WorkerRegistration {
         mode: WorkerMode::External,
         agent_url: "http://127.0.0.1:7800".to_owned(),
         postgres: PostgresAddress { host: "127.0.0.1".to_owned(), port: 7900, database: "atoll".to_owned() },
+        pooler: None,
         server_info: PostgresInfo {
             version: "18.4".to_owned(),
             version_num: 180_004,
             pgvector: "0.8.5".to_owned(),
+            has_vectorchord: false,
             system_identifier: format!("system of {name}"),
             max_connections: 100,
             cores: 2,
@@ -47,6 +76,7 @@ pub fn worker(name: &str) -> WorkerRegistration {
         capacity: 100,
         incarnation: None,
         follows_primary: false,
+        archives: false,
     }
 }
 

@@ -108,8 +108,8 @@ impl CollectionTotals {
                 (IndexKind::Quantized, _) => {
                     Self::for_memory_index(&status.quantized_indexes, report.shard, collection)
                 }
-                (IndexKind::Hnsw, Some(stats)) => Self::for_hnsw(status, stats),
-                (IndexKind::Hnsw, None) => Self { state: IndexState::Building, ..totals },
+                (IndexKind::Hnsw | IndexKind::Vchordrq, Some(stats)) => Self::for_hnsw(status, stats),
+                (IndexKind::Hnsw | IndexKind::Vchordrq, None) => Self { state: IndexState::Building, ..totals },
                 (IndexKind::None, _) => totals,
             };
             (totals.entries, totals.bytes) = stats.map_or((0, 0), |stats| (stats.rows, stats.bytes));

@@ -23,6 +23,8 @@ pub struct WorkerIndexes {
     pub memory_limit_bytes: u64,
     /// The running and queued HNSW builds.
     pub hnsw_builds: Vec<HnswBuild>,
+    /// The collections of index kind `vchordrq`, if the worker lacks VectorChord.
+    pub missing_vectorchord: Vec<CollectionName>,
 }
 
 /// Returns the findings about a worker's indexes. A worker that is down has none, because its last
@@ -31,10 +33,26 @@ pub(super) fn index_findings(worker: &WorkerHealth) -> Vec<Finding> {
     if !worker.up {
         return Vec::new();
     }
-    [unavailable_finding(worker), memory_finding(worker), lag_finding(worker), stuck_build_finding(worker)]
-        .into_iter()
-        .flatten()
-        .collect()
+    let checks = [unavailable_finding, memory_finding, lag_finding, stuck_build_finding, extension_finding];
+    checks.into_iter().filter_map(|check| check(worker)).collect()
+}
+
+fn extension_finding(worker: &WorkerHealth) -> Option<Finding> {
+    let collections = format_names(worker.indexes.missing_vectorchord.iter().map(ToString::to_string).collect())?;
+    Some(Finding {
+        severity: Severity::Warning,
+        code: FindingCode::ExtensionMissing,
+        subject: format!("worker {}", worker.name),
+        detail: format!(
+            "VectorChord is missing, so the worker's group has no vchordrq index for {collections}: searches scan \
+             its tables"
+        ),
+        action: format!(
+            "install VectorChord on {} and restart its agent, or choose another index kind. On an external server, \
+             first add vchord to shared_preload_libraries and run `create extension vchord` as a superuser",
+            worker.name
+        ),
+    })
 }
 
 fn unavailable_finding(worker: &WorkerHealth) -> Option<Finding> {
@@ -102,7 +120,7 @@ fn stuck_build_finding(worker: &WorkerHealth) -> Option<Finding> {
         severity: Severity::Warning,
         code: FindingCode::IndexBuildStuck,
         subject: format!("worker {}", worker.name),
-        detail: format!("the HNSW index build is stuck for {builds}"),
+        detail: format!("the vector index build is stuck for {builds}"),
         action: "end the blocking transaction, or see the agent's log for the error; the agent retries automatically"
             .to_owned(),
     })

@@ -5,6 +5,8 @@
 //! by `GET /v1/admin/findings` and printed by `atoll doctor`. `docs/reference/findings.md` lists
 //! the codes.
 
+mod archives;
+mod blocked;
 mod groups;
 pub mod index_status;
 mod indexes;
@@ -17,6 +19,7 @@ mod resources;
 mod servers;
 mod stalls;
 
+pub use archives::ArchiveHealth;
 pub use indexes::WorkerIndexes;
 pub use moves::{MoveHealth, move_capability_finding};
 pub use namespaces::{HotNamespace, RequestCounter};
@@ -28,7 +31,7 @@ use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::api::rebalance::ReshardSuggestion;
 use atoll_proto::api::search::SearchProfile;
-use atoll_proto::internal::agent::{DiskSpace, MIN_PGVECTOR_VERSION, MoveCapabilities};
+use atoll_proto::internal::agent::{BlockedCollection, DiskSpace, MIN_PGVECTOR_VERSION, MoveCapabilities};
 use atoll_proto::internal::server_issue::ServerIssue;
 
 /// The age at which row counts are reported as stale. Agents count rows every 10 seconds, or less
@@ -49,6 +52,10 @@ pub struct ClusterHealth {
     pub groups: (u32, u32),
     /// The number of placed shards, and the total number of shards.
     pub placed_shards: (u32, u32),
+    /// A description of each group that a pending restore waits for.
+    pub restore_waits_for: Vec<String>,
+    /// The archiving state of every group.
+    pub archives: Vec<ArchiveHealth>,
     /// The ID and URL of each coordinator that has not responded recently.
     pub coordinators_down: Vec<(u64, String)>,
     /// The coordinators that are partitioned from workers, which may include the local coordinator.
@@ -95,6 +102,8 @@ pub struct WorkerHealth {
     /// The agent's reason why it cannot apply the desired state, or why the server is unfit as a
     /// standby.
     pub config_problem: Option<String>,
+    /// The collections whose tables the agent cannot create, change or drop. Empty for standbys.
+    pub blocked_collections: Vec<BlockedCollection>,
     /// Current and recently corrected problems that the agent reports.
     pub issues: Vec<ServerIssue>,
     /// Schemas that hold rows of shards which the catalog places in another group.
@@ -186,6 +195,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     for worker in visible {
         check_worker(worker, &mut findings);
         findings.extend(worker.issues.iter().map(|issue| servers::server_finding(&worker.name, issue)));
+        findings.extend(blocked::blocked_collection_findings(worker));
         findings.extend(moves::worker_capability_finding(worker));
         findings.extend(moves::unbounded_slots_finding(worker));
         findings.extend(moves::orphaned_rows_finding(worker));
@@ -200,6 +210,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
         groups::check_group(group, &mut findings);
     }
     check_data(cluster, &mut findings);
+    findings.extend(archives::archive_findings(&cluster.archives));
     findings.extend(cluster.stale_copies.iter().filter_map(reference_copies::stale_copy_finding));
     for shard_move in &cluster.moves {
         findings.extend(moves::move_finding(shard_move));
@@ -218,7 +229,9 @@ fn unreachable_server_finding(name: &str, reason: &str) -> Finding {
         code: FindingCode::WorkerUnreachable,
         subject: format!("worker {name}"),
         detail: format!("worker {name} is up, but this coordinator cannot connect to its PostgreSQL at {reason}"),
-        action: "compare the coordinator's postgres.password_file, tls and ca_file with the agent's, and check \
+        action: "if no connection is free, limit other clients with `alter role … connection limit`. If a pooler \
+             is named, apply that remedy. Otherwise \
+             compare the coordinator's postgres.password_file, tls and ca_file with the agent's, and check \
              the agent's postgres.advertise_host and any firewalls. If no coordinator can connect and the \
              group has standbys, see `atoll group failover --help`"
             .to_owned(),
@@ -268,7 +281,9 @@ fn check_catalog(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
     let ((registered, required), (placed, shards)) = (cluster.groups, cluster.placed_shards);
     // Too few groups matter only before the initial placement, because groups may be removed later.
     // The shard count is 0 while there is no catalog.
-    if registered < required && (placed < shards || shards == 0) {
+    if !cluster.restore_waits_for.is_empty() {
+        findings.push(archives::pending_restore_finding(&cluster.restore_waits_for));
+    } else if registered < required && (placed < shards || shards == 0) {
         findings.push(Finding {
             severity: Severity::Error,
             code: FindingCode::NotPlaced,
@@ -297,8 +312,8 @@ fn check_catalog(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
             code: FindingCode::CollectionNotConverged,
             subject: format!("collection {name}"),
             detail: format!("the tables of collection {name} are still {activity}"),
-            action: "every worker must apply the change; if this persists, find the worker that is down and \
-                 check its agent's log"
+            action: "every worker must apply the change; if this persists, see the finding about a worker that \
+                 is down or on which the collection is blocked"
                 .to_owned(),
         });
     }

@@ -85,16 +85,33 @@ pub fn move_capability_finding(worker: &str, capabilities: MoveCapabilities) -> 
         (true, false) => "to",
         (false, false) => "from or to",
     };
-    let MoveCapabilities { logical_wal, has_move_role, can_create_slots, can_create_subscriptions, slots_unbounded: _ } =
-        capabilities;
+    let MoveCapabilities {
+        logical_wal,
+        has_move_role,
+        can_create_slots,
+        names_standbys,
+        can_create_subscriptions,
+        can_monitor_standbys,
+        slots_unbounded: _,
+    } = capabilities;
     let requirements = [
         (logical_wal, "wal_level is not logical", "set wal_level = logical and restart the server"),
         (has_move_role, "role atoll_move is missing or lacks REPLICATION", "create role atoll_move with REPLICATION"),
         (can_create_slots, "the agent's user lacks REPLICATION", "give the agent's user the REPLICATION attribute"),
         (
+            names_standbys,
+            "synchronous_standby_names contains *, so a move's target would count as a synchronous standby",
+            "list the standbys by name, or under Patroni, start a standby",
+        ),
+        (
             can_create_subscriptions,
             "the agent's user cannot create subscriptions",
             "grant pg_create_subscription to the agent's user",
+        ),
+        (
+            can_monitor_standbys,
+            "the agent's user cannot see the progress of standbys",
+            "grant pg_read_all_stats to the agent's user",
         ),
     ];
     let missing = || requirements.iter().filter(|(is_met, _, _)| !is_met);
@@ -172,7 +189,9 @@ mod tests {
         logical_wal: true,
         has_move_role: true,
         can_create_slots: true,
+        names_standbys: true,
         can_create_subscriptions: true,
+        can_monitor_standbys: true,
         slots_unbounded: false,
     };
 
@@ -221,6 +240,11 @@ mod tests {
         assert!(not_source.action.starts_with("set wal_level = logical"), "{}", not_source.action);
         let not_target = finding(MoveCapabilities { can_create_subscriptions: false, ..CAPABLE });
         assert_eq!(not_target.detail, "no shard can move to w2: the agent's user cannot create subscriptions");
+        let wildcard = finding(MoveCapabilities { names_standbys: false, ..CAPABLE });
+        assert!(wildcard.detail.starts_with("no shard can move from w2: synchronous_"), "{}", wildcard.detail);
+        let no_statistics = finding(MoveCapabilities { can_monitor_standbys: false, ..CAPABLE });
+        assert!(no_statistics.detail.starts_with("no shard can move to w2"), "{}", no_statistics.detail);
+        assert!(no_statistics.action.starts_with("grant pg_read_all_stats"), "{}", no_statistics.action);
         let neither = finding(MoveCapabilities {
             has_move_role: false,
             can_create_slots: false,

@@ -1,11 +1,13 @@
 //! Turns the problems that agents report about their PostgreSQL servers into findings.
 
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
-use atoll_proto::internal::server_issue::{IssueKind, ServerIssue};
+use atoll_proto::internal::server_issue::{IssueKind, PinnedShard, ServerIssue, TableLock};
 
 /// A corrected problem is a warning for this long, so that the operator notices the correction.
 /// It is informational afterwards.
 const CORRECTION_WARNING_SECONDS: u64 = 300;
+/// The most shards that one finding lists.
+const MAX_LISTED_SHARDS: usize = 10;
 
 struct IssueDescription {
     severity: Severity,
@@ -69,6 +71,12 @@ fn describe(kind: &IssueKind, corrected: bool) -> IssueDescription {
             ),
             action: "correct or remove that line".to_owned(),
         },
+        IssueKind::AutovacuumOff => IssueDescription {
+            severity: Severity::Warning,
+            code: FindingCode::AutovacuumOff,
+            detail: "autovacuum is off, so tables bloat and their statistics become stale".to_owned(),
+            action: "set `autovacuum` and `track_counts` to `on`, and reload the server".to_owned(),
+        },
         IssueKind::ReplayPaused => IssueDescription {
             severity: Severity::Warning,
             code: FindingCode::ReplayStopped,
@@ -90,12 +98,82 @@ fn describe(kind: &IssueKind, corrected: bool) -> IssueDescription {
             detail: format!("PostgreSQL exited and is not running again: {log}"),
             action: "remove the cause that the log names; the agent restarts PostgreSQL automatically".to_owned(),
         },
+        IssueKind::ShardsPinned { shards } => describe_pinned_shards(shards),
+        IssueKind::StaleSchema { schema, objects, stale_tables } => {
+            describe_stale_schema(schema, objects, *stale_tables)
+        }
+        IssueKind::SqlAccess { problem, remedy } => IssueDescription {
+            severity: Severity::Warning,
+            code: FindingCode::SqlAccessIncomplete,
+            detail: problem.clone(),
+            action: remedy.clone(),
+        },
+        IssueKind::TableLocked(lock) => describe_lock(lock),
+        IssueKind::NoFreeConnection { error } => IssueDescription {
+            severity: Severity::Error,
+            code: FindingCode::NoFreeConnection,
+            detail: format!("PostgreSQL has no free connection for the agent: {error}"),
+            action: "find the other clients in `pg_stat_activity`, and limit them with `alter role … connection limit`"
+                .to_owned(),
+        },
         IssueKind::SchemaDrift { table, difference, remedy, affects_results } => IssueDescription {
             severity: if *affects_results { Severity::Error } else { Severity::Warning },
             code: FindingCode::SchemaDrift,
             detail: format!("table {table} {difference}"),
             action: if corrected { "find the script or person that changed the table" } else { remedy }.to_owned(),
         },
+    }
+}
+
+/// The finding is informational, because the operator may not want to move these shards.
+fn describe_pinned_shards(shards: &[PinnedShard]) -> IssueDescription {
+    let describe = |PinnedShard { shard, objects }: &PinnedShard| format!("shard {shard} ({objects})");
+    let mut listed: Vec<String> = shards.iter().take(MAX_LISTED_SHARDS).map(describe).collect();
+    if shards.len() > MAX_LISTED_SHARDS {
+        listed.push(format!("and {} more", shards.len() - MAX_LISTED_SHARDS));
+    }
+    IssueDescription {
+        severity: Severity::Info,
+        code: FindingCode::ShardPinned,
+        detail: format!("objects that Atoll did not create prevent moving or resharding {}", listed.join(", ")),
+        action: "before a move, a drain or resharding, move such tables to another schema and drop the other \
+             objects; recreate them on the shard's new server"
+            .to_owned(),
+    }
+}
+
+fn describe_stale_schema(schema: &str, objects: &str, stale_tables: usize) -> IssueDescription {
+    let cause = match objects.is_empty() {
+        true => String::new(),
+        false => format!(" for objects that Atoll did not create: {objects}"),
+    };
+    let rows = match stale_tables {
+        0 => String::new(),
+        count => format!("; {count} of its tables hold old entries, which no longer receive writes or deletes"),
+    };
+    IssueDescription {
+        severity: Severity::Warning,
+        code: FindingCode::StaleSchema,
+        detail: format!("a move kept the schema {schema}{cause}{rows}"),
+        action: format!(
+            "save or recreate the objects that you need, then remove the schema and all of them with SQL: \
+             drop schema {schema} cascade"
+        ),
+    }
+}
+
+fn describe_lock(lock: &TableLock) -> IssueDescription {
+    let TableLock { table, mode, pid, user, application, state, age_seconds } = lock;
+    let state = state.as_deref().unwrap_or("state hidden");
+    let age = age_seconds.map(|seconds| format!(", in its transaction for {seconds} s")).unwrap_or_default();
+    IssueDescription {
+        severity: Severity::Warning,
+        code: FindingCode::TableLocked,
+        detail: format!(
+            "table {table} is locked by process {pid} (user {user}, application {application:?}, {state}{age}), \
+             which holds {mode} and blocks other statements"
+        ),
+        action: format!("wait until that transaction ends, or run `select pg_terminate_backend({pid})` on this worker"),
     }
 }
 

@@ -14,6 +14,7 @@ fn worker(name: &str) -> WorkerHealth {
         up: true,
         pgvector: "0.8.5".to_owned(),
         config_problem: None,
+        blocked_collections: Vec::new(),
         issues: Vec::new(),
         statistics_age_seconds: Some(9),
         move_capabilities: None,

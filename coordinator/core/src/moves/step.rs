@@ -90,6 +90,8 @@ pub struct PhaseProgress {
     pub marker_was_late: bool,
     /// The latest error, or the latest reason that an agent gave for waiting.
     pub last_failure: Option<String>,
+    /// An error that a retry cannot fix. It aborts the move unless the shard has switched.
+    pub permanent_failure: Option<String>,
     /// True if a planned move may start: it is within the limit on concurrent moves, and no
     /// collection change blocks it.
     pub may_start: bool,
@@ -174,6 +176,9 @@ impl PhaseProgress {
 
 /// Returns the leader's next action for a move.
 pub fn next_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
+    if let Some(error) = progress.permanent_failure.as_ref().filter(|_| job.phase.is_cancellable()) {
+        return abort(error.clone());
+    }
     if job.phase.is_cancellable() && (progress.failures >= MAX_FAILURES || progress.failing_ms >= FAILING_TIMEOUT_MS) {
         return abort(
             progress

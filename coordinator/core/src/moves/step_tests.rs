@@ -196,6 +196,16 @@ fn target_lost_in_cutover_does_not_block_writes() {
 }
 
 #[test]
+fn permanent_failure_aborts_move_only_before_the_switch() {
+    let mut catalog = catalog();
+    start(&mut catalog, 10, 1);
+    let progress = PhaseProgress { permanent_failure: Some("a view".to_owned()), ..PhaseProgress::default() };
+    let step = |phase| next_step(&MoveJob { phase, ..catalog.moves[&MoveId(10)].clone() }, &progress);
+    assert_eq!([MovePhase::Preparing, MovePhase::Fencing].map(step), [(); 2].map(|()| abort("a view".to_owned())));
+    assert_eq!(step(MovePhase::Switching), advance_to(MovePhase::Cleaning));
+}
+
+#[test]
 fn unresponsive_host_aborts_move_within_minutes() {
     let mut progress = PhaseProgress::default();
     let mut catalog = catalog();
@@ -403,8 +413,10 @@ fn planned_move_reports_its_wait_reason() {
     assert_eq!(catalog.move_wait_reason(MoveId(12)), None, "a move that is only cleaning up does not count");
     let name = "late".parse().unwrap();
     catalog.apply(14, CatalogCommand::PutCollection { name, settings: CollectionSettings::memory_entries() });
-    let converging = "collection late is being created, changed or dropped on all servers";
+    let converging = "collection late is being created or changed on all servers";
     assert_eq!(catalog.move_wait_reason(MoveId(11)).unwrap(), converging);
+    catalog.apply(15, CatalogCommand::DropCollection { id: atoll_proto::CollectionId(14) });
+    assert_eq!(catalog.move_wait_reason(MoveId(11)), None, "a drop delays no move");
 }
 
 #[test]

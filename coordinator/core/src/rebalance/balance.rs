@@ -98,7 +98,7 @@ impl BalanceState {
             if let Some(tenant) = input.tenants.get(id).filter(|tenant| tenant.dedicated_shards > 1) {
                 balance.spread_shards.insert(*id, (tenant.namespace.clone(), shard.final_group()));
             }
-            if shard.moving_to.is_none() && entry.can_be_source {
+            if shard.moving_to.is_none() && entry.can_be_source && !input.pinned.contains_key(id) {
                 entry.movable.insert((load, *id));
             }
         }

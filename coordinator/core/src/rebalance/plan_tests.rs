@@ -64,6 +64,16 @@ fn stays(plan: &MovePlan) -> Vec<(&str, StayReason, u32)> {
 use GroupAvailability::{Active, Draining, TargetOnly, Unreachable};
 
 #[test]
+fn pinned_shard_is_explained_and_not_moved() {
+    let mut input = make_input(&[(100, GroupAvailability::Draining, &[10, 10]), (100, GroupAvailability::Active, &[])]);
+    input.pinned.insert(ShardId(0), "view report.keys".to_owned());
+    let plan = plan(&input, by_bytes());
+    assert_eq!((moves(&plan), stays(&plan)), (vec![(1, 1, 2)], vec![("g1", StayReason::Pinned, 1)]));
+    assert!(plan.report.stays[0].detail.contains("shard 0 (view report.keys)"), "{:?}", plan.report);
+    assert!(group_report(&plan, "g1").obstacle.as_ref().unwrap().contains("Atoll did not create"));
+}
+
+#[test]
 fn new_group_receives_its_share() {
     let four: &[u64] = &[10, 10, 10, 10];
     let joined = make_input(&[(100, Active, four), (100, Active, four), (100, Active, four), (100, Active, &[])]);

@@ -24,6 +24,7 @@ const ALREADY_MOVING: &str =
 const UNREACHABLE: &str = "its primary is unresponsive or not set up for moves, or too few of its workers are in sync to \
      acknowledge writes (see atoll doctor)";
 
+const PINNED: &str = "objects that Atoll did not create keep some of its shards from moving";
 const NOT_A_SOURCE: &str = "its server is not set up as a move source (see atoll doctor)";
 
 /// Builds the report for `steps` applied to `start`. `blocked_steps` are the moves that would have
@@ -85,6 +86,10 @@ impl ReportBuilder<'_> {
             .groups
             .get(&group)
             .is_some_and(|planner_group| planner_group.availability != GroupAvailability::TargetOnly)
+    }
+
+    fn has_pinned_shard(&self, group: GroupId) -> bool {
+        self.input.pinned.keys().any(|id| self.input.shards.get(id).is_some_and(|shard| shard.final_group() == group))
     }
 
     fn size(&self, shard: ShardId) -> ShardSize {
@@ -206,6 +211,7 @@ impl ReportBuilder<'_> {
             }
             GroupParticipation::Active if self.end.is_too_full(group, self.policy) => Some(match shards_after {
                 _ if !self.can_be_source(group) => format!("it remains {level}: {NOT_A_SOURCE}"),
+                _ if self.has_pinned_shard(group) => format!("it remains {level}: {PINNED}"),
                 1 => format!(
                     "it remains {level}: it has only one shard, and a move cannot divide it (see atoll shard split, \
                      atoll namespace isolate)"
@@ -235,6 +241,9 @@ impl ReportBuilder<'_> {
             GroupParticipation::Active => None,
             GroupParticipation::Draining if is_blocked => Some(format!("it cannot be drained: {BLOCKED}")),
             GroupParticipation::Draining if shards_after == 0 => None,
+            GroupParticipation::Draining if self.has_pinned_shard(group) => {
+                Some(format!("it cannot be drained: {PINNED}"))
+            }
             // Every movable shard has a planned move, so the remaining shards cannot move yet.
             GroupParticipation::Draining if self.has_drain_target() => {
                 Some(format!("its remaining or incoming shards are {ALREADY_MOVING}"))
@@ -257,6 +266,8 @@ impl ReportBuilder<'_> {
             let has_no_load = group_reason == StayReason::TooLarge && shard.load(self.policy) == Some(0);
             let reason = if shard.moving_to.is_some() {
                 StayReason::Moving
+            } else if self.input.pinned.contains_key(id) {
+                StayReason::Pinned
             } else if has_no_load {
                 StayReason::NoLoad
             } else {
@@ -269,13 +280,14 @@ impl ReportBuilder<'_> {
                 examples.push(*id);
             }
         }
-        let to_unmoved = |((name, reason), (group, shards, examples)): ((&str, StayReason), _)| UnmovedShards {
-            group: name.to_owned(),
-            reason,
-            shards,
-            examples,
-            detail: self.stay_detail(group, reason),
-        };
+        let to_unmoved =
+            |((name, reason), (group, shards, examples)): ((&str, StayReason), (_, _, Vec<ShardId>))| UnmovedShards {
+                group: name.to_owned(),
+                reason,
+                shards,
+                detail: self.stay_detail(group, reason, &examples),
+                examples,
+            };
         stays.into_iter().map(to_unmoved).collect()
     }
 
@@ -295,7 +307,7 @@ impl ReportBuilder<'_> {
         }
     }
 
-    fn stay_detail(&self, group: GroupId, reason: StayReason) -> String {
+    fn stay_detail(&self, group: GroupId, reason: StayReason, examples: &[ShardId]) -> String {
         let name = self.name(group);
         let level = self.relative_utilization(&self.end, group).map(describe_utilization).unwrap_or_default();
         match reason {
@@ -313,6 +325,11 @@ impl ReportBuilder<'_> {
             StayReason::Uncounted => format!("the shards of {name} have not been measured yet"),
             StayReason::NoTarget => format!("{name} is draining, but no active group can receive its shards"),
             StayReason::Ephemeral => self.input.blocked_reason.clone().unwrap_or_default(),
+            StayReason::Pinned => {
+                let describe = |id: &ShardId| Some(format!("shard {id} ({})", self.input.pinned.get(id)?));
+                let shards: Vec<String> = examples.iter().filter_map(describe).collect();
+                format!("objects that Atoll did not create prevent moving {} (see atoll doctor)", shards.join(", "))
+            }
         }
     }
 }

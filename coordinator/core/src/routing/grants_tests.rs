@@ -5,7 +5,8 @@ use KeyAccess::{Admin, Read, Write};
 
 fn key(access: KeyAccess, patterns: &[&str], expires_s: Option<i64>) -> ApiKey {
     let namespaces = serde_json::from_value(serde_json::json!(patterns)).unwrap();
-    ApiKey { name: String::new(), access, namespaces, digest: KeyDigest([0; 32]), created_s: 0, expires_s }
+    let digest = KeyDigest([0; 32]);
+    ApiKey { name: String::new(), access, namespaces, digest, created_s: 0, expires_s, rate_limit: None }
 }
 
 #[test]

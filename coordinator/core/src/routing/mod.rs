@@ -11,4 +11,4 @@ pub mod replicas;
 pub mod retry;
 mod table;
 
-pub use table::{RoutingTable, ShardRoute, StandbyRoutes, WorkerRoute};
+pub use table::{PoolerRoute, RoutingTable, ShardRoute, StandbyRoutes, WorkerRoute};

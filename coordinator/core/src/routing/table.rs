@@ -5,11 +5,12 @@
 //! stores a full copy.
 
 use crate::catalog::{Catalog, Collection, Group};
-use atoll_proto::internal::agent::{PostgresAddress, shard_schema};
+use atoll_proto::internal::agent::{DesiredState, PostgresAddress, shard_schema};
+use atoll_proto::internal::archive::CatalogCopy;
 use atoll_proto::types::shard_map::{ShardMap, ShardRange};
 use atoll_proto::{CatalogVersion, CollectionName, Generation, GroupId, Namespace, ShardId, WorkerId};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// The connections per server that coordinators leave free for the agent, replication and
 /// operators.
@@ -33,6 +34,8 @@ pub struct RoutingTable {
     dedicated: HashMap<Namespace, Vec<ShardRoute>>,
     reference: Option<ShardRoute>,
     collections: BTreeMap<CollectionName, Arc<Collection>>,
+    /// The serialized catalog, once an archiving worker has needed it.
+    catalog_copy: OnceLock<CatalogCopy>,
 }
 
 /// The location of a shard.
@@ -69,7 +72,9 @@ pub type StandbyRoutes = Arc<[Arc<WorkerRoute>]>;
 pub struct WorkerRoute {
     pub worker: WorkerId,
     pub name: String,
+    /// The server's own address.
     pub postgres: PostgresAddress,
+    pub pooler: Option<PoolerRoute>,
     /// The base URL of the worker's agent.
     pub agent_url: String,
     /// This coordinator's share of the server's `max_connections`, after the reserved connections.
@@ -78,6 +83,21 @@ pub struct WorkerRoute {
     pub cores: u32,
     /// The catalog version from which this route was built.
     pub version: CatalogVersion,
+}
+
+/// A connection pooler in front of a worker's server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PoolerRoute {
+    pub address: PostgresAddress,
+    /// The system identifier of the server that the pooler must lead to.
+    pub system_identifier: String,
+}
+
+impl WorkerRoute {
+    /// Returns the address that coordinators connect to.
+    pub fn connect_address(&self) -> &PostgresAddress {
+        self.pooler.as_ref().map_or(&self.postgres, |pooler| &pooler.address)
+    }
 }
 
 impl RoutingTable {
@@ -121,10 +141,33 @@ impl RoutingTable {
                 dedicated.entry(namespace.clone()).or_default().push(route.clone());
             }
         }
-        let (version, reference) = (catalog.version, None);
-        let mut table = Self { version, catalog, layout_version, shard_map, shards, dedicated, reference, collections };
+        let (version, reference, catalog_copy) = (catalog.version, None, OnceLock::new());
+        let mut table = Self {
+            version,
+            catalog,
+            layout_version,
+            shard_map,
+            shards,
+            dedicated,
+            reference,
+            collections,
+            catalog_copy,
+        };
         table.reference = table.reference_copies().into_iter().next();
         table
+    }
+
+    /// Returns a worker's desired state, or `None` if the worker does not exist. The state includes the
+    /// catalog if the worker archives, unless it has `applied` this version.
+    pub fn desired_state(&self, worker: WorkerId, applied: Option<CatalogVersion>) -> Option<DesiredState> {
+        let worker = self.catalog.workers.get(&worker)?;
+        let serialize = || CatalogCopy {
+            version: self.version,
+            json: serde_json::to_string(&*self.catalog).expect("the catalog serializes to JSON"),
+        };
+        let needs_catalog = worker.archives && applied != Some(self.version);
+        let catalog = needs_catalog.then(|| self.catalog_copy.get_or_init(serialize).clone());
+        Some(DesiredState { catalog, ..self.catalog.desired_state(worker.group)? })
     }
 
     /// Returns the copy of the reference collections that serves reads and is written first. It is
@@ -226,6 +269,11 @@ fn worker_route(catalog: &Catalog, id: WorkerId) -> WorkerRoute {
         worker: id,
         name: worker.name.to_string(),
         postgres: worker.postgres.clone(),
+        pooler: worker.pooler.clone().map(|address| {
+            // A new standby's own record is outdated from its base backup until it registers again.
+            let primary = catalog.primary(&catalog.groups[&worker.group]);
+            PoolerRoute { address, system_identifier: primary.server_info.system_identifier.clone() }
+        }),
         agent_url: worker.agent_url.clone(),
         max_connections: worker.server_info.max_connections.saturating_sub(RESERVED_CONNECTIONS) / coordinators,
         cores: worker.server_info.cores,

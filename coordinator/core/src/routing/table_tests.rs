@@ -77,3 +77,14 @@ fn spread_namespace_routes_by_key_until_it_is_merged() {
     let range_version = |routing: &RoutingTable| routing.shard(home).unwrap().range_version;
     assert!(range_version(&before) < range_version(&respread) && range_version(&respread) < range_version(&merged));
 }
+
+#[test]
+fn catalog_copy_goes_only_to_archiving_workers_that_have_not_applied_it() {
+    let mut catalog = crate::catalog::testing::two_groups(&["a", "b"]);
+    catalog.workers.get_mut(&WorkerId(2)).unwrap().archives = true;
+    let routing = table(&catalog, None);
+    let copy = |worker, applied| routing.desired_state(WorkerId(worker), applied).unwrap().catalog;
+    let sent = copy(2, Some(CatalogVersion(1))).unwrap();
+    assert_eq!((sent.version, &serde_json::from_str::<Catalog>(&sent.json).unwrap()), (catalog.version, &catalog));
+    assert_eq!((copy(2, Some(catalog.version)), copy(3, None)), (None, None));
+}

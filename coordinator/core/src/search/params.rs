@@ -8,6 +8,8 @@ use atoll_proto::api::search::SearchProfile;
 const NEAR_TIES: u32 = 8;
 /// Like `NEAR_TIES`, but for each group of a grouped search.
 const NEAR_TIES_PER_GROUP: u32 = 2;
+/// A `vchordrq` scan cannot skip the rows of a full group, so it returns this many times more.
+const GROUPED_OVERFETCH: u32 = 4;
 
 /// The parts of a request that affect its plan. Precedence: `exact`, `ef`, `target_recall`,
 /// `profile`. A quantized scan ignores `ef`.
@@ -49,7 +51,8 @@ impl SearchParams {
         (!self.exact && self.ef.is_none() && self.target_recall.is_none()).then_some(self.profile)
     }
 
-    /// Returns the width of the quantized index's error bounds in standard deviations (RaBitQ's ε).
+    /// Returns the width of the error bounds in standard deviations (RaBitQ's ε), for the quantized
+    /// index and for `vchordrq.epsilon`.
     pub fn confidence(&self) -> f32 {
         match self.recall() {
             ..=0.9 => 0.8,
@@ -80,7 +83,11 @@ impl SearchParams {
         match strategy {
             // An HNSW scan cannot skip the rows of a full group, so it returns more of what it found.
             SearchStrategy::Hnsw { ef } if self.per_group.is_some() => limit.max(ef / 2),
-            SearchStrategy::Exact | SearchStrategy::AgentIndex { .. } | SearchStrategy::Hnsw { .. } => limit,
+            SearchStrategy::Vchordrq if self.per_group.is_some() => limit * GROUPED_OVERFETCH,
+            SearchStrategy::Exact
+            | SearchStrategy::AgentIndex { .. }
+            | SearchStrategy::Hnsw { .. }
+            | SearchStrategy::Vchordrq => limit,
         }
     }
 

@@ -13,7 +13,7 @@ const MIN_SEQ_SCAN_WARNING_ROWS: u64 = 1_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpectedPlan {
     pub shard: ShardId,
-    /// True if the statement should scan the HNSW index.
+    /// True if the statement should scan an `hnsw` or `vchordrq` index.
     pub uses_hnsw: bool,
     /// True if the search covers all namespaces, even if it has a filter. A sequential scan then
     /// causes no warning.
@@ -29,7 +29,7 @@ pub fn warnings(expected: ExpectedPlan, plan: &Value) -> Vec<SearchWarning> {
     let mut warnings = Vec::new();
     let mut warn = |code, detail| warnings.push(SearchWarning { code, shards: vec![expected.shard], detail });
     if expected.uses_hnsw && !summary.uses_hnsw {
-        warn(WarningCode::IndexNotUsed, "PostgreSQL sorts the rows instead of scanning the HNSW index".to_owned());
+        warn(WarningCode::IndexNotUsed, "PostgreSQL sorts the rows instead of scanning the vector index".to_owned());
     }
     let is_large = expected.table_rows.is_some_and(|rows| rows >= MIN_SEQ_SCAN_WARNING_ROWS);
     if !expected.all_namespaces && is_large && !summary.sequential_scans.is_empty() {

@@ -32,6 +32,15 @@ pub(super) const MAX_NEIGHBOURS: u32 = 8_000;
 const UNKNOWN_PASS_RATE: f64 = 0.5;
 /// The share of candidates that is assumed to survive the limit per group.
 const GROUPED_PASS_RATE: f64 = 0.25;
+/// Starting a `vchordrq` scan, and re-ranking the rows that its error bounds cannot exclude.
+const VCHORDRQ_SCAN_COST: f64 = 250.0;
+/// Estimating one row's distance from its code. A scan reads the codes of the whole table.
+const VCHORDRQ_CODE_COST: f64 = 0.1;
+/// Re-ranking one more row, and reading it from the table.
+const VCHORDRQ_ROW_COST: f64 = 6.0;
+/// A `vchordrq` scan ends after this many rows, whether they match or not. The limit bounds the
+/// cost of a wrong selectivity estimate.
+pub const MAX_VCHORDRQ_ROWS: u32 = 10_000;
 /// Rounding `ef` up to a few values lets most statements reuse their connection's setting.
 const EF_STEPS: [u32; 12] = [16, 24, 32, 40, 64, 80, 125, 160, 250, 320, 500, limits::MAX_EF];
 
@@ -55,12 +64,14 @@ pub struct ShardInput {
 /// A table's index for one kind of query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UsableIndex {
-    /// The collection has none, or its HNSW index is not built.
+    /// The collection has none, or its index in PostgreSQL is not built.
     None,
     /// The agent's quantized index.
     Quantized,
     /// A pgvector HNSW index.
     Hnsw,
+    /// A VectorChord index.
+    Vchordrq,
     /// The agent's text index. Every keyword search has this value.
     Text,
 }
@@ -125,6 +136,8 @@ pub enum SearchStrategy {
         /// `hnsw.ef_search`.
         ef: u32,
     },
+    /// PostgreSQL scans its VectorChord index, nearest first, until enough rows match.
+    Vchordrq,
 }
 
 /// The access path of an exact scan.
@@ -149,6 +162,15 @@ impl SearchStrategy {
             Self::AgentIndex { .. } if index == UsableIndex::Text => "text_index",
             Self::AgentIndex { .. } => "quantized",
             Self::Hnsw { .. } => "hnsw",
+            Self::Vchordrq => "vchordrq",
+        }
+    }
+
+    /// Returns true if PostgreSQL scans one of its own vector indexes.
+    pub fn scans_postgres_index(self) -> bool {
+        match self {
+            Self::Hnsw { .. } | Self::Vchordrq => true,
+            Self::Exact | Self::AgentIndex { .. } => false,
         }
     }
 }
@@ -178,6 +200,7 @@ pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
         UsableIndex::None => Err("the table has no vector index"),
         UsableIndex::Quantized | UsableIndex::Text => agent_scan(params, input),
         UsableIndex::Hnsw => hnsw_scan(params, input),
+        UsableIndex::Vchordrq => vchordrq_scan(params, input),
     };
     let (strategy, cost) = match indexed {
         Ok(indexed) => indexed,
@@ -188,7 +211,7 @@ pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
         // row counts cannot cause a bad plan.
         SearchStrategy::AgentIndex { .. } => input.scope == ScopeKind::Range && input.filter.is_none(),
         SearchStrategy::Hnsw { .. } => params.ef.is_some(),
-        SearchStrategy::Exact => false,
+        SearchStrategy::Exact | SearchStrategy::Vchordrq => false,
     };
     let (strategy, reason) = match (row_path, exact_cost_us) {
         (RowPath::Filter | RowPath::Both, Some(exact)) if exact < cost && !is_forced => {
@@ -253,6 +276,32 @@ fn agent_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrate
 /// The scan is not iterative: `ef` is raised until `k` of its rows should pass the scope and the
 /// filter. If fewer do, an exact scan follows.
 fn hnsw_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrategy, f64), &'static str> {
+    let rows = index_rows_needed(params, input)?;
+    let ef = match params.ef {
+        Some(_) => params.base_ef().min(limits::MAX_EF),
+        None => {
+            let needed = params.base_ef().saturating_add(rows - params.k);
+            EF_STEPS.into_iter().find(|ef| *ef >= needed).ok_or("hnsw.ef_search cannot be raised far enough")?
+        }
+    };
+    let depth = (input.table_rows.max(2) as f64).log2();
+    Ok((SearchStrategy::Hnsw { ef }, 60.0 + f64::from(ef) * 0.045 * depth * depth))
+}
+
+/// Returns the strategy and cost of using the VectorChord index, or the reason why it cannot be
+/// used. If fewer than `k` of the first [`MAX_VCHORDRQ_ROWS`] rows match, an exact scan follows.
+fn vchordrq_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrategy, f64), &'static str> {
+    let rows = index_rows_needed(params, input)?;
+    if rows > MAX_VCHORDRQ_ROWS {
+        return Err("too few candidates would pass the filter");
+    }
+    let cost = VCHORDRQ_SCAN_COST + input.table_rows as f64 * VCHORDRQ_CODE_COST + f64::from(rows) * VCHORDRQ_ROW_COST;
+    Ok((SearchStrategy::Vchordrq, cost))
+}
+
+/// Returns how many rows an index of the whole table must yield so that `k` pass the scope, the
+/// filter and the limit per group. The error is the reason why such an index cannot be used.
+fn index_rows_needed(params: &SearchParams, input: &ShardInput) -> Result<u32, &'static str> {
     if params.groups_by_namespace {
         return Err("hits are limited per namespace");
     }
@@ -262,16 +311,7 @@ fn hnsw_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrateg
         Some(None) => UNKNOWN_PASS_RATE,
     };
     let in_scope = input.rows.map_or(1.0, |rows| (rows as f64 / input.table_rows.max(1) as f64).min(1.0));
-    let ef = match params.ef {
-        Some(_) => params.base_ef().min(limits::MAX_EF),
-        None => {
-            let pass_rate = in_scope * matching * group_pass_rate(params);
-            let needed = params.base_ef().saturating_add(rows_needed(params.k, pass_rate) - params.k);
-            EF_STEPS.into_iter().find(|ef| *ef >= needed).ok_or("hnsw.ef_search cannot be raised far enough")?
-        }
-    };
-    let depth = (input.table_rows.max(2) as f64).log2();
-    Ok((SearchStrategy::Hnsw { ef }, 60.0 + f64::from(ef) * 0.045 * depth * depth))
+    Ok(rows_needed(params.k, in_scope * matching * group_pass_rate(params)))
 }
 
 fn group_pass_rate(params: &SearchParams) -> f64 {

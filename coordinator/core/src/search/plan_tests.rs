@@ -79,6 +79,15 @@ fn grouping_by_namespace_uses_the_quantized_index_only_for_a_range_of_namespaces
 }
 
 #[test]
+fn vchordrq_is_used_unless_few_rows_are_in_scope_or_match() {
+    let with_index = |input| strategy(ShardInput { index: UsableIndex::Vchordrq, ..input });
+    assert_eq!([LARGE, filtered(0.01, false)].map(with_index), [SearchStrategy::Vchordrq; 2]);
+    let small_namespace = ShardInput { scope: ScopeKind::One, rows: Some(2_000), ..LARGE };
+    let few_rows = [small_namespace, filtered(0.01, true), filtered(0.001, false)];
+    assert_eq!(few_rows.map(with_index), [SearchStrategy::Exact; 3]);
+}
+
+#[test]
 fn ef_follows_the_profile_and_the_share_of_the_table_in_scope() {
     let hnsw = ShardInput { index: UsableIndex::Hnsw, ..LARGE };
     assert_eq!(strategy(hnsw), SearchStrategy::Hnsw { ef: 125 });

@@ -34,7 +34,7 @@ pub struct ShardEvidence<'a> {
     pub explained: &'a ShardExplain,
     /// The age of the shard's row counts. `None` if unknown.
     pub statistics_age_seconds: Option<u64>,
-    /// True if the search could have used an HNSW index that is not built yet.
+    /// True if the search could have used an `hnsw` or `vchordrq` index that is not built.
     pub lacks_hnsw_index: bool,
 }
 
@@ -57,7 +57,7 @@ pub fn warnings(evidence: &SearchEvidence<'_>) -> Vec<SearchWarning> {
         "the row counts are old; check that the agent and its server are running",
         &|shard| shard.statistics_age_seconds.is_some_and(|age| age > STALE_STATISTICS_SECONDS),
     );
-    warn(WarningCode::IndexMissing, "the HNSW index is not built yet; `atoll status` shows the progress", &|shard| {
+    warn(WarningCode::IndexMissing, "the vector index is not built; see `atoll status` and `atoll doctor`", &|shard| {
         shard.lacks_hnsw_index && is_large(shard)
     });
     warn(WarningCode::FellBack, "an exact scan replaced the index; each shard's details have the cause", &|shard| {

@@ -8,6 +8,7 @@
 
 use super::write_pause::WritePauseTracker;
 use crate::agents::AgentClient;
+use crate::control::archive::store_catalog;
 use crate::raft::CatalogNode;
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, failpoint, log_failure};
@@ -15,7 +16,7 @@ use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome};
 use atoll_core::moves::{MoveJob, MoveSide, MoveStep, PhaseProgress, PhaseResult, SideResponse, next_step};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::api::moves::MovePhase;
-use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse};
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, PERMANENT_FAILURE_CODE};
 use atoll_proto::{CatalogVersion, GroupId, MoveId};
 use futures::future::{Either, join_all};
 use std::sync::Arc;
@@ -203,6 +204,13 @@ fn describe_failure(error: &CallError) -> String {
 }
 
 impl GroupReply {
+    /// Returns the agent's error if a retry cannot fix it.
+    fn permanent_failure(&self, catalog: &Catalog) -> Option<String> {
+        let Err(CallError::Rejected { problem, .. }) = &self.result else { return None };
+        let is_permanent = problem.code == PERMANENT_FAILURE_CODE;
+        is_permanent.then(|| format!("group {}: {}", catalog.group_name(self.group), problem.detail))
+    }
+
     /// Returns the time from which a `Fence` that was sent at `sent_at` may have blocked this group's
     /// writes, or `None` if the group took no lock.
     fn locked_at(&self, sent_at: Instant) -> Option<Instant> {
@@ -246,6 +254,14 @@ impl MoveDriver {
         let Some(commands) = self.commands(catalog, job, side, operation) else {
             return sleep(RETRY_DELAY).await;
         };
+        if operation == MoveOperation::CreatePublication {
+            // A restore can resolve the job only if the WAL of each of its groups contains it.
+            let groups: Vec<GroupId> = catalog.groups.keys().copied().filter(|id| job.involves_group(*id)).collect();
+            let started_at = Instant::now();
+            if let Err(reason) = store_catalog(&self.agents, routing, &groups, started_at + COMMAND_TIMEOUT).await {
+                return self.handle_failure(job, operation, reason, millis(started_at.elapsed())).await;
+            }
+        }
         if operation == MoveOperation::RetireSchema {
             // The source's lock expires automatically, but a renamed schema keeps blocking writes.
             self.write_pause.remove_limit();
@@ -265,6 +281,10 @@ impl MoveDriver {
             && let Some(since) = replies.iter().filter_map(|reply| reply.locked_at(sent_at)).min()
         {
             self.write_pause.begin(since, since.elapsed() + Duration::from_millis(u64::from(max_pause_ms)));
+        }
+        self.progress.permanent_failure = replies.iter().find_map(|reply| reply.permanent_failure(catalog));
+        if self.progress.permanent_failure.is_some() && job.phase.is_cancellable() {
+            return;
         }
         let response = SideResponse::combine(replies.into_iter().map(|GroupReply { group, result, .. }| {
             let describe = |error: CallError| match job.is_reshard() {

@@ -2,7 +2,7 @@
 //! [`atoll_core::rebalance`] on it, and caches the resulting plans so that they can be applied by
 //! ID.
 
-use crate::agents::{AgentStatusCache, largest_tenant, query_load};
+use crate::agents::{AgentClient, AgentStatusCache, largest_tenant, query_load};
 use crate::raft::CatalogNode;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::rebalance::{
@@ -11,13 +11,19 @@ use atoll_core::rebalance::{
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::rebalance::{RebalancePlan, RebalancePolicy};
 use atoll_proto::internal::agent::MoveCapabilities;
+use atoll_proto::internal::server_issue::{IssueKind, PinnedShard};
 use atoll_proto::{CollectionName, ShardId, WorkerId};
-use std::collections::VecDeque;
+use futures::future::join_all;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The number of plans that a coordinator retains. An evicted plan has to be created again. On the
 /// largest clusters, a plan takes a few megabytes.
 const MAX_CACHED_PLANS: usize = 8;
+/// Timeout for querying an agent's pinned shards. After it, the agent's cached status is used.
+const AGENT_CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 const NOT_POISONED: &str = "the lock is only held to find or add a plan, which does not panic";
 
@@ -45,7 +51,48 @@ impl Rebalancer {
 
     /// Creates and caches a plan for the current state of the cluster. Does not start any move.
     /// `max_shard_bytes` overrides the size limit of the catalog's policy.
-    pub fn plan(&self, policy: BalancePolicy, max_shard_bytes: Option<u64>) -> Arc<CachedPlan> {
+    pub async fn plan(&self, policy: BalancePolicy, max_shard_bytes: Option<u64>) -> Arc<CachedPlan> {
+        let (rebalancer, pinned) = (self.clone(), self.fetch_pinned_shards().await);
+        // Planning for a large cluster takes a substantial fraction of a second, which would stall
+        // other requests on the async runtime.
+        let planned = tokio::task::spawn_blocking(move || rebalancer.compute_plan(policy, max_shard_bytes, pinned));
+        planned.await.expect("planning does not panic")
+    }
+
+    /// Queries the primaries for the shards that objects such as views keep from moving.
+    async fn fetch_pinned_shards(&self) -> BTreeMap<ShardId, String> {
+        let (routing, agents) = (self.node.routing_table(), AgentClient::new(self.node.client().clone()));
+        let (catalog, deadline) = (&routing.catalog, Instant::now() + AGENT_CHECK_TIMEOUT);
+        let (mut groups, mut requests) = (Vec::new(), Vec::new());
+        for (id, group) in &catalog.groups {
+            if self.status_cache.is_up(group.primary) {
+                groups.push((*id, group.primary));
+                requests.push(agents.issues(&catalog.primary(group).agent_url, deadline));
+            }
+        }
+        let responses = join_all(requests).await;
+        let mut pinned = BTreeMap::new();
+        for ((group, primary), response) in groups.into_iter().zip(responses) {
+            let cached = || self.status_cache.status(primary).map(|status| status.issues.clone());
+            for issue in response.ok().or_else(cached).unwrap_or_default() {
+                let IssueKind::ShardsPinned { shards } = issue.kind else { continue };
+                for PinnedShard { shard, objects } in shards {
+                    // The report of a shard's previous owner can be out of date.
+                    if catalog.placements.get(&shard).is_some_and(|placement| placement.group == group) {
+                        pinned.insert(shard, objects);
+                    }
+                }
+            }
+        }
+        pinned
+    }
+
+    fn compute_plan(
+        &self,
+        policy: BalancePolicy,
+        max_shard_bytes: Option<u64>,
+        pinned: BTreeMap<ShardId, String>,
+    ) -> Arc<CachedPlan> {
         let routing = self.node.routing_table();
         let is_available = |group: &Group| {
             self.status_cache.was_up_recently(group.primary) && can_acknowledge_writes(&self.status_cache, group)
@@ -53,6 +100,7 @@ impl Rebalancer {
         let capabilities_of = |worker| self.status_cache.status(worker)?.move_capabilities;
         let size = |shard, collection: &CollectionName| self.status_cache.size(Some(shard), collection);
         let mut input = planner_input(&routing.catalog, is_available, capabilities_of, size);
+        input.pinned = pinned;
         input.max_shard_bytes = Some(max_shard_bytes.unwrap_or_else(|| shard_size_limit(&routing.catalog)));
         for (id, shard) in &mut input.shards {
             shard.query_load = query_load(&self.status_cache, &routing.catalog, *id);
@@ -250,7 +298,9 @@ mod tests {
                 logical_wal,
                 has_move_role: true,
                 can_create_slots: true,
+                names_standbys: true,
                 can_create_subscriptions,
+                can_monitor_standbys: true,
                 slots_unbounded: false,
             };
             let groups = planner_input(&catalog, |_| true, |_| Some(capabilities), |_, _| None).groups;

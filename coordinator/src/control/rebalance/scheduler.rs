@@ -93,11 +93,7 @@ async fn next_command(
     let policy = &catalog.schedule.as_ref()?.policy;
     let plan = match BalancePolicy::new(policy.by, policy.threshold).filter(|_| needs_plan) {
         Some(policy) => {
-            let rebalancer = rebalancer.clone();
-            // Planning a large cluster takes a large fraction of a second, which would block
-            // requests on this runtime thread.
-            let planned = tokio::task::spawn_blocking(move || rebalancer.plan(policy, None)).await;
-            let planned = planned.expect("planning does not panic");
+            let planned = rebalancer.plan(policy, None).await;
             if !all_groups_reported(&planned.summary.report) && should_wait_for_agents(due_s, leader_since_s, now_s) {
                 return None;
             }

@@ -5,10 +5,14 @@
 //! because an agent that applied the change before it received a shard has not created the table in
 //! that shard. Nothing converges before shards are placed, because no tables exist yet.
 //!
+//! An agent can exclude *blocked* collections from its acknowledgement. Those do not converge, and
+//! all others do.
+//!
 //! If a server has applied a version beyond the catalog's, the catalog was restored from an older
 //! state. Nothing converges then, because the versions of the two histories are not comparable.
 
 use atoll_core::catalog::{Catalog, Collection};
+use atoll_proto::internal::agent::DesiredStateAck;
 use atoll_proto::{CatalogVersion, CollectionId, Distribution, GroupId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,37 +31,40 @@ pub struct ReconcilePlan {
 }
 
 /// Returns the reconciler's next actions. `placed_at` is the version of the last placement change,
-/// and `applied` is the version that each group's primary has applied.
+/// and `applied` is the latest acknowledgement of each group's primary.
 pub fn plan_reconciliation(
     catalog: &Catalog,
     placed_at: CatalogVersion,
-    applied: &BTreeMap<GroupId, CatalogVersion>,
+    applied: &BTreeMap<GroupId, DesiredStateAck>,
 ) -> ReconcilePlan {
     let mut plan = ReconcilePlan::default();
     if catalog.placements.is_empty() {
         return plan;
     }
-    plan.newer_version = applied.values().copied().max().filter(|applied| *applied > catalog.version);
+    plan.newer_version =
+        applied.values().map(|ack| ack.catalog_version).max().filter(|applied| *applied > catalog.version);
     if plan.newer_version.is_some() {
         return plan;
     }
+    let is_outdated = |group: &GroupId| applied.get(group).is_none_or(|ack| ack.catalog_version < catalog.version);
+    plan.to_update.extend(groups_storing_every_version(catalog).filter(is_outdated));
     // This function runs after each agent's response, so list the shard owners only once.
     let mut hosts: BTreeMap<Distribution, Vec<GroupId>> = BTreeMap::new();
     for (id, collection) in &catalog.collections {
         let required_version = collection.changed_at.max(placed_at);
-        let lagging: BTreeSet<GroupId> = hosts
+        let hosts: &[GroupId] = hosts
             .entry(collection.settings.distribution)
-            .or_insert_with(|| hosting_groups(catalog, collection).collect())
-            .iter()
-            .copied()
-            .filter(|group| applied.get(group).is_none_or(|applied| *applied < required_version))
-            .collect();
+            .or_insert_with(|| hosting_groups(catalog, collection).collect());
+        let is_lagging = |group: &GroupId| applied.get(group).is_none_or(|ack| ack.catalog_version < required_version);
+        let mut lagging: BTreeSet<GroupId> = hosts.iter().copied().filter(is_lagging).collect();
         // This includes converged collections: an agent that has regressed or received a shard must
         // create their tables too.
         plan.to_update.extend(&lagging);
         if collection.converged {
             continue;
         }
+        // A blocked group needs no update, because its agent retries at each registration.
+        lagging.extend(hosts.iter().filter(|group| applied.get(*group).is_some_and(|ack| ack.is_blocked(*id))));
         if lagging.is_empty() {
             plan.converged.push((*id, collection.changed_at));
         } else {
@@ -65,6 +72,15 @@ pub fn plan_reconciliation(
         }
     }
     plan
+}
+
+/// Returns the groups that receive each catalog version at once, because their archives must contain
+/// it. A group in a cutover is skipped, because its renames would have to wait for the update.
+fn groups_storing_every_version(catalog: &Catalog) -> impl Iterator<Item = GroupId> {
+    let is_in_cutover =
+        move |id: GroupId| catalog.moves.values().any(|job| job.may_block_writes() && job.involves_group(id));
+    let archiving = catalog.groups.iter().filter(move |(_, group)| catalog.primary(group).archives);
+    archiving.map(|(id, _)| *id).filter(move |id| !is_in_cutover(*id))
 }
 
 /// Returns the groups that hold tables of a collection: the shard owners, or all groups for a

@@ -5,6 +5,7 @@
 use super::*;
 use atoll_core::catalog::{CatalogCommand, CommandOutcome, testing};
 use atoll_proto::CollectionSettings;
+use atoll_proto::internal::agent::BlockedCollection;
 
 /// Version 1 initializes the cluster and creates the first collection. Versions 2 and 3 register
 /// the workers that get the shards, and version 4 registers a worker without shards.
@@ -18,8 +19,9 @@ fn catalog() -> Catalog {
 }
 
 /// Builds the applied versions from `(group ID, catalog version)` pairs.
-fn applied(versions: &[(u64, u64)]) -> BTreeMap<GroupId, CatalogVersion> {
-    versions.iter().map(|(group, version)| (GroupId(*group), CatalogVersion(*version))).collect()
+fn applied(versions: &[(u64, u64)]) -> BTreeMap<GroupId, DesiredStateAck> {
+    let ack = |version| DesiredStateAck { catalog_version: CatalogVersion(version), blocked: Vec::new() };
+    versions.iter().map(|(group, version)| (GroupId(*group), ack(*version))).collect()
 }
 
 fn groups(ids: &[u64]) -> BTreeSet<GroupId> {
@@ -52,6 +54,18 @@ fn hash_collection_updates_only_shard_owners() {
     assert_eq!(plan.to_update, groups(&[2, 3]));
     assert_eq!(plan.waiting, BTreeMap::from([(FIRST_COLLECTION, groups(&[2, 3]))]));
     assert!(plan.converged.is_empty());
+}
+
+#[test]
+fn blocked_collection_waits_alone() {
+    let mut catalog = catalog();
+    let id = put_reference(&mut catalog, 5);
+    let mut acks = applied(&[(2, 5), (3, 5), (4, 5)]);
+    let blocked = BlockedCollection { id, name: "reference".parse().unwrap(), reason: "a lock".to_owned() };
+    acks.get_mut(&GroupId(3)).unwrap().blocked.push(blocked);
+    let plan = plan_reconciliation(&catalog, PLACED_AT, &acks);
+    assert_eq!(plan.converged, vec![(FIRST_COLLECTION, CatalogVersion(1))]);
+    assert_eq!((plan.waiting, plan.to_update), (BTreeMap::from([(id, groups(&[3]))]), groups(&[])));
 }
 
 #[test]
@@ -97,6 +111,23 @@ fn drop_converges_like_any_other_change() {
 fn nothing_converges_while_a_server_is_ahead_of_the_catalog() {
     let plan = plan_reconciliation(&catalog(), PLACED_AT, &applied(&[(2, 3), (3, 90)]));
     assert_eq!(plan, ReconcilePlan { newer_version: Some(CatalogVersion(90)), ..ReconcilePlan::default() });
+}
+
+#[test]
+fn archiving_primary_receives_every_version_except_during_its_cutover() {
+    use atoll_proto::api::moves::MovePhase::{CatchingUp, Copying, Fencing, Indexing, Preparing, Switching, Verifying};
+    let mut catalog = testing::two_groups(&["a", "b", "c"]);
+    catalog.workers.values_mut().skip(1).for_each(|worker| worker.archives = true);
+    let (shard, id) = (atoll_proto::ShardId(0), atoll_proto::MoveId(6));
+    let start = CatalogCommand::StartMove { token: "t".to_owned(), shard, to: GroupId(3), max_write_pause_ms: 500 };
+    testing::apply_next(&mut catalog, start);
+    let to_update =
+        |catalog: &Catalog| plan_reconciliation(catalog, PLACED_AT, &applied(&[(2, 5), (3, 5), (4, 6)])).to_update;
+    assert_eq!(to_update(&catalog), groups(&[3]));
+    testing::advance_job(&mut catalog, id, &[Preparing, Copying, Indexing, CatchingUp, Verifying, Fencing]);
+    assert_eq!(to_update(&catalog), groups(&[4]));
+    testing::advance_job(&mut catalog, id, &[Switching]);
+    assert_eq!(to_update(&catalog), groups(&[3, 4]));
 }
 
 #[test]

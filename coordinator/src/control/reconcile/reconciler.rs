@@ -9,6 +9,7 @@ use crate::raft::{CatalogNode, RECOVERY_VERSION_GAP};
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Placement};
+use atoll_core::routing::RoutingTable;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::internal::agent::{DesiredState, DesiredStateAck};
 use atoll_proto::{CatalogVersion, GroupId, ShardId, WorkerId, error_chain};
@@ -53,9 +54,8 @@ type UpdateOutcome = (GroupId, WorkerId, Result<DesiredStateAck, CallError>);
 struct ReconcilerState {
     status_cache: AgentStatusCache,
     agents: AgentClient,
-    /// The version that each agent last acknowledged to this leader, and the time of the
-    /// acknowledgment.
-    acks: BTreeMap<WorkerId, (CatalogVersion, Instant)>,
+    /// Each agent's last acknowledgment to this leader, and its time.
+    acks: BTreeMap<WorkerId, (DesiredStateAck, Instant)>,
     /// The worker of each call in flight. The limit is one call per worker rather than per group,
     /// so that a new primary does not wait for a call to its predecessor.
     in_flight: HashMap<task::Id, WorkerId>,
@@ -83,7 +83,8 @@ async fn reconcile(node: &CatalogNode, status_cache: &AgentStatusCache) {
     };
     let mut commit_failures = FailureStreak::default();
     loop {
-        let catalog = routing_watch.borrow_and_update().catalog.clone();
+        let routing = routing_watch.borrow_and_update().clone();
+        let catalog = routing.catalog.clone();
         state.observe_placements(&catalog);
         let plan = plan_reconciliation(&catalog, state.placed_at, &state.applied_versions(&catalog));
         if let Some(applied) = plan.newer_version {
@@ -92,7 +93,7 @@ async fn reconcile(node: &CatalogNode, status_cache: &AgentStatusCache) {
             state.placements.clear();
         }
         mark_converged(node, &plan, &mut commit_failures).await;
-        state.send_updates(&catalog, &plan);
+        state.send_updates(&routing, &plan);
         let delay = if plan == ReconcilePlan::default() { IDLE_INTERVAL } else { RETRY_INTERVAL };
         tokio::select! {
             changed = routing_watch.changed() => if changed.is_err() { return },
@@ -154,16 +155,16 @@ impl ReconcilerState {
         }
     }
 
-    /// Returns the version that each group's primary has applied, according to its acknowledgment
+    /// Returns the state that each group's primary has applied, according to its acknowledgment
     /// or its cached status, whichever is more recent.
-    fn applied_versions(&self, catalog: &Catalog) -> BTreeMap<GroupId, CatalogVersion> {
+    fn applied_versions(&self, catalog: &Catalog) -> BTreeMap<GroupId, DesiredStateAck> {
         let worker_version = |worker: WorkerId| {
             let ack = self.acks.get(&worker);
             let entry = self.status_cache.entry(worker);
             let seen_at = entry.as_ref().and_then(|entry| entry.last_seen_at);
             match ack {
-                Some((version, acked_at)) if seen_at.is_none_or(|seen_at| *acked_at >= seen_at) => Some(*version),
-                Some(_) | None => entry?.status?.applied_version,
+                Some((ack, acked_at)) if seen_at.is_none_or(|seen_at| *acked_at >= seen_at) => Some(ack.clone()),
+                Some(_) | None => entry?.status?.latest_ack(),
             }
         };
         let group_version =
@@ -171,13 +172,14 @@ impl ReconcilerState {
         catalog.groups.iter().filter_map(group_version).collect()
     }
 
-    fn send_updates(&mut self, catalog: &Catalog, plan: &ReconcilePlan) {
+    fn send_updates(&mut self, routing: &RoutingTable, plan: &ReconcilePlan) {
+        let catalog = &routing.catalog;
         for id in &plan.to_update {
             let Some(group) = catalog.groups.get(id) else { continue };
             if self.in_flight.values().any(|worker| *worker == group.primary) {
                 continue;
             }
-            let Some(desired) = catalog.desired_state(*id) else { continue };
+            let Some(desired) = routing.desired_state(group.primary, None) else { continue };
             let agent_url = catalog.primary(group).agent_url.clone();
             let call = self.calls.spawn(send_update(self.agents.clone(), *id, group.primary, agent_url, desired));
             self.in_flight.insert(call.id(), group.primary);
@@ -201,7 +203,7 @@ impl ReconcilerState {
         match response {
             Ok(ack) => {
                 self.failing.remove(&worker);
-                self.acks.insert(worker, (ack.catalog_version, Instant::now()));
+                self.acks.insert(worker, (ack, Instant::now()));
             }
             Err(error) => {
                 if is_expected_rejection(&error) {

@@ -20,6 +20,13 @@ pub enum ConvergenceStatus {
         /// The groups' names.
         groups: Vec<String>,
     },
+    /// A server cannot create, change or drop one of the collection's tables.
+    Blocked {
+        /// The name of the first such server's group.
+        group: String,
+        /// The cause that the agent reports.
+        reason: String,
+    },
     /// Every server has applied the change, but no leader has recorded that in the catalog.
     NotRecorded,
 }
@@ -45,6 +52,9 @@ pub async fn wait_for_convergence(
     if !routing.is_placed() {
         return ConvergenceStatus::NotPlaced;
     }
+    if let Some(blocked) = find_blocked(&routing.catalog, status_cache, id, changed_at) {
+        return blocked;
+    }
     match lagging_groups(&routing.catalog, status_cache, id, changed_at) {
         groups if groups.is_empty() => ConvergenceStatus::NotRecorded,
         groups => ConvergenceStatus::Lagging { groups },
@@ -53,6 +63,19 @@ pub async fn wait_for_convergence(
 
 fn is_converged(catalog: &Catalog, id: CollectionId) -> bool {
     catalog.collections.get(&id).is_none_or(|collection| collection.converged)
+}
+
+fn find_blocked(
+    catalog: &Catalog,
+    status_cache: &AgentStatusCache,
+    id: CollectionId,
+    changed_at: CatalogVersion,
+) -> Option<ConvergenceStatus> {
+    catalog.groups.values().find_map(|group| {
+        let ack = status_cache.status(group.primary)?.latest_ack().filter(|ack| ack.catalog_version >= changed_at)?;
+        let blocked = ack.blocked.into_iter().find(|blocked| blocked.id == id)?;
+        Some(ConvergenceStatus::Blocked { group: group.name.to_string(), reason: blocked.reason })
+    })
 }
 
 fn lagging_groups(
@@ -64,8 +87,8 @@ fn lagging_groups(
     let Some(collection) = catalog.collections.get(&id) else { return Vec::new() };
     let lagging = hosting_groups(catalog, collection).filter_map(|group| {
         let group = &catalog.groups[&group];
-        let applied = status_cache.status(group.primary).and_then(|status| status.applied_version);
-        let is_current = applied.is_some_and(|applied| applied >= changed_at);
+        let applied = status_cache.status(group.primary).and_then(|status| status.latest_ack());
+        let is_current = applied.is_some_and(|ack| ack.catalog_version >= changed_at);
         (!is_current).then(|| group.name.to_string())
     });
     lagging.collect()

@@ -2,8 +2,10 @@
 //! enforces the request deadline and the body memory budget, and reports invalid input as a problem
 //! document with a JSON pointer.
 
-use super::request_options::{client_timeout, default_timeout};
+use super::request_options::{caller, client_timeout, default_timeout};
+use crate::http::middleware::admission::Rejection;
 use crate::http::middleware::body_budget::{BodyReadError, BodyReservation};
+use crate::http::middleware::revocation::wait_until_revoked;
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
@@ -35,7 +37,7 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
     type Rejection = ApiError;
 
     /// Reads the body within the request timeout, so that a slow client cannot hold a request
-    /// permit indefinitely.
+    /// permit indefinitely. Fails as soon as the API key is removed.
     async fn from_request(request: Request, app: &AppState) -> ApiResult<Self> {
         if !is_json(request.headers()) {
             let detail = "the body must be application/json";
@@ -46,8 +48,14 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
             return Err(body_error(BodyReadError::TooLarge, app));
         }
         let deadline = Instant::now() + client_timeout.unwrap_or_else(|| default_timeout(app));
-        let reading = app.body_budget.read(request.into_body(), app.limits.body_bytes);
-        let (raw, reservation) = match timeout_at(deadline, reading).await {
+        let (parts, body) = request.into_parts();
+        let caller = caller(&parts.extensions)?;
+        let read = tokio::select! {
+            biased;
+            read = timeout_at(deadline, app.admission.body_budget.read(body, app.limits.body_bytes)) => read,
+            () = wait_until_revoked(app, caller) => return Err(RequestError::ApiKeyInvalidated.into()),
+        };
+        let (raw, reservation) = match read {
             Ok(Ok(read)) => read,
             Ok(Err(error)) => return Err(body_error(error, app)),
             Err(_) => {
@@ -105,7 +113,7 @@ fn body_error(error: BodyReadError, app: &AppState) -> ApiError {
             );
             Problem::new(ProblemCode::BodyTooLarge, detail).into()
         }
-        BodyReadError::Overloaded => RequestError::Overloaded.into(),
+        BodyReadError::Overloaded => Rejection::BodyMemory.into(),
         BodyReadError::Interrupted => {
             Problem::new(ProblemCode::MalformedJson, "the body is truncated or cannot be decompressed").into()
         }

@@ -1,6 +1,7 @@
 //! Sends a tool's requests to the public API in process, with the MCP caller's API key.
 
 use crate::auth::ApiCaller;
+use crate::http::middleware::admission::McpSubRequest;
 use crate::http::state::AppState;
 use atoll_core::routing::grants::NamespaceGrant;
 use atoll_proto::CollectionName;
@@ -69,7 +70,7 @@ impl<'a> ApiClient<'a> {
     }
 
     async fn send<T: DeserializeOwned>(&self, method: Method, uri: &str, body: Body) -> ToolResult<T> {
-        let request = Request::builder().method(method).uri(uri).body(body);
+        let request = Request::builder().method(method).uri(uri).extension(McpSubRequest).body(body);
         let mut request = request.map_err(|_| Problem::invalid("", "an argument is too long; shorten it"))?;
         *request.headers_mut() = self.headers.clone();
         // A router is always ready, so `poll_ready` is unnecessary.

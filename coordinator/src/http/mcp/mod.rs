@@ -4,8 +4,9 @@
 //! Each tool in `tools` sends one in-process request to the public API through `api_client`.
 //! Authorization, limits, deadlines, the audit log and metrics are therefore those of the API.
 //!
-//! Only the inner request takes an admission permit. Both requests reserve memory for their
-//! bodies, and fail instead of waiting for it, so the nesting cannot deadlock.
+//! Only the outer request takes a request permit and counts against the rate limit. Both requests
+//! reserve memory for their bodies, and fail instead of waiting for it, so the nesting cannot
+//! deadlock.
 
 mod api_client;
 mod arguments;

@@ -21,6 +21,8 @@ pub(crate) struct AuditGuard<'a> {
     pub(crate) access: Option<KeyAccess>,
     /// The ID of the caller's key. For a denied request, the ID that the client claimed.
     pub(crate) key: Option<KeyId>,
+    /// Whether every route that needs a key is audited.
+    pub(super) audit_all_requests: bool,
     /// Whether the request is waiting for its key to appear in the catalog. A client that
     /// disconnects during this wait is audited like a denied one.
     pub(super) is_awaiting_key: bool,
@@ -38,7 +40,8 @@ impl AuditGuard<'_> {
 
     fn is_audited(&self) -> bool {
         let is_read = matches!(*self.method, Method::GET | Method::HEAD);
-        self.access == Some(KeyAccess::Admin) && (!is_read || self.path == BACKUP_PATH)
+        (self.audit_all_requests && self.access.is_some())
+            || (self.access == Some(KeyAccess::Admin) && (!is_read || self.path == BACKUP_PATH))
     }
 
     fn key_label(&self) -> String {
@@ -67,4 +70,21 @@ pub(crate) fn log_request(method: &Method, path: &str, key: impl AsRef<str>, sta
 
 pub(super) fn is_denial(status: StatusCode) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_requests_are_audited_only_with_the_setting() {
+        let (method, span) = (Method::POST, Span::none());
+        let is_audited = |access, audit_all_requests| {
+            let (method, path, span, key, is_awaiting_key) = (&method, "/v1/x", &span, None, false);
+            AuditGuard { method, path, span, access, key, audit_all_requests, is_awaiting_key, is_finished: true }
+                .is_audited()
+        };
+        assert!(is_audited(Some(KeyAccess::Admin), false) && !is_audited(Some(KeyAccess::Write), false));
+        assert!(is_audited(Some(KeyAccess::Read), true) && !is_audited(None, true));
+    }
 }

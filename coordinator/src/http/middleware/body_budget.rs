@@ -1,35 +1,31 @@
 //! A shared memory budget for the bodies of in-flight requests, except streaming imports. A write
 //! keeps its reservation while it waits for a cutover (the write pause that ends a shard move), so
-//! the budget also bounds the memory of queued writes.
+//! the budget also bounds the memory of queued writes. Each API key gets a share of the budget.
 
+use crate::fairness::{QuotaPermit, SharedQuota};
 use crate::write::json_size::estimate_parsed_bytes;
 use axum::body::Body;
 use bytes::Bytes;
 use futures::StreamExt;
-use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The budget is counted in units of this size, because a semaphore's permit count is limited.
+/// The budget is counted in units of this size.
 const BYTES_PER_PERMIT: usize = 1024;
 /// Bodies below this size, which are the majority, are charged at their raw size. Parsed, they take
 /// at most about 2 MB.
 const SMALL_BODY_BYTES: usize = 16 * 1024;
 
-/// The memory budget for request bodies. Clones share the same budget.
-#[derive(Debug, Clone)]
-pub struct BodyBudget {
-    permits: Arc<Semaphore>,
-    total_permits: usize,
-}
+/// The memory budget for request bodies.
+#[derive(Debug)]
+pub(crate) struct BodyBudget(SharedQuota);
 
-/// A share of the budget, released on drop.
-#[derive(Debug, Default)]
-pub(crate) struct BodyReservation(Option<OwnedSemaphorePermit>);
+/// A part of the budget, released on drop.
+#[derive(Debug)]
+pub(crate) struct BodyReservation(QuotaPermit);
 
 /// The reason that a request body could not be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyReadError {
-    /// The body exceeds the size limit, or would exceed the entire budget once parsed.
+    /// The body exceeds the size limit, or would exceed its key's entire share once parsed.
     TooLarge,
     /// Other requests hold too much of the budget.
     Overloaded,
@@ -38,15 +34,18 @@ pub(crate) enum BodyReadError {
 }
 
 impl BodyBudget {
-    pub fn new(max_bytes: usize) -> Self {
-        let total_permits = max_bytes.div_ceil(BYTES_PER_PERMIT).min(Semaphore::MAX_PERMITS);
-        Self { permits: Arc::new(Semaphore::new(total_permits)), total_permits }
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self(SharedQuota::new(max_bytes.div_ceil(BYTES_PER_PERMIT)))
+    }
+
+    fn empty_reservation(&self) -> BodyReservation {
+        BodyReservation(self.0.empty_permit())
     }
 
     /// Reads a JSON body of at most `max_bytes`. Reserves memory as the bytes arrive, regardless of
     /// `Content-Length`, and finally grows the reservation to the estimated parsed size.
     pub(crate) async fn read(&self, body: Body, max_bytes: usize) -> Result<(Bytes, BodyReservation), BodyReadError> {
-        let (mut chunks, mut reservation, mut bytes) = (Vec::new(), BodyReservation::default(), 0);
+        let (mut chunks, mut reservation, mut bytes) = (Vec::new(), self.empty_reservation(), 0);
         let mut stream = body.into_data_stream();
         while let Some(chunk) = stream.next().await {
             let chunk = chunk.map_err(|_| BodyReadError::Interrupted)?;
@@ -54,7 +53,7 @@ impl BodyBudget {
             if bytes > max_bytes {
                 return Err(BodyReadError::TooLarge);
             }
-            self.reserve(&mut reservation, bytes)?;
+            reservation.grow_to(bytes)?;
             chunks.push(chunk);
         }
         let data = match chunks.len() {
@@ -62,29 +61,20 @@ impl BodyBudget {
             _ => Bytes::from(chunks.concat()),
         };
         if bytes >= SMALL_BODY_BYTES {
-            self.reserve(&mut reservation, estimate_parsed_bytes(&data))?;
+            reservation.grow_to(estimate_parsed_bytes(&data))?;
         }
         Ok((data, reservation))
     }
+}
 
-    /// Grows `reservation` to cover `bytes`. Fails instead of waiting if the budget is exhausted.
-    fn reserve(&self, reservation: &mut BodyReservation, bytes: usize) -> Result<(), BodyReadError> {
-        let current = reservation.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+impl BodyReservation {
+    /// Grows the reservation to cover `bytes`. Fails instead of waiting if the share is exhausted.
+    fn grow_to(&mut self, bytes: usize) -> Result<(), BodyReadError> {
         let needed = bytes.div_ceil(BYTES_PER_PERMIT);
-        if needed > self.total_permits {
-            return Err(BodyReadError::TooLarge);
-        }
-        let additional = u32::try_from(needed.saturating_sub(current)).unwrap_or(u32::MAX);
-        if additional == 0 {
+        if self.0.try_grow_to(needed) {
             return Ok(());
         }
-        let acquired =
-            Arc::clone(&self.permits).try_acquire_many_owned(additional).map_err(|_| BodyReadError::Overloaded)?;
-        match &mut reservation.0 {
-            Some(permit) => permit.merge(acquired),
-            none => *none = Some(acquired),
-        }
-        Ok(())
+        Err(if needed > self.0.max_units() { BodyReadError::TooLarge } else { BodyReadError::Overloaded })
     }
 }
 
@@ -96,15 +86,15 @@ mod tests {
     #[test]
     fn reservation_grows_and_is_released_on_drop() {
         let budget = BodyBudget::new(10 * BYTES_PER_PERMIT);
-        let (mut first, mut second) = (BodyReservation::default(), BodyReservation::default());
-        budget.reserve(&mut first, 6 * BYTES_PER_PERMIT - 1).unwrap();
-        budget.reserve(&mut first, 6 * BYTES_PER_PERMIT).unwrap();
-        assert!(budget.reserve(&mut second, 4 * BYTES_PER_PERMIT + 1).is_err(), "6 of 10 permits are taken");
-        budget.reserve(&mut second, 4 * BYTES_PER_PERMIT).unwrap();
-        assert!(budget.reserve(&mut first, 6 * BYTES_PER_PERMIT + 1).is_err(), "the budget is exhausted");
+        let (mut first, mut second) = (budget.empty_reservation(), budget.empty_reservation());
+        first.grow_to(6 * BYTES_PER_PERMIT - 1).unwrap();
+        first.grow_to(6 * BYTES_PER_PERMIT).unwrap();
+        assert!(second.grow_to(4 * BYTES_PER_PERMIT + 1).is_err(), "6 of 10 permits are taken");
+        second.grow_to(4 * BYTES_PER_PERMIT).unwrap();
+        assert!(first.grow_to(6 * BYTES_PER_PERMIT + 1).is_err(), "the budget is exhausted");
         drop(first);
-        budget.reserve(&mut second, 10 * BYTES_PER_PERMIT).unwrap();
-        BodyBudget::new(1_500).reserve(&mut BodyReservation::default(), 1_500).unwrap();
+        second.grow_to(10 * BYTES_PER_PERMIT).unwrap();
+        BodyBudget::new(1_500).empty_reservation().grow_to(1_500).unwrap();
     }
 
     #[tokio::test]

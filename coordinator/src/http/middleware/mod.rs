@@ -3,11 +3,13 @@
 //! session token carries a client's position in the WAL and the catalog, so that its reads see its
 //! earlier writes.
 
+pub(crate) mod admission;
 pub(crate) mod audit;
 pub(crate) mod body_budget;
 mod decompression;
 pub(crate) mod origin;
 mod permissions;
+pub(crate) mod revocation;
 mod unread_body;
 
 use super::extract::session_token;
@@ -16,8 +18,10 @@ use super::mcp::MCP_PATH;
 use super::problem::{ApiError, ApiResult, problem_for_status, to_response};
 use super::state::AppState;
 use crate::auth::{ApiCaller, AuthError, authorize, check_anonymous_access};
-use crate::routing::error::RequestError;
+use crate::fairness;
+use crate::traces::ServerSpan;
 use atoll_core::consistency::SessionToken;
+use atoll_core::fairness::Claimant;
 use atoll_proto::api::api_key::KeyAccess;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::error_chain;
@@ -33,7 +37,6 @@ use std::time::{Duration, Instant};
 use tracing::{Instrument, Span};
 
 const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-request-id");
-const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("x-timeout-ms");
 const TRACEPARENT_HEADER: HeaderName = HeaderName::from_static("traceparent");
 /// Maximum length of a client-supplied `X-Request-Id` or `traceparent`. Longer values are ignored.
 const MAX_REQUEST_ID_BYTES: usize = 128;
@@ -48,9 +51,11 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     let route = request.extensions().get::<MatchedPath>().cloned();
     let route = route.as_ref().map(MatchedPath::as_str);
     let identity = RequestIdentity::from_request(&request);
-    let span = identity.span();
+    let label = method_label(&method);
+    let server_span = ServerSpan::start(label, route.unwrap_or_default(), &identity.request_id, request.headers());
+    let span = identity.span(server_span.trace_id.as_deref());
 
-    let (mut request, body_state) = unread_body::track(request);
+    let (request, body_state) = unread_body::track(request);
     let access = required_access(&method, route, identity.uri.path());
     let mut caller = authenticate(&app, access, request.headers());
     let key = caller.as_ref().map_or_else(AuthError::key, |caller| caller.key);
@@ -61,6 +66,7 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
         span: &span,
         access,
         key,
+        audit_all_requests: app.audit_all_requests,
         is_awaiting_key,
         is_finished: false,
     };
@@ -69,31 +75,19 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
         audit.is_awaiting_key = false;
     }
     let route = route.unwrap_or("none");
-    let admitted = match caller {
-        Ok(caller) => admit(&app, &method, route, &request).map(|admitted| (admitted, caller)),
+    let response = match caller {
+        Ok(caller) => {
+            let claimant = Claimant::new(&app.node.routing_table().catalog, caller.key, access);
+            let serving = admit_and_run(&app, caller, access, route, request, next).instrument(span.clone());
+            fairness::scope(claimant, serving).instrument(server_span.span.clone()).await.into_response()
+        }
         Err(denied) => {
             body_state.mark_denied();
-            Err(Problem::from(denied).into())
+            ApiError::from(Problem::from(denied)).into_response()
         }
     };
-    let response = match admitted {
-        Ok(((_permit, session), caller)) => {
-            let (path, headers) = (identity.uri.path(), request.headers());
-            let catalog_check =
-                session_token::wait_for_session_catalog(&app, &session, &caller.grant, access, path, headers).await;
-            request.extensions_mut().insert(session.clone());
-            request.extensions_mut().insert(caller);
-            let mut response = match catalog_check.and_then(|()| decompress_request(request)) {
-                Ok(request) => next.run(request).instrument(span.clone()).await,
-                Err(error) => error.into_response(),
-            };
-            if !response.status().is_client_error() && !response.status().is_server_error() {
-                session_token::set_if_absent(&mut response, &session);
-            }
-            response
-        }
-        Err(error) => error.into_response(),
-    };
+    admission::count_rejection(&app.metrics, &response);
+    let problem_code = response.extensions().get::<ApiError>().map(|error| error.problem.code.as_str());
     let mut response = span.in_scope(|| render_problem(response, &method, &identity, log_public));
     body_state.close_if_unread(&mut response);
 
@@ -103,17 +97,44 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     if let Some(Ok(value)) = identity.traceparent.as_deref().map(HeaderValue::from_str) {
         response.headers_mut().insert(TRACEPARENT_HEADER, value);
     }
-    let (label, status) = (method_label(&method), response.status());
+    let status = response.status();
     if status == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     audit.finish(status);
+    server_span.finish(status, problem_code);
     app.metrics.http_requests.with_label_values(&[label, route, status.as_str()]).inc();
     app.metrics.http_seconds.with_label_values(&[label, route]).observe(started.elapsed().as_secs_f64());
     tracing::debug!(
         parent: &span, status = status.as_u16(), ms = started.elapsed().as_secs_f64() * 1e3, "request finished"
     );
     response
+}
+
+/// Validates and admits an authorized request, and runs its handler.
+async fn admit_and_run(
+    app: &AppState,
+    caller: ApiCaller,
+    access: Option<KeyAccess>,
+    route: &str,
+    mut request: Request,
+    next: Next,
+) -> ApiResult<Response> {
+    admission::claim_connection(&request, &caller);
+    let session = validate_headers(app, route, &request)?;
+    // Service endpoints must respond under any load.
+    let is_limited = route.starts_with("/v1/") || route == MCP_PATH;
+    let _permit = if is_limited { admission::admit(app, route, &request, &caller)? } else { None };
+    let (path, headers) = (request.uri().path(), request.headers());
+    session_token::wait_for_session_catalog(app, &session, &caller.grant, access, path, headers).await?;
+    request.extensions_mut().insert(session.clone());
+    request.extensions_mut().insert(caller);
+    let request = decompress_request(request)?;
+    let mut response = next.run(request).await;
+    if !response.status().is_client_error() && !response.status().is_server_error() {
+        session_token::set_if_absent(&mut response, &session);
+    }
+    Ok(response)
 }
 
 /// Retries authentication while the catalog updates, because another coordinator may have just
@@ -147,7 +168,7 @@ fn authenticate(app: &AppState, access: Option<KeyAccess>, headers: &HeaderMap) 
 /// The middleware of the internal API. Logs a failure once and renders its problem document.
 pub(super) async fn handle_internal(request: Request, next: Next) -> Response {
     let (identity, method) = (RequestIdentity::from_request(&request), request.method().clone());
-    let span = identity.span();
+    let span = identity.span(None);
     let response = next.run(request).instrument(span.clone()).await;
     span.in_scope(|| render_problem(response, &method, &identity, log_internal))
 }
@@ -171,14 +192,11 @@ impl RequestIdentity {
         Self { uri: request.uri().clone(), request_id, traceparent }
     }
 
-    /// Creates the request's span. Span fields are formatted for every request, even if nothing is
-    /// logged, so the method and path are added only to failure events.
-    fn span(&self) -> Span {
+    /// Creates the request's log span. Its fields are formatted for every request, even if nothing
+    /// is logged, so the method and path are added only to failure events.
+    fn span(&self, trace_id: Option<&str>) -> Span {
         let Self { request_id, traceparent, .. } = self;
-        match traceparent {
-            Some(traceparent) => tracing::error_span!("request", request_id, traceparent),
-            None => tracing::error_span!("request", request_id),
-        }
+        tracing::error_span!("request", request_id, traceparent, trace_id)
     }
 }
 
@@ -196,20 +214,15 @@ fn method_label(method: &Method) -> &'static str {
     }
 }
 
-/// Validates the request's headers and applies admission control, shedding load with 429. Returns
-/// the concurrency permit and the session token. Only the origin policy applies outside `/v1/`.
-fn admit<'a>(
-    app: &'a AppState,
-    method: &Method,
-    route: &str,
-    request: &Request,
-) -> ApiResult<(RequestPermit<'a>, SessionToken)> {
+/// Validates the request's headers, and returns its session token. Only the origin policy applies
+/// outside `/v1/`.
+fn validate_headers(app: &AppState, route: &str, request: &Request) -> ApiResult<SessionToken> {
     let is_open = !app.requires_api_keys && app.node.routing_table().catalog.keys.is_empty();
     if is_open && let Some(problem) = app.origin_policy.rejection(route, request.headers()) {
         return Err(problem.into());
     }
     if !route.starts_with("/v1/") {
-        return Ok((None, SessionToken::default()));
+        return Ok(SessionToken::default());
     }
     if !accepts_json(request) {
         return Err(Problem::new(ProblemCode::NotAcceptable, "the Accept header must allow application/json").into());
@@ -222,33 +235,9 @@ fn admit<'a>(
         )
         .into());
     }
-    reject_ignored_input(method, route, request)?;
-    let session = session_token::from_headers(request.headers())?;
-    let is_streaming = matches!(
-        (method, route),
-        (&Method::POST, "/v1/collections/{c}/import" | "/v1/collections/{c}/restore")
-            | (&Method::GET, "/v1/collections/{c}/export" | "/v1/admin/backup")
-    );
-    if is_streaming {
-        // Streaming handlers take a stream permit instead, and hold it until the stream ends.
-        return Ok((None, session));
-    }
-    // If the workers cannot serve the request in time, reject it before reading the body: shedding
-    // must cost less than serving.
-    let needs_workers = route.starts_with("/v1/collections/{c}/") && route != "/v1/collections/{c}/recall";
-    // A request with its own timeout is checked later, against that deadline.
-    let uses_default_timeout = !request.headers().contains_key(TIMEOUT_HEADER);
-    if needs_workers && uses_default_timeout && !app.pools.has_capacity(Duration::from_millis(app.limits.deadline_ms)) {
-        return Err(RequestError::Overloaded.into());
-    }
-    match app.request_permits.try_acquire() {
-        Ok(permit) => Ok((Some(permit), session)),
-        Err(_) => Err(RequestError::Overloaded.into()),
-    }
+    reject_ignored_input(request.method(), route, request)?;
+    session_token::from_headers(request.headers())
 }
-
-/// A concurrency permit, or `None` for requests that do not count against the limit.
-type RequestPermit<'a> = Option<tokio::sync::SemaphorePermit<'a>>;
 
 fn accepts_json(request: &Request) -> bool {
     let mut values =

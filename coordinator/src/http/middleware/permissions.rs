@@ -26,6 +26,9 @@ pub(crate) fn required_access(method: &Method, route: Option<&str>, path: &str) 
     if matches!((method.as_str(), route), ("GET" | "HEAD", "/v1/aliases" | "/v1/aliases/{name}")) {
         return Some(KeyAccess::Read);
     }
+    if matches!((method.as_str(), route), ("GET" | "HEAD", "/v1/sql/shards" | "/v1/sql/namespaces/{ns}")) {
+        return Some(KeyAccess::Read);
+    }
     let Some(suffix) = route.strip_prefix("/v1/collections") else { return Some(KeyAccess::Admin) };
     Some(match (method.as_str(), suffix) {
         ("GET" | "HEAD", "" | "/{c}" | "/{c}/namespaces" | "/{c}/namespaces/{ns}" | "/{c}/recall" | "/{c}/export")
@@ -81,6 +84,7 @@ mod tests {
             for (method, _) in operations(item) {
                 let expected = match path.strip_prefix("/v1/collections") {
                     None if method == "GET" && path.starts_with("/v1/aliases") => Some(KeyAccess::Read),
+                    None if path.starts_with("/v1/sql/") => Some(KeyAccess::Read),
                     None if path.starts_with("/v1/") => Some(KeyAccess::Admin),
                     None => None,
                     Some(_) if ADMIN_ROUTES.contains(&(method, path.as_str())) => Some(KeyAccess::Admin),

@@ -4,6 +4,7 @@
 
 use super::admin::keys;
 use crate::agents::AgentClient;
+use crate::control::archive::RestoreDriver;
 use crate::control::failover;
 use crate::control::failover::RELAY_PATH;
 use crate::http::middleware::{audit, handle_internal};
@@ -21,7 +22,9 @@ use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::agent::{
     PostgresAddress, REGISTER_PATH, RegistrationRequest, RegistrationResponse, WorkerRegistration,
 };
+use atoll_proto::internal::archive::Stanza;
 use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, READY_PATH};
+use atoll_proto::internal::restore::{RESTORE_PATH, RestoreReport};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, Request, State};
@@ -61,6 +64,7 @@ pub fn router(
         .route(READY_PATH, post(ready))
         .route(REMOVE_PATH, post(remove))
         .route(REGISTER_PATH, post(register))
+        .route(RESTORE_PATH, post(restore_instruction))
         .route(RELAY_PATH, put(relay))
         .route(RECOVER_KEY_PATH, post(recover_key))
         .route(HEALTH_PATH, get(move |State(node)| std::future::ready(health(&node, reachability()))))
@@ -69,6 +73,17 @@ pub fn router(
         .layer(from_fn_with_state(secret, require_secret))
         .layer(from_fn(handle_internal))
         .with_state(node)
+}
+
+/// Builds the router of the internal API until the catalog is available.
+pub fn startup_router(restore: RestoreDriver, secret: ClusterSecret) -> Router {
+    let reports: Router = Router::new()
+        .route(RESTORE_PATH, post(restore_report))
+        .route_layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .route_layer(from_fn_with_state(secret, require_secret))
+        .route_layer(from_fn(handle_internal))
+        .with_state(restore.clone());
+    super::starting::startup_router(restore).merge(reports)
 }
 
 type HandlerResult = crate::http::problem::ApiResult<Response>;
@@ -153,9 +168,26 @@ fn health(node: &CatalogNode, reachability: AgentReachability) -> Response {
     json_response(to_json(&PeerHealth { reachability, ..node.health() }))
 }
 
+/// Instructs an agent while this coordinator starts. Without a restore, the error makes the agent retry.
+async fn restore_report(State(restore): State<RestoreDriver>, body: Bytes) -> HandlerResult {
+    let instruction = restore.handle_report(parse_json(&body)?).ok_or(CommandRejection::NotInitialized)?;
+    Ok(json_response(to_json(&instruction)))
+}
+
+/// Tells an agent with an empty data directory whether to run `initdb`. That discards its recovered
+/// data, so the catalog must have caught up.
+async fn restore_instruction(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    let report: RestoreReport = parse_json(&body)?;
+    if !node.has_caught_up() {
+        return Err(Problem::new(ProblemCode::NoLeader, "the catalog has not caught up with the leader yet").into());
+    }
+    let instruction = node.routing_table().catalog.restore_instruction(&report);
+    Ok(json_response(to_json(&instruction.ok_or(CommandRejection::NotInitialized)?)))
+}
+
 /// Registers an agent's worker in the catalog, and returns its IDs and its group's desired state.
 async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
-    let RegistrationRequest { cluster_id, worker } = parse_json(&body)?;
+    let RegistrationRequest { cluster_id, applied_version, worker } = parse_json(&body)?;
     reject_other_cluster(node.cluster_id(), cluster_id)?;
     reject_duplicate_worker(&node.routing_table().catalog, &worker)?;
     // Agents register every few seconds, so avoid a Raft log entry if the local catalog shows that
@@ -186,11 +218,18 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
             (worker, existing.group)
         }
     };
-    let Some(desired) = node.routing_table().catalog.desired_state(group) else {
+    let Some(desired) = node.routing_table().desired_state(worker_id, applied_version) else {
         return Err(rejection_problem(&CommandRejection::NotInitialized).into());
     };
     let cluster_id = node.cluster_id().to_owned();
-    Ok(json_response(to_json(&RegistrationResponse { cluster_id, worker: worker_id, group, desired })))
+    let stanza = node
+        .routing_table()
+        .catalog
+        .groups
+        .get(&group)
+        .filter(|found| found.primary == worker_id)
+        .map(|found| Stanza { cluster_id: cluster_id.clone(), group, group_name: found.name.clone() });
+    Ok(json_response(to_json(&RegistrationResponse { cluster_id, worker: worker_id, group, desired, stanza })))
 }
 
 /// Rejects an agent of another cluster, which would be assigned shards and not serve them.

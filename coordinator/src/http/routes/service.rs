@@ -50,7 +50,9 @@ fn not_ready_reasons(app: &AppState) -> Vec<String> {
     let Some(cluster) = &routing.catalog.cluster else {
         return vec!["the catalog is not loaded yet".to_owned()];
     };
-    if !routing.is_placed() {
+    if routing.catalog.is_restoring() {
+        reasons.push(format!("the restore waits for {}", routing.catalog.restore_waits_for().join(", ")));
+    } else if !routing.is_placed() {
         let registered = routing.catalog.full_groups().count();
         reasons.push(format!("{registered} of {} groups have registered", cluster.initial_groups));
     }

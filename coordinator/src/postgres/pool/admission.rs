@@ -4,7 +4,10 @@
 //! Like CoDel (RFC 8289), the controller distinguishes a burst from a standing queue. A burst is
 //! likely to drain, so a search may spend most of its time waiting. A standing queue delays every
 //! request, so it is kept short.
+//!
+//! A request may also wait behind its API key's [`Backlog`], which counts only against that key.
 
+use crate::fairness::Backlog;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -100,10 +103,15 @@ impl AdmissionController {
         Duration::from_millis(self.now_ms().saturating_sub(timestamp_ms.load(Ordering::Relaxed)))
     }
 
-    /// Returns true if the worker responds but has a standing queue. `waiting` is the queue's
-    /// length.
-    pub(super) fn is_overloaded(&self, waiting: usize) -> bool {
-        waiting > 0 && !self.is_unresponsive() && self.elapsed_since(&self.last_idle_ms) >= BURST_WINDOW
+    /// Returns true if the worker responds but has a standing queue. `waiting` is the length of the
+    /// pool's queue, and `backlog` is that of the request's key.
+    pub(super) fn is_overloaded(&self, waiting: usize, backlog: Option<Backlog>) -> bool {
+        !self.is_unresponsive() && self.has_standing_queue(waiting, backlog)
+    }
+
+    fn has_standing_queue(&self, waiting: usize, backlog: Option<Backlog>) -> bool {
+        (waiting > 0 && self.elapsed_since(&self.last_idle_ms) >= BURST_WINDOW)
+            || backlog.is_some_and(|backlog| backlog.since.elapsed() >= BURST_WINDOW)
     }
 
     /// Records that a request arrived to an empty queue.
@@ -112,7 +120,7 @@ impl AdmissionController {
     }
 
     /// Returns true if `statements` more statements can finish within `remaining`, given `waiting`
-    /// requests ahead of them and a pool of `connections`.
+    /// requests in the queue of a pool of `connections`, and the `backlog` of the request's key.
     ///
     /// Also returns true if a probe is due, and counts the call as that probe.
     pub(super) fn has_capacity(
@@ -121,22 +129,24 @@ impl AdmissionController {
         waiting: usize,
         connections: usize,
         remaining: Duration,
+        backlog: Option<Backlog>,
     ) -> bool {
-        if waiting == 0 {
+        if waiting == 0 && backlog.is_none() {
             self.record_idle();
             return true;
         }
         if self.is_unresponsive() {
             return true;
         }
-        let rounds = (waiting + statements) as u64 / connections.max(1) as u64;
+        let (ahead, concurrency) = match backlog {
+            Some(backlog) => (waiting + backlog.waiting, connections.min(backlog.turns)),
+            None => (waiting, connections),
+        };
+        let rounds = (ahead + statements) as u64 / concurrency.max(1) as u64;
         let service_time = Duration::from_micros(self.service_time_us.load(Ordering::Relaxed));
         let wait = service_time.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX));
-        let max_fraction = if self.elapsed_since(&self.last_idle_ms) < BURST_WINDOW {
-            MAX_BURST_WAIT_FRACTION
-        } else {
-            MAX_WAIT_FRACTION
-        };
+        let is_standing = self.has_standing_queue(waiting, backlog);
+        let max_fraction = if is_standing { MAX_WAIT_FRACTION } else { MAX_BURST_WAIT_FRACTION };
         if wait <= remaining.mul_f64(max_fraction) && wait + service_time * RESERVED_SERVICE_TIMES <= remaining {
             return true;
         }
@@ -152,7 +162,8 @@ impl AdmissionController {
 mod tests {
     use super::*;
 
-    // The arguments of `has_capacity` are: new statements, queued requests, connections, time left.
+    // The arguments of `has_capacity` are: new statements, queued requests, connections, time left,
+    // the key's backlog.
     const REMAINING: Duration = Duration::from_secs(1);
 
     /// Returns the controller of a responsive worker with a standing queue.
@@ -168,27 +179,29 @@ mod tests {
     #[test]
     fn search_is_admitted_if_the_queue_drains_in_time() {
         // At 20 ms each on 5 connections, 125 statements take 0.5 s.
-        assert!(busy_worker(20).has_capacity(4, 100, 5, REMAINING));
-        assert!(!busy_worker(20).has_capacity(4, 150, 5, REMAINING));
-        assert!(!busy_worker(20).has_capacity(4, 100, 5, REMAINING / 2), "a shorter deadline is rejected sooner");
-        assert!(busy_worker(2).has_capacity(4, 1_000, 5, REMAINING));
+        assert!(busy_worker(20).has_capacity(4, 100, 5, REMAINING, None));
+        assert!(!busy_worker(20).has_capacity(4, 150, 5, REMAINING, None));
+        assert!(!busy_worker(20).has_capacity(4, 100, 5, REMAINING / 2, None), "a shorter deadline is rejected sooner");
+        assert!(busy_worker(2).has_capacity(4, 1_000, 5, REMAINING, None));
     }
 
     #[test]
     fn burst_may_use_most_of_the_remaining_time() {
         let admission = busy_worker(20);
-        assert!(!admission.has_capacity(4, 200, 5, REMAINING));
-        assert!(admission.has_capacity(4, 0, 5, REMAINING));
+        assert!(!admission.has_capacity(4, 200, 5, REMAINING, None));
+        assert!(admission.has_capacity(4, 0, 5, REMAINING, None));
         // At 20 ms each on 5 connections, 212 statements take 0.85 s.
-        assert!(admission.has_capacity(4, 200, 5, REMAINING) && !admission.has_capacity(4, 215, 5, REMAINING));
+        assert!(
+            admission.has_capacity(4, 200, 5, REMAINING, None) && !admission.has_capacity(4, 215, 5, REMAINING, None)
+        );
         admission.last_idle_ms.store(admission.now_ms() - BURST_WINDOW.as_millis() as u64, Ordering::Relaxed);
-        assert!(!admission.has_capacity(4, 200, 5, REMAINING));
+        assert!(!admission.has_capacity(4, 200, 5, REMAINING, None));
     }
 
     #[test]
     fn search_is_admitted_without_a_queue_or_samples() {
-        assert!(busy_worker(30_000).has_capacity(12, 0, 5, REMAINING));
-        assert!(AdmissionController::new().has_capacity(4, 1_000, 5, REMAINING), "there are no samples yet");
+        assert!(busy_worker(30_000).has_capacity(12, 0, 5, REMAINING, None));
+        assert!(AdmissionController::new().has_capacity(4, 1_000, 5, REMAINING, None), "there are no samples yet");
     }
 
     #[test]
@@ -197,60 +210,74 @@ mod tests {
         let search_of_six_shards = || (0..6).for_each(|_| admission.record_service_time(Duration::from_millis(500)));
         search_of_six_shards();
         admission.record_response();
-        assert!(admission.has_capacity(6, 1, 5, REMAINING));
+        assert!(admission.has_capacity(6, 1, 5, REMAINING, None));
         (0..3).for_each(|_| search_of_six_shards());
-        assert!(!admission.has_capacity(6, 1, 5, REMAINING), "the worker is persistently slow");
+        assert!(!admission.has_capacity(6, 1, 5, REMAINING, None), "the worker is persistently slow");
     }
 
     #[test]
     fn unresponsive_worker_is_not_treated_as_busy() {
         let mut admission = busy_worker(20);
-        assert!(!admission.has_capacity(4, 300, 5, REMAINING));
+        assert!(!admission.has_capacity(4, 300, 5, REMAINING, None));
         admission.started_at -= UNRESPONSIVE_THRESHOLD * 2;
-        assert!(admission.has_capacity(4, 300, 5, REMAINING));
+        assert!(admission.has_capacity(4, 300, 5, REMAINING, None));
         admission.record_response();
         admission.record_service_time(Duration::from_millis(20));
-        assert!(!admission.has_capacity(4, 300, 5, REMAINING));
+        assert!(!admission.has_capacity(4, 300, 5, REMAINING, None));
     }
 
     #[test]
     fn probe_refreshes_an_outdated_estimate() {
         let mut admission = busy_worker(500);
-        assert!(!admission.has_capacity(4, 10, 5, REMAINING));
+        assert!(!admission.has_capacity(4, 10, 5, REMAINING, None));
         admission.started_at -= PROBE_INTERVAL * 2;
         admission.record_response();
-        assert!(admission.has_capacity(4, 10, 5, REMAINING));
-        assert!(!admission.has_capacity(4, 10, 5, REMAINING), "only one probe is admitted");
+        assert!(admission.has_capacity(4, 10, 5, REMAINING, None));
+        assert!(!admission.has_capacity(4, 10, 5, REMAINING, None), "only one probe is admitted");
         admission.record_service_time(Duration::from_millis(5));
-        assert!(admission.has_capacity(4, 10, 5, REMAINING), "the probe replaced the estimate");
+        assert!(admission.has_capacity(4, 10, 5, REMAINING, None), "the probe replaced the estimate");
     }
 
     #[test]
     fn standing_queue_counts_as_overload() {
         let mut admission = busy_worker(20);
-        assert!(admission.is_overloaded(1));
+        assert!(admission.is_overloaded(1, None));
         admission.started_at -= UNRESPONSIVE_THRESHOLD * 2;
-        assert!(!admission.is_overloaded(1), "the worker is unresponsive");
+        assert!(!admission.is_overloaded(1, None), "the worker is unresponsive");
         admission.record_response();
-        assert!(admission.is_overloaded(1));
-        assert!(!admission.is_overloaded(0), "the queue is empty");
+        assert!(admission.is_overloaded(1, None));
+        assert!(!admission.is_overloaded(0, None), "the queue is empty");
     }
 
     #[test]
     fn recently_empty_queue_is_not_overload() {
         let admission = busy_worker(20);
-        assert!(admission.is_overloaded(1));
+        assert!(admission.is_overloaded(1, None));
         admission.record_idle();
-        assert!(!admission.is_overloaded(1));
+        assert!(!admission.is_overloaded(1, None));
+    }
+
+    #[test]
+    fn standing_backlog_of_a_key_is_overload_although_the_pool_is_idle() {
+        let (admission, now) = (busy_worker(20), tokio::time::Instant::now());
+        admission.record_idle();
+        let standing = |waiting| Some(Backlog { waiting, turns: 2, since: now - BURST_WINDOW });
+        let burst = |waiting| Some(Backlog { waiting, turns: 2, since: now });
+        // At 20 ms each with 2 turns, 50 statements take 0.5 s.
+        assert!(admission.has_capacity(4, 0, 5, REMAINING, standing(40)));
+        assert!(!admission.has_capacity(4, 0, 5, REMAINING, standing(60)));
+        assert!(admission.has_capacity(4, 0, 5, REMAINING, burst(60)));
+        assert!(admission.is_overloaded(0, standing(1)) && !admission.is_overloaded(0, burst(1)));
+        assert!(!admission.is_overloaded(1, None), "other keys are not affected");
     }
 
     #[test]
     fn estimate_tracks_changes_in_service_time() {
         let admission = busy_worker(1);
-        assert!(admission.has_capacity(4, 500, 5, REMAINING));
+        assert!(admission.has_capacity(4, 500, 5, REMAINING, None));
         (0..40).for_each(|_| admission.record_service_time(Duration::from_millis(50)));
-        assert!(!admission.has_capacity(4, 500, 5, REMAINING));
+        assert!(!admission.has_capacity(4, 500, 5, REMAINING, None));
         (0..100).for_each(|_| admission.record_service_time(Duration::from_millis(1)));
-        assert!(admission.has_capacity(4, 500, 5, REMAINING));
+        assert!(admission.has_capacity(4, 500, 5, REMAINING, None));
     }
 }

@@ -6,7 +6,8 @@
 //! user's statement.
 
 use super::admission::AdmissionController;
-use super::session::{SessionManager, WorkerSession};
+use super::manager::SessionManager;
+use super::session::WorkerSession;
 use atoll_proto::error_chain;
 use deadpool::managed::Object;
 use std::sync::Arc;
@@ -77,5 +78,9 @@ impl Drop for PooledConnection {
 async fn cancel(session: &WorkerSession) {
     if let Err(error) = session.cancel_token().cancel_query(session.tls()).await {
         tracing::debug!(error = error_chain(&error), "failed to cancel a statement");
+    }
+    // PgBouncer drops a cancel request whose client has disconnected, so wait for the statement.
+    if session.is_pooled() {
+        drop(session.batch_execute("").await);
     }
 }

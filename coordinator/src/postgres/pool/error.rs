@@ -1,5 +1,6 @@
 //! Classifies the failures of statements on a worker.
 
+use super::manager::ConnectError;
 use atoll_proto::api::explain::FallbackReason;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
@@ -9,7 +10,7 @@ use tokio_postgres::error::{DbError, Severity, SqlState};
 /// which a write may have taken effect from those after which it did not.
 #[derive(Debug, thiserror::Error)]
 pub enum ShardError {
-    /// The server is unreachable or its disk is full. Nothing was written.
+    /// The server is unreachable, has no free connection, or its disk is full. Nothing was written.
     #[error("worker {worker} is unreachable")]
     Unreachable {
         worker: String,
@@ -101,6 +102,10 @@ impl ShardError {
             // commit.
             return Self::ConnectionLost { worker, source: error };
         }
+        // A pooler reports a lost server connection with this code, and without a source location.
+        if *state == SqlState::PROTOCOL_VIOLATION && error.as_db_error().and_then(DbError::routine).is_none() {
+            return Self::ConnectionLost { worker, source: error };
+        }
         // These codes imply a rollback, because PostgreSQL does not abort a commit that has
         // started.
         if [SqlState::QUERY_CANCELED, SqlState::LOCK_NOT_AVAILABLE].contains(state) {
@@ -139,13 +144,10 @@ impl ShardError {
         Self::Rejected { worker, source: error }
     }
 
-    /// Classifies the error of a failed connection attempt. No statement was sent.
-    pub(super) fn from_connect_error(worker: &str, error: tokio_postgres::Error) -> Self {
-        let worker = worker.to_owned();
-        match error.code() {
-            Some(state) if *state == SqlState::TOO_MANY_CONNECTIONS => Self::Overloaded { worker },
-            Some(_) | None => Self::Unreachable { worker, source: Box::new(error) },
-        }
+    /// Returns true if the server or its pooler had reached a connection limit.
+    pub fn is_connection_limit(&self) -> bool {
+        let Self::Unreachable { source, .. } = self else { return false };
+        matches!(source.downcast_ref::<ConnectError>(), Some(ConnectError::NoFreeConnection(_)))
     }
 
     /// Returns the reason that an API response reports in `failures`.

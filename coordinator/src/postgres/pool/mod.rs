@@ -7,9 +7,13 @@
 mod admission;
 pub(crate) mod connection;
 pub(crate) mod error;
+mod execute;
 mod idle;
 mod in_doubt;
+pub(crate) mod lock_wait;
+mod manager;
 pub(crate) mod pipeline;
+mod pooler;
 mod prepared;
 mod reachability;
 pub(crate) mod registry;

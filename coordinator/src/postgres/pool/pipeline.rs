@@ -4,6 +4,7 @@
 //! A read is pipelined with its settings. A transaction is pipelined as `begin; set local …`, its
 //! statements and `commit`. The request's deadline bounds every statement.
 
+use super::lock_wait::TableAccess;
 use super::session::{ReadSettings, WorkerSession};
 use crate::postgres::pool::{ShardError, WorkerPool};
 use atoll_proto::internal::server_issue::{
@@ -13,6 +14,7 @@ use atoll_proto::{Durability, Lsn};
 use futures::future::{join, join_all};
 use futures::{Stream, TryStreamExt};
 use std::pin::pin;
+use std::slice;
 use std::sync::LazyLock;
 use tokio::time::Instant;
 use tokio_postgres::types::ToSql;
@@ -107,11 +109,6 @@ pub(crate) fn claim_transaction(durability: Durability, deadline: Instant) -> Tr
     TransactionSpec { begin: begin_sql(durability, deadline), commit: CommitKind::Plain("") }
 }
 
-/// Returns a transaction that stores no data and only sets a statement timeout.
-pub(crate) fn transient_transaction(deadline: Instant) -> TransactionSpec {
-    TransactionSpec { begin: format!("begin; {}", statement_timeout_sql(deadline)), commit: CommitKind::Plain("") }
-}
-
 /// Returns a read transaction that starts with the SQL in `begin`.
 pub(crate) fn read_transaction(begin: String) -> TransactionSpec {
     TransactionSpec { begin, commit: CommitKind::Plain("") }
@@ -156,19 +153,18 @@ impl TransactionSpec {
     }
 
     /// Rolls back and resets the session's settings.
-    ///
-    /// PostgreSQL treats the `reset all` from [`WorkerSession::opening_sql`] as part of the
-    /// transaction and undoes it, so the reset is repeated.
     pub(crate) async fn roll_back(&self, session: &WorkerSession) -> Result<(), Error> {
-        session.batch_execute("rollback; reset all").await
+        session.roll_back().await
     }
 }
 
 /// Commits and verifies the commit in one round trip. Marks the session as in doubt if the commit
 /// succeeded and its durability could not be verified.
 async fn commit_quorum(session: &WorkerSession) -> Result<Option<Lsn>, Error> {
-    let commit = format!("{FORCE_SYNC_WAIT}; commit");
-    let (committed, verified) = join(session.batch_execute(&commit), session.simple_query(&VERIFY_QUORUM)).await;
+    // The chained transaction makes a pooler send the check to the backend that committed.
+    let (chain, end_chain) = if session.is_pooled() { (" and chain", "; commit") } else { ("", "") };
+    let (commit, verify) = (format!("{FORCE_SYNC_WAIT}; commit{chain}"), [VERIFY_QUORUM.as_str(), end_chain].concat());
+    let (committed, verified) = join(session.batch_execute(&commit), session.simple_query(&verify)).await;
     committed?;
     let lsn = verified.iter().flatten().find_map(|message| {
         let SimpleQueryMessage::Row(row) = message else { return None };
@@ -202,20 +198,21 @@ async fn read_commit_response<E>(
 
 /// Returns SQL that sets `statement_timeout` slightly before the deadline. The server can then
 /// still report a rollback, whereas a timeout in the coordinator leaves the outcome unknown.
-fn statement_timeout_sql(deadline: Instant) -> String {
+pub(crate) fn statement_timeout_sql(deadline: Instant) -> String {
     let remaining_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
     let timeout_ms = (remaining_ms - (remaining_ms / 20).min(100)).max(1);
     format!("set local statement_timeout = {timeout_ms}")
 }
 
-/// Runs one read statement outside a transaction block.
+/// Runs one read statement.
 pub(crate) async fn read(
     pool: &WorkerPool,
+    access: TableAccess,
     settings: &ReadSettings,
     statement: BoundStatement<'_>,
     deadline: Instant,
 ) -> Result<Vec<Row>, ShardError> {
-    pool.run(deadline, async |session| read_on_session(session, settings, &statement, Ok).await).await?
+    pool.run_on(access, deadline, async |session| read_on_session(session, settings, &statement, Ok).await).await?
 }
 
 /// The decoded rows or the first decoding error, which leaves the connection usable.
@@ -254,9 +251,8 @@ pub(crate) async fn read_prepared<T>(
         }
         Ok(rows)
     };
-    let Some(change) = session.settings_change_sql(settings) else { return query.await };
     // `join` first polls the futures in this order, so they are pipelined in this order.
-    let (changed, rows) = join(session.batch_execute(&change), query).await;
+    let (changed, rows) = join(session.apply_settings(settings), query).await;
     changed?;
     rows
 }
@@ -264,11 +260,14 @@ pub(crate) async fn read_prepared<T>(
 /// Runs one statement in a transaction.
 pub(crate) async fn query(
     pool: &WorkerPool,
+    access: TableAccess,
     transaction: &TransactionSpec,
     statement: BoundStatement<'_>,
     deadline: Instant,
 ) -> Result<Vec<Row>, ShardError> {
-    let rows = pool.run(deadline, async |session| run_transaction(session, transaction, &[statement]).await).await?;
+    let statements = slice::from_ref(&statement);
+    let rows = pool.run_on(access, deadline, async |session| run_transaction(session, transaction, statements).await);
+    let rows = rows.await?;
     Ok(rows.value.into_iter().next().unwrap_or_default())
 }
 
@@ -311,10 +310,10 @@ pub(crate) async fn run_sequentially(
     session: &WorkerSession,
     statements: &[BoundStatement<'_>],
 ) -> Result<Vec<Vec<Row>>, Error> {
-    let prepared = prepare(session, statements).await?;
     let mut rows = Vec::with_capacity(statements.len());
-    for (prepared, bound) in prepared.iter().zip(statements) {
-        rows.push(session.query(prepared, &bound.params).await?);
+    for bound in statements {
+        let prepared = session.prepare_cached(bound.text).await?;
+        rows.push(session.query(&prepared, &bound.params).await?);
     }
     Ok(rows)
 }

@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use std::future::ready;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Timeout for obtaining a connection when diagnosing one worker.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,15 +43,19 @@ impl WorkerPools {
         probed.map(can_connect).collect::<FuturesUnordered<_>>().any(ready).await
     }
 
-    /// Tries to obtain a connection to the worker and returns the cause if it is unreachable.
+    /// Tries to obtain a connection to a primary and returns the cause if it is unreachable.
     /// Returns `None` on success, or if all connections are busy.
     pub async fn probe_connection(&self, route: &WorkerRoute) -> Option<Box<dyn std::error::Error + Send + Sync>> {
         let pool = self.pool(route);
         if pool.is_full() {
             return None;
         }
-        let error = pool.connection(Instant::now() + PROBE_TIMEOUT).await.err()?;
-        let ShardError::Unreachable { source, .. } = error else { return None };
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        let source: Box<dyn std::error::Error + Send + Sync> = match pool.connection(deadline).await.map(drop) {
+            Ok(()) => Box::new(timeout_at(deadline, pool.probe_primary()).await.ok()?.err()?),
+            Err(ShardError::Unreachable { source, .. }) => source,
+            Err(_) => return None,
+        };
         Some(explain_tls_error(source))
     }
 }

@@ -30,6 +30,12 @@ impl WorkerPools {
         Self { settings: RwLock::new(settings), pools: RwLock::default(), verified_flag: RwLock::default() }
     }
 
+    /// Returns true if connections to the workers are encrypted.
+    pub fn uses_tls(&self) -> bool {
+        let settings = self.settings.read().unwrap_or_else(PoisonError::into_inner);
+        settings.tls.ssl_mode() != tokio_postgres::config::SslMode::Disable
+    }
+
     /// Switches to a new password. Connections in use finish their work and are then closed.
     pub fn change_password(&self, password: SecretString) {
         let mut settings = self.settings.write().unwrap_or_else(PoisonError::into_inner);

@@ -20,6 +20,7 @@ pub(in crate::postgres) fn route_to(port: u16, version: u64) -> WorkerRoute {
         worker: WorkerId(1),
         name: "w1".to_owned(),
         postgres: PostgresAddress { host: "127.0.0.1".to_owned(), port, database: "atoll".to_owned() },
+        pooler: None,
         agent_url: String::new(),
         max_connections: 2,
         cores: 1,

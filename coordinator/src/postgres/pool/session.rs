@@ -7,14 +7,19 @@
 //! Settings cannot leak: a read specifies all that affect it, and [`WorkerSession::opening_sql`]
 //! resets them for a transaction. A connection is closed after a failed or abandoned statement, so
 //! the tracked state is accurate.
+//!
+//! Through a pooler, the reads of one request share a transaction block instead. See `pooler.rs`.
 
 use super::in_doubt;
 use super::in_doubt::{InDoubtFlag, MonitoredClient};
+use super::pooler::Pooler;
 use super::prepared::StatementCache;
 use atoll_common::PostgresTls;
+use atoll_core::search::plan::MAX_VCHORDRQ_ROWS;
 use atoll_proto::internal::index::Epoch;
-use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
+use futures::FutureExt;
+use futures::future::join;
 use std::borrow::Cow;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -24,6 +29,9 @@ use tokio::time::Instant;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Config, Error, Statement};
 
+/// Timeout for preparing a transaction's statements through a pooler.
+const POOLED_PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// A connection to a worker's PostgreSQL server. Dereferences to the tokio-postgres client.
 #[derive(Debug)]
 pub struct WorkerSession {
@@ -31,10 +39,15 @@ pub struct WorkerSession {
     in_doubt_flag: InDoubtFlag,
     /// Set by [`Self::mark_outcome_unknown`].
     outcome_unknown: AtomicBool,
-    is_standby: bool,
+    pub(super) is_standby: bool,
+    /// `None` for a direct connection.
+    pooler: Option<Arc<Pooler>>,
+    /// The current request's `lock_timeout`, or 0 for the default.
+    lock_timeout_ms: AtomicU64,
     /// The server's major version, or 0 if it is unknown.
     pub(crate) major_version: u32,
-    /// The read settings that are in effect. `None` if the session has its defaults.
+    /// The read settings that are in effect. `None` if the session has its defaults. Through a
+    /// pooler, `Some` means that a read transaction is open.
     active_settings: Mutex<Option<ReadSettings>>,
     statement_cache: Mutex<StatementCache<Statement>>,
     /// The value of `pool_cache_version` for which `statement_cache` is valid.
@@ -56,6 +69,8 @@ pub(crate) struct ReadSettings {
     allows_sort: bool,
     /// `None` if the read uses no HNSW index.
     ef: Option<u32>,
+    /// `vchordrq.epsilon` in tenths. `None` if the read uses no VectorChord index.
+    epsilon_tenths: Option<u8>,
 }
 
 impl ReadSettings {
@@ -65,7 +80,8 @@ impl ReadSettings {
     /// sent with every read. The coordinator cancels overdue statements itself.
     pub(crate) fn with_deadline(deadline: Instant) -> Self {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        Self { timeout_ms: round_up_timeout_ms(remaining), is_generic_plan: false, allows_sort: true, ef: None }
+        let timeout_ms = round_up_timeout_ms(remaining);
+        Self { timeout_ms, is_generic_plan: false, allows_sort: true, ef: None, epsilon_tenths: None }
     }
 
     /// Forces a generic plan without sequential scans or sorts, for a statement whose only good
@@ -87,6 +103,11 @@ impl ReadSettings {
         Self { ef: Some(ef), ..self }
     }
 
+    /// Sets `vchordrq.epsilon`, and limits the scan to [`MAX_VCHORDRQ_ROWS`].
+    pub(crate) fn with_epsilon(self, epsilon: f32) -> Self {
+        Self { epsilon_tenths: Some((epsilon * 10.0).round() as u8), ..self }
+    }
+
     /// Returns SQL that begins a read-only transaction with these settings as `set local`.
     pub(crate) fn begin_sql(&self) -> String {
         format!("begin read only; set local {}", self.assignments().join("; set local "))
@@ -105,6 +126,14 @@ impl ReadSettings {
         ];
         if let Some(ef) = self.ef {
             settings.extend([format!("hnsw.ef_search = {ef}"), "hnsw.iterative_scan = off".to_owned()]);
+        }
+        if let Some(tenths) = self.epsilon_tenths {
+            settings.extend([
+                format!("vchordrq.epsilon = {}", f32::from(tenths) / 10.0),
+                format!("vchordrq.max_scan_tuples = {MAX_VCHORDRQ_ROWS}"),
+                // The indexes have no lists, so a server-wide number of probes would be an error.
+                "vchordrq.probes = ''".to_owned(),
+            ]);
         }
         settings
     }
@@ -125,6 +154,7 @@ impl WorkerSession {
         config: &Config,
         pool_cache_version: Arc<AtomicU64>,
         tls: PostgresTls,
+        pooler: Option<Arc<Pooler>>,
     ) -> Result<Self, Error> {
         let MonitoredClient { client, in_doubt_flag, is_standby, major_version } =
             in_doubt::connect(config, tls.clone()).await?;
@@ -136,6 +166,8 @@ impl WorkerSession {
             in_doubt_flag,
             outcome_unknown,
             is_standby,
+            pooler,
+            lock_timeout_ms: AtomicU64::new(0),
             major_version,
             active_settings,
             statement_cache,
@@ -162,6 +194,55 @@ impl WorkerSession {
         self.tls.clone()
     }
 
+    /// Returns true if the connection goes through a pooler.
+    pub(super) fn is_pooled(&self) -> bool {
+        self.pooler.is_some()
+    }
+
+    /// Replaces the default `lock_timeout` until the end of the current request.
+    pub(super) async fn override_lock_timeout(&self, timeout_ms: u64) -> Result<(), Error> {
+        self.lock_timeout_ms.store(timeout_ms, Ordering::Relaxed);
+        if self.is_pooled() {
+            return Ok(());
+        }
+        // Reset now, because the reset before a transaction would undo the override.
+        *self.active_settings() = None;
+        self.client.batch_execute(&format!("reset all; set lock_timeout = {timeout_ms}")).await
+    }
+
+    /// Returns true if a lock has blocked the current request.
+    pub(crate) fn was_blocked(&self) -> bool {
+        self.lock_timeout_override().is_some()
+    }
+
+    fn lock_timeout_override(&self) -> Option<u64> {
+        Some(self.lock_timeout_ms.load(Ordering::Relaxed)).filter(|timeout_ms| *timeout_ms > 0)
+    }
+
+    /// Rolls back any transaction and resets the session's settings.
+    ///
+    /// PostgreSQL treats the `reset all` from [`Self::opening_sql`] as part of the transaction and
+    /// undoes it, so the reset is repeated.
+    pub(super) async fn roll_back(&self) -> Result<(), Error> {
+        *self.active_settings() = None;
+        self.lock_timeout_ms.store(0, Ordering::Relaxed);
+        self.client.batch_execute(if self.is_pooled() { "rollback" } else { "rollback; reset all" }).await
+    }
+
+    /// Undoes a lock timeout override, or ends a read transaction through a pooler. The request does
+    /// not wait for the response.
+    pub(super) fn end_request(&self) {
+        let was_overridden = self.lock_timeout_ms.swap(0, Ordering::Relaxed) > 0;
+        let cleanup = match self.is_pooled() {
+            true => self.active_settings().take().map(|_| "commit"),
+            false => was_overridden.then_some("reset lock_timeout"),
+        };
+        if let Some(cleanup) = cleanup {
+            // The first poll sends the command, and the driver discards the response.
+            drop(self.client.batch_execute(cleanup).now_or_never());
+        }
+    }
+
     /// Returns the cached statement for `text`, and prepares it on a cache miss.
     pub(crate) async fn prepare_cached(&self, text: &str) -> Result<Statement, Error> {
         match self.cached_statement(text) {
@@ -171,14 +252,17 @@ impl WorkerSession {
     }
 
     /// Like `prepare_cached`, but resets the session's settings on a cache miss. Preparing takes
-    /// table locks, and the previous read's `statement_timeout` must not cancel that wait.
+    /// table locks, and the previous read's `statement_timeout` must not cancel that wait. Must
+    /// be called before the transaction begins.
     pub(super) async fn prepare_for_transaction(&self, text: &str) -> Result<Statement, Error> {
         if let Some(statement) = self.cached_statement(text) {
             return Ok(statement);
         }
-        let reset = self.opening_sql("");
-        if !reset.is_empty() {
-            self.client.batch_execute(&reset).await?;
+        if self.is_pooled() {
+            // Outside a transaction, no timeout would apply.
+            self.apply_settings(&ReadSettings::with_deadline(Instant::now() + POOLED_PREPARE_TIMEOUT)).await?;
+        } else if self.take_active_settings() {
+            self.client.batch_execute("reset all").await?;
         }
         self.prepare_new(text).await
     }
@@ -189,9 +273,7 @@ impl WorkerSession {
         if let Some(statement) = self.cached_statement(text) {
             return Ok(statement);
         }
-        if let Some(change) = self.settings_change_sql(settings) {
-            self.client.batch_execute(&change).await?;
-        }
+        self.apply_settings(settings).await?;
         self.prepare_new(text).await
     }
 
@@ -199,8 +281,19 @@ impl WorkerSession {
         self.statement_cache().get(text).cloned()
     }
 
+    /// Prepares a statement that is rarely reused.
+    pub(crate) async fn prepare_uncached(&self, text: &str) -> Result<Statement, Error> {
+        self.prepare_tagged(text, rand::random()).await
+    }
+
+    /// A pooler shares a prepared statement only if its `tag` is also equal.
+    async fn prepare_tagged(&self, text: &str, tag: u64) -> Result<Statement, Error> {
+        let text = if self.is_pooled() { Cow::Owned(format!("{text} /* {tag:x} */")) } else { Cow::Borrowed(text) };
+        self.client.prepare(&text).await
+    }
+
     async fn prepare_new(&self, text: &str) -> Result<Statement, Error> {
-        let statement = self.client.prepare(text).await?;
+        let statement = self.prepare_tagged(text, self.cache_version.load(Ordering::Relaxed)).await?;
         self.statement_cache().put(text, statement.clone());
         Ok(statement)
     }
@@ -209,15 +302,18 @@ impl WorkerSession {
     /// An epoch is a random number on which the agent holds an advisory lock, so a server restart
     /// ends it.
     ///
-    /// A positive result holds for the life of the connection, so only the first call queries the
-    /// server.
-    pub(crate) async fn is_in_epoch(&self, Epoch(epoch): Epoch) -> Result<bool, Error> {
-        if self.verified_epochs.iter().any(|verified| verified.load(Ordering::Relaxed) == epoch) {
+    /// A positive result holds for the life of a direct connection, so only the first call queries
+    /// the server. Through a pooler, it holds for the read transaction, which `settings` begin.
+    pub(crate) async fn is_in_epoch(&self, Epoch(epoch): Epoch, settings: &ReadSettings) -> Result<bool, Error> {
+        if !self.is_pooled() && self.verified_epochs.iter().any(|verified| verified.load(Ordering::Relaxed) == epoch) {
             return Ok(true);
         }
         let statement = "select exists (select from pg_locks where locktype = 'advisory' and objsubid = 1 and granted \
                          and (classid::int8 << 32 | objid::int8) = $1)";
-        let is_locked: bool = self.client.query_typed_one(statement, &[(&epoch, Type::INT8)]).await?.try_get(0)?;
+        let query = async { self.client.query_typed_one(statement, &[(&epoch, Type::INT8)]).await };
+        let (applied, row) = join(self.apply_settings(settings), query).await;
+        applied?;
+        let is_locked: bool = row?.try_get(0)?;
         if is_locked {
             let [newest, previous] = &self.verified_epochs;
             previous.store(newest.swap(epoch, Ordering::Relaxed), Ordering::Relaxed);
@@ -234,21 +330,44 @@ impl WorkerSession {
         statement_cache
     }
 
-    /// Returns the `set` commands that a read needs, or `None` if its settings are already in
-    /// effect. The caller must send them, because they are recorded as applied.
-    pub(super) fn settings_change_sql(&self, requested: &ReadSettings) -> Option<String> {
-        let mut active_settings = self.active_settings.lock().unwrap_or_else(PoisonError::into_inner);
-        update_settings(&mut active_settings, *requested)
+    /// Sends the settings that a read needs, unless they are already in effect. Through a pooler,
+    /// this also begins the request's read transaction. The first poll sends all commands.
+    pub(crate) async fn apply_settings(&self, requested: &ReadSettings) -> Result<(), Error> {
+        let (is_first, change) = {
+            let mut active_settings = self.active_settings();
+            (active_settings.is_none(), update_settings(&mut active_settings, *requested))
+        };
+        let Some(change) = change else { return Ok(()) };
+        let Some(pooler) = &self.pooler else { return self.client.batch_execute(&change).await };
+        let mut sql = change.replace("set ", "set local ");
+        if is_first {
+            let begin = format!("begin read only; {sql}select pg_is_in_recovery()");
+            sql = pooler.with_defaults(&begin, self.lock_timeout_override());
+        }
+        pooler.run_and_record_role(&self.client, &sql).await
     }
 
-    /// Returns `begin`, preceded by `reset all` if a read has changed the session's settings. The
-    /// caller must send the result, because the reset is recorded as applied.
+    /// Returns the SQL that opens a transaction with the default settings. `begin` must start with a
+    /// `begin` command. The caller must send the result, because it is recorded as applied.
     pub(crate) fn opening_sql<'a>(&self, begin: &'a str) -> Cow<'a, str> {
-        let mut active_settings = self.active_settings.lock().unwrap_or_else(PoisonError::into_inner);
-        match active_settings.take() {
-            Some(_) => format!("reset all; {begin}").into(),
+        let follows_read = self.take_active_settings();
+        match &self.pooler {
+            Some(pooler) => {
+                let end_read = if follows_read { "commit; " } else { "" };
+                format!("{end_read}{}", pooler.with_defaults(begin, self.lock_timeout_override())).into()
+            }
+            None if follows_read => format!("reset all; {begin}").into(),
             None => begin.into(),
         }
+    }
+
+    /// Records that the session has its defaults again. Returns true if a read had changed them.
+    fn take_active_settings(&self) -> bool {
+        self.active_settings().take().is_some()
+    }
+
+    fn active_settings(&self) -> MutexGuard<'_, Option<ReadSettings>> {
+        self.active_settings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -270,50 +389,6 @@ impl Deref for WorkerSession {
 
     fn deref(&self) -> &ClientWrapper {
         &self.client
-    }
-}
-
-/// Creates and recycles the sessions of one pool.
-#[derive(Debug)]
-pub(crate) struct SessionManager {
-    config: Config,
-    tls: PostgresTls,
-    pool_cache_version: Arc<AtomicU64>,
-    is_standby: AtomicBool,
-}
-
-impl SessionManager {
-    pub(crate) fn new(config: Config, tls: PostgresTls) -> Self {
-        Self { config, tls, pool_cache_version: Arc::default(), is_standby: AtomicBool::new(false) }
-    }
-
-    /// Returns true if the server was a standby at the last connection. A server's connections are
-    /// closed whenever its role changes.
-    pub(crate) fn is_standby(&self) -> bool {
-        self.is_standby.load(Ordering::Relaxed)
-    }
-
-    /// Invalidates the statement cache of every session in the pool.
-    pub(super) fn invalidate_statements(&self) {
-        self.pool_cache_version.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-impl managed::Manager for SessionManager {
-    type Type = WorkerSession;
-    type Error = Error;
-
-    async fn create(&self) -> Result<WorkerSession, Error> {
-        let session = WorkerSession::connect(&self.config, self.pool_cache_version.clone(), self.tls.clone()).await?;
-        self.is_standby.store(session.is_standby, Ordering::Relaxed);
-        Ok(session)
-    }
-
-    async fn recycle(&self, session: &mut WorkerSession, _: &Metrics) -> RecycleResult<Error> {
-        match session.is_closed() {
-            true => Err(RecycleError::message("the connection is closed")),
-            false => Ok(()),
-        }
     }
 }
 

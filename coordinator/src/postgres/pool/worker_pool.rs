@@ -4,23 +4,24 @@
 use super::admission::AdmissionController;
 use super::connection::PooledConnection;
 use super::idle::IdleEviction;
+use super::lock_wait::LockWaits;
+use super::manager::{ConnectError, SessionManager};
 use super::replica_latency::LatencyTracker;
-use super::session::{SessionManager, WorkerSession};
+use crate::fairness::{FairPermit, FairSemaphore, KeyTurn, TurnError, TurnKind, WorkerShares};
 use crate::postgres::pool::ShardError;
 use atoll_common::PostgresTls;
 use atoll_core::routing::WorkerRoute;
 use atoll_proto::WorkerId;
-use atoll_proto::internal::agent::{COORDINATOR_ROLE, PostgresAddress};
+use atoll_proto::internal::agent::PostgresAddress;
 use deadpool::managed::{Pool, PoolError, QueueMode};
-use secrecy::{ExposeSecret, SecretString};
-use std::pin::pin;
+use secrecy::SecretString;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A queued request must have `1 / TIME_RESERVE_DIVISOR` of its time left when it gets a permit.
 const TIME_RESERVE_DIVISOR: u32 = 10;
 /// The upper bound on that reserve of time, for requests with long deadlines.
@@ -38,7 +39,8 @@ pub struct PoolSettings {
     /// The number of connections per worker, or 0 for twice its CPU count plus one. The size is
     /// capped at this coordinator's share of the worker's connections, but is at least 2.
     pub pool_size: usize,
-    /// The maximum number of requests that may wait for a connection to one worker.
+    /// The maximum number of requests that may wait for a connection to one worker. It also bounds
+    /// each API key's queue, each locked table's queue, and the requests that wait for row locks.
     pub max_waiters: usize,
     /// The sessions' default `statement_timeout`.
     pub statement_timeout: Duration,
@@ -62,12 +64,13 @@ pub struct WorkerPool {
     pool: Pool<SessionManager>,
     /// One permit per connection. This separates waiting for a free connection from connecting.
     connection_permits: Arc<Semaphore>,
-    /// Permits for exports, which hold a connection for as long as their client takes to read.
-    export_permits: Arc<Semaphore>,
+    /// The API keys' turns at this worker, and the permits for exports.
+    shares: WorkerShares,
     /// Permits for large exact scans that run because a vector index is unavailable.
-    fallback_permits: Semaphore,
+    fallback_permits: FairSemaphore,
+    pub(super) lock_waits: LockWaits,
     waiting: AtomicUsize,
-    max_waiters: usize,
+    pub(super) max_waiters: usize,
     size: usize,
     admission: Arc<AdmissionController>,
     /// Notifies pending requests that the worker was replaced as primary or has a new address.
@@ -77,25 +80,12 @@ pub struct WorkerPool {
 
 impl WorkerPool {
     pub(crate) fn new(route: &WorkerRoute, settings: &PoolSettings) -> Self {
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host(&route.postgres.host)
-            .port(route.postgres.port)
-            .dbname(&route.postgres.database)
-            .user(COORDINATOR_ROLE)
-            .password(settings.password.expose_secret())
-            .ssl_mode(settings.tls.ssl_mode())
-            .application_name("atoll")
-            .connect_timeout(CONNECT_TIMEOUT)
-            .keepalives_idle(Duration::from_secs(10))
-            .tcp_user_timeout(TCP_USER_TIMEOUT)
-            .options(session_options(settings.statement_timeout));
         let size = match settings.pool_size {
             0 => route.cores as usize * 2 + 1,
             size => size,
         };
         let size = size.min(route.max_connections as usize).max(2);
-        let pool = Pool::builder(SessionManager::new(config, settings.tls.clone()))
+        let pool = Pool::builder(SessionManager::new(route, settings))
             .max_size(size)
             // Reuse the most recently used connection, whose backend has warm caches.
             .queue_mode(QueueMode::Lifo)
@@ -106,8 +96,9 @@ impl WorkerPool {
             route: route.clone(),
             pool,
             connection_permits: Arc::new(Semaphore::new(size)),
-            export_permits: Arc::new(Semaphore::new(size.div_ceil(3))),
-            fallback_permits: Semaphore::new((route.cores as usize / 2).clamp(1, size / 2)),
+            shares: WorkerShares::new(size, settings.max_waiters),
+            fallback_permits: FairSemaphore::new((route.cores as usize / 2).clamp(1, size / 2)),
+            lock_waits: LockWaits::new(size, settings.max_waiters),
             waiting: AtomicUsize::new(0),
             max_waiters: settings.max_waiters,
             size,
@@ -119,9 +110,11 @@ impl WorkerPool {
 
     /// Returns true if the pool matches `route`, or was created from a newer catalog version.
     pub(super) fn is_valid_for(&self, route: &WorkerRoute) -> bool {
-        let WorkerRoute { postgres, max_connections: connections, cores, version, .. } = &self.route;
-        let is_unchanged =
-            *postgres == route.postgres && *connections == route.max_connections && *cores == route.cores;
+        let WorkerRoute { postgres, pooler, max_connections, cores, version, .. } = &self.route;
+        let is_unchanged = *postgres == route.postgres
+            && *pooler == route.pooler
+            && *max_connections == route.max_connections
+            && *cores == route.cores;
         is_unchanged || *version > route.version
     }
 
@@ -162,8 +155,9 @@ impl WorkerPool {
         self.admission.response_count() > 0 || self.pool.status().available > 0
     }
 
+    /// Returns true if requests wait for a connection, or in the current API key's queue.
     pub(super) fn has_waiters(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
+        self.waiting.load(Ordering::Relaxed) > 0 || self.shares.own_backlog().is_some()
     }
 
     /// Returns true if one more statement could finish within `timeout`.
@@ -185,7 +179,7 @@ impl WorkerPool {
             active: status.size.saturating_sub(idle),
             idle,
             max: status.max_size,
-            waiting: self.waiting.load(Ordering::Relaxed),
+            waiting: self.waiting.load(Ordering::Relaxed) + self.shares.total_waiting() + self.lock_waits.waiting(),
         }
     }
 
@@ -193,8 +187,8 @@ impl WorkerPool {
     ///
     /// # Errors
     ///
-    /// Returns `Overloaded` if the queue is full or too slow for `deadline`, or if the server has
-    /// too many connections. Returns `Unreachable` if the server cannot be connected to in time.
+    /// Returns `Overloaded` if the queue is full or too slow for `deadline`. Returns `Unreachable`
+    /// if the server cannot be connected to in time, or has no free connection.
     pub async fn connection(&self, deadline: Instant) -> Result<PooledConnection, ShardError> {
         let permit = self.acquire_permit(deadline).await?;
         let worker = || self.route.name.clone();
@@ -215,7 +209,9 @@ impl WorkerPool {
         };
         let object = match checkout {
             Ok(Ok(object)) => object,
-            Ok(Err(PoolError::Backend(error))) => return Err(ShardError::from_connect_error(self.worker(), error)),
+            Ok(Err(PoolError::Backend(error))) => {
+                return Err(ShardError::Unreachable { worker: worker(), source: Box::new(error) });
+            }
             Ok(Err(error)) => return Err(ShardError::Unreachable { worker: worker(), source: Box::new(error) }),
             Err(elapsed) => return Err(ShardError::Unreachable { worker: worker(), source: Box::new(elapsed) }),
         };
@@ -234,7 +230,7 @@ impl WorkerPool {
         }
         let _slot = self.enqueue()?;
         let responses_before = self.admission.response_count();
-        let reserve = (deadline.saturating_duration_since(Instant::now()) / TIME_RESERVE_DIVISOR).min(MAX_TIME_RESERVE);
+        let reserve = time_reserve(deadline);
         let permit = timeout_at(deadline, self.connection_permits.clone().acquire_owned()).await;
         let is_late = permit.is_err() || Instant::now() + reserve > deadline;
         if is_late && self.admission.response_count() != responses_before {
@@ -250,12 +246,14 @@ impl WorkerPool {
     /// Returns true if admission control accepts `statements` more statements with this deadline.
     pub fn has_capacity(&self, statements: usize, deadline: Instant) -> bool {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        self.admission.has_capacity(statements, self.waiting.load(Ordering::Relaxed), self.size, remaining)
+        let waiting = self.waiting.load(Ordering::Relaxed);
+        self.admission.has_capacity(statements, waiting, self.size, remaining, self.shares.own_backlog())
     }
 
-    /// Returns true if the server responds but requests have been queuing for a sustained period.
+    /// Returns true if the server responds but requests have been queuing for a sustained period,
+    /// either for a connection or in the current API key's queue.
     pub fn is_overloaded(&self) -> bool {
-        self.admission.is_overloaded(self.waiting.load(Ordering::Relaxed))
+        self.admission.is_overloaded(self.waiting.load(Ordering::Relaxed), self.shares.own_backlog())
     }
 
     /// Returns true if the server has not responded to any request recently.
@@ -269,23 +267,37 @@ impl WorkerPool {
     }
 
     /// Waits for a permit to run an export. Exports may use a third of the connections, so that a
-    /// few slow clients cannot occupy the pool.
+    /// few slow clients cannot occupy the pool. A backup may use one more.
     ///
     /// # Errors
     ///
     /// Returns `Overloaded` at the deadline.
-    pub async fn export_permit(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, ShardError> {
-        match timeout_at(deadline, self.export_permits.clone().acquire_owned()).await {
-            Ok(permit) => Ok(permit.expect("the semaphore is never closed")),
-            Err(_) => Err(ShardError::Overloaded { worker: self.route.name.clone() }),
+    pub async fn export_permit(&self, deadline: Instant) -> Result<FairPermit, ShardError> {
+        let permit = timeout_at(deadline, self.shares.export_permit()).await;
+        permit.map_err(|_| ShardError::Overloaded { worker: self.route.name.clone() })
+    }
+
+    /// Waits for the API key's turn at this worker.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Overloaded` if the key's queue is full or too slow. A slow queue is no error if the
+    /// worker is hung, which the caller then detects itself.
+    pub async fn turn(&self, kind: TurnKind, deadline: Instant) -> Result<Option<KeyTurn>, ShardError> {
+        match self.shares.turn(kind, deadline).await {
+            Ok(turn) => Ok(turn),
+            Err(TurnError::TimedOut) if self.is_unresponsive() => Ok(None),
+            Err(TurnError::TimedOut | TurnError::QueueFull) => {
+                Err(ShardError::Overloaded { worker: self.route.name.clone() })
+            }
         }
     }
 
     /// Waits for a permit to run a large exact scan in place of a vector index. Such scans may use
     /// at most half of the worker's CPUs and half of the pool, so that they cannot starve other
     /// requests. At least one may run. Returns `None` at the deadline.
-    pub async fn fallback_permit(&self, deadline: Instant) -> Option<SemaphorePermit<'_>> {
-        timeout_at(deadline, self.fallback_permits.acquire()).await.ok()?.ok()
+    pub async fn fallback_permit(&self, deadline: Instant) -> Option<FairPermit> {
+        timeout_at(deadline, self.fallback_permits.acquire()).await.ok()
     }
 
     /// Completes when the worker is replaced as primary or its address changes.
@@ -293,54 +305,9 @@ impl WorkerPool {
         self.superseded.notified().await;
     }
 
-    /// Checks out a connection and runs `work` on it until the deadline. Any failure closes the
-    /// connection, which rolls back an open transaction.
-    ///
-    /// Dropping the future cancels the running statement and leaves a write's outcome unknown.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no connection is available, `work` fails, the deadline passes or the server is
-    /// superseded. Returns `InDoubt` if a commit may not be durable, whatever `work` returned.
-    pub async fn run<T>(
-        &self,
-        deadline: Instant,
-        work: impl AsyncFnOnce(&WorkerSession) -> Result<T, tokio_postgres::Error>,
-    ) -> Result<T, ShardError> {
-        // A `Notified` receives `notify_waiters` calls even before its first poll.
-        let mut superseded = pin!(self.superseded.notified());
-        let mut connection = tokio::select! {
-            biased;
-            connection = self.connection(deadline) => connection?,
-            () = &mut superseded => {
-                let (worker, source) = (self.route.name.clone(), Box::new(PrimaryReplacedError));
-                return Err(ShardError::Unreachable { worker, source });
-            }
-        };
-        let session = connection.start();
-        let result = tokio::select! {
-            biased;
-            result = timeout_at(deadline, work(session)) => result,
-            // Dropping the connection cancels the running statement.
-            () = superseded => return Err(ShardError::Superseded { worker: self.route.name.clone() }),
-        };
-        let in_doubt = session.is_in_doubt();
-        match result {
-            Ok(_) if in_doubt => {
-                connection.discard();
-                Err(ShardError::InDoubt { worker: self.route.name.clone() })
-            }
-            Ok(Ok(value)) => {
-                connection.finish();
-                Ok(value)
-            }
-            Ok(Err(error)) => {
-                connection.discard();
-                Err(self.handle_error(error))
-            }
-            // Dropping the connection cancels the running statement.
-            Err(_) => Err(ShardError::DeadlineExceeded { worker: self.route.name.clone() }),
-        }
+    /// Opens a further connection to a primary if an open one could hide a problem.
+    pub(super) async fn probe_primary(&self) -> Result<(), ConnectError> {
+        self.pool.manager().probe_primary().await
     }
 
     /// Classifies a statement's error and updates the pool's state accordingly.
@@ -365,31 +332,9 @@ impl WorkerPool {
     }
 }
 
-/// The cause reported when a server is superseded during the wait for a connection.
-#[derive(Debug, thiserror::Error)]
-#[error("the server was replaced as primary")]
-struct PrimaryReplacedError;
-
-/// Returns the startup options of every session.
-///
-/// - Custom plans: the statement's text selects the access path, and a generic plan might pick
-///   another.
-/// - No parallel workers: starting them takes longer than a typical scan, and the fan-out over
-///   shards already keeps a worker's CPUs busy.
-/// - Warnings are sent whatever the role's settings are, because `in_doubt.rs` depends on them.
-/// - Keepalives and the idle timeout release a vanished coordinator's locks, which an externally
-///   configured server might hold for hours.
-/// - `read committed` keeps concurrent writers of one entry from failing each other.
-/// - With `row_security=off`, a statement fails if a row-level security policy would filter its
-///   rows.
-pub(super) fn session_options(statement_timeout: Duration) -> String {
-    format!(
-        "-c statement_timeout={} -c plan_cache_mode=force_custom_plan -c jit=off -c max_parallel_workers_per_gather=0 \
-         -c client_min_messages=warning -c idle_in_transaction_session_timeout=10s -c tcp_keepalives_idle=30 \
-         -c tcp_keepalives_interval=10 -c tcp_keepalives_count=3 -c default_transaction_isolation=read\\ committed \
-         -c row_security=off",
-        statement_timeout.as_millis()
-    )
+/// Returns the time before `deadline` at which a waiting request gives up.
+pub(super) fn time_reserve(deadline: Instant) -> Duration {
+    (deadline.saturating_duration_since(Instant::now()) / TIME_RESERVE_DIVISOR).min(MAX_TIME_RESERVE)
 }
 
 /// A slot in a pool's wait queue, released on drop.

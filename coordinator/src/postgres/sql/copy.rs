@@ -26,7 +26,7 @@ pub async fn import(
     batch_id: &str,
     deadline: Instant,
 ) -> Result<WriteOutput<()>, ShardError> {
-    pool.run(deadline, async |session| {
+    pool.run_on(table.write_access(), deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline);
         // The agent recounts a table when its statistics change. Without the flush, an idle backend
         // holds them back for up to 10 s.

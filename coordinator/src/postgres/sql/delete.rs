@@ -83,7 +83,7 @@ pub async fn in_buckets(
 ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
     let text = format!("delete from {} where namespace = $1 and key = any($2::text[])", table.quoted());
     let namespace = selection.namespace.as_str();
-    pool.run(deadline, async |session| {
+    pool.run_on(table.write_access(), deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline);
         if let Some(replay) = begin_or_replay(session, &transaction, table, idempotency).await? {
             return Ok(replay);

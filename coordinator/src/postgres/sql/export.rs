@@ -120,7 +120,7 @@ pub(crate) fn begin_snapshot_sql<'a>(
     format!(
         "begin isolation level repeatable read read write; set local statement_timeout = {limit}; \
          set local idle_in_transaction_session_timeout = {limit}; set local enable_sort = off; \
-         lock table {tables} in access share mode",
+         set local lock_timeout = 0; lock table {tables} in access share mode",
         limit = max_duration.as_millis(),
         tables = tables.join(", ")
     )

@@ -8,6 +8,7 @@
 //! - `batch:` records a committed import batch (see `copy.rs`).
 
 use super::shard_table::idempotency_table;
+use crate::postgres::pool::lock_wait::TableAccess;
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::{BoundStatement, PlanMode, TransactionSpec, WriteOutput};
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
@@ -76,10 +77,10 @@ pub async fn claim(
          on conflict (key) do update set key = i.key returning request_hash"
     );
     let key = format!("claim:{}", idempotency.key);
-    let statement = BoundStatement { text: &text, params: vec![&key, &idempotency.fingerprint] };
+    let statements = [BoundStatement { text: &text, params: vec![&key, &idempotency.fingerprint] }];
     // Build the transaction after checkout, so that its timeout excludes the time spent queued.
-    let result = pool.run(deadline, async |session| {
-        pipeline::run_transaction(session, &pipeline::claim_transaction(durability, deadline), &[statement]).await
+    let result = pool.run_on(TableAccess { tables: vec![table], is_write: true }, deadline, async |session| {
+        pipeline::run_transaction(session, &pipeline::claim_transaction(durability, deadline), &statements).await
     });
     let stored: Option<Vec<u8>> = match result.await?.value.first().and_then(|rows| rows.first()) {
         Some(row) => row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?,
@@ -97,12 +98,12 @@ pub(crate) async fn run_write<T: Serialize + DeserializeOwned + Clone + Debug + 
     table: &ShardTable,
     statements: &[BoundStatement<'_>],
     plan_mode: PlanMode,
-    decode_outcome: impl FnOnce(Vec<Vec<Row>>) -> Result<Vec<T>, Error> + Send,
+    decode_outcome: impl Fn(Vec<Vec<Row>>) -> Result<Vec<T>, Error> + Send + Sync,
     idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<T>>, ShardError> {
     let Some(idempotency) = idempotency else {
-        let result = pool.run(deadline, async |session| {
+        let result = pool.run_on(table.write_access(), deadline, async |session| {
             let transaction =
                 pipeline::write_transaction(table.settings.durability, deadline).with_plan_mode(plan_mode);
             let WriteOutput { value: rows, lsn } = pipeline::run_transaction(session, &transaction, statements).await?;
@@ -110,7 +111,7 @@ pub(crate) async fn run_write<T: Serialize + DeserializeOwned + Clone + Debug + 
         });
         return result.await;
     };
-    pool.run(deadline, async |session| {
+    pool.run_on(table.write_access(), deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline).with_plan_mode(plan_mode);
         if let Some(replay) = begin_or_replay(session, &transaction, table, Some(idempotency)).await? {
             return Ok(replay);

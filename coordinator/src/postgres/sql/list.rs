@@ -9,8 +9,9 @@ use super::read::{NOT_EXPIRED, query};
 use super::{ShardTable, row};
 use crate::postgres::pool::statement::SqlBuilder;
 use crate::postgres::pool::{ShardError, WorkerPool};
-use atoll_core::filter::Expr;
+use atoll_core::filter::{Comparison, Expr, Predicate, TimeField};
 use atoll_proto::api::entry::{Entry, IncludeField};
+use atoll_proto::internal::agent::TIME_INDEX_PREDICATE;
 use atoll_proto::types::limits;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
@@ -109,7 +110,7 @@ pub async fn page(
     page: &PageQuery<'_>,
     deadline: Instant,
 ) -> Result<Vec<ListedEntry>, ShardError> {
-    let rows = query(pool, &page_statement(table, scope, page), deadline).await?;
+    let rows = query(pool, table, &page_statement(table, scope, page), deadline).await?;
     let decode = |row: &Row| {
         let entry = row::entry(pool.worker(), table, page.include, row)?;
         let value = sort_value(&page.order.field, &entry, row)
@@ -149,8 +150,13 @@ fn page_statement(table: &ShardTable, scope: &SearchScope, page: &PageQuery<'_>)
         sql.push(" from ").push(&table.quoted());
     }
     push_scope(sql.push(" where ").push(NOT_EXPIRED).push(" and "), scope);
-    if let Some(filter) = page.filter {
-        push_condition(sql.push(" and "), filter);
+    if !is_one_namespace && page.order.field == SortField::CreatedAt && !table.has_vectors() {
+        sql.push(" and ").push(TIME_INDEX_PREDICATE);
+    }
+    match (page.filter, page.after) {
+        (Some(filter), Some(_)) => push_condition(sql.push(" and "), &without_start_bounds(filter, page.order)),
+        (Some(filter), None) => push_condition(sql.push(" and "), filter),
+        (None, _) => {}
     }
     if let Some(after) = page.after {
         sql.push(&format!(" and ({}) {comparison} (", columns.join(", ")));
@@ -172,6 +178,27 @@ fn page_statement(table: &ShardTable, scope: &SearchScope, page: &PageQuery<'_>)
     sql.push(&order).push(" limit ").bind(i64::from(page.limit));
     sql.push(&format!(") as page) as page where ahead < {}", limits::MAX_PAGE_VALUE_BYTES)).push(&order);
     sql
+}
+
+/// Returns `filter` without the time bounds at which a list in `order` starts. A cursor's entry
+/// matches the filter, so the cursor implies these bounds. Given both, a B-tree scan may start at
+/// the bound, and read the index entries of all earlier pages.
+fn without_start_bounds(filter: &Expr, order: &ListOrder) -> Expr {
+    let sorted_by = match order.field {
+        SortField::CreatedAt => Some(TimeField::Created),
+        SortField::UpdatedAt => Some(TimeField::Updated),
+        SortField::Key | SortField::Metadata(_) => None,
+    };
+    match filter {
+        Expr::All(parts) => Expr::All(parts.iter().map(|part| without_start_bounds(part, order)).collect()),
+        Expr::Predicate(Predicate::Time(field, comparison, _))
+            if sorted_by == Some(*field)
+                && matches!(comparison, Comparison::Less | Comparison::LessOrEqual) == order.descending =>
+        {
+            Expr::All(Vec::new())
+        }
+        Expr::Any(_) | Expr::Not(_) | Expr::Predicate(_) => filter.clone(),
+    }
 }
 
 /// Appends lateral joins that split the member at `path` into three columns, none of them null:
@@ -219,6 +246,23 @@ fn sort_value(field: &SortField, entry: &Entry, row: &Row) -> Result<SortValue, 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cursor_replaces_only_the_required_start_bound_of_the_sort_field() {
+        let time = |field, comparison| Expr::Predicate(Predicate::Time(field, comparison, 7));
+        let (from, until) = (time(TimeField::Created, Comparison::Greater), time(TimeField::Created, Comparison::Less));
+        let others = Expr::All(vec![
+            time(TimeField::Updated, Comparison::Greater),
+            Expr::Any(vec![from.clone(), until.clone()]),
+            Expr::Not(Box::new(from.clone())),
+        ]);
+        let all = |from: &Expr, until: &Expr| Expr::All(vec![from.clone(), until.clone(), others.clone()]);
+        let (filter, always) = (all(&from, &until), Expr::All(Vec::new()));
+        let rewritten = |field, descending| without_start_bounds(&filter, &ListOrder { field, descending });
+        assert_eq!(rewritten(SortField::CreatedAt, false), all(&always, &until));
+        assert_eq!(rewritten(SortField::CreatedAt, true), all(&from, &always));
+        assert_eq!(rewritten(SortField::Key, false), filter);
+    }
 
     #[test]
     fn decimals_compare_numerically() {

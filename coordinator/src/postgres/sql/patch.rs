@@ -45,7 +45,7 @@ pub async fn patch(
         table.quoted()
     );
     let (namespace, key) = (id.namespace.as_str(), id.key.as_str());
-    pool.run(deadline, async |session| {
+    pool.run_on(table.write_access(), deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline);
         if let Some(replay) = idempotency::begin_or_replay(session, &transaction, table, idempotency).await? {
             return Ok(replay);

@@ -46,7 +46,8 @@ pub async fn get_with_lsn(
 ) -> Result<ReadOutput<Vec<Entry>>, ShardError> {
     let sql = get_statement(table, ids, filter, include);
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
-    let rows = wal_position::read(pool, &get_settings(deadline), statement, tracking, deadline).await?;
+    let rows =
+        wal_position::read(pool, table.read_access(), &get_settings(deadline), statement, tracking, deadline).await?;
     rows.and_then(|rows| rows.iter().map(|row| row::entry(pool.worker(), table, include, row)).collect())
 }
 
@@ -111,7 +112,7 @@ pub async fn count(
         sql.push(" and ");
         push_condition(&mut sql, filter);
     }
-    let rows = query(pool, &sql, deadline).await?;
+    let rows = query(pool, table, &sql, deadline).await?;
     let count: i64 = match rows.first() {
         Some(row) => row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?,
         None => 0,
@@ -136,7 +137,7 @@ pub async fn list_ids(
         push_condition(&mut sql, filter);
     }
     sql.push(" order by key limit ").bind(limit.map(i64::from));
-    let rows = query(pool, &sql, deadline).await?;
+    let rows = query(pool, table, &sql, deadline).await?;
     let malformed = |source| ShardError::MalformedRow { worker: pool.worker().to_owned(), source };
     let id = |row: &Row| {
         let key: String = row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
@@ -158,17 +159,17 @@ pub async fn list_namespaces(
     limit: u32,
     deadline: Instant,
 ) -> Result<Vec<String>, ShardError> {
-    let table = table.quoted();
+    let quoted = table.quoted();
     let (from, until) = name_range(scope);
     let mut sql = SqlBuilder::new("with recursive names as ((select namespace from ");
-    sql.push(&table).push(" where ").push(NOT_EXPIRED).push(" and namespace >= ").bind(from.to_owned());
+    sql.push(&quoted).push(" where ").push(NOT_EXPIRED).push(" and namespace >= ").bind(from.to_owned());
     sql.push(" and namespace < ").bind(until);
     sql.push(" and namespace > ").bind(after.unwrap_or("").to_owned());
-    sql.push(" order by namespace limit 1) union all select (select t.namespace from ").push(&table);
+    sql.push(" order by namespace limit 1) union all select (select t.namespace from ").push(&quoted);
     sql.push(" as t where ").push(NOT_EXPIRED).push(" and t.namespace > names.namespace and t.namespace < $2");
     sql.push(" order by t.namespace limit 1) from names where names.namespace is not null)");
     sql.push(" select namespace from names where namespace is not null limit ").bind(i64::from(limit));
-    let rows = query(pool, &sql, deadline).await?;
+    let rows = query(pool, table, &sql, deadline).await?;
     let worker = pool.worker();
     rows.iter().map(|row| row.try_get(0).map_err(|error| ShardError::from_postgres(worker, error))).collect()
 }
@@ -183,7 +184,7 @@ pub async fn count_by_namespace(
     let mut sql = SqlBuilder::new("select namespace, count(*) from ");
     sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED);
     sql.push(" and namespace = any(").bind(namespaces.to_vec()).push(") group by namespace");
-    let rows = query(pool, &sql, deadline).await?;
+    let rows = query(pool, table, &sql, deadline).await?;
     let decode = |row: &Row| -> Result<(String, u64), tokio_postgres::Error> {
         Ok((row.try_get(0)?, row.try_get::<_, i64>(1)?.unsigned_abs()))
     };
@@ -199,7 +200,12 @@ fn name_range(scope: AccessScope<'_>) -> (&str, String) {
     }
 }
 
-pub(super) async fn query(pool: &WorkerPool, sql: &SqlBuilder, deadline: Instant) -> Result<Vec<Row>, ShardError> {
+pub(super) async fn query(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    sql: &SqlBuilder,
+    deadline: Instant,
+) -> Result<Vec<Row>, ShardError> {
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
-    pipeline::read(pool, &ReadSettings::with_deadline(deadline), statement, deadline).await
+    pipeline::read(pool, table.read_access(), &ReadSettings::with_deadline(deadline), statement, deadline).await
 }

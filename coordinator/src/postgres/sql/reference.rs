@@ -34,14 +34,15 @@ const ROW_DIGEST: &str = "hashtextextended(row(namespace, key, version, extract(
 const LOCK_GRACE_WINDOW: Duration = Duration::from_secs(10);
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The exclusive right to write a reference collection, held as a session-level advisory lock. It
-/// is released by [`WriterLock::release`] or when the connection closes.
+/// The exclusive right to write a reference collection, held as an advisory lock in an open
+/// transaction, which also works through a pooler. The transaction holds no snapshot while it is idle.
+/// The lock is released by [`WriterLock::release`] or when the connection closes.
 pub struct WriterLock(PooledConnection);
 
 impl WriterLock {
     /// Waits for the collection's lock.
     ///
-    /// `idle_session_timeout` revokes the lock from a holder that overruns its deadline. TCP
+    /// An idle timeout revokes the lock from a holder that overruns its deadline. TCP
     /// keepalives would not, because a frozen coordinator's kernel keeps the connection alive.
     ///
     /// # Errors
@@ -54,16 +55,18 @@ impl WriterLock {
     async fn lock(pool: &WorkerPool, collection: u64, deadline: Instant) -> Result<Self, ShardError> {
         let mut connection = pool.connection(deadline).await?;
         let lock_id = collection as i32;
-        let idle_timeout_ms =
-            (deadline.saturating_duration_since(Instant::now()) + LOCK_GRACE_WINDOW).as_millis().to_string();
+        let idle_timeout_ms = (deadline.saturating_duration_since(Instant::now()) + LOCK_GRACE_WINDOW).as_millis();
+        let begin = format!(
+            "begin; {}; set local lock_timeout = 0; set local idle_in_transaction_session_timeout = {idle_timeout_ms}; \
+             select pg_advisory_xact_lock({LOCK_CLASS}, {lock_id})",
+            pipeline::statement_timeout_sql(deadline)
+        );
         let locked = timeout_at(deadline, async {
-            // A session-level lock outlives the transaction that acquires it.
-            let text = "select pg_advisory_lock($1, $2), set_config('idle_session_timeout', $3, false)";
-            let lock = BoundStatement { text, params: vec![&LOCK_CLASS, &lock_id, &idle_timeout_ms] };
-            pipeline::run_transaction(connection.start(), &pipeline::transient_transaction(deadline), &[lock]).await
+            let session = connection.start();
+            session.batch_execute(&session.opening_sql(&begin)).await
         });
         match locked.await {
-            Ok(Ok(_)) => Ok(Self(connection)),
+            Ok(Ok(())) => Ok(Self(connection)),
             Ok(Err(error)) => {
                 connection.discard();
                 Err(pool.handle_error(error))
@@ -80,7 +83,7 @@ impl WriterLock {
     /// Releases the lock.
     pub async fn release(self) {
         let Self(mut connection) = self;
-        let unlocked = connection.start().batch_execute("select pg_advisory_unlock_all(); reset idle_session_timeout");
+        let unlocked = connection.start().batch_execute("commit");
         match timeout(UNLOCK_TIMEOUT, unlocked).await {
             Ok(Ok(())) => connection.finish(),
             // Closing the connection also releases the lock.
@@ -102,7 +105,8 @@ pub async fn checksum(
         table.quoted()
     );
     let statement = BoundStatement { text: &text, params: vec![&cutoff] };
-    let rows = pipeline::read(pool, &ReadSettings::with_deadline(deadline), statement, deadline).await?;
+    let rows =
+        pipeline::read(pool, table.read_access(), &ReadSettings::with_deadline(deadline), statement, deadline).await?;
     let classify = |error| ShardError::from_postgres(pool.worker(), error);
     let decode = |row: &Row| Ok((row.try_get(0).map_err(classify)?, row.try_get(1).map_err(classify)?));
     rows.first().map(decode).transpose()
@@ -126,7 +130,7 @@ pub async fn digests(
     let limit = limit as i64;
     let statement = BoundStatement { text: &text, params: vec![&namespace, &key, &limit] };
     let settings = ReadSettings::with_deadline(deadline).force_index_scan();
-    let rows = pipeline::read(pool, &settings, statement, deadline).await?;
+    let rows = pipeline::read(pool, table.read_access(), &settings, statement, deadline).await?;
     let classify = |error| ShardError::from_postgres(pool.worker(), error);
     let malformed = |source| ShardError::MalformedRow { worker: pool.worker().to_owned(), source };
     let decode = |row: &Row| {
@@ -170,7 +174,8 @@ pub async fn read_rows(
     let (namespaces, keys) = id_columns(ids);
     sql.bind(namespaces).push("::text[], ").bind(keys).push("::text[]))");
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
-    let rows = pipeline::read(pool, &ReadSettings::with_deadline(deadline), statement, deadline).await?;
+    let rows =
+        pipeline::read(pool, table.read_access(), &ReadSettings::with_deadline(deadline), statement, deadline).await?;
     let mut stored = Vec::with_capacity(rows.len());
     for row in rows {
         let classify = |error| ShardError::from_postgres(pool.worker(), error);
@@ -234,13 +239,13 @@ pub async fn sync_rows(
     if table.has_vectors() {
         params.push(&embeddings);
     }
-    let statement = BoundStatement { text: &text, params };
-    let result = pool.run(deadline, async |session| {
+    let statements = [BoundStatement { text: &text, params }];
+    let result = pool.run_on(table.write_access(), deadline, async |session| {
         // Build the transaction after checkout, so that its timeout excludes the time spent queued.
         pipeline::run_transaction(
             session,
             &pipeline::write_transaction(table.settings.durability, deadline),
-            &[statement],
+            &statements,
         )
         .await
     });

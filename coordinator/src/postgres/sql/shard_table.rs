@@ -1,6 +1,7 @@
 //! Table names, and the SQL fragments that depend on a collection's settings. Identifiers come only
 //! from validated names and are quoted here.
 
+use crate::postgres::pool::lock_wait::TableAccess;
 use atoll_core::routing::ShardRoute;
 use atoll_proto::internal::agent::{IDEMPOTENCY_TABLE, REFERENCE_SCHEMA};
 use atoll_proto::{CollectionName, CollectionSettings, Distribution, Metric, VectorType};
@@ -42,6 +43,16 @@ impl ShardTable {
     /// Returns `"schema"."table"`.
     pub fn quoted(&self) -> String {
         qualified(&self.schema, self.table.as_str())
+    }
+
+    /// Describes a request that reads this table.
+    pub(crate) fn read_access(&self) -> TableAccess {
+        TableAccess { tables: vec![self.quoted()], is_write: false }
+    }
+
+    /// Describes a request that writes this table.
+    pub(crate) fn write_access(&self) -> TableAccess {
+        TableAccess { tables: vec![self.quoted()], is_write: true }
     }
 
     /// Returns the quoted name of the idempotency table in the same schema.

@@ -7,6 +7,7 @@
 use super::export::{CONTROL_TIMEOUT, begin_snapshot_sql, send_rows, unless_closed};
 use super::read::NOT_EXPIRED;
 use super::row;
+use crate::fairness::FairPermit;
 use crate::postgres::pool::connection::PooledConnection;
 use crate::postgres::pool::superseded::unless_superseded;
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
@@ -14,7 +15,7 @@ use crate::postgres::sql::ShardTable;
 use atoll_proto::api::entry::Entry;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_postgres::{Error, Row, RowStream, Statement};
 
@@ -28,7 +29,7 @@ pub struct BackupSnapshot {
     /// Each table with its OID.
     tables: Vec<(ShardTable, u32)>,
     connection: PooledConnection,
-    _permit: OwnedSemaphorePermit,
+    _permit: FairPermit,
 }
 
 impl BackupSnapshot {
@@ -131,8 +132,7 @@ async fn prepare(session: &WorkerSession, table: &ShardTable, oid: u32) -> Resul
         row::columns(table, row::ALL_FIELDS),
         name.try_get::<_, &str>(0)?
     );
-    // The statement is rarely reused, so it is not cached.
-    session.prepare(&text).await
+    session.prepare_uncached(&text).await
 }
 
 fn deadline_error(pool: &WorkerPool) -> ShardError {

@@ -48,7 +48,7 @@ pub async fn by_filter(
     idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
-    pool.run(deadline, async |session| {
+    pool.run_on(table.write_access(), deadline, async |session| {
         let transaction =
             pipeline::write_transaction(table.settings.durability, deadline).with_plan_mode(PlanMode::Custom);
         if let Some(replay) = idempotency::begin_or_replay(session, &transaction, table, idempotency).await? {

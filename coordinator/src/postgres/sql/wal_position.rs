@@ -6,6 +6,7 @@
 //! its own snapshot. WAL never rewinds during a connection, so the generation that is read last is
 //! an upper bound for the earlier statements.
 
+use crate::postgres::pool::lock_wait::TableAccess;
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::BoundStatement;
 use crate::postgres::pool::session::{ReadSettings, WorkerSession};
@@ -51,6 +52,7 @@ impl<T> ReadOutput<T> {
 /// Runs one read statement and reports the WAL positions that `tracking` requests.
 pub(crate) async fn read(
     pool: &WorkerPool,
+    access: TableAccess,
     settings: &ReadSettings,
     statement: BoundStatement<'_>,
     tracking: LsnTracking,
@@ -66,7 +68,7 @@ pub(crate) async fn read(
         )
         .await
     };
-    pool.run(deadline, run).await?.and_then(|rows| rows)
+    pool.run_on(access, deadline, run).await?.and_then(|rows| rows)
 }
 
 /// Runs `read` between the queries that `tracking` needs. `read` must send all its statements when
@@ -103,7 +105,10 @@ async fn with_lsn_queries<T>(
     let generation: OptionFuture<_> = generation.as_ref().map(|statement| session.query_one(statement, &[])).into();
     // `join` first polls the futures in this order, so they are pipelined in this order. All
     // responses are awaited even after a failure.
-    let (before, (rows, (after, generation))) = join(before, join(read, join(after, generation))).await;
+    // Through a pooler, the settings begin the transaction that keeps all queries on one backend.
+    let queries = join(before, join(read, join(after, generation)));
+    let (applied, (before, (rows, (after, generation)))) = join(session.apply_settings(settings), queries).await;
+    applied?;
     let (value, (is_standby, after)) = (rows?, decode_lsn(&after?)?);
     let before = match before {
         Some(row) => decode_lsn(&row?)?.1,

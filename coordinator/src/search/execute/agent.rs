@@ -1,9 +1,11 @@
 //! Sends a search's requests to the agent of one replica.
 
 use super::{SearchContext, ShardBatch, ShardSearch};
+use crate::fairness::TurnKind;
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::scope::ShardTarget;
+use crate::traces::WorkerService;
 use atoll_common::http::client::CallError;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::api::problem::ProblemCode;
@@ -25,12 +27,15 @@ pub(super) struct AgentCall<'a> {
 }
 
 /// Runs `send` for the agent of the replica at `target`. Returns `None` if the agent is unavailable.
+/// `operation` names the call's trace span.
 ///
 /// # Errors
 ///
-/// Fails only if the agent is overloaded, because an exact scan would add to the load.
+/// Fails only if the worker is overloaded, because an exact scan would add to the load.
 pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
     context: &SearchContext<'_>,
+    operation: &'static str,
+    batch: &ShardBatch,
     target: &'a ShardTarget,
     send: impl FnOnce(AgentCall<'a>) -> F,
 ) -> Result<Option<T>, ShardError> {
@@ -40,6 +45,8 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
     else {
         return Ok(None);
     };
+    let span = batch.worker_span(WorkerService::Agent, operation, target);
+    let _turn = target.pool.turn(TurnKind::AgentCall, context.deadline).await?;
     let timeout = context.deadline.saturating_duration_since(Instant::now()) / AGENT_TIME_DIVISOR;
     let timeout_ms = u32::try_from((timeout * 4 / 5).as_millis()).unwrap_or(u32::MAX).max(1);
     let call = AgentCall { url: &member.agent_url, collection, timeout_ms, deadline: Instant::now() + timeout };
@@ -49,7 +56,7 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
         // The worker was replaced as primary. The fetch phase then queries the new one.
         () = target.pool.superseded() => return Ok(None),
     };
-    match result {
+    match span.finish(result) {
         Ok(response) => Ok(Some(response)),
         Err(CallError::Rejected { problem, .. }) if problem.code == ProblemCode::Overloaded => {
             Err(ShardError::Overloaded { worker: member.name.clone() })

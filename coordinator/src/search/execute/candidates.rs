@@ -7,11 +7,13 @@ use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch, agent};
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::knn::Ranking;
 use crate::routing::scope::ShardTarget;
+use crate::traces;
 use atoll_core::search::bounds;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{Candidate, CandidateQuery, CandidateRequest, CandidateResponse, ScannedTable};
 use atoll_proto::{ShardId, WorkerId};
 use futures::future::join_all;
+use tracing::Instrument;
 
 /// One agent's candidates for those shards of a batch that use its index.
 #[derive(Debug, Clone)]
@@ -41,7 +43,7 @@ pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut Searc
         .iter()
         .filter(|batch| needs_candidates(batch))
         .map(|batch| request_candidates(context, plan, batch, batch.lead_target()));
-    let mut results = join_all(requests.collect::<Vec<_>>()).await;
+    let mut results = join_all(requests.collect::<Vec<_>>()).instrument(traces::phase("candidates")).await;
     let responses = results.iter().flatten().filter_map(|candidates| candidates.response.as_ref().ok());
     // A partial result must not depend on the candidates of a worker that may still fail.
     let threshold =
@@ -78,7 +80,7 @@ pub(super) async fn request_candidates(
         },
         Ranking::Keyword(keyword) => CandidateQuery::Keyword(keyword.clone()),
     };
-    let response = agent::call(context, target, |call| async move {
+    let response = agent::call(context, "candidates", batch, target, |call| async move {
         let request = CandidateRequest {
             collection: call.collection,
             query,

@@ -8,7 +8,9 @@ use crate::postgres::sql::knn;
 use crate::postgres::sql::knn::{KnnAccess, KnnBatch, KnnQuery, KnnResult, TableRead};
 use crate::postgres::sql::{LsnTracking, ReadOutput, ShardTable};
 use crate::routing::scope::ShardTarget;
+use crate::routing::worker_span;
 use crate::search::replicas::ReplicaPreference;
+use crate::traces::{self, WorkerService, WorkerSpan};
 use atoll_core::search::bounds;
 use atoll_core::search::plan::SearchStrategy;
 use atoll_proto::api::explain::FallbackReason;
@@ -18,6 +20,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio::time::error::Elapsed;
+use tracing::Instrument;
 
 /// Exact scans that replace an index need one of the worker's fallback permits if their total
 /// estimated cost in a batch exceeds this.
@@ -53,11 +56,11 @@ pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan) {
             fetch_from_replica(context, plan, batch, &target, lsn_tracking, deadline).await
         }))
     });
-    let results = join_all(fetches.collect::<Vec<_>>()).await;
+    let results = join_all(fetches.collect::<Vec<_>>()).instrument(traces::phase("fetch")).await;
     for (batch, (target, result)) in plan.batches.iter_mut().filter(|batch| batch.is_pending).zip(results) {
         (batch.is_pending, batch.candidates) = (false, None);
         // If the exact scan after an HNSW scan runs out of time, the response is marked as incomplete.
-        if batch.follows_hnsw_scan() && result.as_ref().is_err_and(is_timeout) {
+        if batch.follows_index_scan() && result.as_ref().is_err_and(is_timeout) {
             batch.shards[0].fallback_timed_out = true;
             continue;
         }
@@ -87,7 +90,7 @@ pub(super) async fn read_batch<T, F: Future<Output = Result<ReadOutput<T>, Shard
     let deadline = match context.search.partial.allow {
         // This leaves time to read the tables one by one if one of them is locked.
         true if is_multi_shard => now + remaining / 2,
-        false if !batch.follows_hnsw_scan() => context.deadline,
+        false if !batch.follows_index_scan() => context.deadline,
         // This leaves time to respond without the result.
         true | false => now + remaining * 3 / 4,
     };
@@ -133,7 +136,9 @@ async fn fetch_from_replica(
             let sent_at = Instant::now();
             Ok((knn::nearest(pool, &knn_batch, lsn_tracking, deadline).await?, sent_at))
         };
-        let (output, sent_at) = limit_fallback(pool, large_fallback_cause(batch, &scans), deadline, nearest).await?;
+        let span = batch.worker_span(WorkerService::Postgres, "fetch", target);
+        let (output, sent_at) =
+            span.finish(limit_fallback(pool, large_fallback_cause(batch, &scans), deadline, nearest).await)?;
         let Some(output) = output else {
             // The server has restarted since the agent built its indexes.
             candidates =
@@ -200,6 +205,7 @@ pub(crate) fn build_knn_batch<'a>(
         let (access, scan) = match (shard.strategy(), candidates) {
             (SearchStrategy::Exact, _) => (exact, None),
             (SearchStrategy::Hnsw { ef }, _) => (KnnAccess::Hnsw(ef), None),
+            (SearchStrategy::Vchordrq, _) => (KnnAccess::Vchordrq(plan.params.confidence()), None),
             (SearchStrategy::AgentIndex { .. }, None) => (KnnAccess::Candidates(Vec::new(), &EMPTY_CURSOR), None),
             (SearchStrategy::AgentIndex { .. }, Some(candidates)) => {
                 match candidates.for_shard(shard.target.route.shard) {
@@ -217,7 +223,7 @@ pub(crate) fn build_knn_batch<'a>(
         filter: search.filter.as_deref(),
         exclude_entry: search.like.as_ref(),
         include: &search.include,
-        // Only an HNSW scan has its own limit, and it never shares a batch.
+        // Only `hnsw` and `vchordrq` scans have their own limits, and they never share a batch.
         limit: plan.params.row_limit(batch.shards[0].strategy()),
         group_by: search.group_by.as_ref(),
         limit_per_group: plan.params.row_limit_per_group(),
@@ -256,9 +262,19 @@ impl ShardBatch {
         if self.shards.len() == 1 { &target.table } else { &shard.target.table }
     }
 
-    /// Returns true if an earlier round fetched this batch by an HNSW scan, so that the current
-    /// fetch is its fallback.
-    fn follows_hnsw_scan(&self) -> bool {
-        self.fetched().is_some() && matches!(self.shards[0].plan.strategy, SearchStrategy::Hnsw { .. })
+    /// Starts the trace span of a call about this batch to the replica `target`.
+    pub(super) fn worker_span(
+        &self,
+        service: WorkerService,
+        operation: &'static str,
+        target: &ShardTarget,
+    ) -> WorkerSpan {
+        worker_span::for_shards(service, operation, target, self.shards.iter().map(|shard| shard.target.route.shard))
+    }
+
+    /// Returns true if an earlier round fetched this batch by an `hnsw` or `vchordrq` scan, so that
+    /// the current fetch is its fallback.
+    fn follows_index_scan(&self) -> bool {
+        self.fetched().is_some() && self.shards[0].plan.strategy.scans_postgres_index()
     }
 }

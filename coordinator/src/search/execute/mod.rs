@@ -23,6 +23,7 @@ use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis;
+use crate::traces;
 use atoll_core::search::bm25;
 use atoll_proto::Vector;
 use atoll_proto::api::explain::{PhaseExplain, SearchExplanation, SearchPhase};
@@ -30,6 +31,7 @@ use atoll_proto::api::search::SearchResponse;
 use atoll_proto::api::text::TextLanguage;
 use std::time::SystemTime;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 /// The inputs that all phases share.
 #[derive(Clone, Copy)]
@@ -79,13 +81,14 @@ pub(super) async fn search_with_restart(context: &SearchContext<'_>) -> Result<E
 /// single shards, requests more candidates, or switches to an exact scan, which is final.
 pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResult, RequestError> {
     let mut timer = PhaseTimer::new(context);
-    let mut plan = plan::plan(context)?;
+    let mut plan = traces::phase("plan").in_scope(|| plan::plan(context))?;
     plan::check_capacity(context, &plan)?;
     timer.end(SearchPhase::Plan);
     let mut statistics = None;
     if let SearchQuery::Keyword { text, language } = context.query {
         // Boxed, so that the future of a vector search stays small.
-        statistics = Some(Box::pin(term_statistics::collect(context, &mut plan, text, language)).await?);
+        let collecting = Box::pin(term_statistics::collect(context, &mut plan, text, language));
+        statistics = Some(collecting.instrument(traces::phase("statistics")).await?);
         timer.end(SearchPhase::Statistics);
     }
     let ranking = loop {
@@ -98,7 +101,7 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
             continue;
         }
         respond::check_coverage(context, &mut plan)?;
-        let ranking = rerank::rerank(context, &mut plan);
+        let ranking = traces::phase("rerank").in_scope(|| rerank::rerank(context, &mut plan));
         timer.end(SearchPhase::Rerank);
         if let Some(ranking) = ranking {
             break ranking;

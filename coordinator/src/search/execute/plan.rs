@@ -141,11 +141,13 @@ fn shard_input(
     // it. On a small copy without an index, the HNSW statement sorts the rows, which is correct too.
     let is_uncounted_copy = counted_rows.is_none()
         && shard.is_some_and(|shard| scope.routing.catalog.layout.resharded.contains_key(&shard));
+    let is_indexed = || is_uncounted_copy || statistics.has_hnsw_index(shard, &scope.name);
     let index = match scope.collection.settings.index.kind {
         _ if context.is_keyword() => UsableIndex::Text,
         IndexKind::Quantized => UsableIndex::Quantized,
-        IndexKind::Hnsw if is_uncounted_copy || statistics.has_hnsw_index(shard, &scope.name) => UsableIndex::Hnsw,
-        IndexKind::Hnsw | IndexKind::None => UsableIndex::None,
+        IndexKind::Hnsw if is_indexed() => UsableIndex::Hnsw,
+        IndexKind::Vchordrq if is_indexed() => UsableIndex::Vchordrq,
+        IndexKind::Hnsw | IndexKind::Vchordrq | IndexKind::None => UsableIndex::None,
     };
     let (kind, mut rows) = match search_scope {
         SearchScope::Namespaces(names) => {
@@ -158,7 +160,8 @@ fn shard_input(
 
     // Agents do not count the rows of a prefix, so those also come from the sample.
     let is_partial_range = kind == ScopeKind::Range && !search.is_all_namespaces();
-    let needs_sample = search.filter.is_some() || (is_partial_range && index == UsableIndex::Hnsw);
+    let scans_whole_table = matches!(index, UsableIndex::Hnsw | UsableIndex::Vchordrq);
+    let needs_sample = search.filter.is_some() || (is_partial_range && scans_whole_table);
     let sample = rows
         .filter(|rows| needs_sample && *rows > MIN_SAMPLED_ROWS)
         .and_then(|_| estimator.estimate(scope, target, table_rows));
@@ -182,7 +185,7 @@ fn can_share_round_trip(context: &SearchContext<'_>, shard: &ShardSearch) -> boo
     let is_short = match shard.plan.strategy {
         SearchStrategy::AgentIndex { .. } => true,
         SearchStrategy::Exact => shard.plan.exact_cost_us.is_some_and(|cost| cost <= MAX_BATCHED_EXACT_COST_US),
-        SearchStrategy::Hnsw { .. } => false,
+        SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq => false,
     };
     // A background search batches even its long exact scans, to use few connections. A moving shard
     // gets its own batch, so that it can be followed to its new group.

@@ -32,7 +32,7 @@ struct RankedRow<'a> {
 ///
 /// Otherwise marks the incomplete batches as pending and returns `None`. In the next round, their
 /// agents return more neighbours, or their shards are scanned exactly if `bounds::widen` returns
-/// `None`. Their HNSW scans always become exact scans.
+/// `None`. Their `hnsw` and `vchordrq` scans always become exact scans.
 pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Option<HitRanking> {
     // The inner product's score is the negated distance, like a keyword search's.
     let metric = if context.is_keyword() { Metric::Dot } else { context.scope.collection.settings.metric };
@@ -43,12 +43,12 @@ pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Opti
     });
     let merged = merge(rows.collect(), limits);
 
-    // An HNSW scan never shares a batch, so checking the first shard's strategy is enough.
+    // An `hnsw` or `vchordrq` scan never shares a batch, so the first shard's strategy is enough.
     let is_incomplete = |batch: &ShardBatch| match (batch.fetched(), batch.shards[0].strategy()) {
         (None, _) => false,
-        // An HNSW scan has no bound. If it yields fewer than `k` matches, others may lie beyond its
-        // `ef` rows.
-        (Some(fetched), SearchStrategy::Hnsw { .. }) => {
+        // These scans have no bound. If one yields fewer than `k` matches, others may lie beyond the
+        // rows that it examined.
+        (Some(fetched), SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq) => {
             let rows = &fetched.nearest.rows;
             let farthest = || rows.iter().map(|row| row.distance).fold(f64::NEG_INFINITY, f64::max);
             rows.len() < limits.k || (limits.per_group.is_some() && !bounds::is_complete(&merged, limits, farthest()))
@@ -80,7 +80,7 @@ pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Opti
             let keeps_strategy = match shard.strategy() {
                 SearchStrategy::Exact => true,
                 SearchStrategy::AgentIndex { .. } => neighbours.is_some(),
-                SearchStrategy::Hnsw { .. } => false,
+                SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq => false,
             };
             if !keeps_strategy {
                 shard.fallback = Some(FallbackReason::TooFewCandidates);

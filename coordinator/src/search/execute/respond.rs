@@ -107,6 +107,7 @@ pub(crate) fn summarize(plan: &SearchPlan) -> PlanSummary {
                 }
                 SearchStrategy::AgentIndex { .. } => &mut strategies.quantized,
                 SearchStrategy::Hnsw { .. } => &mut strategies.hnsw,
+                SearchStrategy::Vchordrq => &mut strategies.vchordrq,
             } += 1;
             if let SearchStrategy::Hnsw { ef: used } = shard.plan.strategy {
                 ef = ef.max(Some(used));

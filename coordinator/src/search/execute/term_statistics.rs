@@ -16,6 +16,7 @@ use crate::postgres::sql::knn::{self, CountBatch, CountedRows, TableCount};
 use crate::postgres::sql::{LsnTracking, ReadOutput};
 use crate::routing::error::RequestError;
 use crate::routing::scope::ShardTarget;
+use crate::traces::WorkerService;
 use atoll_core::search::bm25;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::api::text::TextLanguage;
@@ -67,7 +68,7 @@ pub(super) async fn collect(
         let counts = plan.batches.iter().filter(|batch| needs_count(batch)).map(async |batch| {
             let counter = &BatchCounter { context, batch, text, language };
             let count = |target, lsn_tracking, deadline| counter.count(target, lsn_tracking, deadline);
-            fetch::read_batch(context, batch, count).await.1
+            Box::pin(fetch::read_batch(context, batch, count)).await.1
         });
         let results = join_all(counts.map(Box::pin).collect::<Vec<_>>()).await;
         for (batch, result) in plan.batches.iter_mut().filter(|batch| needs_count(batch)).zip(results) {
@@ -152,7 +153,8 @@ impl BatchCounter<'_> {
             position.as_ref().err().copied().filter(|_| is_large && !context.search.exact)
         });
         let count = knn::count_terms(&target.pool, &count_batch, lsn_tracking, deadline);
-        fetch::limit_fallback(&target.pool, large_fallback, deadline, count).await
+        let span = batch.worker_span(WorkerService::Postgres, "statistics", target);
+        span.finish(fetch::limit_fallback(&target.pool, large_fallback, deadline, count).await)
     }
 
     /// Counts the indexes without the changed rows of `counted`. Returns `None` if the agent can no
@@ -188,7 +190,7 @@ impl BatchCounter<'_> {
         changed_rows: Vec<RowId>,
     ) -> Result<Option<StatisticsResponse>, ShardError> {
         let Self { context, batch, language, .. } = *self;
-        let response = agent::call(context, target, |call| async move {
+        let response = agent::call(context, "statistics", batch, target, |call| async move {
             let request = StatisticsRequest {
                 collection: call.collection,
                 language,

@@ -14,6 +14,7 @@ use crate::postgres::sql::reference::WriterLock;
 use crate::postgres::sql::{delete, read, reference};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget, read_with_retry};
+use crate::routing::worker_span;
 use atoll_core::catalog::{CatalogCommand, CommandOutcome};
 use atoll_core::filter::Expr;
 use atoll_proto::api::entry::EntryId;
@@ -122,7 +123,9 @@ impl Writer {
         let authoritative = scope.shard_target(&self.workers, authoritative);
         // A standby would grant the advisory lock too, so use the path for primary-only reads. The
         // future is boxed because most writes do not need it.
-        let lock = |target: ShardTarget| async move { WriterLock::acquire(&target.pool, collection.0, deadline).await };
+        let lock = |target: ShardTarget| async move {
+            worker_span::sql("lock", &target).finish(WriterLock::acquire(&target.pool, collection.0, deadline).await)
+        };
         let (authoritative, writer_lock) =
             Box::pin(self.failover.read_with_failover(&authoritative, deadline, &Default::default(), lock)).await;
         let writer_lock = writer_lock.map_err(|error| authoritative.read_error(error))?;
@@ -179,7 +182,10 @@ impl ReferenceWriteGuard<'_> {
         let list_ids = |target: ShardTarget, until: Instant| async move {
             read::list_ids(&target.pool, &target.table, namespace, filter, limit, until).await
         };
-        let list_authoritative = |target: ShardTarget| list_ids(target, deadline);
+        let list_authoritative = |target: ShardTarget| async move {
+            let span = worker_span::sql("read", &target);
+            span.finish(list_ids(target, deadline).await)
+        };
         let (target, result) = read_with_retry(
             &self.writer.routing_watch,
             &self.writer.workers,
@@ -257,7 +263,9 @@ impl ReferenceWriteGuard<'_> {
         if !self.verify_lock() {
             return;
         }
-        match reference::read_rows(&self.authoritative.pool, &self.authoritative.table, ids, deadline).await {
+        let span = worker_span::sql("read", &self.authoritative);
+        let result = reference::read_rows(&self.authoritative.pool, &self.authoritative.table, ids, deadline).await;
+        match span.finish(result) {
             Ok(rows) => {
                 let rows = &rows;
                 let sync = |secondary: ShardTarget, until: Instant| async move {
@@ -287,12 +295,14 @@ impl ReferenceWriteGuard<'_> {
             let until =
                 now + secondary_timeout(remaining, now - self.locked_at, is_stale, failures.failed_recently(group));
             // The group may have failed over since the lock was acquired.
-            let response = operation(self.writer.refresh_target(secondary.clone()), until);
+            let target = self.writer.refresh_target(secondary.clone());
+            let response = operation(target.clone(), until);
             async move {
                 if until == now {
                     return Err(ShardError::DeadlineExceeded { worker: secondary.pool.worker().to_owned() });
                 }
-                response.await.inspect_err(|_| failures.record(group))
+                let span = worker_span::sql("propagate", &target);
+                span.finish(response.await).inspect_err(|_| failures.record(group))
             }
         });
         let responses = join_all(requests).await;

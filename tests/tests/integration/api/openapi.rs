@@ -205,6 +205,8 @@ async fn metrics_reflect_requests(client: &TestClient) {
     assert_eq!(after.sum("atoll_raft_leader", &[]), 1.0, "{}", after.text);
     let version = client.get("/v1/admin/cluster").await.json()["catalog_version"].as_f64().unwrap();
     assert_eq!(after.sum("atoll_catalog_version", &[]), version, "{}", after.text);
+    assert!(after.sum("atoll_catalog_commit_seconds_count", &[r#"role="leader""#]) >= 1.0, "{}", after.text);
+    assert!(increase("process_cpu_seconds_total", &[]) > 0.0, "{}", after.text);
     // Agents update the shard statistics periodically.
     poll::until("rows and bytes to be counted", POLL_TIMEOUT, async || {
         let metrics = MetricsSnapshot::scrape(client).await;
@@ -304,7 +306,12 @@ async fn excess_requests_are_rejected_immediately(cluster: &Cluster, client: &Te
     let before = MetricsSnapshot::scrape(client).await.sum("atoll_http_requests_total", &[status_429]);
     let locked = LockedTable::lock(cluster, client, "n1").await;
     let slow: Vec<JoinHandle<TestResponse>> = (0..MAX_CONCURRENCY).map(|_| spawn_search(client, "n1")).collect();
-    locked.wait_for_waiters(MAX_CONCURRENCY).await;
+    // One search waits in PostgreSQL, and the others queue behind it in the coordinator.
+    poll::until("the searches to queue", POLL_TIMEOUT, async || {
+        let queued = MetricsSnapshot::scrape(client).await.sum("db_connections_waiting", &[]) as usize;
+        if queued == MAX_CONCURRENCY - 1 { Ok(()) } else { Err(format!("{queued} are queued")) }
+    })
+    .await;
 
     let started = Instant::now();
     let burst = join_all((0..20).map(|_| async {

@@ -33,7 +33,7 @@ fn table_rows(schema: &Value, section: &Value, prefix: &str) -> String {
     for (key, setting) in section["properties"].as_object().unwrap() {
         let path = format!("{prefix}{key}");
         // A map of sections, whose names the operator chooses.
-        let (path, setting) = match setting.get("additionalProperties") {
+        let (path, setting) = match setting.get("additionalProperties").filter(|value| value.get("$ref").is_some()) {
             Some(named_section) => (format!("{path}.NAME"), named_section),
             None => (path, setting),
         };
@@ -77,6 +77,7 @@ fn toml_type(setting: &Map<String, Value>) -> String {
     match types.iter().filter_map(Value::as_str).find(|type_name| *type_name != "null").unwrap() {
         "array" => format!("array of {}s", toml_type(setting["items"].as_object().unwrap())),
         "number" => "float".to_owned(),
+        "object" => "table".to_owned(),
         other => other.to_owned(),
     }
 }

@@ -11,10 +11,11 @@ use std::path::Path;
 type MetricDefinitions = BTreeMap<String, (String, Vec<String>)>;
 
 /// The helper functions that register a metric, each with the metric's type.
-const REGISTER_FUNCTIONS: [(&str, &str); 6] = [
+const REGISTER_FUNCTIONS: [(&str, &str); 7] = [
     ("histogram", "histogram"),
     ("counter", "counter"),
     ("plain_counter", "counter"),
+    ("real_counter", "counter"),
     ("gauge", "gauge"),
     ("real_gauge", "gauge"),
     ("plain_gauge", "gauge"),

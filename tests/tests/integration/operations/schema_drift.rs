@@ -8,7 +8,6 @@ use cluster_tests::api::findings::DRIFT_CORRECTED_LOG;
 use cluster_tests::cluster::sql;
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
-use http::Method;
 use serde_json::json;
 use std::time::Duration;
 
@@ -124,6 +123,7 @@ async fn other_drift_is_reported(client: &TestClient, dsn: &str) {
          alter table {TABLE} add column owner text, add constraint short check (length(value) < 9), \
          replica identity nothing,
                              alter column value type varchar(8), alter column tags drop default;
+         alter table {TABLE} set (autovacuum_enabled = off);
          alter table {TABLE} rename column expires_at to expiry;
          drop table s0000_g1.memory_entries"
     );
@@ -136,6 +136,7 @@ async fn other_drift_is_reported(client: &TestClient, dsn: &str) {
         "extra column `owner`",
         "constraint short",
         "replica identity",
+        "autovacuum disabled",
         "`value` as `character varying(8)`",
         "default of the column `tags`",
         "lacks the column `expires_at`",
@@ -144,16 +145,20 @@ async fn other_drift_is_reported(client: &TestClient, dsn: &str) {
     }
     findings::wait_for(client, "schema-drift", &["s0000_g1.memory_entries is missing"]).await;
 
+    for statement in ["alter system set autovacuum = off", "select pg_reload_conf()"] {
+        sql::rows(dsn, statement).await;
+    }
+    findings::wait_for(client, "autovacuum-off", &["worker w1"]).await;
+
     // The next catalog change recreates the table, and the loss stays visible.
     client.put("/v1/collections/other", &json!({"dimensions": 3})).await.expect(201);
     findings::wait_for(client, "shard-emptied", &["s0000_g1"]).await;
 
-    // A changed comment blocks catalog changes, but not the drift check.
+    // A changed comment blocks its collection, but neither the others nor the drift check.
     sql::rows(dsn, "comment on table s0000_g1.other is 'owned by the search team'").await;
     findings::wait_for(client, "schema-drift", &["s0000_g1.other lacks the comment"]).await;
-    let blocked = client.request(Method::PUT, "/v1/collections/blocked").header("x-timeout-ms", "500");
-    blocked.json(&json!({"dimensions": 3})).send().await.expect(503);
-    findings::wait_for(client, "worker-misconfigured", &[]).await;
+    client.put("/v1/collections/unaffected", &json!({"dimensions": 3})).await.expect(201);
+    findings::wait_for(client, "collection-blocked", &["collection other", "has no comment"]).await;
     sql::rows(dsn, "alter table s0000_g1.memory_entries enable row level security").await;
     findings::wait_for(client, "schema-drift", &["memory_entries has row-level security"]).await;
 }

@@ -36,8 +36,10 @@ impl DirectConnection {
     /// time.
     async fn wait_for_lock_waiters(&self, expected: std::ops::RangeInclusive<i64>) -> Duration {
         let started = Instant::now();
+        // A shorter wait may end by `lock_timeout`, without a cancel request.
+        let long_waiters = format!("{LOCK_WAITERS_SQL} and query_start < clock_timestamp() - interval '1 second'");
         loop {
-            let waiting: i64 = self.0.query_one(LOCK_WAITERS_SQL, &[]).await.unwrap().get(0);
+            let waiting: i64 = self.0.query_one(long_waiters.as_str(), &[]).await.unwrap().get(0);
             if expected.contains(&waiting) {
                 return started.elapsed();
             }
@@ -82,7 +84,8 @@ async fn client_disconnect_cancels_search_and_frees_connection() {
             })
         })
         .collect();
-    observer.wait_for_lock_waiters(POOL_SIZE as i64..=POOL_SIZE as i64).await;
+    // The other searches queue in the coordinator.
+    observer.wait_for_lock_waiters(1..=1).await;
     for search in &searches {
         search.abort();
     }

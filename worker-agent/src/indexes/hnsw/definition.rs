@@ -1,14 +1,19 @@
-//! The name and parameters of an HNSW index.
+//! The name and parameters of a vector index in PostgreSQL.
 
 use super::params::HnswParams;
-use atoll_proto::CollectionId;
 use atoll_proto::internal::agent::DesiredCollection;
+use atoll_proto::{CollectionId, IndexKind};
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-const NAME_PREFIX: &str = "_hnsw_";
+/// An index's access method.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum IndexMethod {
+    Hnsw,
+    Vchordrq,
+}
 
-/// The name of an index that an agent built: `_hnsw_{collection}_{epoch}_{started_s}`.
+/// The name of an index that an agent built: `_{method}_{collection}_{epoch}_{started_s}`.
 ///
 /// The name is the only record of a build, and it is replicated with the index. Of two indexes on
 /// one table, the newer sorts last.
@@ -19,32 +24,55 @@ pub struct IndexName {
     pub epoch: u64,
     /// The build's start time, in seconds since the Unix epoch.
     pub started_s: i64,
+    pub method: IndexMethod,
 }
 
 /// Everything that distinguishes one build of a table's index from another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexDefinition {
     pub name: IndexName,
+    /// Unused for `vchordrq`, which has no parameters.
     pub params: HnswParams,
+}
+
+impl IndexMethod {
+    /// Returns the method of a collection's index, or `None` if it has no index in PostgreSQL.
+    pub fn of(collection: &DesiredCollection) -> Option<Self> {
+        match collection.settings.index_kind() {
+            IndexKind::Hnsw => Some(Self::Hnsw),
+            IndexKind::Vchordrq => Some(Self::Vchordrq),
+            IndexKind::Quantized | IndexKind::None => None,
+        }
+    }
+
+    /// Returns the name in `pg_am`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Hnsw => "hnsw",
+            Self::Vchordrq => "vchordrq",
+        }
+    }
 }
 
 impl IndexName {
     /// Returns the name for a build that starts now.
-    pub fn starting_now(collection: &DesiredCollection) -> Self {
-        Self { collection: collection.id, epoch: collection.reindex_epoch, started_s: unix_seconds() }
+    pub fn starting_now(collection: &DesiredCollection, method: IndexMethod) -> Self {
+        Self { collection: collection.id, epoch: collection.reindex_epoch, started_s: unix_seconds(), method }
     }
 
     /// Parses the name of one of `collection`'s indexes. Returns `None` for any other name.
     pub fn parse(name: &str, collection: CollectionId) -> Option<Self> {
-        let (epoch, started_s) = name.strip_prefix(&format!("{NAME_PREFIX}{collection}_"))?.split_once('_')?;
-        let parsed = Self { collection, epoch: epoch.parse().ok()?, started_s: started_s.parse().ok()? };
-        (parsed.to_string() == name).then_some(parsed)
+        let mut parts = name.rsplit('_');
+        let (started_s, epoch) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let names =
+            [IndexMethod::Hnsw, IndexMethod::Vchordrq].map(|method| Self { collection, epoch, started_s, method });
+        names.into_iter().find(|parsed| parsed.to_string() == name)
     }
 }
 
 impl fmt::Display for IndexName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{NAME_PREFIX}{}_{}_{}", self.collection, self.epoch, self.started_s)
+        write!(f, "_{}_{}_{}_{}", self.method.as_str(), self.collection, self.epoch, self.started_s)
     }
 }
 
@@ -59,7 +87,8 @@ mod tests {
 
     #[test]
     fn longest_name_round_trips_and_fits_an_identifier() {
-        let name = IndexName { collection: CollectionId(u64::MAX), epoch: u64::MAX, started_s: 99_999_999_999 };
+        let (collection, method) = (CollectionId(u64::MAX), IndexMethod::Vchordrq);
+        let name = IndexName { collection, epoch: u64::MAX, started_s: 99_999_999_999, method };
         assert!(name.to_string().len() <= 63);
         assert_eq!(IndexName::parse(&name.to_string(), name.collection), Some(name));
     }

@@ -77,7 +77,7 @@ impl HnswJob {
             pid,
             progress: CreateIndexProgress::default(),
             cancelled: false,
-            result: Box::pin(execute(session, statement)),
+            result: Box::pin(execute(session, step, statement)),
         }))
     }
 
@@ -86,8 +86,11 @@ impl HnswJob {
     }
 }
 
-async fn execute(session: PgSession, statement: String) -> Result<(), PgError> {
-    let result = session.run("build or drop an HNSW index", &statement).await;
+async fn execute(session: PgSession, step: HnswStep, statement: String) -> Result<(), PgError> {
+    if let HnswStep::Build(definition) = step {
+        hnsw_ddl::ensure_extension(&session, definition.name.method).await?;
+    }
+    let result = session.run("build or drop a vector index", &statement).await;
     // Closing the connection releases the lock too, but the next step may start before that.
     let _ = build_session::release_build_lock(&session).await;
     result

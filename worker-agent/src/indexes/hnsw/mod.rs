@@ -1,5 +1,5 @@
-//! The index kind `hnsw`: one pgvector HNSW index per shard table, maintained by the primary's
-//! agent.
+//! The index kinds `hnsw` (pgvector) and `vchordrq` (VectorChord): one PostgreSQL index per shard
+//! table, maintained by the primary's agent. The kinds differ only in their [`IndexMethod`].
 //!
 //! After each row count, `planner` chooses the next step for every table and `reconciler` runs one
 //! step at a time as a `job`. All statements use `CONCURRENTLY`, so reads and writes continue. A
@@ -14,6 +14,6 @@ mod params;
 mod planner;
 mod reconciler;
 
-pub use definition::{IndexDefinition, IndexName};
+pub use definition::{IndexDefinition, IndexMethod, IndexName};
 pub use params::HnswParams;
 pub use reconciler::run;

@@ -1,9 +1,8 @@
-//! Chooses the next step for one table's HNSW index. No I/O and no clock.
+//! Chooses the next step for one table's `hnsw` or `vchordrq` index. No I/O and no clock.
 
-use super::definition::{IndexDefinition, IndexName};
+use super::definition::{IndexDefinition, IndexMethod, IndexName};
 use super::params::HnswParams;
 use crate::schema::sql::existing::ExistingVectorIndex;
-use atoll_proto::IndexKind;
 use atoll_proto::internal::agent::{DesiredCollection, HNSW_MIN_ROWS};
 use atoll_proto::types::schedule::CronSchedule;
 use std::collections::BTreeMap;
@@ -35,11 +34,11 @@ pub(super) fn plan(
 ) -> HnswPlan {
     let managed: BTreeMap<IndexName, &ExistingVectorIndex> =
         indexes.iter().filter_map(|(name, index)| Some((IndexName::parse(name, collection.id)?, index))).collect();
-    let is_hnsw = collection.settings.index_kind() == IndexKind::Hnsw;
-    let serving = managed.iter().rfind(|(_, index)| is_hnsw && index.valid);
+    let method = IndexMethod::of(collection);
+    let serving = managed.iter().rfind(|(name, index)| Some(name.method) == method && index.valid);
     let needs_build = match serving {
         Some((name, index)) => is_outdated(collection, rows, name, index, now_s),
-        None => is_hnsw && rows >= HNSW_MIN_ROWS,
+        None => method.is_some() && rows >= HNSW_MIN_ROWS,
     };
     let serving = serving.map(|(name, _)| *name);
     let step = if managed.values().any(|index| index.building) {
@@ -47,7 +46,8 @@ pub(super) fn plan(
     } else if let Some(unused) = managed.keys().find(|name| Some(**name) != serving) {
         Some(HnswStep::Drop(*unused))
     } else {
-        needs_build.then(|| HnswStep::Build(next_definition(collection, rows, serving, now_s)))
+        let method = method.filter(|_| needs_build);
+        method.map(|method| HnswStep::Build(next_definition(collection, method, rows, serving, now_s)))
     };
     HnswPlan { ready: serving.is_some(), needs_build, step }
 }
@@ -66,7 +66,7 @@ fn is_outdated(
     let schedule = settings.reindex_schedule.as_deref().and_then(|text| CronSchedule::parse(text).ok());
     let due_s = schedule.and_then(|schedule| schedule.next_after(name.started_s));
     name.epoch < collection.reindex_epoch
-        || !params.is_suitable_for(rows, settings.profile)
+        || (name.method == IndexMethod::Hnsw && !params.is_suitable_for(rows, settings.profile))
         || due_s.is_some_and(|due_s| due_s <= now_s)
 }
 
@@ -74,11 +74,12 @@ fn is_outdated(
 /// catalog was restored to an earlier epoch.
 fn next_definition(
     collection: &DesiredCollection,
+    method: IndexMethod,
     rows: u64,
     serving: Option<IndexName>,
     now_s: i64,
 ) -> IndexDefinition {
-    let mut name = IndexName { collection: collection.id, epoch: collection.reindex_epoch, started_s: now_s };
+    let mut name = IndexName { collection: collection.id, epoch: collection.reindex_epoch, started_s: now_s, method };
     if let Some(serving) = serving {
         name = name.max(IndexName { started_s: now_s.max(serving.started_s.saturating_add(1)), ..serving });
     }
@@ -89,7 +90,7 @@ fn next_definition(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use atoll_proto::{CollectionId, CollectionSettings, IndexProfile};
+    use atoll_proto::{CollectionId, CollectionSettings, IndexKind, IndexProfile};
 
     const VALID: ExistingVectorIndex =
         ExistingVectorIndex { valid: true, building: false, m: 16, ef_construction: 100 };
@@ -134,6 +135,15 @@ mod tests {
             assert_eq!(plan_at(200, &other, 5_000, &[(OLD, VALID)]), format!("drop {OLD}"));
             assert_eq!(plan_at(200, &other, 5_000, &[("manual", VALID)]), "nothing");
         }
+    }
+
+    #[test]
+    fn vchordrq_replaces_an_hnsw_index_and_is_not_rebuilt_as_the_table_grows() {
+        let (vchordrq, built) = (collection(IndexKind::Vchordrq), [("_vchordrq_7_0_100", VALID)]);
+        assert_eq!(plan_at(200, &vchordrq, 5_000, &[(OLD, VALID)]), format!("drop {OLD}"));
+        assert!(plan_at(200, &vchordrq, 5_000, &[]).starts_with("build _vchordrq_7_0_200"));
+        assert_eq!(plan_at(200, &vchordrq, 5_000_000, &built), "ready, nothing");
+        assert_eq!(plan_at(200, &collection(IndexKind::Hnsw), 5_000, &built), "drop _vchordrq_7_0_100");
     }
 
     #[test]

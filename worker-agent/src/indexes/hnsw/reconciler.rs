@@ -2,7 +2,7 @@
 //! state changes. Runs one step (`CREATE INDEX` or `DROP INDEX`) at a time, and publishes the
 //! progress in the agent's status.
 
-use super::definition::unix_seconds;
+use super::definition::{IndexMethod, unix_seconds};
 use super::job::{HnswJob, PlannedTable, TableId};
 use super::planner::{HnswStep, plan};
 use crate::config::machine::MachineResources;
@@ -16,8 +16,8 @@ use crate::state::worker::WorkerContext;
 use atoll_common::backoff::Backoff;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::api::index_build::{HnswBuild, HnswBuildState};
+use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{DesiredState, REFERENCE_SCHEMA, TableStats, shard_schema};
-use atoll_proto::{IndexKind, error_chain};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -122,9 +122,9 @@ impl HnswReconciler {
         if let Some(job) = self.job.as_mut().filter(|job| job.is_build()) {
             job.progress = CreateIndexProgress::read(&session, &[job.pid]).await?.remove(&job.pid).unwrap_or_default();
             let collection = desired.collections.iter().find(|collection| collection.id == job.table.collection.id);
-            // Cancel the build if its collection was dropped or no longer uses HNSW. Repeat this at
-            // each plan, because PostgreSQL ignores a cancel that arrives before the statement.
-            if collection.is_none_or(|collection| collection.settings.index_kind() != IndexKind::Hnsw) {
+            // Cancel the build if its collection was dropped or changed its index kind. Repeat this
+            // at each plan, because PostgreSQL ignores a cancel that arrives before the statement.
+            if collection.and_then(IndexMethod::of) != IndexMethod::of(&job.table.collection) {
                 job.cancelled = true;
                 build_session::cancel(&session, job.pid).await?;
             }

@@ -1,11 +1,26 @@
-//! The statements that create an HNSW index.
+//! The statements that create an `hnsw` or `vchordrq` index.
 
-use crate::indexes::hnsw::{HnswParams, IndexDefinition};
+use crate::indexes::hnsw::{HnswParams, IndexDefinition, IndexMethod};
+use crate::postgres::connect::PgError;
 use crate::postgres::quoting::qualified;
+use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl::type_name;
 use atoll_proto::Metric;
 use atoll_proto::internal::agent::DesiredCollection;
 use postgres_protocol::escape::escape_identifier;
+
+/// `if not exists` fails if another session is creating the extension too, so a lock orders them.
+const CREATE_VECTORCHORD: &str =
+    "select pg_advisory_xact_lock(hashtext('create extension vchord')); create extension if not exists vchord";
+
+/// Creates the extension that provides `method`, if it is missing.
+pub async fn ensure_extension(session: &PgSession, method: IndexMethod) -> Result<(), PgError> {
+    match method {
+        // Every worker's database has pgvector.
+        IndexMethod::Hnsw => Ok(()),
+        IndexMethod::Vchordrq => session.run("create the extension vchord", CREATE_VECTORCHORD).await,
+    }
+}
 
 /// Returns a `CREATE INDEX` statement, which blocks writes.
 pub fn create(schema: &str, collection: &DesiredCollection, index: &IndexDefinition) -> String {
@@ -26,8 +41,10 @@ fn body(schema: &str, collection: &DesiredCollection, index: &IndexDefinition) -
         Metric::Dot => "ip",
     };
     let HnswParams { m, ef_construction } = index.params;
-    format!(
-        "{name} on {table} using hnsw (embedding {vector}_{distance}_ops) \
-         with (m = {m}, ef_construction = {ef_construction})"
-    )
+    let options = match index.name.method {
+        IndexMethod::Hnsw => format!(" with (m = {m}, ef_construction = {ef_construction})"),
+        // Without lists, the index needs no training and no number of probes (ADR 0029).
+        IndexMethod::Vchordrq => String::new(),
+    };
+    format!("{name} on {table} using {} (embedding {vector}_{distance}_ops){options}", index.name.method.as_str())
 }

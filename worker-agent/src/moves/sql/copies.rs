@@ -3,12 +3,13 @@
 //! This module also drops the sources' *retired* schemas, which the cutover renamed.
 
 use super::fence::cancel_maintenance;
-use super::throttle;
+use super::{discard, throttle};
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::connect::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl;
+use crate::schema::sql::foreign_objects::stale_schema;
 use crate::schema::sql::move_records::{COPY_COMMENT_PREFIX, schema_exists};
 use atoll_proto::Generation;
 use atoll_proto::internal::agent::shard_schema;
@@ -20,10 +21,16 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 /// `bytes_per_second` limits a subscription's initial copy, and 0 installs no limit.
 pub(super) async fn create(session: &PgSession, spec: &MoveSpec, bytes_per_second: u64) -> Result<(), PgError> {
     for target in spec.local_targets() {
+        let schema = spec.copy_schema(target);
+        // Check the name first, because an interrupted attempt can commit the copy at any time.
+        let is_name_taken = schema_exists(session, &schema).await?;
         if find(session, spec, target).await?.is_some() {
             continue;
         }
-        let schema = spec.copy_schema(target);
+        if is_name_taken {
+            let reason = format!("the target already has a schema {schema}, which is not this move's copy: rename it");
+            return Err(PgError::CopyFailed { reason });
+        }
         let mut statements = ddl::create_schema(&schema);
         statements.push_str(&format!(
             "comment on schema {} is {};\n",
@@ -97,15 +104,18 @@ pub(super) async fn analyze(session: &PgSession, spec: &MoveSpec, schemas: &[Str
     Ok(())
 }
 
-/// Drops this group's copies. A schema without the move's comment is never dropped.
+/// Drops this group's copies, except for objects that Atoll did not create. A schema without the
+/// move's comment is never dropped.
 pub async fn drop_all(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
     for schema in find_all(session, spec).await? {
-        drop_schema(session, "drop a copy", &schema, "").await?;
+        throttle::remove(session, &schema).await?;
+        let stale_name = stale_schema(spec.id, &schema);
+        discard::drop_schema(session, schema, &stale_name, "").await?;
     }
     Ok(())
 }
 
-/// Drops this group's retired schemas, if they exist.
+/// Drops this group's retired schemas, except for objects that Atoll did not create.
 ///
 /// # Errors
 ///
@@ -116,25 +126,9 @@ pub async fn drop_retired(session: &PgSession, spec: &MoveSpec) -> Result<(), Pg
         let schema = spec.retired_schema(source);
         if schema_exists(session, &schema).await? {
             cancel_maintenance(session, std::slice::from_ref(&schema)).await?;
-            drop_schema(session, "drop a retired schema", &schema, "set local lock_timeout = '200ms'; ").await?;
+            let stale_name = stale_schema(spec.id, &source.schema());
+            discard::drop_schema(session, schema, &stale_name, "set local lock_timeout = '200ms'; ").await?;
         }
     }
     Ok(())
-}
-
-/// Drops a schema one table per transaction, each prefixed with `timeout_settings`. Dropping a
-/// table takes about 20 locks, and the server's lock table has only a few thousand entries.
-async fn drop_schema(
-    session: &PgSession,
-    operation: &str,
-    schema: &str,
-    timeout_settings: &str,
-) -> Result<(), PgError> {
-    let tables = "select c.relname::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
-                   where n.nspname = $1 and c.relkind = 'r'";
-    for row in session.query(operation, tables, &[&schema]).await? {
-        let table = qualified(schema, row.get(0));
-        session.run(operation, &format!("{timeout_settings}drop table if exists {table} cascade")).await?;
-    }
-    session.run(operation, &format!("{timeout_settings}drop schema {} cascade", escape_identifier(schema))).await
 }

@@ -3,11 +3,11 @@
 //! A table of index kind `hnsw` gets its HNSW index on one session, with all parallel workers, while
 //! a second session builds the B-tree and GIN indexes. Both hold a SHARE lock, so they do not block
 //! each other. An interrupted build leaves no index. It may leave the table's `parallel_workers`
-//! setting, which the next attempt resets.
+//! setting, which the next attempt resets. A `vchordrq` index is built like an HNSW index.
 
 use super::copies;
 use super::fence::cancel_maintenance;
-use crate::indexes::hnsw::{HnswParams, IndexDefinition, IndexName};
+use crate::indexes::hnsw::{HnswParams, IndexDefinition, IndexMethod, IndexName};
 use crate::indexes::sql::hnsw_ddl;
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::connect::PgError;
@@ -15,7 +15,6 @@ use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::{build_session, ddl};
 use atoll_common::failpoint;
-use atoll_proto::IndexKind;
 use atoll_proto::api::moves::MoveIndexProgress;
 use atoll_proto::internal::agent::{DesiredCollection, HNSW_MIN_ROWS};
 use atoll_proto::internal::moves::MoveSpec;
@@ -107,7 +106,8 @@ impl CopyIndexPlan {
         collection: &DesiredCollection,
         hnsw: &PlannedHnswIndex,
     ) -> Result<(), PgError> {
-        let operation = "build the HNSW index of a copy";
+        let operation = "build the vector index of a copy";
+        hnsw_ddl::ensure_extension(session, hnsw.definition.name.method).await?;
         let statement = hnsw_ddl::create(schema, collection, &hnsw.definition);
         build_session::set_build_memory(
             session,
@@ -134,10 +134,12 @@ impl CopyIndexPlan {
         &self.schemas
     }
 
-    /// Returns the schema, collection and row count of each table with an HNSW index.
+    /// Returns the schema, collection and row count of each table with an HNSW index. A `vchordrq`
+    /// index is omitted, because its first scan reads all its codes anyway.
     pub fn hnsw_tables(&self) -> impl Iterator<Item = (&str, &DesiredCollection, u64)> {
         self.tables
             .iter()
+            .filter(|table| IndexMethod::of(&table.collection) == Some(IndexMethod::Hnsw))
             .filter_map(|table| Some((table.schema.as_str(), &table.collection, table.hnsw.as_ref()?.rows)))
     }
 
@@ -208,13 +210,12 @@ async fn plan_hnsw(
     collection: &DesiredCollection,
     existing: &ExistingIndexes,
 ) -> Result<Option<PlannedHnswIndex>, PgError> {
-    if collection.settings.index_kind() != IndexKind::Hnsw {
-        return Ok(None);
-    }
+    let Some(method) = IndexMethod::of(collection) else { return Ok(None) };
     let count = format!("select count(*) from {}", qualified(schema, collection.name.as_str()));
     let rows = from_bigint(session.query_one("count a copy's rows", &count, &[]).await?.get(0));
-    let built = existing.0.get(schema).into_iter().flatten().find_map(|name| IndexName::parse(name, collection.id));
-    let name = built.unwrap_or_else(|| IndexName::starting_now(collection));
+    let names = existing.0.get(schema).into_iter().flatten();
+    let built = names.filter_map(|name| IndexName::parse(name, collection.id)).find(|name| name.method == method);
+    let name = built.unwrap_or_else(|| IndexName::starting_now(collection, method));
     let params = HnswParams::for_table(rows, collection.settings.index.profile);
     Ok((rows >= HNSW_MIN_ROWS).then_some(PlannedHnswIndex { definition: IndexDefinition { name, params }, rows }))
 }
@@ -227,7 +228,7 @@ mod tests {
 
     fn table(id: u64, hnsw_rows: Option<u64>) -> TableIndexes {
         let (id, settings) = (CollectionId(id), CollectionSettings::memory_entries());
-        let name = IndexName { collection: id, epoch: 0, started_s: 0 };
+        let name = IndexName { collection: id, epoch: 0, started_s: 0, method: IndexMethod::Hnsw };
         let definition = IndexDefinition { name, params: HnswParams::for_table(0, IndexProfile::Balanced) };
         TableIndexes {
             schema: "copy".to_owned(),

@@ -12,6 +12,7 @@
 pub mod checksum;
 pub mod connection_pair;
 pub mod copies;
+pub(crate) mod discard;
 pub mod fence;
 pub mod indexes;
 pub mod prewarm;

@@ -9,6 +9,7 @@ use crate::postgres::connect::PgError;
 use crate::postgres::move_slots::drop_slots;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
+use crate::schema::sql::foreign_objects::{self, ForeignObject};
 use crate::schema::sql::move_records::IS_RESHARDING_SOURCE;
 use atoll_proto::internal::agent::{IDEMPOTENCY_TABLE, MOVE_ROLE};
 use atoll_proto::internal::moves::{MoveSpec, MoveTransport};
@@ -33,22 +34,14 @@ pub async fn create(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError>
     session.query("create a replication slot", create_slot, &[&spec.replication_name()]).await.map(drop)
 }
 
-/// Returns PostgreSQL's descriptions of up to 10 objects per source that the move would not copy
-/// and would drop with the old schema.
+/// Returns the objects of this group's sources that the move would not copy.
 ///
 /// These are tables unknown to the catalog, and user objects that depend on the shard's tables,
 /// such as views, columns, triggers, foreign keys and publications.
-pub async fn unmanaged_objects(session: &PgSession, spec: &MoveSpec) -> Result<Vec<String>, PgError> {
+pub async fn unmanaged_objects(session: &PgSession, spec: &MoveSpec) -> Result<Vec<ForeignObject>, PgError> {
     let collections = spec.collections.iter().map(|collection| collection.name.as_str());
-    let managed_tables: Vec<&str> = collections.chain([IDEMPOTENCY_TABLE]).collect();
-    let (operation, statement) = ("list a shard's unmanaged objects", include_str!("left_behind.sql"));
-    let mut objects = Vec::new();
-    for schema in source_schemas(spec) {
-        let rows = session.query(operation, statement, &[&schema, &managed_tables]).await?;
-        // The description is NULL for an object that was dropped concurrently.
-        objects.extend(rows.iter().filter_map(|row| row.get::<_, Option<String>>(0)));
-    }
-    Ok(objects)
+    let managed_tables: Vec<String> = collections.chain([IDEMPOTENCY_TABLE]).map(str::to_owned).collect();
+    foreign_objects::find(session, &source_schemas(spec), &managed_tables).await
 }
 
 /// Returns the quoted, qualified names of the tables that the targets read.

@@ -122,21 +122,23 @@ fn standby_timeout(max_pause: Duration) -> Duration {
 ///
 /// The source soon drops its schema, so promoting a standby that lacks the takeover would lose the
 /// entire shard.
+///
+/// # Errors
+///
+/// Fails if there are asynchronous standbys, and the agent's user may not read their positions.
 pub async fn wait_for_async_standby(session: &PgSession, timeout: Duration) -> Result<bool, PgError> {
     let operation = "check whether a standby has a shard";
     let flush_lsn = session.query_one(operation, "select pg_current_wal_flush_lsn()::text", &[]).await?;
     let flush_lsn: String = flush_lsn.get(0);
-    // Exclude clients that cannot be promoted: WAL archivers, which replay nothing, and logical
-    // subscribers.
-    let statement = "select current_setting('synchronous_standby_names') <> ''
-                            or coalesce(bool_or(flush_lsn >= $1::text::pg_lsn), true)
-                       from pg_stat_replication r
-                      where replay_lsn is not null
-                        and not exists (select from pg_replication_slots s where s.active_pid = r.pid \
-                        and s.slot_type = 'logical')";
     let started_at = Instant::now();
     loop {
-        let is_replicated: bool = session.query_one(operation, statement, &[&flush_lsn]).await?.get(0);
+        let row = session.query_one(operation, include_str!("standby_progress.sql"), &[&flush_lsn]).await?;
+        if row.get("is_hidden") {
+            let reason = "the target's agent cannot see the progress of its standbys: grant pg_read_all_stats to \
+                          the agent's user";
+            return Err(PgError::CopyBlocked { reason: reason.to_owned() });
+        }
+        let is_replicated: bool = row.get("is_replicated");
         if is_replicated || started_at.elapsed() >= timeout {
             return Ok(is_replicated);
         }

@@ -33,7 +33,11 @@ impl ControlLoop<'_> {
                     // Draining is best effort. The shutdown aborts the remaining transactions.
                     let _ = replica.drain(replica_id, &state.synchronous_set, state.write_quorum).await;
                 }
-                replica.stop().await;
+                if state.phase == GroupPhase::Steady {
+                    replica.stop().await;
+                } else {
+                    replica.stop_for_successor().await;
+                }
             }
             MemberAction::StartPrimary => replica.start_primary(),
             MemberAction::StartDetached => {

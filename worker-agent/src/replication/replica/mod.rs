@@ -62,6 +62,8 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a switchover waits for write transactions to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(300);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Time that a primary's shutdown gets to archive its WAL during a switchover or failover.
+const FINAL_ARCHIVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Wait after a configuration reload. Each PostgreSQL process applies it separately, within
 /// milliseconds, and there is no signal when the last one has.
 const RELOAD_DELAY: Duration = Duration::from_millis(250);
@@ -145,6 +147,19 @@ impl ReplicaServer {
     pub async fn stop(&self) {
         self.status_session.lock().await.take();
         self.run_control.stop().await;
+    }
+
+    /// Like [`Self::stop`], but ends an archiver that delays the shutdown, because the group accepts no
+    /// writes meanwhile. The next primary archives the remaining WAL.
+    pub async fn stop_for_successor(&self) {
+        let mut stop = std::pin::pin!(self.stop());
+        while timeout(FINAL_ARCHIVE_TIMEOUT, &mut stop).await.is_err() {
+            if self.settings.archive_file.is_some()
+                && let Some((postmaster, _)) = Postmaster::find_running(&self.layout)
+            {
+                postmaster.terminate_archiver();
+            }
+        }
     }
 
     /// Reads the server info that the agent registers with coordinators.
@@ -371,6 +386,8 @@ impl ReplicaServer {
     }
 
     fn configure_standby(&self, config: &ReplicaConfig<'_>) -> Result<(), ReplicaError> {
+        // After a promotion, the server must not archive until it is the active primary.
+        init::remove_file(&self.layout.archive_settings_file())?;
         self.write_config(config)?;
         self.write_file(self.layout.standby_signal(), "")
     }

@@ -49,7 +49,7 @@ pub(crate) fn compare(schema: &str, spec: &TableSpec, actual: Option<&ActualTabl
     match (actual, &spec.comment) {
         // The table may belong to another collection, so nothing in it is repaired.
         (Some(actual), Some(comment)) if actual.comment.as_ref() != Some(comment) => comparison.push_manual(
-            "lacks the comment that identifies its collection, which blocks all collection changes".to_owned(),
+            "lacks the comment that identifies its collection, which blocks changes to that collection".to_owned(),
             &format!(
                 "if it holds this collection's entries, run `comment on table {schema}.{} is '{comment}'`",
                 spec.name
@@ -90,9 +90,13 @@ impl TableComparison<'_> {
                 if actual.logged { "is logged" } else { "is unlogged, so a crash or failover would empty it" };
             self.push(difference.to_owned(), DriftRemedy::Reapply, self.spec.logged);
         }
+        if !actual.autovacuum {
+            let remedy = DriftRemedy::Manual("run `alter table … reset (autovacuum_enabled)`".to_owned());
+            self.push("has autovacuum disabled, so it bloats".to_owned(), remedy, false);
+        }
         if actual.row_security {
             self.push_manual(
-                "has row-level security enabled, so Atoll's requests to it fail".to_owned(),
+                "has row-level security enabled, so Atoll's requests to it can fail".to_owned(),
                 "run `alter table … disable row level security`; \
                  first revoke the privileges of any role that must not see all rows",
             );

@@ -1,6 +1,7 @@
 //! Runs the drift check on the primary, periodically and on request, and executes its repairs.
 //!
-//! *Drift* is a difference between a table and the definition that Atoll created it with.
+//! *Drift* is a difference between a table and the definition that Atoll created it with. The same
+//! check reports [foreign objects](foreign_objects), and a server without autovacuum.
 
 use super::compare::{DriftRemedy, SchemaDrift, compare};
 use crate::postgres::connect::PgError;
@@ -8,6 +9,7 @@ use crate::schema::apply::SchemaApplier;
 use crate::schema::plan;
 use crate::schema::sql::definitions;
 use crate::schema::sql::definitions::ActualTable;
+use crate::schema::sql::foreign_objects;
 use crate::schema::sql::table_spec::TableSpec;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::issues::IssueSource;
@@ -56,6 +58,7 @@ impl DriftMonitor {
     pub async fn run(&self, stop: CancellationToken) {
         let checks = async {
             let (mut idle_connection, mut failed_repairs) = (IdleConnection::default(), BTreeMap::new());
+            let mut previous_check_time = Duration::ZERO;
             loop {
                 let started = Instant::now();
                 let drift = self.check(&mut idle_connection).await.unwrap_or_else(|error| {
@@ -64,7 +67,10 @@ impl DriftMonitor {
                     Vec::new()
                 });
                 self.checked.send_replace(Some(started));
-                let pause = self.worker.config.stats_interval().max(started.elapsed() * PAUSE_PER_CHECK_TIME);
+                // One slow check, for example behind a lock, must not postpone the next by minutes.
+                let check_time = started.elapsed();
+                let typical_time = check_time.min(std::mem::replace(&mut previous_check_time, check_time));
+                let pause = self.worker.config.stats_interval().max(typical_time * PAUSE_PER_CHECK_TIME);
                 if !self.repair(&drift, &mut failed_repairs).await {
                     let _ = tokio::time::timeout(pause, self.requested.notified()).await;
                 }
@@ -81,6 +87,7 @@ impl DriftMonitor {
     async fn check(&self, idle_connection: &mut IdleConnection) -> Result<Vec<SchemaDrift>, PgError> {
         let issues = &self.worker.status.issues;
         if self.worker.server.check_ready().is_err() {
+            issues.set(IssueSource::ForeignObjects, Vec::new());
             issues.set(IssueSource::Schema, Vec::new());
             return Ok(Vec::new());
         }
@@ -88,13 +95,17 @@ impl DriftMonitor {
         let session = idle_connection.take(&self.worker, STATEMENT_TIMEOUT).await?;
         let schemas: Vec<String> = plan::desired_schemas(&desired).into_iter().map(|(schema, _)| schema).collect();
         let tables = definitions::read_tables(&session, &schemas).await?;
+        let foreign = foreign_objects::issues(&session, &desired).await?;
+        let autovacuum_off = (!definitions::is_autovacuum_on(&session).await?).then_some(IssueKind::AutovacuumOff);
         idle_connection.store(session);
         if self.applier.last_attempt().await.is_none_or(|(latest, _)| latest.catalog_version != desired.catalog_version)
         {
             return Ok(Vec::new());
         }
+        issues.set(IssueSource::ForeignObjects, foreign);
         let drift = find_drift(&desired, converged, &tables);
-        issues.set(IssueSource::Schema, drift.iter().map(SchemaDrift::issue).collect());
+        let found = autovacuum_off.into_iter().chain(drift.iter().map(SchemaDrift::issue));
+        issues.set(IssueSource::Schema, found.collect());
         Ok(drift)
     }
 

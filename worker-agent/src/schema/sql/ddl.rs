@@ -95,6 +95,8 @@ fn table_body(TableSpec { columns, primary_key, .. }: &TableSpec) -> String {
 }
 
 /// Returns `CREATE TABLE` with the table's comment, column settings and triggers.
+///
+/// `value` gets no statistics, because `EXPLAIN` would reveal samples of it to a limited SQL login.
 fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
     let DesiredCollection { id, name, settings, .. } = collection;
     let (table, spec) = (qualified(schema, name.as_str()), TableSpec::for_collection(collection));
@@ -103,12 +105,16 @@ fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
         "create {unlogged}table {table} {body} with (autovacuum_vacuum_scale_factor = 0.05, \
          autovacuum_analyze_scale_factor = 0.02);\n\
          comment on table {table} is {};\n\
-         alter table {table} alter column namespace set statistics 1000;\n",
+         alter table {table} alter column namespace set statistics 1000, alter column value set statistics 0;\n",
         escape_literal(&comment(*id))
     );
     if let Some(dimensions) = settings.dimensions {
         let storage = embedding_storage(dimensions, settings.vector_type);
         sql.push_str(&format!("alter table {table} alter column embedding set storage {storage};\n"));
+    } else {
+        // With the default histogram, a filter that matches 1 % of an event log can be estimated at
+        // 0.01 %. Each page of a list would then sort all matches instead of scanning in time order.
+        sql.push_str(&format!("alter table {table} alter column metadata set statistics 1000;\n"));
     }
     sql.extend(spec.triggers.iter().map(|trigger| trigger.sql(&table)));
     sql
@@ -187,7 +193,7 @@ mod tests {
   constraint "_memories_pkey" primary key (namespace, key)
 ) with (autovacuum_vacuum_scale_factor = 0.05, autovacuum_analyze_scale_factor = 0.02);
 comment on table "s0003_g2"."memories" is 'atoll collection 7';
-alter table "s0003_g2"."memories" alter column namespace set statistics 1000;
+alter table "s0003_g2"."memories" alter column namespace set statistics 1000, alter column value set statistics 0;
 alter table "s0003_g2"."memories" alter column embedding set storage plain;
 create or replace trigger atoll_written before insert or update on "s0003_g2"."memories" for each row when (new.written is distinct from pg_current_xact_id()) execute function atoll.set_written();
 alter table "s0003_g2"."memories" enable always trigger atoll_written;
@@ -220,6 +226,7 @@ grant select, insert, update, delete on "s0003_g2"."memories" to "atoll_rw";
         let sql = create_table("s0000_g1", &collection);
         assert!(!sql.contains("embedding"));
         assert!(sql.contains("written xid8") && sql.contains("trigger atoll_deleted"));
+        assert!(sql.contains("(created_at) where version > 0;") && sql.contains("metadata set statistics 1000"));
     }
 
     #[test]

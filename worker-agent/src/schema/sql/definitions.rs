@@ -23,7 +23,9 @@ pub struct ActualTable {
     pub comment: Option<String>,
     /// False for an `UNLOGGED` table.
     pub logged: bool,
-    /// True if row-level security is enabled.
+    /// False if the storage parameter `autovacuum_enabled` is off.
+    pub autovacuum: bool,
+    /// True if row-level security is enabled, and not for SQL logins.
     pub row_security: bool,
     /// True if logical replication identifies rows by the primary key.
     pub default_replica_identity: bool,
@@ -31,7 +33,7 @@ pub struct ActualTable {
     pub accessible: bool,
     /// The columns by name.
     pub columns: BTreeMap<String, ActualColumn>,
-    /// The indexes by name, without HNSW indexes.
+    /// The indexes by name, without vector indexes.
     pub indexes: BTreeMap<String, ActualIndex>,
     /// Each trigger's [mode](TriggerSpec::mode) by name, or `disabled`.
     pub triggers: BTreeMap<String, String>,
@@ -84,6 +86,12 @@ pub async fn read_tables(session: &PgSession, schemas: &[String]) -> Result<Vec<
         .iter()
         .map(|row| serde_json::from_str(row.get(0)).expect("definitions.sql builds this structure"))
         .collect())
+}
+
+/// Returns true if the server's settings let autovacuum run.
+pub async fn is_autovacuum_on(session: &PgSession) -> Result<bool, PgError> {
+    let query = "select current_setting('autovacuum')::bool and current_setting('track_counts')::bool";
+    Ok(session.query_one("read the autovacuum settings", query, &[]).await?.get(0))
 }
 
 /// Executes a repair. Returns false if another index build is running on the table.

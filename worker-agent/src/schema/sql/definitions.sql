@@ -5,7 +5,11 @@ select json_build_object(
     'name', c.relname,
     'comment', obj_description(c.oid, 'pg_class'),
     'logged', c.relpersistence = 'p',
-    'row_security', c.relrowsecurity,
+    'autovacuum', coalesce((select option_value::bool from pg_options_to_table(c.reloptions)
+                             where option_name = 'autovacuum_enabled'), true),
+    -- The policies of SQL logins are checked and repaired separately.
+    'row_security', c.relrowsecurity
+                    and not exists (select from pg_policy where polrelid = c.oid and polname ~ '^atoll_sql(_|$)'),
     'default_replica_identity', c.relreplident = 'd',
     'accessible', has_schema_privilege($2, n.oid, 'usage')
                   and has_table_privilege($2, c.oid, 'select') and has_table_privilege($2, c.oid, 'insert')
@@ -33,7 +37,7 @@ select json_build_object(
           from pg_index x
           join pg_class i on i.oid = x.indexrelid
           join pg_am m on m.oid = i.relam
-         where x.indrelid = c.oid and m.amname <> 'hnsw'),
+         where x.indrelid = c.oid and m.amname not in ('hnsw', 'vchordrq')),
     'triggers', (
         select coalesce(json_object_agg(tgname, case tgenabled when 'A' then 'always' when 'R' then 'replica' when 'O' then '' else 'disabled' end), '{}')
           from pg_trigger
@@ -41,7 +45,7 @@ select json_build_object(
     'foreign_objects', array(
         select format('rule %I', rulename) from pg_rewrite where ev_class = c.oid
         union all
-        select format('policy %I', polname) from pg_policy where polrelid = c.oid
+        select format('policy %I', polname) from pg_policy where polrelid = c.oid and polname !~ '^atoll_sql(_|$)'
         union all
         select format('constraint %I', conname) from pg_constraint where conrelid = c.oid and contype in ('c', 'x')
         union all

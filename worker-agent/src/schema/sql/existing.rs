@@ -1,4 +1,4 @@
-//! Lists the shard and reference schemas that exist on the server, with their tables and HNSW
+//! Lists the shard and reference schemas that exist on the server, with their tables and vector
 //! indexes.
 
 use crate::postgres::connect::PgError;
@@ -22,11 +22,11 @@ pub struct ExistingTable {
     pub collection: Option<CollectionId>,
     /// False for an `UNLOGGED` table.
     pub logged: bool,
-    /// The HNSW indexes by name.
+    /// The vector indexes by name.
     pub vector_indexes: BTreeMap<String, ExistingVectorIndex>,
 }
 
-/// An HNSW index.
+/// An `hnsw` or `vchordrq` index. The storage parameters apply only to `hnsw`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExistingVectorIndex {
     /// False while a concurrent build runs, and after one failed.

@@ -1,4 +1,4 @@
--- Lists the shard and reference schemas with one row per table, and each table's HNSW indexes as JSON.
+-- Lists the shard and reference schemas with one row per table, and each table's vector indexes as JSON.
 select n.nspname::text as schema,
        c.relname::text as table_name,
        c.relpersistence <> 'u' as logged,
@@ -10,7 +10,7 @@ select n.nspname::text as schema,
           join pg_am a on a.oid = i.relam
           left join pg_stat_progress_create_index p on p.datid = (select oid from pg_database where datname = current_database())
                                                    and p.index_relid = x.indexrelid
-         where x.indrelid = c.oid and a.amname = 'hnsw') as vector_indexes
+         where x.indrelid = c.oid and a.amname in ('hnsw', 'vchordrq')) as vector_indexes
   from pg_namespace n
   left join pg_class c on c.relnamespace = n.oid and c.relkind = 'r'
  where n.nspname ~ '^s[0-9]{4,}_g[0-9]+$' or n.nspname = 'atoll_reference'

@@ -1,29 +1,57 @@
 //! Deletes expired entries, idempotency records older than 24 hours, and old tombstones.
 //!
 //! A *tombstone* is a row in `atoll.deleted_rows` from which agents learn to remove a deleted entry
-//! from their in-memory indexes, and from the copies of a resharding job.
+//! from their in-memory indexes, and from the copies of a resharding job. Expiry writes no
+//! tombstones if neither needs them.
 
+use crate::postgres::bigint::from_bigint;
 use crate::postgres::connect::PgError;
 use crate::postgres::parameter::TypedParameter;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl::COMMENT_PREFIX;
-use crate::schema::sql::move_records::IS_RESHARDING_SOURCE;
+use crate::schema::sql::move_records::{IS_RESHARDING_SOURCE, RESHARDING_LOCK_KEYS};
 use atoll_proto::internal::agent::IDEMPOTENCY_TABLE;
+use std::collections::HashMap;
+use std::time::SystemTime;
 
 /// Rows per `DELETE`. Small batches keep row locks brief.
-const BATCH_ROWS: u64 = 1_000;
+pub const BATCH_ROWS: u64 = 1_000;
 /// Limits the batches per table and round, so that one table cannot starve the others.
 const BATCHES_PER_ROUND: u64 = 100;
-/// The most rows that one round deletes from one table. A round that reaches it may have left more.
-pub const MAX_ROWS_PER_ROUND: u64 = BATCHES_PER_ROUND * BATCH_ROWS;
 
-/// Selects the tombstones to delete. Agents read tombstones within seconds. A missed one only
-/// leaves a dead entry in an index.
-const TOMBSTONE_EXPIRED: &str = "deleted_at < now() - interval '15 minutes'";
+/// Begins a batch. The settings force an ordered index scan, whatever the table statistics are.
+const BEGIN_BATCH: &str = "begin isolation level read committed; \
+    set local enable_seqscan = off; set local enable_sort = off; set local jit = off";
+
+/// The timestamp of the last deleted row of each table, by quoted table name. A batch starts there,
+/// because an index keeps its dead entries until VACUUM, and each batch would otherwise scan them.
+///
+/// Rows that were locked or uncommitted when a cursor passed them remain until the cursors are
+/// replaced with the default.
+#[derive(Debug, Default)]
+pub struct ExpiryCursors(HashMap<String, SystemTime>);
+
+/// The rows to delete from one table.
+#[derive(Debug)]
+struct ExpiryRule {
+    /// The quoted, qualified name.
+    table: String,
+    /// An indexed timestamp column, in whose order the rows are deleted.
+    column: &'static str,
+    condition: String,
+    /// True if only a resharding job would read the table's tombstones.
+    skips_tombstones: bool,
+}
 
 /// Runs one expiry round over Atoll's tables in `schemas`, and returns the number of deleted rows.
-pub async fn delete_expired(session: &PgSession, schemas: &[String]) -> Result<u64, PgError> {
+/// `unindexed` names the collections that have no in-memory index.
+pub async fn delete_expired(
+    session: &PgSession,
+    schemas: &[String],
+    unindexed: &[&str],
+    cursors: &mut ExpiryCursors,
+) -> Result<u64, PgError> {
     // The filter skips tables that Atoll did not create.
     let statement = "select n.nspname::text, c.relname::text \
          from pg_class c join pg_namespace n on n.oid = c.relnamespace \
@@ -33,43 +61,85 @@ pub async fn delete_expired(session: &PgSession, schemas: &[String]) -> Result<u
     let mut deleted = 0;
     for table in session.query("list the tables for TTL expiry", statement, &parameters).await? {
         let (schema, name): (String, String) = (table.get(0), table.get(1));
-        match delete_in_batches(session, &expiry_statement(&schema, &name)).await {
+        match ExpiryRule::for_table(&schema, &name, unindexed).delete_in_batches(session, cursors).await {
             Ok(rows) => deleted += rows,
             Err(error) if error.is_connection_unusable() => return Err(error),
             // The table was dropped or is locked. Continue with the others; the next round retries.
             Err(error) => tracing::debug!(schema, table = name, %error, "skipped TTL expiry of a table"),
         }
     }
-    // A resharding job needs every tombstone that its first marker's snapshot does not see. That
-    // snapshot is taken after the marker table commits, so the check must be in the same statement.
-    let condition = format!("{TOMBSTONE_EXPIRED} and not {IS_RESHARDING_SOURCE}");
-    Ok(deleted + delete_in_batches(session, &delete_batch("atoll.deleted_rows", &condition)).await?)
+    Ok(deleted + ExpiryRule::for_tombstones().delete_in_batches(session, cursors).await?)
 }
 
-async fn delete_in_batches(session: &PgSession, statement: &str) -> Result<u64, PgError> {
-    let mut deleted = 0;
-    for _ in 0..BATCHES_PER_ROUND {
-        let rows = session.execute("delete expired rows", statement, &[]).await?;
-        deleted += rows;
-        if rows < BATCH_ROWS {
-            break;
-        }
+impl ExpiryRule {
+    fn for_table(schema: &str, name: &str, unindexed: &[&str]) -> Self {
+        let (column, condition) = match name == IDEMPOTENCY_TABLE {
+            true => ("created_at", "created_at < now() - interval '24 hours'"),
+            false => ("expires_at", "expires_at < now()"),
+        };
+        let skips_tombstones = unindexed.contains(&name);
+        Self { table: qualified(schema, name), column, condition: condition.to_owned(), skips_tombstones }
     }
-    Ok(deleted)
-}
 
-fn expiry_statement(schema: &str, table: &str) -> String {
-    let condition =
-        if table == IDEMPOTENCY_TABLE { "created_at < now() - interval '24 hours'" } else { "expires_at < now()" };
-    delete_batch(&qualified(schema, table), condition)
-}
+    /// Agents read tombstones within seconds. A missed one only leaves a dead entry in an index.
+    ///
+    /// A resharding job needs every tombstone that its first marker's snapshot does not see. That
+    /// snapshot is taken after the marker table commits, so the check must be in the same statement.
+    fn for_tombstones() -> Self {
+        let condition = format!("deleted_at < now() - interval '15 minutes' and not {IS_RESHARDING_SOURCE}");
+        Self { table: "atoll.deleted_rows".to_owned(), column: "deleted_at", condition, skips_tombstones: false }
+    }
 
-fn delete_batch(table: &str, condition: &str) -> String {
-    // Locked rows are skipped, because the concurrent write may be extending their TTL.
-    format!(
-        "delete from {table} where ctid = any (array(\
-         select ctid from {table} where {condition} limit {BATCH_ROWS} for update skip locked))"
-    )
+    async fn delete_in_batches(&self, session: &PgSession, cursors: &mut ExpiryCursors) -> Result<u64, PgError> {
+        let cursor = cursors.0.entry(self.table.clone()).or_insert(SystemTime::UNIX_EPOCH);
+        let (begin, delete) = (self.begin_sql(), self.delete_sql());
+        let mut deleted = 0;
+        for _ in 0..BATCHES_PER_ROUND {
+            let start = *cursor;
+            let batch = async {
+                session.run("begin TTL expiry", &begin).await?;
+                session.query_one("delete expired rows", &delete, &[&start]).await
+            };
+            let result = batch.await;
+            if !result.as_ref().is_err_and(PgError::is_connection_unusable) {
+                // COMMIT rolls a failed transaction back.
+                session.run("commit TTL expiry", "commit").await?;
+            }
+            let row = result?;
+            *cursor = row.get::<_, Option<SystemTime>>(1).unwrap_or(start);
+            let rows = from_bigint(row.get(0));
+            deleted += rows;
+            if rows < BATCH_ROWS {
+                break;
+            }
+        }
+        Ok(deleted)
+    }
+
+    /// Returns the statements that begin a batch. `atoll.record_deletes()` reads the setting. The
+    /// lock keeps a resharding job from starting until the batch has committed.
+    fn begin_sql(&self) -> String {
+        if !self.skips_tombstones {
+            return BEGIN_BATCH.to_owned();
+        }
+        format!(
+            "{BEGIN_BATCH}; select pg_advisory_xact_lock_shared({RESHARDING_LOCK_KEYS}); \
+             select set_config('atoll.skip_tombstones', (not {IS_RESHARDING_SOURCE})::text, true)"
+        )
+    }
+
+    /// Returns a statement that deletes one batch from the timestamp `$1` on, and selects the number
+    /// of rows and their latest timestamp.
+    fn delete_sql(&self) -> String {
+        let Self { table, column, condition, .. } = self;
+        // Locked rows are skipped, because the concurrent write may be extending their TTL.
+        format!(
+            "with deleted as (delete from {table} where ctid = any (array(\
+             select ctid from {table} where {column} >= $1 and {condition} \
+             order by {column} limit {BATCH_ROWS} for update skip locked)) returning {column}) \
+             select count(*), max({column}) from deleted"
+        )
+    }
 }
 
 #[cfg(test)]
@@ -78,11 +148,14 @@ mod tests {
 
     #[test]
     fn entries_expire_by_ttl_and_idempotency_keys_by_age() {
-        assert_eq!(
-            expiry_statement("s0001_g1", "a"),
-            "delete from \"s0001_g1\".\"a\" where ctid = any (array(select ctid from \"s0001_g1\".\"a\" \
-             where expires_at < now() limit 1000 for update skip locked))"
-        );
-        assert!(expiry_statement("s0001_g1", "_idempotency").contains("created_at < now() - interval '24 hours'"));
+        let sql = |table| ExpiryRule::for_table("s0001_g1", table, &[]).delete_sql();
+        assert!(sql("a").contains("\"s0001_g1\".\"a\" where expires_at >= $1 and expires_at < now() order by"));
+        assert!(sql("_idempotency").contains("created_at < now() - interval '24 hours' order by created_at"));
+    }
+
+    #[test]
+    fn only_unindexed_collections_skip_tombstones() {
+        let skips = |table| ExpiryRule::for_table("s0001_g1", table, &["log"]).begin_sql().contains("skip_tombstones");
+        assert!(skips("log") && !skips("memories"));
     }
 }

@@ -20,6 +20,10 @@ pub(crate) const COPY_COMMENT_PREFIX: &str = "atoll move";
 pub(crate) const IS_RESHARDING_SOURCE: &str = "exists (select from pg_class c \
     join pg_attribute a on a.attrelid = c.oid \
     where c.relnamespace = 'atoll'::regnamespace and c.relname ~ '^move_[0-9]+$' and a.attname = 'snapshot')";
+/// The 2 keys of an advisory lock. The transaction that makes [`IS_RESHARDING_SOURCE`] true holds it
+/// exclusively, and a delete without tombstones holds it in shared mode. The job's first marker
+/// therefore sees every such delete.
+pub(crate) const RESHARDING_LOCK_KEYS: &str = "1635020653, 0";
 
 /// Returns the original names of the schemas that moves have retired here. They must not be
 /// recreated.

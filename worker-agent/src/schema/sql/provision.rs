@@ -5,8 +5,10 @@ use crate::postgres::lock_retry;
 use crate::postgres::lock_retry::CancelPolicy;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
+use crate::schema::blocked::TableFailure;
 use crate::schema::plan::{SchemaPlan, SchemaStep};
 use crate::schema::sql::{ddl, orphans};
+use atoll_proto::error_chain;
 
 /// The most creation steps in one transaction. The limit balances the number of commits against the
 /// number of locks held at once. A table and its indexes are always created in the same
@@ -30,33 +32,51 @@ pub async fn terminate_orphaned_steps(session: &PgSession) -> Result<(), PgError
     session.run("terminate unfinished schema changes of an earlier attempt", &statements).await
 }
 
-/// Executes the plan's steps in order.
+/// Executes the plan's steps in order, and returns the collections' tables whose step failed.
 ///
 /// Creations are batched, and every other step runs in its own transaction.
 ///
 /// # Errors
 ///
-/// Returns the first error. A failed step does not stop the later ones, unless the connection is
-/// lost.
-pub async fn execute_plan(session: &PgSession, plan: &SchemaPlan) -> Result<(), PgError> {
-    let operation = format!("provision the schema `{}`", plan.schema);
+/// Fails if the connection is lost, or if a step fails that concerns the whole schema.
+pub async fn execute_plan(session: &PgSession, plan: &SchemaPlan) -> Result<Vec<TableFailure>, PgError> {
     let batches = plan.steps.chunk_by(|step, next| cancel_policy(step).is_none() && cancel_policy(next).is_none());
-    let mut first_error = None;
-    for steps in batches.flat_map(|batch| batch.chunks(MAX_CREATIONS_PER_TRANSACTION)) {
-        let mut statements = format!("select pg_advisory_xact_lock_shared({STEP_LOCK_CLASS}, 0);\n");
-        statements.extend(steps.iter().map(|step| step_sql(&plan.schema, step)));
-        let table = qualified(&plan.schema, steps[0].table());
-        let policy = cancel_policy(&steps[0]).unwrap_or(CancelPolicy::Never);
-        match lock_retry::run(session, &operation, &statements, &table, policy).await {
-            Ok(()) if steps.contains(&SchemaStep::MarkEmptied) => {
+    let batches = batches.flat_map(|batch| batch.chunks(MAX_CREATIONS_PER_TRANSACTION));
+    let mut pending: Vec<&[SchemaStep]> = batches.collect();
+    pending.reverse();
+    let mut failures = Vec::new();
+    while let Some(steps) = pending.pop() {
+        let marks_emptied = steps.contains(&SchemaStep::MarkEmptied);
+        let concerns_schema = marks_emptied || steps.contains(&SchemaStep::CreateSchema);
+        match execute_steps(session, &plan.schema, steps).await {
+            Ok(()) if marks_emptied => {
                 tracing::error!(schema = plan.schema, "a shard's tables were missing and were recreated empty");
             }
             Ok(()) => {}
-            Err(error) if error.is_connection_unusable() => return Err(error),
-            Err(error) => first_error = first_error.or(Some(error)),
+            Err(error) if concerns_schema || error.is_connection_unusable() => return Err(error),
+            // One table must not keep the others of its batch from being created.
+            Err(_) if steps.len() > 1 => pending.extend(steps.chunks(1).rev()),
+            Err(error) => {
+                failures.push(TableFailure { table: steps[0].table().to_owned(), reason: error_chain(&error) });
+            }
         }
     }
-    first_error.map_or(Ok(()), Err)
+    Ok(failures)
+}
+
+/// Executes one or more steps in one transaction.
+async fn execute_steps(session: &PgSession, schema: &str, steps: &[SchemaStep]) -> Result<(), PgError> {
+    let (first, name) = (&steps[0], steps[0].table());
+    let operation = match first {
+        SchemaStep::CreateSchema | SchemaStep::MarkEmptied => format!("provision the schema `{schema}`"),
+        SchemaStep::CreateTable(_) => format!("create the table {schema}.{name}"),
+        SchemaStep::SetDurability { .. } => format!("change the durability of the table {schema}.{name}"),
+        SchemaStep::ReplaceTable(_) | SchemaStep::DropTable(_) => format!("drop the table {schema}.{name}"),
+    };
+    let mut statements = format!("select pg_advisory_xact_lock_shared({STEP_LOCK_CLASS}, 0);\n");
+    statements.extend(steps.iter().map(|step| step_sql(schema, step)));
+    let policy = cancel_policy(first).unwrap_or(CancelPolicy::Never);
+    lock_retry::run(session, &operation, &statements, &qualified(schema, name), policy).await
 }
 
 /// Returns the sessions that a step may cancel to lock its table, or `None` if it only creates

@@ -4,7 +4,7 @@
 //! Vector indexes are not included, because the agent builds and drops them separately.
 
 use crate::schema::sql::ddl::{comment, index_name, is_logged, type_name};
-use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE};
+use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE, TIME_INDEX_PREDICATE};
 
 /// A table's definition.
 #[derive(Debug, Clone)]
@@ -109,20 +109,25 @@ impl TableSpec {
             written_column(),
         ]);
         let index = |purpose, definition| index(name.as_str(), purpose, definition);
+        let mut indexes = vec![
+            index("created", "(namespace, created_at, key)"),
+            index("updated", "(namespace, updated_at, key)"),
+            index("tags", "using gin (tags)"),
+            index("meta", "using gin (metadata jsonb_path_ops)"),
+            IndexSpec { predicate: Some("expires_at is not null"), ..index("expires", "(expires_at)") },
+            index("written", "(written)"),
+        ];
+        if settings.dimensions.is_none() {
+            // An event log is also listed by time across namespaces.
+            indexes.push(IndexSpec { predicate: Some(TIME_INDEX_PREDICATE), ..index("time", "(created_at)") });
+        }
         Self {
             name: name.to_string(),
             comment: Some(comment(*id)),
             logged: is_logged(settings.durability),
             columns,
             primary_key: index("pkey", "(namespace, key)"),
-            indexes: vec![
-                index("created", "(namespace, created_at, key)"),
-                index("updated", "(namespace, updated_at, key)"),
-                index("tags", "using gin (tags)"),
-                index("meta", "using gin (metadata jsonb_path_ops)"),
-                IndexSpec { predicate: Some("expires_at is not null"), ..index("expires", "(expires_at)") },
-                index("written", "(written)"),
-            ],
+            indexes,
             triggers: &CHANGE_TRACKING,
         }
     }

@@ -1,9 +1,10 @@
 //! Finds the primary among the configured endpoints of an external server.
 //!
 //! Replication and failover of these servers are managed outside Atoll, for example by Patroni. The
-//! agent only probes each endpoint, picks the writable one, and verifies that it holds this
+//! agent probes each endpoint, picks the writable one, and verifies that it holds this
 //! worker's data.
 
+mod abandoned_slots;
 mod choice;
 pub mod claim;
 mod probe;
@@ -54,6 +55,15 @@ struct LoggedEndpointState {
     claim_only: bool,
 }
 
+/// The result of probing all endpoints.
+struct ProbeRound {
+    choice: PrimaryChoice,
+    /// A description of each endpoint's state.
+    details: String,
+    /// The worker's standbys that have slots left over from a move.
+    with_abandoned_slots: Vec<usize>,
+}
+
 impl EndpointSelector {
     pub fn new(endpoints: Vec<Endpoint>) -> Self {
         Self { endpoints, current: None, logged: LoggedEndpointState::default() }
@@ -72,7 +82,7 @@ impl EndpointSelector {
     ///
     /// Fails if no acceptable endpoint is writable.
     pub async fn select_primary(&mut self, worker: &WorkerContext) -> Result<(), NoPrimaryError> {
-        let (choice, details) = self.probe_all(worker).await;
+        let ProbeRound { choice, details, .. } = self.probe_all(worker).await;
         let any_rejected = !choice.rejected.is_empty();
         let Some(primary) = choice.primary else {
             return match any_rejected {
@@ -97,14 +107,24 @@ impl EndpointSelector {
     }
 
     /// Probes the endpoints, and returns true if the primary is no longer the selected endpoint.
+    /// Otherwise, drops the slots that moves left on former primaries.
     pub async fn has_primary_changed(&mut self, worker: &WorkerContext) -> bool {
-        self.has_multiple()
-            && self.probe_all(worker).await.0.primary.is_some_and(|primary| Some(primary) != self.current)
+        if !self.has_multiple() {
+            return false;
+        }
+        let round = self.probe_all(worker).await;
+        if round.choice.primary != self.current {
+            return round.choice.primary.is_some();
+        }
+        let options = worker.connect_options();
+        for index in round.with_abandoned_slots {
+            Box::pin(abandoned_slots::drop_on(&options, &self.endpoints[index])).await;
+        }
+        false
     }
 
-    /// Probes all endpoints concurrently. Returns the choice and a description of each endpoint's
-    /// state.
-    async fn probe_all(&mut self, worker: &WorkerContext) -> (PrimaryChoice, String) {
+    /// Probes all endpoints concurrently.
+    async fn probe_all(&mut self, worker: &WorkerContext) -> ProbeRound {
         let options = worker.connect_options();
         let mut tasks = JoinSet::new();
         for (index, endpoint) in self.endpoints.iter().enumerate() {
@@ -139,7 +159,8 @@ impl EndpointSelector {
         let details = details.collect::<Vec<_>>().join("; ");
         let claim_only = choice.primary.is_some_and(|primary| probes[&primary].system_identifier.is_none());
         self.log_changes(&choice, claim_only);
-        (choice, details)
+        probes.retain(|index, probe| probe.has_abandoned_slots && !choice.rejected.contains_key(index));
+        ProbeRound { choice, details, with_abandoned_slots: probes.into_keys().collect() }
     }
 
     /// Logs newly rejected endpoints and additional primaries. Warns once if the primary is

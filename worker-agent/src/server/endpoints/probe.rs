@@ -6,7 +6,7 @@ use crate::postgres::session::PgSession;
 use crate::server::info;
 use std::time::Duration;
 
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of probing one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub(super) struct EndpointProbe {
     /// The current timeline ID, which increases with each promotion. `None` if the server is
     /// read-only or the query failed.
     pub(super) timeline: Option<u32>,
+    /// True for a standby that still has the slot of a move that began while it was the primary.
+    pub(super) has_abandoned_slots: bool,
 }
 
 impl EndpointProbe {
@@ -33,6 +35,7 @@ impl EndpointProbe {
             system_identifier: info::read_system_identifier(&session).await?,
             claimed_by: if row.get("has_claim") { claim::read(&session).await? } else { None },
             timeline: if accepts_writes { read_timeline(&session).await? } else { None },
+            has_abandoned_slots: row.get("has_abandoned_slots"),
         })
     }
 }

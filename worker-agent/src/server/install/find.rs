@@ -34,6 +34,13 @@ pub struct PostgresInstall {
     pub pgvector: PgvectorVersion,
 }
 
+impl PostgresInstall {
+    /// Returns true if the installation includes VectorChord, which a server must preload. Blocks.
+    pub fn has_vectorchord(&self) -> bool {
+        share_dirs(&self.bin).iter().any(|share| share.join("extension/vchord.control").is_file())
+    }
+}
+
 /// The requirements that an installation must meet.
 #[derive(Debug, Clone)]
 pub struct InstallCriteria {

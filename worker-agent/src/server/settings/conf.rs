@@ -6,6 +6,7 @@
 use crate::config::machine::MachineResources;
 use crate::server::init::{OWNER_ROLE, REPLICA_ROLE};
 use crate::server::tls;
+use atoll_proto::internal::agent::WORKER_NAME_SETTING;
 use postgres_protocol::escape::escape_identifier;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,12 +18,21 @@ pub struct ServerSettings {
     pub host: IpAddr,
     pub port: u16,
     pub shared_buffers_mb: u64,
+    pub effective_cache_size_mb: u64,
     pub maintenance_work_mem_mb: u64,
     pub fsync: bool,
     /// The value of `max_parallel_maintenance_workers`.
     pub parallel_workers: u32,
     /// The directory with the server's certificate. If set, all TCP connections require TLS.
     pub tls_dir: Option<PathBuf>,
+    /// The worker's name, by which coordinators recognize the server behind a pooler.
+    pub worker_name: String,
+    /// PostgreSQL's major version.
+    pub major: u32,
+    /// The file that sets `archive_command`. If set, the server retains its WAL until it is archived.
+    pub archive_file: Option<PathBuf>,
+    /// True if the server preloads VectorChord.
+    pub has_vectorchord: bool,
 }
 
 /// The name of the user name map in `pg_ident.conf`.
@@ -35,6 +45,7 @@ impl ServerSettings {
     ///
     /// A `shared_buffers_mb` of 0 selects a quarter of the memory, from 128 MiB to 8 GiB.
     /// `maintenance_work_mem` is an eighth of the memory, from 64 MiB to 1 GiB.
+    /// `effective_cache_size` is half of the memory, because the agent's indexes need a share too.
     pub fn for_machine(
         host: IpAddr,
         port: u16,
@@ -59,15 +70,37 @@ impl ServerSettings {
             // parallel workers in total.
             Some(_) | None => (4 * machine.cores).min(7),
         };
-        Self { host, port, shared_buffers_mb, maintenance_work_mem_mb, fsync, parallel_workers, tls_dir: None }
+        Self {
+            host,
+            port,
+            shared_buffers_mb,
+            effective_cache_size_mb: (memory_mb / 2).max(shared_buffers_mb),
+            maintenance_work_mem_mb,
+            fsync,
+            parallel_workers,
+            tls_dir: None,
+            worker_name: String::new(),
+            major: 0,
+            archive_file: None,
+            has_vectorchord: false,
+        }
     }
 
     /// Returns the contents of `atoll.conf`. The agent uses the socket in `socket_dir` to log in to
     /// data that was copied from another worker. The file ends by including the replication
     /// settings, which take precedence.
     pub fn atoll_conf(&self, log_dir: &Path, socket_dir: Option<&Path>) -> String {
-        let Self { host, port, shared_buffers_mb, maintenance_work_mem_mb, fsync, parallel_workers, tls_dir } = self;
+        let Self { host, port, shared_buffers_mb, maintenance_work_mem_mb, fsync, parallel_workers, tls_dir, .. } =
+            self;
+        let effective_cache_size_mb = self.effective_cache_size_mb;
+        let worker_name = quote_conf_value(&self.worker_name);
+        // These connections are kept for the coordinators' role. PostgreSQL 15 lacks the setting.
+        let reserved = if self.major >= 16 { "reserved_connections = 20\n" } else { "" };
+        let archive = self.archive_file.as_deref().map(archive_conf_lines).unwrap_or_default();
+        // Each heartbeat of an archiving server uses a whole segment, by default 1 GB of WAL per hour.
+        let slot_wal_gb = if self.archive_file.is_some() { 16 } else { 4 };
         let tls = tls_dir.as_deref().map(tls::conf_lines).unwrap_or_default();
+        let preload = if self.has_vectorchord { "shared_preload_libraries = 'vchord'\n" } else { "" };
         let fsync = if *fsync { "on" } else { "off" };
         let log_dir = quote_conf_value(&log_dir.to_string_lossy());
         let socket_dir = quote_conf_value(&socket_dir.map(directory_list).unwrap_or_default());
@@ -77,11 +110,14 @@ impl ServerSettings {
              port = {port}\n\
              unix_socket_directories = {socket_dir}\n\
              max_connections = 100\n\
+             {reserved}\
+             {WORKER_NAME_SETTING} = {worker_name}\n\
              password_encryption = scram-sha-256\n\
              tcp_keepalives_idle = 30\n\
              tcp_keepalives_interval = 10\n\
              tcp_keepalives_count = 3\n\
              shared_buffers = {shared_buffers_mb}MB\n\
+             effective_cache_size = {effective_cache_size_mb}MB\n\
              maintenance_work_mem = {maintenance_work_mem_mb}MB\n\
              max_parallel_maintenance_workers = {parallel_workers}\n\
              random_page_cost = 1.1\n\
@@ -96,7 +132,7 @@ impl ServerSettings {
              max_logical_replication_workers = 12\n\
              max_sync_workers_per_subscription = 3\n\
              wal_retrieve_retry_interval = 1s\n\
-             max_slot_wal_keep_size = 4GB\n\
+             max_slot_wal_keep_size = {slot_wal_gb}GB\n\
              hot_standby = on\n\
              autovacuum = on\n\
              autovacuum_naptime = 30s\n\
@@ -111,8 +147,11 @@ impl ServerSettings {
              log_rotation_size = 0\n\
              log_truncate_on_rotation = on\n\
              log_checkpoints = off\n\
+             log_parameter_max_length = 0\n\
              log_line_prefix = '%m [%p] %q%a '\n\
              {tls}\
+             {archive}\
+             {preload}\
              include_if_exists 'atoll.replica.conf'\n"
         )
     }
@@ -158,6 +197,10 @@ impl ServerSettings {
             IpAddr::V4(_) | IpAddr::V6(_) => self.host,
         }
     }
+}
+
+fn archive_conf_lines(file: &Path) -> String {
+    format!("archive_mode = on\ninclude_if_exists {}\n", quote_conf_value(&file.to_string_lossy()))
 }
 
 /// Formats one directory as a value of `unix_socket_directories`. Double quotes are added only if
@@ -226,6 +269,24 @@ mod tests {
         let text = settings("127.0.0.1", 32).atoll_conf(Path::new("/x/it's.logs"), None);
         for line in ["port = 7900\n", "shared_buffers = 32MB\n", "fsync = on\n", "log_directory = '/x/it''s.logs'\n"] {
             assert!(text.contains(line), "{line}");
+        }
+        assert!(text.contains("\neffective_cache_size = 8192MB\n"), "{text}");
+    }
+
+    #[test]
+    fn archiving_is_enabled_only_with_an_archive_file() {
+        assert!(!settings("127.0.0.1", 32).atoll_conf(Path::new("/x"), None).contains("archive"));
+        let archiving = ServerSettings { archive_file: Some("/x/a.conf".into()), ..settings("127.0.0.1", 32) };
+        let text = archiving.atoll_conf(Path::new("/x"), None);
+        assert!(text.contains("\narchive_mode = on\ninclude_if_exists '/x/a.conf'\n"), "{text}");
+        assert!(text.contains("\nmax_slot_wal_keep_size = 16GB\n"), "{text}");
+    }
+
+    #[test]
+    fn connections_are_reserved_only_if_the_version_has_the_setting() {
+        for (major, is_reserved) in [(15, false), (16, true)] {
+            let text = ServerSettings { major, ..settings("127.0.0.1", 32) }.atoll_conf(Path::new("/x"), None);
+            assert_eq!(text.contains("\nreserved_connections = 20\n"), is_reserved);
         }
     }
 

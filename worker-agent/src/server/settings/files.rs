@@ -102,7 +102,7 @@ fn remove_overrides(
 
 /// Reads a file without following a symbolic link, because the agent may run as root. A missing
 /// file is empty.
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     match rustix::fs::open(path, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
         Ok(file) => File::from(file).read_to_end(&mut text).map(|_| text),
@@ -136,7 +136,7 @@ fn without_overrides(text: &[u8], required: &[RequiredSetting], reload: ReloadMo
 }
 
 /// Returns the lowercase name that a line assigns. It is empty for a comment or a blank line.
-fn setting_name(line: &[u8]) -> String {
+pub(crate) fn setting_name(line: &[u8]) -> String {
     let name = line.trim_ascii_start().iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"_.".contains(byte));
     name.map(|byte| char::from(byte.to_ascii_lowercase())).collect()
 }

@@ -6,7 +6,7 @@
 
 use crate::support::{GROUP, RunningAgent, WorkerFixture, collection, desired_state, move_spec};
 use atoll_agent::postgres::session::PgSession;
-use atoll_agent::schema::sql::expired_rows::delete_expired;
+use atoll_agent::schema::sql::expired_rows::{ExpiryCursors, delete_expired};
 use atoll_agent::schema::sql::move_records::drop_finished_tables;
 use atoll_proto::internal::moves::{MoveOperation, MoveSource, MoveSpec, MoveTarget, MoveTransport};
 use atoll_proto::types::ring::ShardRing;
@@ -51,7 +51,11 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     job.sql("update s0001_g1.memories set version = 2 where key in ('1', '999')").await;
     job.sql("delete from s0001_g1.memories where key in ('10', '998')").await;
     job.sql("update atoll.deleted_rows set deleted_at = now() - interval '1 hour'").await;
-    assert_eq!(delete_expired(&job.owner, &[]).await.unwrap(), 0, "the job needs the tombstones");
+    job.sql("update s0001_g1.memories set expires_at = now() - interval '1 s' where key = '11'").await;
+    let schemas = ["s0001_g1".to_owned()];
+    delete_expired(&job.owner, &schemas, &["memories"], &mut ExpiryCursors::default()).await.unwrap();
+    let tombstones = "select count(*) from atoll.deleted_rows where key in ('10', '11', '998')";
+    assert_eq!(job.count(tombstones).await, 6, "the job needs all tombstones, even without an in-memory index");
     job.agent.stop();
     let job = Job::start_agent(&fixture, job.spec).await;
     job.run(11, MoveOperation::WaitForCopy, None).await;
@@ -90,7 +94,7 @@ async fn split_resumes_its_copy_and_follows_every_change() {
         job.agent.run_command(&spec, 16, operation, WAIT_TIMEOUT).await;
     }
     assert_eq!(job.count(LEFTOVERS).await, 0);
-    delete_expired(&job.owner, &[]).await.unwrap();
+    delete_expired(&job.owner, &[], &[], &mut ExpiryCursors::default()).await.unwrap();
     let expired = "select count(*) from atoll.deleted_rows where deleted_at < now() - interval '30 minutes'";
     assert_eq!(job.count(expired).await, 0);
     job.agent.stop();

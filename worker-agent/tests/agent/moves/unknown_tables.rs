@@ -52,7 +52,7 @@ async fn shard_with_unmanaged_objects_does_not_move() {
     owner.run("create an unmanaged table", &format!("create table {table} (key text)")).await.unwrap();
 
     let (code, body) = agent.send_command(&spec, 3, MoveOperation::CreatePublication).await;
-    assert!(code == 503 && body.to_string().contains(&format!("table {table}.")), "{code}: {body}");
+    assert!(code == 422 && body.to_string().contains(&format!("table {table}.")), "{code}: {body}");
     // The unmanaged table has no `namespace` column, so counting its rows fails. That must not mark
     // the collections' statistics as failing.
     let (mut counter, schemas) = (RowCounter::default(), [spec.sources[0].schema()]);
@@ -62,7 +62,7 @@ async fn shard_with_unmanaged_objects_does_not_move() {
     for (create, description, remove) in UNMANAGED_OBJECTS {
         owner.run("create an unmanaged object", create).await.unwrap();
         let (code, body) = agent.send_command(&spec, 3, MoveOperation::CreatePublication).await;
-        assert!(code == 503 && body.to_string().contains(description), "{create}: {code}: {body}");
+        assert!(code == 422 && body.to_string().contains(description), "{create}: {code}: {body}");
         owner.run("drop the unmanaged object", remove).await.unwrap();
     }
     owner

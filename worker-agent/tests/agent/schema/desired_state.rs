@@ -5,7 +5,7 @@
 use crate::support::coordinator::FakeCoordinator;
 use crate::support::{SECRET, WorkerFixture, collection, desired_state, request};
 use atoll_agent::schema::expiry::served_schemas;
-use atoll_agent::schema::sql::expired_rows::delete_expired;
+use atoll_agent::schema::sql::expired_rows::{ExpiryCursors, delete_expired};
 use atoll_proto::internal::agent::{STATUS_PATH, TableStats};
 use atoll_proto::{CatalogVersion, Distribution, Durability, IndexKind, IndexProfile, IndexSettings};
 
@@ -106,7 +106,7 @@ async fn server_converges_to_the_desired_state() {
         values ('old', '', now() - interval '25 hours')";
     client.execute(insert_old_key, &[]).await.unwrap();
     let owner = fixture.owner_options().connect(std::time::Duration::from_secs(30)).await.unwrap();
-    assert_eq!(delete_expired(&owner, &served_schemas(&second)).await.unwrap(), 11);
+    assert_eq!(delete_expired(&owner, &served_schemas(&second), &[], &mut ExpiryCursors::default()).await.unwrap(), 11);
     drop(owner);
 
     // The applied version and the rows survive a restart of the agent and its server.

@@ -32,7 +32,10 @@ async fn drop_terminates_readers_and_blocked_drop_delays_nothing_else() {
     locker.run("lock", "begin; lock table s0000_g1.notes in access exclusive mode").await.unwrap();
     let stuck = desired_state(4, vec![late.clone()], vec![notes.clone()]);
     fixture.coordinator.set_desired(stuck.clone());
-    assert_eq!(agent.put_desired(&stuck).await.0, 500);
+    let (code, ack) = agent.put_desired(&stuck).await;
+    assert!(code == 200 && ack["blocked"][0]["name"] == "notes" && ack["blocked"][1].is_null(), "{ack}");
+    assert!(ack["blocked"][0]["reason"].as_str().unwrap().contains("locked by process"), "{ack}");
+    assert_eq!(agent.status().await.unwrap().applied_version, Some(CatalogVersion(3)));
     let exists = "select to_regclass($1) is not null";
     for (table, should_exist) in
         [("s0000_g1.late", true), ("s0002_g1.late", true), ("s0001_g1.notes", false), ("s0000_g1.notes", true)]
@@ -56,12 +59,12 @@ async fn drop_terminates_readers_and_blocked_drop_delays_nothing_else() {
     locker.run("remove the table's comment", "comment on table s0001_g1.late is null").await.unwrap();
     let with_uncommented = desired_state(6, vec![collection(9, "other")], vec![collection(8, "late")]);
     fixture.coordinator.set_desired(with_uncommented.clone());
-    let (code, problem) = agent.put_desired(&with_uncommented).await;
-    assert_eq!(code, 409);
-    assert!(problem["detail"].as_str().unwrap().contains("'atoll collection 8'"), "{problem}");
+    let (code, ack) = agent.put_desired(&with_uncommented).await;
+    assert_eq!(code, 200);
+    assert!(ack["blocked"][0]["reason"].as_str().unwrap().contains("'atoll collection 8'"), "{ack}");
     locker.run("read both tables", "select from s0001_g1.late, s0001_g1.other").await.unwrap();
     agent.stop();
-    assert_eq!(fixture.log().matches("desired state not applied\"").count(), 2, "{}", fixture.log());
+    assert_eq!(fixture.log().matches("'atoll collection 8'").count(), 1, "{}", fixture.log());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -87,6 +87,10 @@ async fn coordinator_role_can_only_read_and_write_rows() {
     let count_public_grants = "select count(*) from pg_class c, aclexplode(c.relacl) a
                    where c.oid = 's0001_g1.memories'::regclass and a.grantee = 0";
     assert_eq!(client.query_one(count_public_grants, &[]).await.unwrap().get::<_, i64>(0), 0);
+    // The role's slow statements are logged, without their parameters.
+    for (name, value) in [("log_min_duration_statement", "1s"), ("log_parameter_max_length", "0")] {
+        assert_eq!(client.query_one("select current_setting($1)", &[&name]).await.unwrap().get::<_, &str>(0), value);
+    }
     // The role cannot connect to the server's other databases.
     for database in ["postgres", "template1"] {
         let mut config = tokio_postgres::Config::new();

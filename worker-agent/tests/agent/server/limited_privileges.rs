@@ -23,7 +23,9 @@ async fn server_without_replication_privilege_is_ready_but_cannot_move_shards() 
         logical_wal: true,
         has_move_role: true,
         can_create_slots: true,
+        names_standbys: true,
         can_create_subscriptions: true,
+        can_monitor_standbys: true,
         slots_unbounded: false,
     };
     assert_eq!(managed.move_capabilities, Some(full_capabilities));
@@ -51,6 +53,7 @@ async fn server_without_replication_privilege_is_ready_but_cannot_move_shards() 
         has_move_role: false,
         can_create_slots: false,
         can_create_subscriptions: false,
+        can_monitor_standbys: false,
         ..full_capabilities
     };
     assert_eq!(status.move_capabilities, Some(limited_capabilities), "{}", fixture.log());

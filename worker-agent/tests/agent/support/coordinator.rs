@@ -66,5 +66,5 @@ async fn register(
     let mut state = coordinator.state.lock().unwrap();
     state.registrations.push(request);
     let (cluster_id, worker, desired) = (state.cluster_id.clone(), state.worker, state.desired.clone());
-    Json(RegistrationResponse { cluster_id, worker, group: GROUP, desired })
+    Json(RegistrationResponse { cluster_id, worker, group: GROUP, desired, stanza: None })
 }

@@ -370,5 +370,7 @@ pub(crate) fn desired_state(
         collections,
         dropping,
         moves: Vec::new(),
+        sql_logins: Default::default(),
+        catalog: None,
     }
 }

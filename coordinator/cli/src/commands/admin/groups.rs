@@ -133,13 +133,15 @@ impl DrainArgs {
         let Self { group, no_apply, max_parallel_moves } = self;
         let response = client.post(&format!("/v1/admin/groups/{group}/drain"), &json!({})).await?;
         if no_apply {
+            let pinned = if output.json { None } else { rebalance::describe_pinned_shards(&group, client).await };
             return output.print_response(&response, |info: GroupInfo| {
                 let next = match info.shards {
                     0 => format!("the group is empty: run `atoll group remove {group}` to remove it from the cluster"),
                     _ => "run `atoll rebalance plan` to preview the moves, and `atoll rebalance apply` to start them"
                         .to_owned(),
                 };
-                format!("{}\n\n{next}", groups_table(&[info]))
+                let warning = pinned.as_ref().map(|reason| format!("the group cannot be drained yet: {reason}\n\n"));
+                format!("{}\n\n{}{next}", groups_table(&[info]), warning.unwrap_or_default())
             });
         }
         let interrupt_message = format!(
@@ -163,6 +165,9 @@ impl DrainArgs {
             // The error that stopped the moves, if any, is more useful than the shard count.
             drain_result?;
             let remaining = pluralize(info.shards, "shard");
+            if let Some(reason) = rebalance::describe_pinned_shards(&group, client).await {
+                return Err(CommandError::Failed(format!("group {group} still owns {remaining}: {reason}")));
+            }
             return Err(CommandError::Failed(format!(
                 "group {group} still owns {remaining}; run `atoll rebalance plan` to see why, and `atoll \
                  rebalance apply` to continue"

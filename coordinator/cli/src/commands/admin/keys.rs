@@ -9,11 +9,12 @@ use crate::output::{CliOutput, format_table, or_dash, print_stderr};
 use atoll_client::{Client, Response};
 use atoll_proto::api::api_key::{
     CreateKeyRequest, CreateKeyResponse, KeyAccess, KeyId, KeyInfo, KeyList, MAX_KEY_LIFETIME_SECONDS,
-    RECOVER_KEY_PATH, RecoverKeyRequest,
+    RECOVER_KEY_PATH, RateLimit, RecoverKeyRequest,
 };
 use atoll_proto::api::key_scope::{KeyNamespaces, NamespacePattern};
 use atoll_proto::api::problem::ProblemCode;
 use std::io::Write;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 const ACCESS_LEVELS: &[&str] = &["read", "write", "admin"];
@@ -27,6 +28,7 @@ Examples:
   atoll key create search-service --access read                  Create a read-only key
   atoll key create importer --access write --expires-in 30d      Create a key that expires
   atoll key create team-a --access write --namespace 'team-a:*'  Limit a key to a namespace prefix
+  atoll key create trial --access read --rate-limit 50           Allow 50 requests per second
   atoll key list
   atoll key remove 3f0a91c2d47b
 
@@ -65,6 +67,14 @@ pub(crate) enum KeyCommand {
         /// expires.
         #[arg(long, value_name = "DURATION", value_parser = parse_lifetime_seconds)]
         expires_in: Option<u64>,
+        /// Maximum requests per second, on each coordinator. Defaults to the coordinators'
+        /// `limits.key_requests_per_second`. Not allowed with --access admin.
+        #[arg(long, value_name = "REQUESTS", value_parser = parse_request_count)]
+        rate_limit: Option<NonZeroU32>,
+        /// Number of requests that the key may send at once after a pause. Defaults to the rate
+        /// limit.
+        #[arg(long, value_name = "REQUESTS", requires = "rate_limit", value_parser = parse_request_count)]
+        burst: Option<NonZeroU32>,
         /// Write the key to a new file that only you can read, instead of printing it.
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
@@ -124,10 +134,11 @@ impl KeyCommand {
         output: &CliOutput,
     ) -> Result<(), CommandError> {
         match self {
-            Self::Create { name, access, namespaces, expires_in, out } => {
+            Self::Create { name, access, namespaces, expires_in, rate_limit, burst, out } => {
                 let namespaces = KeyNamespaces::try_from(namespaces)
                     .map_err(|error| CommandError::Usage(format!("--namespace: {error}")))?;
-                let body = CreateKeyRequest { name, access, namespaces, expires_in_seconds: expires_in };
+                let rate_limit = rate_limit.map(|requests_per_second| RateLimit { requests_per_second, burst });
+                let body = CreateKeyRequest { name, access, namespaces, expires_in_seconds: expires_in, rate_limit };
                 create_and_output_key(async { Ok(client.post("/v1/admin/keys", &body).await?) }, out, output).await
             }
             Self::Recover { name, secret_file, internal_url, cert_file, cert_key_file, out } => {
@@ -225,8 +236,12 @@ fn parse_key_id(text: &str) -> Result<KeyId, String> {
         .ok_or_else(|| "expected a key ID: the 12 hexadecimal digits between the underscores of a key".to_owned())
 }
 
+fn parse_request_count(text: &str) -> Result<NonZeroU32, &'static str> {
+    text.parse().ok().ok_or("expected a whole number from 1 to 4294967295")
+}
+
 /// Parses a key's lifetime, such as `30d` or `1h 30m`, into whole seconds.
-fn parse_lifetime_seconds(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_lifetime_seconds(text: &str) -> Result<u64, &'static str> {
     let lifetime = humantime::parse_duration(text).ok().filter(|lifetime| lifetime.subsec_nanos() == 0);
     let seconds =
         lifetime.map(|lifetime| lifetime.as_secs()).filter(|seconds| (1..=MAX_KEY_LIFETIME_SECONDS).contains(seconds));
@@ -248,9 +263,10 @@ fn keys_table(keys: &[KeyInfo]) -> String {
         let expires = or_dash(key.expires_at.as_deref());
         let namespaces = key.namespaces.to_string();
         let expires = if key.expired { format!("{expires} (expired)") } else { expires };
-        [key.id.to_string(), key.name.clone(), key.access.to_string(), namespaces, key.created_at.clone(), expires]
+        let (id, access, rate_limit) = (key.id.to_string(), key.access.to_string(), or_dash(key.rate_limit));
+        [id, key.name.clone(), access, namespaces, rate_limit, key.created_at.clone(), expires]
     });
-    format_table(&["KEY", "NAME", "ACCESS", "NAMESPACES", "CREATED", "EXPIRES"], rows)
+    format_table(&["KEY", "NAME", "ACCESS", "NAMESPACES", "RATE LIMIT", "CREATED", "EXPIRES"], rows)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Subcommands that administer the cluster.
 
+pub(crate) mod archive;
 pub(crate) mod doctor;
 mod failover;
 pub(crate) mod groups;

@@ -4,7 +4,7 @@ use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_table};
 use atoll_client::{Client, path};
 use atoll_proto::CollectionName;
-use atoll_proto::api::alias::{AliasInfo, AliasList, PutAliasRequest};
+use atoll_proto::api::collection::{AliasInfo, AliasList, PutAliasRequest};
 
 /// Subcommands of `atoll alias`.
 #[derive(Debug, clap::Subcommand)]

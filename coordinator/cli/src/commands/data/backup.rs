@@ -1,6 +1,7 @@
 //! `atoll backup`: streams a backup of all collections to a file or to standard output.
 
 use super::export::{download, output_file, remove_partial};
+use crate::commands::admin::archive::ArchiveCommand;
 use crate::commands::signals::wait_for_shutdown;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, print_stderr};
@@ -9,7 +10,9 @@ use atoll_proto::api::backup::{BackupControlLine, BackupTrailer};
 use std::path::PathBuf;
 
 const AFTER_HELP: &str = "\
-The backup contains each collection's settings and its entries, with their versions and timestamps.
+The subcommands manage point-in-time recovery. Without one, the command writes a logical backup.
+
+That backup contains each collection's settings and its entries, with their versions and timestamps.
 API keys, the rebalancing policy and the cluster topology are not included.
 
 Writes can continue while it runs, and every write acknowledged before it started is included. Each
@@ -18,7 +21,8 @@ other, but are not atomic across servers.
 
 Examples:
   atoll backup --output monday.jsonl.gz
-  atoll restore monday.jsonl.gz";
+  atoll restore monday.jsonl.gz
+  atoll backup point before-upgrade";
 
 /// Arguments of `atoll backup`.
 #[derive(Debug, clap::Args)]
@@ -28,10 +32,18 @@ pub(crate) struct BackupArgs {
     /// (default: standard output).
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
+    #[command(subcommand)]
+    command: Option<ArchiveCommand>,
 }
 
-/// Downloads the backup and verifies that it ends with its trailer, the line with the entry count.
-pub(crate) async fn run(args: BackupArgs, client: &Client, _output: &CliOutput) -> Result<(), CommandError> {
+/// Runs the subcommand. Without one, downloads the backup and verifies that it ends with its trailer,
+/// the line with the entry count.
+pub(crate) async fn run(args: BackupArgs, client: &Client, cli_output: &CliOutput) -> Result<(), CommandError> {
+    match (args.command, &args.output) {
+        (Some(_), Some(_)) => return Err(CommandError::Usage("--output cannot be used with a subcommand".to_owned())),
+        (Some(command), None) => return command.run(client, cli_output).await,
+        (None, _) => {}
+    }
     let output = output_file(args.output);
     let result = tokio::select! {
         result = download(client, "/v1/admin/backup", output.as_deref(), parse_trailer) => result,
@@ -78,7 +90,7 @@ mod tests {
         let complete = format!("{entry}{{\"end\":{{\"entries\":1}}}}\n");
         for (body, is_complete) in [("", false), ("<html></html>", false), (entry, false), (complete.as_str(), true)] {
             let fake = FakeCoordinator::with_response(200, body).await;
-            let args = BackupArgs { output: Some(target.clone()) };
+            let args = BackupArgs { output: Some(target.clone()), command: None };
             let result = run(args, &fake.client(), &CliOutput::detect(false)).await;
             assert_eq!(result.is_ok(), is_complete, "{body}");
             let expected = if is_complete { body } else { "yesterday's" };

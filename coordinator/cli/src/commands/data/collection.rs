@@ -20,7 +20,7 @@ pub(crate) const VECTOR_TYPES: &[&str] = &["float32", "float16"];
 const DISTRIBUTIONS: &[&str] = &["hash", "reference"];
 const DURABILITIES: &[&str] = &["quorum", "local", "ephemeral"];
 const INDEX_PROFILES: &[&str] = &["accuracy", "balanced", "speed"];
-pub(crate) const INDEX_KINDS: &[&str] = &["quantized", "hnsw", "none"];
+pub(crate) const INDEX_KINDS: &[&str] = &["quantized", "hnsw", "vchordrq", "none"];
 
 /// The enum-valued options of `atoll collection create` and the values that each accepts.
 #[cfg(test)]
@@ -56,9 +56,9 @@ pub(crate) enum CollectionCommand {
         /// Name of the collection.
         name: CollectionName,
     },
-    /// Rebuild a collection's HNSW indexes online.
+    /// Rebuild a collection's vector indexes online.
     ///
-    /// Fails unless the collection's index kind is hnsw. The other kinds need no reindexing.
+    /// Fails unless the collection's index kind is hnsw or vchordrq. The others need no reindexing.
     Reindex {
         /// Name of the collection.
         name: CollectionName,
@@ -117,6 +117,8 @@ pub(crate) struct CreateArgs {
     ///
     /// hnsw: one pgvector HNSW index per shard, built once the shard has 1,000 entries.
     ///
+    /// vchordrq: like hnsw, but with VectorChord's index. The workers need that extension.
+    ///
     /// none: no index, so every search is an exact scan.
     #[arg(long, value_parser = one_of::<IndexKind>(INDEX_KINDS))]
     index_kind: Option<IndexKind>,
@@ -124,8 +126,8 @@ pub(crate) struct CreateArgs {
     /// change rebuilds the indexes online.
     #[arg(long, value_parser = one_of::<IndexProfile>(INDEX_PROFILES))]
     index_profile: Option<IndexProfile>,
-    /// Rebuild HNSW indexes on this cron schedule, in UTC, such as "0 3 * * 0". Pass "" to remove
-    /// the schedule.
+    /// Rebuild hnsw or vchordrq indexes on this cron schedule, in UTC, such as "0 3 * * 0". Pass ""
+    /// to remove the schedule.
     #[arg(long, value_name = "CRON")]
     reindex_schedule: Option<String>,
     /// Index the entries' values for keyword and hybrid search. LANGUAGE is a PostgreSQL text
@@ -281,7 +283,7 @@ fn format_collections(collections: &[CollectionInfo]) -> String {
 fn index_label(settings: &CollectionSettings) -> String {
     match settings.index_kind() {
         IndexKind::Hnsw => format!("hnsw/{}", wire_name(&settings.index.profile)),
-        kind @ (IndexKind::Quantized | IndexKind::None) => wire_name(&kind),
+        kind @ (IndexKind::Quantized | IndexKind::Vchordrq | IndexKind::None) => wire_name(&kind),
     }
 }
 

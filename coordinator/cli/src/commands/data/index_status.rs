@@ -132,7 +132,7 @@ fn describe_build(build: &HnswBuild) -> Option<String> {
             format!("{phase} (pid {}, {age}, application {:?})", blocker.pid, blocker.application)
         }
     };
-    Some(format!("HNSW build of {table}: {state}"))
+    Some(format!("index build of {table}: {state}"))
 }
 
 #[cfg(test)]
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(lines[1], "c: building (40 %)");
         assert_eq!(
             lines[2],
-            "HNSW build of c shard 3: waiting for old snapshots (pid 7, 45 s old, application \"pg_dump\")"
+            "index build of c shard 3: waiting for old snapshots (pid 7, 45 s old, application \"pg_dump\")"
         );
     }
 }

@@ -374,6 +374,7 @@ pub(crate) fn format_summary(response: &SearchResponse) -> String {
         ("quantized", strategies.quantized),
         ("exact", strategies.exact),
         ("hnsw", strategies.hnsw),
+        ("vchordrq", strategies.vchordrq),
         ("text_index", strategies.text_index),
         ("exact_fallback", strategies.exact_fallback),
     ] {

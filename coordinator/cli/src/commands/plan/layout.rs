@@ -131,7 +131,8 @@ fn data_footprint(input: &PlanInput, table_bytes: f64, shard_rows: u64) -> Footp
     let (quantized, hnsw) = match input.index_kind {
         IndexKind::Quantized => (input.shape.quantized_bytes(), 0.0),
         IndexKind::Hnsw => (0.0, input.shape.hnsw_bytes(shard_rows)),
-        IndexKind::None => (0.0, 0.0),
+        // The command does not accept `vchordrq`.
+        IndexKind::None | IndexKind::Vchordrq => (0.0, 0.0),
     };
     let text = if input.text_index { input.shape.text_index_bytes(shard_rows) } else { 0.0 };
     let total = |entry_bytes: f64| (entry_bytes * input.entries as f64) as u64;

@@ -3,7 +3,7 @@
 mod layout;
 mod sizes;
 
-use crate::commands::data::collection::{INDEX_KINDS, VECTOR_TYPES};
+use crate::commands::data::collection::VECTOR_TYPES;
 use crate::commands::one_of;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_bytes, format_table, pluralize};
@@ -36,7 +36,7 @@ pub(crate) struct PlanArgs {
     #[arg(long, default_value = "float32", value_parser = one_of::<VectorType>(VECTOR_TYPES))]
     vector_type: VectorType,
     /// Type of vector index.
-    #[arg(long, default_value = "quantized", value_parser = one_of::<IndexKind>(INDEX_KINDS))]
+    #[arg(long, default_value = "quantized", value_parser = one_of::<IndexKind>(&["quantized", "hnsw", "none"]))]
     index_kind: IndexKind,
     /// Include a text index for keyword search.
     #[arg(long)]

@@ -17,6 +17,10 @@ impl Catalog {
         if group.state == state {
             return CommandOutcome::Unchanged;
         }
+        // A restored group owns no shards yet, so it could otherwise be drained and removed.
+        if let Some(rejection) = self.check_not_restoring() {
+            return CommandOutcome::Rejected(rejection);
+        }
         // Keep at least one group active, so that shards always have somewhere to go.
         if state == GroupState::Draining && self.active_groups().all(|(other, _)| other == id) {
             return CommandOutcome::Rejected(CommandRejection::LastActiveGroup { group: group.name.to_string() });

@@ -5,7 +5,7 @@
 //! new one with the cluster secret.
 
 use crate::catalog::{Catalog, CommandOutcome, CommandRejection};
-use atoll_proto::api::api_key::{KeyAccess, KeyId, MAX_API_KEYS};
+use atoll_proto::api::api_key::{KeyAccess, KeyId, MAX_API_KEYS, RateLimit};
 use atoll_proto::api::key_scope::KeyNamespaces;
 use serde::{Deserialize, Serialize};
 use std::fmt::Write;
@@ -26,6 +26,9 @@ pub struct ApiKey {
     pub created_s: i64,
     /// The expiry time, in Unix seconds. `None` if the key never expires.
     pub expires_s: Option<i64>,
+    /// `None` if the coordinators' default applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate_limit: Option<RateLimit>,
 }
 
 impl ApiKey {

@@ -6,7 +6,7 @@ use crate::catalog::CatalogCommand;
 
 fn key(access: KeyAccess, expires_s: Option<i64>) -> ApiKey {
     let (namespaces, digest) = (KeyNamespaces::default(), KeyDigest([0xa5; 32]));
-    ApiKey { name: "alice".to_owned(), access, namespaces, digest, created_s: 100, expires_s }
+    ApiKey { name: "alice".to_owned(), access, namespaces, digest, created_s: 100, expires_s, rate_limit: None }
 }
 
 fn scoped_key(access: KeyAccess) -> ApiKey {

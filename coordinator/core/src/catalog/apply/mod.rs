@@ -2,6 +2,7 @@
 //! checks for rejections first and then makes the change.
 
 mod aliases;
+mod coordinators;
 mod groups;
 pub(crate) mod keys;
 mod moves;
@@ -13,7 +14,7 @@ pub(crate) mod schedule;
 
 use super::{
     Catalog, CatalogCommand, ClusterParameters, Collection, CommandOutcome, CommandRejection, Coordinator, Group,
-    Placement, Worker,
+    Placement, RestoredGroup, Worker,
 };
 use crate::failover::ReplicationChange;
 use crate::rebalance::initial_placement;
@@ -69,8 +70,12 @@ impl Catalog {
                 };
                 self.init_cluster(version, cluster, coordinator, Coordinator { http, internal })
             }
+            CatalogCommand::RestoreCluster { settings, plan } => self.restore_cluster(index, settings, *plan),
             CatalogCommand::AddCoordinator { http, internal } => {
                 self.add_coordinator(version, Coordinator { http, internal })
+            }
+            CatalogCommand::SetCoordinatorAddresses { id, http, internal } => {
+                self.set_coordinator_addresses(id, Coordinator { http, internal })
             }
             CatalogCommand::RemoveCoordinator { id } => self.remove_coordinator(id),
             CatalogCommand::RegisterWorker(worker) => self.register_worker(version, worker),
@@ -125,11 +130,13 @@ impl Catalog {
             CatalogCommand::CreateKey { caller, id, key } => self.create_key(caller, id, key),
             CatalogCommand::RemoveKey { caller, id, open } => self.remove_key(caller, id, open),
             CatalogCommand::RecoverKey { id, key } => self.recover_key(id, key),
+            CatalogCommand::PutSqlLogin { name, login } => self.put_sql_login(name, login),
+            CatalogCommand::RemoveSqlLogin { name } => self.remove_sql_login(&name),
             CatalogCommand::SkipVersions { past } => self.skip_versions(version, past),
             CatalogCommand::CatchUp => CommandOutcome::Unchanged,
         };
         if outcome.is_change(version) && !keeps_version {
-            // Recompute the version, because `SkipVersions` may have just changed the offset.
+            // Recompute the version, because the command may have just changed the offset.
             self.version = CatalogVersion(self.version_at(index));
         }
         outcome
@@ -160,26 +167,6 @@ impl Catalog {
         self.put_collection(version, name, CollectionSettings::memory_entries())
     }
 
-    fn add_coordinator(&mut self, version: u64, coordinator: Coordinator) -> CommandOutcome {
-        if self.cluster.is_none() {
-            return CommandOutcome::Rejected(CommandRejection::NotInitialized);
-        }
-        let existing = self.coordinators.iter().find(|(_, existing)| existing.internal == coordinator.internal);
-        let id = match existing {
-            Some((id, _)) => *id,
-            None => CoordinatorId(version),
-        };
-        self.coordinators.insert(id, coordinator);
-        CommandOutcome::CoordinatorAdded { id }
-    }
-
-    fn remove_coordinator(&mut self, id: CoordinatorId) -> CommandOutcome {
-        match self.coordinators.remove(&id) {
-            Some(_) => CommandOutcome::Done,
-            None => CommandOutcome::Unchanged,
-        }
-    }
-
     fn register_worker(&mut self, version: u64, registration: WorkerRegistration) -> CommandOutcome {
         match self.check_registration(&registration) {
             RegistrationEffect::Rejected(rejection) => CommandOutcome::Rejected(rejection),
@@ -207,6 +194,7 @@ impl Catalog {
             let name = requested_group_name(registration);
             let group = self.groups.values().find(|group| group.name == name);
             let rejection = group.and_then(|group| self.check_group_capacity(group));
+            let rejection = rejection.or_else(|| self.check_restored_worker(&name, registration));
             return rejection.map_or(RegistrationEffect::Admit, RegistrationEffect::Rejected);
         };
         if let Some(rejection) = self.check_worker_update(worker, registration) {
@@ -270,7 +258,10 @@ impl Catalog {
             None => self.create_group(version, group_name, id, &registration),
         };
         self.workers.insert(id, new_worker(registration, group));
-        self.place_initial_shards();
+        match self.is_restoring() {
+            true => self.place_restored_shards(version),
+            false => self.place_initial_shards(),
+        }
         CommandOutcome::WorkerRegistered { worker: id, group }
     }
 
@@ -281,7 +272,7 @@ impl Catalog {
         id: WorkerId,
         first_member: &WorkerRegistration,
     ) -> GroupId {
-        let group = GroupId(version);
+        let group = self.awaited_group(&name).map_or(GroupId(version), RestoredGroup::id);
         let replication = self.initial_replication_state(version, id, first_member);
         self.groups.insert(
             group,
@@ -420,13 +411,15 @@ fn new_worker(registration: WorkerRegistration, group: GroupId) -> Worker {
         mode,
         agent_url,
         postgres,
+        pooler,
         server_info,
         capacity,
+        archives,
         incarnation: _,
         follows_primary: _,
     } = registration;
     let (capacity, replaced_uids) = (capacity.max(1), BTreeSet::new());
-    Worker { uid, name, group, mode, agent_url, postgres, server_info, capacity, replaced_uids }
+    Worker { uid, name, group, mode, agent_url, postgres, pooler, server_info, capacity, archives, replaced_uids }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use crate::catalog::{Catalog, CommandOutcome, CommandRejection, Placement, ReshardedShard};
 use crate::moves::{CleanupItem, MoveJob, MoveSource, MoveTarget, PhaseResult};
 use atoll_proto::api::admin::GroupState;
+use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::{CatalogVersion, CollectionName, Distribution, Durability, Generation, GroupId, MoveId, ShardId};
 
@@ -109,7 +110,7 @@ impl Catalog {
     }
 
     /// Replaces all of a job's sources by all of its targets.
-    fn switch_placements(&mut self, job: &MoveJob) {
+    pub(crate) fn switch_placements(&mut self, job: &MoveJob) {
         for source in &job.sources {
             self.placements.remove(&source.shard);
         }
@@ -176,8 +177,11 @@ impl Catalog {
         self.moves.iter().find(is_active).map(|(id, job)| (*id, job))
     }
 
-    /// Returns a rejection if a move in progress prevents changes to collections.
+    /// Returns a rejection if a restore or a move in progress prevents changes to collections.
     pub(super) fn check_collections_mutable(&self) -> Option<CommandRejection> {
+        if let Some(rejection) = self.check_not_restoring() {
+            return Some(rejection);
+        }
         let (id, job) = self.moves.iter().find(|(_, job)| job.blocks_collection_changes())?;
         Some(CommandRejection::MoveInProgress { id: *id, shard: job.shard() })
     }
@@ -195,6 +199,7 @@ impl Catalog {
         let sharded =
             self.collections.values().filter(|collection| collection.settings.distribution == Distribution::Hash);
         sharded
+            .filter(|collection| collection.state != CollectionState::Dropping)
             .filter(|collection| collection.settings.durability == Durability::Ephemeral)
             .map(|collection| &collection.name)
     }

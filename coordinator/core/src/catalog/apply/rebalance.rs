@@ -244,6 +244,8 @@ fn skip_reason(rejection: &CommandRejection) -> MoveSkipReason {
         | CommandRejection::InvalidSpread { .. }
         | CommandRejection::TooManyShards
         | CommandRejection::NoActiveGroup
+        | CommandRejection::RestoreInProgress
+        | CommandRejection::RestoredWorkerExpected { .. }
         | CommandRejection::NoSuchMove { .. }
         | CommandRejection::TooLateToCancel { .. }
         | CommandRejection::RebalanceInProgress { .. }
@@ -255,6 +257,8 @@ fn skip_reason(rejection: &CommandRejection) -> MoveSkipReason {
         | CommandRejection::LastKey { .. }
         | CommandRejection::NoSuchKey { .. }
         | CommandRejection::KeyTaken { .. }
+        | CommandRejection::SqlLoginTaken { .. }
+        | CommandRejection::TooManySqlLogins
         | CommandRejection::TooManyKeys => MoveSkipReason::ShardRelocated,
     }
 }

@@ -45,8 +45,12 @@ pub enum ReferenceCopyState {
 }
 
 impl Catalog {
-    /// Returns the stale copies of all active reference collections.
+    /// Returns the stale copies of all active reference collections. None can be repaired while a
+    /// restore is pending.
     pub fn stale_copies(&self) -> Vec<(CollectionId, GroupId)> {
+        if self.is_restoring() {
+            return Vec::new();
+        }
         self.secondary_copies().into_iter().filter(|(id, group)| self.is_copy_stale(*id, *group)).collect()
     }
 

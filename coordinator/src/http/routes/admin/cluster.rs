@@ -134,7 +134,8 @@ pub(crate) async fn findings(State(app): State<AppState>) -> ApiResult<Json<Find
     let primaries = app.node.routing_table().primaries();
     let probes = primaries.iter().filter(|route| app.status_cache.is_up(route.worker)).map(async |route| {
         // `probe_connection` returns `Some` only for an unreachable server, so `?` skips the rest.
-        let (error, PostgresAddress { host, port, .. }) = (app.pools.probe_connection(route).await?, &route.postgres);
+        let error = app.pools.probe_connection(route).await?;
+        let PostgresAddress { host, port, .. } = route.connect_address();
         // If the worker went down during the probe, a separate finding reports that.
         app.status_cache
             .is_up(route.worker)

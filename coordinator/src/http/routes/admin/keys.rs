@@ -55,9 +55,8 @@ pub(crate) async fn create(
 /// calling route must already have checked the request's cluster secret.
 pub(crate) async fn recover(node: &CatalogNode, request: RecoverKeyRequest, deadline: Instant) -> ApiResult<Response> {
     let RecoverKeyRequest { name } = request;
-    let all_namespaces = KeyNamespaces::default();
-    let request =
-        CreateKeyRequest { name, access: KeyAccess::Admin, namespaces: all_namespaces, expires_in_seconds: None };
+    let (access, namespaces) = (KeyAccess::Admin, KeyNamespaces::default());
+    let request = CreateKeyRequest { name, access, namespaces, expires_in_seconds: None, rate_limit: None };
     let (new_key, key) = generate_key(request)?;
     let command = CatalogCommand::RecoverKey { id: new_key.id, key: key.clone() };
     if let CommandOutcome::Rejected(rejection) = node.propose(command, deadline).await?.outcome {
@@ -70,10 +69,10 @@ pub(crate) async fn recover(node: &CatalogNode, request: RecoverKeyRequest, dead
 /// only the secret's digest.
 fn generate_key(request: CreateKeyRequest) -> ApiResult<(NewApiKey, ApiKey)> {
     let created_s = Timestamp::now().as_second();
-    let CreateKeyRequest { name, access, namespaces, expires_in_seconds } = validate(request)?;
+    let CreateKeyRequest { name, access, namespaces, expires_in_seconds, rate_limit } = validate(request)?;
     let new_key = NewApiKey::random();
     let expires_s = expires_in_seconds.map(|seconds| created_s.saturating_add_unsigned(seconds));
-    let key = ApiKey { name, access, namespaces, digest: new_key.digest(), created_s, expires_s };
+    let key = ApiKey { name, access, namespaces, digest: new_key.digest(), created_s, expires_s, rate_limit };
     Ok((new_key, key))
 }
 
@@ -139,6 +138,10 @@ fn validate(request: CreateKeyRequest) -> Result<CreateKeyRequest, Box<Problem>>
             "a key with admin access covers all namespaces: omit the namespaces, or create a key with write access";
         return invalid("/namespaces", detail.to_owned());
     }
+    if request.access == KeyAccess::Admin && request.rate_limit.is_some() {
+        let detail = "a key with admin access has no rate limit: omit the limit, or create a key with write access";
+        return invalid("/rate_limit", detail.to_owned());
+    }
     if request.expires_in_seconds.is_some_and(|seconds| !(1..=MAX_KEY_LIFETIME_SECONDS).contains(&seconds)) {
         return invalid(
             "/expires_in_seconds",
@@ -166,5 +169,6 @@ fn key_info(id: KeyId, key: &ApiKey, now_s: i64) -> KeyInfo {
         created_at: format_time(key.created_s),
         expires_at: key.expires_s.map(format_time),
         expired: key.is_expired(now_s),
+        rate_limit: key.rate_limit,
     }
 }

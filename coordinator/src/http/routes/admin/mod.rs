@@ -1,5 +1,6 @@
 //! Handlers of the cluster administration API.
 
+pub(crate) mod archive;
 pub(crate) mod cluster;
 pub(crate) mod failover;
 pub(crate) mod groups;
@@ -11,3 +12,4 @@ pub(crate) mod rebalance;
 pub(crate) mod rebalance_policy;
 pub(crate) mod rebalance_run;
 pub(crate) mod reshard;
+pub(crate) mod sql;

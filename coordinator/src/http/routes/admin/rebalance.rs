@@ -29,10 +29,7 @@ pub(crate) async fn plan(
         let detail = format!("must be {} to {}", allowed.start(), allowed.end());
         return Err(Problem::invalid("/threshold", detail).into());
     };
-    // Planning for a large cluster takes a substantial fraction of a second, which would stall
-    // other requests on the async runtime.
-    let planned = tokio::task::spawn_blocking(move || app.rebalancer.plan(policy, max_shard_bytes)).await;
-    let planned = planned.expect("planning does not panic");
+    let planned = app.rebalancer.plan(policy, max_shard_bytes).await;
     Ok(Json(planned.summary.clone()))
 }
 

@@ -8,7 +8,7 @@ use crate::http::routes::admin::propose::{DEFAULT_PROPOSE_TIMEOUT, commit_comman
 use crate::http::state::AppState;
 use atoll_core::catalog::CatalogCommand;
 use atoll_proto::CollectionName;
-use atoll_proto::api::alias::{AliasInfo, AliasList, PutAliasRequest};
+use atoll_proto::api::collection::{AliasInfo, AliasList, PutAliasRequest};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::extract::State;
 

@@ -1,8 +1,6 @@
 //! Handlers for backup and restore, which stream NDJSON of any size.
 
-use super::import_export::{
-    ExportedEntry, acquire_stream_permit, idle_timeout, start_import, stream_items, to_exported,
-};
+use super::import_export::{ExportedEntry, idle_timeout, start_import, stream_items, to_exported};
 use crate::http::extract::request_options::{caller, default_timeout};
 use crate::http::extract::uri::PathParams;
 use crate::http::ndjson::ndjson_channel;
@@ -32,7 +30,7 @@ use tracing::{Instrument, Span};
         content_type = "application/x-ndjson")))]
 pub(crate) async fn backup(State(app): State<AppState>, extensions: Extensions) -> ApiResult<Response> {
     let caller = caller(&extensions)?.clone();
-    let permit = acquire_stream_permit(&app)?;
+    let permit = app.admission.stream_permit()?;
     // A stale catalog could silently omit a recently created collection.
     app.node.catch_up(Instant::now() + default_timeout(&app)).await?;
     let stream = app.reader.backup(&caller.grant).await?;

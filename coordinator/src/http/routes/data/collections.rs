@@ -7,7 +7,7 @@ use crate::http::extract::request_options::RequestOptions;
 use crate::http::extract::uri::PathParams;
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
-use atoll_core::catalog::{CatalogCommand, Collection, CommandOutcome};
+use atoll_core::catalog::{Catalog, CatalogCommand, Collection, CommandOutcome};
 use atoll_core::diagnostics::index_status::CollectionTotals;
 use atoll_core::routing::grants::AccessScope;
 use atoll_proto::api::collection::{
@@ -69,6 +69,11 @@ pub(crate) async fn put(
         app.embedders.check_name(embedder)?;
     }
     let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
+    if settings.index_kind() == IndexKind::Vchordrq {
+        // A worker with the extension may have just registered through another coordinator.
+        app.node.catch_up(deadline).await?;
+        check_vectorchord(&app.node.routing_table().catalog, &name)?;
+    }
     // Propose even if the local catalog shows no difference, because it may be stale.
     let proposed = app.node.propose(CatalogCommand::PutCollection { name: name.clone(), settings }, deadline).await?;
     let version = app.node.routing_table().catalog.version_at(proposed.index);
@@ -90,7 +95,18 @@ pub(crate) async fn put(
     Ok((status, Json(collection_info(collection, totals, &options))).into_response())
 }
 
-/// Rebuild a collection's HNSW indexes online.
+/// Rejects a change to the index kind `vchordrq` if no group could build the index.
+fn check_vectorchord(catalog: &Catalog, name: &CollectionName) -> ApiResult<()> {
+    let current_kind = catalog.collection(name).map(|(_, collection)| collection.settings.index_kind());
+    if current_kind == Some(IndexKind::Vchordrq) || catalog.groups.keys().any(|id| catalog.has_vectorchord(*id)) {
+        return Ok(());
+    }
+    let detail = "index kind vchordrq needs the extension VectorChord on every worker of a group, and no group has \
+                  it; install it and restart the agents, or use index kind quantized or hnsw";
+    Err(Problem::invalid("/index/kind", detail).into())
+}
+
+/// Rebuild a collection's `hnsw` or `vchordrq` indexes online.
 ///
 /// Responds once the builds are queued.
 #[utoipa::path(post, path = "/v1/collections/{c}/reindex", tag = "collections", params(("c" = CollectionName, Path)),
@@ -105,9 +121,8 @@ pub(crate) async fn reindex(
     let routing = app.node.routing_table();
     let (id, collection) =
         routing.catalog.collection(routing.catalog.resolve_alias(&name)).ok_or_else(|| not_found(&name))?;
-    if collection.settings.index_kind() != IndexKind::Hnsw {
-        let detail =
-            format!("collection {name} has no HNSW index to rebuild; only the index kind hnsw needs reindexing");
+    if !collection.settings.index_kind().is_in_postgres() {
+        let detail = format!("collection {name} has no index to rebuild; only the index kinds hnsw and vchordrq do");
         return Err(Problem::invalid("", detail).into());
     }
     match app.node.propose(CatalogCommand::ReindexCollection { id }, deadline).await?.outcome {
@@ -182,6 +197,12 @@ async fn wait_until_applied(
                  request to keep waiting",
                 groups.join(", ")
             );
+            Err(Problem::new(ProblemCode::ShardUnavailable, detail).into())
+        }
+        // Only admin keys can change collections, so the detail may quote PostgreSQL.
+        ConvergenceStatus::Blocked { group, reason } => {
+            let detail =
+                format!("the change is recorded and will be applied once group {group} is no longer blocked: {reason}");
             Err(Problem::new(ProblemCode::ShardUnavailable, detail).into())
         }
         ConvergenceStatus::NotRecorded => {

@@ -2,14 +2,17 @@
 //! no deadline, but are aborted if the client sends or reads nothing for `limits.idle_ms`.
 
 use crate::auth::ApiCaller;
+use crate::fairness::{self, QuotaPermit};
 use crate::http::extract::request_options::{caller, reject_preconditions, session};
 use crate::http::extract::uri::{PathParams, QueryParams};
+use crate::http::middleware::revocation::{is_still_authorized, wait_until_revoked};
 use crate::http::ndjson::{NdjsonSendError, NdjsonSender, ndjson_channel};
-use crate::http::problem::{ApiError, ApiResult};
+use crate::http::problem::ApiResult;
 use crate::http::state::AppState;
 use crate::read::ReadStream;
 use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
+use crate::traces;
 use crate::write::{ImportFormat, ImportState};
 use atoll_core::consistency::SessionToken;
 use atoll_proto::api::entry::{Entry, ImportProgress, NewEntry};
@@ -20,19 +23,15 @@ use axum::extract::State;
 use axum::http::{Extensions, HeaderMap, Version, header};
 use axum::response::Response;
 use futures::{StreamExt, stream};
-use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::pin::pin;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tracing::{Instrument, Span};
 
 /// Minimum time between two progress lines of an import.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval at which an export checks that its API key is still valid.
-const KEY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Import entries from NDJSON.
 ///
@@ -73,10 +72,10 @@ pub(super) fn start_import(
     reject_preconditions(headers)?;
     let caller = caller(extensions)?.clone();
     CollectionScope::resolve(&app.node.watch_routing(), &collection, &caller.grant)?;
-    let permit = acquire_stream_permit(&app)?;
+    let permit = app.admission.stream_permit()?;
     let (sender, response) = ndjson_channel(idle_timeout(&app));
-    let import = ImportTask { app, collection, session: session(extensions), caller, source, _permit: permit };
-    tokio::spawn(import.run(body, sender).instrument(Span::current()));
+    let import = ImportTask { app, collection, session: session(extensions), caller, source, permit };
+    tokio::spawn(traces::inherit(fairness::inherit(import.run(body, sender))).instrument(Span::current()));
     Ok(response)
 }
 
@@ -87,22 +86,27 @@ struct ImportTask {
     session: SessionToken,
     caller: ApiCaller,
     source: ImportFormat,
-    _permit: OwnedSemaphorePermit,
+    permit: QuotaPermit,
 }
 
 impl ImportTask {
     async fn run(self, body: Body, sender: NdjsonSender) {
-        let Self { app, collection, session, caller, source, _permit } = self;
+        let Self { app, collection, session, caller, source, permit } = self;
         let max_idle = idle_timeout(&app);
         // Set if the coordinator stops reading the body. It replaces the generic I/O error that the
         // writer sees.
         let abort_reason = OnceLock::new();
         // The idle timeout runs only while waiting for input, not while a batch is being committed.
         let body = stream::unfold(body.into_data_stream(), |mut body| async {
-            let reason = match timeout(max_idle, body.next()).await {
-                Ok(_) if !is_still_authorized(&app, &caller) => RequestError::ApiKeyInvalidated,
-                Ok(chunk) => return Some((chunk?.map_err(std::io::Error::other), body)),
-                Err(_) => RequestError::ClientIdle { seconds: max_idle.as_secs() },
+            let next = tokio::select! {
+                biased;
+                next = timeout(max_idle, body.next()) => Some(next),
+                () = wait_until_revoked(&app, &caller) => None,
+            };
+            let reason = match next.filter(|_| is_still_authorized(&app, &caller)) {
+                Some(Ok(chunk)) => return Some((chunk?.map_err(std::io::Error::other), body)),
+                Some(Err(_)) => RequestError::ClientIdle { seconds: max_idle.as_secs() },
+                None => RequestError::ApiKeyInvalidated,
             };
             let error = std::io::Error::other(reason.to_string());
             let _ = abort_reason.set(reason);
@@ -133,20 +137,10 @@ impl ImportTask {
             report.problem = Some(problem);
         }
         app.metrics.entries_written.with_label_values(&["imported"]).inc_by(state.written);
+        // The client may start its next stream as soon as this one has ended.
+        drop(permit);
         sender.finish_with(&report);
     }
-}
-
-/// Checks the caller's key again, so that revocation or expiry also ends long-running streams.
-fn is_still_authorized(app: &AppState, caller: &ApiCaller) -> bool {
-    caller.is_still_authorized(&app.node.routing_table().catalog, app.requires_api_keys, Timestamp::now().as_second())
-}
-
-/// Reserves a slot for an import, export, backup or restore. Fails at once if none is free.
-pub(super) fn acquire_stream_permit(app: &AppState) -> ApiResult<OwnedSemaphorePermit> {
-    let permit = app.stream_permits.clone().try_acquire_owned();
-    let detail = "too many imports and exports are in progress; retry when one has finished";
-    permit.map_err(|_| ApiError::from(Problem::new(ProblemCode::Overloaded, detail)))
 }
 
 pub(crate) fn idle_timeout(app: &AppState) -> Duration {
@@ -194,7 +188,7 @@ pub(crate) async fn export(
         return Err(Problem::new(ProblemCode::NotAcceptable, detail).into());
     }
     let caller = caller(&extensions)?.clone();
-    let permit = acquire_stream_permit(&app)?;
+    let permit = app.admission.stream_permit()?;
     let export = app.reader.export(&collection, query.namespace.as_ref(), session(&extensions), &caller.grant)?;
     let (sender, response) = ndjson_channel(idle_timeout(&app));
     let to_line = |entry| to_exported(entry, |vector| vector);
@@ -207,41 +201,44 @@ pub(crate) async fn export(
 pub(super) async fn stream_items<T, L: Serialize>(
     app: AppState,
     caller: ApiCaller,
-    ReadStream { mut items, producer }: ReadStream<T>,
+    stream: ReadStream<T>,
     to_line: impl Fn(T) -> L,
     sender: NdjsonSender,
-    _permit: OwnedSemaphorePermit,
+    permit: QuotaPermit,
 ) {
-    let mut last_key_check = Instant::now();
-    let failure = loop {
-        if last_key_check.elapsed() >= KEY_CHECK_INTERVAL {
-            last_key_check = Instant::now();
-            if !is_still_authorized(&app, &caller) {
-                break RequestError::ApiKeyInvalidated;
-            }
-        }
+    let result = tokio::select! {
+        biased;
+        () = wait_until_revoked(&app, &caller) => Err(RequestError::ApiKeyInvalidated),
         // A server may scan for a long time without returning rows, so watch for a disconnect too.
-        let item = tokio::select! {
-            item = items.recv() => item,
-            () = sender.closed() => return,
-        };
-        match item {
-            Some(Ok(item)) => match sender.send(&to_line(item)).await {
-                Ok(()) => {}
-                Err(NdjsonSendError::Disconnected) => return,
-                Err(NdjsonSendError::IdleTimeout) => {
-                    break RequestError::ClientIdle { seconds: idle_timeout(&app).as_secs() };
-                }
-            },
-            Some(Err(error)) => break error,
-            None => match producer.await {
-                Ok(()) => return sender.finish(),
-                Err(panic) => break RequestError::TaskPanicked(panic),
-            },
-        }
+        () = sender.closed() => return,
+        result = send_items(stream, to_line, &sender, idle_timeout(&app)) => result,
     };
-    tracing::warn!(error = error_chain(&failure), "export ended early");
-    sender.finish_with(&serde_json::json!({ "problem": failure.to_problem() }));
+    drop(permit);
+    match result {
+        Ok(()) => sender.finish(),
+        Err(failure) => {
+            tracing::warn!(error = error_chain(&failure), "export ended early");
+            sender.finish_with(&serde_json::json!({ "problem": failure.to_problem() }));
+        }
+    }
+}
+
+/// Sends items until the stream is complete or the client has disconnected.
+async fn send_items<T, L: Serialize>(
+    ReadStream { mut items, producer }: ReadStream<T>,
+    to_line: impl Fn(T) -> L,
+    sender: &NdjsonSender,
+    max_idle: Duration,
+) -> Result<(), RequestError> {
+    while let Some(item) = items.recv().await {
+        let line = to_line(item?);
+        match sender.send(&line).await {
+            Ok(()) => {}
+            Err(NdjsonSendError::Disconnected) => return Ok(()),
+            Err(NdjsonSendError::IdleTimeout) => return Err(RequestError::ClientIdle { seconds: max_idle.as_secs() }),
+        }
+    }
+    producer.await.map_err(RequestError::TaskPanicked)
 }
 
 /// An entry in the format that import accepts. `V` is the vector's encoding.

@@ -8,6 +8,7 @@ use crate::http::problem::ApiResult;
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::search::SearchOutput;
+use crate::traces;
 use atoll_core::consistency::SessionToken;
 use atoll_proto::api::explain::{ExplainRequest, ExplainResponse};
 use atoll_proto::api::problem::Problem;
@@ -20,6 +21,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use std::time::Instant;
+use tracing::Instrument;
 
 /// Maximum number of searches of one batch that run concurrently.
 const BATCH_CONCURRENCY: usize = 8;
@@ -127,8 +129,8 @@ async fn run_search(
     options: &RequestOptions,
 ) -> Result<SearchResponse, RequestError> {
     let started = Instant::now();
-    let SearchOutput { response, executed } =
-        app.searcher.search(collection, request, &options.session, &options.grant, options.deadline).await?;
+    let search = app.searcher.search(collection, request, &options.session, &options.grant, options.deadline);
+    let SearchOutput { response, executed } = search.instrument(traces::phase("search")).await?;
     // A search of no namespaces says nothing about recall.
     if let Some(executed) = executed.filter(|_| response.coverage.shards.total > 0) {
         app.recall.observe(executed, &response);

@@ -17,7 +17,7 @@ pub(super) fn statement(batch: &KnnBatch<'_>, keyword: &KeywordQuery, reads: &[T
     let columns = columns(&mut sql, query, first.table);
     let (matches, is_tail) = match first.access {
         KnnAccess::Exact(path) => (sql.fragment(|sql| push_conditions(sql, query, first.scope, path)), false),
-        KnnAccess::Candidates(..) | KnnAccess::Hnsw(_) => {
+        KnnAccess::Candidates(..) | KnnAccess::Hnsw(_) | KnnAccess::Vchordrq(_) => {
             let conditions = sql.fragment(|sql| push_conditions(sql, query, first.scope, RowPath::Namespaces));
             (format!("({conditions}) is true"), true)
         }

@@ -19,6 +19,7 @@ pub use term_statistics::{CountBatch, CountedRows, TableCount, count_terms};
 
 use super::wal_position;
 use super::wal_position::{LsnTracking, ReadOutput};
+use crate::postgres::pool::lock_wait::TableAccess;
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::session::WorkerSession;
 use crate::postgres::pool::{ShardError, WorkerPool};
@@ -111,6 +112,8 @@ pub enum KnnAccess<'a> {
     Exact(RowPath),
     /// Scans the HNSW index with this `hnsw.ef_search`.
     Hnsw(u32),
+    /// Scans the VectorChord index with this `vchordrq.epsilon`.
+    Vchordrq(f32),
     /// Fetches the agent's candidates, and scans the rows that the cursor does not cover.
     Candidates(Vec<&'a Candidate>, &'a Cursor),
 }
@@ -125,7 +128,7 @@ pub struct KnnResult {
     pub tail_bound: f64,
     /// The batch index and tail row count of each table, if `count_tails` was set.
     pub tail_sizes: Vec<(usize, u64)>,
-    /// The time spent waiting for a connection.
+    /// The time spent waiting for a connection or a lock.
     pub queue_time: Duration,
 }
 
@@ -159,7 +162,7 @@ impl TableRead<'_> {
     fn candidates(&self) -> Option<(&[&Candidate], &Cursor)> {
         match &self.access {
             KnnAccess::Candidates(candidates, cursor) => Some((candidates, cursor)),
-            KnnAccess::Exact(_) | KnnAccess::Hnsw(_) => None,
+            KnnAccess::Exact(_) | KnnAccess::Hnsw(_) | KnnAccess::Vchordrq(_) => None,
         }
     }
 }
@@ -177,13 +180,15 @@ pub async fn nearest(
     tracking: LsnTracking,
     deadline: Instant,
 ) -> Result<Option<ReadOutput<KnnResult>>, ShardError> {
-    let (started, mut queue_time) = (Instant::now(), Duration::ZERO);
+    let started = Instant::now();
     let run = async |session: &WorkerSession| {
-        queue_time = started.elapsed();
-        if batch.tables.iter().any(|read| read.candidates().is_some()) && !session.is_in_epoch(batch.epoch).await? {
+        let queue_time = started.elapsed();
+        let statements = statements::for_batch(batch, session.major_version, deadline);
+        if batch.tables.iter().any(|read| read.candidates().is_some())
+            && !session.is_in_epoch(batch.epoch, &statements[0].settings).await?
+        {
             return Ok(None);
         }
-        let statements = statements::for_batch(batch, session.major_version, deadline);
         let settings = &batch.tables[0].table.settings;
         let query = match batch.query.ranking {
             Ranking::Vector(vector) => Some(QueryVector::new(settings.metric, vector.as_slice())),
@@ -193,9 +198,12 @@ pub async fn nearest(
             let mut decoder = row::KnnRowDecoder::new(pool.worker(), query.as_ref(), settings.vector_type, first_table);
             move |row| decoder.decode(row)
         };
-        run_pipeline(session, &statements, tracking, decoder).await.map(Some)
+        let output = run_pipeline(session, &statements, tracking, decoder).await?;
+        // Admission control must not take a lock wait for the cost of a search.
+        Ok(Some((output, if session.was_blocked() { started.elapsed() } else { queue_time })))
     };
-    let Some(output) = pool.run(deadline, run).await? else { return Ok(None) };
+    let access = TableAccess { tables: batch.tables.iter().map(|read| read.table.quoted()).collect(), is_write: false };
+    let Some((output, queue_time)) = pool.run_on(access, deadline, run).await? else { return Ok(None) };
     let nearest = output.and_then(|results| {
         let mut nearest = KnnResult { rows: Vec::new(), tail_bound: f64::INFINITY, tail_sizes: Vec::new(), queue_time };
         for rows in results {

@@ -26,7 +26,9 @@ pub async fn pg_plan(
 ) -> Result<Value, ShardError> {
     let explain = async |session: &WorkerSession| {
         let first = statements::for_batch(batch, session.major_version, deadline).swap_remove(0);
-        explain_statement(session, &first.settings.begin_sql(), &first.sql, analyze).await
+        // Only `statement_timeout` limits a lock wait.
+        let begin = format!("{}; set local lock_timeout = 0", first.settings.begin_sql());
+        explain_statement(session, &begin, &first.sql, analyze).await
     };
     let mut plans = pool.run(deadline, explain).await?;
     // `EXPLAIN` returns an array with one plan.
@@ -41,7 +43,7 @@ async fn explain_statement(
     analyze: bool,
 ) -> Result<Value, Error> {
     session.batch_execute(&session.opening_sql(begin)).await?;
-    let types = session.prepare(&statement.text).await?.params().to_vec();
+    let types = session.prepare_uncached(&statement.text).await?.params().to_vec();
     let literals_row = session.query_one(&quote_params_sql(&types), &statement.params()).await?;
     let literals: &str = literals_row.try_get(0)?;
     session.batch_execute(&format!("prepare atoll_explained as {}", statement.text)).await?;

@@ -55,12 +55,15 @@ pub(super) fn for_batch(batch: &KnnBatch<'_>, major_version: u32, deadline: Inst
             (Ranking::Vector(vector), KnnAccess::Candidates(..)) => {
                 candidates_and_tail(batch, vector, reads, major_version)
             }
-            (Ranking::Vector(vector), KnnAccess::Hnsw(_)) => hnsw_scan(query, vector, table, scope),
+            (Ranking::Vector(vector), KnnAccess::Hnsw(_) | KnnAccess::Vchordrq(_)) => {
+                index_scan(query, vector, table, scope)
+            }
             (Ranking::Vector(vector), KnnAccess::Exact(path)) => exact_scan(query, vector, table, scope, *path),
         };
         let settings = match (access, scope) {
             (KnnAccess::Candidates(..), _) => forced_index,
             (KnnAccess::Hnsw(ef), _) => forced_index.with_ef(*ef),
+            (KnnAccess::Vchordrq(epsilon), _) => forced_index.with_epsilon(*epsilon),
             (KnnAccess::Exact(RowPath::Filter | RowPath::Both), _) => forced_index.allow_sort(),
             (KnnAccess::Exact(RowPath::Namespaces), SearchScope::Namespaces(_)) => forced_index,
             (KnnAccess::Exact(RowPath::Namespaces), SearchScope::Prefix(_)) if query.filter.is_some() => forced_index,
@@ -208,7 +211,8 @@ fn exact_scan(
     sql
 }
 
-fn hnsw_scan(query: &KnnQuery<'_>, vector: &Vector, table: &ShardTable, scope: &SearchScope) -> SqlBuilder {
+/// Returns an ordered scan of the table's `hnsw` or `vchordrq` index.
+fn index_scan(query: &KnnQuery<'_>, vector: &Vector, table: &ShardTable, scope: &SearchScope) -> SqlBuilder {
     let mut sql = with_query_vector(vector, table);
     let columns = columns(&mut sql, query, table);
     sql.push("select 0, false, ").push(&columns).push(" from ").push(&table.quoted()).push(" where ");

@@ -3,6 +3,7 @@
 
 use super::statements::{PlannedStatement, exact_tail_condition, push_exclusion, push_scope};
 use super::{SearchScope, run_pipeline};
+use crate::postgres::pool::lock_wait::TableAccess;
 use crate::postgres::pool::session::{ReadSettings, WorkerSession};
 use crate::postgres::pool::statement::SqlBuilder;
 use crate::postgres::pool::{ShardError, WorkerPool};
@@ -61,7 +62,9 @@ pub async fn count_terms(
 ) -> Result<Option<ReadOutput<CountedRows>>, ShardError> {
     let statements = statements(batch, deadline);
     let run = async |session: &WorkerSession| {
-        if batch.tables.iter().any(|table| table.since.is_some()) && !session.is_in_epoch(batch.epoch).await? {
+        if batch.tables.iter().any(|table| table.since.is_some())
+            && !session.is_in_epoch(batch.epoch, &statements[0].settings).await?
+        {
             return Ok(None);
         }
         // Rows are counted as they arrive, because a table without an index returns all of its rows.
@@ -77,7 +80,9 @@ pub async fn count_terms(
         let counted = counted.into_inner().unwrap_or_else(PoisonError::into_inner);
         Ok(Some(output.and_then(|results| results.into_iter().try_for_each(|rows| rows.map(drop)).map(|()| counted))))
     };
-    pool.run(deadline, run).await?.transpose()
+    let access =
+        TableAccess { tables: batch.tables.iter().map(|count| count.table.quoted()).collect(), is_write: false };
+    pool.run_on(access, deadline, run).await?.transpose()
 }
 
 /// Returns one statement for a range of namespaces if all tables have an index, and otherwise one

@@ -47,25 +47,30 @@ pub async fn sample_entries(
     let page_sample =
         spec.estimated_rows.filter(|rows| *rows > MAX_FULL_SCAN_ROWS).map(|rows| sample_by_page(table, spec, rows));
     let mut rows = match &page_sample {
-        Some(sql) => query(pool, sql, deadline).await?,
+        Some(sql) => query(pool, table, sql, deadline).await?,
         None => Vec::new(),
     };
     // The row counts of small namespaces are overestimated, so the page sample may miss most of
     // their rows.
     let is_too_small = spec.namespaces.is_some() && rows.len() < spec.count as usize;
     if page_sample.is_none() || is_too_small {
-        rows = query(pool, &sample_by_id(table, spec), deadline).await?;
+        rows = query(pool, table, &sample_by_id(table, spec), deadline).await?;
     }
     rows.iter().filter_map(|row| decode_entry(pool.worker(), table, row).transpose()).collect()
 }
 
-async fn query(pool: &WorkerPool, sql: &SqlBuilder, deadline: Instant) -> Result<Vec<Row>, ShardError> {
+async fn query(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    sql: &SqlBuilder,
+    deadline: Instant,
+) -> Result<Vec<Row>, ShardError> {
     let begin = format!(
         "{}; set local enable_seqscan = off; set local enable_hashjoin = off; set local enable_mergejoin = off",
         ReadSettings::with_deadline(deadline).begin_sql()
     );
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
-    pipeline::query(pool, &pipeline::read_transaction(begin), statement, deadline).await
+    pipeline::query(pool, table.read_access(), &pipeline::read_transaction(begin), statement, deadline).await
 }
 
 /// Picks random IDs of entries that have vectors, and then fetches their rows.

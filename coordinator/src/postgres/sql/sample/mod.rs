@@ -32,7 +32,8 @@ pub async fn sample_table(
 ) -> Result<TableSample, ShardError> {
     let statement = statement(table, table_rows);
     let bound = BoundStatement { text: &statement.text, params: statement.params() };
-    let result_rows = pipeline::read(pool, &ReadSettings::with_deadline(deadline), bound, deadline).await?;
+    let result_rows =
+        pipeline::read(pool, table.read_access(), &ReadSettings::with_deadline(deadline), bound, deadline).await?;
     let classify = |error| ShardError::from_postgres(pool.worker(), error);
     let (mut rows, mut omitted_namespaces) = (Vec::new(), Vec::new());
     for row in &result_rows {

@@ -1,6 +1,6 @@
 //! Lists a source's keys in batches, and copies the rows of a batch to this group's copies.
 
-use super::blocked;
+use super::failed;
 use super::markers::Marker;
 use crate::postgres::connect::PgError;
 use crate::postgres::copy_pipe::pipe;
@@ -178,7 +178,7 @@ impl BatchCopier<'_> {
                 // This can be the tombstone of a row that an operator deleted after the error below.
                 None if mode == WriteMode::Replace => {}
                 None => {
-                    return Err(blocked(format!(
+                    return Err(failed(format!(
                         "table {} has rows of namespace `{namespace}` that are outside its shard's range and would \
                          be lost: save them and delete them from that table",
                         table.name

@@ -2,7 +2,7 @@
 
 use super::batch::{BatchCopier, RowKey, SourceTable};
 use super::readers::SourceReaders;
-use super::{blocked, markers, progress};
+use super::{blocked, failed, markers, progress};
 use crate::moves::sql::copies;
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
@@ -98,7 +98,7 @@ impl RoutedCopier {
             return progress::unlock(writer).await.map(|()| None);
         };
         let Some(table) = SourceTable::list(spec, group).into_iter().find(|table| table.name == *name) else {
-            return Err(blocked(format!("table {name} is no longer part of the job: cancel it and start it again")));
+            return Err(failed(format!("table {name} is no longer part of the job: start the job again")));
         };
         let targets = self.targets(spec)?;
         let reader = self.readers.take(worker, spec, group).await?;
@@ -156,9 +156,7 @@ impl RoutedCopier {
         let reader = self.readers.take(worker, spec, group).await?;
         let mut position = progress::begin(writer, spec, group).await?;
         if !position.pending_tables.is_empty() {
-            return Err(blocked(
-                "the target has lost a part of its initial copy: cancel the job and start it again".to_owned(),
-            ));
+            return Err(failed("the target has lost a part of its initial copy: start the job again".to_owned()));
         }
         // This check also precedes the shortcut below, because a source that has lost markers reuses
         // their numbers.
@@ -202,8 +200,5 @@ fn source_groups(spec: &MoveSpec) -> BTreeSet<GroupId> {
 }
 
 fn lost_marker(group: GroupId) -> PgError {
-    blocked(format!(
-        "source group {group} has lost a marker, because it failed over or was restored: cancel the job and start \
-         it again"
-    ))
+    failed(format!("source group {group} has lost a marker in a failover or a restore: start the job again"))
 }

@@ -4,13 +4,14 @@
 //! transaction that the snapshot sees, and its own ID is above all of theirs. A snapshot therefore
 //! keeps its meaning after a crash.
 
-use super::{blocked, sentinel};
+use super::{blocked, failed, sentinel};
 use crate::moves::sql::checksum::BEGIN_SNAPSHOT;
 use crate::moves::sql::{publication, source_tables};
 use crate::postgres::bigint::{from_bigint, to_bigint};
 use crate::postgres::connect::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
+use crate::schema::sql::move_records::RESHARDING_LOCK_KEYS;
 use atoll_proto::internal::moves::MoveSpec;
 use postgres_protocol::escape::escape_literal;
 
@@ -52,7 +53,8 @@ pub struct ExportedSnapshot {
 pub async fn start(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
     check_change_tracking(session, spec).await?;
     sentinel::create(session, spec).await?;
-    let mut statements = include_str!("create_markers.sql").replace("{markers}", &marker_table(spec));
+    let mut statements = format!("select pg_advisory_xact_lock({RESHARDING_LOCK_KEYS});\n");
+    statements.push_str(&include_str!("create_markers.sql").replace("{markers}", &marker_table(spec)));
     statements.push_str(&publication::grant_statements(spec));
     session.run("let the targets read the sources", &statements).await?;
     // The committed table pauses the expiry of tombstones. Only a later snapshot is sure to see all
@@ -88,7 +90,7 @@ pub async fn write(session: &PgSession, spec: &MoveSpec, exported: Option<&Expor
     let snapshot = exported.map(|exported| exported.snapshot.as_str());
     let name = exported.map(|exported| exported.name.as_str());
     let row = session.query_opt("write a marker", &statement, &[&snapshot, &name]).await?;
-    let failed_over = || blocked("a source failed over during the job: cancel the job and start it again".to_owned());
+    let failed_over = || failed("a source failed over during the job: start the job again".to_owned());
     row.map(|row| from_bigint(row.get(0))).ok_or_else(failed_over)
 }
 

@@ -27,6 +27,12 @@ pub use copier::RoutedCopier;
 
 use crate::postgres::connect::PgError;
 
+/// Returns an error that a retry may fix.
 fn blocked(reason: String) -> PgError {
     PgError::CopyBlocked { reason }
+}
+
+/// Returns an error that fails the job.
+fn failed(reason: String) -> PgError {
+    PgError::CopyFailed { reason }
 }

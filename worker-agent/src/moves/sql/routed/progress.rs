@@ -5,7 +5,7 @@
 
 use super::batch::RowKey;
 use super::markers::Marker;
-use super::{blocked, sentinel};
+use super::{failed, sentinel};
 use crate::postgres::bigint::{from_bigint, to_bigint};
 use crate::postgres::connect::PgError;
 use crate::postgres::quoting::qualified;
@@ -56,9 +56,8 @@ pub(super) async fn begin(session: &PgSession, spec: &MoveSpec, group: GroupId) 
         progress_table(spec)
     );
     let row = session.query_opt(operation, &statement, &[&to_bigint(group.0)]).await?;
-    let row = row.ok_or_else(|| {
-        blocked(format!("this server has lost its progress with group {group}: cancel the job and start it again"))
-    })?;
+    let row =
+        row.ok_or_else(|| failed(format!("a target has lost its progress with group {group}: start the job again")))?;
     Ok(SourceProgress {
         arrived: Marker { number: from_bigint(row.get(0)), snapshot: row.get(1), written_at: row.get(2) },
         pending_tables: row.get(3),

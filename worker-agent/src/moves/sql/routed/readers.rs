@@ -1,7 +1,7 @@
 //! The connections over which a routed copy's target reads the source groups, as the move role. A
 //! source on the target's own server is read in the same way.
 
-use super::blocked;
+use super::{blocked, failed};
 use crate::config::secret::Secret;
 use crate::moves::sql::{SESSION_OPTIONS, STATEMENT_TIMEOUT, application_name};
 use crate::postgres::connect::{ConnectOptions, PgError};
@@ -37,7 +37,7 @@ impl SourceReaders {
         group: GroupId,
     ) -> Result<PgSession, PgError> {
         let Some(address) = spec.source_addresses.get(&group) else {
-            return Err(blocked(format!("source group {group} was removed: cancel the job")));
+            return Err(failed(format!("source group {group} was removed")));
         };
         let idle = self.0.entry(address.clone()).or_default();
         idle.take_or_connect(worker, Box::pin(connect(worker, spec, address))).await.map_err(|error| {

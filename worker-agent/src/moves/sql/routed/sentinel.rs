@@ -4,7 +4,7 @@
 //! *sentinel* is an unlogged table with one row, which the same crash removes. It exists only if the
 //! job copies an ephemeral collection. A server that is on both sides has one sentinel.
 
-use super::blocked;
+use super::failed;
 use crate::postgres::connect::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
@@ -27,8 +27,8 @@ pub(super) async fn check(session: &PgSession, spec: &MoveSpec) -> Result<(), Pg
     }
     let statement = format!("select exists (select from {})", sentinel_table(spec));
     let is_intact: bool = session.query_one("read a crash sentinel", &statement, &[]).await?.get(0);
-    let reason = "a crash or failover emptied this server's ephemeral tables: cancel the job and start it again";
-    if is_intact { Ok(()) } else { Err(blocked(reason.to_owned())) }
+    let reason = "a crash or failover emptied this server's ephemeral tables: start the job again";
+    if is_intact { Ok(()) } else { Err(failed(reason.to_owned())) }
 }
 
 /// Drops the sentinel, if it exists.

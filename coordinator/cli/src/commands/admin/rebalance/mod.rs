@@ -12,6 +12,7 @@ use crate::commands::one_of;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_bytes, format_table, or_dash, pluralize};
 use atoll_client::{Client, Response};
+use atoll_proto::GroupName;
 use atoll_proto::api::rebalance::{
     BalanceBy, GroupBalance, GroupParticipation, PlannedMove, RebalancePlan, RebalanceReport, RebalanceRequest,
     StayReason, UnmovedShards,
@@ -110,6 +111,16 @@ impl PlanArgs {
         let max_shard_bytes = max_shard_gib.map(gib_to_bytes);
         Ok(client.post("/v1/admin/rebalance/plan", &RebalanceRequest { by, threshold, max_shard_bytes }).await?)
     }
+}
+
+/// Returns the objects that keep shards of `group` from moving, as a sentence. Returns `None` if there
+/// are none, or if planning fails.
+pub(super) async fn describe_pinned_shards(group: &GroupName, client: &Client) -> Option<String> {
+    // Pinned shards do not depend on the measure or the threshold.
+    let args = PlanArgs { by: BalanceBy::Count, threshold: 1.0, max_shard_gib: None };
+    let plan: RebalancePlan = args.request_plan(client).await.ok()?.json().ok()?;
+    let is_pinned = |stay: &UnmovedShards| stay.reason == StayReason::Pinned && stay.group == group.as_str();
+    plan.report.stays.into_iter().find(is_pinned).map(|stay| stay.detail)
 }
 
 fn gib_to_bytes(gib: u32) -> u64 {

@@ -25,6 +25,10 @@ const BEGIN: &str = "begin isolation level repeatable read read only;
     set local statement_timeout = 0;
     set local extra_float_digits = 3;
     set local timezone = 'UTC'";
+/// PostgreSQL may choose a RuVector index to count a table's rows, and that scan returns none.
+const AVOID_RUVECTOR_INDEXES: &str = "select set_config(name, 'off', true)
+    from pg_extension, unnest(array['enable_indexscan', 'enable_indexonlyscan', 'enable_bitmapscan']) as name
+    where extname = 'ruvector'";
 const FIND_TABLE: &str = "select oid, oid::regclass::text, relname::text, relnamespace::regnamespace::text
     from pg_class where oid = to_regclass($1::text)";
 /// Omits `tsvector` columns, which are derived from the text.
@@ -65,6 +69,7 @@ pub(super) async fn open(address: &str, table: &str) -> Result<TabularInput, Com
         CommandError::Failed(format!("failed to read table {table}: {}", error_chain(&error)))
     };
     client.batch_execute(BEGIN).await.map_err(failed)?;
+    client.batch_execute(AVOID_RUVECTOR_INDEXES).await.map_err(failed)?;
     let Some((schema, query)) = plan_query(&client, table).await.map_err(failed)? else {
         return Err(CommandError::Failed(format!(
             "the source database has no table {table}; pass --table as SCHEMA.TABLE, with double quotes around \

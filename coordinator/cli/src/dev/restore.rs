@@ -1,0 +1,149 @@
+//! `atoll dev --archive` and `--restore-to`: checks the options, and follows the restore until the
+//! first coordinator has restored the catalog.
+
+use super::directory::ClusterDirectory;
+use super::startup::{POLL_INTERVAL, fetch, probe};
+use super::supervisor::Supervisor;
+use super::topology::{Topology, coordinator_name};
+use super::{DevCluster, report_exit};
+use crate::output::error::CommandError;
+use crate::output::print_stderr;
+use atoll_client::Client;
+use atoll_coordinator::control::archive::{NO_AGENT_PREFIX, RECOVERING_PREFIX, RestoreError, RestoreTarget};
+use atoll_coordinator::raft::{HEALTH_PATH, PeerHealth};
+use atoll_proto::api::admin::ReadinessResponse;
+use indicatif::ProgressBar;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A restore fails once no group has been recovering for this long, for example because the cluster
+/// has too few groups.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The shortest time between 2 progress reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// A restore fails once processes have exited this many times.
+const MAX_EXITS: u32 = 5;
+/// The prefix of the environment variables that configure the agents' archive.
+const ARCHIVE_VARIABLE_PREFIX: &str = "ATOLL_AGENT__ARCHIVE__";
+
+/// The options of `atoll dev` for point-in-time recovery.
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct RecoveryArgs {
+    /// Archive WAL and base backups in this directory, which must be outside --data-dir. Requires
+    /// pgBackRest. Later starts reuse the value.
+    #[arg(long, value_name = "DIR")]
+    archive: Option<PathBuf>,
+    /// Restore a cluster from --archive into a new --data-dir. TARGET is a time with an offset, a
+    /// restore point's name or ID, or `latest`. The new cluster needs the original's number of groups.
+    #[arg(long, value_name = "TARGET", conflicts_with = "sample")]
+    restore_to: Option<String>,
+    /// ID of the cluster to restore, or a prefix. Needed only if several clusters cover TARGET.
+    #[arg(long, value_name = "ID", requires = "restore_to")]
+    restore_from: Option<String>,
+}
+
+impl RecoveryArgs {
+    pub(super) fn is_restore(&self) -> bool {
+        self.restore_to.is_some()
+    }
+
+    /// Returns the first coordinator's additional arguments.
+    pub(super) fn coordinator_arguments(&self) -> Vec<String> {
+        let target = self.restore_to.iter().map(|target| format!("--restore-to={target}"));
+        target.chain(self.restore_from.iter().map(|cluster| format!("--restore-from={cluster}"))).collect()
+    }
+
+    /// Checks the options against the cluster's directory, and records the archive in `topology`.
+    pub(super) fn prepare(&self, directory: &ClusterDirectory, topology: &mut Topology) -> Result<(), CommandError> {
+        if let Some(Err(error)) = self.restore_to.as_deref().map(RestoreTarget::parse) {
+            return Err(CommandError::Usage(error.to_string()));
+        }
+        if self.is_restore() && directory.postgres_major_version(topology)?.is_some() {
+            return Err(CommandError::Usage(format!(
+                "{} already contains a cluster, and a restore never overwrites one; use a new --data-dir, or omit \
+                 --restore-to to start that cluster",
+                directory.root().display()
+            )));
+        }
+        if let Some(archive) = &self.archive {
+            topology.archive = Some(directory.prepare_archive(archive)?);
+        }
+        let has_variables =
+            std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(ARCHIVE_VARIABLE_PREFIX));
+        if self.is_restore() && topology.archive.is_none() && !has_variables {
+            return Err(CommandError::Usage("--restore-to requires --archive DIR".to_owned()));
+        }
+        Ok(())
+    }
+}
+
+/// Shows the restore's progress until the first coordinator has a catalog. `public` and `internal` are
+/// clients for its listeners.
+///
+/// # Errors
+/// Returns the coordinator's error if the restore fails. Also fails if the restore stalls, or if
+/// processes keep exiting.
+pub(super) async fn wait_for_catalog(
+    cluster: &DevCluster,
+    supervisor: &mut Supervisor,
+    public: &Client,
+    internal: &Client,
+    spinner: &ProgressBar,
+) -> Result<(), CommandError> {
+    let (mut last_activity, mut next_report, mut exits) = (Instant::now(), Instant::now(), 0);
+    let mut reported: Vec<String> = Vec::new();
+    while fetch::<PeerHealth>(internal, HEALTH_PATH).await.is_none() {
+        let readiness = probe(public, "/readyz").await.and_then(|response| response.json::<ReadinessResponse>().ok());
+        let progress = readiness.map(|readiness| readiness.reasons).unwrap_or_default();
+        if progress.iter().any(|line| line.starts_with(RECOVERING_PREFIX)) {
+            last_activity = Instant::now();
+        }
+        if last_activity.elapsed() >= STALL_TIMEOUT {
+            return Err(CommandError::Failed(format!(
+                "the restore has stalled: {}. If a group has no agent, run the command again with more \
+                 --workers; otherwise see the logs in {}",
+                progress.join("; "),
+                cluster.directory.logs_dir().display()
+            )));
+        }
+        if Instant::now() >= next_report && !progress.is_empty() {
+            for line in progress.iter().filter(|line| !reported.contains(line)) {
+                spinner.suspend(|| print_stderr(line));
+                if let Some(advice) = missing_group_advice(line, &cluster.topology) {
+                    spinner.suspend(|| print_stderr(advice));
+                }
+            }
+            (reported, next_report) = (progress, Instant::now() + REPORT_INTERVAL);
+        }
+        let Ok(exit) = tokio::time::timeout(POLL_INTERVAL, supervisor.next_exit()).await else { continue };
+        if exit.name == coordinator_name(1)
+            && let Some(error) = cluster.coordinator_spec(1).final_error()
+        {
+            let is_empty = error.contains(&RestoreError::EmptyRepository.to_string());
+            return Err(CommandError::Failed(match cluster.topology.archive.as_ref().filter(|_| is_empty) {
+                Some(path) => format!("the archive {} is missing or empty; check --archive", path.display()),
+                None => error,
+            }));
+        }
+        spinner.suspend(|| report_exit(&exit));
+        exits += 1;
+        if exit.restart_delay.is_none() || exits >= MAX_EXITS {
+            return Err(cluster.startup_failure(&exit.name));
+        }
+    }
+    spinner.suspend(|| print_stderr("the catalog is restored; starting the workers"));
+    Ok(())
+}
+
+/// Returns the next step if `line` reports a wait for a group that `topology` lacks. This is not an
+/// error, because the restore may not need that group.
+fn missing_group_advice(line: &str, topology: &Topology) -> Option<String> {
+    let group = line.strip_prefix(NO_AGENT_PREFIX)?;
+    let Some(number) = group.strip_prefix('g').and_then(|number| number.parse::<u16>().ok()) else {
+        return Some(format!("atoll dev cannot start group {group}, because it names its groups g1, g2 and so on"));
+    };
+    let workers = number.saturating_mul(topology.replicas);
+    (workers > topology.workers)
+        .then(|| format!("this cluster has no group {group}; if the wait continues, stop and pass --workers {workers}"))
+}

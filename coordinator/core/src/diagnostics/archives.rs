@@ -1,0 +1,149 @@
+//! Findings about the WAL archive and the base backups that point-in-time recovery needs.
+
+use atoll_proto::api::archive::ArchiveStatus;
+use atoll_proto::api::finding::{Finding, FindingCode, Severity};
+
+/// A group may lack its first base backup for this long.
+const FIRST_BACKUP_TIMEOUT_SECONDS: u64 = 600;
+/// A base backup is old after this many backup intervals.
+const MAX_BACKUP_AGE_INTERVALS: u64 = 2;
+
+/// The archiving state of one group.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ArchiveHealth {
+    pub group: String,
+    /// Whether a restore of the cluster needs the group.
+    pub has_data: bool,
+    /// Whether any member has an archive.
+    pub archives: bool,
+    /// The members that have no archive.
+    pub unarchived_workers: Vec<String>,
+    /// The primary's report. `None` if the primary is down or does not archive.
+    pub status: Option<ArchiveStatus>,
+    /// How long this coordinator has observed the group without any base backup.
+    pub seconds_without_backup: u64,
+}
+
+pub(super) fn archive_findings(groups: &[ArchiveHealth]) -> Vec<Finding> {
+    let cluster_archives = groups.iter().any(|group| group.has_data && group.archives);
+    let findings = groups
+        .iter()
+        .flat_map(|group| [failure_finding(group), backup_finding(group), incomplete_finding(group, cluster_archives)]);
+    findings.flatten().collect()
+}
+
+/// Reports the groups that a restored cluster waits for before it places its shards.
+pub(super) fn pending_restore_finding(groups: &[String]) -> Finding {
+    Finding {
+        severity: Severity::Error,
+        code: FindingCode::NotPlaced,
+        subject: "shards".to_owned(),
+        detail: format!("shards are not placed yet: the restore waits for {}", groups.join(", ")),
+        action: "start the missing agents and check their logs. If a worker with restored data is lost, restore \
+                 again with empty data directories"
+            .to_owned(),
+    }
+}
+
+fn failure_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Option<Finding> {
+    let status = status.as_ref()?;
+    let (error, pending) = (status.archive_error.as_ref()?, status.pending_segments);
+    Some(Finding {
+        severity: Severity::Error,
+        code: FindingCode::ArchiveFailing,
+        subject: format!("group {group}"),
+        detail: format!("group {group} fails to archive its WAL, and {pending} segments are waiting: {error}"),
+        action: "check the repository and the agent's [archive] settings. Until archiving resumes, new writes \
+                 cannot be restored and WAL fills the primary's disk"
+            .to_owned(),
+    })
+}
+
+fn backup_finding(ArchiveHealth { group, status, seconds_without_backup, .. }: &ArchiveHealth) -> Option<Finding> {
+    let status = status.as_ref()?;
+    let interval = status.backup_interval_seconds;
+    let detail = match (&status.backup_error, status.backup_age_seconds) {
+        (Some(error), _) => format!("the last base backup of group {group} failed: {error}"),
+        (None, Some(age)) if age > interval.saturating_mul(MAX_BACKUP_AGE_INTERVALS) => {
+            format!("the newest base backup of group {group} is {age} s old, but one is due every {interval} s")
+        }
+        (None, None) if *seconds_without_backup >= FIRST_BACKUP_TIMEOUT_SECONDS => {
+            format!("group {group} has no base backup, so it cannot be restored")
+        }
+        (None, Some(_) | None) => return None,
+    };
+    let action = match status.backup_running {
+        true => "a base backup is in progress; follow it with `atoll backup status`",
+        false => "check the agent's log and the repository, then run `atoll backup base`",
+    };
+    Some(Finding {
+        severity: Severity::Warning,
+        code: FindingCode::BaseBackupOld,
+        subject: format!("group {group}"),
+        detail,
+        action: action.to_owned(),
+    })
+}
+
+fn incomplete_finding(health: &ArchiveHealth, cluster_archives: bool) -> Option<Finding> {
+    let ArchiveHealth { group, has_data, archives, unarchived_workers, .. } = health;
+    let detail = match archives {
+        true if !unarchived_workers.is_empty() => format!(
+            "in group {group}, {} would not archive WAL as the primary, although other members do",
+            unarchived_workers.join(", ")
+        ),
+        false if *has_data && cluster_archives => {
+            format!("group {group} does not archive although other groups do, so the cluster cannot be restored")
+        }
+        true | false => return None,
+    };
+    Some(Finding {
+        severity: Severity::Warning,
+        code: FindingCode::ArchiveIncomplete,
+        subject: format!("group {group}"),
+        detail,
+        action: "give every agent the same [archive] settings and restart it. An external group cannot be \
+                 archived, so move its shards to managed groups"
+            .to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use FindingCode::{ArchiveFailing, ArchiveIncomplete, BaseBackupOld};
+
+    fn codes(groups: &[ArchiveHealth]) -> Vec<FindingCode> {
+        archive_findings(groups).into_iter().map(|finding| finding.code).collect()
+    }
+
+    #[test]
+    fn failed_archiving_and_missing_failed_or_old_backups_are_reported() {
+        let codes_for = |status, seconds_without_backup| {
+            codes(&[ArchiveHealth {
+                archives: true,
+                status: Some(status),
+                seconds_without_backup,
+                ..Default::default()
+            }])
+        };
+        let aged = |age| ArchiveStatus { backup_age_seconds: age, backup_interval_seconds: 100, ..Default::default() };
+        let error = Some("disk full".to_owned());
+        assert_eq!(codes_for(aged(Some(200)), 0), []);
+        assert_eq!(codes_for(aged(Some(201)), 0), [BaseBackupOld]);
+        assert_eq!(codes_for(aged(None), 599), []);
+        assert_eq!(codes_for(aged(None), 600), [BaseBackupOld]);
+        assert_eq!(codes_for(ArchiveStatus { backup_error: error.clone(), ..aged(Some(1)) }, 0), [BaseBackupOld]);
+        assert_eq!(codes_for(ArchiveStatus { archive_error: error, ..aged(Some(1)) }, 0), [ArchiveFailing]);
+    }
+
+    #[test]
+    fn partly_archived_cluster_or_group_is_reported() {
+        let archiving = || ArchiveHealth { has_data: true, archives: true, ..ArchiveHealth::default() };
+        let plain = || ArchiveHealth { archives: false, unarchived_workers: vec!["w2".to_owned()], ..archiving() };
+        assert_eq!(codes(&[plain(), plain()]), []);
+        assert_eq!(codes(&[archiving(), ArchiveHealth { has_data: false, ..plain() }]), []);
+        assert_eq!(codes(&[archiving(), plain()]), [ArchiveIncomplete]);
+        assert_eq!(codes(&[ArchiveHealth { archives: true, ..plain() }]), [ArchiveIncomplete]);
+    }
+}

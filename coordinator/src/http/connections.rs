@@ -1,0 +1,91 @@
+//! Limits a listener's open connections, so that clients cannot use up the process's file
+//! descriptors. [`ConnectionTable`] chooses the connection to close when the listener is full.
+
+use super::middleware::admission::Rejection;
+use crate::telemetry::Metrics;
+use atoll_core::fairness::ConnectionTable;
+use atoll_proto::api::api_key::KeyId;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::oneshot;
+
+/// Dropping a connection's sender closes the connection.
+type Table = ConnectionTable<oneshot::Sender<()>>;
+
+/// The open connections of one listener.
+pub(super) struct ConnectionLimit {
+    table: Mutex<Table>,
+    /// `None` if evictions are not counted.
+    metrics: Option<Metrics>,
+}
+
+/// A connection's entry in its listener's table, which is removed on drop. Each request carries it
+/// as an extension.
+pub(super) struct ConnectionSlot {
+    limit: Arc<ConnectionLimit>,
+    id: u64,
+}
+
+/// Marks a connection as busy until it is dropped.
+pub(super) struct RequestGuard(Arc<ConnectionSlot>);
+
+impl ConnectionLimit {
+    /// Allows `max_connections`, but at most half of the process's file descriptors.
+    pub(super) fn public(max_connections: usize, metrics: &Metrics) -> Arc<Self> {
+        let table = Mutex::new(Table::new(max_connections.min(raise_open_file_limit() / 2)));
+        Arc::new(Self { table, metrics: Some(metrics.clone()) })
+    }
+
+    /// Allows a quarter of the process's file descriptors.
+    pub(super) fn internal() -> Arc<Self> {
+        Arc::new(Self { table: Mutex::new(Table::new(raise_open_file_limit() / 4)), metrics: None })
+    }
+
+    /// Adds a connection, and evicts another if the listener is full. The receiver completes when
+    /// the new connection must close.
+    pub(super) fn open(self: &Arc<Self>) -> (Arc<ConnectionSlot>, oneshot::Receiver<()>) {
+        let (keep_open, closed) = oneshot::channel();
+        let (id, evicted) = self.table().open(keep_open);
+        if let (Some(_), Some(metrics)) = (evicted, &self.metrics) {
+            Rejection::Connections.count(metrics);
+        }
+        (Arc::new(ConnectionSlot { limit: Arc::clone(self), id }), closed)
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ConnectionSlot {
+    /// Records that a request on this connection was authenticated with `key`.
+    pub(super) fn assign(&self, key: KeyId) {
+        self.limit.table().assign(self.id, key);
+    }
+
+    pub(super) fn begin_request(self: &Arc<Self>) -> RequestGuard {
+        self.limit.table().begin_request(self.id);
+        RequestGuard(Arc::clone(self))
+    }
+}
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        self.0.limit.table().end_request(self.0.id);
+    }
+}
+
+impl Drop for ConnectionSlot {
+    fn drop(&mut self) {
+        self.limit.table().close(self.id);
+    }
+}
+
+/// Raises the soft limit on open files, which is often only 1,024, to the hard limit. Returns the
+/// limit in force.
+fn raise_open_file_limit() -> usize {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // After a failure, the previous limit stays in force.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
+}

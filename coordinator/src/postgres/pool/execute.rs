@@ -1,0 +1,195 @@
+//! Runs a request's statements on a connection of a [`WorkerPool`], and repeats them after a lock
+//! timeout.
+
+use super::lock_wait::{LockTurn, LockWaits, TableAccess, TableQueue, probe_sql};
+use super::session::WorkerSession;
+use super::worker_pool::time_reserve;
+use crate::fairness::TurnKind;
+use crate::postgres::pool::{ShardError, WorkerPool};
+use std::mem;
+use std::pin::{Pin, pin};
+use tokio::sync::futures::Notified;
+use tokio::time::{Instant, timeout_at};
+use tokio_postgres::Error;
+use tokio_postgres::error::SqlState;
+
+/// The result of running a request's statements once.
+enum Attempt<T> {
+    Done(T),
+    /// A lock blocks the request, and nothing was written. Holds the locked table's queue, or `None`
+    /// for another kind of lock.
+    Blocked(Option<TableQueue>),
+}
+
+/// The cause reported when a server is superseded while a request waits to be sent.
+#[derive(Debug, thiserror::Error)]
+#[error("the server was replaced as primary")]
+struct PrimaryReplacedError;
+
+impl WorkerPool {
+    /// Checks out a connection and runs `work` on it until the deadline. Any failure closes the
+    /// connection, which rolls back an open transaction. A lock wait fails after 100 ms, so
+    /// statements on a collection's tables should use `run_on`.
+    ///
+    /// Dropping the future cancels the running statement and leaves a write's outcome unknown.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no connection is available, `work` fails, the deadline passes or the server is
+    /// superseded. Returns `InDoubt` if a commit may not be durable, whatever `work` returned.
+    pub async fn run<T>(
+        &self,
+        deadline: Instant,
+        work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error>,
+    ) -> Result<T, ShardError> {
+        let (superseded, access) = (pin!(self.superseded.notified()), TableAccess::default());
+        match self.attempt(&access, &LockTurn::default(), deadline, superseded, work).await? {
+            Attempt::Done(value) => Ok(value),
+            Attempt::Blocked(_) => Err(self.lock_wait_error()),
+        }
+    }
+
+    /// Like [`Self::run`], but waits for locks until shortly before the deadline, mostly without a
+    /// connection. `work` is rolled back and repeated after a lock timeout, so it must commit at
+    /// most once, at its end.
+    pub(crate) async fn run_on<T>(
+        &self,
+        access: TableAccess,
+        deadline: Instant,
+        work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error> + Clone,
+    ) -> Result<T, ShardError> {
+        // A `Notified` receives `notify_waiters` calls even before its first poll.
+        let mut superseded = pin!(self.superseded.notified());
+        let (mut turn, mut poll_delays, mut row_wait_slot) = (LockTurn::default(), None, None);
+        // Give up early enough that PostgreSQL's error arrives, which keeps the connection usable.
+        let until = deadline - time_reserve(deadline);
+        loop {
+            let queue = match turn.locked_table().map(|table| probe_sql(table, access.is_write, deadline)) {
+                Some(sql) => {
+                    let probe = self.probe(&access, mem::take(&mut turn), sql, deadline, superseded.as_mut());
+                    match Box::pin(probe).await? {
+                        Attempt::Done(()) => continue,
+                        Attempt::Blocked(queue) => queue,
+                    }
+                }
+                None => match self.attempt(&access, &turn, deadline, superseded.as_mut(), work.clone()).await? {
+                    Attempt::Done(value) => return Ok(value),
+                    Attempt::Blocked(queue) => queue,
+                },
+            };
+            drop(turn);
+            if Instant::now() >= until {
+                return Err(self.lock_wait_error());
+            }
+            let is_full = match &queue {
+                Some(queue) => TableQueue::strong_count(queue) > self.max_waiters,
+                None => {
+                    row_wait_slot = row_wait_slot.or_else(|| self.lock_waits.row_wait_slot());
+                    row_wait_slot.is_none()
+                }
+            };
+            if is_full {
+                return Err(ShardError::Overloaded { worker: self.worker().to_owned() });
+            }
+            let poll_delay = poll_delays.get_or_insert_with(LockWaits::poll_delays).next_delay();
+            let next_turn = Box::pin(timeout_at(until, self.lock_waits.take_turn(queue, poll_delay, until)));
+            turn = tokio::select! {
+                biased;
+                () = &mut superseded => return Err(self.primary_replaced_error()),
+                turn = next_turn => turn.map_err(|_| self.lock_wait_error())?,
+            };
+        }
+    }
+
+    /// Runs the probe `sql` for the first request in a table's queue, and releases the queue if the
+    /// lock is gone.
+    async fn probe(
+        &self,
+        access: &TableAccess,
+        turn: LockTurn<'_>,
+        sql: String,
+        deadline: Instant,
+        superseded: Pin<&mut Notified<'_>>,
+    ) -> Result<Attempt<()>, ShardError> {
+        let probe = async move |session: &WorkerSession| session.batch_execute(&session.opening_sql(&sql)).await;
+        let result = self.attempt(access, &turn, deadline, superseded, probe).await;
+        // A move's cutover ends its lock by renaming the table.
+        if matches!(result, Ok(Attempt::Done(())) | Err(ShardError::Stale { .. })) {
+            self.lock_waits.release_queue(access, turn);
+        }
+        result
+    }
+
+    /// Runs `work` once.
+    async fn attempt<T>(
+        &self,
+        access: &TableAccess,
+        turn: &LockTurn<'_>,
+        deadline: Instant,
+        mut superseded: Pin<&mut Notified<'_>>,
+        work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error>,
+    ) -> Result<Attempt<T>, ShardError> {
+        let checkout = async {
+            let key_turn = if turn.needs_key_turn() { self.turn(TurnKind::Statement, deadline).await? } else { None };
+            self.connection(deadline).await.map(|connection| (key_turn, connection))
+        };
+        let (_key_turn, mut connection) = tokio::select! {
+            biased;
+            checkout = checkout => checkout?,
+            () = &mut superseded => return Err(self.primary_replaced_error()),
+        };
+        // This follows the checkout, because a lock may be discovered during the wait for it.
+        if turn.lock_timeout_ms.is_none()
+            && let Some(queue) = self.lock_waits.find_queue(access)
+        {
+            return Ok(Attempt::Blocked(Some(queue)));
+        }
+        let session = connection.start();
+        let statements = async {
+            if let Some(timeout_ms) = turn.lock_timeout_ms {
+                session.override_lock_timeout(timeout_ms).await?;
+            }
+            let error = match work(session).await {
+                Ok(value) => return Ok(Attempt::Done(value)),
+                Err(error) => error,
+            };
+            if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) || access.tables.is_empty() {
+                return Err(error);
+            }
+            session.roll_back().await?;
+            Box::pin(self.lock_waits.diagnose(session, access)).await.map(Attempt::Blocked)
+        };
+        let result = tokio::select! {
+            biased;
+            result = timeout_at(deadline, statements) => result,
+            // Dropping the connection cancels the running statement.
+            () = superseded => return Err(ShardError::Superseded { worker: self.worker().to_owned() }),
+        };
+        let in_doubt = session.is_in_doubt();
+        match result {
+            Ok(_) if in_doubt => {
+                connection.discard();
+                Err(ShardError::InDoubt { worker: self.worker().to_owned() })
+            }
+            Ok(Ok(attempt)) => {
+                session.end_request();
+                connection.finish();
+                Ok(attempt)
+            }
+            Ok(Err(error)) => {
+                connection.discard();
+                Err(self.handle_error(error))
+            }
+            // Dropping the connection cancels the running statement.
+            Err(_) => Err(ShardError::DeadlineExceeded { worker: self.worker().to_owned() }),
+        }
+    }
+
+    fn lock_wait_error(&self) -> ShardError {
+        ShardError::StatementTimeout { worker: self.worker().to_owned() }
+    }
+
+    fn primary_replaced_error(&self) -> ShardError {
+        ShardError::Unreachable { worker: self.worker().to_owned(), source: Box::new(PrimaryReplacedError) }
+    }
+}

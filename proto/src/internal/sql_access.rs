@@ -1,0 +1,66 @@
+//! SQL logins as the catalog stores them and as agents receive them.
+
+use crate::{Namespace, SqlLoginName};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Agent endpoint: `PUT` takes a [`DesiredState`](super::agent::DesiredState), applies its SQL logins
+/// and returns a [`SqlAccessAck`].
+pub const SQL_ACCESS_PATH: &str = "/agent/v1/sql-access";
+
+/// A read-only PostgreSQL login. It never changes: a replacement has a new verifier.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SqlLogin {
+    /// The prefix of the namespaces that the login can read. `None` for all namespaces.
+    pub prefix: Option<Namespace>,
+    pub verifier: ScramVerifier,
+    /// The creation time, in Unix seconds.
+    pub created_s: i64,
+    /// The expiry time, in Unix seconds. `None` if the login never expires.
+    pub expires_s: Option<i64>,
+}
+
+impl SqlLogin {
+    pub fn is_expired(&self, now_s: i64) -> bool {
+        self.expires_s.is_some_and(|expires_s| now_s >= expires_s)
+    }
+}
+
+/// A password's verifier in PostgreSQL's format, `SCRAM-SHA-256$iterations:salt$key:key`. Its debug
+/// output is redacted.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ScramVerifier(pub String);
+
+impl ScramVerifier {
+    /// Returns the random salt, which identifies the verifier. SCRAM sends it to every client.
+    pub fn salt(&self) -> &str {
+        self.0.split(['$', ':']).nth(2).unwrap_or_default()
+    }
+}
+
+impl fmt::Debug for ScramVerifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ScramVerifier(redacted)")
+    }
+}
+
+/// Confirms that the server's primary admits exactly the desired logins.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SqlAccessAck {
+    /// The logins that cannot read every table yet, each with the reason.
+    pub incomplete: BTreeMap<SqlLoginName, String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn verifier_reveals_only_its_salt() {
+        let verifier = ScramVerifier("SCRAM-SHA-256$4096:c2FsdA==$stored:server".to_owned());
+        assert_eq!(verifier.salt(), "c2FsdA==");
+        assert!(!format!("{verifier:?}").contains("stored"));
+    }
+}

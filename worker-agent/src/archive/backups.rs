@@ -1,0 +1,179 @@
+//! Takes base backups on schedule, and records restore points in the repository.
+//!
+//! One task does both, because pgBackRest cannot annotate a backup while it takes another. It
+//! deletes the expired backups and WAL after each backup.
+
+use super::state::BackupKind;
+use super::wal::WalSegment;
+use super::{ArchiveError, Archiver, gap};
+use crate::config::archive::ArchiveSection;
+use crate::server::pgbackrest::{RESTORE_POINT_ANNOTATION_PREFIX, StanzaInfo};
+use atoll_common::backoff::Backoff;
+use atoll_common::{FailureStreak, log_failure};
+use atoll_proto::api::archive::{BaseBackup, RestorePointId};
+use atoll_proto::error_chain;
+use atoll_proto::internal::archive::Stanza;
+use std::time::Duration;
+
+/// The interval for reading the repository and checking the schedule.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
+/// pgBackRest rounds a backup's end down to a second. A backup is reported only after this delay,
+/// so that every later time is known to follow it.
+const END_ROUNDING_DELAY: Duration = Duration::from_secs(1);
+
+/// Never returns. Cancelling kills a running backup, which the next one resumes or replaces.
+pub(super) async fn run(archiver: &Archiver, stanza: &Stanza, timeline: u32) {
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+    let mut failures = FailureStreak::default();
+    loop {
+        let delay = match Box::pin(update_repository(archiver, stanza, timeline)).await {
+            Ok(()) => {
+                backoff.reset();
+                failures.reset();
+                archiver.state.send_modify(|state| state.backup_error = None);
+                CHECK_INTERVAL
+            }
+            Err(error) => {
+                let message = error_chain(&error);
+                log_failure!(failures, message, "failed to update the backup repository; retrying");
+                archiver.state.send_modify(|state| state.finish_backup(Some(message)));
+                backoff.next_delay()
+            }
+        };
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = archiver.repository_work_requested.notified() => {}
+        }
+    }
+}
+
+/// Records the pending restore points, and takes a base backup if one is due or required.
+async fn update_repository(archiver: &Archiver, stanza: &Stanza, timeline: u32) -> Result<(), ArchiveError> {
+    let info = archiver.read_repository(stanza).await?;
+    // A point that cannot be recorded must not prevent backups.
+    let recorded = record_points(archiver, stanza, &info.listing.status.backups).await;
+    let mut kind = due_backup(&info, timeline, jiff::Timestamp::now().as_second(), &archiver.section);
+    archiver.state.send_modify(|state| {
+        kind = kind.max(state.required_backup.take());
+        state.backup_running = kind.is_some();
+    });
+    let Some(kind) = kind else { return recorded };
+    let gap_marks = archiver.state.borrow().gap_marks;
+    if let Err(error) = take_backup(archiver, stanza, kind).await {
+        archiver.state.send_modify(|state| state.require_backup(kind));
+        return Err(error);
+    }
+    gap::close(archiver, gap_marks)?;
+    // The backup is restorable only once a later commit is archived.
+    archiver.heartbeat_requested.notify_one();
+    let backups = archiver.read_repository(stanza).await?.listing.status.backups;
+    tracing::info!(label = backups.last().map(|backup| backup.label.as_str()), "base backup finished");
+    archiver.state.send_modify(|state| state.finish_backup(None));
+    record_points(archiver, stanza, &backups).await
+}
+
+/// Returns the backup that the schedule or a failover calls for, if any.
+fn due_backup(info: &StanzaInfo, timeline: u32, now_unix_s: i64, section: &ArchiveSection) -> Option<BackupKind> {
+    let backups = &info.listing.status.backups;
+    let is_recent = |backup: &BaseBackup, interval: Duration| {
+        u64::try_from(now_unix_s - backup.finished_unix_s).unwrap_or(0) < interval.as_secs()
+    };
+    if !backups.iter().any(|backup| backup.full && is_recent(backup, section.full_backup_interval())) {
+        return Some(BackupKind::Full);
+    }
+    let newest_segment = info.newest_backup_segment.as_deref().and_then(WalSegment::parse);
+    let is_current = newest_segment.is_some_and(|segment| segment.timeline == timeline)
+        && backups.last().is_some_and(|backup| is_recent(backup, section.backup_interval()));
+    (!is_current).then_some(BackupKind::Incremental)
+}
+
+async fn take_backup(archiver: &Archiver, stanza: &Stanza, kind: BackupKind) -> Result<(), ArchiveError> {
+    tracing::info!(?kind, "starting a base backup");
+    // The repository may have been emptied or replaced since the activation.
+    archiver.create_stanza(stanza).await?;
+    let options = archiver.worker.connect_options();
+    let mut command = archiver.pgbackrest.command(Some(stanza));
+    command.arg("backup").arg(match kind {
+        BackupKind::Incremental => "--type=incr",
+        BackupKind::Full => "--type=full",
+    });
+    command.arg(format!("--pg1-port={}", options.port)).arg(format!("--pg1-user={}", options.user));
+    // pgBackRest has no options for these, but its libpq reads them. Only the agent's own user can
+    // log in on the Unix socket.
+    command.env("PGHOST", options.address.map_or(options.host, |address| address.to_string()));
+    if let Some(password) = &options.password {
+        command.env("PGPASSWORD", password.current().expose());
+    }
+    command.env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0 -c idle_session_timeout=0");
+    archiver.pgbackrest.output(&mut command).await?;
+    tokio::time::sleep(END_ROUNDING_DELAY).await;
+    Ok(())
+}
+
+/// Returns the newest backup that ended before `point`. It expires together with the point's WAL.
+pub(super) fn preceding_backup<'a>(backups: &'a [BaseBackup], point: &RestorePointId) -> Option<&'a BaseBackup> {
+    backups.iter().rfind(|backup| backup.finished_unix_s.saturating_mul(1000) <= point.unix_ms())
+}
+
+/// Annotates a backup with each unrecorded restore point. A point that no backup precedes any more
+/// has expired, and is dropped.
+async fn record_points(archiver: &Archiver, stanza: &Stanza, backups: &[BaseBackup]) -> Result<(), ArchiveError> {
+    let points = archiver.state.borrow().unrecorded_points.clone();
+    for point in points {
+        if let Some(backup) = preceding_backup(backups, &point) {
+            let set = format!("--set={}", backup.label);
+            let annotation = format!("--annotation={RESTORE_POINT_ANNOTATION_PREFIX}{point}=y");
+            archiver.pgbackrest.run_with_timeout(Some(stanza), &["annotate", &set, &annotation]).await?;
+            archiver.read_repository(stanza).await?;
+        }
+        archiver.state.send_if_modified(|state| state.unrecorded_points.remove(&point));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use atoll_proto::api::archive::ArchiveStatus;
+    use atoll_proto::internal::archive::StanzaListing;
+
+    const DAY_SECONDS: i64 = 24 * 60 * 60;
+
+    fn backup(full: bool, finished_unix_s: i64) -> BaseBackup {
+        BaseBackup { label: finished_unix_s.to_string(), full, finished_unix_s, bytes: 1 }
+    }
+
+    /// Returns the backup that is due with the default intervals, if the newest is on timeline 1.
+    fn due(backups: &[BaseBackup], timeline: u32, now_unix_s: i64) -> Option<BackupKind> {
+        let status = ArchiveStatus { backups: backups.to_vec(), ..ArchiveStatus::default() };
+        let info = StanzaInfo {
+            listing: StanzaListing { stanza: Stanza::parse("ab-1-g").unwrap(), status },
+            newest_backup_segment: backups.last().map(|_| "000000010000000000000003".to_owned()),
+            newest_segment: None,
+        };
+        due_backup(&info, timeline, now_unix_s, &toml::from_str("path = '/repo'").unwrap())
+    }
+
+    #[test]
+    fn backups_are_due_at_first_by_interval_and_after_a_failover() {
+        assert_eq!(due(&[], 1, 0), Some(BackupKind::Full));
+        let backups = [backup(true, 0), backup(false, 5 * DAY_SECONDS)];
+        assert_eq!(due(&backups, 1, 6 * DAY_SECONDS - 1), None);
+        assert_eq!(due(&backups, 2, 6 * DAY_SECONDS - 1), Some(BackupKind::Incremental));
+        assert_eq!(due(&backups, 1, 6 * DAY_SECONDS), Some(BackupKind::Incremental));
+        assert_eq!(due(&backups, 1, 7 * DAY_SECONDS), Some(BackupKind::Full));
+        assert_eq!(due(&backups, 1, -1), None, "a clock that is set back causes no backups");
+    }
+
+    #[test]
+    fn restore_point_belongs_to_the_newest_earlier_backup() {
+        let backups = [backup(true, 10), backup(false, 20)];
+        let preceding = |unix_ms| preceding_backup(&backups, &RestorePointId::new(unix_ms, "p").unwrap());
+        assert_eq!(preceding(9_999), None);
+        assert_eq!(preceding(19_999), Some(&backups[0]));
+        assert_eq!(preceding(25_000), Some(&backups[1]));
+    }
+}

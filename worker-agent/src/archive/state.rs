@@ -1,0 +1,123 @@
+//! The state that the archiver's tasks share, and the status that is derived from it.
+
+use super::sql::Heartbeat;
+use atoll_proto::api::archive::{ArchiveStatus, RestorePointId};
+use atoll_proto::internal::archive::Stanza;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The type of a base backup. A full backup also satisfies a request for an incremental one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum BackupKind {
+    Incremental,
+    Full,
+}
+
+/// The state of one period as the active primary.
+#[derive(Debug, Default)]
+pub(super) struct ArchiveState {
+    /// `None` unless the server is the active primary.
+    pub(super) stanza: Option<Stanza>,
+    /// The backups and restore points that the repository had when it was last read.
+    pub(super) listing: ArchiveStatus,
+    /// The newest heartbeat that is in the archive.
+    pub(super) archived: Option<Heartbeat>,
+    /// Positive while the archive may have a gap that no base backup follows. Each new sign of a gap
+    /// increments it.
+    pub(super) gap_marks: u64,
+    pub(super) pending_segments: u64,
+    pub(super) archive_error: Option<String>,
+    /// A backup that must be taken whatever the schedule says. It is retried until it succeeds.
+    pub(super) required_backup: Option<BackupKind>,
+    pub(super) backup_running: bool,
+    pub(super) backup_error: Option<String>,
+    /// The latest restore points that are known to be in this server's WAL.
+    pub(super) created_points: BTreeSet<RestorePointId>,
+    /// The archived restore points that the repository does not list yet.
+    pub(super) unrecorded_points: BTreeSet<RestorePointId>,
+}
+
+impl ArchiveState {
+    /// A backup counts as running until the repository has been read, because one may be due.
+    pub(super) fn activating(stanza: Stanza) -> Self {
+        Self { stanza: Some(stanza), backup_running: true, ..Self::default() }
+    }
+
+    pub(super) fn require_backup(&mut self, kind: BackupKind) {
+        self.required_backup = self.required_backup.max(Some(kind));
+    }
+
+    pub(super) fn finish_backup(&mut self, error: Option<String>) {
+        (self.backup_running, self.backup_error) = (false, error);
+    }
+
+    /// Returns true if a successful backup, which began at `marks_at_start`, follows the whole gap.
+    pub(super) fn close_gap(&mut self, marks_at_start: u64) -> bool {
+        let is_closed = self.gap_marks > 0 && self.gap_marks == marks_at_start;
+        if is_closed {
+            // The times between the gap and the backup's end cannot be restored.
+            (self.gap_marks, self.archived) = (0, None);
+        }
+        is_closed
+    }
+
+    pub(super) fn status(&self, now_unix_s: i64, backup_interval: Duration) -> ArchiveStatus {
+        let backup_interval_seconds = backup_interval.as_secs();
+        let Some(stanza) = &self.stanza else {
+            return ArchiveStatus { backup_interval_seconds, ..ArchiveStatus::default() };
+        };
+        let archived = self.archived.filter(|_| self.gap_marks == 0);
+        let newest_backup = self.listing.backups.last();
+        ArchiveStatus {
+            stanza: Some(stanza.to_string()),
+            backups: self.listing.backups.clone(),
+            restore_points: self.listing.restore_points.clone(),
+            // Recovery to a time needs a commit that is strictly later.
+            archived_until_unix_ms: archived.map(|heartbeat| heartbeat.unix_ms - 1),
+            pending_segments: self.pending_segments,
+            archive_error: self.archive_error.clone(),
+            backup_running: self.backup_running,
+            backup_error: self.backup_error.clone(),
+            backup_age_seconds: newest_backup
+                .map(|backup| u64::try_from(now_unix_s - backup.finished_unix_s).unwrap_or(0)),
+            backup_interval_seconds,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use atoll_proto::Lsn;
+
+    #[test]
+    fn status_has_only_listed_points_and_ends_before_the_heartbeat() {
+        let [first, second] = [1, 2].map(|unix_ms| RestorePointId::new(unix_ms, "p").unwrap());
+        let mut state = ArchiveState::activating(Stanza::parse("ab-1-g").unwrap());
+        state.listing.restore_points = vec![second.clone()];
+        state.unrecorded_points = BTreeSet::from([first]);
+        state.archived = Some(Heartbeat { unix_ms: 5_000, lsn: Lsn(1) });
+        let status = state.status(9, Duration::from_secs(60));
+        assert_eq!(status.restore_points, [second]);
+        assert_eq!(status.archived_until_unix_ms, Some(4_999));
+
+        state.stanza = None;
+        assert!(state.status(9, Duration::from_secs(60)).restore_points.is_empty(), "a standby reports nothing");
+    }
+
+    #[test]
+    fn gap_hides_the_archived_time_until_a_later_backup_has_succeeded() {
+        let until = |state: &ArchiveState| state.status(9, Duration::from_secs(60)).archived_until_unix_ms;
+        let mut state = ArchiveState::activating(Stanza::parse("ab-1-g").unwrap());
+        state.archived = Some(Heartbeat { unix_ms: 5_000, lsn: Lsn(1) });
+        assert!(!state.close_gap(0) && until(&state).is_some(), "a scheduled backup changes nothing");
+        state.gap_marks = 2;
+        assert!(!state.close_gap(0) && !state.close_gap(1), "these backups began before the gap ended");
+        assert_eq!(until(&state), None);
+        assert!(state.close_gap(2));
+        assert_eq!(until(&state), None, "the heartbeat precedes the backup's end");
+        state.archived = Some(Heartbeat { unix_ms: 8_000, lsn: Lsn(2) });
+        assert_eq!(until(&state), Some(7_999));
+    }
+}

@@ -1,0 +1,154 @@
+//! Creates, revokes and drops the logins' roles, and terminates their sessions.
+
+use crate::postgres::connect::PgError;
+use crate::postgres::lock_retry::{self, CancelPolicy};
+use crate::postgres::session::PgSession;
+use crate::schema::access::plan::{ActualRole, GROUP_ROLE, NAME_PATTERN, role_comment};
+use atoll_proto::SqlLoginName;
+use atoll_proto::internal::agent::{COORDINATOR_ROLE, MOVE_ROLE};
+use atoll_proto::internal::sql_access::SqlLogin;
+use jiff::Timestamp;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+
+const MAX_SESSIONS_PER_LOGIN: u32 = 5;
+/// Half of the connections that coordinators leave free on a server.
+const MAX_SESSIONS_PER_SERVER: i32 = 10;
+const MAX_TRANSACTION_SECONDS: f64 = 300.0;
+/// A session can override these defaults. Privileges and the watchdog enforce the actual limits.
+const SESSION_DEFAULTS: [&str; 3] =
+    ["default_transaction_read_only = on", "statement_timeout = '60s'", "idle_in_transaction_session_timeout = '10s'"];
+/// Only a superuser can set or override this.
+const TEMP_FILE_LIMIT: &str = "temp_file_limit = '1GB'";
+
+/// Describes Atoll's SQL roles.
+pub(in crate::schema::access) async fn read(session: &PgSession) -> Result<Vec<ActualRole>, PgError> {
+    let rows = session.query("list the SQL logins' roles", include_str!("roles.sql"), &[&NAME_PATTERN]).await?;
+    Ok(rows.iter().map(|row| serde_json::from_str(row.get(0)).expect("roles.sql builds this structure")).collect())
+}
+
+pub(in crate::schema::access) async fn create_group(session: &PgSession) -> Result<(), PgError> {
+    session.run(format!("create the role `{GROUP_ROLE}`"), &format!("create role {GROUP_ROLE} nologin")).await
+}
+
+/// Creates a login's role, without any privilege on a table.
+///
+/// The agent's user becomes a member, so that it can see and terminate the role's sessions without
+/// being a superuser.
+pub(in crate::schema::access) async fn create(
+    session: &PgSession,
+    name: &SqlLoginName,
+    login: &SqlLogin,
+    is_managed: bool,
+) -> Result<(), PgError> {
+    let operation = format!("create the role `{}`", name.role());
+    let remember = "select set_config('atoll_sql.role', $1, false), set_config('atoll_sql.verifier', $2, false)";
+    session.query(&operation, remember, &[&name.role(), &login.verifier.0]).await?;
+    let role = escape_identifier(&name.role());
+    let expires_at = login.expires_s.and_then(|seconds| Timestamp::from_second(seconds).ok());
+    let valid_until = expires_at.map_or_else(|| "infinity".to_owned(), |at| at.to_string());
+    let group = if login.prefix.is_none() { format!("in role {GROUP_ROLE}") } else { String::new() };
+    let mut statements = format!(
+        "create role {role} login connection limit {MAX_SESSIONS_PER_LOGIN} valid until '{valid_until}' {group}
+             role current_user;
+         comment on role {role} is {};\n",
+        escape_literal(&role_comment(login))
+    );
+    for setting in SESSION_DEFAULTS.into_iter().chain(is_managed.then_some(TEMP_FILE_LIMIT)) {
+        statements.push_str(&format!("alter role {role} set {setting};\n"));
+    }
+    statements.push_str(include_str!("set_verifier.sql"));
+    session.run(operation, &statements).await
+}
+
+/// Stops a role from logging in, frees its name and terminates its sessions. Needs no table lock.
+pub(in crate::schema::access) async fn revoke(session: &PgSession, role: &ActualRole) -> Result<(), PgError> {
+    let (operation, revoked_name) = (format!("revoke the role `{}`", role.name), role.revoked_name());
+    if role.name != revoked_name {
+        let (old, new) = (escape_identifier(&role.name), escape_identifier(&revoked_name));
+        // A session that keeps changing its own password would make every attempt fail.
+        let statements = format!(
+            "select pg_terminate_backend(pid) from pg_stat_activity where usename = {};
+             alter role {old} nologin; alter role {old} rename to {new}",
+            escape_literal(&role.name)
+        );
+        lock_retry::run(session, &operation, &statements, "", CancelPolicy::Never).await?;
+    }
+    let terminate = "select pg_terminate_backend(pid, 2000) from pg_stat_activity where usename::text = $1";
+    session.query(operation, terminate, &[&revoked_name]).await.map(drop)
+}
+
+/// Drops a revoked role with its remaining privileges and policies, such as those in a retired schema.
+pub(in crate::schema::access) async fn drop_revoked(session: &PgSession, role: &ActualRole) -> Result<(), PgError> {
+    let name = escape_identifier(&role.revoked_name());
+    let statements = format!("drop owned by {name}; drop role {name}");
+    lock_retry::run(session, &format!("drop the role {name}"), &statements, "", CancelPolicy::Never).await
+}
+
+/// Exempts Atoll's own roles from row-level security. Returns the statements that the agent's user
+/// may not run, which are empty on success.
+pub(in crate::schema::access) async fn bypass_row_security(session: &PgSession) -> Result<Vec<String>, PgError> {
+    let operation = "exempt Atoll's roles from row-level security";
+    let missing = "select format('alter role %I bypassrls', rolname) from pg_roles
+                    where rolname::text in ($1, $2) and not rolbypassrls and not rolsuper order by rolname";
+    let mut denied = Vec::new();
+    for row in session.query(operation, missing, &[&COORDINATOR_ROLE, &MOVE_ROLE]).await? {
+        let statement: String = row.get(0);
+        let result = session.run(operation, &statement).await;
+        match result {
+            Err(error) if error.is_permission_denied() => denied.push(statement),
+            result => result?,
+        }
+    }
+    Ok(denied)
+}
+
+/// Keeps logins from taking advisory locks and from writing WAL. Requires a superuser.
+pub(in crate::schema::access) async fn restrict_functions(session: &PgSession) -> Result<(), PgError> {
+    let operation = "revoke the advisory lock functions from public";
+    for row in session.query(operation, include_str!("restrict_functions.sql"), &[&COORDINATOR_ROLE]).await? {
+        let statements: String = row.get(0);
+        session.run(operation, &statements).await?;
+    }
+    Ok(())
+}
+
+/// Creates or drops the event trigger that rejects the logins' DDL. Does nothing unless the agent's
+/// user is a superuser.
+pub(in crate::schema::access) async fn set_ddl_trigger(session: &PgSession, is_needed: bool) -> Result<(), PgError> {
+    let operation = "change the event trigger that rejects the SQL logins' DDL";
+    let is_enabled = "select (select evtenabled in ('O', 'A') from pg_event_trigger where evtname = 'atoll_sql_no_ddl')
+                       where current_setting('is_superuser')::bool";
+    let Some(row) = session.query_opt(operation, is_enabled, &[]).await? else { return Ok(()) };
+    let statements = match (is_needed, row.get::<_, Option<bool>>(0)) {
+        (true, Some(true)) | (false, None) => return Ok(()),
+        (true, Some(false) | None) => include_str!("forbid_ddl.sql"),
+        (false, Some(_)) => "drop event trigger atoll_sql_no_ddl; drop function if exists atoll.forbid_sql_login_ddl()",
+    };
+    session.run(operation, statements).await
+}
+
+/// Returns true if the server accepts `PREPARE TRANSACTION`, which needs no privilege.
+pub(in crate::schema::access) async fn allows_prepared_transactions(session: &PgSession) -> Result<bool, PgError> {
+    let statement = "select current_setting('max_prepared_transactions')::int > 0";
+    Ok(session.query_one("read max_prepared_transactions", statement, &[]).await?.get(0))
+}
+
+/// Terminates and logs the logins' sessions that break a limit, or whose role `is_revoked`. Returns
+/// false if there is no session.
+pub(in crate::schema::access) async fn enforce_session_limits(
+    session: &PgSession,
+    is_revoked: impl Fn(&str) -> bool,
+) -> Result<bool, PgError> {
+    let (operation, statement) = ("check the SQL logins' sessions", include_str!("sessions.sql"));
+    let rows = session
+        .query(operation, statement, &[&NAME_PATTERN, &MAX_SESSIONS_PER_SERVER, &MAX_TRANSACTION_SECONDS])
+        .await?;
+    for row in &rows {
+        let (pid, role, reason): (i32, String, Option<String>) = (row.get(0), row.get(1), row.get(2));
+        if let Some(reason) = reason.as_deref().or(is_revoked(&role).then_some("the login was revoked")) {
+            session.query(operation, "select pg_terminate_backend($1)", &[&pid]).await?;
+            tracing::info!(pid, role, reason, "terminated a SQL login's session");
+        }
+    }
+    Ok(!rows.is_empty())
+}

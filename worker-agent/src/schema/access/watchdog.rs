@@ -1,0 +1,68 @@
+//! Terminates the sessions of SQL logins that break a limit or get in Atoll's way.
+//!
+//! A session can disable its own timeouts, so PostgreSQL alone cannot keep it from stalling a cutover,
+//! a drop or `VACUUM`. The rules are in `sql/sessions.sql`. They also apply on managed standbys.
+
+use super::sql::roles;
+use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::server::idle_connection::IdleConnection;
+use crate::state::worker::WorkerContext;
+use atoll_proto::error_chain;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval while a login has a session. It is below the agent's shortest `lock_timeout`.
+const ACTIVE_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Checks continue for this long after the last login was revoked, until standbys have replayed that.
+const SHUTDOWN_DELAY: Duration = Duration::from_secs(60);
+
+/// Checks the sessions while the cluster has SQL logins, until `stop` is cancelled.
+///
+/// `socket` is a managed server's Unix socket, through which the agent can also log in to a standby.
+pub async fn run(worker: Arc<WorkerContext>, socket: Option<ConnectOptions>, stop: CancellationToken) {
+    let checks = async {
+        let (mut idle_connection, mut active_until) = (IdleConnection::default(), Instant::now());
+        loop {
+            if worker.indexes.desired().is_some_and(|desired| !desired.sql_logins.is_empty()) {
+                active_until = Instant::now() + SHUTDOWN_DELAY;
+            }
+            let mut has_sessions = false;
+            if Instant::now() < active_until {
+                match check(&worker, socket.as_ref(), &mut idle_connection).await {
+                    Ok(found) => has_sessions = found,
+                    // The health check reports a server that is down.
+                    Err(error) => tracing::debug!(error = error_chain(&error), "failed to check the SQL sessions"),
+                }
+            } else {
+                idle_connection = IdleConnection::default();
+            }
+            tokio::time::sleep(if has_sessions { ACTIVE_INTERVAL } else { IDLE_INTERVAL }).await;
+        }
+    };
+    tokio::select! {
+        () = checks => {}
+        () = stop.cancelled() => {}
+    }
+}
+
+async fn check(
+    worker: &WorkerContext,
+    socket: Option<&ConnectOptions>,
+    idle_connection: &mut IdleConnection,
+) -> Result<bool, PgError> {
+    let connect = async {
+        let options = socket.cloned().unwrap_or_else(|| worker.connect_options());
+        options.connect(STATEMENT_TIMEOUT).await
+    };
+    let session = idle_connection.take_or_connect(worker, Box::pin(connect)).await?;
+    // This reads the desired state after the sessions, so that it includes a login that has just connected.
+    let is_revoked = |role: &str| {
+        worker.indexes.desired().is_some_and(|desired| desired.sql_logins.keys().all(|name| name.role() != role))
+    };
+    let has_sessions = roles::enforce_session_limits(&session, is_revoked).await?;
+    idle_connection.store(session);
+    Ok(has_sessions)
+}
