@@ -1,5 +1,6 @@
 //! Coordinators and the Raft-replicated catalog.
 
+mod coordinator_address;
 mod coordinator_disk_full;
 mod coordinator_membership;
 mod interrupted_collection_creation;

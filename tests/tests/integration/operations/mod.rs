@@ -3,8 +3,11 @@
 mod backup_restore;
 mod capacity_plan;
 mod configuration_reference;
+mod connection_limits;
 mod emptied_shard;
+mod foreign_objects;
 mod metrics_reference;
 mod misconfiguration_findings;
 mod rolling_restart;
 mod schema_drift;
+mod table_locks;
