@@ -11,3 +11,4 @@ mod misconfiguration_findings;
 mod rolling_restart;
 mod schema_drift;
 mod table_locks;
+mod tracing;

@@ -5,6 +5,7 @@ mod delete_validation;
 mod embedders;
 mod entries;
 mod entry_fields;
+mod event_log;
 mod import_into_dropped_collection;
 mod quorum_durability;
 mod reference_collections;
