@@ -2,9 +2,11 @@
 
 mod api_keys;
 mod cluster_tls;
+mod fairness;
 mod foreign_pages;
 mod key_propagation;
 mod namespace_isolation;
 mod postgres_tls;
+mod sql_access;
 mod tenant_statistics;
 mod tls_rejections;
