@@ -3,6 +3,7 @@
 mod api;
 mod catalog;
 mod cli;
+mod ecosystem;
 mod failover;
 mod moves;
 mod operations;

@@ -1,0 +1,12 @@
+//! Atoll with third-party programs and extensions. Each test is skipped if its program is missing.
+//! `deploy/test/ecosystem` runs these tests in a container that has the programs.
+
+mod major_upgrade;
+mod patroni;
+mod pgbouncer;
+mod recovery;
+mod recovery_failures;
+mod recovery_in_progress;
+mod recovery_s3;
+mod ruvector;
+mod vectorchord;
