@@ -468,6 +468,48 @@ tests:
         eval_time: 8m
         exp_samples: [{labels: "atoll:cache:hit_ratio", value: 0.75}]
 
+  # The hit ratio is 75 % at 4 lookups per second, then 95 % at 200, then 75 % at 200.
+  - name: a low cache hit ratio alerts only with many lookups
+    interval: 1m
+    input_series:
+      - {series: 'cache_hits_total{instance="c1"}', values: "0+180x25 15900+11400x24 298500+9000x24"}
+      - {series: 'cache_misses_total{instance="c1"}', values: "0+60x25 2100+600x24 19500+3000x24"}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: AtollCacheHitRatioLow, exp_alerts: []}
+      - {eval_time: 50m, alertname: AtollCacheHitRatioLow, exp_alerts: []}
+      - eval_time: 72m
+        alertname: AtollCacheHitRatioLow
+        exp_alerts:
+          - exp_labels: {severity: info}
+            exp_annotations:
+              summary: The result cache serves 75% of cacheable searches.
+              runbook: docs/how-to/runbooks/search.md#atollcachehitratiolow
+
+  - name: a lasting queue for connections alerts, and a burst does not
+    interval: 15s
+    input_series:
+      - {series: 'db_connections_waiting{instance="c1",worker="w1"}', values: "3x40"}
+      - {series: 'db_connections_waiting{instance="c2",worker="w1"}', values: "0x40"}
+      - {series: 'db_connections_waiting{instance="c1",worker="w2"}', values: "0x4 100x4 0x30"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AtollPoolQueueing, exp_alerts: []}
+      - eval_time: 6m30s
+        alertname: AtollPoolQueueing
+        exp_alerts:
+          - exp_labels: {severity: warning, worker: w1}
+            exp_annotations:
+              summary: On average, 3 requests wait for a connection to worker w1.
+              runbook: docs/how-to/runbooks/workers.md#atollpoolqueueing
+
+  - name: 4 failures in 10,000 requests leave 60 % of the error budget
+    interval: 15s
+    input_series:
+      - {series: 'atoll_http_requests_total{route="/v1/x",status="200"}', values: "0+9996x40"}
+      - {series: 'atoll_http_requests_total{route="/v1/x",status="503"}', values: "0+4x40"}
+      - {series: 'atoll_http_requests_total{route="/readyz",status="503"}', values: "0+100x40"}
+    promql_expr_test:
+      - {expr: "round(100 * atoll:error_budget:remaining_ratio)", eval_time: 10m, exp_samples: [{value: 60}]}
+
   # Free space: w1 8 %, w2 12 %, coordinator c1 4 %. w1 has old transaction IDs, w2 has old
   # multixact IDs, and w3 has neither.
   - name: low disk space and old transaction IDs alert
@@ -584,6 +626,34 @@ tests:
               summary: A replication slot on w2 is inactive.
               runbook: docs/how-to/runbooks/replication.md#atollslotinactive
 
+  # Both expect a backup every hour. The last one of w1 ended after 10 minutes, and w2 keeps up.
+  - name: a failing archive and an old base backup alert
+    interval: 1m
+    input_series:
+      - {series: 'atoll_agent_archive_failing{instance="w1",stanza="a"}', values: "1x200"}
+      - {series: 'atoll_agent_archive_failing{instance="w2",stanza="b"}', values: "1x2 0x198"}
+      - {series: 'atoll_agent_base_backup_finished_at_seconds{instance="w1",stanza="a"}', values: "600x200"}
+      - {series: 'atoll_agent_base_backup_finished_at_seconds{instance="w2",stanza="b"}', values: "0+60x200"}
+      - {series: 'atoll_agent_base_backup_interval_seconds{instance="w1",stanza="a"}', values: "3600x200"}
+      - {series: 'atoll_agent_base_backup_interval_seconds{instance="w2",stanza="b"}', values: "3600x200"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AtollArchiveFailing, exp_alerts: []}
+      - {eval_time: 185m, alertname: AtollBaseBackupOld, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AtollArchiveFailing
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: w1, stanza: a}
+            exp_annotations:
+              summary: PostgreSQL on w1 is not archiving its WAL.
+              runbook: docs/how-to/runbooks/postgresql.md#atollarchivefailing
+      - eval_time: 195m
+        alertname: AtollBaseBackupOld
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: w1, stanza: a}
+            exp_annotations:
+              summary: The group of w1 has no recent base backup.
+              runbook: docs/how-to/runbooks/postgresql.md#atollbasebackupold
+
   # Summed over all states, w1 uses 95 of 100 connections and w2 uses 85.
   - name: high connection usage and a long transaction alert
     interval: 15s
@@ -633,18 +703,18 @@ tests:
               summary: 25% of the rows in entries tables on w1 are dead.
               runbook: docs/how-to/runbooks/postgresql.md#atolldeadrowshigh
 
-  # Hit ratios: w1 80 % over 2 busy databases, w2 80 % with few reads, w3 95 % with many reads.
+  # Hit ratios: w1 93 % over 2 busy databases, w2 80 % with few reads, w3 96 % with many reads.
   - name: a low buffer hit ratio alerts only with many reads
     interval: 15s
     input_series:
-      - {series: 'postgres_blocks_hit_total{instance="w1",database="atoll"}', values: "0+70000x100"}
-      - {series: 'postgres_blocks_read_total{instance="w1",database="atoll"}', values: "0+20000x100"}
+      - {series: 'postgres_blocks_hit_total{instance="w1",database="atoll"}', values: "0+83000x100"}
+      - {series: 'postgres_blocks_read_total{instance="w1",database="atoll"}', values: "0+7000x100"}
       - {series: 'postgres_blocks_hit_total{instance="w1",database="others"}', values: "0+10000x100"}
       - {series: 'postgres_blocks_read_total{instance="w1",database="others"}', values: "0x100"}
       - {series: 'postgres_blocks_hit_total{instance="w2",database="atoll"}', values: "0+80x100"}
       - {series: 'postgres_blocks_read_total{instance="w2",database="atoll"}', values: "0+20x100"}
-      - {series: 'postgres_blocks_hit_total{instance="w3",database="atoll"}', values: "0+95000x100"}
-      - {series: 'postgres_blocks_read_total{instance="w3",database="atoll"}', values: "0+5000x100"}
+      - {series: 'postgres_blocks_hit_total{instance="w3",database="atoll"}', values: "0+96000x100"}
+      - {series: 'postgres_blocks_read_total{instance="w3",database="atoll"}', values: "0+4000x100"}
       - {series: 'postgres_scans_total{instance="w1",kind="entries",method="heap"}', values: "0+10x100"}
       - {series: 'postgres_scans_total{instance="w1",kind="entries",method="hnsw"}', values: "0+60x100"}
       - {series: 'postgres_scans_total{instance="w1",kind="entries",method="btree"}', values: "0+30x100"}
@@ -653,9 +723,9 @@ tests:
       - expr: round(100 * atoll:postgres:cache_hit_ratio)
         eval_time: 10m
         exp_samples:
-          - {labels: '{instance="w1"}', value: 80}
+          - {labels: '{instance="w1"}', value: 93}
           - {labels: '{instance="w2"}', value: 80}
-          - {labels: '{instance="w3"}', value: 95}
+          - {labels: '{instance="w3"}', value: 96}
       - {expr: round(100 * atoll:postgres:index_scans_ratio), eval_time: 10m, exp_samples: [{labels: '{instance="w1"}', value: 90}]}
     alert_rule_test:
       - {eval_time: 14m, alertname: AtollBufferHitRatioLow, exp_alerts: []}
@@ -664,7 +734,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: w1}
             exp_annotations:
-              summary: The shared buffer hit ratio on w1 is 80%.
+              summary: The shared buffer hit ratio on w1 is 93%.
               runbook: docs/how-to/runbooks/postgresql.md#atollbufferhitratiolow
 
   # A move's subscription is expected to lag until it catches up. AtollStandbyLagHigh covers a

@@ -112,7 +112,17 @@ groups:
           summary: The request success rate is {{ $value | humanizePercentage }}.
           runbook: docs/how-to/runbooks/search.md#atollrequestsfailing
 
-      # Connections are checked out for milliseconds, so a single scrape is noisy. Both pool alerts
+      - alert: AtollCacheHitRatioLow
+        expr: >-
+          atoll:cache:hit_ratio < scalar(atoll:threshold{of="cache_hit_ratio"})
+          and sum(rate(cache_hits_total[5m]) + rate(cache_misses_total[5m])) > scalar(atoll:threshold{of="cache_min_lookups"})
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: The result cache serves {{ $value | humanizePercentage }} of cacheable searches.
+          runbook: docs/how-to/runbooks/search.md#atollcachehitratiolow
+
+      # Connections are checked out for milliseconds, so a single scrape is noisy. The pool alerts
       # use an average, and `for` keeps the first sample from firing them.
       - alert: AtollPoolBusy
         expr: avg_over_time(atoll:pool:used_ratio[5m]) > scalar(atoll:threshold{of="pool_used_warning"})
@@ -129,6 +139,14 @@ groups:
         annotations:
           summary: A coordinator's connection pool for worker {{ $labels.worker }} is {{ $value | humanizePercentage }} utilized on average.
           runbook: docs/how-to/runbooks/workers.md#atollpoolexhausted
+
+      - alert: AtollPoolQueueing
+        expr: max by (worker) (avg_over_time(db_connections_waiting[2m])) > scalar(atoll:threshold{of="pool_waiting"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: On average, {{ $value | humanize }} requests wait for a connection to worker {{ $labels.worker }}.
+          runbook: docs/how-to/runbooks/workers.md#atollpoolqueueing
 
       # Suppressed while a move is active, because rebalancing takes time.
       - alert: AtollImbalance
@@ -237,6 +255,23 @@ groups:
         annotations:
           summary: A replication slot on {{ $labels.instance }} is inactive.
           runbook: docs/how-to/runbooks/replication.md#atollslotinactive
+
+      - alert: AtollArchiveFailing
+        expr: atoll_agent_archive_failing == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: PostgreSQL on {{ $labels.instance }} is not archiving its WAL.
+          runbook: docs/how-to/runbooks/postgresql.md#atollarchivefailing
+
+      # The end time is 0 if there is no backup. The delay lets a first backup finish.
+      - alert: AtollBaseBackupOld
+        expr: time() - atoll_agent_base_backup_finished_at_seconds > 2 * atoll_agent_base_backup_interval_seconds
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The group of {{ $labels.instance }} has no recent base backup.
+          runbook: docs/how-to/runbooks/postgresql.md#atollbasebackupold
 
       - alert: AtollPostgresConnectionsHigh
         expr: atoll:postgres:connections_used_ratio > scalar(atoll:threshold{of="connections_used"})

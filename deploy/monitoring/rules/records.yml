@@ -16,10 +16,18 @@ groups:
       # The share of client requests that return neither 5xx nor 429. Health probes are excluded,
       # and other 4xx responses count as successes. `or vector(0)` is needed because the error
       # series does not exist before the first error.
+      - record: atoll:requests:rate
+        expr: sum(rate(atoll_http_requests_total{route=~"/v1/.*"}[2m]))
+      - record: atoll:requests:failure_rate
+        expr: sum(rate(atoll_http_requests_total{route=~"/v1/.*",status=~"5..|429"}[2m])) or vector(0)
       - record: atoll:requests:success_ratio
+        expr: 1 - atoll:requests:failure_rate / atoll:requests:rate
+      # The unspent share of the failures that the availability objective allows in 30 days.
+      # Negative if the objective is missed.
+      - record: atoll:error_budget:remaining_ratio
         expr: >-
-          1 - (sum(rate(atoll_http_requests_total{route=~"/v1/.*",status=~"5..|429"}[2m])) or vector(0))
-          / sum(rate(atoll_http_requests_total{route=~"/v1/.*"}[2m]))
+          1 - sum_over_time(atoll:requests:failure_rate[30d]) / sum_over_time(atoll:requests:rate[30d])
+          / (1 - scalar(atoll:threshold{of="availability_objective"}))
 
       - record: atoll:cache:hit_ratio
         expr: sum(rate(cache_hits_total[5m])) / (sum(rate(cache_hits_total[5m])) + sum(rate(cache_misses_total[5m])))

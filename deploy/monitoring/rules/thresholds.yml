@@ -9,6 +9,13 @@ groups:
       - {record: "atoll:threshold", labels: {of: search_p99_critical}, expr: vector(0.5)}
       # The minimum share of requests that return neither 5xx nor 429.
       - {record: "atoll:threshold", labels: {of: success_ratio}, expr: vector(0.95)}
+      # The same share over 30 days. It defines the error budget, and raises no alert.
+      - {record: "atoll:threshold", labels: {of: availability_objective}, expr: vector(0.999)}
+      # The result cache's hit ratio. The alert also requires the minimum of lookups per second.
+      - {record: "atoll:threshold", labels: {of: cache_hit_ratio}, expr: vector(0.9)}
+      - {record: "atoll:threshold", labels: {of: cache_min_lookups}, expr: vector(100)}
+      # The average number of requests that wait for a connection of one pool.
+      - {record: "atoll:threshold", labels: {of: pool_waiting}, expr: vector(1)}
       - {record: "atoll:threshold", labels: {of: pool_used_warning}, expr: vector(0.7)}
       - {record: "atoll:threshold", labels: {of: pool_used_critical}, expr: vector(0.95)}
       # Queries per minute and shard that take over 100 ms. The 100 ms limit is a histogram bucket
@@ -36,7 +43,7 @@ groups:
       - {record: "atoll:threshold", labels: {of: dead_rows_min_count}, expr: vector(1e5)}
       - {record: "atoll:threshold", labels: {of: transaction_seconds}, expr: vector(3600)}
       # The shared buffer hit ratio. The alert also requires the minimum of block reads per second.
-      - {record: "atoll:threshold", labels: {of: buffer_hit_ratio}, expr: vector(0.9)}
+      - {record: "atoll:threshold", labels: {of: buffer_hit_ratio}, expr: vector(0.95)}
       - {record: "atoll:threshold", labels: {of: buffer_hit_min_reads}, expr: vector(100)}
       - {record: "atoll:threshold", labels: {of: replication_lag_warning}, expr: vector(10)}
       - {record: "atoll:threshold", labels: {of: replication_lag_critical}, expr: vector(60)}
