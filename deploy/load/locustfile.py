@@ -1,6 +1,6 @@
 """Locust workload for an Atoll cluster.
 
-The request mix is 71% single-namespace searches, 21% multi-namespace searches, 7% reads by key and
+The default mix is 71% single-namespace searches, 21% multi-namespace searches, 7% reads by key and
 1% inserts. Each user validates its responses, and waits for Retry-After when it receives a 429.
 
 Start it with deploy/load/run, or directly:
@@ -20,7 +20,7 @@ from urllib.parse import quote
 import gevent
 import requests
 from data import SAMPLE_DIR, Dataset
-from locust import FastHttpUser, events, task
+from locust import FastHttpUser, constant_throughput, events, task
 from locust.stats import calculate_response_time_percentile as percentile
 from thresholds import Results, Thresholds, evaluate
 
@@ -50,6 +50,8 @@ def add_options(parser):
         "--collection", default="load", help="collection to create and drop afterwards; it must not exist"
     )
     group.add_argument("--think-ms", type=float, default=75, help="average pause between a user's requests")
+    group.add_argument("--rate", type=float, help="requests per second of all users together; replaces --think-ms")
+    group.add_argument("--mix", default="71,21,7,1", help=f"relative weights of the request kinds {','.join(METHODS)}")
     for name, default in vars(Thresholds()).items():
         group.add_argument(
             f"--{name.replace('_', '-')}", type=lambda text: None if text == "none" else float(text), default=default
@@ -67,9 +69,10 @@ class LoadTest:
         self.path = f"/v1/collections/{self.collection}"
         self.url = options.host.rstrip("/")
         self.owns_collection = False
+        self.weights = [float(weight) for _, weight in zip(METHODS, options.mix.split(","), strict=True)]
         # Maps a time bucket's index to a histogram of its latencies in milliseconds.
         self.latency_buckets = {}
-        # Tuples of (time, utilization of the busiest pool, open connections).
+        # Tuples of (time, utilization of the busiest pool, open connections, resident bytes).
         self.pool_samples = []
         self.sampler = None
         self.started_at = None
@@ -138,7 +141,7 @@ class LoadTest:
             print(f"failed to drop collection {self.collection}: {error}", file=sys.stderr)
 
     def sample_pools(self):
-        """Reads the connection pool metrics every second, from whichever coordinator responds."""
+        """Reads the pool and memory metrics every second, from whichever coordinator responds."""
         while True:
             gevent.sleep(1)
             try:
@@ -156,7 +159,8 @@ class LoadTest:
             ]
             if utilizations:
                 connections = sum(float(value) for name in ("active", "idle") for value in gauges[name].values())
-                self.pool_samples.append((time.monotonic(), max(utilizations), connections))
+                memory = float(re.search(r"^process_resident_memory_bytes (\S+)$", text, re.MULTILINE)[1])
+                self.pool_samples.append((time.monotonic(), max(utilizations), connections, memory))
 
     def record_latency(self, milliseconds):
         bucket = int((time.monotonic() - self.started_at) / BUCKET_SECONDS)
@@ -171,7 +175,7 @@ class LoadTest:
         failed = stats.total.num_failures
         p95 = percentile(latencies, latencies.total(), 0.95)
         pool = (
-            sum(utilization for _, utilization, _ in self.pool_samples) / len(self.pool_samples)
+            sum(utilization for _, utilization, *_ in self.pool_samples) / len(self.pool_samples)
             if self.pool_samples
             else None
         )
@@ -187,7 +191,7 @@ class LoadTest:
         )
 
     def drift(self):
-        """Returns the drift of the p95 latency and of the connection count, or None if unknown.
+        """Returns the drift of the p95 latency, the connection count and the memory, or None if unknown.
 
         Drift is the ratio of the run's last 20% to its first 20%, excluding the ramp-up.
         """
@@ -196,7 +200,7 @@ class LoadTest:
         buckets = sorted(bucket for bucket in self.latency_buckets if bucket * BUCKET_SECONDS >= ramp_up_seconds)
         window_size = len(buckets) // 5
         if not window_size:
-            return None, None
+            return None, None, None
         histograms = [
             sum((self.latency_buckets[bucket] for bucket in window), Counter())
             for window in (buckets[:window_size], buckets[-window_size:])
@@ -205,9 +209,10 @@ class LoadTest:
         means = []
         for window in (buckets[:window_size], buckets[-window_size:]):
             start, end = (self.started_at + BUCKET_SECONDS * bucket for bucket in (window[0], window[-1] + 1))
-            samples = [connections for sampled_at, _, connections in self.pool_samples if start <= sampled_at < end]
-            means.append(sum(samples) / len(samples) if samples else None)
-        return last / max(first, 1), means[1] / max(means[0], 1) if None not in means else None
+            samples = [gauges for sampled_at, _, *gauges in self.pool_samples if start <= sampled_at < end]
+            means.append([sum(values) / len(values) for values in zip(*samples)])
+        gauge_drifts = [after / max(before, 1) for before, after in zip(*means)]
+        return last / max(first, 1), *(gauge_drifts or (None, None))
 
 
 load_test = None
@@ -282,16 +287,22 @@ class AtollUser(FastHttpUser):
     network_timeout = 10
 
     def wait_time(self):
-        return random.uniform(0.5, 1.5) * self.environment.parsed_options.think_ms / 1000
+        options = self.environment.parsed_options
+        if options.rate:
+            return constant_throughput(options.rate / options.num_users)(self)
+        return random.uniform(0.5, 1.5) * options.think_ms / 1000
 
-    @task(71)
+    @task
+    def send_random_request(self):
+        kinds = [self.search_single_namespace, self.search_multiple_namespaces, self.get, self.insert]
+        random.choices(kinds, load_test.weights)[0]()
+
     def search_single_namespace(self):
         entry = load_test.dataset.random_entry()
         self.search(
             "single", entry, {"namespaces": [entry["namespace"]]}, load_test.dataset.namespace_sizes[entry["namespace"]]
         )
 
-    @task(21)
     def search_multiple_namespaces(self):
         """Searches 5 namespaces (50%), a namespace prefix (25%) or all namespaces (25%)."""
         dataset = load_test.dataset
@@ -330,7 +341,6 @@ class AtollUser(FastHttpUser):
             validate,
         )
 
-    @task(7)
     def get(self):
         entry = load_test.dataset.random_entry()
         path = f"{load_test.path}/namespaces/{entry['namespace']}/entries/{quote(entry['key'], safe='')}"
@@ -342,7 +352,6 @@ class AtollUser(FastHttpUser):
             lambda stored: None if stored["value"] == entry["text"] else "the value differs from the imported one",
         )
 
-    @task(1)
     def insert(self):
         entry = load_test.dataset.random_entry()
         body = {"value": entry["text"], "vector": entry["vector"]}

@@ -16,7 +16,7 @@ class Thresholds:
     rate_min: float | None = None
     # Utilization of the busiest connection pool (0 to 1), averaged over the run.
     pool_max: float | None = None
-    # Ratio of the run's last 20% to its first 20%, for both p95 latency and connection count.
+    # Ratio of the run's last 20% to its first 20%, for p95 latency, connections and coordinator memory.
     drift_max: float | None = None
 
 
@@ -26,6 +26,18 @@ SCENARIOS = {
     "peak": (300, 30, 300, Thresholds(success_min=0.95, p95_ms_max=25)),
     "stress": (500, 50, 900, Thresholds()),
     "soak": (100, 10, 3600, Thresholds(success_min=0.999, p95_ms_max=15, pool_max=0.6, drift_max=1.25)),
+    "mixed": (100, 10, 60, Thresholds(success_min=0.999)),
+    "single-1000": (100, 100, 60, Thresholds(success_min=0.999, rate_min=950)),
+    "multi-500": (100, 100, 60, Thresholds(success_min=0.999, rate_min=475)),
+    "single-5000": (500, 500, 60, Thresholds(success_min=0.999, rate_min=4750)),
+}
+# Locust's arguments for the scenarios that change the request mix or fix the request rate.
+WORKLOADS = {
+    # 50% searches, 10% reads by key and 40% inserts.
+    "mixed": ["--mix=40,10,10,40"],
+    "single-1000": ["--mix=1,0,0,0", "--rate=1000"],
+    "multi-500": ["--mix=0,1,0,0", "--rate=500"],
+    "single-5000": ["--mix=1,0,0,0", "--rate=5000"],
 }
 
 
@@ -42,6 +54,7 @@ class Results:
     pool: float | None
     drift_p95: float | None
     drift_connections: float | None
+    drift_memory: float | None
 
 
 def evaluate(results, thresholds):
@@ -58,6 +71,7 @@ def evaluate(results, thresholds):
         ("pool utilization", results.pool, thresholds.pool_max, "<="),
         ("p95 drift", results.drift_p95, thresholds.drift_max, "<="),
         ("connection drift", results.drift_connections, thresholds.drift_max, "<="),
+        ("coordinator memory drift", results.drift_memory, thresholds.drift_max, "<="),
     ]
     rows = [
         (

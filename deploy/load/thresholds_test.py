@@ -8,7 +8,15 @@ import unittest
 from thresholds import SCENARIOS, Results, Thresholds, evaluate
 
 GOOD_RESULTS = Results(
-    succeeded=9995, rejected=5, failed=0, p95_ms=12, rate=1200, pool=0.5, drift_p95=1.1, drift_connections=1.0
+    succeeded=9995,
+    rejected=5,
+    failed=0,
+    p95_ms=12,
+    rate=5000,
+    pool=0.5,
+    drift_p95=1.1,
+    drift_connections=1.0,
+    drift_memory=1.0,
 )
 
 
@@ -32,6 +40,7 @@ class ThresholdsTest(unittest.TestCase):
         self.assertEqual(violations(normal, pool=0.7), ["pool utilization"])
         self.assertEqual(violations(soak, drift_p95=1.3), ["p95 drift"])
         self.assertEqual(violations(soak, drift_connections=1.3), ["connection drift"])
+        self.assertEqual(violations(soak, drift_memory=1.3), ["coordinator memory drift"])
 
     def test_rejections_are_not_failures(self):
         self.assertEqual(violations(SCENARIOS["stress"][-1], rejected=9000), [])
