@@ -1,6 +1,6 @@
 # The images for compose.yaml, one target each:
 #   coordinator   the `atoll` binary, which is both the server and the CLI
-#   worker        the agent and PostgreSQL
+#   worker        the agent, PostgreSQL and pgBackRest
 #   balancer      HAProxy
 #   prometheus    Prometheus with Atoll's rules
 #
@@ -84,9 +84,13 @@ RUN if [ ! -d /usr/lib/postgresql ]; then \
         && apt-get install --yes --no-install-recommends $POSTGRES_PACKAGES \
         && rm -rf /var/lib/apt/lists/*; \
     fi
+# pgBackRest runs only if the agent has an [archive] section. It needs the CAs to verify S3.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends pgbackrest ca-certificates \
+    && rm -rf /var/lib/apt/lists/*
 RUN groupadd --gid 7700 atoll \
     && useradd --uid 7700 --gid 7700 --no-create-home --home-dir /var/lib/atoll --shell /usr/sbin/nologin atoll \
-    && install -d -o atoll -g atoll -m 0700 /var/lib/atoll /run/atoll
+    && install -d -o atoll -g atoll -m 0700 /var/lib/atoll /var/lib/atoll-archive /run/atoll
 COPY --from=build /binaries/atoll-agent /usr/local/bin/
 COPY deploy/healthy /usr/local/bin/
 COPY deploy/agent.toml /etc/atoll/
