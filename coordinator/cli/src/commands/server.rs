@@ -44,7 +44,7 @@ pub(crate) struct ServeArgs {
     /// restore point (the newest with that name), or `latest`.
     ///
     /// Pass this option to the coordinator that bootstraps a new cluster. Start the agents with empty
-    /// data directories, the original group names and the original [archive] settings. If the restore
+    /// data directories, the original group names and the original `archive` settings. If the restore
     /// fails, the coordinator exits, and you can start it again with another target.
     #[arg(long, value_name = "TARGET", conflicts_with = "force_new_cluster")]
     restore_to: Option<String>,
