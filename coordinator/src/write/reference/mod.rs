@@ -38,6 +38,8 @@ const STALE_COPY_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The minimum time for propagation, even past the request's deadline. One client's short timeout
 /// must not leave a copy stale.
 const MIN_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest wait for the writer locks before a group's removal.
+const REMOVAL_PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Holds a reference collection's writer lock, and tracks which copies the write has reached.
 pub(super) struct ReferenceWriteGuard<'a> {
@@ -110,25 +112,33 @@ impl Writer {
         let mutex_wait = timeout_at(deadline, self.reference_mutex.clone().lock_owned());
         let Ok(mutex_guard) = mutex_wait.await else { return Err(RequestError::DeadlineExceeded) };
         let expected_id = scope.collection_id();
-        scope.routing = self.routing_watch.borrow().clone();
-        let current = scope.routing.catalog.collection(&scope.name);
-        let (Some((collection, _)), Some(authoritative)) = (current, scope.routing.reference()) else {
-            return Ok(None);
+        let (collection, authoritative, writer_lock) = loop {
+            scope.routing = self.routing_watch.borrow().clone();
+            let current = scope.routing.catalog.collection(&scope.name);
+            let (Some((collection, _)), Some(authoritative)) = (current, scope.routing.reference()) else {
+                return Ok(None);
+            };
+            if Some(collection) != expected_id {
+                // The collection was dropped and recreated, and the write was validated against the old
+                // one.
+                return Err(RequestError::CollectionNotFound(scope.name.clone()));
+            }
+            let authoritative = scope.shard_target(&self.workers, authoritative);
+            // A standby would grant the advisory lock too, so use the path for primary-only reads. The
+            // future is boxed because most writes do not need it.
+            let lock = |target: ShardTarget| async move {
+                worker_span::sql("lock", &target)
+                    .finish(WriterLock::acquire(&target.pool, collection.0, deadline).await)
+            };
+            let (authoritative, writer_lock) =
+                Box::pin(self.failover.read_with_failover(&authoritative, deadline, &Default::default(), lock)).await;
+            let writer_lock = writer_lock.map_err(|error| authoritative.read_error(error))?;
+            // If the group was removed during the wait, another copy is authoritative now.
+            if self.routing_watch.borrow().catalog.groups.contains_key(&authoritative.route.group) {
+                break (collection, authoritative, writer_lock);
+            }
+            writer_lock.release().await;
         };
-        if Some(collection) != expected_id {
-            // The collection was dropped and recreated, and the write was validated against the old
-            // one.
-            return Err(RequestError::CollectionNotFound(scope.name.clone()));
-        }
-        let authoritative = scope.shard_target(&self.workers, authoritative);
-        // A standby would grant the advisory lock too, so use the path for primary-only reads. The
-        // future is boxed because most writes do not need it.
-        let lock = |target: ShardTarget| async move {
-            worker_span::sql("lock", &target).finish(WriterLock::acquire(&target.pool, collection.0, deadline).await)
-        };
-        let (authoritative, writer_lock) =
-            Box::pin(self.failover.read_with_failover(&authoritative, deadline, &Default::default(), lock)).await;
-        let writer_lock = writer_lock.map_err(|error| authoritative.read_error(error))?;
         // Use the latest routing table, so that a group that joined during the wait gets this
         // write.
         let copies = self.routing_watch.borrow().reference_copies();
@@ -146,6 +156,27 @@ impl Writer {
             locked_at,
             _mutex_guard: mutex_guard,
         }))
+    }
+
+    /// Runs `removal` while reference writes are paused, if `group` holds the authoritative copies.
+    ///
+    /// A write that is in flight during the removal cannot be propagated, and fails with a retryable
+    /// error. The pause only avoids that error, so a lock that is not granted in time is skipped.
+    pub async fn with_reference_writes_paused<T>(&self, group: GroupId, removal: impl Future<Output = T>) -> T {
+        let routing = self.routing_watch.borrow().clone();
+        let Some(route) = routing.reference().filter(|route| route.group == group) else { return removal.await };
+        let (pool, deadline) = (self.workers.pool(&route.primary), Instant::now() + REMOVAL_PAUSE_TIMEOUT);
+        let _mutex_guard = timeout_at(deadline, self.reference_mutex.lock()).await;
+        let mut locks = Vec::new();
+        for (id, collection) in &routing.catalog.collections {
+            if collection.settings.distribution == Distribution::Reference {
+                let Ok(lock) = WriterLock::acquire(&pool, id.0, deadline).await else { break };
+                locks.push(lock);
+            }
+        }
+        let result = removal.await;
+        join_all(locks.into_iter().map(WriterLock::release)).await;
+        result
     }
 
     /// Marks copies as stale in the catalog, and returns the catalog version at which they were

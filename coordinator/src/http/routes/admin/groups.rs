@@ -103,7 +103,12 @@ pub(crate) async fn remove(
         let groups = BTreeSet::from([group]);
         commit_command(&app, CatalogCommand::MarkCopiesStale { collection, groups }, &options).await?;
     }
-    commit_command(&app, CatalogCommand::RemoveGroup { id, lost }, &options).await?;
+    let removal = Box::pin(commit_command(&app, CatalogCommand::RemoveGroup { id, lost }, &options));
+    if lost {
+        removal.await?;
+    } else {
+        app.writer.with_reference_writes_paused(id, removal).await?;
+    }
     tracing::info!(group = name, %id, "group removed");
     Ok(Json(group_list(&app)))
 }
