@@ -45,10 +45,10 @@ async fn draining_upgrades_postgres_17_to_18_without_a_failed_request() {
     let text = std::fs::read_to_string(&config).unwrap();
     std::fs::write(&config, text.replace(path_arg(&old_bin), path_arg(&new_bin))).unwrap();
     cluster.start_with_config("w4", &config);
-    poll::until("the new group to be active", TIMEOUT, async || {
+    poll::until("the new worker to be up", TIMEOUT, async || {
         let groups = standbys::groups(&client).await;
-        let is_active = |group: &Value| group["group"] == "g4" && group["state"] == "active";
-        if groups.iter().any(is_active) { Ok(()) } else { Err(format!("{groups:?}")) }
+        let is_up = |group: &Value| group["group"] == "g4" && group["members"][0]["up"] == true;
+        if groups.iter().any(is_up) { Ok(()) } else { Err(format!("{groups:?}")) }
     })
     .await;
 
