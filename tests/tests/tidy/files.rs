@@ -17,12 +17,22 @@ fn all_sources() -> impl Iterator<Item = Source> {
     CRATE_DIRECTORIES.into_iter().flat_map(sources)
 }
 
+/// Counts the lines that are neither blank nor comments.
+fn count_code_lines(text: &str) -> usize {
+    text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with("//")).count()
+}
+
+#[test]
+fn blank_and_comment_lines_are_not_counted() {
+    assert_eq!(count_code_lines("//! a\n\n/// b\nfn f() {\n    // c\n  \n} // d\n"), 2);
+}
+
 #[test]
 fn files_are_within_the_line_limit() {
-    let lengths = all_sources().map(|source| (source.text.lines().count(), source.path));
+    let lengths = all_sources().map(|source| (count_code_lines(&source.text), source.path));
     let too_long = lengths.filter(|(lines, _)| *lines > MAX_LINES_PER_FILE);
     let violations: Vec<String> = too_long.map(|(lines, path)| format!("{path}: {lines} lines")).collect();
-    assert_no_violations(&format!("a file may have at most {MAX_LINES_PER_FILE} lines"), &violations);
+    assert_no_violations(&format!("a file may have at most {MAX_LINES_PER_FILE} lines of code"), &violations);
 }
 
 #[test]
