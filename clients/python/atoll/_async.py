@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 import httpx
 
 from ._catalog import CatalogOperations
+from ._pools import AsyncPools
 from ._session import Operation, Page, PagedOperation, Request, Session
 from ._writes import CollectionOperations
 from .inputs import CollectionSettings
@@ -23,7 +24,7 @@ T = TypeVar("T")
 
 
 class _Driver:
-    _http: httpx.AsyncClient
+    _pools: AsyncPools
     _operations: object
 
     async def _perform(self, step: Request | float) -> httpx.Response | httpx.RequestError | None:
@@ -31,7 +32,7 @@ class _Driver:
             await asyncio.sleep(step)
             return None
         try:
-            return await self._http.request(
+            return await self._pools.current().request(
                 step.method, step.url, headers=step.headers, content=step.content
             )
         except httpx.RequestError as error:
@@ -86,7 +87,7 @@ class AsyncCollection(_Driver):
 
     def __init__(self, client: AsyncClient, name: str) -> None:
         self.name = name
-        self._http = client._http
+        self._pools = client._pools
         self._operations = CollectionOperations(client._operations.session, name)
 
     def __repr__(self) -> str:
@@ -114,7 +115,7 @@ class AsyncCollection(_Driver):
 
 
 class AsyncClient(_Driver):
-    """A client for one cluster. The tasks of one event loop can share it.
+    """A client for one cluster. Tasks, event loops and forked processes can share it.
 
     `url` is one or more coordinators, as a list or separated by commas. `url`, `api_key` and
     `ca_file` default to `ATOLL_URL`, `ATOLL_KEY` and `ATOLL_CA_FILE`. `timeout` is each attempt's
@@ -134,7 +135,7 @@ class AsyncClient(_Driver):
     ) -> None:
         session = Session(url, api_key, timeout, retries, ca_file)
         self._operations = CatalogOperations(session)
-        self._http = httpx.AsyncClient(**session.http_options)
+        self._pools = AsyncPools(session)
 
     @property
     def session_token(self) -> str | None:
@@ -169,8 +170,8 @@ class AsyncClient(_Driver):
     delete_alias = _method(CatalogOperations.delete_alias)
 
     async def close(self) -> None:
-        """Closes the connections."""
-        await self._http.aclose()
+        """Closes the connections that this process opened."""
+        await self._pools.close()
 
     async def __aenter__(self) -> Self:
         return self

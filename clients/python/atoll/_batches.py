@@ -1,5 +1,6 @@
 """Splits a large write into requests, and reports its progress."""
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from importlib.util import find_spec
@@ -55,13 +56,18 @@ def progress_reporter(progress: Progress, entries: object) -> Iterator[Callable[
     """Provides a function to call with the number of entries in each finished batch."""
     if callable(progress):
         yield progress
-    elif progress is False or (progress is None and find_spec("tqdm") is None):
+    elif progress is False or (progress is None and not _can_show_bar()):
         yield lambda _: None
     else:
         from tqdm import tqdm
 
         total = len(entries) if isinstance(entries, Sized) else None
-        # By default, the bar appears only on a terminal, and only after 1 s.
-        disable, delay = (False, 0) if progress else (None, 1)
-        with tqdm(total=total, unit=" entries", disable=disable, delay=delay) as bar:
+        # By default, the bar appears only after 1 s.
+        with tqdm(total=total, unit=" entries", delay=0 if progress else 1) as bar:
             yield bar.update
+
+
+def _can_show_bar() -> bool:
+    # Even a disabled bar takes tqdm's global lock, which a forked child can inherit while held.
+    is_terminal = hasattr(sys.stderr, "isatty") and sys.stderr.isatty()
+    return is_terminal and find_spec("tqdm") is not None

@@ -94,12 +94,20 @@ class Session:
             headers["Authorization"] = f"Bearer {api_key}"
         if timeout is not None:
             headers["X-Timeout-Ms"] = str(round(timeout * 1000))
+        self._headers = headers
+        self._read_timeout_seconds = (timeout or MAX_DEADLINE_SECONDS) + DEADLINE_MARGIN_SECONDS
+
         ca_file = ca_file or os.environ.get("ATOLL_CA_FILE")
-        read_timeout = (timeout or MAX_DEADLINE_SECONDS) + DEADLINE_MARGIN_SECONDS
-        self.http_options: dict[str, Any] = {
-            "headers": headers,
-            "timeout": httpx.Timeout(read_timeout, connect=CONNECT_TIMEOUT_SECONDS),
-            "verify": ssl.create_default_context(cafile=ca_file) if ca_file else True,
+        self._ca_file = os.path.abspath(ca_file) if ca_file else None
+        # Reports an unreadable CA file before the first request.
+        self.http_options()
+
+    def http_options(self) -> dict[str, Any]:
+        """Returns the arguments for a new httpx client."""
+        return {
+            "headers": self._headers,
+            "timeout": httpx.Timeout(self._read_timeout_seconds, connect=CONNECT_TIMEOUT_SECONDS),
+            "verify": ssl.create_default_context(cafile=self._ca_file) if self._ca_file else True,
         }
 
     def request(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 import httpx
 
 from ._catalog import CatalogOperations
+from ._pools import SyncPools
 from ._session import Operation, Page, PagedOperation, Request, Session
 from ._writes import CollectionOperations
 from .inputs import CollectionSettings
@@ -23,7 +24,7 @@ T = TypeVar("T")
 
 
 class _Driver:
-    _http: httpx.Client
+    _pools: SyncPools
     _operations: object
 
     def _perform(self, step: Request | float) -> httpx.Response | httpx.RequestError | None:
@@ -31,7 +32,7 @@ class _Driver:
             time.sleep(step)
             return None
         try:
-            return self._http.request(
+            return self._pools.current().request(
                 step.method, step.url, headers=step.headers, content=step.content
             )
         except httpx.RequestError as error:
@@ -85,7 +86,7 @@ class Collection(_Driver):
 
     def __init__(self, client: Client, name: str) -> None:
         self.name = name
-        self._http = client._http
+        self._pools = client._pools
         self._operations = CollectionOperations(client._operations.session, name)
 
     def __repr__(self) -> str:
@@ -113,7 +114,7 @@ class Collection(_Driver):
 
 
 class Client(_Driver):
-    """A client for one cluster. Threads can share it.
+    """A client for one cluster. Threads and forked processes can share it.
 
     `url` is one or more coordinators, as a list or separated by commas. `url`, `api_key` and
     `ca_file` default to `ATOLL_URL`, `ATOLL_KEY` and `ATOLL_CA_FILE`. `timeout` is each attempt's
@@ -133,7 +134,7 @@ class Client(_Driver):
     ) -> None:
         session = Session(url, api_key, timeout, retries, ca_file)
         self._operations = CatalogOperations(session)
-        self._http = httpx.Client(**session.http_options)
+        self._pools = SyncPools(session)
 
     @property
     def session_token(self) -> str | None:
@@ -168,8 +169,8 @@ class Client(_Driver):
     delete_alias = _method(CatalogOperations.delete_alias)
 
     def close(self) -> None:
-        """Closes the connections."""
-        self._http.close()
+        """Closes the connections that this process opened."""
+        self._pools.close()
 
     def __enter__(self) -> Self:
         return self

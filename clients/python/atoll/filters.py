@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import datetime
-from functools import cached_property
-from typing import Any, Literal, NamedTuple
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
+
+T = TypeVar("T")
 
 Scalar = str | int | float | bool | datetime | None
 Bound = str | int | float | datetime
@@ -21,6 +22,24 @@ class _Encoding(NamedTuple):
 
     depth: int
     body: dict[str, Any]
+
+
+class _CachedProperty(Generic[T]):
+    """`functools.cached_property` without the lock that it has before Python 3.12.
+
+    All instances share that lock, and a forked child can inherit it while another thread holds it.
+    """
+
+    def __init__(self, compute: Callable[[Any], T]) -> None:
+        self._compute = compute
+
+    def __get__(self, instance: object, owner: type | None = None) -> T:
+        if instance is None:
+            return self  # type: ignore[return-value]
+
+        value = self._compute(instance)
+        instance.__dict__[self._compute.__name__] = value
+        return value
 
 
 class Filter:
@@ -81,7 +100,7 @@ class Filter:
             raise ValueError(f"the filter needs {depth} levels, but the limit is {MAX_DEPTH}")
         return body
 
-    @cached_property
+    @_CachedProperty
     def _negation(self) -> Filter:
         if self._kind in ("and", "or"):
             negation = Filter("or" if self._kind == "and" else "and", (~p for p in self._parts))
@@ -101,7 +120,7 @@ class Filter:
             return _Encoding(0, self._condition)
         return _Encoding(self._encoding.depth, {"filter": self._encoding.body})
 
-    @cached_property
+    @_CachedProperty
     def _encoding(self) -> _Encoding:
         if self._kind == "negated":
             return _Encoding(1, {"must_not": [self._condition]})

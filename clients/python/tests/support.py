@@ -2,7 +2,9 @@
 
 import asyncio
 import inspect
+import multiprocessing
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -14,6 +16,8 @@ import httpx
 import pytest
 
 import atoll
+
+CHILD_TIMEOUT_SECONDS = 60
 
 Connect = Callable[..., atoll.Client]
 # Replaces the cluster's response. `None` closes the connection without a response.
@@ -117,3 +121,17 @@ def proxy(atoll_url: str) -> Iterator[Proxy]:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield state
         server.shutdown()
+
+
+def run_in_children(*tasks: Callable[[], object]) -> None:
+    """Runs the tasks concurrently, each in a forked process. Fails if one raises or hangs."""
+    children = [multiprocessing.get_context("fork").Process(target=task) for task in tasks]
+    for child in children:
+        child.start()
+
+    deadline = time.monotonic() + CHILD_TIMEOUT_SECONDS
+    for child in children:
+        child.join(max(deadline - time.monotonic(), 0))
+        child.kill()
+        child.join()
+    assert [child.exitcode for child in children] == [0] * len(children)
