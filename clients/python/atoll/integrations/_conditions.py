@@ -1,6 +1,11 @@
-"""Conditions that the frameworks define alike: a missing field equals `None`."""
+"""Conditions with the meaning of Python's operators, which the frameworks' own stores use.
 
-from collections.abc import Iterable
+Atoll's conditions differ in 2 ways: they hold for a list if they hold for one of its elements, and
+they do not treat `True` and `False` as 1 and 0.
+"""
+
+from collections.abc import Callable, Iterable
+from datetime import datetime
 from typing import Any
 
 from .._reads import chunks
@@ -8,19 +13,48 @@ from ..filters import Field, Filter
 
 MAX_VALUES_PER_LIST = 1000
 
-
-def equals(field: Field, value: Any) -> Filter:
-    """Matches the scalar `value`. Raises `ValueError` for a list or a dictionary."""
-    if isinstance(value, list | tuple | dict):
-        raise ValueError(f"cannot compare {field.path} with {value!r}: the value must be a scalar")
-    return (field == value) | ~field.exists() if value is None else field == value
+# A function such as `operator.lt`.
+Comparison = Callable[[Any, Any], Any]
 
 
 def one_of(field: Field, values: Iterable[Any]) -> Filter:
-    """Matches any of the scalars in `values`."""
-    if isinstance(values, str) or not isinstance(values, Iterable):
+    """Matches if `field in values`. A missing field equals `None`."""
+    values = scalars(field, values)
+    matches = any_value(field.is_in, with_equal_values(values)) & ~has_elements(field)
+    return matches | ~field.exists() if None in values else matches
+
+
+def compare_number(field: Field, comparison: Comparison, bound: float) -> Filter:
+    """Matches a number or a boolean for which `comparison(field, bound)` holds."""
+    matches: Filter = comparison(field, int(bound) if isinstance(bound, bool) else bound)
+    booleans = [value for value in (False, True) if comparison(value, bound)]
+    return (matches | any_value(field.is_in, booleans)) & ~has_elements(field)
+
+
+def has_elements(field: Field) -> Filter:
+    """Matches a list that is not empty."""
+    return Field(f"{field.path}[]").exists()
+
+
+def any_value(condition: Callable[[list[Any]], Filter], values: Iterable[Any]) -> Filter:
+    """Applies `Field.is_in` or `Field.has_any` to more values than one condition may have."""
+    return Filter.any_of(map(condition, chunks(values, MAX_VALUES_PER_LIST)))
+
+
+def with_equal_values(values: list[Any]) -> list[Any]:
+    """Adds the booleans that equal a number in `values`, and the numbers that equal a boolean."""
+    others = [value for value in values if value not in (0, 1)]
+    return others + [value for value in (0, False, 1, True) if value in values]
+
+
+def scalars(field: Field, values: object) -> list[Any]:
+    """Returns `values` as a list. Raises `ValueError` unless it is a collection of scalars."""
+    if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
         raise ValueError(f"expected a list of values for {field.path}, got {values!r}")
-    values = list(values)
-    lists = chunks((value for value in values if value is not None), MAX_VALUES_PER_LIST)
-    matches = Filter.any_of(field.is_in(part) for part in lists)
-    return matches | equals(field, None) if None in values else matches
+
+    # NumPy's scalars become Python's.
+    values = [value.tolist() if hasattr(value, "tolist") else value for value in values]
+    for value in values:
+        if not isinstance(value, str | int | float | datetime | None):
+            raise ValueError(f"cannot compare {field.path} with {value!r}: use a scalar")
+    return values

@@ -3,7 +3,7 @@
 The namespace `("users", "ada")` becomes `<root>.users.ada.`, so a search by labels is a search by
 prefix. An item has one entry per vector, with the keys `<key>#0000`, `<key>#0001` and so on. The
 first entry always exists, and its value is the item's JSON. Each entry's metadata has a copy of the
-item for filters.
+item for equality filters, and its numbers for range filters.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import hashlib
 import json
 import math
 import operator
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -36,7 +37,7 @@ from langgraph.store.base.embed import ensure_embeddings, get_text_at_path
 
 from .. import Collection, Entry, Field, Filter, NewEntry, NotFoundError
 from .._reads import chunks
-from ._conditions import equals
+from ._arguments import reject_arguments
 
 MAX_CONDITIONS_PER_FILTER = 64
 MAX_FILTER_STRING_LENGTH = 256
@@ -71,6 +72,9 @@ class AtollStore(BaseStore):
     ) -> None:
         if not root or "." in root:
             raise ValueError(f"`root` must be a non-empty name without periods, got {root!r}")
+        reject_arguments("AtollStore", (index or {}).keys() - IndexConfig.__annotations__.keys())
+        reject_arguments("AtollStore", (ttl or {}).keys() - TTLConfig.__annotations__.keys())
+
         self.collection = collection
         self.root = root
         self.ttl_config = ttl
@@ -148,12 +152,14 @@ class AtollStore(BaseStore):
             return
         texts = self._texts(op)
         value = json.dumps(dict(op.value), ensure_ascii=False)
+        stored = json.loads(value)
         metadata = {
             # Groups span namespaces, so `group_by` needs an ID that includes the namespace.
             "item": _digest([namespace, op.key]),
             "key": op.key,
             "vectors": len(texts),
-            "value": _filter_copy(json.loads(value)),
+            "value": {name: _filter_copy(member) for name, member in stored.items()},
+            "numbers": _numbers(stored),
         }
         for part in range(max(len(texts), 1)):
             yield {
@@ -224,6 +230,9 @@ class AtollStore(BaseStore):
 
     def _list_namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
         conditions = op.match_conditions or ()
+        if unknown := {c.match_type for c in conditions} - {"prefix", "suffix"}:
+            raise ValueError(f"unsupported match types {unknown}: use prefix or suffix")
+
         path = next((list(c.path) for c in conditions if c.match_type == "prefix"), [])
         prefix = self._namespace(path[: path.index("*")] if "*" in path else path)
         namespaces = {
@@ -251,7 +260,18 @@ def _matches(labels: tuple[str, ...], condition: MatchCondition) -> bool:
 
 
 def _digest(value: object) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:32]
+    text = json.dumps(_canonical(value), sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+def _canonical(value: Any) -> Any:
+    """Gives values that are equal in Python, such as `True`, `1` and `1.0`, the same JSON."""
+    if isinstance(value, Mapping):
+        return {name: _canonical(member) for name, member in value.items()}
+    if isinstance(value, list | tuple):
+        return [_canonical(element) for element in value]
+    is_integer = isinstance(value, bool) or (isinstance(value, float) and value.is_integer())
+    return int(value) if is_integer else value
 
 
 def _filter_copy(value: Any) -> Any:
@@ -260,11 +280,33 @@ def _filter_copy(value: Any) -> Any:
         return {**{k: _filter_copy(v) for k, v in value.items()}, _DIGEST: _digest(value)}
     if isinstance(value, str):
         return _digest(value) if len(value) > MAX_FILTER_STRING_LENGTH or "\0" in value else value
+    if isinstance(value, bool):
+        return int(value)
     return _digest(value) if isinstance(value, list | tuple) else value
+
+
+def _numbers(value: dict[str, Any]) -> dict[str, Any]:
+    """Returns the members that `float` converts, because LangGraph's ranges compare its result."""
+    numbers: dict[str, Any] = {}
+    for name, member in value.items():
+        if isinstance(member, dict):
+            if nested := _numbers(member):
+                numbers[name] = nested
+            continue
+
+        with suppress(TypeError, ValueError, OverflowError):
+            number = float(member)
+            if not math.isnan(number):
+                # JSON has no infinity.
+                numbers[name] = max(-sys.float_info.max, min(number, sys.float_info.max))
+    return numbers
 
 
 def _translate(path: Sequence[str], wanted: Any) -> Filter:
     if not isinstance(wanted, Mapping):
+        # LangGraph reads a dictionary in a list as a filter on the element at that position.
+        if _has_dictionary(wanted):
+            raise ValueError(f"cannot filter on the elements of {wanted!r}: compare it with $eq")
         return _compare(path, "$eq", wanted)
     if any(name.startswith("$") for name in wanted):
         return Filter.all_of(_compare(path, symbol, value) for symbol, value in wanted.items())
@@ -272,14 +314,26 @@ def _translate(path: Sequence[str], wanted: Any) -> Filter:
     return is_object & Filter.all_of(_translate([*path, k], v) for k, v in wanted.items())
 
 
+def _has_dictionary(value: Any) -> bool:
+    if isinstance(value, list | tuple):
+        return any(map(_has_dictionary, value))
+    return isinstance(value, Mapping)
+
+
 def _compare(path: Sequence[str], symbol: str, value: Any) -> Filter:
-    field = Field.metadata("value", *path)
     if symbol in _RANGES:
-        return _RANGES[symbol](field, value)
+        try:
+            return _RANGES[symbol](Field.metadata("numbers", *path), float(value))
+        except (TypeError, ValueError):
+            raise ValueError(f"{symbol} needs a number, got {value!r}") from None
     if symbol not in ("$eq", "$ne"):
         raise ValueError(f"unsupported operator {symbol!r}: use $eq, $ne, {', '.join(_RANGES)}")
+
+    field = Field.metadata("value", *path)
     if isinstance(value, Mapping):
         is_equal = Field.metadata("value", *path, _DIGEST) == _digest(value)
     else:
-        is_equal = equals(field, _filter_copy(value))
+        is_equal = field == _filter_copy(value)
+    if value is None:
+        is_equal |= ~field.exists()
     return is_equal if symbol == "$eq" else ~is_equal

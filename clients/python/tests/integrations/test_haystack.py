@@ -1,5 +1,6 @@
 """Haystack's suites for document stores, and tests of the retrievers."""
 
+import pickle
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -132,9 +133,20 @@ def test_repeated_id_follows_the_policy(store: AtollDocumentStore) -> None:
     assert store.filter_documents(where("id", "==", "x")) == documents[1:2]
 
 
-def test_filter_on_content_is_rejected(store: AtollDocumentStore) -> None:
+@pytest.mark.parametrize(
+    "filters",
+    [
+        where("content", "==", "tea at four"),
+        where("meta", "!=", None),
+        where("origin.app", "!=", "wiki"),
+        where("id", ">", "2026-01-01"),
+        where("n", "!=", [1]),
+        where("n", "not in", [[1]]),
+    ],
+)
+def test_untranslatable_filter_is_rejected(store: AtollDocumentStore, filters: Any) -> None:
     with pytest.raises(FilterError):
-        store.filter_documents(where("content", "==", "tea at four"))
+        store.filter_documents(filters)
 
 
 async def test_retrievers_rank_documents(store: AtollDocumentStore) -> None:
@@ -154,3 +166,35 @@ def test_reloaded_pipeline_applies_filter_policy(
     reloaded = Pipeline.loads(pipeline.dumps(), allowed_modules=["atoll.integrations.haystack"])
     inputs = {"query_embedding": embed("drink"), "filters": where("id", "!=", "c")}
     assert ids(reloaded.run({"retriever": inputs})["retriever"]) == expected
+
+
+def test_dates_of_another_clients_entry_are_compared_as_text(store: AtollDocumentStore) -> None:
+    for key, day in {"x": "2026-01-01", "y": "2026-03-01", "z": "unknown"}.items():
+        store.collection.put(store.namespace, key, vector=None, metadata={"day": day})
+    assert [d.id for d in store.filter_documents(where("day", ">", "2026-02-01"))] == ["y"]
+
+
+def test_update_with_a_dictionary_keeps_the_other_fields(store: AtollDocumentStore) -> None:
+    [before] = store.filter_documents(where("id", "==", "a"))
+    assert store.update_by_filter(where("n", "==", 0), {"by": {"name": None}}) == 1
+    after = replace(before, meta={"n": 0, "by": {"name": None}})
+    assert store.filter_documents(where("id", "==", "a")) == [after]
+    with pytest.raises(FilterError):
+        store.update_by_filter({}, {"by": None})
+
+
+def test_policy_is_validated(store: AtollDocumentStore) -> None:
+    policy: Any = "overwrite"
+    assert store.write_documents([Document(id="a")], policy) == 1
+    with pytest.raises(ValueError):
+        store.write_documents([Document(id="x")], policy.upper())
+
+
+def test_field_with_numbers_and_strings_has_no_range(store: AtollDocumentStore) -> None:
+    store.write_documents([Document(id="x", meta={"n": "many"})])
+    assert store.get_metadata_field_min_max("n") == {"min": None, "max": None}
+
+
+def test_pickled_store_reads_the_same_namespace(store: AtollDocumentStore) -> None:
+    with closing(pickle.loads(pickle.dumps(store))) as other:
+        assert other.count_documents() == 3

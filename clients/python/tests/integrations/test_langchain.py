@@ -87,7 +87,23 @@ def test_filter_selects_documents(store: AtollVectorStore, condition: Any, expec
     assert sorted(ids(store.similarity_search("tea", filter=condition))) == list(expected)
 
 
-@pytest.mark.parametrize("condition", [{"a": {"$like": "x"}}, {"$xor": []}, {"a": [1]}, {"a": {}}])
+@pytest.mark.parametrize(
+    "condition",
+    [
+        {"a": {"$like": "x"}},
+        {"$xor": []},
+        {"a": [1]},
+        {"a": {}},
+        {"a": {"b": 1}},
+        {"a.0": {"$ne": 1}},
+        {"$and": []},
+        {"$or": {"a": 1}},
+        {"a": {"$exists": "false"}},
+        {"a": {"$nin": {"b": 1}}},
+        {"a": {"$between": [None, 1]}},
+        lambda _: True,
+    ],
+)
 def test_unsupported_filter_is_rejected(store: AtollVectorStore, condition: Any) -> None:
     with pytest.raises(ValueError):
         store.similarity_search("tea", filter=condition)
@@ -137,3 +153,51 @@ def test_indexing_api_removes_outdated_documents(
     for documents in (DOCUMENTS, DOCUMENTS[:1]):
         index(documents, records, store, cleanup="full", key_encoder="sha256")
         assert collection.count(namespace=namespace) == len(documents)
+
+
+def test_delete_with_a_dotted_name_keeps_the_nested_match(store: AtollVectorStore) -> None:
+    origins = [{"origin": {"app": "wiki"}}, {"origin": {"app": "mail"}}]
+    store.add_texts(["wiki", "mail"], origins, ids=["w", "m"])
+    store.delete(filter={"origin.app": {"$ne": "wiki"}})
+    assert ids(store.get_by_ids(["w", "m"])) == "w"
+
+
+async def test_writes_and_deletes_honour_the_namespace(store: AtollVectorStore) -> None:
+    other = f"{store.namespace}/bob"
+    store.add_texts(["tea"], ids=["a"], namespace=other)
+    await store.aadd_texts(["tea"], ids=["b"], namespace=other)
+    store.add_documents(DOCUMENTS[2:3], namespace=other)
+    await store.aadd_documents(DOCUMENTS[3:], namespace=other, batch_size=5000)
+    assert store.collection.count(namespace=other) == 4
+
+    store.delete(["a"], namespace=other)
+    await store.adelete(["b"], namespace=other)
+    await store.adelete(filter={"year": 2022}, namespace=other)
+    assert ids(store.similarity_search("tea", namespace=other)) == "d"
+    assert store.get_by_ids(list("abcd")) == DOCUMENTS
+
+
+async def test_unknown_arguments_are_rejected(store: AtollVectorStore) -> None:
+    calls: dict[str, Any] = {"add_texts": ["tea"], "add_documents": DOCUMENTS, "delete": ["a"]}
+    for name, argument in calls.items():
+        with pytest.raises(TypeError, match="tenant"):
+            getattr(store, name)(argument, tenant="bob")
+        with pytest.raises(TypeError, match="tenant"):
+            await getattr(store, f"a{name}")(argument, tenant="bob")
+
+    for search_type in ("similarity", "similarity_score_threshold", "mmr"):
+        with pytest.raises(atoll.InvalidRequestError, match="tenant"):
+            await store.asearch("tea", search_type, tenant="bob")
+    with pytest.raises(TypeError, match="search_kwargs"):
+        store.as_retriever(filter={"lang": "en"})
+    with pytest.raises(ValueError, match="not both"):
+        store.similarity_search("tea", score_threshold=0.1, min_score=0.9)
+    assert store.collection.count(namespace=store.namespace) == len(DOCUMENTS)
+
+
+def test_documents_keep_their_ids_if_ids_is_none(store: AtollVectorStore) -> None:
+    assert store.add_documents(DOCUMENTS, ids=None) == list("abcd")
+
+
+def test_mmr_selects_from_only_fetch_k_documents(store: AtollVectorStore) -> None:
+    assert len(store.max_marginal_relevance_search("tea", k=4, fetch_k=2)) == 2

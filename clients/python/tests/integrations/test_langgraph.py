@@ -174,3 +174,22 @@ def test_item_expires(collection: atoll.Collection, namespace: str) -> None:
     while store.get(("a",), "k", refresh_ttl=False):
         assert time.monotonic() < deadline
         time.sleep(0.1)
+
+
+@pytest.mark.parametrize(
+    "condition", [{"a": [{"b": 1}]}, {"$or": [{"a": 1}]}, {"a": {"$gt": "x"}}, {"a": {"$in": [1]}}]
+)
+def test_untranslatable_filter_is_rejected(collection: atoll.Collection, condition: Any) -> None:
+    with pytest.raises(ValueError):
+        AtollStore(collection).search((), filter=condition)
+
+
+def test_unknown_options_are_rejected(collection: atoll.Collection) -> None:
+    options: Any = {"index": {**INDEX, "distance_type": "l2"}, "ttl": {"default": 1}}
+    for name, option in options.items():
+        with pytest.raises(TypeError, match="does not support"):
+            AtollStore(collection, **{name: option})
+
+    match_type: Any = "infix"
+    with pytest.raises(ValueError, match="infix"):
+        AtollStore(collection).batch([ListNamespacesOp((MatchCondition(match_type, ("a",)),))])

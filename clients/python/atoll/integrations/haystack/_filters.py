@@ -1,17 +1,20 @@
-"""Translates Haystack's filters."""
+"""Translates Haystack's filters, with the meaning that they have in its `InMemoryDocumentStore`.
+
+A comparison for which that store raises an error, such as of a string with a number, is false.
+"""
 
 import operator
-from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
 from haystack.errors import FilterError
 
 from ... import Field, Filter
-from .._conditions import equals, one_of
+from .._conditions import Comparison, any_value, compare_number, has_elements, one_of, scalars
+from ._times import has_time, match_times, parse_time
 
-_UNFILTERABLE_FIELDS = ("content", "blob", "score", "embedding", "sparse_embedding")
-_RANGES: dict[str, Callable[[Field, Any], Filter]] = {
+_UNFILTERABLE_FIELDS = ("content", "blob", "meta", "score", "embedding", "sparse_embedding")
+_RANGES: dict[str, Comparison] = {
     "<": operator.lt,
     "<=": operator.le,
     ">": operator.gt,
@@ -32,7 +35,7 @@ def translate(filters: dict[str, Any] | None) -> Filter:
 def _condition(condition: dict[str, Any]) -> Filter:
     symbol = condition["operator"]
     if "field" in condition:
-        return _comparison(_field(condition["field"]), symbol, condition["value"])
+        return _comparison(condition["field"], symbol, condition["value"])
     parts = [_condition(part) for part in condition["conditions"]]
     if symbol == "OR":
         return Filter.any_of(parts)
@@ -41,28 +44,53 @@ def _condition(condition: dict[str, Any]) -> Filter:
     raise ValueError(f"unknown logical operator {symbol!r}")
 
 
-def _field(name: str) -> Field:
-    if name.partition(".")[0] in _UNFILTERABLE_FIELDS:
-        raise ValueError(f"cannot filter on {name!r}: use `id` or a field of `meta`")
-    return Field("key") if name == "id" else Field.metadata(*name.removeprefix("meta.").split("."))
-
-
-def _comparison(field: Field, symbol: str, value: Any) -> Filter:
-    if isinstance(value, datetime):
-        value = value.isoformat()
-    if symbol in ("==", "!="):
-        return equals(field, value) if symbol == "==" else ~equals(field, value)
-    if symbol in ("in", "not in"):
-        if not isinstance(value, list):
-            raise ValueError(f"{symbol!r} needs a list")
-        return one_of(field, value) if symbol == "in" else ~one_of(field, value)
-    if symbol not in _RANGES:
+def _comparison(name: str, symbol: str, value: Any) -> Filter:
+    if symbol in _RANGES:
+        return _range(_meta_path(name), _RANGES[symbol], value)
+    if symbol not in ("==", "!=", "in", "not in"):
         raise ValueError(f"unknown comparison operator {symbol!r}")
-    if value is None:
+
+    values = [value] if symbol in ("==", "!=") else value
+    if not isinstance(values, list):
+        raise ValueError(f"{symbol!r} needs a list")
+
+    matches = _id_in(values) if name == "id" else _meta_in(_meta_path(name), values)
+    return matches if symbol in ("==", "in") else ~matches
+
+
+def _meta_path(name: str) -> list[str]:
+    if name.startswith("meta."):
+        return name.split(".")[1:]
+    if name == "id" or name in _UNFILTERABLE_FIELDS or "." in name:
+        raise ValueError(f"cannot filter on {name!r}: use `meta.<name>`, or test `id` for equality")
+    return [name]
+
+
+def _id_in(values: list[Any]) -> Filter:
+    key = Field("key")
+    return any_value(key.is_in, (value for value in scalars(key, values) if isinstance(value, str)))
+
+
+def _meta_in(path: list[str], values: list[Any]) -> Filter:
+    texts = [value.isoformat() if isinstance(value, datetime) else value for value in values]
+    times = [time for time in map(parse_time, values) if time]
+    same_time = match_times(path, times, lambda field, micros: any_value(field.is_in, micros))
+    return one_of(Field.metadata(*path), texts) | same_time
+
+
+def _range(path: list[str], comparison: Comparison, bound: Any) -> Filter:
+    field = Field.metadata(*path)
+    [bound] = scalars(field, [bound])
+    if bound is None:
         return Filter.any_of([])
-    if isinstance(value, str):
-        # Haystack orders strings only if they are dates. This raises `ValueError` otherwise.
-        datetime.fromisoformat(value)
-    elif not isinstance(value, int | float):
-        raise ValueError(f"{symbol!r} needs a number or an ISO 8601 date")
-    return _RANGES[symbol](field, value)
+    if isinstance(bound, int | float):
+        return compare_number(field, comparison, bound)
+
+    # Haystack orders strings only if they are dates. This raises `ValueError` otherwise.
+    text = bound if isinstance(bound, str) else bound.isoformat()
+    time = datetime.fromisoformat(text)
+    as_time = match_times(path, [time], lambda tree, micros: comparison(tree, micros[0]))
+
+    # Another client's entry has only the text. A date starts with a digit.
+    as_text: Filter = comparison(field, text) & field.between("0", ":") & ~has_elements(field)
+    return as_time | (as_text & ~has_time(path))

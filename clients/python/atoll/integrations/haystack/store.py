@@ -2,25 +2,26 @@
 
 import asyncio
 import json
-from collections.abc import Callable, Coroutine, Iterator
-from functools import cached_property, wraps
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from dataclasses import replace
+from functools import wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from haystack import Document, default_from_dict, default_to_dict
 from haystack.document_stores.errors import DocumentStoreError, DuplicateDocumentError
 from haystack.document_stores.types import DuplicatePolicy
+from haystack.errors import FilterError
 from haystack.utils import Secret
 
-from ... import BatchError, Client, Entry, Hit, NewEntry
+from ... import BatchError, Client, Entry, Filter, Hit, NewEntry, PreconditionError
 from ...inputs import Include
 from ._filters import translate
+from ._times import EXTRA_FIELDS, TREES, time_trees
 
 P = ParamSpec("P")
 T = TypeVar("T")
 Filters = dict[str, Any]
 
-# The metadata member for the fields of a document that an entry lacks.
-_EXTRA_FIELDS = "_haystack"
 _DEFAULT_KEY = Secret.from_env_var("ATOLL_KEY", strict=False)
 _TYPE_NAMES = {bool: "boolean", int: "int", float: "float"}
 
@@ -56,6 +57,7 @@ class AtollDocumentStore:
         self._connection = {"url": url, "api_key": api_key, "ca_file": ca_file}
         self._client = Client(url, api_key=api_key.resolve_value() or "", ca_file=ca_file)
         self.collection = self._client.collection(collection)
+        self._metric: str | None = None
 
     def to_dict(self) -> dict[str, Any]:
         return default_to_dict(
@@ -90,6 +92,7 @@ class AtollDocumentStore:
         """
         if not isinstance(documents, list) or not all(isinstance(d, Document) for d in documents):
             raise ValueError("expected a list of documents")
+        policy = DuplicatePolicy(policy)
         overwrite = policy == DuplicatePolicy.OVERWRITE
         unique: dict[str, Document] = {}
         duplicates = []
@@ -113,17 +116,29 @@ class AtollDocumentStore:
         return len(documents) - len(duplicates)
 
     def update_by_filter(self, filters: Filters, meta: dict[str, Any]) -> int:
-        """Merges `meta` into the matching documents atomically, and returns how many changed.
+        """Sets the fields of `meta` in the matching documents, and returns how many matched.
 
-        Nested dictionaries are merged too, and `None` removes a field (RFC 7396).
+        The update is atomic, unless a value is `None` or a dictionary.
         """
-        return self.collection.update_where(self.namespace, translate(filters), metadata=meta)
+        matches = _translate_required(filters)
+        # Atoll's updates are merge patches (RFC 7396), which cannot store these values as given.
+        if any(value is None or isinstance(value, Mapping) for value in meta.values()):
+            return self._rewrite_each(matches, meta)
+
+        # `None` removes the microseconds of a time that is replaced.
+        trees = time_trees(meta)
+        times = {tree: dict.fromkeys(meta) | trees.get(tree, {}) for tree in TREES}
+
+        # The update counts only the documents that change.
+        matched = self.collection.count(namespace=self.namespace, filter=matches)
+        patch = {**meta, EXTRA_FIELDS: times}
+        return max(matched, self.collection.update_where(self.namespace, matches, metadata=patch))
 
     def delete_documents(self, document_ids: list[str]) -> None:
         self.collection.delete_many(self.namespace, document_ids)
 
     def delete_by_filter(self, filters: Filters) -> int:
-        return self.collection.delete_where(self.namespace, translate(filters))
+        return self.collection.delete_where(self.namespace, _translate_required(filters))
 
     def delete_all_documents(self) -> None:
         """Deletes the namespace. The collection and its other namespaces remain."""
@@ -135,14 +150,15 @@ class AtollDocumentStore:
             name: {"type": _TYPE_NAMES.get(type(value), "keyword")}
             for entry in self._list(None, ["metadata"])
             for name, value in (entry.metadata or {}).items()
-            if value is not None and name != _EXTRA_FIELDS
+            if value is not None and name != EXTRA_FIELDS
         }
 
     def get_metadata_field_min_max(self, metadata_field: str) -> dict[str, Any]:
-        """Returns the range of a field's numbers, or else of its strings. Reads all metadata."""
+        """Returns the range of a field that has either numbers or strings. Reads all metadata."""
         values = self._distinct_values(metadata_field, None)
         numbers: list[Any] = [value for value in values if isinstance(value, int | float)]
-        ordered: list[Any] = numbers or [value for value in values if isinstance(value, str)]
+        strings: list[Any] = [value for value in values if isinstance(value, str)]
+        ordered = [] if numbers and strings else numbers + strings
         return {"min": min(ordered, default=None), "max": max(ordered, default=None)}
 
     def get_metadata_field_unique_values(
@@ -189,28 +205,63 @@ class AtollDocumentStore:
         values = ((entry.metadata or {}).get(name) for entry in self._list(filters, ["metadata"]))
         return list({json.dumps(v, sort_keys=True): v for v in values if v is not None}.values())
 
-    @cached_property
+    def _rewrite_each(self, matches: Filter, meta: dict[str, Any]) -> int:
+        entries = self.collection.list_entries(
+            namespace=self.namespace,
+            filter=matches,
+            include=["value", "metadata", "tags", "vector"],
+        )
+        count = 0
+        for entry in entries:
+            document = to_document(entry)
+            updated = self._entry(replace(document, meta={**document.meta, **meta}))
+            try:
+                self.collection.put(
+                    self.namespace,
+                    entry.key,
+                    entry.value,
+                    vector=entry.vector,
+                    metadata=updated["metadata"],
+                    tags=entry.tags,
+                    ttl_seconds=entry.ttl_seconds,
+                    if_match=entry.etag,
+                )
+            except PreconditionError as error:
+                message = f"the document {entry.key!r} changed during the update: repeat the call"
+                raise DocumentStoreError(message) from error
+            count += 1
+        return count
+
     def _is_cosine(self) -> bool:
-        return self.collection.info().metric == "cosine"
+        # `functools.cached_property` would hold a lock, which a forked child can inherit.
+        if self._metric is None:
+            self._metric = self.collection.info().metric
+        return self._metric == "cosine"
 
     def _entry(self, document: Document) -> NewEntry:
-        extra: dict[str, Any] = {}
+        extra: dict[str, Any] = time_trees(document.meta)
         if document.blob is not None:
             extra["blob"] = document.blob.to_dict()
         if document.sparse_embedding is not None:
             extra["sparse_embedding"] = document.sparse_embedding.to_dict()
         vector = document.embedding
         # A zero vector has no cosine distance, so Atoll rejects it.
-        if vector is not None and not any(vector) and self._is_cosine:
+        if vector is not None and not any(vector) and self._is_cosine():
             extra["zero_dimensions"], vector = len(vector), None
-        meta = {**document.meta, _EXTRA_FIELDS: extra} if extra else document.meta
+        meta = {**document.meta, EXTRA_FIELDS: extra} if extra else document.meta
         return {"key": document.id, "value": document.content, "vector": vector, "metadata": meta}
+
+
+def _translate_required(filters: Filters) -> Filter:
+    if not filters:
+        raise FilterError("a delete or an update by filter needs a condition")
+    return translate(filters)
 
 
 def to_document(entry: Entry | Hit) -> Document:
     meta = dict(entry.metadata or {})
     fields = {"id": entry.key, "content": entry.value, "embedding": entry.vector}
-    extra = dict(meta.pop(_EXTRA_FIELDS, {}))
+    extra = {name: value for name, value in meta.pop(EXTRA_FIELDS, {}).items() if name not in TREES}
     if "zero_dimensions" in extra:
         extra["embedding"] = [0.0] * extra.pop("zero_dimensions")
     score = entry.score if isinstance(entry, Hit) else None
