@@ -6,7 +6,10 @@ import sys
 import time
 
 START_TIME = time.monotonic()
+# The exit status of a test that did not fail, but that this machine could not run completely.
+EXIT_NOT_RUN = 77
 passed_checks = []
+skipped_checks = []
 
 
 class CheckFailed(Exception):
@@ -49,7 +52,13 @@ def passed(text):
 
 
 def skipped(text):
-    print(f"   SKIPPED: {text}", flush=True)
+    skipped_checks.append(text)
+    print(f"   NOT RUN: {text}", flush=True)
+
+
+def exit_status():
+    """Returns the exit status of a test in which no check failed."""
+    return EXIT_NOT_RUN if skipped_checks else 0
 
 
 def install_signal_handlers():

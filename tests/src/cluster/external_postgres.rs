@@ -214,15 +214,19 @@ pub fn installed_bin_dirs() -> Vec<PathBuf> {
     debian.chain(configured).filter(|bin| bin.join("initdb").exists()).collect()
 }
 
-/// Returns the `bin` directory of an installed PostgreSQL that has an extension. Reports the calling
-/// test as skipped if there is none.
+/// Returns the `bin` directory of the PostgreSQL that agents use by default.
+pub fn default_bin_dir() -> PathBuf {
+    let output = Command::new(processes::binary_path("atoll-agent")).arg("pg").output();
+    let output = output.expect("failed to run atoll-agent");
+    assert!(output.status.success(), "{output:?}");
+    PathBuf::from(String::from_utf8_lossy(&output.stdout).trim())
+}
+
+/// Returns the `bin` directory of an installed PostgreSQL that has an extension, or panics.
 #[track_caller]
-pub fn require_extension(name: &str) -> Option<PathBuf> {
+pub fn require_extension(name: &str) -> PathBuf {
     let found = installed_bin_dirs().into_iter().find(|bin| has_extension(bin, name));
-    if found.is_none() {
-        crate::report_skipped(&format!("no PostgreSQL in ATOLL_TEST_PG_BINS has the extension `{name}`"));
-    }
-    found
+    found.unwrap_or_else(|| panic!("this test needs a PostgreSQL with the extension `{name}` in ATOLL_TEST_PG_BINS"))
 }
 
 /// Returns true if the installation in `bin` has `pg_config` and an extension's control file.

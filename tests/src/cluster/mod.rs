@@ -27,7 +27,7 @@ use crate::cluster::layout::{ClusterLayout, WorkerLayout};
 use crate::support::certificates::TestCa;
 use crate::support::ports::PortRange;
 use crate::support::processes::{binary_path, signal};
-use crate::support::{poll, processes, temp};
+use crate::support::{poll, processes, programs, temp};
 use http::Method;
 use rustix::process::Signal;
 use std::fs::{File, OpenOptions};
@@ -79,6 +79,13 @@ impl Cluster {
     /// Like [`Cluster::start`], but on ports that the caller has reserved, for example to put a
     /// proxy in front of them first.
     pub async fn start_on(ports: PortRange, options: ClusterOptions) -> Self {
+        if options.archived {
+            programs::require("pgbackrest");
+        }
+        if options.pooled {
+            programs::require("pgbouncer");
+        }
+
         let root = temp::create_directory(options.test_name);
         let mut cluster = Self {
             options,

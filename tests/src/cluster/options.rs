@@ -63,6 +63,10 @@ impl ClusterOptions {
         Self { replicas, ..self }
     }
 
+    pub fn shards(self, shards: u16) -> Self {
+        Self { shards, ..self }
+    }
+
     /// Lets `atoll dev` restart processes that die, as it does by default outside tests.
     pub fn with_restarts(self) -> Self {
         Self { restarts: true, ..self }

@@ -33,10 +33,10 @@ pub struct PatroniPrograms {
 }
 
 impl PatroniPrograms {
-    /// Finds both programs, or reports the calling test as skipped.
+    /// Finds both programs, or panics.
     #[track_caller]
-    pub fn require() -> Option<Self> {
-        Some(Self { patroni: programs::require("patroni")?, etcd: programs::require("etcd")? })
+    pub fn require() -> Self {
+        Self { patroni: programs::require("patroni"), etcd: programs::require("etcd") }
     }
 }
 

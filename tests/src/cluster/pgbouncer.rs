@@ -54,7 +54,7 @@ impl PgBouncer {
         fs::write(self.directory.join("pgbouncer.ini"), config).expect("failed to write pgbouncer.ini");
         fs::write(self.directory.join("users.txt"), format!("\"atoll_rw\" \"{password}\"\n"))
             .expect("failed to write users.txt");
-        let mut command = Command::new(programs::find("pgbouncer").expect("a pooled cluster needs pgbouncer"));
+        let mut command = Command::new(programs::require("pgbouncer"));
         if rustix::process::geteuid().is_root() {
             command.args(["--user", "nobody"]);
         }

@@ -26,11 +26,11 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// Configures a server without starting it. Returns `None` if neither Redis nor Valkey is on
-    /// `PATH`.
-    pub fn find() -> Option<Self> {
+    /// Configures a server without starting it. Panics if neither Redis nor Valkey is on `PATH`.
+    pub fn configure() -> Self {
         let is_installed = |program: &&str| Command::new(program).arg("--version").output().is_ok();
-        let program = ["redis-server", "valkey-server"].into_iter().find(is_installed)?;
+        let program = ["redis-server", "valkey-server"].into_iter().find(is_installed);
+        let program = program.expect("this test needs `redis-server` or `valkey-server` in PATH");
         let (ports, directory) = (PortRange::reserve(), temp::create_directory("redis"));
         let ca = TestCa::new("cache");
         ca.issue(&["127.0.0.1"], &directory);
@@ -45,7 +45,7 @@ impl RedisServer {
         fs::write(directory.join("password"), PASSWORD).expect("failed to write the password file");
         fs::set_permissions(directory.join("password"), PermissionsExt::from_mode(0o600))
             .expect("failed to set the password file's mode");
-        Some(Self { program, ports, directory, process: None })
+        Self { program, ports, directory, process: None }
     }
 
     /// Returns the environment variables that make coordinators use this server.

@@ -2,7 +2,6 @@
 
 use crate::support::processes;
 use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -20,21 +19,20 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts a new tmpfs. Returns `None` if the process lacks the privilege to mount.
-    pub fn mount(megabytes: u32) -> Option<Self> {
+    /// Mounts a new tmpfs. Panics without the privilege to mount, so the calling test must be marked
+    /// `#[ignore = "needs root to mount a disk"]`.
+    pub fn mount(megabytes: u32) -> Self {
         unmount_orphans();
         let number = NEXT_DISK_NUMBER.fetch_add(1, Ordering::Relaxed);
         let mount_point = std::env::temp_dir().join(format!("{MOUNT_PREFIX}{}-{number}", std::process::id()));
         std::fs::create_dir(&mount_point).expect("failed to create the mount point");
-        let size = format!("size={megabytes}m");
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(&mount_point).output();
-        if mounted.is_ok_and(|mounted| mounted.status.success()) {
-            std::fs::set_permissions(&mount_point, PermissionsExt::from_mode(0o755))
-                .expect("failed to set the mount point's mode");
-            return Some(Self { mount_point });
-        }
-        std::fs::remove_dir(&mount_point).expect("failed to remove the mount point");
-        None
+        let disk = Self { mount_point };
+
+        let size = format!("size={megabytes}m,mode=755");
+        let output = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "none"]).arg(&disk.mount_point).output();
+        let is_mounted = output.as_ref().is_ok_and(|output| output.status.success());
+        assert!(is_mounted, "this test needs the privilege to mount a file system: {output:?}");
+        disk
     }
 
     /// Moves `directory` with its contents onto this disk, and leaves a symlink in its place.

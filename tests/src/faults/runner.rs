@@ -8,6 +8,9 @@ use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+/// The exit status if no case failed, but this machine could not run some.
+const EXIT_NOT_RUN: u8 = 77;
+
 /// A family of fault cases, with a running cluster that is prepared for them.
 ///
 /// `run` and `finish` may panic. The runner counts that as a failure and continues.
@@ -126,9 +129,11 @@ impl RunResult {
         self.failures.iter().for_each(|failure| eprintln!("failed: {failure}"));
         let (completed, failures) = (self.reports.len(), self.failures.len());
         eprintln!("{completed} cases completed in {:.0} s, {failures} failures", self.elapsed.as_secs_f32());
-        if !self.skipped.is_empty() {
-            crate::report_skipped(&self.skipped.join("; "));
+        self.skipped.iter().for_each(|skipped| eprintln!("not run: {skipped}"));
+
+        if !self.failures.is_empty() {
+            return ExitCode::FAILURE;
         }
-        if self.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        if self.skipped.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NOT_RUN) }
     }
 }

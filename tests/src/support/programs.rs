@@ -9,12 +9,9 @@ pub fn find(name: &str) -> Option<PathBuf> {
     directories.map(|directory| directory.join(name)).find(|program| program.is_file())
 }
 
-/// Like [`find`], but reports the calling test as skipped if the program is missing.
+/// Like [`find`], but panics if the program is missing. The calling test must be marked
+/// `#[ignore = "needs ..."]`.
 #[track_caller]
-pub fn require(name: &str) -> Option<PathBuf> {
-    let program = find(name);
-    if program.is_none() {
-        crate::report_skipped(&format!("`{name}` is not installed"));
-    }
-    program
+pub fn require(name: &str) -> PathBuf {
+    find(name).unwrap_or_else(|| panic!("this test needs `{name}`: install it, and add it to PATH"))
 }

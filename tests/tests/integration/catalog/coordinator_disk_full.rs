@@ -1,13 +1,11 @@
 //! Verifies that a coordinator exits with a clear error when its disk is full, and that it has
 //! every acknowledged catalog change after a restart.
-//!
-//! The test is skipped without the privilege to mount a file system.
 
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::cluster::small_disk::SmallDisk;
 use cluster_tests::support::poll;
-use cluster_tests::{Cluster, ClusterOptions, report_skipped};
+use cluster_tests::{Cluster, ClusterOptions};
 use http::Method;
 use serde_json::json;
 use std::time::Duration;
@@ -17,10 +15,9 @@ const COORDINATOR: &str = "coordinator-1";
 const COMMITTED_DETAILS: [&str; 2] = ["the change is recorded", "the change was applied"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root to mount a disk"]
 async fn coordinator_exits_on_full_disk_and_loses_no_change() {
-    let Some(disk) = SmallDisk::mount(16) else {
-        return report_skipped("no privilege to mount a file system");
-    };
+    let disk = SmallDisk::mount(16);
     let options =
         ClusterOptions { workers: 1, shards: 1, ..ClusterOptions::new("coordinator_disk_full").short_deadline() };
     let mut cluster = Cluster::start(options).await;

@@ -11,7 +11,7 @@ use cluster_tests::fixtures::{fourth_worker, keyword};
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::binary_path;
 use cluster_tests::workload::traffic::TrafficGenerator;
-use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient, report_skipped};
+use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
 use http::Method;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -23,10 +23,10 @@ const COLLECTIONS: [&str; 3] = ["text", "hnsw", "reference"];
 const NAMESPACES: u64 = 16;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL 17"]
 async fn draining_upgrades_postgres_17_to_18_without_a_failed_request() {
-    let Some(old_bin) = installed_bin_dirs().iter().find_map(|bin| find_postgres("17", Some(bin))) else {
-        return report_skipped("no PostgreSQL 17 with pgvector is installed");
-    };
+    let old_bin = installed_bin_dirs().iter().find_map(|bin| find_postgres("17", Some(bin)));
+    let old_bin = old_bin.expect("this test needs PostgreSQL 17 with pgvector in ATOLL_TEST_PG_BINS");
     let new_bin = find_postgres("18", None).expect("the agent finds or downloads PostgreSQL 18");
     let options = ClusterOptions { shards: 2, ..ClusterOptions::new("major_upgrade").workers(1).without_cache() };
     // The bug in old pgvector versions needs a VACUUM of deleted rows, and this test deletes none.

@@ -1,4 +1,4 @@
-//! Atoll with third-party programs and extensions. Each test is skipped if its program is missing.
+//! Atoll with third-party programs and extensions. A test that needs one is ignored by default.
 //! `deploy/test/ecosystem` runs these tests in a container that has the programs.
 
 mod major_upgrade;

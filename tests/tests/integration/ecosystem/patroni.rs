@@ -28,8 +28,9 @@ const OUTAGE_LOGS: [&str; 4] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Patroni and etcd"]
 async fn group_under_patroni_loses_no_write_in_moves_and_failovers() {
-    let Some(programs) = PatroniPrograms::require() else { return };
+    let programs = PatroniPrograms::require();
     let options = ClusterOptions { shards: 1, ..ClusterOptions::new("patroni").workers(1).without_cache() };
     let mut cluster = Cluster::start(options.short_intervals()).await;
     let client = cluster.client();

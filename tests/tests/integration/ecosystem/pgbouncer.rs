@@ -7,8 +7,8 @@ use cluster_tests::api::findings;
 use cluster_tests::cluster::external_postgres::{ExternalPostgres, SUPERUSER};
 use cluster_tests::cluster::pgbouncer::PgBouncerSetup;
 use cluster_tests::cluster::{moves, sql};
+use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
-use cluster_tests::support::{poll, programs};
 use cluster_tests::workload::traffic::TrafficGenerator;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
@@ -29,8 +29,8 @@ async fn wait_for_write(client: &TestClient, vector: &[f32]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PgBouncer"]
 async fn writes_survive_a_move_and_a_pgbouncer_restart() {
-    let Some(_) = programs::require("pgbouncer") else { return };
     let options = ClusterOptions { shards: 2, ..ClusterOptions::new("pgbouncer_writes") }.workers(2).pooled();
     let mut cluster = Cluster::start(options.without_cache()).await;
     let client = cluster.client();
@@ -99,8 +99,8 @@ async fn recreated_collection_is_readable(client: &TestClient) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PgBouncer"]
 async fn each_wrong_pgbouncer_setup_is_named() {
-    let Some(_) = programs::require("pgbouncer") else { return };
     let options = ClusterOptions { shards: 2, ..ClusterOptions::new("pgbouncer_setups") }.workers(2).pooled();
     let mut cluster = Cluster::start(options).await;
     let (client, workers) = (cluster.client(), cluster.layout().workers);
@@ -129,8 +129,8 @@ async fn each_wrong_pgbouncer_setup_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PgBouncer"]
 async fn agent_that_is_pointed_at_pgbouncer_names_the_setting() {
-    let Some(_) = programs::require("pgbouncer") else { return };
     let options = ClusterOptions { shards: 1, ..ClusterOptions::new("pgbouncer_agent") }.workers(1).pooled();
     let mut cluster = Cluster::start(options).await;
     // PgBouncer rejects the startup options before it looks at the user or the server.

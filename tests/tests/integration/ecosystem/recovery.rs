@@ -8,7 +8,6 @@ use cluster_tests::api::{findings, keys};
 use cluster_tests::cluster::moves;
 use cluster_tests::cluster::recovery::{namespace, other_group, read_entries, wait_until_archived, write_entries};
 use cluster_tests::cluster::reshard::{self, ReshardRequest};
-use cluster_tests::support::programs;
 use cluster_tests::workload::traffic::TrafficGenerator;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
@@ -28,8 +27,8 @@ struct NotedTime {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs pgBackRest"]
 async fn restore_to_a_time_has_exactly_the_earlier_writes() {
-    let Some(_) = programs::require("pgbackrest") else { return };
     let options = ClusterOptions { shards: 2, ..ClusterOptions::new("recovery").workers(2).archived() };
     let mut cluster = Cluster::start(options).await;
     let original = wait_until_archived(&cluster.client()).await;

@@ -7,7 +7,6 @@ use cluster_tests::api::findings;
 use cluster_tests::cluster::recovery::{read_entries, wait_until_archived, write_entries};
 use cluster_tests::cluster::sql;
 use cluster_tests::support::processes::binary_path;
-use cluster_tests::support::programs;
 use cluster_tests::{Cluster, ClusterOptions, CommandLine};
 use jiff::Timestamp;
 use serde_json::json;
@@ -17,8 +16,8 @@ use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
 #[tokio::test]
+#[ignore = "needs pgBackRest"]
 async fn missing_wal_fails_the_restore_until_it_is_replaced() {
-    let Some(_) = programs::require("pgbackrest") else { return };
     let options = ClusterOptions { shards: 2, ..ClusterOptions::new("recovery_gap").workers(2).archived() };
     let mut cluster = Cluster::start(options).await;
     let client = cluster.client();
@@ -58,8 +57,8 @@ async fn missing_wal_fails_the_restore_until_it_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "needs pgBackRest"]
 async fn broken_repository_is_reported_until_it_is_repaired() {
-    let Some(_) = programs::require("pgbackrest") else { return };
     let options = ClusterOptions { shards: 1, ..ClusterOptions::new("recovery_broken").workers(1).archived() };
     let cluster = Cluster::start(options.short_intervals()).await;
     let (client, archive) = (cluster.client(), cluster.archive_dir());

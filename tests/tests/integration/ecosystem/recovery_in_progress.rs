@@ -8,7 +8,7 @@ use cluster_tests::cluster::recovery::{other_group, read_entries, wait_until_arc
 use cluster_tests::cluster::reshard::{self, ReshardRequest, ShardPlacement};
 use cluster_tests::cluster::sql::{self, SqlSession};
 use cluster_tests::faults::injectors::Failpoint;
-use cluster_tests::support::{poll, programs};
+use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -36,8 +36,8 @@ impl RestoreCase {
 }
 
 #[tokio::test]
+#[ignore = "needs pgBackRest"]
 async fn restore_resolves_the_jobs_that_were_in_progress() {
-    let Some(_) = programs::require("pgbackrest") else { return };
     let options = ClusterOptions { shards: 2, ..ClusterOptions::new("recovery_jobs").workers(2).archived() };
     let mut cluster = Cluster::start(options.short_intervals()).await;
     let client = cluster.client();

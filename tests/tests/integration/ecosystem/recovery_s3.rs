@@ -15,9 +15,10 @@ use std::time::Duration;
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test]
+#[ignore = "needs pgBackRest and SeaweedFS"]
 async fn replicated_group_is_restored_from_s3_to_a_point_after_a_failover() {
-    let Some(_) = programs::require("pgbackrest") else { return };
-    let Some(weed) = programs::require("weed") else { return };
+    programs::require("pgbackrest");
+    let weed = programs::require("weed");
     let s3 = S3Server::start(&weed).await;
     let options = ClusterOptions { shards: 1, ..ClusterOptions::new("recovery_s3").workers(3).replicas(3) };
     // Every member retains each heartbeat's 16 MiB of WAL, so they are less frequent than in other tests.

@@ -19,8 +19,9 @@ const SOURCE_SQL: &str = "create extension ruvector;
     analyze memories";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs RuVector"]
 async fn import_copies_an_indexed_ruvector_table() {
-    let Some(bin) = require_extension("ruvector") else { return };
+    let bin = require_extension("ruvector");
     let options = ClusterOptions { shards: 1, ..ClusterOptions::new("ruvector").workers(1) };
     let options = options.env("ATOLL_PG_BIN", path_arg(&bin)).env("ATOLL_AGENT__ALLOW_OLD_PGVECTOR", "true");
     let cluster = Cluster::start(options).await;

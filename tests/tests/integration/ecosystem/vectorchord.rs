@@ -5,17 +5,15 @@
 use cluster_tests::api::command_line::path_arg;
 use cluster_tests::api::findings;
 use cluster_tests::api::indexes::wait_until_ready;
-use cluster_tests::cluster::external_postgres::{has_extension, require_extension};
+use cluster_tests::cluster::external_postgres::{default_bin_dir, has_extension, require_extension};
 use cluster_tests::cluster::{moves, sql, standbys};
 use cluster_tests::data::wordnet;
 use cluster_tests::data::wordnet::SampleEntry;
 use cluster_tests::fixtures::fourth_worker;
 use cluster_tests::support::poll;
-use cluster_tests::support::processes::binary_path;
-use cluster_tests::{Cluster, ClusterOptions, TestClient, report_skipped};
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use serde_json::{Value, json};
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -26,9 +24,7 @@ const ROWS: usize = 2_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn vchordrq_is_rejected_if_no_group_has_vectorchord() {
-    if bin_dir_without_vectorchord().is_none() {
-        return;
-    }
+    bin_dir_without_vectorchord();
     let cluster = Cluster::start(ClusterOptions { shards: 1, ..ClusterOptions::new("no_vchord").workers(1) }).await;
     let client = cluster.client();
     let settings = json!({"dimensions": 384, "index": {"kind": "vchordrq"}});
@@ -41,9 +37,10 @@ async fn vchordrq_is_rejected_if_no_group_has_vectorchord() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs VectorChord"]
 async fn vchordrq_index_serves_searches_and_follows_its_shard() {
-    let Some(bin) = require_extension("vchord") else { return };
-    let Some(plain_bin) = bin_dir_without_vectorchord() else { return };
+    let bin = require_extension("vchord");
+    let plain_bin = bin_dir_without_vectorchord();
     let options = ClusterOptions { shards: 2, ..ClusterOptions::new("vectorchord").workers(2).without_cache() };
     let options = options.env("ATOLL_PG_BIN", path_arg(&bin)).env("ATOLL_AGENT__ALLOW_OLD_PGVECTOR", "true");
     let mut cluster = Cluster::start(options.short_intervals()).await;
@@ -99,16 +96,11 @@ async fn vchordrq_index_serves_searches_and_follows_its_shard() {
     cluster.finish(&[]).await;
 }
 
-/// Returns the PostgreSQL that agents use by default, or skips the test if that has VectorChord.
-fn bin_dir_without_vectorchord() -> Option<PathBuf> {
-    let output = Command::new(binary_path("atoll-agent")).arg("pg").output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    let bin = PathBuf::from(String::from_utf8_lossy(&output.stdout).trim());
-    if has_extension(&bin, "vchord") {
-        report_skipped("the default PostgreSQL has VectorChord");
-        return None;
-    }
-    Some(bin)
+/// Returns the PostgreSQL that agents use by default. Panics if it has VectorChord.
+fn bin_dir_without_vectorchord() -> PathBuf {
+    let bin = default_bin_dir();
+    assert!(!has_extension(&bin, "vchord"), "set ATOLL_PG_BIN to a PostgreSQL without VectorChord");
+    bin
 }
 
 /// Waits until searches use `strategy`, with and without a filter, and asserts that they find at

@@ -1,8 +1,6 @@
 //! Verifies failover when the primary's disk fills up and PostgreSQL crashes because it cannot
 //! write WAL. Writes continue on the new primary and no acknowledged write is lost. Once space is
 //! freed, the old primary rejoins as a standby automatically.
-//!
-//! The test is skipped without the privilege to mount a file system.
 
 #![allow(clippy::unwrap_used)]
 
@@ -13,7 +11,7 @@ use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, assert_no_lost_writes,
 use cluster_tests::cluster::{sql, standbys};
 use cluster_tests::support::poll;
 use cluster_tests::workload::traffic::{RequestRecord, TrafficGenerator};
-use cluster_tests::{Cluster, ClusterOptions, TestClient, report_skipped};
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -28,10 +26,9 @@ const DISK_MB: u32 = 700;
 const WAL_SEGMENTS: usize = 64;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root to mount a disk"]
 async fn group_fails_over_when_the_primary_disk_is_full() {
-    let Some(disk) = SmallDisk::mount(DISK_MB) else {
-        return report_skipped("no privilege to mount a file system");
-    };
+    let disk = SmallDisk::mount(DISK_MB);
     let mut cluster =
         Cluster::start(ClusterOptions::new("full_primary_disk").short_deadline().workers(3).replicas(3)).await;
     let client = cluster.client();

@@ -1,7 +1,5 @@
 //! Verifies a move to a target whose disk is full. The move fails with the cause and no client
 //! write fails. Once space is freed, the move is cleaned up and the shard can move.
-//!
-//! The test is skipped without the privilege to mount a file system.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,7 +10,7 @@ use cluster_tests::data::wordnet;
 use cluster_tests::data::wordnet::SampleEntry;
 use cluster_tests::support::poll;
 use cluster_tests::workload::traffic::{RequestRecord, TrafficGenerator};
-use cluster_tests::{Cluster, ClusterOptions, report_skipped};
+use cluster_tests::{Cluster, ClusterOptions};
 use http::Method;
 use serde_json::json;
 use std::time::Duration;
@@ -22,10 +20,9 @@ const ENTRIES: usize = 2_000;
 const DISK_MB: u32 = 300;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root to mount a disk"]
 async fn move_fails_cleanly_when_the_target_disk_is_full() {
-    let Some(disk) = SmallDisk::mount(DISK_MB) else {
-        return report_skipped("no privilege to mount a file system");
-    };
+    let disk = SmallDisk::mount(DISK_MB);
     let options = ClusterOptions::new("move_full_target_disk").short_intervals().workers(2).without_cache();
     let mut cluster = Cluster::start(options).await;
     let client = cluster.client();

@@ -9,7 +9,7 @@ use cluster_tests::api::entries::entry_path;
 use cluster_tests::cluster::redis_server::RedisServer;
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
-use cluster_tests::{Cluster, ClusterOptions, TestClient, report_skipped};
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -30,10 +30,9 @@ struct SharedCacheFixture {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Redis"]
 async fn shared_cache_stays_consistent_and_tolerates_outages() {
-    let Some(redis) = RedisServer::find() else {
-        return report_skipped("neither redis-server nor valkey-server is on the PATH");
-    };
+    let redis = RedisServer::configure();
     let mut options = ClusterOptions::new("shared_cache").workers(1).coordinators(2);
     // The TTL exceeds the test's duration, so expiry cannot hide a missed invalidation.
     options = options.env("ATOLL__CACHE__TTL_SECONDS", "3600").env("ATOLL__CACHE__SHARED__TIMEOUT_MS", "250");
@@ -70,10 +69,9 @@ async fn shared_cache_stays_consistent_and_tolerates_outages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Redis"]
 async fn plain_url_selects_the_redis_database() {
-    let Some(mut redis) = RedisServer::find() else {
-        return report_skipped("neither redis-server nor valkey-server is on the PATH");
-    };
+    let mut redis = RedisServer::configure();
     redis.start().await;
     let options = ClusterOptions::new("shared_cache_plain_url").workers(1);
     let options = options.env("ATOLL__CACHE__SHARED__URL", format!("{}/3", redis.plain_url()));

@@ -2,8 +2,7 @@
 //! installed by their agents. Covers writes, searches, a shard move, a split and certificate rotation.
 //!
 //! Requires an installed PostgreSQL with TLS support and pgvector, such as a distribution package.
-//! The bundle that the tests download lacks TLS. Without such a server the test is reported as
-//! skipped.
+//! The bundle that the tests download lacks TLS.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,7 +14,7 @@ use cluster_tests::support::certificates::{TestCa, agent_client, expiry_metric_l
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
 use cluster_tests::support::temp;
-use cluster_tests::{Cluster, ClusterOptions, TestClient, report_skipped};
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use rustix::process::Signal;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -26,10 +25,9 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HOST: &str = "127.0.0.1";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL with TLS"]
 async fn tls_only_postgres_supports_moves_and_certificate_rotation() {
-    let Some(bin_dir) = find_postgres_with_tls() else {
-        return report_skipped("no PostgreSQL with TLS and pgvector is installed");
-    };
+    let bin_dir = find_postgres_with_tls().expect("this test needs a PostgreSQL with TLS in ATOLL_TEST_PG_BINS");
     println!("using the PostgreSQL binaries in {}", bin_dir.display());
     let cert_dir = temp::create_directory("postgres-tls-certs");
     let ca = TestCa::new("postgres");

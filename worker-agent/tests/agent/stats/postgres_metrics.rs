@@ -7,8 +7,7 @@
 
 use crate::support::{RunningAgent, WorkerFixture, collection, desired_state, request, signal};
 use atoll_agent::server::account::ServerAccount;
-use cluster_tests::cluster::external_postgres::installed_bin_dirs;
-use cluster_tests::report_skipped;
+use cluster_tests::cluster::external_postgres::{default_bin_dir, installed_bin_dirs};
 use cluster_tests::support::ports::PortRange;
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -207,10 +206,7 @@ async fn metric_queries_work_on_every_installed_postgres_version() {
     let documented = documented_metrics();
     let labels: BTreeSet<&str> = documented.iter().flat_map(|(_, labels)| labels).map(String::as_str).collect();
     let queries_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/stats/postgres_metrics");
-    let installations = installed_bin_dirs();
-    if installations.is_empty() {
-        report_skipped("no PostgreSQL is installed other than the one that the agent tests use");
-    }
+    let installations: BTreeSet<PathBuf> = installed_bin_dirs().into_iter().chain([default_bin_dir()]).collect();
     for bin in installations {
         let ports = PortRange::reserve();
         let port = ports.first();
@@ -256,10 +252,7 @@ async fn metric_queries_work_on_every_installed_postgres_version() {
 /// client that uses it.
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_receiver_that_never_replays_reports_no_lag() {
-    let Some(bin) = installed_bin_dirs().into_iter().find(|bin| bin.join("pg_receivewal").exists()) else {
-        report_skipped("no installed PostgreSQL has pg_receivewal");
-        return;
-    };
+    let bin = default_bin_dir();
     let ports = PortRange::reserve();
     let port = ports.first();
     let server = StandalonePostgres::start(&bin, port);
