@@ -9,8 +9,8 @@ use crate::support::{RunningAgent, WorkerFixture, collection, desired_state, req
 use atoll_agent::server::account::ServerAccount;
 use cluster_tests::cluster::external_postgres::{default_bin_dir, installed_bin_dirs};
 use cluster_tests::support::ports::PortRange;
+use cluster_tests::support::temp;
 use std::collections::BTreeSet;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -155,9 +155,7 @@ struct StandalonePostgres {
 
 impl StandalonePostgres {
     fn start(bin: &Path, port: u16) -> Self {
-        let directory = PathBuf::from(format!("/tmp/atoll-agent-standalone-{port}-{}", std::process::id()));
-        std::fs::create_dir(&directory).unwrap();
-        std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let directory = temp::create_directory("agent-standalone");
         let account = ServerAccount::default_for_server().unwrap();
         let data_dir = directory.join("data");
         let run = |binary: &str, arguments: &[&str]| {

@@ -24,6 +24,7 @@ use atoll_proto::{
 };
 use cluster_tests::support::poll;
 use cluster_tests::support::ports::PortRange;
+use cluster_tests::support::temp;
 use coordinator::FakeCoordinator;
 use rustix::process::{Pid, Signal};
 use serde::Serialize;
@@ -59,9 +60,7 @@ pub(crate) struct WorkerFixture {
 
 impl WorkerFixture {
     pub(crate) async fn new(name: &str) -> Self {
-        let directory = PathBuf::from(format!("/tmp/atoll-agent-{name}-{}", std::process::id()));
-        std::fs::create_dir(&directory).unwrap();
-        std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let directory = temp::create_directory(&format!("agent-{name}"));
         for (file, text) in [("cluster.secret", SECRET), ("postgres.password", PASSWORD)] {
             let path = directory.join(file);
             std::fs::write(&path, text).unwrap();
