@@ -33,14 +33,14 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Returns the defaults: 3 workers without standbys, 1 coordinator and 12 shards.
+    /// Returns the defaults: 1 worker, 1 coordinator and 4 shards.
     pub fn new(test_name: &'static str) -> Self {
         Self {
             test_name,
-            workers: 3,
+            workers: 1,
             replicas: 1,
             coordinators: 1,
-            shards: 12,
+            shards: 4,
             restarts: false,
             encrypted: false,
             pooled: std::env::var("ATOLL_TEST_PGBOUNCER").is_ok_and(|value| value == "1"),
@@ -58,9 +58,10 @@ impl ClusterOptions {
         Self { workers, ..self }
     }
 
-    /// Sets the number of workers in each group, including the primary.
+    /// Sets the number of workers in each group, including the primary. Raises the total number of
+    /// workers if it is too low for one group.
     pub fn replicas(self, replicas: u16) -> Self {
-        Self { replicas, ..self }
+        Self { replicas, workers: self.workers.max(replicas), ..self }
     }
 
     pub fn shards(self, shards: u16) -> Self {

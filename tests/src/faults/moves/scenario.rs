@@ -96,7 +96,7 @@ impl Scenario for MoveScenario {
     type Case = MoveCase;
 
     async fn start(MoveCase { kind, .. }: MoveCase) -> Self {
-        let options = ClusterOptions::new("move_faults").short_deadline().with_restarts();
+        let options = ClusterOptions::new("move_faults").workers(3).shards(12).short_deadline().with_restarts();
         let (shards, entries) = match kind {
             JobKind::Move => (options.shards, PRELOADED_MOVE_ENTRIES),
             // Fewer shards put more bystanders into each source.

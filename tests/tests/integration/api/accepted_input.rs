@@ -14,7 +14,7 @@ const COLLECTION: &str = "/v1/collections/c";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn common_input_is_stored_exactly_or_rejected_with_a_pointer() {
-    let cluster = Cluster::start(ClusterOptions::new("accepted_input")).await;
+    let cluster = Cluster::start(ClusterOptions::new("accepted_input").workers(2)).await;
     let client = cluster.client();
     client.put(COLLECTION, &json!({"dimensions": 3})).await.expect(201);
 

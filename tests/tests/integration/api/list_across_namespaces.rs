@@ -95,6 +95,7 @@ async fn lists_and_counts_span_namespaces() {
         tenant.post(LIST, &forbidden).await.expect(403);
         tenant.post(COUNT, &forbidden).await.expect(403);
     }
+    cluster.finish(&[]).await;
 }
 
 async fn count(client: &TestClient, path: &str, body: &Value) -> usize {

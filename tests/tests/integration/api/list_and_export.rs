@@ -17,7 +17,7 @@ use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stored_entries_are_listed_and_exported_unchanged() {
-    let cluster = Cluster::start(ClusterOptions::new("list_and_export")).await;
+    let cluster = Cluster::start(ClusterOptions::new("list_and_export").workers(3).shards(12)).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
     entries_are_listed_counted_and_fetched(&client).await;

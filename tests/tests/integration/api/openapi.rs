@@ -28,6 +28,8 @@ const METHODS: [&str; 5] = ["GET", "POST", "PUT", "PATCH", "DELETE"];
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn coordinator_describes_itself_sheds_load_and_drains() {
     let options = ClusterOptions::new("openapi")
+        .workers(3)
+        .shards(12)
         .without_cache()
         .env("ATOLL__LIMITS__CONCURRENCY", MAX_CONCURRENCY.to_string())
         .env("ATOLL__LIMITS__STREAMS", "1")

@@ -17,8 +17,10 @@ const COLLECTION_COUNT: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_collection_creation_completes_automatically() {
-    let mut cluster =
-        Cluster::start(ClusterOptions::new("interrupted_collection_creation").short_deadline().coordinators(3)).await;
+    let mut cluster = Cluster::start(
+        ClusterOptions::new("interrupted_collection_creation").workers(3).shards(6).short_deadline().coordinators(3),
+    )
+    .await;
     creation_completes_after_a_group_outage(&mut cluster).await;
     creation_completes_after_leader_and_agent_crashes(&mut cluster).await;
     let allowed_logs = [

@@ -22,7 +22,7 @@ const MAX_CATALOG_DOWNTIME: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_loss_does_not_interrupt_searches_or_writes() {
-    let mut cluster = Cluster::start(ClusterOptions::new("leader_loss").coordinators(3)).await;
+    let mut cluster = Cluster::start(ClusterOptions::new("leader_loss").workers(2).coordinators(3)).await;
     let first = cluster.client();
     first.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
     for number in [2, 3] {

@@ -21,7 +21,7 @@ const EXAMPLE_ENTRY: &str = "noun.animal:n-02110627";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_produce_expected_output_and_exit_codes() {
-    let cluster = Cluster::start(ClusterOptions::new("command_line")).await;
+    let cluster = Cluster::start(ClusterOptions::new("command_line").workers(3).shards(12)).await;
     let atoll = CommandLine::new(cluster.client().base_url());
     let scratch_dir = cluster.scratch_dir();
 

@@ -65,8 +65,10 @@ impl PlacementMap {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_loss_affects_only_its_own_shards() {
     let entries: Vec<SampleEntry> = wordnet::sample().into_iter().take(800).collect();
-    let mut cluster =
-        Cluster::start(ClusterOptions::new("unreplicated_worker_loss").short_deadline().without_cache()).await;
+    let mut cluster = Cluster::start(
+        ClusterOptions::new("unreplicated_worker_loss").workers(3).shards(12).short_deadline().without_cache(),
+    )
+    .await;
     let client = cluster.client();
     assert_eq!(client.import("memory_entries", wordnet::ndjson(&entries)).await["written"], 800);
     let placement = PlacementMap::read(&client, &entries).await;

@@ -20,7 +20,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_returns_each_entry_once_while_shards_move() {
     let options = ClusterOptions::new("export_during_move").workers(2).without_cache();
-    // On a busy machine, 12 moves take longer than the default idle timeout of an export.
+    // On a busy machine, the moves take longer than the default idle timeout of an export.
     let cluster = Cluster::start(options.env("ATOLL__LIMITS__IDLE_MS", "600000")).await;
     let client = cluster.client();
     let mut rng = SeededRng::new(11);

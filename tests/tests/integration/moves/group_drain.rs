@@ -17,7 +17,7 @@ const WORKER_REMOVED_LOG: &str = "was removed from the cluster with group g3";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drained_and_removed_group_rejoins_only_when_empty() {
-    let mut cluster = Cluster::start(ClusterOptions::new("group_drain").without_cache()).await;
+    let mut cluster = Cluster::start(ClusterOptions::new("group_drain").workers(3).shards(12).without_cache()).await;
     let client = cluster.client();
     let atoll = CommandLine::new(client.base_url());
     fourth_worker::populate(&client).await;

@@ -23,8 +23,11 @@ const ALLOWED_LOG_LINES: [&str; 3] = ["the change is recorded", "a move needs bo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pending_drop_does_not_block_removal_of_a_lost_group() {
-    let mut cluster =
-        Cluster::start(ClusterOptions { shards: 3, ..ClusterOptions::new("move_lost_group").short_deadline() }).await;
+    let mut cluster = Cluster::start(ClusterOptions {
+        shards: 3,
+        ..ClusterOptions::new("move_lost_group").workers(3).short_deadline()
+    })
+    .await;
     let client = cluster.client();
     // The first shards are placed on the groups in registration order.
     let (shards, workers) = (client.get("/v1/admin/shards").await.expect(200).json(), cluster.layout().workers);

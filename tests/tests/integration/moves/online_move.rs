@@ -25,7 +25,7 @@ const MAX_REQUEST_LATENCY: Duration = Duration::from_secs(5);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shard_moves_under_load_without_failed_requests() {
     let entries: Vec<SampleEntry> = wordnet::sample().into_iter().take(3_000).collect();
-    let cluster = Cluster::start(ClusterOptions::new("online_move").without_cache()).await;
+    let cluster = Cluster::start(ClusterOptions::new("online_move").workers(2).without_cache()).await;
     let client = cluster.client();
     client.put("/v1/collections/notes", &json!({"dimensions": null})).await.expect(201);
     client.put("/v1/collections/countries", &json!({"dimensions": 2, "distribution": "reference"})).await.expect(201);

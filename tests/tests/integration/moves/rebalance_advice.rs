@@ -14,7 +14,9 @@ const POLICY: &str = "/v1/admin/rebalance/policy";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn skewed_cluster_gets_advice_and_is_balanced_by_load() {
-    let cluster = Cluster::start(ClusterOptions::new("rebalance_advice").short_intervals().without_cache()).await;
+    let cluster =
+        Cluster::start(ClusterOptions::new("rebalance_advice").workers(3).shards(12).short_intervals().without_cache())
+            .await;
     let client = cluster.client();
     client.put("/v1/collections/points", &json!({"dimensions": 2})).await.expect(201);
     poll::until("an idle cluster's plan by load", TIMEOUT, async || {

@@ -19,7 +19,8 @@ const RETAINED_PLANS: usize = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rebalance_plan_explains_moves_to_a_new_group() {
-    let mut cluster = Cluster::start(ClusterOptions::new("rebalance_plan").short_intervals()).await;
+    let mut cluster =
+        Cluster::start(ClusterOptions::new("rebalance_plan").workers(3).shards(12).short_intervals()).await;
     let client = cluster.client();
     let atoll = CommandLine::new(client.base_url());
     fourth_worker::populate(&client).await;

@@ -14,7 +14,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rebalance_fills_new_worker_without_failed_requests() {
-    let mut cluster = Cluster::start(ClusterOptions::new("rebalance_run").without_cache()).await;
+    let mut cluster = Cluster::start(ClusterOptions::new("rebalance_run").workers(3).shards(12).without_cache()).await;
     let client = cluster.client();
     let atoll = CommandLine::new(client.base_url());
     fourth_worker::populate(&client).await;

@@ -56,7 +56,7 @@ impl QueryScope {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn search_results_match_the_brute_force_oracle() {
     let entries = wordnet::full_dataset().unwrap_or_else(wordnet::sample);
-    let options = ClusterOptions { shards: 3, ..ClusterOptions::new("search_correctness") };
+    let options = ClusterOptions { shards: 3, ..ClusterOptions::new("search_correctness").workers(3) };
     let cluster = Cluster::start(options).await;
     let client = cluster.client();
     let summary = client.import("memory_entries", wordnet::ndjson(&entries)).await;

@@ -40,7 +40,7 @@ async fn hnsw_index_handles_all_option_combinations() {
 /// Runs all combinations on a collection with an index of the given `kind`. `tuning` is a search
 /// quality setting that applies to that kind.
 async fn check_all_combinations(name: &'static str, kind: &str, tuning: Value) {
-    let options = ClusterOptions { shards: 4, ..ClusterOptions::new(name) }.without_cache();
+    let options = ClusterOptions { shards: 4, ..ClusterOptions::new(name).workers(3) }.without_cache();
     let cluster = Cluster::start(options).await;
     let client = cluster.client();
     let settings = json!({"dimensions": 2, "metric": "l2", "index": {"kind": kind}});

@@ -41,7 +41,7 @@ struct SessionProgress {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn standbys_serve_consistent_searches_across_failover() {
-    let options = ClusterOptions::new("standby_reads").workers(3).replicas(3).coordinators(2);
+    let options = ClusterOptions::new("standby_reads").shards(12).workers(3).replicas(3).coordinators(2);
     let mut cluster = Cluster::start(options).await;
     let clients = [cluster.client_for(1), cluster.client_for(2)];
     clients[0].put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);

@@ -38,7 +38,7 @@ const EXPECTED_LOGS: [&str; 11] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_killing_all_processes() {
-    let mut cluster = Cluster::start(ClusterOptions::new("crash_durability").short_deadline()).await;
+    let mut cluster = Cluster::start(ClusterOptions::new("crash_durability").workers(2).short_deadline()).await;
     let client = cluster.client();
     for collection in ["c", "imported"] {
         client.put(&format!("/v1/collections/{collection}"), &json!({"dimensions": 3})).await.expect(201);

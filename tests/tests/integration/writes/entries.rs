@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_are_stored_and_report_their_outcome() {
-    let cluster = Cluster::start(ClusterOptions::new("write_entries")).await;
+    let cluster = Cluster::start(ClusterOptions::new("write_entries").workers(3)).await;
     let client = cluster.client();
     collections_are_created_updated_and_dropped(&client).await;
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);

@@ -15,7 +15,7 @@ const SEARCH_PATH: &str = "/v1/collections/c/search";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn null_vectors_own_ttls_and_creation_times_are_stored() {
-    let cluster = Cluster::start(ClusterOptions::new("entry_fields")).await;
+    let cluster = Cluster::start(ClusterOptions::new("entry_fields").workers(2)).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
 

@@ -30,7 +30,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reference_copies_stay_identical_on_all_groups() {
-    let mut cluster = Cluster::start(ClusterOptions::new("reference_collections").short_deadline()).await;
+    let mut cluster =
+        Cluster::start(ClusterOptions::new("reference_collections").workers(3).shards(3).short_deadline()).await;
     let client = cluster.client();
     let settings = json!({"dimensions": 2, "distribution": "reference"});
     client.put("/v1/collections/countries", &settings).await.expect(201);
