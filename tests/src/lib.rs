@@ -1,7 +1,8 @@
 //! Shared helpers for Atoll's integration tests, which run the real binaries and real PostgreSQL
 //! servers on the local machine.
 //!
-//! - `cluster` starts and controls a test cluster, and checks its logs.
+//! - `cluster` starts and controls a test cluster, and checks its logs. Tests that inject no fault
+//!   can use the [`SharedCluster`] instead.
 //! - `api` has clients for the HTTP API and the CLI.
 //! - `data` and `fixtures` provide test data, a brute-force search oracle and shared setups.
 //! - `workload` generates client traffic, and `history` checks recorded operations for consistency.
@@ -34,4 +35,4 @@ pub mod workload;
 
 pub use api::client::{TestClient, TestResponse};
 pub use api::command_line::CommandLine;
-pub use cluster::{Cluster, ClusterOptions};
+pub use cluster::{Cluster, ClusterOptions, SharedCluster};

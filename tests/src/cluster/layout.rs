@@ -1,7 +1,7 @@
 //! Types for `cluster.json`, the file in which `atoll dev` lists its processes and their addresses.
 
 use serde::Deserialize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The contents of `cluster.json`.
 #[derive(Debug, Clone, Deserialize)]
@@ -10,6 +10,15 @@ pub struct ClusterLayout {
     pub coordinators: Vec<CoordinatorLayout>,
     /// Ordered by worker number: `w1`, `w2` and so on.
     pub workers: Vec<WorkerLayout>,
+}
+
+impl ClusterLayout {
+    /// Reads the file in the `--data-dir` of `atoll dev`.
+    pub(super) fn read(dev_dir: &Path) -> Self {
+        let path = dev_dir.join("cluster.json");
+        let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+    }
 }
 
 /// The address and process of one coordinator.

@@ -10,7 +10,7 @@ use std::path::Path;
 const INTERNAL_ERROR_CODE: &str = r#""code":"internal""#;
 
 /// A log line that a check has flagged.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLine {
     /// The name of the log file, which identifies the process.
     pub file_name: String,

@@ -15,12 +15,14 @@ pub mod recovery;
 pub mod redis_server;
 pub mod reshard;
 pub mod seaweedfs;
+mod shared;
 pub mod small_disk;
 pub mod sql;
 pub mod standbys;
 pub mod tls_proxy;
 
 pub use options::{ClusterOptions, REQUEST_DEADLINE};
+pub use shared::SharedCluster;
 
 use crate::api::client::TestClient;
 use crate::cluster::layout::{ClusterLayout, WorkerLayout};
@@ -194,9 +196,7 @@ impl Cluster {
 
     /// Reads the current `cluster.json`.
     pub fn layout(&self) -> ClusterLayout {
-        let path = self.dev_dir().join("cluster.json");
-        let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+        ClusterLayout::read(&self.dev_dir())
     }
 
     /// Returns a client for the first coordinator.

@@ -1,8 +1,12 @@
-//! Checks of the web console and Swagger UI, which run on the cluster of `openapi.rs`.
+//! Verifies that a coordinator serves the web console and Swagger UI.
 
-use cluster_tests::TestClient;
+use cluster_tests::SharedCluster;
 
-pub(super) async fn browser_pages_are_served(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn browser_pages_are_served() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+
     assert_eq!(client.get("/docs").await.expect(307).header("location"), "/docs/");
     for (path, content_type) in [
         ("/", "text/html"),
@@ -23,4 +27,5 @@ pub(super) async fn browser_pages_are_served(client: &TestClient) {
     assert!(settings.contains(r#""validatorUrl": "none""#), "{settings}");
     client.get("/console/nothing.js").await.expect_problem(404, "route-not-found");
     client.get("/docs/nothing.js").await.expect_problem(404, "route-not-found");
+    cluster.finish();
 }

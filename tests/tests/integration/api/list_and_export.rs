@@ -1,45 +1,36 @@
 //! Verifies that lists, pagination and exports return entries unchanged for every kind of
-//! collection. Also covers gzip bodies and TTL expiry.
+//! collection. Also covers gzip bodies.
 
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::api::entries::{entry_path, statuses};
 use cluster_tests::cluster::sql;
-use cluster_tests::support::poll;
-use cluster_tests::{Cluster, ClusterOptions, TestClient};
+use cluster_tests::{SharedCluster, TestClient};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use http::Method;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::time::Duration;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stored_entries_are_listed_and_exported_unchanged() {
-    let cluster = Cluster::start(ClusterOptions::new("list_and_export").workers(3).shards(12)).await;
-    let client = cluster.client();
-    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
-    entries_are_listed_counted_and_fetched(&client).await;
-    exports_can_be_imported(&client).await;
-    namespaces_can_be_listed_and_emptied(&client).await;
-    unusual_names_round_trip(&client).await;
-    every_collection_kind_returns_its_entries(&client).await;
-    only_ephemeral_tables_are_unlogged(&cluster).await;
-    bodies_can_be_gzipped(&client).await;
-    entries_expire_after_their_ttl(&client, &cluster).await;
-    cluster.finish(&[]).await;
-}
+/// The values of `pg_class.relpersistence`.
+const PERMANENT: &str = "p";
+const UNLOGGED: &str = "u";
 
 fn keys(response: &Value) -> Vec<&str> {
     response["entries"].as_array().unwrap().iter().map(|entry| entry["key"].as_str().unwrap()).collect()
 }
 
-async fn entries_are_listed_counted_and_fetched(client: &TestClient) {
-    let path = "/v1/collections/c/entries";
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_are_listed_counted_and_fetched() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("entries", &json!({"dimensions": 3})).await;
+
+    let path = &format!("/v1/collections/{collection}/entries");
     let put = |key: String| async move {
         let body = json!({"vector": [1, 0, 0], "metadata": {"even": key.len().is_multiple_of(2)}, "value": key});
-        client.put(&entry_path("c", "list", &key), &body).await.expect(201);
+        client.put(&entry_path(collection, "list", &key), &body).await.expect(201);
     };
     let mut keys_in_order: Vec<String> = (0..23).map(|i| format!("k{}", i * i)).collect();
     for key in &keys_in_order {
@@ -57,16 +48,16 @@ async fn entries_are_listed_counted_and_fetched(client: &TestClient) {
         ("updated_at:desc", reversed(&keys_in_order)),
     ] {
         assert_eq!(
-            list_all_keys(client, &json!({"namespace": "list", "order": order, "limit": 5})).await,
+            list_all_keys(client, collection, &json!({"namespace": "list", "order": order, "limit": 5})).await,
             expected,
             "{order}"
         );
     }
     // An update moves the entry to the end of the `updated_at` order.
-    client.patch(&entry_path("c", "list", "k0"), &json!({"value": "later"})).await.expect(200);
+    client.patch(&entry_path(collection, "list", "k0"), &json!({"value": "later"})).await.expect(200);
     keys_in_order.rotate_left(1);
     assert_eq!(
-        list_all_keys(client, &json!({"namespace": "list", "order": "updated_at:asc", "limit": 7})).await,
+        list_all_keys(client, collection, &json!({"namespace": "list", "order": "updated_at:asc", "limit": 7})).await,
         keys_in_order
     );
 
@@ -96,7 +87,7 @@ async fn entries_are_listed_counted_and_fetched(client: &TestClient) {
 
     let filter = json!({"must": [{"field": "metadata.even", "eq": true}]});
     let expected: Vec<String> = by_key.iter().filter(|key| key.len().is_multiple_of(2)).cloned().collect();
-    let listed = list_all_keys(client, &json!({"namespace": "list", "filter": filter, "limit": 4})).await;
+    let listed = list_all_keys(client, collection, &json!({"namespace": "list", "filter": filter, "limit": 4})).await;
     assert_eq!(listed.into_iter().filter(|key| key != "a-newcomer").collect::<Vec<_>>(), expected);
     let count = client
         .post(
@@ -109,8 +100,8 @@ async fn entries_are_listed_counted_and_fetched(client: &TestClient) {
     // A metadata path traverses only objects: a numeric segment is an object key, not an array
     // index.
     let body = json!({"vector": [1, 0, 0], "metadata": {"a": [7, "text"], "o": {"0": 7, "1": "text"}}});
-    client.put(&entry_path("c", "paths", "k"), &body).await.expect(201);
-    let created = client.get(&entry_path("c", "paths", "k")).await.expect(200).json()["created_at"].clone();
+    client.put(&entry_path(collection, "paths", "k"), &body).await.expect(201);
+    let created = client.get(&entry_path(collection, "paths", "k")).await.expect(200).json()["created_at"].clone();
     for (condition, count) in [
         (json!({"field": "metadata.a.0", "exists": true}), 0),
         (json!({"field": "metadata.a.0", "range": {"gte": 1}}), 0),
@@ -130,7 +121,7 @@ async fn entries_are_listed_counted_and_fetched(client: &TestClient) {
         assert_eq!(found, json!({"count": count}), "{body}");
     }
 
-    client.put(&entry_path("c", "elsewhere", "a"), &json!({"vector": [1, 0, 0]})).await.expect(201);
+    client.put(&entry_path(collection, "elsewhere", "a"), &json!({"vector": [1, 0, 0]})).await.expect(201);
     // A get by IDs preserves the request order, skips missing entries and returns only the included
     // fields.
     let ids = json!({"ids": [{"namespace": "list", "key": "k9"}, {"namespace": "elsewhere", "key": "a"}, {"namespace": "list", "key": "no"}, {"namespace": "list", "key": "k1"}],
@@ -142,13 +133,14 @@ async fn entries_are_listed_counted_and_fetched(client: &TestClient) {
         ["metadata", "vector", "tags"].map(|field| fetched["entries"][0].get(field)),
         [Some(&Value::Null), None, Some(&Value::Null)]
     );
+    cluster.finish();
 }
 
-async fn list_all_keys(client: &TestClient, first_request: &Value) -> Vec<String> {
+async fn list_all_keys(client: &TestClient, collection: &str, first_request: &Value) -> Vec<String> {
     let mut body = first_request.clone();
     let mut found = Vec::new();
     loop {
-        let page = client.post("/v1/collections/c/entries/list", &body).await.expect(200).json();
+        let page = client.post(&format!("/v1/collections/{collection}/entries/list"), &body).await.expect(200).json();
         assert!(keys(&page).len() as u64 <= first_request["limit"].as_u64().unwrap());
         found.extend(keys(&page).into_iter().map(str::to_owned));
         if page["next_cursor"].is_null() {
@@ -159,33 +151,37 @@ async fn list_all_keys(client: &TestClient, first_request: &Value) -> Vec<String
     }
 }
 
-async fn exports_can_be_imported(client: &TestClient) {
-    client.put("/v1/collections/source", &json!({"dimensions": 3})).await.expect(201);
-    client.put("/v1/collections/target", &json!({"dimensions": 3})).await.expect(201);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exports_can_be_imported() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let source = &cluster.create_collection("source", &json!({"dimensions": 3})).await;
+    let target = &cluster.create_collection("target", &json!({"dimensions": 3})).await;
+
     let entries: Vec<Value> = (0..400)
         .map(|i| {
             json!({"namespace": format!("ex-{}", i % 9), "key": format!("k\u{202e}'{i}"), "value": if i % 5 == 0 { Value::Null } else { json!(format!("text\n{i}\t\\\"")) },
-                   "vector": [f32::from(i as u16) + 0.1, 1e-3, -7.25], "metadata": {"i": i, "s": "\u{1F980}\\"}, "tags": ["a,b", "{c}", "NULL"]})
+                   "vector": [f32::from(i as u16) + 0.1, 1e-3, -7.25], "metadata": {"i": i, "s": "\u{1F980}\\"}, "tags": ["a,b", "{collection}", "NULL"]})
         })
         .collect();
     let lines: String = entries.iter().map(|entry| format!("{entry}\n")).collect();
-    let summary = client.import("source", lines.clone()).await;
+    let summary = client.import(source, lines.clone()).await;
     assert_eq!(
         (&summary["done"], &summary["written"], &summary["failed"], &summary["first_failures"]),
         (&json!(true), &json!(400), &json!(0), &json!([]))
     );
-    let exported = client.export("source", None).await;
+    let exported = client.export(source, None).await;
     assert_same_entries(&exported, &entries);
     let in_namespace: Vec<Value> = entries.iter().filter(|entry| entry["namespace"] == "ex-4").cloned().collect();
-    assert_same_entries(&client.export("source", Some("ex-4")).await, &in_namespace);
+    assert_same_entries(&client.export(source, Some("ex-4")).await, &in_namespace);
 
     let exported_lines: String = exported.iter().map(|entry| format!("{entry}\n")).collect();
-    assert_eq!(client.import("target", exported_lines).await["written"], 400);
-    assert_same_entries(&client.export("target", None).await, &entries);
+    assert_eq!(client.import(target, exported_lines).await["written"], 400);
+    assert_same_entries(&client.export(target, None).await, &entries);
     // Importing the same entries again is a no-op.
-    client.import("source", lines).await;
+    client.import(source, lines).await;
     let fetched = client
-        .post("/v1/collections/source/entries/list", &json!({"namespace": "ex-0", "limit": 1000}))
+        .post(&format!("/v1/collections/{source}/entries/list"), &json!({"namespace": "ex-0", "limit": 1000}))
         .await
         .expect(200)
         .json();
@@ -197,7 +193,7 @@ async fn exports_can_be_imported(client: &TestClient) {
     // Invalid lines are reported and valid lines are written. The last line needs no newline.
     let lines = "{\"namespace\":\"bad\",\"key\":\"1\",\"vector\":[1,2,3]}\n\nnot json\n{\"namespace\":\"b\\td\",\"key\":\"2\",\"vector\":[1,2,3]}\n\
                  {\"namespace\":\"bad\",\"key\":\"3\",\"vector\":[1,2]}\n{\"namespace\":\"bad\",\"key\":\"4\"}\n{\"namespace\":\"bad\",\"key\":\"5\",\"vector\":[1,2,3]}";
-    let summary = client.import("target", lines).await;
+    let summary = client.import(target, lines).await;
     assert_eq!((&summary["written"], &summary["failed"]), (&json!(2), &json!(4)), "{summary}");
     let failures: Vec<(u64, &str)> = summary["first_failures"]
         .as_array()
@@ -208,6 +204,7 @@ async fn exports_can_be_imported(client: &TestClient) {
     let invalid = "validation-failed";
     assert_eq!(failures, [(3, "malformed-json"), (4, invalid), (5, invalid), (6, invalid)]);
     assert!(summary.get("problem").is_some(), "every progress line must have all fields: {summary}");
+    cluster.finish();
 }
 
 /// Asserts that both lists hold the same entries, apart from their creation times. Order is ignored,
@@ -235,51 +232,71 @@ fn assert_same_entries(exported: &[Value], entries: &[Value]) {
     }
 }
 
-async fn namespaces_can_be_listed_and_emptied(client: &TestClient) {
-    client.put("/v1/collections/spaces", &json!({})).await.expect(201);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn namespaces_can_be_listed_and_emptied() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("spaces", &json!({})).await;
+
     let mut names: Vec<String> = (0..25).map(|i| format!("team-a:{i}")).collect();
     names.extend((0..5).map(|i| format!("team-b:{i}")));
     names.extend(["team%".to_owned().replace('%', "_"), "T.x".to_owned()]);
     let entries: Vec<Value> = names.iter().map(|name| json!({"namespace": name, "key": "k"})).collect();
-    client.post("/v1/collections/spaces/entries", &json!({"entries": entries})).await.expect(200);
+    client.post(&format!("/v1/collections/{collection}/entries"), &json!({"entries": entries})).await.expect(200);
     names.sort();
-    let mut path = "/v1/collections/spaces/namespaces?limit=7".to_owned();
+    let mut path = format!("/v1/collections/{collection}/namespaces?limit=7");
     let mut found: Vec<String> = Vec::new();
     loop {
         let page = client.get(&path).await.expect(200).json();
         found.extend(page["namespaces"].as_array().unwrap().iter().map(|name| name.as_str().unwrap().to_owned()));
         let Some(cursor) = page["next_cursor"].as_str() else { break };
         assert!(found.len() <= names.len(), "pagination does not terminate");
-        path = format!("/v1/collections/spaces/namespaces?limit=7&cursor={cursor}");
+        path = format!("/v1/collections/{collection}/namespaces?limit=7&cursor={cursor}");
     }
     assert_eq!(found, names, "namespaces must be in byte order");
-    let page = client.get("/v1/collections/spaces/namespaces?prefix=team-b:&limit=100").await.expect(200).json();
+    let page = client
+        .get(&format!("/v1/collections/{collection}/namespaces?prefix=team-b:&limit=100"))
+        .await
+        .expect(200)
+        .json();
     assert_eq!((page["namespaces"].as_array().unwrap().len(), &page["next_cursor"]), (5, &Value::Null));
     // An underscore in a prefix is a literal character, not a `LIKE` wildcard.
-    let page = client.get("/v1/collections/spaces/namespaces?prefix=team_").await.expect(200).json();
+    let page = client.get(&format!("/v1/collections/{collection}/namespaces?prefix=team_")).await.expect(200).json();
     assert_eq!(page["namespaces"], json!(["team_"]));
-    client.get("/v1/collections/spaces/namespaces?cursor=x").await.expect_problem(400, "bad-cursor");
+    client.get(&format!("/v1/collections/{collection}/namespaces?cursor=x")).await.expect_problem(400, "bad-cursor");
     for bad in ["limit=0", "limit=1001", "limit=x", "colour=1"] {
-        client.get(&format!("/v1/collections/spaces/namespaces?{bad}")).await.expect_problem(422, "validation-failed");
+        client
+            .get(&format!("/v1/collections/{collection}/namespaces?{bad}"))
+            .await
+            .expect_problem(422, "validation-failed");
     }
 
-    let info = client.get("/v1/collections/spaces/namespaces/team-a:3").await.expect(200).json();
+    let info = client.get(&format!("/v1/collections/{collection}/namespaces/team-a:3")).await.expect(200).json();
     assert_eq!((&info["namespace"], &info["count"]), (&json!("team-a:3"), &json!(1)));
     let shards = client.get("/v1/admin/shards").await.expect(200).json();
     let shard = shards["shards"].as_array().unwrap().iter().find(|shard| shard["shard"] == info["shard"]).unwrap();
     assert_eq!((&shard["group"], &shard["schema"]), (&info["group"], &info["schema"]));
     assert_eq!(
-        client.delete("/v1/collections/spaces/namespaces/team-a:3").await.expect(200).json(),
+        client.delete(&format!("/v1/collections/{collection}/namespaces/team-a:3")).await.expect(200).json(),
         json!({"deleted": 1})
     );
     assert_eq!(
-        client.delete("/v1/collections/spaces/namespaces/team-a:3").await.expect(200).json(),
+        client.delete(&format!("/v1/collections/{collection}/namespaces/team-a:3")).await.expect(200).json(),
         json!({"deleted": 0})
     );
-    assert_eq!(client.get("/v1/collections/spaces/namespaces/team-a:3").await.expect(200).json()["count"], 0);
+    assert_eq!(
+        client.get(&format!("/v1/collections/{collection}/namespaces/team-a:3")).await.expect(200).json()["count"],
+        0
+    );
+    cluster.finish();
 }
 
-async fn unusual_names_round_trip(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unusual_names_round_trip() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("entries", &json!({"dimensions": 3})).await;
+
     let long = "é".repeat(256);
     for key in [
         "a/b",
@@ -295,7 +312,7 @@ async fn unusual_names_round_trip(client: &TestClient) {
         "\n\t",
         &long,
     ] {
-        let path = entry_path("c", "odd", key);
+        let path = entry_path(collection, "odd", key);
         client.put(&path, &json!({"value": key, "vector": [1, 0, 0]})).await.expect(201);
         let fetched = client.get(&path).await.expect(200).json();
         assert_eq!((&fetched["key"], &fetched["value"]), (&json!(key), &json!(key)));
@@ -303,78 +320,114 @@ async fn unusual_names_round_trip(client: &TestClient) {
     // These keys are rejected because many HTTP clients remove dot segments from paths.
     for key in [".", ".."] {
         let entries = json!({"entries": [{"namespace": "odd", "key": key, "vector": [1, 0, 0]}]});
-        client.post("/v1/collections/c/entries", &entries).await.expect_problem(422, "validation-failed");
+        client
+            .post(&format!("/v1/collections/{collection}/entries"), &entries)
+            .await
+            .expect_problem(422, "validation-failed");
     }
-    let listed = list_all_keys(client, &json!({"namespace": "odd", "limit": 1000})).await;
+    let listed = list_all_keys(client, collection, &json!({"namespace": "odd", "limit": 1000})).await;
     assert_eq!(listed.len(), 12);
     let mut sorted = listed.clone();
     sorted.sort();
     assert_eq!(listed, sorted, "keys must be in byte order");
     let namespace = format!("{}:._-", "N".repeat(124));
-    client.put(&entry_path("c", &namespace, "k"), &json!({"vector": [1, 0, 0]})).await.expect(201);
-    assert_eq!(client.get(&entry_path("c", &namespace, "k")).await.expect(200).json()["namespace"], json!(namespace));
+    client.put(&entry_path(collection, &namespace, "k"), &json!({"vector": [1, 0, 0]})).await.expect(201);
+    assert_eq!(
+        client.get(&entry_path(collection, &namespace, "k")).await.expect(200).json()["namespace"],
+        json!(namespace)
+    );
+    cluster.finish();
 }
 
-async fn every_collection_kind_returns_its_entries(client: &TestClient) {
-    // A collection without vectors supports everything except search.
-    let vectorless = "/v1/collections/spaces";
-    client.put(&entry_path("spaces", "n", "k"), &json!({"value": "v"})).await.expect(201);
-    let fetched = client.get(&entry_path("spaces", "n", "k")).await.expect(200).json();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn collection_without_vectors_supports_everything_except_search() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("spaces", &json!({})).await;
+
+    let vectorless = &format!("/v1/collections/{collection}");
+    client.put(&entry_path(collection, "n", "k"), &json!({"value": "v"})).await.expect(201);
+    let fetched = client.get(&entry_path(collection, "n", "k")).await.expect(200).json();
     assert_eq!((&fetched["value"], &fetched["vector"]), (&json!("v"), &Value::Null));
-    client.put(&entry_path("spaces", "n", "k"), &json!({"vector": [1]})).await.expect_problem(422, "validation-failed");
+    client
+        .put(&entry_path(collection, "n", "k"), &json!({"vector": [1]}))
+        .await
+        .expect_problem(422, "validation-failed");
     client
         .post(&format!("{vectorless}/search"), &json!({"vector": [1], "all": true}))
         .await
         .expect_problem(422, "validation-failed");
+    cluster.finish();
+}
 
-    // A `float16` collection returns vectors rounded to half precision.
-    client.put("/v1/collections/halves", &json!({"dimensions": 3, "vector_type": "float16"})).await.expect(201);
-    client.put(&entry_path("halves", "n", "k"), &json!({"vector": [0.1, 1000.7, -65504]})).await.expect(201);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn float16_collection_returns_vectors_in_half_precision() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("halves", &json!({"dimensions": 3, "vector_type": "float16"})).await;
+
+    client.put(&entry_path(collection, "n", "k"), &json!({"vector": [0.1, 1000.7, -65504]})).await.expect(201);
     let fetched: Vec<f32> =
-        serde_json::from_value(client.get(&entry_path("halves", "n", "k")).await.json()["vector"].clone()).unwrap();
+        serde_json::from_value(client.get(&entry_path(collection, "n", "k")).await.json()["vector"].clone()).unwrap();
     assert_eq!(fetched, [0.1_f32, 1000.7, -65504.0].map(|x| half::f16::from_f32(x).to_f32()));
     let rewritten =
-        client.put(&entry_path("halves", "n", "k"), &json!({"vector": [0.1, 1000.7, -65504]})).await.expect(200);
+        client.put(&entry_path(collection, "n", "k"), &json!({"vector": [0.1, 1000.7, -65504]})).await.expect(200);
     assert_eq!(statuses(&rewritten.json()), ["unchanged"], "the vector rounds to the stored value");
+    assert_tables(&cluster, collection, PERMANENT, SharedCluster::SHARDS).await;
+    cluster.finish();
+}
 
-    // A reference collection has a copy on every group, but returns each entry once.
-    client.put("/v1/collections/ref", &json!({"dimensions": 2, "distribution": "reference"})).await.expect(201);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reference_collection_is_on_every_group_and_returns_each_entry_once() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("ref", &json!({"dimensions": 2, "distribution": "reference"})).await;
+
     let entries: Vec<Value> =
         (0..40).map(|i| json!({"namespace": format!("r{i}"), "key": "k", "value": "v", "vector": [i, 1]})).collect();
-    client.post("/v1/collections/ref/entries", &json!({"entries": entries})).await.expect(200);
+    client.post(&format!("/v1/collections/{collection}/entries"), &json!({"entries": entries})).await.expect(200);
     let found = client
-        .post("/v1/collections/ref/search", &json!({"vector": [7, 1], "all": true, "k": 100}))
+        .post(&format!("/v1/collections/{collection}/search"), &json!({"vector": [7, 1], "all": true, "k": 100}))
         .await
         .expect(200)
         .json();
     assert_eq!(found["hits"].as_array().unwrap().len(), 40);
-    assert_eq!(client.export("ref", None).await.len(), 40);
-    assert_eq!(client.get(&entry_path("ref", "r7", "k")).await.expect(200).json()["value"], "v");
-    assert_eq!(client.delete(&entry_path("ref", "r7", "k")).await.expect(200).json(), json!({"deleted": 1}));
-    client.get(&entry_path("ref", "r7", "k")).await.expect_problem(404, "entry-not-found");
-
-    client.put("/v1/collections/scratch", &json!({"dimensions": 2, "durability": "ephemeral"})).await.expect(201);
-    client.put(&entry_path("scratch", "n", "k"), &json!({"vector": [1, 2]})).await.expect(201);
-    client.get(&entry_path("scratch", "n", "k")).await.expect(200);
+    assert_eq!(client.export(collection, None).await.len(), 40);
+    assert_eq!(client.get(&entry_path(collection, "r7", "k")).await.expect(200).json()["value"], "v");
+    assert_eq!(client.delete(&entry_path(collection, "r7", "k")).await.expect(200).json(), json!({"deleted": 1}));
+    client.get(&entry_path(collection, "r7", "k")).await.expect_problem(404, "entry-not-found");
+    assert_tables(&cluster, collection, PERMANENT, SharedCluster::WORKERS).await;
+    cluster.finish();
 }
 
-/// Checks `pg_class.relpersistence` of the tables that the previous step created.
-async fn only_ephemeral_tables_are_unlogged(cluster: &Cluster) {
-    let (unlogged, permanent) = ("u", "p");
-    for (collection, expected) in [("scratch", unlogged), ("halves", permanent), ("ref", permanent)] {
-        let mut tables = 0;
-        for worker in cluster.layout().workers {
-            let query = format!("select relpersistence from pg_class where relname = '{collection}' and relkind = 'r'");
-            let found = sql::rows(&worker.dsn, &query).await;
-            assert!(found.iter().all(|persistence| persistence == expected), "{collection}: {found:?}");
-            tables += found.len();
-        }
-        let expected_tables = if collection == "ref" { 3 } else { 12 };
-        assert_eq!(tables, expected_tables, "tables of {collection}");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ephemeral_collection_has_unlogged_tables() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("scratch", &json!({"dimensions": 2, "durability": "ephemeral"})).await;
+
+    client.put(&entry_path(collection, "n", "k"), &json!({"vector": [1, 2]})).await.expect(201);
+    client.get(&entry_path(collection, "n", "k")).await.expect(200);
+    assert_tables(&cluster, collection, UNLOGGED, SharedCluster::SHARDS).await;
+    cluster.finish();
+}
+
+/// Checks `pg_class.relpersistence` of a collection's tables, and their number.
+async fn assert_tables(cluster: &SharedCluster, collection: &str, persistence: &str, count: u16) {
+    let query = format!("select relpersistence from pg_class where relname = '{collection}' and relkind = 'r'");
+    let mut found = Vec::new();
+    for worker in cluster.layout().workers {
+        found.extend(sql::rows(&worker.dsn, &query).await);
     }
+    assert_eq!(found, vec![persistence; usize::from(count)], "tables of {collection}");
 }
 
-async fn bodies_can_be_gzipped(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bodies_can_be_gzipped() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("entries", &json!({"dimensions": 3})).await;
+
     let gzip = |text: &str| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         encoder.write_all(text.as_bytes()).unwrap();
@@ -385,22 +438,24 @@ async fn bodies_can_be_gzipped(client: &TestClient) {
         .collect();
     let body = json!({"entries": entries}).to_string();
     let compressed = client
-        .request(Method::POST, "/v1/collections/c/entries")
+        .request(Method::POST, &format!("/v1/collections/{collection}/entries"))
         .header("content-encoding", "gzip")
         .body("application/json", gzip(&body));
     assert_eq!(compressed.send().await.expect(200).json()["written"], 50);
     let lines: String = entries.iter().map(|entry| format!("{entry}\n").replace("\"gz\"", "\"gz-import\"")).collect();
     let compressed = client
-        .request(Method::POST, "/v1/collections/c/import")
+        .request(Method::POST, &format!("/v1/collections/{collection}/import"))
         .header("content-encoding", "gzip")
         .body("application/x-ndjson", gzip(&lines));
     assert_eq!(compressed.send().await.expect(200).lines().pop().unwrap()["written"], 50);
 
     let list = json!({"namespace": "gz", "limit": 1000});
-    let plain = client.post("/v1/collections/c/entries/list", &list).await.expect(200);
+    let plain = client.post(&format!("/v1/collections/{collection}/entries/list"), &list).await.expect(200);
     assert_eq!(plain.header("content-encoding"), "");
-    let request =
-        client.request(Method::POST, "/v1/collections/c/entries/list").header("accept-encoding", "gzip").json(&list);
+    let request = client
+        .request(Method::POST, &format!("/v1/collections/{collection}/entries/list"))
+        .header("accept-encoding", "gzip")
+        .json(&list);
     let response = request.send().await.expect(200);
     assert_eq!(response.header("content-encoding"), "gzip");
     assert!(response.body.len() < plain.body.len() / 4, "{} bytes", response.body.len());
@@ -409,91 +464,21 @@ async fn bodies_can_be_gzipped(client: &TestClient) {
     assert_eq!(serde_json::from_str::<Value>(&text).unwrap()["entries"], plain.json()["entries"]);
     // Small responses are not compressed, because that would take longer than sending them.
     let single = json!({"namespace": "gz", "limit": 1});
-    let request =
-        client.request(Method::POST, "/v1/collections/c/entries/list").header("accept-encoding", "gzip").json(&single);
+    let request = client
+        .request(Method::POST, &format!("/v1/collections/{collection}/entries/list"))
+        .header("accept-encoding", "gzip")
+        .json(&single);
     assert_eq!(request.send().await.expect(200).header("content-encoding"), "");
 
     // Streamed responses are compressed too, and end in a complete gzip stream even when empty.
     for namespace in ["gz", "empty"] {
-        let plain = client.export("c", Some(namespace)).await;
-        let path = format!("/v1/collections/c/export?namespace={namespace}");
+        let plain = client.export(collection, Some(namespace)).await;
+        let path = format!("/v1/collections/{collection}/export?namespace={namespace}");
         let response = client.request(Method::GET, &path).header("accept-encoding", "gzip").send().await.expect(200);
         assert_eq!(response.header("content-encoding"), "gzip");
         let lines = BufReader::new(GzDecoder::new(response.body.as_ref())).lines();
         let compressed: Vec<Value> = lines.map(|line| serde_json::from_str(&line.unwrap()).unwrap()).collect();
         assert_same_entries(&compressed, &plain);
     }
-}
-
-async fn entries_expire_after_their_ttl(client: &TestClient, cluster: &Cluster) {
-    client.put("/v1/collections/fleeting", &json!({"dimensions": 2, "ttl_seconds": 10})).await.expect(201);
-    let path = entry_path("fleeting", "n", "k");
-    client.put(&path, &json!({"vector": [1, 2]})).await.expect(201);
-    client.get(&path).await.expect(200);
-    poll::until("the entry to expire", Duration::from_secs(30), async || match client.get(&path).await.status {
-        404 => Ok(()),
-        status => Err(status.to_string()),
-    })
-    .await;
-    // An expired entry is hidden from every read path, even if its row has not been deleted yet.
-    let search = json!({"vector": [1, 2], "all": true});
-    assert_eq!(client.post("/v1/collections/fleeting/search", &search).await.expect(200).json()["hits"], json!([]));
-    let body = json!({"namespace": "n"});
-    assert_eq!(
-        client.post("/v1/collections/fleeting/entries/count", &body).await.expect(200).json(),
-        json!({"count": 0})
-    );
-    assert_eq!(
-        client.post("/v1/collections/fleeting/entries/list", &body).await.expect(200).json()["entries"],
-        json!([])
-    );
-    assert_eq!(client.export("fleeting", None).await, Vec::<Value>::new());
-    assert_eq!(client.get("/v1/collections/fleeting/namespaces").await.expect(200).json()["namespaces"], json!([]));
-    // An expired entry does not count toward a limit, and a write to its key creates a new entry.
-    client.put("/v1/collections/fleeting", &json!({"dimensions": 2, "ttl_seconds": 600})).await.expect(200);
-    client.put(&entry_path("fleeting", "n", "z"), &json!({"vector": [1, 2]})).await.expect(201);
-    let delete = json!({"namespace": "n", "filter": {"must": [{"field": "tags", "exists": false}]}, "limit": 1});
-    let deleted = client.post("/v1/collections/fleeting/entries/delete", &delete).await.expect(200).json();
-    assert_eq!(deleted, json!({"deleted": 1}), "the expired row must not count toward the limit");
-    let create_only = client.request(Method::PUT, &path).header("if-none-match", "*").json(&json!({"vector": [1, 2]}));
-    create_only.send().await.expect(201);
-    let line = r#"{"namespace":"n","key":"k","vector":[1,2]}"#;
-    let before = client.get(&path).await.expect(200).json();
-    run_on_all_shards(cluster, "update %I.fleeting set expires_at = now()").await;
-    client.get(&path).await.expect_problem(404, "entry-not-found");
-    client.import("fleeting", line).await;
-    let after = client.get(&path).await.expect(200).json();
-    assert_eq!(after["created_at"], after["updated_at"]);
-    assert!(after["created_at"].as_str() > before["created_at"].as_str(), "{after} is not newer than {before}");
-
-    // A write that changes nothing keeps the version but extends the expiry time.
-    let version = after["version"].clone();
-    let shorten_ttl = "update %I.fleeting set expires_at = now() + interval $$60 s$$";
-    let body = json!({"vector": [1, 2]});
-    let patch = json!({"vector": [1, 2]});
-    for write in ["put", "patch", "import"] {
-        run_on_all_shards(cluster, shorten_ttl).await;
-        match write {
-            "put" => assert_eq!(statuses(&client.put(&path, &body).await.expect(200).json()), ["unchanged"]),
-            "patch" => assert_eq!(statuses(&client.patch(&path, &patch).await.expect(200).json()), ["unchanged"]),
-            _ => drop(client.import("fleeting", line).await),
-        }
-        let fetched = client.get(&path).await.expect(200).json();
-        assert_eq!((&fetched["version"], &fetched["updated_at"]), (&version, &after["updated_at"]), "{write}");
-        let extended = "select key from %I.fleeting where expires_at > now() + interval $$120 s$$";
-        assert_eq!(run_on_all_shards(cluster, extended).await, ["k"], "{write}");
-    }
-}
-
-/// Runs a statement on each shard's table of the collection `fleeting`. `%I` stands for the schema.
-async fn run_on_all_shards(cluster: &Cluster, statement: &str) -> Vec<String> {
-    let mut rows = Vec::new();
-    for worker in cluster.layout().workers {
-        let statements =
-            format!("select format('{statement}', schemaname) from pg_tables where tablename = 'fleeting'");
-        for shard_statement in sql::rows(&worker.dsn, &statements).await {
-            rows.extend(sql::rows(&worker.dsn, &shard_statement).await);
-        }
-    }
-    rows
+    cluster.finish();
 }

@@ -6,44 +6,54 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::{Cluster, ClusterOptions, TestClient};
+use cluster_tests::{SharedCluster, TestClient};
 use http::Method;
 use serde_json::{Value, json};
 
-const NAMESPACE_PATH: &str = "/v1/collections/c/namespaces/n";
-const DELETE_PATH: &str = "/v1/collections/c/entries/delete";
+/// Creates a collection with the entry `a` in the namespace `n`, and returns the collection's path.
+async fn create_collection(cluster: &SharedCluster) -> String {
+    let name = cluster.create_collection("deletes", &json!({"dimensions": 1})).await;
+    let path = format!("/v1/collections/{name}");
+    cluster.client().put(&format!("{path}/namespaces/n/entries/a"), &json!({"vector": [1]})).await.expect(201);
+    path
+}
+
+async fn assert_entry_exists(client: &TestClient, collection: &str) {
+    assert_eq!(client.delete(&format!("{collection}/namespaces/n")).await.expect(200).json()["deleted"], 1);
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn delete_without_an_effective_condition_is_rejected() {
-    let cluster = Cluster::start(ClusterOptions::new("delete_validation").workers(1)).await;
-    let client = cluster.client();
-    client.put("/v1/collections/c", &json!({"dimensions": 1})).await.expect(201);
-    let entry = format!("{NAMESPACE_PATH}/entries/a");
-    client.put(&entry, &json!({"vector": [1]})).await.expect(201);
+async fn misplaced_condition_is_rejected() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &create_collection(&cluster).await;
 
+    let namespace_path = &format!("{collection}/namespaces/n");
     let filter = json!({"filter": {"must": [{"field": "key", "eq": "other"}]}});
     // Ignoring the unexpected body or query string would delete more than the client intended.
     for rejected in [
-        client.request(Method::DELETE, NAMESPACE_PATH).json(&filter).send().await,
-        client.delete(&format!("{NAMESPACE_PATH}?dry_run=true")).await,
-        client.delete(&format!("{entry}?b")).await,
-        client.delete("/v1/collections/c?if_empty=true").await,
-        client.post("/v1/collections/c/entries/delete?limit=0", &json!({"namespace": "n"})).await,
+        client.request(Method::DELETE, namespace_path).json(&filter).send().await,
+        client.delete(&format!("{namespace_path}?dry_run=true")).await,
+        client.delete(&format!("{namespace_path}/entries/a?b")).await,
+        client.delete(&format!("{collection}?if_empty=true")).await,
+        client.post(&format!("{collection}/entries/delete?limit=0"), &json!({"namespace": "n"})).await,
     ] {
         rejected.expect_problem(422, "validation-failed");
     }
-    vacuous_filters_are_rejected(&client).await;
-    empty_alternatives_match_nothing(&client).await;
-    client.get(&entry).await.expect(200);
-    assert_eq!(client.delete(NAMESPACE_PATH).await.expect(200).json()["deleted"], 1);
-    cluster.finish(&[]).await;
+    assert_entry_exists(client, collection).await;
+    cluster.finish();
 }
 
 fn must(clause: Value) -> Value {
     json!({"must": [clause]})
 }
 
-async fn vacuous_filters_are_rejected(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn vacuous_filters_are_rejected() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &create_collection(&cluster).await;
+
     let filters = [
         Value::Null,
         json!({}),
@@ -60,19 +70,26 @@ async fn vacuous_filters_are_rejected(client: &TestClient) {
     ];
     let bodies = filters.into_iter().map(|filter| json!({"namespace": "n", "filter": filter}));
     for body in bodies.chain([json!({"namespace": "n"}), json!({"namespace": "n", "ids": null, "limit": 1})]) {
-        let response = client.post(DELETE_PATH, &body).await;
-        assert!(response.text().contains(&format!("DELETE {NAMESPACE_PATH}")), "{body}: {}", response.text());
+        let response = client.post(&format!("{collection}/entries/delete"), &body).await;
+        assert!(response.text().contains(&format!("DELETE {collection}/namespaces/n")), "{body}: {}", response.text());
         response.expect_problem(422, "validation-failed");
     }
     for filter in [json!({"must": null}), json!({"should": null}), must(json!({"field": "key", "in": null}))] {
         client
-            .post(DELETE_PATH, &json!({"namespace": "n", "filter": filter}))
+            .post(&format!("{collection}/entries/delete"), &json!({"namespace": "n", "filter": filter}))
             .await
             .expect_problem(422, "validation-failed");
     }
+    assert_entry_exists(client, collection).await;
+    cluster.finish();
 }
 
-async fn empty_alternatives_match_nothing(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_alternatives_match_nothing() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &create_collection(&cluster).await;
+
     for filter in [
         json!({"should": []}),
         must(json!({"field": "key", "in": []})),
@@ -80,9 +97,15 @@ async fn empty_alternatives_match_nothing(client: &TestClient) {
         must(json!({"field": "tags", "any": []})),
     ] {
         let body = json!({"namespace": "n", "filter": filter});
-        assert_eq!(client.post(DELETE_PATH, &body).await.expect(200).json()["deleted"], 0, "{filter}");
-        assert_eq!(client.post("/v1/collections/c/entries/count", &body).await.expect(200).json()["count"], 0);
+        assert_eq!(
+            client.post(&format!("{collection}/entries/delete"), &body).await.expect(200).json()["deleted"],
+            0,
+            "{filter}"
+        );
+        assert_eq!(client.post(&format!("{collection}/entries/count"), &body).await.expect(200).json()["count"], 0);
         let search = json!({"namespaces": ["n"], "vector": [1], "filter": filter});
-        assert_eq!(client.post("/v1/collections/c/search", &search).await.expect(200).json()["hits"], json!([]));
+        assert_eq!(client.post(&format!("{collection}/search"), &search).await.expect(200).json()["hits"], json!([]));
     }
+    assert_entry_exists(client, collection).await;
+    cluster.finish();
 }

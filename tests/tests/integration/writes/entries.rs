@@ -8,33 +8,21 @@ use cluster_tests::api::entries::{entry_path, statuses};
 use cluster_tests::cluster::layout::WorkerLayout;
 use cluster_tests::cluster::sql;
 use cluster_tests::support::poll;
-use cluster_tests::{Cluster, ClusterOptions, TestClient, TestResponse};
+use cluster_tests::{Cluster, ClusterOptions, SharedCluster, TestResponse};
 use http::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// A drop that conflicts with a concurrent index rebuild logs these errors and is retried.
+const DROP_CONFLICT_LOGS: [&str; 2] =
+    ["tuple concurrently updated", "the agent could not apply the desired state; will retry"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_are_stored_and_report_their_outcome() {
-    let cluster = Cluster::start(ClusterOptions::new("write_entries").workers(3)).await;
-    let client = cluster.client();
-    collections_are_created_updated_and_dropped(&client).await;
-    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
-    batch_reports_a_status_per_entry(&client).await;
-    fully_failed_batch_returns_a_problem(&client).await;
-    last_import_line_of_an_entry_wins(&client).await;
-    single_entry_round_trips(&client).await;
-    preconditions_are_enforced(&client).await;
-    patches_are_merged(&client).await;
-    idempotent_requests_are_applied_once(&client).await;
-    entries_are_deleted_by_id_filter_and_namespace(&client).await;
-    filtered_delete_is_identical_on_all_reference_copies(&client, &cluster).await;
-    // A drop that conflicts with a concurrent index rebuild logs these errors and is retried.
-    cluster.finish(&["tuple concurrently updated", "the agent could not apply the desired state; will retry"]).await;
-}
+async fn collections_are_created_updated_and_dropped() {
+    let cluster = Cluster::start(ClusterOptions::new("collection_life_cycle")).await;
+    let client = &cluster.client();
 
-async fn collections_are_created_updated_and_dropped(client: &TestClient) {
     let path = "/v1/collections/papers";
     client.get(path).await.expect_problem(404, "collection-not-found");
     client.delete(path).await.expect_problem(404, "collection-not-found");
@@ -95,10 +83,16 @@ async fn collections_are_created_updated_and_dropped(client: &TestClient) {
         assert_eq!(found.expect(200).json()["hits"][0]["key"], "k");
         client.delete(path).await.expect(200);
     }
+    cluster.finish(&DROP_CONFLICT_LOGS).await;
 }
 
-async fn batch_reports_a_status_per_entry(client: &TestClient) {
-    let path = "/v1/collections/c/entries";
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batch_reports_a_status_per_entry() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("entries", &json!({"dimensions": 3})).await;
+
+    let path = &format!("/v1/collections/{collection}/entries");
     let entry = |namespace: &str, key: &str, value: &str| {
         json!({
             "namespace": namespace, "key": key, "value": value, "vector": [1, 0, 0], "tags": ["t"]
@@ -108,7 +102,7 @@ async fn batch_reports_a_status_per_entry(client: &TestClient) {
     let response = client.post(path, &first).await.expect(200).json();
     assert_eq!((&response["written"], &response["failed"]), (&json!(3), &json!(0)));
     assert_eq!(statuses(&response), ["created"; 3]);
-    let etag = client.get(&entry_path("c", "n2", "b")).await.expect(200).json()["etag"].clone();
+    let etag = client.get(&entry_path(collection, "n2", "b")).await.expect(200).json()["etag"].clone();
     assert_eq!(
         response["results"][1],
         json!({"namespace": "n2", "key": "b", "status": "created", "version": 1, "etag": etag, "problem": null}),
@@ -133,7 +127,7 @@ async fn batch_reports_a_status_per_entry(client: &TestClient) {
     let response = client.post(path, &update).await.expect(207).json();
     assert_eq!(statuses(&response), ["updated", "failed"]);
     assert_eq!(response["results"][1]["problem"]["code"], "entry-not-found");
-    client.get(&entry_path("c", "n6", "f")).await.expect_problem(404, "entry-not-found");
+    client.get(&entry_path(collection, "n6", "f")).await.expect_problem(404, "entry-not-found");
 
     // If the vector is omitted, an existing entry keeps its vector and a new entry is rejected.
     let without_vector =
@@ -142,20 +136,28 @@ async fn batch_reports_a_status_per_entry(client: &TestClient) {
     assert_eq!(statuses(&response), ["updated", "failed"]);
     let problem = &response["results"][1]["problem"];
     assert_eq!((&problem["code"], error_pointers(problem)), (&json!("validation-failed"), vec!["/entries/1/vector"]));
-    let stored = client.get(&entry_path("c", "n1", "a")).await.expect(200).json();
+    let stored = client.get(&entry_path(collection, "n1", "a")).await.expect(200).json();
     assert_eq!((&stored["value"], &stored["vector"]), (&json!("4"), &json!([1.0, 0.0, 0.0])));
     client
         .post(path, &json!({"entries": [entry("n", "k", "1"), entry("n", "k", "2")]}))
         .await
         .expect_problem(422, "validation-failed");
+    cluster.finish();
 }
 
 /// If no entry is written, the response is a problem with the first entry's code and an error for
 /// each entry.
-async fn fully_failed_batch_returns_a_problem(client: &TestClient) {
-    let path = "/v1/collections/c/entries";
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fully_failed_batch_returns_a_problem() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("entries", &json!({"dimensions": 3})).await;
+
+    let path = &format!("/v1/collections/{collection}/entries");
     let entry = |namespace: &str, key: &str| json!({"namespace": namespace, "key": key, "vector": [1, 0, 0]});
     let without_vector = |namespace: &str| json!({"namespace": namespace, "key": "new"});
+    client.post(path, &json!({"entries": [entry("n1", "a"), entry("n2", "b")]})).await.expect(200);
+
     let (first, second) = ("/entries/0", "/entries/1");
     for (mode, entries, (status, code), expected_pointers) in [
         ("insert_only", [entry("n1", "a"), entry("n2", "b")], (409, "already-exists"), [first, second]),
@@ -176,6 +178,7 @@ async fn fully_failed_batch_returns_a_problem(client: &TestClient) {
         let response = client.post(path, &json!({"mode": mode, "entries": entries})).await;
         assert_eq!(error_pointers(&response.expect_problem(status, code)), expected_pointers, "{mode}");
     }
+    cluster.finish();
 }
 
 fn error_pointers(problem: &Value) -> Vec<&str> {
@@ -184,21 +187,30 @@ fn error_pointers(problem: &Value) -> Vec<&str> {
 
 /// The last line must win however far apart the lines are, although an import writes several
 /// batches concurrently.
-async fn last_import_line_of_an_entry_wins(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_import_line_of_an_entry_wins() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("lines", &json!({"dimensions": null})).await;
+
     const ENTRIES: u32 = 1_100;
-    client.put("/v1/collections/lines", &json!({"dimensions": null})).await.expect(201);
     let line = |i: u32| json!({"namespace": "n", "key": format!("k{:04}", i % ENTRIES), "value": i.to_string()});
     let lines: String = (0..10 * ENTRIES).map(|i| format!("{}\n", line(i))).collect();
-    assert_eq!(client.import("lines", lines).await["written"], 10 * ENTRIES);
-    let stored = client.export("lines", None).await;
+    assert_eq!(client.import(collection, lines).await["written"], 10 * ENTRIES);
+    let stored = client.export(collection, None).await;
     let values: Vec<&str> = stored.iter().map(|entry| entry["value"].as_str().unwrap()).collect();
     let last: Vec<String> = (9 * ENTRIES..10 * ENTRIES).map(|i| i.to_string()).collect();
     assert_eq!(values, last);
-    client.delete("/v1/collections/lines").await.expect(200);
+    cluster.finish();
 }
 
-async fn single_entry_round_trips(client: &TestClient) {
-    let path = entry_path("c", "one", "k");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn single_entry_round_trips() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("entries", &json!({"dimensions": 3})).await;
+
+    let path = entry_path(collection, "one", "k");
     client.get(&path).await.expect_problem(404, "entry-not-found");
     let body = json!({
         "value": "text", "vector": [0.5, -0.25, 1e-3],
@@ -234,6 +246,7 @@ async fn single_entry_round_trips(client: &TestClient) {
     assert_eq!(client.delete(&path).await.expect(200).json(), json!({"deleted": 1}));
     client.delete(&path).await.expect_problem(404, "entry-not-found");
     client.get(&path).await.expect_problem(404, "entry-not-found");
+    cluster.finish();
 }
 
 /// Returns the version that a single-entry write reported.
@@ -241,8 +254,13 @@ fn version(response: &TestResponse) -> i64 {
     response.json()["results"][0]["version"].as_i64().unwrap()
 }
 
-async fn preconditions_are_enforced(client: &TestClient) {
-    let path = entry_path("c", "cond", "k");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preconditions_are_enforced() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("entries", &json!({"dimensions": 3})).await;
+
+    let path = entry_path(collection, "cond", "k");
     let body = |value: &str| json!({"value": value, "vector": [1, 1, 1]});
     let put = |header: &'static str, value: &str, text: &str| {
         client.request(Method::PUT, &path).header(header, value).json(&body(text))
@@ -278,8 +296,9 @@ async fn preconditions_are_enforced(client: &TestClient) {
     delete(client.get(&path).await.json()["etag"].as_str().unwrap()).await.expect(200);
     // Concurrent identical upserts of a new entry all succeed: one creates it, and the others find
     // it unchanged.
+    let entries_path = &format!("/v1/collections/{collection}/entries");
     for round in 0..5 {
-        let path = entry_path("c", "cond", &format!("race-{round}"));
+        let path = entry_path(collection, "cond", &format!("race-{round}"));
         let body = body("same");
         let requests = (0..8).map(|_| client.put(&path, &body));
         let responses: Vec<Value> =
@@ -291,16 +310,22 @@ async fn preconditions_are_enforced(client: &TestClient) {
             "mode": "insert_only",
             "entries": [{"namespace": "cond", "key": format!("insert-{round}"), "vector": [1, 0, 0]}]
         });
-        let requests = (0..8).map(|_| client.post("/v1/collections/c/entries", &insert));
+        let requests = (0..8).map(|_| client.post(entries_path, &insert));
         let responses: Vec<Value> =
             futures::future::join_all(requests).await.into_iter().map(|response| response.json()).collect();
         let failed = responses.iter().filter(|response| response["code"] == "already-exists").count();
         assert_eq!(failed, 7, "{responses:#?}");
     }
+    cluster.finish();
 }
 
-async fn patches_are_merged(client: &TestClient) {
-    let path = entry_path("c", "patched", "k");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn patches_are_merged() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("entries", &json!({"dimensions": 3})).await;
+
+    let path = entry_path(collection, "patched", "k");
     client.patch(&path, &json!({"value": "x"})).await.expect_problem(404, "entry-not-found");
     let body = json!({
         "value": "v", "vector": [1, 2, 3], "tags": ["a"], "metadata": {"keep": 1, "drop": 2, "deep": {"x": 1, "y": 2}}
@@ -344,9 +369,15 @@ async fn patches_are_merged(client: &TestClient) {
     let fetched = client.get(&path).await.json();
     assert_eq!(fetched["version"], 15);
     assert!((0..12).all(|i| fetched["metadata"][format!("w{i}")] == i), "{fetched}");
+    cluster.finish();
 }
 
-async fn idempotent_requests_are_applied_once(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idempotent_requests_are_applied_once() {
+    let cluster = Cluster::start(ClusterOptions::new("idempotent_requests").workers(2)).await;
+    let client = &cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
+
     let path = "/v1/collections/c/entries";
     let entry =
         |namespace: &str, value: &str| json!({"namespace": namespace, "key": "k", "value": value, "vector": [1, 0, 0]});
@@ -418,10 +449,16 @@ async fn idempotent_requests_are_applied_once(client: &TestClient) {
         client.get(&path).await.expect(200);
         client.delete("/v1/collections/brief").await.expect(200);
     }
+    cluster.finish(&DROP_CONFLICT_LOGS).await;
 }
 
-async fn entries_are_deleted_by_id_filter_and_namespace(client: &TestClient) {
-    let path = "/v1/collections/c/entries";
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_are_deleted_by_id_filter_and_namespace() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let collection = &cluster.create_collection("entries", &json!({"dimensions": 3})).await;
+
+    let path = &format!("/v1/collections/{collection}/entries");
     let entries: Vec<Value> = (0..30)
         .map(|i| json!({
             "namespace": format!("del-{}", i % 3), "key": format!("k{i:02}"), "vector": [1, 0, 0], "metadata": {"i": i}
@@ -441,24 +478,32 @@ async fn entries_are_deleted_by_id_filter_and_namespace(client: &TestClient) {
     assert_eq!(client.post(&delete, &limited).await.expect(200).json(), json!({"deleted": 2}));
     let count = |namespace: &'static str| async move {
         client
-            .post("/v1/collections/c/entries/count", &json!({"namespace": namespace}))
+            .post(&format!("/v1/collections/{collection}/entries/count"), &json!({"namespace": namespace}))
             .await
             .expect(200)
             .json()["count"]
             .clone()
     };
     assert_eq!((count("del-2").await, count("del-1").await), (json!(3), json!(9)));
-    assert_eq!(client.delete("/v1/collections/c/namespaces/del-1").await.expect(200).json(), json!({"deleted": 9}));
+    assert_eq!(
+        client.delete(&format!("/v1/collections/{collection}/namespaces/del-1")).await.expect(200).json(),
+        json!({"deleted": 9})
+    );
     assert_eq!((count("del-0").await, count("del-1").await), (json!(9), json!(0)));
     for bad in [json!({}), json!({"ids": [], "namespace": "n"}), json!({"filter": {}})] {
         client.post(&delete, &bad).await.expect_problem(422, "validation-failed");
     }
+    cluster.finish();
 }
 
 /// A delete by filter removes the same entries from every copy of a reference collection, even from
 /// a copy that missed an earlier delete on the first copy. Every group has a full copy of such a
 /// collection, and the first copy is the authoritative one.
-async fn filtered_delete_is_identical_on_all_reference_copies(client: &TestClient, cluster: &Cluster) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn filtered_delete_is_identical_on_all_reference_copies() {
+    let cluster = Cluster::start(ClusterOptions::new("reference_delete").workers(3).shards(3)).await;
+    let client = &cluster.client();
+
     client.put("/v1/collections/ref", &json!({"dimensions": 2, "distribution": "reference"})).await.expect(201);
     let entries: Vec<Value> =
         (0..9).map(|i| json!({"namespace": "many", "key": format!("k{i}"), "vector": [i, 1]})).collect();
@@ -490,4 +535,5 @@ async fn filtered_delete_is_identical_on_all_reference_copies(client: &TestClien
         })
         .await;
     }
+    cluster.finish(&[]).await;
 }

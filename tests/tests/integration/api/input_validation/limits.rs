@@ -1,7 +1,7 @@
 //! Checks the limits on sizes, counts and dimensions at their boundaries.
 
-use super::{ENTRIES_PATH, ENTRY_PATH, INVALID, SEARCH_PATH, assert_invalid_post, assert_problem, assert_rejected};
-use cluster_tests::TestClient;
+use super::{EmptyCollection, INVALID, assert_invalid_post, assert_problem, assert_rejected};
+use cluster_tests::{Cluster, ClusterOptions, SharedCluster};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::Method;
@@ -10,7 +10,17 @@ use std::io::Write;
 
 const MAX_BODY_BYTES: usize = 32 * 1024 * 1024;
 
-pub(super) async fn check_size_limits(client: &TestClient) {
+/// This test has its own cluster, because its large bodies would delay other tests' requests.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn size_limits_are_exact() {
+    let cluster = Cluster::start(ClusterOptions::new("size_limits")).await;
+    let client = &cluster.client();
+    for name in ["empty", "limits"] {
+        client.put(&format!("/v1/collections/{name}"), &json!({"dimensions": 3})).await.expect(201);
+    }
+    let empty = EmptyCollection::named("empty".to_owned());
+    let entry_path = empty.entry_path.as_str();
+
     let limits_entry = "/v1/collections/limits/namespaces/n/entries/k";
     let entry = |field: &str, value: Value| json!({"vector": [1, 2, 3], field: value});
     let metadata = |bytes: usize| json!({"a": "x".repeat(bytes - 8)});
@@ -21,7 +31,7 @@ pub(super) async fn check_size_limits(client: &TestClient) {
         ("tags", "/tags/0", json!(["t".repeat(256)]), json!(["t".repeat(257)])),
     ] {
         assert!(client.put(limits_entry, &entry(field, good)).await.status < 300, "{field}");
-        assert_rejected(client, Method::PUT, ENTRY_PATH, &entry(field, bad).to_string(), INVALID, pointer).await;
+        assert_rejected(client, Method::PUT, entry_path, &entry(field, bad).to_string(), INVALID, pointer).await;
     }
     // A patch cannot grow the metadata beyond its limit either.
     client.put(limits_entry, &entry("metadata", metadata(64 * 1024))).await.expect(200);
@@ -67,10 +77,20 @@ pub(super) async fn check_size_limits(client: &TestClient) {
         "{summary}"
     );
     assert_eq!((&summary["first_failures"][0]["line"], &summary["first_failures"][1]["line"]), (&json!(2), &json!(3)));
+    empty.assert_empty_and_writable(client).await;
+    cluster.finish(&[]).await;
 }
 
-pub(super) async fn check_count_limits(client: &TestClient) {
-    let path = |rest: &str| format!("/v1/collections/limits/{rest}");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn count_limits_are_exact() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let limits = &cluster.create_collection("limits", &json!({"dimensions": 3})).await;
+    let empty = EmptyCollection::create(&cluster).await;
+    let entries_path = empty.entries_path.as_str();
+    let search_path = empty.search_path.as_str();
+
+    let path = |rest: &str| format!("/v1/collections/{limits}/{rest}");
     let entries = |count: usize| {
         json!({
             "entries": (0..count)
@@ -79,7 +99,7 @@ pub(super) async fn check_count_limits(client: &TestClient) {
         })
     };
     client.post(&path("entries"), &entries(1_000)).await.expect(200);
-    assert_invalid_post(client, ENTRIES_PATH, &entries(1_001), "/entries").await;
+    assert_invalid_post(client, entries_path, &entries(1_001), "/entries").await;
     let ids = |count: usize| {
         json!({
             "ids": (0..count).map(|i| json!({"namespace": "n", "key": format!("no{i}")})).collect::<Vec<_>>()
@@ -87,7 +107,7 @@ pub(super) async fn check_count_limits(client: &TestClient) {
     };
     for action in ["get", "delete"] {
         client.post(&path(&format!("entries/{action}")), &ids(1_000)).await.expect(200);
-        assert_invalid_post(client, &format!("{ENTRIES_PATH}/{action}"), &ids(1_001), "/ids").await;
+        assert_invalid_post(client, &format!("{entries_path}/{action}"), &ids(1_001), "/ids").await;
         client.post(&path(&format!("entries/{action}")), &ids(0)).await.expect(200);
     }
     let search = |overrides: Value| {
@@ -114,21 +134,21 @@ pub(super) async fn check_count_limits(client: &TestClient) {
         ),
     ] {
         client.post(&path("search"), &search(good)).await.expect(200);
-        assert_invalid_post(client, SEARCH_PATH, &search(bad), pointer).await;
+        assert_invalid_post(client, search_path, &search(bad), pointer).await;
     }
     client.post(&path("search"), &search(json!({"all": true, "filter": nested(5)}))).await.expect(200);
-    let response = client.post(SEARCH_PATH, &search(json!({"all": true, "filter": nested(6)}))).await;
-    let pointers = assert_problem(&response, SEARCH_PATH, INVALID, "six filters deep");
+    let response = client.post(search_path, &search(json!({"all": true, "filter": nested(6)}))).await;
+    let pointers = assert_problem(&response, search_path, INVALID, "six filters deep");
     assert!(pointers[0].starts_with("/filter"), "{pointers:?}");
 
     let batch = |count: usize| json!({"searches": vec![search(json!({"namespaces": ["n"], "k": 1})); count]});
     client.post(&path("search/batch"), &batch(32)).await.expect(200);
-    assert_invalid_post(client, &format!("{SEARCH_PATH}/batch"), &batch(33), "/searches").await;
+    assert_invalid_post(client, &format!("{search_path}/batch"), &batch(33), "/searches").await;
     client.post(&path("entries/list"), &json!({"namespace": "n", "limit": 1_000})).await.expect(200);
     for bad in [0, 1_001] {
         assert_invalid_post(
             client,
-            &format!("{ENTRIES_PATH}/list"),
+            &format!("{entries_path}/list"),
             &json!({"namespace": "n", "limit": bad}),
             "/limit",
         )
@@ -139,15 +159,21 @@ pub(super) async fn check_count_limits(client: &TestClient) {
     for bad in [0, 100_001] {
         assert_invalid_post(
             client,
-            &format!("{ENTRIES_PATH}/delete"),
+            &format!("{entries_path}/delete"),
             &json!({"namespace": "n", "limit": bad}),
             "/limit",
         )
         .await;
     }
+    empty.assert_empty_and_writable(client).await;
+    cluster.finish();
 }
 
-pub(super) async fn check_dimension_limits(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dimension_limits_are_exact() {
+    let cluster = Cluster::start(ClusterOptions::new("dimension_limits").shards(1)).await;
+    let client = &cluster.client();
+
     let limits = [("hnsw", "float32", 2_000_usize), ("hnsw", "float16", 4_000), ("quantized", "float32", 16_000)];
     for (kind, vector_type, max_dimensions) in limits {
         let path = format!("/v1/collections/wide_{vector_type}");
@@ -162,4 +188,5 @@ pub(super) async fn check_dimension_limits(client: &TestClient) {
         assert_eq!(found.expect(200).json()["hits"].as_array().unwrap().len(), 1);
         client.delete(&path).await.expect(200);
     }
+    cluster.finish(&[]).await;
 }

@@ -6,40 +6,39 @@
 mod limits;
 
 use cluster_tests::api::client::TestResponse;
-use cluster_tests::{Cluster, ClusterOptions, TestClient};
+use cluster_tests::{SharedCluster, TestClient};
 use http::Method;
 use serde_json::{Value, json};
 
-const ENTRIES_PATH: &str = "/v1/collections/c/entries";
-const SEARCH_PATH: &str = "/v1/collections/c/search";
-const ENTRY_PATH: &str = "/v1/collections/c/namespaces/n/entries/k";
 const INVALID: (u16, &str) = (422, "validation-failed");
 const MALFORMED: (u16, &str) = (400, "malformed-json");
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn invalid_input_is_rejected_and_stores_nothing() {
-    let cluster = Cluster::start(ClusterOptions::new("input_validation")).await;
-    let client = cluster.client();
-    // Invalid requests target `c`, which must stay empty. Valid requests at a limit target
-    // `limits`.
-    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
-    client.put("/v1/collections/limits", &json!({"dimensions": 3})).await.expect(201);
+/// A collection that receives only invalid requests, and so must stay empty.
+struct EmptyCollection {
+    name: String,
+    entries_path: String,
+    search_path: String,
+    entry_path: String,
+}
 
-    check_malformed_bodies(&client).await;
-    check_invalid_vectors(&client).await;
-    check_hostile_names(&client).await;
-    check_invalid_fields(&client).await;
-    check_invalid_searches(&client).await;
-    check_headers_and_methods(&client).await;
-    limits::check_size_limits(&client).await;
-    limits::check_count_limits(&client).await;
-    limits::check_dimension_limits(&client).await;
+impl EmptyCollection {
+    fn named(name: String) -> Self {
+        Self {
+            entries_path: format!("/v1/collections/{name}/entries"),
+            search_path: format!("/v1/collections/{name}/search"),
+            entry_path: format!("/v1/collections/{name}/namespaces/n/entries/k"),
+            name,
+        }
+    }
 
-    assert_eq!(client.export("c", None).await, Vec::<Value>::new(), "a rejected entry was stored");
-    let list = client.get("/v1/collections").await.expect(200).json();
-    assert_eq!(list["collections"].as_array().unwrap().len(), 3, "{list}");
-    client.put(ENTRY_PATH, &json!({"vector": [1, 2, 3]})).await.expect(201);
-    cluster.finish(&[]).await;
+    async fn create(cluster: &SharedCluster) -> Self {
+        Self::named(cluster.create_collection("empty", &json!({"dimensions": 3})).await)
+    }
+
+    async fn assert_empty_and_writable(&self, client: &TestClient) {
+        assert_eq!(client.export(&self.name, None).await, Vec::<Value>::new(), "a rejected entry was stored");
+        client.put(&self.entry_path, &json!({"vector": [1, 2, 3]})).await.expect(201);
+    }
 }
 
 /// Checks every member of a problem document, and returns the JSON pointers of its errors.
@@ -85,7 +84,13 @@ async fn assert_invalid_post(client: &TestClient, path: &str, body: &Value, poin
     assert_rejected(client, Method::POST, path, &body.to_string(), INVALID, pointer).await;
 }
 
-async fn check_malformed_bodies(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn malformed_bodies_are_rejected() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let empty = EmptyCollection::create(&cluster).await;
+    let entry_path = empty.entry_path.as_str();
+
     for (body, expected, pointer) in [
         ("", MALFORMED, ""),
         ("{", MALFORMED, ""),
@@ -104,28 +109,39 @@ async fn check_malformed_bodies(client: &TestClient) {
         ("{\"vector\":[1,2,3],\"metadata\":[]}", INVALID, "/metadata"),
         ("{\"vector\":[1,2,3],\"vector\":[1,2,3]}", INVALID, ""),
     ] {
-        assert_rejected(client, Method::PUT, ENTRY_PATH, body, expected, pointer).await;
+        assert_rejected(client, Method::PUT, entry_path, body, expected, pointer).await;
     }
     for deep in [
         "[".repeat(200_000),
         format!("{{\"metadata\":{}", "{\"a\":".repeat(200_000)),
         format!("{{\"metadata\":{}1{}}}", "{\"a\":".repeat(500), "}".repeat(500)),
     ] {
-        assert_rejected(client, Method::PUT, ENTRY_PATH, &deep, MALFORMED, "").await;
+        assert_rejected(client, Method::PUT, entry_path, &deep, MALFORMED, "").await;
     }
     let response =
-        client.request(Method::PUT, ENTRY_PATH).body("application/json", vec![b'"', 0xff, b'"']).send().await;
-    assert_problem(&response, ENTRY_PATH, MALFORMED, "not UTF-8");
+        client.request(Method::PUT, entry_path).body("application/json", vec![b'"', 0xff, b'"']).send().await;
+    assert_problem(&response, entry_path, MALFORMED, "not UTF-8");
     let response = client
-        .request(Method::PUT, ENTRY_PATH)
+        .request(Method::PUT, entry_path)
         .header("content-encoding", "gzip")
         .body("application/json", "plain")
         .send()
         .await;
-    assert_problem(&response, ENTRY_PATH, MALFORMED, "not gzip");
+    assert_problem(&response, entry_path, MALFORMED, "not gzip");
+    empty.assert_empty_and_writable(client).await;
+    cluster.finish();
 }
 
-async fn check_invalid_vectors(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_vectors_are_rejected() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let empty = EmptyCollection::create(&cluster).await;
+    let collection = empty.name.as_str();
+    let entries_path = empty.entries_path.as_str();
+    let search_path = empty.search_path.as_str();
+    let entry_path = empty.entry_path.as_str();
+
     for (vector, pointer) in [
         ("[1,2]", "/vector"),
         ("[1,2,3,4]", "/vector"),
@@ -146,21 +162,21 @@ async fn check_invalid_vectors(client: &TestClient) {
         ("{}", "/vector"),
     ] {
         for (method, path, body, pointer) in [
-            (Method::PUT, ENTRY_PATH, format!("{{\"vector\":{vector}}}"), pointer.to_owned()),
+            (Method::PUT, entry_path, format!("{{\"vector\":{vector}}}"), pointer.to_owned()),
             (
                 Method::POST,
-                ENTRIES_PATH,
+                entries_path,
                 format!("{{\"entries\":[{{\"namespace\":\"n\",\"key\":\"k\",\"vector\":{vector}}}]}}"),
                 format!("/entries/0{pointer}"),
             ),
-            (Method::POST, SEARCH_PATH, format!("{{\"all\":true,\"vector\":{vector}}}"), pointer.to_owned()),
+            (Method::POST, search_path, format!("{{\"all\":true,\"vector\":{vector}}}"), pointer.to_owned()),
         ] {
             let response = client.request(method, path).body("application/json", body.clone()).send().await;
             let pointers = assert_problem(&response, path, INVALID, &body);
             assert_eq!(pointers, [pointer], "{body}");
         }
         let line = format!("{{\"namespace\":\"n\",\"key\":\"k\",\"vector\":{vector}}}");
-        let summary = client.import("c", line.clone()).await;
+        let summary = client.import(collection, line.clone()).await;
         assert_eq!((&summary["written"], &summary["failed"]), (&json!(0), &json!(1)), "{line}");
     }
     // One invalid entry rejects the whole batch, and the problem lists every error.
@@ -168,21 +184,32 @@ async fn check_invalid_vectors(client: &TestClient) {
                                    {"namespace": "n", "key": "b", "vector": [1]},
                                    {"namespace": "n", "key": "c", "vector": [1, 2, 3], "value": "\0"},
                                    {"namespace": "n", "key": "a", "vector": [1, 2, 3]}]});
-    let response = client.post(ENTRIES_PATH, &batch).await;
+    let response = client.post(entries_path, &batch).await;
     assert_eq!(
-        assert_problem(&response, ENTRIES_PATH, INVALID, "batch"),
+        assert_problem(&response, entries_path, INVALID, "batch"),
         ["/entries/1/vector", "/entries/2/value", "/entries/3"]
     );
-    client.post(ENTRIES_PATH, &json!({"entries": []})).await.expect(200);
-    assert_rejected(client, Method::PUT, ENTRY_PATH, "{}", INVALID, "/vector").await;
+    client.post(entries_path, &json!({"entries": []})).await.expect(200);
+    assert_rejected(client, Method::PUT, entry_path, "{}", INVALID, "/vector").await;
+    empty.assert_empty_and_writable(client).await;
+    cluster.finish();
 }
 
-async fn check_hostile_names(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hostile_names_are_rejected() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let limits = &cluster.create_collection("limits", &json!({"dimensions": 3})).await;
+    let empty = EmptyCollection::create(&cluster).await;
+    let collection = empty.name.as_str();
+    let entries_path = empty.entries_path.as_str();
+    let search_path = empty.search_path.as_str();
+
     let path = |collection: &str, namespace: &str, key: &str| {
         format!("/v1/collections/{collection}/namespaces/{namespace}/entries/{key}")
     };
     for bad in ["a%00b", "a%0Ab", "a%7F", "a%C2%9B", "%FF", &"n".repeat(257)] {
-        let path = path("c", bad, "k");
+        let path = path(collection, bad, "k");
         assert_rejected(client, Method::PUT, &path, "{\"vector\":[1,2,3]}", INVALID, "").await;
         assert_problem(&client.get(&path).await, &path, INVALID, bad);
     }
@@ -192,22 +219,22 @@ async fn check_hostile_names(client: &TestClient) {
         assert_problem(&client.get(&path).await, &path, INVALID, bad);
     }
     for bad in ["%00", "a%00b", "%FF", &"k".repeat(513)] {
-        let path = path("c", "n", bad);
+        let path = path(collection, "n", bad);
         assert_rejected(client, Method::PUT, &path, "{\"vector\":[1,2,3]}", INVALID, "").await;
     }
     let entry =
         |namespace: &str, key: &str| json!({"entries": [{"namespace": namespace, "key": key, "vector": [1, 2, 3]}]});
     for bad in ["", "a\0", "a\tb", "\u{1b}[2J", "\u{85}", &"n".repeat(257), &"é".repeat(129)] {
-        assert_invalid_post(client, ENTRIES_PATH, &entry(bad, "k"), "/entries/0/namespace").await;
-        assert_invalid_post(client, SEARCH_PATH, &json!({"vector": [1, 2, 3], "namespaces": [bad]}), "/namespaces/0")
+        assert_invalid_post(client, entries_path, &entry(bad, "k"), "/entries/0/namespace").await;
+        assert_invalid_post(client, search_path, &json!({"vector": [1, 2, 3], "namespaces": [bad]}), "/namespaces/0")
             .await;
-        assert_invalid_post(client, SEARCH_PATH, &json!({"vector": [1, 2, 3], "prefix": bad}), "/prefix").await;
+        assert_invalid_post(client, search_path, &json!({"vector": [1, 2, 3], "prefix": bad}), "/prefix").await;
     }
     for bad in ["", "a\0b", &"k".repeat(513), &format!("a{}", "é".repeat(256))] {
-        assert_invalid_post(client, ENTRIES_PATH, &entry("n", bad), "/entries/0/key").await;
+        assert_invalid_post(client, entries_path, &entry("n", bad), "/entries/0/key").await;
         assert_invalid_post(
             client,
-            &format!("{ENTRIES_PATH}/get"),
+            &format!("{entries_path}/get"),
             &json!({"ids": [{"namespace": "n", "key": bad}]}),
             "/ids/0/key",
         )
@@ -215,10 +242,21 @@ async fn check_hostile_names(client: &TestClient) {
     }
     // The longest allowed names are accepted.
     let (namespace, key) = ("n".repeat(256), "k".repeat(512));
-    client.put(&path("limits", &namespace, &key), &json!({"vector": [1, 2, 3]})).await.expect(201);
+    client.put(&path(limits, &namespace, &key), &json!({"vector": [1, 2, 3]})).await.expect(201);
+    empty.assert_empty_and_writable(client).await;
+    cluster.finish();
 }
 
-async fn check_invalid_fields(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_fields_are_rejected() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let empty = EmptyCollection::create(&cluster).await;
+    let collection = empty.name.as_str();
+    let entries_path = empty.entries_path.as_str();
+    let search_path = empty.search_path.as_str();
+    let entry_path = empty.entry_path.as_str();
+
     for (method, path, body, pointer) in [
         (Method::PUT, "/v1/collections/x", json!({"dimensions": 3, "colour": 1}), "/colour"),
         (
@@ -230,52 +268,67 @@ async fn check_invalid_fields(client: &TestClient) {
         (Method::PUT, "/v1/collections/x", json!({"dimensions": 3, "metric": "manhattan"}), "/metric"),
         (Method::PUT, "/v1/collections/x", json!({"dimensions": -1}), "/dimensions"),
         (Method::PUT, "/v1/collections/x", json!({"dimensions": 3, "ttl_seconds": 0}), "/ttl_seconds"),
-        (Method::PUT, ENTRY_PATH, json!({"vector": [1, 2, 3], "colour": 1}), "/colour"),
-        (Method::PATCH, ENTRY_PATH, json!({"colour": 1}), "/colour"),
-        (Method::PATCH, ENTRY_PATH, json!({"tags": null}), "/tags"),
-        (Method::PATCH, ENTRY_PATH, json!({"metadata": null}), "/metadata"),
+        (Method::PUT, entry_path, json!({"vector": [1, 2, 3], "colour": 1}), "/colour"),
+        (Method::PATCH, entry_path, json!({"colour": 1}), "/colour"),
+        (Method::PATCH, entry_path, json!({"tags": null}), "/tags"),
+        (Method::PATCH, entry_path, json!({"metadata": null}), "/metadata"),
         (
             Method::POST,
-            ENTRIES_PATH,
+            entries_path,
             json!({"entries": [{"namespace": "n", "key": "k", "vector": [1, 2, 3], "colour": 1}]}),
             "/entries/0/colour",
         ),
         (
             Method::POST,
-            ENTRIES_PATH,
+            entries_path,
             json!({"entries": [{"namespace": "n", "key": "k", "vector": [1, 2, 3]}], "mode": "maybe"}),
             "/mode",
         ),
         (
             Method::POST,
-            "/v1/collections/c/entries/get",
+            &format!("/v1/collections/{collection}/entries/get"),
             json!({"ids": [{"namespace": "n", "key": "k", "colour": 1}]}),
             "/ids/0/colour",
         ),
         (
             Method::POST,
-            "/v1/collections/c/entries/get",
+            &format!("/v1/collections/{collection}/entries/get"),
             json!({"ids": [{"namespace": "n", "key": "k"}], "include": ["colour"]}),
             "/include/0",
         ),
-        (Method::POST, "/v1/collections/c/entries/list", json!({"namespace": "n", "order": "value:asc"}), "/order"),
-        (Method::POST, "/v1/collections/c/entries/list", json!({}), ""),
-        (Method::POST, "/v1/collections/c/entries/count", json!({"namespace": "n", "colour": 1}), "/colour"),
-        (Method::POST, "/v1/collections/c/entries/delete", json!({"namespace": "n", "colour": 1}), "/colour"),
-        (Method::POST, SEARCH_PATH, json!({"vector": [1, 2, 3], "all": true, "colour": 1}), "/colour"),
         (
             Method::POST,
-            SEARCH_PATH,
+            &format!("/v1/collections/{collection}/entries/list"),
+            json!({"namespace": "n", "order": "value:asc"}),
+            "/order",
+        ),
+        (Method::POST, &format!("/v1/collections/{collection}/entries/list"), json!({}), ""),
+        (
+            Method::POST,
+            &format!("/v1/collections/{collection}/entries/count"),
+            json!({"namespace": "n", "colour": 1}),
+            "/colour",
+        ),
+        (
+            Method::POST,
+            &format!("/v1/collections/{collection}/entries/delete"),
+            json!({"namespace": "n", "colour": 1}),
+            "/colour",
+        ),
+        (Method::POST, search_path, json!({"vector": [1, 2, 3], "all": true, "colour": 1}), "/colour"),
+        (
+            Method::POST,
+            search_path,
             json!({"vector": [1, 2, 3], "all": true, "partial": {"colour": 1}}),
             "/partial/colour",
         ),
-        (Method::POST, SEARCH_PATH, json!({"vector": [1, 2, 3], "all": true, "profile": "best"}), "/profile"),
+        (Method::POST, search_path, json!({"vector": [1, 2, 3], "all": true, "profile": "best"}), "/profile"),
         // An array of field values is not accepted in place of an object.
-        (Method::POST, ENTRIES_PATH, json!({"entries": [["n", "k", null, [1, 2, 3]]]}), "/entries/0"),
-        (Method::POST, SEARCH_PATH, json!({"like": ["n", "k"], "all": true}), "/like"),
+        (Method::POST, entries_path, json!({"entries": [["n", "k", null, [1, 2, 3]]]}), "/entries/0"),
+        (Method::POST, search_path, json!({"like": ["n", "k"], "all": true}), "/like"),
         (
             Method::POST,
-            SEARCH_PATH,
+            search_path,
             json!({"vector": [1, 2, 3], "all": true, "filter": {"must": [[]]}}),
             "/filter/must/0",
         ),
@@ -283,9 +336,17 @@ async fn check_invalid_fields(client: &TestClient) {
         assert_rejected(client, method, path, &body.to_string(), INVALID, pointer).await;
     }
     client.get("/v1/collections/x").await.expect_problem(404, "collection-not-found");
+    empty.assert_empty_and_writable(client).await;
+    cluster.finish();
 }
 
-async fn check_invalid_searches(client: &TestClient) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_searches_are_rejected() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let empty = EmptyCollection::create(&cluster).await;
+    let search_path = empty.search_path.as_str();
+
     let search = |overrides: Value| {
         let mut body = json!({"vector": [1, 2, 3], "all": true});
         body.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
@@ -316,33 +377,52 @@ async fn check_invalid_searches(client: &TestClient) {
         (json!({"filter": {"must": [{"field": "metadata.a", "eq": 1, "ne": 2}]}}), "/filter/must/0"),
         (json!({"filter": {"must": [{"field": "metadata.a", "like": "x"}]}}), "/filter/must/0/like"),
     ] {
-        assert_invalid_post(client, SEARCH_PATH, &search(overrides), pointer).await;
+        assert_invalid_post(client, search_path, &search(overrides), pointer).await;
     }
-    assert_invalid_post(client, SEARCH_PATH, &json!({"all": true}), "/vector").await;
-    assert_invalid_post(client, SEARCH_PATH, &json!({"vector": [1, 2, 3]}), "/namespaces").await;
-    client.post(SEARCH_PATH, &json!({"vector": [1, 2, 3], "namespaces": []})).await.expect(200);
+    assert_invalid_post(client, search_path, &json!({"all": true}), "/vector").await;
+    assert_invalid_post(client, search_path, &json!({"vector": [1, 2, 3]}), "/namespaces").await;
+    client.post(search_path, &json!({"vector": [1, 2, 3], "namespaces": []})).await.expect(200);
     assert_invalid_post(
         client,
-        SEARCH_PATH,
+        search_path,
         &json!({"vector": [1, 2, 3], "namespaces": ["a"], "exclude": ["b"]}),
         "/exclude",
     )
     .await;
-    client.post(&format!("{SEARCH_PATH}/batch"), &json!({"searches": []})).await.expect(200);
+    client.post(&format!("{search_path}/batch"), &json!({"searches": []})).await.expect(200);
     let unknown = "/v1/collections/unknown/search";
     assert_rejected(client, Method::POST, unknown, &search(json!({})).to_string(), (404, "collection-not-found"), "")
         .await;
+    empty.assert_empty_and_writable(client).await;
+    cluster.finish();
 }
 
-async fn check_headers_and_methods(client: &TestClient) {
-    for path in ["/console", "/v1", "/v1/nothing", "/v1/collections/c/nothing", "/v1/collections/c/", "/admin"] {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_headers_and_methods_are_rejected() {
+    let cluster = SharedCluster::join().await;
+    let client = &cluster.client();
+    let limits = &cluster.create_collection("limits", &json!({"dimensions": 3})).await;
+    let empty = EmptyCollection::create(&cluster).await;
+    let collection = empty.name.as_str();
+    let entries_path = empty.entries_path.as_str();
+    let search_path = empty.search_path.as_str();
+    let entry_path = empty.entry_path.as_str();
+
+    for path in [
+        "/console",
+        "/v1",
+        "/v1/nothing",
+        &format!("/v1/collections/{collection}/nothing"),
+        &format!("/v1/collections/{collection}/"),
+        "/admin",
+    ] {
         assert_problem(&client.get(path).await, path, (404, "route-not-found"), path);
     }
     for (method, path, allowed) in [
         (Method::POST, "/v1/collections", "GET"),
-        (Method::PATCH, "/v1/collections/c", "PUT"),
-        (Method::GET, SEARCH_PATH, "POST"),
-        (Method::PUT, ENTRIES_PATH, "POST"),
+        (Method::PATCH, &format!("/v1/collections/{collection}"), "PUT"),
+        (Method::GET, search_path, "POST"),
+        (Method::PUT, entries_path, "POST"),
         (Method::DELETE, "/healthz", "GET"),
     ] {
         let response = client.request(method.clone(), path).send().await;
@@ -352,48 +432,48 @@ async fn check_headers_and_methods(client: &TestClient) {
         assert!(!allow.contains(method.as_str()), "{path}: Allow is {allow:?}");
     }
     for media_type in ["text/plain", "application/x-www-form-urlencoded", "application/xml", ""] {
-        let response = client.request(Method::PUT, ENTRY_PATH).body(media_type, "{\"vector\":[1,2,3]}").send().await;
-        assert_problem(&response, ENTRY_PATH, (415, "unsupported-media-type"), media_type);
+        let response = client.request(Method::PUT, entry_path).body(media_type, "{\"vector\":[1,2,3]}").send().await;
+        assert_problem(&response, entry_path, (415, "unsupported-media-type"), media_type);
     }
-    let import = "/v1/collections/c/import";
+    let import = &format!("/v1/collections/{collection}/import");
     let response = client.request(Method::POST, import).body("application/json", "{}").send().await;
     assert_problem(&response, import, (415, "unsupported-media-type"), "import of JSON");
     let response = client
-        .request(Method::PUT, ENTRY_PATH)
+        .request(Method::PUT, entry_path)
         .header("content-encoding", "br")
         .json(&json!({"vector": [1, 2, 3]}))
         .send()
         .await;
-    assert_problem(&response, ENTRY_PATH, (415, "unsupported-media-type"), "brotli");
+    assert_problem(&response, entry_path, (415, "unsupported-media-type"), "brotli");
     let response = client.request(Method::GET, "/v1/collections").header("accept", "text/html").send().await;
     assert_problem(&response, "/v1/collections", (406, "not-acceptable"), "text/html");
     let response = client
-        .request(Method::PUT, ENTRY_PATH)
+        .request(Method::PUT, entry_path)
         .header("accept", "text/html")
         .json(&json!({"vector": [1, 2, 3]}))
         .send()
         .await;
-    assert_problem(&response, ENTRY_PATH, (406, "not-acceptable"), "a write that accepts only text/html");
+    assert_problem(&response, entry_path, (406, "not-acceptable"), "a write that accepts only text/html");
 
     for bad in ["0", "60001", "-1", "1.5", "soon", ""] {
-        let response = client.request(Method::GET, ENTRY_PATH).header("x-timeout-ms", bad).send().await;
-        assert_problem(&response, ENTRY_PATH, INVALID, bad);
+        let response = client.request(Method::GET, entry_path).header("x-timeout-ms", bad).send().await;
+        assert_problem(&response, entry_path, INVALID, bad);
     }
     for good in ["1000", "60000"] {
-        let response = client.request(Method::GET, ENTRY_PATH).header("x-timeout-ms", good).send().await;
+        let response = client.request(Method::GET, entry_path).header("x-timeout-ms", good).send().await;
         response.expect_problem(404, "entry-not-found");
     }
     let long = "i".repeat(256);
     for bad in ["", long.as_str()] {
         let response = client
-            .request(Method::PUT, ENTRY_PATH)
+            .request(Method::PUT, entry_path)
             .header("idempotency-key", bad)
             .json(&json!({"vector": [1, 2, 3]}))
             .send()
             .await;
-        assert_problem(&response, ENTRY_PATH, INVALID, "idempotency key");
+        assert_problem(&response, entry_path, INVALID, "idempotency key");
     }
-    let path = "/v1/collections/limits/namespaces/n/entries/idem";
+    let path = &format!("/v1/collections/{limits}/namespaces/n/entries/idem");
     client
         .request(Method::PUT, path)
         .header("idempotency-key", "i".repeat(255))
@@ -401,6 +481,8 @@ async fn check_headers_and_methods(client: &TestClient) {
         .send()
         .await
         .expect(201);
-    let both = client.request(Method::PUT, ENTRY_PATH).header("if-match", "\"1\"").header("if-none-match", "*");
-    assert_problem(&both.json(&json!({"vector": [1, 2, 3]})).send().await, ENTRY_PATH, INVALID, "both preconditions");
+    let both = client.request(Method::PUT, entry_path).header("if-match", "\"1\"").header("if-none-match", "*");
+    assert_problem(&both.json(&json!({"vector": [1, 2, 3]})).send().await, entry_path, INVALID, "both preconditions");
+    empty.assert_empty_and_writable(client).await;
+    cluster.finish();
 }

@@ -1,0 +1,124 @@
+//! Verifies that the metrics of a coordinator reflect its requests.
+
+#![allow(clippy::unwrap_used)]
+
+use cluster_tests::support::poll;
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+pub(super) const SEARCH_PATH: &str = "/v1/collections/points/search";
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn metrics_reflect_requests() {
+    let cluster =
+        Cluster::start(ClusterOptions::new("metrics").workers(2).shards(4).without_cache().short_intervals()).await;
+    let client = &cluster.client();
+    create_points(client).await;
+
+    let before = MetricsSnapshot::scrape(client).await;
+    for _ in 0..3 {
+        client.post(SEARCH_PATH, &json!({"vector": [1, 1], "k": 4, "all": true})).await.expect(200);
+        client.post(SEARCH_PATH, &json!({"vector": [1, 1], "k": 2, "namespaces": ["n1"]})).await.expect(200);
+    }
+    for unknown_path in ["/v1/nothing/1", "/v1/nothing/2", "/nothing"] {
+        client.get(unknown_path).await.expect(404);
+    }
+    let after = MetricsSnapshot::scrape(client).await;
+    let increase = |name: &str, labels: &[&str]| after.sum(name, labels) - before.sum(name, labels);
+    assert_eq!(increase("vector_search_duration_seconds_count", &[]), 6.0, "{}", after.text);
+    assert!(increase("vector_search_duration_seconds_sum", &[]) > 0.0, "{}", after.text);
+    assert_eq!(increase("vector_search_results_total", &[]), 18.0, "{}", after.text);
+    // 3 searches of 4 shards, and 3 searches of 1 shard.
+    assert_eq!(increase("shard_query_latency_seconds_count", &["shard_id", "query_type"]), 15.0, "{}", after.text);
+    let route = r#"route="/v1/collections/{c}/search""#;
+    assert_eq!(increase("atoll_http_requests_total", &[route, r#"status="200""#]), 6.0, "{}", after.text);
+    assert_eq!(increase("atoll_http_request_duration_seconds_count", &[route]), 6.0, "{}", after.text);
+    // All unknown paths share one series.
+    assert_eq!(increase("atoll_http_requests_total", &[r#"route="none""#, r#"status="404""#]), 3.0, "{}", after.text);
+    assert_eq!(after.count("atoll_http_requests_total", &[r#"route="none""#]), 1, "{}", after.text);
+    assert_eq!(after.sum("atoll_entries_written_total", &[r#"outcome="created""#]), 100.0, "{}", after.text);
+    assert_eq!(after.count("db_connections_max", &["worker"]), 2, "{}", after.text);
+    for name in ["db_connections_active", "db_connections_idle"] {
+        assert!(after.count(name, &["worker"]) == 2 && after.sum(name, &[]) >= 0.0, "{name}: {}", after.text);
+    }
+    assert!(after.sum("db_connections_idle", &[]) >= 1.0, "{}", after.text);
+    assert_eq!(after.sum("atoll_worker_up", &[]), 2.0, "{}", after.text);
+    assert_eq!(after.sum("atoll_raft_leader", &[]), 1.0, "{}", after.text);
+    let version = client.get("/v1/admin/cluster").await.json()["catalog_version"].as_f64().unwrap();
+    assert_eq!(after.sum("atoll_catalog_version", &[]), version, "{}", after.text);
+    assert!(after.sum("atoll_catalog_commit_seconds_count", &[r#"role="leader""#]) >= 1.0, "{}", after.text);
+    assert!(increase("process_cpu_seconds_total", &[]) > 0.0, "{}", after.text);
+    // Agents update the shard statistics periodically.
+    poll::until("rows and bytes to be counted", POLL_TIMEOUT, async || {
+        let metrics = MetricsSnapshot::scrape(client).await;
+        let (rows, bytes) =
+            (metrics.sum("shard_row_count", &["shard_id"]), metrics.sum("shard_size_bytes", &["shard_id"]));
+        let shards = metrics.count("shard_size_bytes", &["shard_id"]);
+        if rows == 100.0 && bytes > 0.0 && shards == 4 {
+            Ok(())
+        } else {
+            Err(format!("{rows} rows, {bytes} bytes in {shards} shards"))
+        }
+    })
+    .await;
+    cluster.finish(&[]).await;
+}
+
+/// Creates the collection `points`, with 10 entries in each of the namespaces `n0` to `n9`.
+pub(super) async fn create_points(client: &TestClient) {
+    client.put("/v1/collections/points", &json!({"dimensions": 2})).await.expect(201);
+    let entries: Vec<Value> = (0..100)
+        .map(|i| json!({"namespace": format!("n{}", i % 10), "key": i.to_string(), "vector": [1, i]}))
+        .collect();
+    client.post("/v1/collections/points/entries", &json!({"entries": entries})).await.expect(200);
+}
+
+/// A parsed scrape of `/metrics`, in the Prometheus text format.
+pub(super) struct MetricsSnapshot {
+    text: String,
+    values: BTreeMap<String, f64>,
+}
+
+impl MetricsSnapshot {
+    pub(super) async fn scrape(client: &TestClient) -> Self {
+        let response = client.get("/metrics").await.expect(200);
+        assert!(response.header("content-type").starts_with("text/plain"), "{:?}", response.headers);
+        let text = response.text();
+        let mut values = BTreeMap::new();
+        let mut declared = BTreeSet::new();
+        for line in text.lines() {
+            if let Some(comment) = line.strip_prefix("# ") {
+                declared.extend(comment.split_whitespace().nth(1).map(str::to_owned));
+                continue;
+            }
+            let (series, value) = line.rsplit_once(' ').unwrap();
+            let name = series.split('{').next().unwrap();
+            let base = ["_bucket", "_sum", "_count"].iter().find_map(|suffix| name.strip_suffix(suffix));
+            assert!(
+                declared.contains(name) || base.is_some_and(|base| declared.contains(base)),
+                "metric has no HELP or TYPE line: {line}"
+            );
+            assert!(values.insert(series.to_owned(), value.parse().unwrap()).is_none(), "duplicate series: {line}");
+        }
+        Self { text, values }
+    }
+
+    /// Returns the values of the series of metric `name` whose labels contain all of `labels`.
+    fn matching_values<'a>(&'a self, name: &'a str, labels: &'a [&str]) -> impl Iterator<Item = f64> + 'a {
+        let matches = move |series: &str| {
+            series.split('{').next() == Some(name) && labels.iter().all(|label| series.contains(label))
+        };
+        self.values.iter().filter(move |(series, _)| matches(series)).map(|(_, value)| *value)
+    }
+
+    pub(super) fn sum(&self, name: &str, labels: &[&str]) -> f64 {
+        self.matching_values(name, labels).sum()
+    }
+
+    fn count(&self, name: &str, labels: &[&str]) -> usize {
+        self.matching_values(name, labels).count()
+    }
+}
