@@ -44,6 +44,13 @@ async fn external_server_without_a_superuser_is_a_target_and_a_source() {
     reshard::split_and_compare(&client, COLLECTION, external_shard, "g1").await;
     server.wait_for(LEFTOVERS_SQL, "").await;
 
+    // One metric needs a privilege that is optional. `finish` checks that this is not a warning.
+    poll::until("the agent to name the optional privilege", TIMEOUT, async || {
+        let log = std::fs::read_to_string(cluster.dev_dir().join("logs/w2.log")).unwrap();
+        if log.contains("grant `pg_monitor`") { Ok(()) } else { Err(log) }
+    })
+    .await;
+
     // The agent stops before its server, so that it has no outage to report.
     signal(cluster.spawned_pid("w2").unwrap(), Signal::TERM);
     cluster.wait_for_clean_exit("w2").await;

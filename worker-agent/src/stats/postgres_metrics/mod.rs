@@ -21,7 +21,7 @@ use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::DiskSpace;
 use statements::{MetricsQuery, for_version};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -81,6 +81,8 @@ struct MetricsCollector {
     query_load: QueryLoadMeter,
     /// The queries whose last run failed.
     failing: HashMap<&'static str, FailureStreak>,
+    /// The queries for which a missing privilege was logged.
+    denied: HashSet<&'static str>,
 }
 
 impl MetricsCollector {
@@ -111,6 +113,16 @@ impl MetricsCollector {
                     samples.extend(self.samples_from_rows(&query, &rows));
                 }
                 Err(error) if error.is_connection_unusable() => return Err(error),
+                // The user of an external server need not have `pg_monitor`, so this is no warning.
+                Err(error) if error.is_permission_denied() => {
+                    if self.denied.insert(query.operation) {
+                        tracing::info!(
+                            error = error_chain(&error),
+                            operation = query.operation,
+                            "failed to collect some PostgreSQL metrics: grant `pg_monitor` to the agent's user"
+                        );
+                    }
+                }
                 Err(error) => {
                     let (operation, error) = (query.operation, error_chain(&error));
                     let failures = self.failing.entry(operation).or_default();
