@@ -3,6 +3,7 @@
 
 use crate::Cluster;
 use crate::api::client::{TestClient, TestRequest, TestResponse};
+use futures::future::join_all;
 use http::Method;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,8 +11,6 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// A coordinator that does not respond within this time counts as not ready.
-const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Distributes requests over a cluster's coordinators.
 #[derive(Debug)]
@@ -59,15 +58,15 @@ impl Drop for LoadBalancer {
 }
 
 async fn run_health_checks(coordinators: Arc<Vec<Backend>>) {
+    join_all(coordinators.iter().map(follow_readiness)).await;
+}
+
+/// A slow response does not count as a failure. On a busy machine, all coordinators can be slow at
+/// the same time.
+async fn follow_readiness(backend: &Backend) {
     loop {
-        for Backend { client, ready } in coordinators.iter() {
-            let response =
-                tokio::time::timeout(HEALTH_CHECK_TIMEOUT, client.request(Method::GET, "/readyz").try_send()).await;
-            ready.store(
-                response.is_ok_and(|response| response.is_ok_and(|response| response.status == 200)),
-                Ordering::Relaxed,
-            );
-        }
+        let response = backend.client.request(Method::GET, "/readyz").try_send().await;
+        backend.ready.store(response.is_ok_and(|response| response.status == 200), Ordering::Relaxed);
         tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
     }
 }

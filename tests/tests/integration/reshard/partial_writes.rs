@@ -23,9 +23,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const NUMBERS: Range<u32> = 5_000..5_060;
 /// The number of entries that the delete's limit leaves for the second shard.
 const REMAINING_LIMIT: usize = 5;
-/// Cancels the coordinator's statements that are waiting for a row lock.
+/// Cancels the coordinator's statements that are waiting for a row lock. A shorter wait may end by
+/// `lock_timeout` before the signal arrives, and the coordinator would then wait again.
 const CANCEL_SQL: &str = "select pg_cancel_backend(pid) from pg_stat_activity
-                           where application_name = 'atoll' and wait_event = 'transactionid'";
+                           where application_name = 'atoll' and wait_event = 'transactionid'
+                             and query_start < clock_timestamp() - interval '1 second'";
 
 /// A write whose idempotency key is `name`.
 struct KeyedWrite {

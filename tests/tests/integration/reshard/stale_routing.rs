@@ -16,6 +16,10 @@ use serde_json::json;
 use std::time::Duration;
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Short, because a stale coordinator holds a request until its deadline.
+const STALE_TIMEOUT_MS: &str = "3000";
+/// Long, because a write that times out could still commit after the test has read the entries.
+const CURRENT_TIMEOUT_MS: &str = "30000";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn coordinator_with_a_stale_layout_is_fenced() {
@@ -39,7 +43,7 @@ async fn coordinator_with_a_stale_layout_is_fenced() {
         let cleanup_failpoint = Failpoint::arm(&cluster, "record-cleaning");
         let id = request.start(&client).await;
         cleanup_failpoint.wait_until_reached(POLL_TIMEOUT).await.unwrap();
-        for response in send_each_request_kind(&stale_client, "stale").await {
+        for response in send_each_request_kind(&stale_client, "stale", STALE_TIMEOUT_MS).await {
             response.expect_problem(503, "shard-unavailable");
         }
         std::fs::remove_file(&apply_failpoint).unwrap();
@@ -54,7 +58,7 @@ async fn coordinator_with_a_stale_layout_is_fenced() {
 }
 
 /// Sends the requests concurrently. All of them need a shard of the large namespace.
-async fn send_each_request_kind(client: &TestClient, value: &str) -> Vec<TestResponse> {
+async fn send_each_request_kind(client: &TestClient, value: &str, timeout_ms: &str) -> Vec<TestResponse> {
     let (path, vector) = (entry_path(COLLECTION, LARGE, "large-000"), [1; DIMENSIONS]);
     let post = |suffix: &str| client.request(Method::POST, &data::path(suffix));
     let filter = json!({"must": [{"field": "key", "prefix": "large-1"}]});
@@ -68,14 +72,13 @@ async fn send_each_request_kind(client: &TestClient, value: &str) -> Vec<TestRes
         post("/entries/count").json(&json!({"all": true})),
         post("/entries/list").json(&json!({"namespace": LARGE})),
     ];
-    // A stale coordinator holds a request until its deadline.
-    join_all(requests.map(|request| request.header("x-timeout-ms", "3000").send())).await
+    join_all(requests.map(|request| request.header("x-timeout-ms", timeout_ms).send())).await
 }
 
 /// Waits until all requests succeed, which also prepares their statements for the current layout.
 async fn wait_until_served(client: &TestClient) {
     poll::until("the follower to serve all requests", POLL_TIMEOUT, async || {
-        let responses = send_each_request_kind(client, "current").await;
+        let responses = send_each_request_kind(client, "current", CURRENT_TIMEOUT_MS).await;
         responses.iter().find(|response| response.status != 200).map_or(Ok(()), |response| Err(response.text()))
     })
     .await;
