@@ -340,6 +340,7 @@ fn raft_settings(config: &Config, options: &ServeOptions, credentials: &Credenti
         tls: credentials.peers.clone(),
         http: config.http_url(),
         internal: config.internal_url(),
+        timing: config.failover.timing(),
     }
 }
 

@@ -351,6 +351,7 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
         tls: tls.clone(),
         ca_file: server_tls.as_ref().map(ServerTls::ca_copy_path),
         dns: DnsCache::default(),
+        timing: tokio::sync::watch::Sender::default(),
         status_session: tokio::sync::Mutex::new(None),
         terminated_generation: AtomicU64::new(0),
         written_config: std::sync::Mutex::default(),

@@ -15,6 +15,7 @@ pub use traces::TracingSettings;
 
 use atoll_common::{PeerTlsFiles, PostgresTlsMode, ServerTlsFiles, TlsError};
 use atoll_proto::api::api_key::RateLimit;
+use atoll_proto::internal::replication::FailoverTiming;
 use atoll_proto::types::limits;
 use schemars::JsonSchema;
 use secrecy::SecretString;
@@ -241,6 +242,17 @@ pub struct FailoverSettings {
     /// requires the restored state to be older than the last two nonces. Each nonce costs one
     /// catalog change per group.
     pub nonce_interval_seconds: u64,
+    /// Time after which an unresponsive primary is replaced, in milliseconds: 3,000 to 60,000. Raft
+    /// elections, the primary's lease and all other failure thresholds scale with it. A pause of less
+    /// than a third of it is tolerated. Raise it for slow machines or networks, to the same value on
+    /// every coordinator.
+    pub timeout_ms: u64,
+}
+
+impl FailoverSettings {
+    pub fn timing(&self) -> FailoverTiming {
+        FailoverTiming { timeout_ms: self.timeout_ms }
+    }
 }
 
 /// The `[moves]` section.
@@ -300,7 +312,7 @@ impl Default for RequestLimits {
 
 impl Default for FailoverSettings {
     fn default() -> Self {
-        Self { nonce_interval_seconds: 60 }
+        Self { nonce_interval_seconds: 60, timeout_ms: FailoverTiming::DEFAULT.timeout_ms }
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{Config, ConfigError, scheme};
 use atoll_common::PostgresTlsMode;
 use atoll_core::restore::RestoreTarget;
+use atoll_proto::internal::replication::FailoverTiming;
 use atoll_proto::types::limits;
 use std::net::IpAddr;
 
@@ -93,6 +94,9 @@ impl Config {
         tracing.validate()?;
         if !(0.0..=1.0).contains(&search.recheck_share) {
             return invalid("search.recheck_share", "must be 0 to 1");
+        }
+        if !FailoverTiming::VALID_TIMEOUTS_MS.contains(&failover.timeout_ms) {
+            return invalid("failover.timeout_ms", "must be 3000 to 60000");
         }
         let positive_settings = [
             ("postgres.queue", postgres.queue),

@@ -9,6 +9,7 @@ use atoll_common::http::client::InternalClient;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::CoordinatorId;
 use atoll_proto::api::admin::{ClusterInfo, CoordinatorInfo};
+use atoll_proto::internal::replication::FailoverTiming;
 use openraft::ServerState;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -36,6 +37,7 @@ pub(super) struct NodeState {
     /// The time at which a quorum last acknowledged this node as leader. openraft reports only an
     /// age, which stops advancing while Raft is blocked on disk I/O.
     pub(super) last_quorum_ack: watch::Receiver<Option<Instant>>,
+    pub(super) timing: FailoverTiming,
     pub(super) peers: PeerMonitor,
     /// Set whenever an `AppendEntries` request arrives from a leader.
     pub(super) leader_contact: Arc<AtomicBool>,
@@ -70,10 +72,8 @@ pub(super) enum LeaderLocation {
     Remote(RaftMember),
 }
 
-/// Maximum age of the last quorum acknowledgement for leadership to count as confirmed.
-const LEADER_CONFIRMATION_WINDOW: Duration = Duration::from_secs(1);
 /// A leader without a quorum acknowledgement for this long has lost its quorum, and is not merely
-/// under load.
+/// under load. [`FailoverTiming`] scales it.
 const QUORUM_LOSS_THRESHOLD: Duration = Duration::from_secs(5);
 
 const UNPOISONED: &str = "no code panics while holding this lock";
@@ -94,6 +94,11 @@ impl CatalogNode {
 
     pub fn cluster_id(&self) -> &str {
         &self.shared.cluster_id
+    }
+
+    /// Returns this coordinator's `failover.timeout_ms`, and the timeouts that follow from it.
+    pub fn timing(&self) -> FailoverTiming {
+        self.shared.timing
     }
 
     /// Returns the HTTP client for calls to other coordinators and to agents.
@@ -119,15 +124,15 @@ impl CatalogNode {
     }
 
     /// Returns true if this coordinator is the leader, and is the only voter or was acknowledged by
-    /// a quorum within the last second. A partitioned leader may already have been replaced.
+    /// a quorum a moment ago. A partitioned leader may already have been replaced.
     pub fn is_confirmed_leader(&self) -> bool {
-        self.is_leader_with_quorum(LEADER_CONFIRMATION_WINDOW)
+        self.is_leader_with_quorum(Duration::from_millis(self.timing().leader_confirmation_ms()))
     }
 
     /// Returns true if this coordinator should be reported to users as the leader. A leader that
     /// has lost its quorum does not step down, although it cannot commit anything.
     pub fn is_effective_leader(&self) -> bool {
-        self.is_leader_with_quorum(QUORUM_LOSS_THRESHOLD)
+        self.is_leader_with_quorum(self.timing().scale(QUORUM_LOSS_THRESHOLD))
     }
 
     fn is_leader_with_quorum(&self, max_ack_age: Duration) -> bool {

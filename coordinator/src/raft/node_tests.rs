@@ -53,6 +53,7 @@ async fn start(dir: &Path, id: u64, vote: Vote, voters: Vec<BTreeSet<u64>>, inte
         tls: None,
         http: "http://h".to_owned(),
         internal: internal.to_owned(),
+        timing: Default::default(),
     };
     CatalogNode::start(settings).await.unwrap()
 }

@@ -20,6 +20,7 @@ use atoll_common::http::client::InternalClient;
 use atoll_common::{ClusterSecret, FailureStreak, PeerTls, Reloadable, log_failure};
 use atoll_core::catalog::{CatalogCommand, CommandOutcome, CommandRejection};
 use atoll_proto::internal::join::{JOIN_PATH, JoinRequest, JoinResponse};
+use atoll_proto::internal::replication::FailoverTiming;
 use atoll_proto::{CoordinatorId, error_chain};
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Config, ServerState, SnapshotPolicy};
@@ -56,6 +57,8 @@ pub struct RaftSettings {
     pub http: String,
     /// The advertised base URL for coordinators and agents.
     pub internal: String,
+    /// Determines the heartbeat interval and the election timeouts.
+    pub timing: FailoverTiming,
 }
 
 /// The action to take if the data directory is empty. On later starts, `Bootstrap` only resumes an
@@ -155,7 +158,8 @@ impl CatalogNode {
     ///
     /// Fails if the data directory is unusable, incomplete or outdated. See [`RaftStartError`].
     pub async fn start(settings: RaftSettings) -> Result<Self, RaftStartError> {
-        let RaftSettings { data_dir, mut first_start, force_new_cluster_after, secret, tls, http, internal } = settings;
+        let RaftSettings { data_dir, mut first_start, force_new_cluster_after, secret, tls, http, internal, timing } =
+            settings;
         if let FirstStart::Join(seed_urls) = &mut first_start {
             // All coordinators may share one configuration. A join request to itself would only
             // wait for a leader.
@@ -223,7 +227,7 @@ impl CatalogNode {
 
         let cluster_id: Arc<str> = identity.cluster_id.into();
         let network = HttpNetworkFactory { client: client.clone(), cluster_id: cluster_id.clone() };
-        let raft = Raft::new(id.0, Arc::new(raft_config(id)), network, log, state_machine)
+        let raft = Raft::new(id.0, Arc::new(raft_config(timing)), network, log, state_machine)
             .await
             .map_err(|error| RaftStartError::Raft { reason: error.to_string() })?;
 
@@ -256,6 +260,7 @@ impl CatalogNode {
             client,
             leadership,
             last_quorum_ack,
+            timing,
             peers,
             leader_contact,
             removed,
@@ -379,16 +384,15 @@ async fn track_leadership(
     }
 }
 
-/// Returns the Raft configuration. The timeouts, in milliseconds, allow for loaded machines and
-/// fsync latency. Electing a new leader takes 1 to 2 seconds.
-fn raft_config(id: CoordinatorId) -> Config {
-    // Stagger the election timeouts by ID to make split votes less likely.
-    let stagger_ms = 100 * (id.0.saturating_sub(FIRST_ID.0) % 5);
+/// Returns the Raft configuration. It is the same for every coordinator, so that the time of an
+/// election does not depend on which coordinator was lost.
+fn raft_config(timing: FailoverTiming) -> Config {
+    let election_timeout_ms = timing.election_timeout_ms();
     Config {
         cluster_name: "atoll".to_owned(),
-        heartbeat_interval: 150,
-        election_timeout_min: 600 + stagger_ms,
-        election_timeout_max: 900 + stagger_ms,
+        heartbeat_interval: timing.heartbeat_ms(),
+        election_timeout_min: election_timeout_ms.start,
+        election_timeout_max: election_timeout_ms.end,
         install_snapshot_timeout: 10_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(1_000),
         max_in_snapshot_log_to_keep: 1_000,

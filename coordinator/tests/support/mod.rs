@@ -129,6 +129,7 @@ pub fn settings(dir: &Path, internal: &str, first_start: FirstStart) -> RaftSett
         secret: secret(),
         http: format!("{internal}/http"),
         internal: internal.to_owned(),
+        timing: Default::default(),
     }
 }
 

@@ -27,10 +27,11 @@ impl GroupMember {
             |state: &ReplicationState| state.phase == GroupPhase::Steady && state.primary.worker == worker;
         let has_standbys =
             |report: MemberReport| report.server == PostgresState::Primary && !report.streaming.is_empty();
+        let timing = self.replica.timing();
         let mut state_rx = self.replication.subscribe();
         let is_primary = state_rx.borrow_and_update().as_ref().is_some_and(is_steady_primary);
         let can_hand_over = is_primary && self.latest_report().is_ok_and(has_standbys);
-        if !can_hand_over || self.lease_age(None) > LEADER_CONTACT_THRESHOLD {
+        if !can_hand_over || self.lease_age(None) > timing.scale(LEADER_CONTACT_THRESHOLD) {
             // Set the flag anyway, so that this member is not chosen to take over from another.
             self.shutting_down.store(true, Ordering::Relaxed);
             return;
@@ -44,14 +45,14 @@ impl GroupMember {
         }
         self.shutting_down.store(true, Ordering::Relaxed);
         let started = state_rx.wait_for(|state| state.as_ref().is_some_and(|state| !is_steady_primary(state)));
-        if tokio::time::timeout(SWITCHOVER_START_TIMEOUT, started).await.is_err() {
+        if tokio::time::timeout(timing.scale(SWITCHOVER_START_TIMEOUT), started).await.is_err() {
             tracing::warn!("no switchover started; stopping the server anyway");
             return;
         }
         let is_replaced =
             |state: &ReplicationState| state.phase == GroupPhase::Steady && state.primary.worker != worker;
         let finished = state_rx.wait_for(|state| state.as_ref().is_some_and(is_replaced));
-        match tokio::time::timeout(SWITCHOVER_TIMEOUT, finished).await {
+        match tokio::time::timeout(timing.scale(SWITCHOVER_TIMEOUT), finished).await {
             Ok(_) => tracing::info!("another member took over as the primary"),
             Err(_) => tracing::warn!("the switchover timed out; stopping the server anyway"),
         }

@@ -220,6 +220,7 @@ impl GroupMember {
             self.warn_nonce_failure(&error);
         }
         if update.leader_confirmed && !is_stale {
+            self.replica.timing.send_replace(update.timing);
             *self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         }
         let state = persisted.replication.clone();

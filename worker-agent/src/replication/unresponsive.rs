@@ -11,7 +11,7 @@ use atoll_proto::internal::replication::{
 /// Returns true if an unobservable server that may be a primary must be stopped. Assumes the best
 /// case, a primary at the current generation, and checks whether even that one would have to stop.
 /// `restored` means that the data was restored from an older snapshot.
-pub(super) fn must_stop(state: &ReplicationState, replica_id: ReplicaId, restored: bool, lease_age_ms: u64) -> bool {
+pub(super) fn must_stop(state: &ReplicationState, replica_id: ReplicaId, restored: bool, lease_expired: bool) -> bool {
     let best_case = LocalState {
         replica: replica_id,
         server: PostgresState::Primary,
@@ -20,7 +20,7 @@ pub(super) fn must_stop(state: &ReplicationState, replica_id: ReplicaId, restore
         wal_compatibility: WalCompatibility::Compatible,
         restored,
         damaged: false,
-        lease_age_ms,
+        lease_expired,
         has_leader_contact: true,
     };
     next_action(state, &best_case) == MemberAction::Stop
@@ -29,7 +29,7 @@ pub(super) fn must_stop(state: &ReplicationState, replica_id: ReplicaId, restore
 #[cfg(test)]
 mod tests {
     use super::*;
-    use atoll_proto::internal::replication::{GroupPhase, Incarnation, PRIMARY_LEASE_MS};
+    use atoll_proto::internal::replication::{GroupPhase, Incarnation};
     use atoll_proto::{CatalogVersion, WorkerId};
 
     const ME: ReplicaId = ReplicaId { worker: WorkerId(1), incarnation: Incarnation(1) };
@@ -41,20 +41,20 @@ mod tests {
 
     #[test]
     fn assigned_primary_keeps_running_while_lease_holds() {
-        assert!(!must_stop(&with_primary(ME), ME, false, PRIMARY_LEASE_MS));
-        assert!(must_stop(&with_primary(ME), ME, false, PRIMARY_LEASE_MS + 1));
-        assert!(must_stop(&with_primary(ME), ME, true, 0), "the data was restored");
+        assert!(!must_stop(&with_primary(ME), ME, false, false));
+        assert!(must_stop(&with_primary(ME), ME, false, true));
+        assert!(must_stop(&with_primary(ME), ME, true, false), "the data was restored");
     }
 
     #[test]
     fn server_that_may_not_be_primary_is_stopped() {
         let in_phase = |phase| ReplicationState { phase, ..with_primary(ME) };
-        assert!(must_stop(&with_primary(OTHER), ME, false, 0));
-        assert!(must_stop(&in_phase(GroupPhase::Fencing { preferred: None }), ME, false, 0));
-        assert!(must_stop(&in_phase(GroupPhase::HandingOver { to: OTHER }), ME, false, 0));
-        assert!(must_stop(&in_phase(GroupPhase::Promoting { candidate: OTHER }), ME, false, 0));
+        assert!(must_stop(&with_primary(OTHER), ME, false, false));
+        assert!(must_stop(&in_phase(GroupPhase::Fencing { preferred: None }), ME, false, false));
+        assert!(must_stop(&in_phase(GroupPhase::HandingOver { to: OTHER }), ME, false, false));
+        assert!(must_stop(&in_phase(GroupPhase::Promoting { candidate: OTHER }), ME, false, false));
         assert!(
-            !must_stop(&in_phase(GroupPhase::Promoting { candidate: ME }), ME, false, 0),
+            !must_stop(&in_phase(GroupPhase::Promoting { candidate: ME }), ME, false, false),
             "the candidate is being promoted"
         );
     }

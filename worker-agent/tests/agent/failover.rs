@@ -48,7 +48,14 @@ impl FakeCatalog {
                 loop {
                     let state = catalog.state.lock().unwrap().clone();
                     let (cluster_id, servers) = (CLUSTER.to_owned(), servers.clone());
-                    let update = StateUpdate { cluster_id, worker, state, servers, leader_confirmed: true };
+                    let update = StateUpdate {
+                        cluster_id,
+                        worker,
+                        state,
+                        servers,
+                        leader_confirmed: true,
+                        timing: Default::default(),
+                    };
                     let body = serde_json::to_vec(&update).unwrap();
                     match request::send("PUT", &url, Some(SECRET), Some(body)).await {
                         Some((200, body)) => {

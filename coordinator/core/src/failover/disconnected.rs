@@ -3,7 +3,7 @@
 //! standbys reach. A group's generation increases with each attempt to choose a primary.
 
 use super::step::{ReceivedReport, follows_at_generation};
-use atoll_proto::internal::replication::{ReplicaId, ReplicationState};
+use atoll_proto::internal::replication::{FailoverTiming, ReplicaId, ReplicationState};
 use atoll_proto::{Generation, WorkerId};
 use std::collections::BTreeMap;
 
@@ -15,6 +15,7 @@ const STARTUP_WINDOW_MS: u64 = 2_000;
 /// ever since.
 #[derive(Debug, Default)]
 pub struct DisconnectTracker {
+    timing: FailoverTiming,
     /// The primary and generation that `outages` refers to.
     tracked_primary: Option<(ReplicaId, Generation)>,
     tracking_since_ms: u64,
@@ -27,6 +28,10 @@ pub struct DisconnectTracker {
 }
 
 impl DisconnectTracker {
+    pub fn new(timing: FailoverTiming) -> Self {
+        Self { timing, ..Self::default() }
+    }
+
     /// Updates the tracker with the latest reports.
     ///
     /// A standby is dropped from tracking if its report is stale, or if it no longer follows the
@@ -37,15 +42,16 @@ impl DisconnectTracker {
             self.saw_generation_start = self.tracked_primary.is_some();
             (self.tracked_primary, self.tracking_since_ms, self.outages) = (current_primary, now_ms, BTreeMap::new());
         }
+        let timing = self.timing;
         let follower_report = |replica: &ReplicaId| {
-            reports.get(&replica.worker).filter(|received| follows_at_generation(state, received))
+            reports.get(&replica.worker).filter(|received| follows_at_generation(state, received, timing))
         };
         self.outages
             .retain(|replica, _| follower_report(replica).is_some_and(|received| received.report.replica == *replica));
-        let in_startup_window =
-            !self.saw_generation_start && now_ms.saturating_sub(self.tracking_since_ms) < STARTUP_WINDOW_MS;
+        let in_startup_window = !self.saw_generation_start
+            && now_ms.saturating_sub(self.tracking_since_ms) < timing.scale_ms(STARTUP_WINDOW_MS);
         for ReceivedReport { report, age_ms } in
-            reports.values().filter(|received| follows_at_generation(state, received))
+            reports.values().filter(|received| follows_at_generation(state, received, timing))
         {
             let observed_at_ms = now_ms.saturating_sub(age_ms.saturating_add(report.age_ms));
             let was_connected = report.position.is_some_and(|position| position.generation == state.generation);

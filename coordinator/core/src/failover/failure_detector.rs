@@ -7,6 +7,10 @@
 //! The probes are the leader's own checks of the primary's server. The lease is the time after
 //! which an agent stops its primary without an update from a confirmed leader. The generation
 //! increases with each attempt to choose a primary.
+//!
+//! [`FailoverTiming`] has the remaining thresholds, and scales the ones below.
+
+use atoll_proto::internal::replication::FailoverTiming;
 
 /// Threshold when the agent reports that its server is not serving. Reaching it takes at least two
 /// such reports. The agent restarts a crashed server after 250 ms, but crash recovery then takes
@@ -14,15 +18,6 @@
 const DOWN_THRESHOLD_MS: u64 = 50;
 /// Threshold when the agent has not observed the server, and the host refuses connections to it.
 const REFUSED_THRESHOLD_MS: u64 = 200;
-/// Threshold when the agent has not observed the server, and the probes or the standbys confirm the
-/// failure.
-const CORROBORATED_THRESHOLD_MS: u64 = 1_500;
-/// Threshold when the agent has not observed the server, regardless of other evidence. It exceeds
-/// the primary's lease, so that a partitioned primary has already stopped.
-const UNRESPONSIVE_THRESHOLD_MS: u64 = 3_000;
-/// Threshold when the agent reports a serving primary that neither the leader nor any standby can
-/// reach.
-const UNREACHABLE_THRESHOLD_MS: u64 = 2_500;
 
 /// The primary's status according to its agent's latest report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +70,7 @@ pub enum SuspicionReason {
 }
 
 /// Returns the reason to suspect the primary, or `None` if there is none.
-pub fn detect_failure(evidence: &PrimaryEvidence) -> Option<SuspicionReason> {
+pub fn detect_failure(evidence: &PrimaryEvidence, timing: FailoverTiming) -> Option<SuspicionReason> {
     let PrimaryEvidence {
         reported,
         unobserved_ms,
@@ -85,21 +80,27 @@ pub fn detect_failure(evidence: &PrimaryEvidence) -> Option<SuspicionReason> {
         reporting_standbys,
     } = *evidence;
     let all_disconnected = reporting_standbys > 0 && disconnected_standbys == reporting_standbys;
-    if unobserved_ms >= UNRESPONSIVE_THRESHOLD_MS {
+    if unobserved_ms >= timing.unresponsive_threshold_ms() {
         return Some(SuspicionReason::Unresponsive);
     }
-    if unobserved_ms >= CORROBORATED_THRESHOLD_MS && (probe_failing_ms >= CORROBORATED_THRESHOLD_MS || all_disconnected)
-    {
+
+    let corroborated_ms = timing.corroborated_threshold_ms();
+    if unobserved_ms >= corroborated_ms && (probe_failing_ms >= corroborated_ms || all_disconnected) {
         return Some(SuspicionReason::Corroborated);
     }
-    if unobserved_ms >= REFUSED_THRESHOLD_MS && probe_refused_ms >= REFUSED_THRESHOLD_MS {
+
+    let refused_ms = timing.scale_ms(REFUSED_THRESHOLD_MS);
+    if unobserved_ms >= refused_ms && probe_refused_ms >= refused_ms {
         return Some(SuspicionReason::Down);
     }
+
     match reported {
-        Some(ReportedStatus::Down { for_ms }) if for_ms >= DOWN_THRESHOLD_MS => Some(SuspicionReason::Down),
+        Some(ReportedStatus::Down { for_ms }) if for_ms >= timing.scale_ms(DOWN_THRESHOLD_MS) => {
+            Some(SuspicionReason::Down)
+        }
         // Failed probes alone are not enough. If a standby still reaches the primary, the fault is
         // in the leader's own network.
-        Some(ReportedStatus::Serving) if probe_failing_ms >= UNREACHABLE_THRESHOLD_MS && all_disconnected => {
+        Some(ReportedStatus::Serving) if probe_failing_ms >= timing.unreachable_threshold_ms() && all_disconnected => {
             Some(SuspicionReason::Unreachable)
         }
         Some(ReportedStatus::Serving | ReportedStatus::Down { .. }) | None => None,
@@ -158,12 +159,15 @@ mod tests {
             (PrimaryEvidence { probe_failing_ms: 2_500, reporting_standbys: 0, ..HEALTHY }, None),
             (PrimaryEvidence { reported: None, ..HEALTHY }, None),
         ] {
-            assert_eq!(detect_failure(&evidence), expected, "{evidence:?}");
+            assert_eq!(detect_failure(&evidence, FailoverTiming::DEFAULT), expected, "{evidence:?}");
         }
     }
 
     #[test]
-    fn lease_expires_before_primary_is_deemed_unresponsive() {
-        const { assert!(atoll_proto::internal::replication::PRIMARY_LEASE_MS < UNRESPONSIVE_THRESHOLD_MS) };
+    fn longer_timeout_scales_the_thresholds() {
+        let timing = FailoverTiming { timeout_ms: 12_000 };
+        let paused = |ms| PrimaryEvidence { unobserved_ms: ms, probe_failing_ms: ms, ..HEALTHY };
+        assert_eq!(detect_failure(&paused(5_999), timing), None);
+        assert_eq!(detect_failure(&paused(6_000), timing), Some(SuspicionReason::Corroborated));
     }
 }

@@ -10,7 +10,7 @@
 //! replica is fenced once it has stopped streaming and its WAL position is final.
 
 use super::transition::ReplicationChange;
-use atoll_proto::internal::replication::{MemberReport, ReplicaId, ReplicationState};
+use atoll_proto::internal::replication::{FailoverTiming, MemberReport, ReplicaId, ReplicationState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An in-sync standby that has not been streaming for this long is removed from the set.
@@ -34,9 +34,10 @@ pub(super) fn next_in_sync_change(
     absent_ms: &BTreeMap<ReplicaId, u64>,
     following: &BTreeSet<ReplicaId>,
     unpromotable: &BTreeSet<ReplicaId>,
+    timing: FailoverTiming,
 ) -> Option<ReplicationChange> {
     let is_absent = |replica: &ReplicaId| {
-        let timed_out = absent_ms.get(replica).is_some_and(|ms| *ms >= ABSENCE_TIMEOUT_MS);
+        let timed_out = absent_ms.get(replica).is_some_and(|ms| *ms >= timing.scale_ms(ABSENCE_TIMEOUT_MS));
         *replica != state.primary && timed_out && !primary_report.streaming.contains(replica)
     };
     // The report's `caught_up` proves something only if PostgreSQL has applied the synchronous set

@@ -20,16 +20,14 @@ use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::{ReplicaId, ReplicationState};
 use std::cmp::Reverse;
 
-/// A standby that has been disconnected for this long is not expected to reconnect soon.
-const DISCONNECT_THRESHOLD_MS: u64 = 600;
-
 /// Returns the preferred candidate to replace the primary, if the primary is isolated.
 ///
 /// Returns `None` if the primary can still acknowledge writes, or if the disconnected standbys do
 /// not form a fencing quorum without it.
 pub(super) fn choose_replacement(state: &ReplicationState, observed: &GroupObservations) -> Option<ReplicaId> {
     let report = serving_primary_report(state, observed)?;
-    let is_fresh = |worker: &WorkerId| observed.reports.get(worker).is_some_and(is_fresh);
+    let is_fresh =
+        |worker: &WorkerId| observed.reports.get(worker).is_some_and(|received| is_fresh(received, observed.timing));
     // With fewer than `write_quorum` other workers, a new primary could not acknowledge writes
     // either.
     let other_workers =
@@ -37,8 +35,9 @@ pub(super) fn choose_replacement(state: &ReplicationState, observed: &GroupObser
     if !is_fresh(&state.primary.worker) || other_workers < state.write_quorum as usize {
         return None;
     }
+    let threshold_ms = observed.timing.disconnect_threshold_ms();
     let is_disconnected =
-        |replica: &ReplicaId| observed.disconnected_ms.get(replica).is_some_and(|ms| *ms >= DISCONNECT_THRESHOLD_MS);
+        |replica: &ReplicaId| observed.disconnected_ms.get(replica).is_some_and(|ms| *ms >= threshold_ms);
     let acknowledging = state
         .in_sync_standbys()
         .filter(|replica| report.streaming.contains(replica) && !is_disconnected(replica))

@@ -3,8 +3,10 @@
 use super::*;
 use crate::failover::testing::{replica, replica_set, report};
 use crate::failover::{FailoverStep, GroupObservations, ReplicationChange, next_step, testing};
-use atoll_proto::internal::replication::{GroupPhase, MemberReport, PostgresState};
+use atoll_proto::internal::replication::{FailoverTiming, GroupPhase, MemberReport, PostgresState};
 use atoll_proto::{CatalogVersion, Generation, WorkerId};
+
+const DISCONNECT_THRESHOLD_MS: u64 = FailoverTiming::DEFAULT.disconnect_threshold_ms();
 
 /// Returns a group at generation 4 whose primary is worker 1.
 fn state(workers: u64, write_quorum: u32, in_sync: &[u64]) -> ReplicationState {

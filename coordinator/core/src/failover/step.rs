@@ -14,10 +14,12 @@ use super::isolated_primary;
 use super::transition::ReplicationChange;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::{
-    GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState, RestoreNonce,
+    FailoverTiming, GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState, RestoreNonce,
 };
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+
+// `FailoverTiming` scales all of these times.
 
 /// A report counts as fresh for this long.
 const REPORT_TTL_MS: u64 = 2_000;
@@ -59,6 +61,18 @@ pub struct GroupObservations {
     /// True if the interval for recording restore nonces, which detect restored data directories,
     /// has elapsed.
     pub nonces_due: bool,
+    pub timing: FailoverTiming,
+}
+
+impl GroupObservations {
+    /// Returns true if the phase has lasted for `default_ms`, scaled by the timing.
+    fn phase_exceeds(&self, default_ms: u64) -> bool {
+        self.phase_ms >= self.timing.scale_ms(default_ms)
+    }
+
+    fn report_ttl_ms(&self) -> u64 {
+        self.timing.scale_ms(REPORT_TTL_MS)
+    }
 }
 
 /// The leader's next action for a group.
@@ -75,7 +89,8 @@ pub fn next_step(state: &ReplicationState, observed: &GroupObservations) -> Fail
     match state.phase {
         GroupPhase::Steady => steady_change(state, observed).map_or(FailoverStep::Wait, FailoverStep::Propose),
         GroupPhase::HandingOver { to } => {
-            match (has_complete_wal(state, observed, to), observed.phase_ms >= hand_over_timeout_ms(state, observed)) {
+            match (has_complete_wal(state, observed, to), observed.phase_exceeds(hand_over_timeout_ms(state, observed)))
+            {
                 (true, _) => FailoverStep::Propose(ReplicationChange::Fence { preferred: Some(to) }),
                 // The target has not caught up. A preferred candidate would let the standbys decide
                 // alone, and a switchover must not discard WAL that only the old primary has.
@@ -104,7 +119,7 @@ pub fn next_step(state: &ReplicationState, observed: &GroupObservations) -> Fail
 /// Returns the most urgent change for a steady group: a failover, a switchover for a primary that
 /// is shutting down, a change of the in-sync set, a repair, or new restore nonces.
 fn steady_change(state: &ReplicationState, observed: &GroupObservations) -> Option<ReplicationChange> {
-    if let Some(reason) = detect_failure(&observed.evidence) {
+    if let Some(reason) = detect_failure(&observed.evidence, observed.timing) {
         // An unreachable primary is still running and has the longest WAL, so it would be chosen
         // again. Prefer a standby, which lets the standbys decide without it.
         let preferred = (reason == SuspicionReason::Unreachable)
@@ -128,6 +143,7 @@ fn steady_change(state: &ReplicationState, observed: &GroupObservations) -> Opti
                 &observed.absent_ms,
                 &following_replicas(state, observed),
                 &unpromotable_standbys(state, observed),
+                observed.timing,
             )
         })
         .or_else(|| repair_change(state, observed, report))
@@ -141,7 +157,8 @@ pub(super) fn serving_primary_report<'a>(
     observed: &'a GroupObservations,
 ) -> Option<&'a MemberReport> {
     let ReceivedReport { report, age_ms } = observed.reports.get(&state.primary.worker)?;
-    let is_serving = *age_ms < REPORT_TTL_MS && report.replica == state.primary && is_current_primary(state, report);
+    let is_serving =
+        *age_ms < observed.report_ttl_ms() && report.replica == state.primary && is_current_primary(state, report);
     is_serving.then_some(report)
 }
 
@@ -154,7 +171,7 @@ pub(super) fn is_current_primary(state: &ReplicationState, report: &MemberReport
 
 /// Returns the replicas with a fresh report of following the primary.
 pub(super) fn following_replicas(state: &ReplicationState, observed: &GroupObservations) -> BTreeSet<ReplicaId> {
-    let followers = observed.reports.values().filter(|received| is_following(state, received));
+    let followers = observed.reports.values().filter(|received| is_following(state, received, observed.timing));
     followers.map(|received| received.report.replica).collect()
 }
 
@@ -168,19 +185,23 @@ fn unpromotable_standbys(state: &ReplicationState, observed: &GroupObservations)
 }
 
 /// Returns true if the report is fresh and shows the member following the primary.
-fn is_following(state: &ReplicationState, received: &ReceivedReport) -> bool {
-    received.report.server == PostgresState::Following { worker: state.primary.worker } && is_fresh(received)
+fn is_following(state: &ReplicationState, received: &ReceivedReport, timing: FailoverTiming) -> bool {
+    received.report.server == PostgresState::Following { worker: state.primary.worker } && is_fresh(received, timing)
 }
 
 /// Like `is_following`, but the member must also have persisted the current generation.
-pub(super) fn follows_at_generation(state: &ReplicationState, received: &ReceivedReport) -> bool {
-    is_following(state, received) && received.report.generation == state.generation
+pub(super) fn follows_at_generation(
+    state: &ReplicationState,
+    received: &ReceivedReport,
+    timing: FailoverTiming,
+) -> bool {
+    is_following(state, received, timing) && received.report.generation == state.generation
 }
 
 /// Returns true if the report describes a recent observation. Both ages count, because an agent
 /// whose server hangs keeps resending its last report.
-pub(super) fn is_fresh(ReceivedReport { report, age_ms }: &ReceivedReport) -> bool {
-    age_ms.saturating_add(report.age_ms) < REPORT_TTL_MS
+pub(super) fn is_fresh(ReceivedReport { report, age_ms }: &ReceivedReport, timing: FailoverTiming) -> bool {
+    age_ms.saturating_add(report.age_ms) < timing.scale_ms(REPORT_TTL_MS)
 }
 
 /// Counts the in-sync replicas, other than `excluded`, that are expected to complete a fence.
@@ -199,7 +220,7 @@ fn is_fenceable(observed: &GroupObservations, replica: ReplicaId) -> bool {
             | PostgresState::Primary => true,
             PostgresState::Unusable { .. } => false,
         };
-        usable && !received.report.restored && is_fresh(received) && received.report.replica == replica
+        usable && !received.report.restored && is_fresh(received, observed.timing) && received.report.replica == replica
     })
 }
 
@@ -215,7 +236,8 @@ fn shutdown_hand_over(
         let ReceivedReport { report, age_ms } = observed.reports.get(&replica.worker)?;
         let is_streaming =
             report.replica == *replica && report.server == following && primary.streaming.contains(replica);
-        (is_streaming && !report.shutting_down && *age_ms < REPORT_TTL_MS).then_some((report.position?, *replica))
+        (is_streaming && !report.shutting_down && *age_ms < observed.report_ttl_ms())
+            .then_some((report.position?, *replica))
     };
     let best = state
         .in_sync
@@ -275,7 +297,7 @@ fn nonce_change(state: &ReplicationState, observed: &GroupObservations) -> Optio
 /// agent does not refresh its report during the shutdown.
 fn hand_over_timeout_ms(state: &ReplicationState, observed: &GroupObservations) -> u64 {
     let is_stopping = |received: &ReceivedReport| {
-        received.age_ms < REPORT_TTL_MS && received.report.server != PostgresState::Detached
+        received.age_ms < observed.report_ttl_ms() && received.report.server != PostgresState::Detached
     };
     if observed.reports.get(&state.primary.worker).is_some_and(is_stopping) {
         SHUTDOWN_TIMEOUT_MS
@@ -340,7 +362,7 @@ fn awaits_standbys(state: &ReplicationState, observed: &GroupObservations) -> bo
     let is_awaited = |replica: ReplicaId| {
         is_fenceable(observed, replica) && !observed.reports.get(&replica.worker).is_some_and(is_fenced)
     };
-    observed.phase_ms < STRAGGLER_TIMEOUT_MS && state.in_sync_standbys().any(is_awaited)
+    !observed.phase_exceeds(STRAGGLER_TIMEOUT_MS) && state.in_sync_standbys().any(is_awaited)
 }
 
 /// Returns true if the old primary is already detached and ahead of `candidate`, and
@@ -352,7 +374,7 @@ fn awaits_old_primary(state: &ReplicationState, observed: &GroupObservations, ca
         report.server == PostgresState::Detached && report.position > position
     };
     let may_count = state.in_sync.contains(&state.primary) && is_fenceable(observed, state.primary);
-    observed.phase_ms < STRAGGLER_TIMEOUT_MS
+    !observed.phase_exceeds(STRAGGLER_TIMEOUT_MS)
         && may_count
         && observed.reports.get(&state.primary.worker).is_some_and(is_ahead)
 }
@@ -371,10 +393,11 @@ fn promoting_step(state: &ReplicationState, observed: &GroupObservations, candid
         report.generation == state.generation && matches!(report.server, PostgresState::Stopped { .. })
     });
     let report_age_ms = received.map_or(observed.phase_ms, |received| received.age_ms.min(observed.phase_ms));
-    match has_died || report_age_ms >= CANDIDATE_REPORT_TIMEOUT_MS || observed.phase_ms >= PROMOTION_TIMEOUT_MS {
-        true => FailoverStep::Propose(ReplicationChange::Fence { preferred: None }),
-        false => FailoverStep::Wait,
+    let is_unresponsive = report_age_ms >= observed.timing.scale_ms(CANDIDATE_REPORT_TIMEOUT_MS);
+    if has_died || is_unresponsive || observed.phase_exceeds(PROMOTION_TIMEOUT_MS) {
+        return FailoverStep::Propose(ReplicationChange::Fence { preferred: None });
     }
+    FailoverStep::Wait
 }
 
 #[cfg(test)]

@@ -4,7 +4,9 @@
 //! each change of primary, like a Raft term.
 
 use super::{GroupObservations, PrimaryEvidence, ReceivedReport, ReportedStatus};
-use atoll_proto::internal::replication::{Incarnation, MemberReport, PostgresState, ReplicaId, WalPosition};
+use atoll_proto::internal::replication::{
+    FailoverTiming, Incarnation, MemberReport, PostgresState, ReplicaId, WalPosition,
+};
 use atoll_proto::{Generation, Lsn, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,5 +47,6 @@ pub(super) fn observed(reports: &[MemberReport]) -> GroupObservations {
         absent_ms: BTreeMap::new(),
         disconnected_ms: BTreeMap::new(),
         nonces_due: false,
+        timing: FailoverTiming::DEFAULT,
     }
 }

@@ -16,19 +16,19 @@ use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group};
 use atoll_core::failover::{FailoverStep, ReplicationChange, next_step};
-use atoll_proto::internal::replication::{GroupPhase, MemberReport, ReplicaId, ReplicationState, StateUpdate};
+use atoll_proto::internal::replication::{
+    GroupPhase, MemberReport, ReplicaId, ReplicationState, STATE_UPDATE_INTERVAL, StateUpdate,
+};
 use atoll_proto::{CatalogVersion, CoordinatorId, GroupId, WorkerId, error_chain};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// Interval between state updates to the members. A changed state is sent immediately.
-const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
-/// Replaces `UPDATE_INTERVAL` while the primary is absent or may be down, because every interval
-/// then adds to the write outage.
+/// Replaces `STATE_UPDATE_INTERVAL` while the primary is absent or may be down, because every
+/// interval then adds to the write outage.
 const FAST_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout of one liveness probe.
+/// Timeout of one liveness probe. The failover timing scales it.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Minimum time between the starts of two liveness probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,11 +79,12 @@ struct GroupDriver {
 pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, nonce_interval: Duration) {
     let mut routing_watch = node.watch_routing();
     let now = Instant::now();
+    let observer = GroupObserver::new(now, nonce_interval, node.timing());
     let mut driver = GroupDriver {
         node,
         agents,
         id,
-        observer: GroupObserver::new(now, nonce_interval),
+        observer,
         calls: JoinSet::new(),
         last_update: None,
         relaying: BTreeSet::new(),
@@ -136,7 +137,7 @@ impl GroupDriver {
     fn send_updates(&mut self, catalog: &Catalog, state: &ReplicationState) -> Instant {
         let now = Instant::now();
         let is_stable = !self.observer.is_decision_pending(state, now);
-        let period = if is_stable { UPDATE_INTERVAL } else { FAST_UPDATE_INTERVAL };
+        let period = if is_stable { STATE_UPDATE_INTERVAL } else { FAST_UPDATE_INTERVAL };
         if let Some((version, sent_at)) = self.last_update
             && version == state.changed_at
             && now < sent_at + period
@@ -150,8 +151,9 @@ impl GroupDriver {
                 self.send_via_relays(catalog, &update, now);
             }
             let (agents, agent_url) = (self.agents.clone(), worker.agent_url.clone());
+            let deadline = now + update.timing.scale(UPDATE_TIMEOUT);
             self.calls.spawn(async move {
-                let response = agents.send_state_update(&agent_url, &update, now + UPDATE_TIMEOUT).await;
+                let response = agents.send_state_update(&agent_url, &update, deadline).await;
                 CallOutcome::Reported(id, now, response)
             });
         }
@@ -180,9 +182,9 @@ impl GroupDriver {
             (self.probing, self.next_probe_at) = (true, now + PROBE_INTERVAL);
             let (replica, address, dns) =
                 (state.primary, worker.postgres.clone(), self.node.client().dns_cache().clone());
-            self.calls.spawn(async move {
-                CallOutcome::Probed(replica, now, probe_server(&dns, &address, PROBE_TIMEOUT).await)
-            });
+            let timeout = self.node.timing().scale(PROBE_TIMEOUT);
+            self.calls
+                .spawn(async move { CallOutcome::Probed(replica, now, probe_server(&dns, &address, timeout).await) });
         }
         Some(self.next_probe_at)
     }

@@ -7,16 +7,15 @@ use atoll_core::failover::{
     DisconnectTracker, GroupObservations, PrimaryEvidence, ReceivedReport, ReportedStatus, is_serving_primary,
 };
 use atoll_proto::internal::replication::{
-    GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState, RestoreNonce,
+    FailoverTiming, GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState, RestoreNonce,
 };
 use atoll_proto::{CatalogVersion, Generation, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A gap this long between two observations means that this process was stalled, by CPU starvation
-/// or a stop signal. The missing reports then do not count against the primary.
-const LOCAL_STALL_THRESHOLD: Duration = Duration::from_millis(1_000);
+// `FailoverTiming` scales all of these times.
+
 /// A standby counts as reporting for this long after its latest report.
 const STANDBY_REPORT_TTL: Duration = Duration::from_millis(2_000);
 /// The leader polls the members faster for this long after the primary's first "not serving"
@@ -31,6 +30,7 @@ const PROBE_THRESHOLD: Duration = Duration::from_millis(300);
 /// The leader's observations of one group's members.
 #[derive(Debug)]
 pub(super) struct GroupObserver {
+    timing: FailoverTiming,
     reports: BTreeMap<WorkerId, TimedReport>,
     /// The members that did not respond to the leader's latest direct request.
     unresponsive: BTreeSet<WorkerId>,
@@ -77,8 +77,9 @@ struct TimedReport {
 impl GroupObserver {
     /// Creates an observer without any reports. Restore nonces become due once per
     /// `nonce_interval`.
-    pub(super) fn new(now: Instant, nonce_interval: Duration) -> Self {
+    pub(super) fn new(now: Instant, nonce_interval: Duration, timing: FailoverTiming) -> Self {
         Self {
+            timing,
             reports: BTreeMap::new(),
             unresponsive: BTreeSet::new(),
             relayed_only: BTreeSet::new(),
@@ -90,7 +91,7 @@ impl GroupObserver {
             probe_failing_since: None,
             probe_refused_since: None,
             absent_since: BTreeMap::new(),
-            disconnects: DisconnectTracker::default(),
+            disconnects: DisconnectTracker::new(timing),
             nonces: BTreeMap::new(),
             nonces_changed_at: now,
             nonce_interval,
@@ -145,7 +146,9 @@ impl GroupObserver {
         }
         let primary = self.reports.get(&state.primary.worker);
         let (disconnected, standbys) = self.count_standbys(state, now);
-        let is_stale = |latest: &TimedReport| now.saturating_duration_since(latest.observed_at) >= PROBE_THRESHOLD;
+        let is_stale = |latest: &TimedReport| {
+            now.saturating_duration_since(latest.observed_at) >= self.timing.scale(PROBE_THRESHOLD)
+        };
         let is_unobserved = primary.is_none_or(is_stale) || self.unresponsive.contains(&state.primary.worker);
         is_unobserved || (standbys > 0 && disconnected == standbys)
     }
@@ -153,7 +156,7 @@ impl GroupObserver {
     /// Returns true if the next reports are likely to decide a failover step: the primary has just
     /// started to report that it is not serving, or a failover is in progress and has not stalled.
     pub(super) fn is_decision_pending(&self, state: &ReplicationState, now: Instant) -> bool {
-        let is_recent = |since: Instant, window| now.saturating_duration_since(since) < window;
+        let is_recent = |since: Instant, window| now.saturating_duration_since(since) < self.timing.scale(window);
         let is_failing_over = state.phase != GroupPhase::Steady;
         self.down_since.is_some_and(|since| is_recent(since, DOWN_DECISION_WINDOW))
             || is_failing_over && self.state_version.is_none_or(|(_, since)| is_recent(since, FAILOVER_DECISION_WINDOW))
@@ -173,7 +176,7 @@ impl GroupObserver {
     /// Returns true if the state's version is new. Recording restore nonces does not change the
     /// version.
     pub(super) fn observe(&mut self, state: &ReplicationState, now: Instant) -> bool {
-        if now.duration_since(self.last_observed_at) >= LOCAL_STALL_THRESHOLD {
+        if millis(now.duration_since(self.last_observed_at)) >= self.timing.leader_pause_threshold_ms() {
             self.observing_since = now;
         }
         self.last_observed_at = now;
@@ -226,6 +229,7 @@ impl GroupObserver {
             absent_ms: self.absent_since.iter().map(|(replica, since)| (*replica, reported_ms(since))).collect(),
             disconnected_ms: self.disconnects.disconnected_ms(),
             nonces_due: now.saturating_duration_since(self.nonces_changed_at) >= self.nonce_interval,
+            timing: self.timing,
         }
     }
 
@@ -265,7 +269,8 @@ impl GroupObserver {
         let primary = self.reports.get(&state.primary.worker);
         let following = PostgresState::Following { worker: state.primary.worker };
         let is_reporting = |latest: &&TimedReport| {
-            latest.report.server == following && now.saturating_duration_since(latest.requested_at) < STANDBY_REPORT_TTL
+            latest.report.server == following
+                && now.saturating_duration_since(latest.requested_at) < self.timing.scale(STANDBY_REPORT_TTL)
         };
         let standbys: Vec<ReplicaId> =
             self.reports.values().filter(is_reporting).map(|latest| latest.report.replica).collect();

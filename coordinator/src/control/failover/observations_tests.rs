@@ -46,7 +46,11 @@ struct TestLeader {
 impl TestLeader {
     fn new() -> Self {
         let started_at = Instant::now();
-        Self { started_at, observer: GroupObserver::new(started_at, Duration::from_secs(60)), state: initial_state() }
+        Self {
+            started_at,
+            observer: GroupObserver::new(started_at, Duration::from_secs(60), FailoverTiming::DEFAULT),
+            state: initial_state(),
+        }
     }
 
     fn at(&self, ms: u64) -> Instant {
@@ -99,8 +103,11 @@ fn phase_time_starts_when_a_version_is_first_observed() {
 fn primary_without_any_report_is_suspected_after_the_threshold() {
     let mut leader = TestLeader::new();
     let observed = leader.observe_until(0, 2_900);
-    assert_eq!((observed.evidence.reported, detect_failure(&observed.evidence)), (None, None));
-    assert_eq!(detect_failure(&leader.observe(3_000).evidence), Some(SuspicionReason::Unresponsive));
+    assert_eq!((observed.evidence.reported, detect_failure(&observed.evidence, FailoverTiming::DEFAULT)), (None, None));
+    assert_eq!(
+        detect_failure(&leader.observe(3_000).evidence, FailoverTiming::DEFAULT),
+        Some(SuspicionReason::Unresponsive)
+    );
 }
 
 #[test]
@@ -265,7 +272,7 @@ fn failed_probes_are_ignored_while_relays_reach_the_primary() {
         "only the first relayed report returns true"
     );
     assert!(leader.observer.is_unresponsive(WorkerId(1)), "the relays stay in use");
-    assert_eq!(detect_failure(&leader.observe_until(300, 600).evidence), None);
+    assert_eq!(detect_failure(&leader.observe_until(300, 600).evidence, FailoverTiming::DEFAULT), None);
 
     leader.receive(900, serving);
     assert!(leader.observer.should_probe(&leader.state, leader.at(1_300)), "probing resumes after a direct response");

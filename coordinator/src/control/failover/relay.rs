@@ -21,7 +21,7 @@ use tokio::time::Instant;
 pub const RELAY_PATH: &str = "/internal/v1/groups/relay";
 
 /// The leader's timeout for a direct or relayed update. The next update does not wait for the
-/// response.
+/// response. The failover timing scales this timeout and the next.
 pub(super) const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The relay's timeout for the member's response. Shorter than `UPDATE_TIMEOUT`, because a call
 /// that the leader abandons closes a connection that Raft could reuse.
@@ -32,7 +32,7 @@ const RELAY_TIMEOUT: Duration = Duration::from_millis(400);
 pub async fn relay_update(node: &CatalogNode, update: &StateUpdate) -> Option<MemberReport> {
     let agent_url = node.routing_table().catalog.workers.get(&update.worker)?.agent_url.clone();
     AgentClient::new(node.client().clone())
-        .send_state_update(&agent_url, update, Instant::now() + RELAY_TIMEOUT)
+        .send_state_update(&agent_url, update, Instant::now() + update.timing.scale(RELAY_TIMEOUT))
         .await
         .ok()
 }
@@ -67,6 +67,7 @@ pub(super) fn build_update(
         state: state.clone(),
         servers: state.workers.iter().filter_map(server).collect(),
         leader_confirmed: node.is_confirmed_leader(),
+        timing: node.timing(),
     }
 }
 
@@ -81,5 +82,6 @@ pub(super) fn relays<'a>(
 
 /// Sends an update through the coordinator at the internal base URL `relay_url`.
 pub(super) async fn send_via_relay(node: CatalogNode, relay_url: String, update: StateUpdate) -> Option<MemberReport> {
-    node.client().put(&relay_url, RELAY_PATH, &update, Instant::now() + UPDATE_TIMEOUT).await.ok().flatten()
+    let deadline = Instant::now() + update.timing.scale(UPDATE_TIMEOUT);
+    node.client().put(&relay_url, RELAY_PATH, &update, deadline).await.ok().flatten()
 }

@@ -12,12 +12,6 @@ use crate::WorkerId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// An agent stops its primary after this long without an update from a confirmed leader.
-///
-/// Acknowledged `quorum` writes do not depend on the lease. It limits how long a replaced primary
-/// keeps serving reads and acknowledging `local` writes.
-pub const PRIMARY_LEASE_MS: u64 = 2_500;
-
 /// The state of a member's PostgreSQL server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "server", rename_all = "snake_case")]
@@ -69,8 +63,8 @@ pub struct LocalState {
     /// True if the data is presumed corrupt, because the server repeatedly exited before it
     /// accepted a connection.
     pub damaged: bool,
-    /// The time since the last update from a confirmed leader.
-    pub lease_age_ms: u64,
+    /// True if the primary's lease has not been renewed for [`super::FailoverTiming::lease_ms`].
+    pub lease_expired: bool,
     /// True if an update from a confirmed leader has arrived since the agent started.
     pub has_leader_contact: bool,
 }
@@ -148,7 +142,7 @@ pub fn should_accept_state(
 /// Returns the next action that moves a member towards its role in `state`.
 pub fn next_action(state: &ReplicationState, local: &LocalState) -> MemberAction {
     let at_generation = local.position.is_some_and(|position| position.generation == state.generation);
-    let lease_expired = local.lease_age_ms > PRIMARY_LEASE_MS;
+    let lease_expired = local.lease_expired;
     match (assigned_role(state, local), local.server) {
         (MemberRole::Primary, PostgresState::Primary) if lease_expired || !at_generation => MemberAction::Stop,
         (MemberRole::Primary, PostgresState::Primary)

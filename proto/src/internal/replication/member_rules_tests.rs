@@ -31,7 +31,7 @@ fn local_state(worker: u64, server: PostgresState, generation: u64) -> LocalStat
         wal_compatibility: WalCompatibility::Compatible,
         restored: false,
         damaged: false,
-        lease_age_ms: 0,
+        lease_expired: false,
         has_leader_contact: true,
     }
 }
@@ -40,14 +40,7 @@ fn local_state(worker: u64, server: PostgresState, generation: u64) -> LocalStat
 fn primary_serves_only_at_its_generation_and_within_its_lease() {
     let serving = local_state(1, PostgresState::Primary, 4);
     assert_eq!(next_action(&steady(), &serving), MemberAction::Nothing);
-    assert_eq!(
-        next_action(&steady(), &LocalState { lease_age_ms: PRIMARY_LEASE_MS, ..serving.clone() }),
-        MemberAction::Nothing
-    );
-    assert_eq!(
-        next_action(&steady(), &LocalState { lease_age_ms: PRIMARY_LEASE_MS + 1, ..serving.clone() }),
-        MemberAction::Stop
-    );
+    assert_eq!(next_action(&steady(), &LocalState { lease_expired: true, ..serving.clone() }), MemberAction::Stop);
     assert_eq!(next_action(&steady(), &local_state(1, PostgresState::Primary, 3)), MemberAction::Stop);
     let replicas = steady().synchronous_set;
     assert_eq!(
@@ -56,10 +49,7 @@ fn primary_serves_only_at_its_generation_and_within_its_lease() {
     );
     let stopped = local_state(1, PostgresState::Stopped { standby: false }, 4);
     assert_eq!(next_action(&steady(), &stopped), MemberAction::StartPrimary);
-    assert_eq!(
-        next_action(&steady(), &LocalState { lease_age_ms: PRIMARY_LEASE_MS + 1, ..stopped }),
-        MemberAction::Nothing
-    );
+    assert_eq!(next_action(&steady(), &LocalState { lease_expired: true, ..stopped }), MemberAction::Nothing);
 }
 
 #[test]

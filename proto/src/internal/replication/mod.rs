@@ -11,12 +11,12 @@ mod report;
 mod restore_nonce;
 mod state;
 mod state_update;
+mod timing;
 
-pub use member_rules::{
-    LocalState, MemberAction, PRIMARY_LEASE_MS, PostgresState, WalCompatibility, next_action, should_accept_state,
-};
+pub use member_rules::{LocalState, MemberAction, PostgresState, WalCompatibility, next_action, should_accept_state};
 pub use member_status::{MemberStatus, ReplayLag};
 pub use report::MemberReport;
 pub use restore_nonce::{LocalNonces, RestoreNonce};
 pub use state::{GroupPhase, Incarnation, ReplicaId, ReplicationState, WalPosition};
 pub use state_update::{STATE_UPDATE_PATH, StateUpdate};
+pub use timing::{FailoverTiming, STATE_UPDATE_INTERVAL};

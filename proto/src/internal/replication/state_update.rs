@@ -1,6 +1,7 @@
 //! The message that delivers a group's replication state to a member.
 
 use super::state::ReplicationState;
+use super::timing::FailoverTiming;
 use crate::WorkerId;
 use crate::internal::agent::PostgresAddress;
 use serde::{Deserialize, Serialize};
@@ -25,4 +26,7 @@ pub struct StateUpdate {
     /// such an update renews the primary's lease (its time-limited permission to run), because a
     /// partitioned coordinator may have a stale state.
     pub leader_confirmed: bool,
+    /// The sender's setting. A member adopts it from each update that renews the lease, so the lease
+    /// always matches the thresholds of the leader that decides failovers.
+    pub timing: FailoverTiming,
 }

@@ -20,8 +20,8 @@ use crate::state::identity::IdentityError;
 use crate::state::worker::WorkerContext;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::internal::replication::{
-    GroupPhase, LocalState, MemberAction, MemberReport, PRIMARY_LEASE_MS, PostgresState, ReplicaId, ReplicationState,
-    RestoreNonce, WalCompatibility, WalPosition, next_action,
+    GroupPhase, LocalState, MemberAction, MemberReport, PostgresState, ReplicaId, ReplicationState, RestoreNonce,
+    WalCompatibility, WalPosition, next_action,
 };
 use atoll_proto::{Generation, Lsn, error_chain};
 use std::collections::BTreeSet;
@@ -44,6 +44,8 @@ const STREAMING_STALL_THRESHOLD: Duration = Duration::from_secs(5);
 const WAL_COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a disconnected standby resolves its primary's address again.
 const UPSTREAM_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Replaces `UPSTREAM_REFRESH_INTERVAL` while the standby is connected.
+const CONNECTED_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after startup before the synchronous set is reported as in effect. The previous agent
 /// process may have changed the set just before it exited, and the server may still be applying it.
 const SYNCHRONOUS_SET_REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -192,7 +194,7 @@ impl ControlLoop<'_> {
             wal_compatibility: WalCompatibility::Compatible,
             restored,
             damaged: self.failed_starts >= MAX_FAILED_STARTS,
-            lease_age_ms: self.lease_age_ms(is_running),
+            lease_expired: self.is_lease_expired(is_running),
             has_leader_contact: self.member.has_leader_contact(),
         };
         if local.restored && !self.was_restored {
@@ -243,25 +245,31 @@ impl ControlLoop<'_> {
             action = next_action(state, &local);
         }
         self.publish_report(state, &local, observed.as_ref().ok(), nonce);
-        if action == MemberAction::Stop && local.lease_age_ms > PRIMARY_LEASE_MS {
-            let lease_age_ms = local.lease_age_ms;
+        if action == MemberAction::Stop && local.lease_expired {
             tracing::info!(
-                lease_age_ms,
                 "the primary lease has expired: this server will not run as the primary until the catalog's \
                  leader is in contact again"
             );
         }
         self.execute(&action, persisted, state, replica_id, &local).await?;
-        if let (
-            MemberAction::Nothing,
-            Ok(ServerObservation { server: PostgresState::Following { worker }, connected: false, .. }),
-        ) = (&action, &observed)
-            && self.upstream_refreshed_at.is_none_or(|at| at.elapsed() >= UPSTREAM_REFRESH_INTERVAL)
+        if let (MemberAction::Nothing, Ok(observed)) = (&action, &observed)
+            && let PostgresState::Following { worker } = observed.server
+            && self.is_upstream_refresh_due(observed.connected)
         {
             self.upstream_refreshed_at = Some(Instant::now());
-            self.member.replica.refresh_upstream(replica_id, *worker, &persisted.servers).await?;
+            self.member.replica.refresh_upstream(replica_id, worker, &persisted.servers, observed.connected).await?;
         }
         Ok(action)
+    }
+
+    fn is_upstream_refresh_due(&self, is_connected: bool) -> bool {
+        // Without a leader, the timing is unknown, and a working connection must not be interrupted.
+        if is_connected && !self.member.has_leader_contact() {
+            return false;
+        }
+
+        let interval = if is_connected { CONNECTED_REFRESH_INTERVAL } else { UPSTREAM_REFRESH_INTERVAL };
+        self.upstream_refreshed_at.is_none_or(|at| at.elapsed() >= interval)
     }
 
     /// Observes the server. If that fails and the server has no `standby.signal`, it may be a
@@ -276,10 +284,10 @@ impl ControlLoop<'_> {
         let observed = replica.observe().await;
         // A server that is starting up serves no clients. Ignore its lease until it is up, so that
         // crash recovery is not interrupted.
-        let lease_age_ms = if observed.as_ref().is_err_and(is_starting) { 0 } else { self.lease_age_ms(true) };
+        let lease_expired = !observed.as_ref().is_err_and(is_starting) && self.is_lease_expired(true);
         if let Err(error) = &observed
             && !replica.layout.standby_signal().exists()
-            && unresponsive::must_stop(state, replica_id, restored, lease_age_ms)
+            && unresponsive::must_stop(state, replica_id, restored, lease_expired)
         {
             tracing::info!(
                 error = error_chain(error),
@@ -291,11 +299,11 @@ impl ControlLoop<'_> {
         observed
     }
 
-    /// Returns the age of the lease. Before the first leader contact, a running server's lease
+    /// Returns true if the lease has expired. Before the first renewal, a running server's lease
     /// counts from the start of the loop, and a stopped server's lease is expired.
-    fn lease_age_ms(&self, is_running: bool) -> u64 {
+    fn is_lease_expired(&self, is_running: bool) -> bool {
         let lease_age = self.member.lease_age(is_running.then_some(self.started_at));
-        u64::try_from(lease_age.as_millis()).unwrap_or(u64::MAX)
+        lease_age > Duration::from_millis(self.member.replica.timing().lease_ms())
     }
 
     /// Publishes the report that the member returns to coordinators.

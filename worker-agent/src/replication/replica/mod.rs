@@ -37,7 +37,7 @@ use crate::state::identity::WorkerIdentity;
 use atoll_common::fs::write_atomically_with;
 use atoll_common::{DnsCache, PostgresTls};
 use atoll_proto::internal::agent::{PostgresAddress, PostgresInfo};
-use atoll_proto::internal::replication::{ReplicaId, ReplicationState};
+use atoll_proto::internal::replication::{FailoverTiming, ReplicaId, ReplicationState};
 use atoll_proto::{Generation, WorkerId, error_chain};
 use postgres_protocol::escape::escape_literal;
 use postgres_protocol::password::scram_sha_256;
@@ -48,7 +48,7 @@ use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 /// An SQL expression for a primary's timeline ID: the first 8 hex digits of its WAL file name.
@@ -120,6 +120,8 @@ pub struct ReplicaServer {
     /// The CA file with which PostgreSQL and its tools verify other servers. `None` disables TLS.
     pub ca_file: Option<PathBuf>,
     pub dns: DnsCache,
+    /// The timing of the leader that last renewed the lease, or the default before the first renewal.
+    pub timing: watch::Sender<FailoverTiming>,
     /// The connection that is reused for observations.
     pub status_session: Mutex<Option<PgSession>>,
     /// The last generation for which this process wrote the generation record and terminated all
@@ -130,6 +132,10 @@ pub struct ReplicaServer {
 }
 
 impl ReplicaServer {
+    pub fn timing(&self) -> FailoverTiming {
+        *self.timing.borrow()
+    }
+
     /// Requests a start with the existing configuration. The server must have stopped as a primary.
     pub fn start_primary(&self) {
         self.run_control.start();
@@ -222,17 +228,18 @@ impl ReplicaServer {
         self.apply_config(&ReplicaConfig::Following { worker, conninfo: &conninfo }).await
     }
 
-    /// Helps a disconnected standby reconnect, by resolving its primary's address again and
-    /// reloading.
+    /// Resolves the address of a standby's primary again, and applies a changed address or timing.
+    /// Even a connected standby needs this: another server may have taken the primary's old address.
     ///
-    /// The reload happens even if the file is unchanged. The server may never have applied it,
-    /// because of an error elsewhere in the configuration, or because an agent exited before it
-    /// sent the signal.
+    /// A disconnected standby reloads even if the file is unchanged. The server may never have
+    /// applied it, because of an error elsewhere in the configuration, or because an agent exited
+    /// before it sent the signal.
     pub async fn refresh_upstream(
         &self,
         replica_id: ReplicaId,
         worker: WorkerId,
         servers: &BTreeMap<WorkerId, PostgresAddress>,
+        is_connected: bool,
     ) -> Result<(), ReplicaError> {
         let address = settings::address_of(servers, worker)?;
         let ips = self.resolve(address).await;
@@ -241,12 +248,20 @@ impl ReplicaServer {
         }
         let conninfo = self.primary_conninfo(replica_id, address, &ips)?;
         let config = ReplicaConfig::Following { worker, conninfo: &conninfo };
+        let text = config.render(self.timing());
+
+        // The settings monitor undoes and reports a manual edit of the file.
+        if is_connected && self.written_config.lock().unwrap_or_else(PoisonError::into_inner).as_ref() == Some(&text) {
+            return Ok(());
+        }
+
         let path = self.layout.replica_settings_file();
-        let on_disk = std::fs::read_to_string(&path).map_err(init::file_error(&path))?;
-        if on_disk != config.render() {
+        if std::fs::read_to_string(&path).map_err(init::file_error(&path))? != text {
             return self.apply_config(&config).await;
         }
-        self.reload();
+        if !is_connected {
+            self.reload();
+        }
         Ok(())
     }
 
@@ -369,7 +384,7 @@ impl ReplicaServer {
         let ca_file = self.ca_file.as_deref();
         let conninfo =
             settings::build_conninfo(address, ips, &settings::replica_name(replica_id), Some(&passfile), ca_file);
-        Ok(format!("{conninfo} {}", settings::WAL_SENDER_TIMEOUT_OPTION))
+        Ok(format!("{conninfo} {}", settings::wal_sender_timeout_option(self.timing())))
     }
 
     /// Returns the host's IP addresses, or an empty list if resolution fails or times out.
@@ -403,7 +418,7 @@ impl ReplicaServer {
         let mut written = self.written_config.lock().unwrap_or_else(PoisonError::into_inner);
         // After a failed write the file may have either content, and neither may be restored.
         *written = None;
-        let text = config.render();
+        let text = config.render(self.timing());
         self.write_file(self.layout.replica_settings_file(), &text)?;
         *written = Some(text);
         Ok(())

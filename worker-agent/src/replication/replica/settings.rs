@@ -12,7 +12,7 @@ use crate::postgres::quoting::conninfo_value;
 use crate::server::settings::conf::quote_conf_value;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::agent::PostgresAddress;
-use atoll_proto::internal::replication::{Incarnation, ReplicaId};
+use atoll_proto::internal::replication::{FailoverTiming, Incarnation, ReplicaId};
 use atoll_proto::internal::server_issue::STANDBYS_CHECKSUM_SETTING;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -40,9 +40,11 @@ pub(super) fn parse_replica_name(name: &str) -> Option<ReplicaId> {
     Some(ReplicaId { worker: WorkerId(worker.parse().ok()?), incarnation: Incarnation(incarnation.parse().ok()?) })
 }
 
-/// A `primary_conninfo` option that makes the primary drop an unresponsive standby after 5 s. The
-/// server-wide value stays at 60 s for slower replication clients.
-pub(super) const WAL_SENDER_TIMEOUT_OPTION: &str = "options='-c wal_sender_timeout=5s'";
+/// Returns a `primary_conninfo` option that makes the primary drop an unresponsive standby within
+/// seconds. The server-wide value stays at 60 s for slower replication clients.
+pub(super) fn wal_sender_timeout_option(timing: FailoverTiming) -> String {
+    format!("options='-c wal_sender_timeout={}ms'", timing.wal_sender_timeout_ms())
+}
 
 /// The replication role that the file configures.
 pub(super) enum ReplicaConfig<'a> {
@@ -58,7 +60,7 @@ pub(super) enum ReplicaConfig<'a> {
 }
 
 impl ReplicaConfig<'_> {
-    pub(super) fn render(&self) -> String {
+    pub(super) fn render(&self, timing: FailoverTiming) -> String {
         let (upstream, conninfo) = match self {
             Self::Following { worker, conninfo } => (worker.0.to_string(), quote_conf_value(conninfo)),
             Self::Detached | Self::Primary { .. } | Self::Draining { .. } => (String::new(), quote_conf_value("")),
@@ -80,8 +82,8 @@ impl ReplicaConfig<'_> {
         // a primary, it applies to the logical replication workers of incoming shard moves. When
         // idle, they wake only once per second, and a move's source may be busy for a long time.
         let receiver_timeout = match self {
-            Self::Detached | Self::Following { .. } => "1s",
-            Self::Primary { .. } | Self::Draining { .. } => "60s",
+            Self::Detached | Self::Following { .. } => format!("{}ms", timing.wal_receiver_timeout_ms()),
+            Self::Primary { .. } | Self::Draining { .. } => "60s".to_owned(),
         };
         // Standbys serve reads, so `hot_standby_feedback` retains the rows that their queries need.
         // For other conflicts, such as locks and dropped tables, replay waits at most 500 ms,
@@ -183,6 +185,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    const TIMING: FailoverTiming = FailoverTiming::DEFAULT;
+
     fn replica(worker: u64) -> ReplicaId {
         ReplicaId { worker: WorkerId(worker), incarnation: Incarnation(1_764_480_000_000) }
     }
@@ -197,21 +201,24 @@ mod tests {
         assert_eq!(text(&three, 3), "ANY 2 (w2_i1764480000000, w3_i1764480000000)");
         assert_eq!(text(&[replica(1)].into(), 2), BLOCK_ALL_COMMITS);
         assert_eq!(text(&[replica(1)].into(), 1), "");
-        assert!(ReplicaConfig::Detached.render().contains("synchronous_standby_names = 'ANY 1 (atoll_nobody)'\n"));
+        assert!(
+            ReplicaConfig::Detached.render(TIMING).contains("synchronous_standby_names = 'ANY 1 (atoll_nobody)'\n")
+        );
     }
 
     #[test]
     fn draining_differs_from_primary_only_in_read_only() {
         let three: BTreeSet<ReplicaId> = (1..=3).map(replica).collect();
-        let primary = ReplicaConfig::Primary { primary: replica(1), synchronous_set: &three, write_quorum: 2 }.render();
+        let primary =
+            ReplicaConfig::Primary { primary: replica(1), synchronous_set: &three, write_quorum: 2 }.render(TIMING);
         let draining =
-            ReplicaConfig::Draining { primary: replica(1), synchronous_set: &three, write_quorum: 2 }.render();
+            ReplicaConfig::Draining { primary: replica(1), synchronous_set: &three, write_quorum: 2 }.render(TIMING);
         assert_eq!(primary.replace("read_only = false", "read_only = true"), draining);
         assert!(
             primary.contains("wal_receiver_timeout = 60s"),
             "a 1 s timeout would disconnect a move's subscription from an idle source"
         );
-        assert!(ReplicaConfig::Detached.render().contains("default_transaction_read_only = false"));
+        assert!(ReplicaConfig::Detached.render(TIMING).contains("default_transaction_read_only = false"));
     }
 
     #[test]
@@ -234,8 +241,8 @@ mod tests {
     #[test]
     fn upstream_is_parsed_from_rendered_config() {
         let following = ReplicaConfig::Following { worker: WorkerId(12), conninfo: "host='db'" };
-        assert_eq!(parse_upstream(&following.render()), Some(WorkerId(12)));
-        assert_eq!(parse_upstream(&ReplicaConfig::Detached.render()), None);
+        assert_eq!(parse_upstream(&following.render(TIMING)), Some(WorkerId(12)));
+        assert_eq!(parse_upstream(&ReplicaConfig::Detached.render(TIMING)), None);
         assert_eq!(parse_upstream(""), None);
     }
 

@@ -8,7 +8,9 @@ use crate::failover::{
     DisconnectTracker, FailoverStep, GroupObservations, PrimaryEvidence, ReceivedReport, ReplicationChange,
     ReportedStatus, apply_change, next_step,
 };
-use atoll_proto::internal::replication::{GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState};
+use atoll_proto::internal::replication::{
+    FailoverTiming, GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState,
+};
 use atoll_proto::{CatalogVersion, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -119,6 +121,7 @@ impl SimulatedLeader {
             absent_ms: self.absent_since.iter().map(|(replica, since)| (*replica, now - since)).collect(),
             disconnected_ms: self.disconnects.disconnected_ms(),
             nonces_due: now - self.nonces_since >= NONCE_INTERVAL_MS,
+            timing: FailoverTiming::DEFAULT,
         }
     }
 }

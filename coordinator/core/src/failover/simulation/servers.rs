@@ -9,8 +9,8 @@
 
 use super::world::FailoverBug;
 use atoll_proto::internal::replication::{
-    GroupPhase, Incarnation, LocalNonces, LocalState, MemberAction, MemberReport, PostgresState, ReplicaId,
-    ReplicationState, WalCompatibility, WalPosition, next_action, should_accept_state,
+    FailoverTiming, GroupPhase, Incarnation, LocalNonces, LocalState, MemberAction, MemberReport, PostgresState,
+    ReplicaId, ReplicationState, WalCompatibility, WalPosition, next_action, should_accept_state,
 };
 use atoll_proto::{CatalogVersion, Generation, Lsn, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,7 +185,7 @@ impl SimulatedMember {
             restored: self.is_restored(state, bug),
             damaged: false,
             wal_compatibility: if self.diverged { WalCompatibility::Diverged } else { WalCompatibility::Compatible },
-            lease_age_ms: now - self.lease_renewed_at,
+            lease_expired: now - self.lease_renewed_at > FailoverTiming::DEFAULT.lease_ms(),
             has_leader_contact: self.has_leader_contact,
         };
         let action = next_action(state, &local);
