@@ -31,7 +31,7 @@ impl GroupMember {
         let mut state_rx = self.replication.subscribe();
         let is_primary = state_rx.borrow_and_update().as_ref().is_some_and(is_steady_primary);
         let can_hand_over = is_primary && self.latest_report().is_ok_and(has_standbys);
-        if !can_hand_over || self.lease_age(None) > timing.scale(LEADER_CONTACT_THRESHOLD) {
+        if !can_hand_over || self.leader_contact_age(None) > timing.scale(LEADER_CONTACT_THRESHOLD) {
             // Set the flag anyway, so that this member is not chosen to take over from another.
             self.shutting_down.store(true, Ordering::Relaxed);
             return;

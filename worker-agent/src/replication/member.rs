@@ -5,7 +5,8 @@
 //! observed, so it never pairs a new generation with an old observation.
 //!
 //! A group's *generation* is its failover epoch. The *lease* lets a primary run only while updates
-//! from the catalog's leader keep arriving. An *incarnation* identifies one data directory of a
+//! from the catalog's leader or replies from its standbys keep arriving.
+//! An *incarnation* identifies one data directory of a
 //! worker, and each base backup starts a new one. The *restore nonce* reveals a data directory that
 //! was restored from an older snapshot.
 
@@ -75,7 +76,7 @@ pub struct GroupMember {
     /// The persisted replication state, published to tasks that wait for a change.
     pub(super) replication: watch::Sender<Option<ReplicationState>>,
     cached_report: watch::Sender<Option<CachedReport>>,
-    /// The time of the last lease renewal in this process. `None` before the first.
+    /// The time of the last lease renewal by a leader in this process. `None` before the first.
     last_leader_contact: Mutex<Option<Instant>>,
     /// The standbys' replay lags. Empty unless the server is a primary.
     lags: Mutex<LagTracker>,
@@ -240,14 +241,14 @@ impl GroupMember {
         }
     }
 
-    /// Returns the time since the last lease renewal. Before the first renewal, returns the time
-    /// since `fallback_start`, or `Duration::MAX` without one.
-    pub(super) fn lease_age(&self, fallback_start: Option<Instant>) -> Duration {
+    /// Returns the time since a leader last renewed the lease. Before the first renewal, returns the
+    /// time since `fallback_start`, or `Duration::MAX` without one.
+    pub(super) fn leader_contact_age(&self, fallback_start: Option<Instant>) -> Duration {
         let last_leader_contact = *self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner);
         last_leader_contact.or(fallback_start).map_or(Duration::MAX, |at| at.elapsed())
     }
 
-    /// Returns true if the lease has been renewed since this process started.
+    /// Returns true if a leader has renewed the lease since this process started.
     pub(super) fn has_leader_contact(&self) -> bool {
         self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }

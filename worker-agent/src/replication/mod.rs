@@ -15,6 +15,7 @@ mod restore_nonce;
 mod retry_policy;
 pub mod settings_monitor;
 pub mod standby_password;
+mod standby_replies;
 mod unresponsive;
 
 pub use member::{GroupMember, MemberError};

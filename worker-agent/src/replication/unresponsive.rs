@@ -1,7 +1,7 @@
 //! Enforces the replication state and the lease on a server that cannot be observed, because it
 //! hangs, rejects connections or is in recovery.
 //!
-//! The *lease* lets a primary run only while updates from the catalog's leader keep arriving.
+//! The *lease* lets a primary run only while the catalog's leader or its standbys are in contact.
 
 use atoll_proto::Lsn;
 use atoll_proto::internal::replication::{

@@ -254,7 +254,7 @@ fn check_catalog(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
     if !cluster.has_leader {
         let impact = match cluster.replicated_groups.is_empty() {
             true => "but searches and writes continue",
-            false => "and groups with standbys stop their primaries until a leader is elected",
+            false => "and no failed primary is replaced; a primary keeps serving while its standbys stream from it",
         };
         findings.push(Finding {
             severity: Severity::Error,

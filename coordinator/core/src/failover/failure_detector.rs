@@ -4,9 +4,8 @@
 //! Stronger evidence has a shorter threshold. A false positive pauses writes for about a second and
 //! loses no acknowledged `quorum` write.
 //!
-//! The probes are the leader's own checks of the primary's server. The lease is the time after
-//! which an agent stops its primary without an update from a confirmed leader. The generation
-//! increases with each attempt to choose a primary.
+//! The probes are the leader's own checks of the primary's server. The generation increases with
+//! each attempt to choose a primary.
 //!
 //! [`FailoverTiming`] has the remaining thresholds, and scales the ones below.
 
@@ -62,8 +61,8 @@ pub enum SuspicionReason {
     /// The agent has not observed the server, and either the leader's probes fail or all standbys
     /// are disconnected.
     Corroborated,
-    /// The agent has not observed the server for longer than the lease, or has sent no report in
-    /// that time.
+    /// The agent has not observed the server for the failover timeout, or has sent no report in that
+    /// time.
     Unresponsive,
     /// The agent reports a serving primary, but neither the leader nor any standby can reach it.
     Unreachable,

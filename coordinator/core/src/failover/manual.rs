@@ -168,6 +168,16 @@ pub fn plan_accept_loss(
     }
 }
 
+/// Returns true if the primary and enough standbys for a write quorum are all unresponsive.
+///
+/// If they are partitioned and not lost, the standbys renew the primary's lease, and a coordinator on
+/// their side keeps acknowledging writes. Accepting a loss would then create a second primary.
+pub fn may_serve_behind_partition(state: &ReplicationState, responsive_agents: &BTreeSet<WorkerId>) -> bool {
+    let is_unresponsive = |replica: &ReplicaId| !responsive_agents.contains(&replica.worker);
+    let unresponsive_standbys = state.in_sync_standbys().filter(is_unresponsive).count();
+    is_unresponsive(&state.primary) && unresponsive_standbys + 1 >= state.write_quorum as usize
+}
+
 /// Returns true if `report` comes from the group's primary and shows it serving at the current
 /// generation.
 pub fn is_serving_primary(state: &ReplicationState, report: &MemberReport) -> bool {

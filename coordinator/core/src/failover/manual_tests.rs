@@ -217,3 +217,13 @@ fn loss_is_rejected_while_in_sync_status_is_pending() {
         "worker 4 is not in sync, so it acknowledged nothing"
     );
 }
+
+#[test]
+fn only_an_unresponsive_write_quorum_with_the_primary_may_serve_behind_a_partition() {
+    let may_serve = |responsive: &[u64]| {
+        may_serve_behind_partition(&state(GroupPhase::Steady), &responsive.iter().copied().map(WorkerId).collect())
+    };
+    assert!(may_serve(&[3]) && may_serve(&[4]));
+    assert!(!may_serve(&[1]), "the primary receives the new state");
+    assert!(!may_serve(&[2, 3]), "worker 4 is not in sync, so it cannot renew the lease");
+}

@@ -39,7 +39,8 @@ mod transition;
 pub use disconnected::DisconnectTracker;
 pub use failure_detector::{PrimaryEvidence, ReportedStatus, SuspicionReason, detect_failure};
 pub use manual::{
-    MAX_SWITCHOVER_LAG_BYTES, ManualRejection, MemberStatuses, is_serving_primary, plan_accept_loss, plan_switchover,
+    MAX_SWITCHOVER_LAG_BYTES, ManualRejection, MemberStatuses, is_serving_primary, may_serve_behind_partition,
+    plan_accept_loss, plan_switchover,
 };
 pub use step::{FailoverStep, GroupObservations, ReceivedReport, next_step};
 pub use transition::{ReplicationChange, apply_change};

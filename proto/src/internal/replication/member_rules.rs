@@ -5,7 +5,8 @@
 //! never again serves or streams under an older generation.
 //!
 //! A *confirmed leader* is a coordinator whose Raft leadership a majority has recently confirmed.
-//! Its updates renew the primary's *lease*, without which the agent stops the primary.
+//! Its updates renew the primary's *lease*, without which the agent stops the primary. The standbys'
+//! replies renew it too: see [`ReplicationState::quorum_replied_at`].
 
 use super::state::{GroupPhase, ReplicaId, ReplicationState, WalPosition};
 use crate::WorkerId;

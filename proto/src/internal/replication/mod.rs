@@ -5,6 +5,7 @@
 //! member rules are in this crate because they are a contract: coordinators rely on them to decide
 //! which members are *fenced*: certain to neither accept nor stream an old primary's writes.
 
+mod lease;
 mod member_rules;
 mod member_status;
 mod report;

@@ -5,7 +5,8 @@
 //! that was interrupted. The decision itself is the pure function [`next_action`].
 //!
 //! A group's *generation* is its failover epoch. The *lease* lets a primary run only while updates
-//! from the catalog's leader keep arriving. The *restore nonce* reveals a data directory that was
+//! from the catalog's leader or replies from its standbys keep arriving.
+//! The *restore nonce* reveals a data directory that was
 //! restored from an older snapshot. The *synchronous set* is the primary plus the standbys in its
 //! `synchronous_standby_names`.
 
@@ -14,6 +15,7 @@ mod actions;
 use super::member::{GroupMember, MemberError};
 use super::persisted::{PersistedMemberState, RepairMethod};
 use super::retry_policy::MAX_FAILED_STARTS;
+use super::standby_replies::StandbyReplies;
 use super::unresponsive;
 use crate::replication::replica::{ReplicaError, ServerObservation, is_starting};
 use crate::state::identity::IdentityError;
@@ -67,6 +69,7 @@ struct ControlLoop<'a> {
     member: &'a GroupMember,
     worker: &'a WorkerContext,
     started_at: Instant,
+    standby_replies: StandbyReplies,
     /// The synchronous set in effect, and the primary's flush LSN when that set was first observed.
     /// A standby that has flushed this LSN holds every write acknowledged under earlier sets.
     barrier: Option<(BTreeSet<ReplicaId>, Lsn)>,
@@ -101,6 +104,7 @@ impl GroupMember {
             member: self,
             worker,
             started_at: Instant::now(),
+            standby_replies: StandbyReplies::default(),
             barrier: None,
             last_comparison: None,
             upstream_refreshed_at: None,
@@ -194,7 +198,7 @@ impl ControlLoop<'_> {
             wal_compatibility: WalCompatibility::Compatible,
             restored,
             damaged: self.failed_starts >= MAX_FAILED_STARTS,
-            lease_expired: self.is_lease_expired(is_running),
+            lease_expired: self.is_lease_expired(state, is_running),
             has_leader_contact: self.member.has_leader_contact(),
         };
         if local.restored && !self.was_restored {
@@ -247,8 +251,8 @@ impl ControlLoop<'_> {
         self.publish_report(state, &local, observed.as_ref().ok(), nonce);
         if action == MemberAction::Stop && local.lease_expired {
             tracing::info!(
-                "the primary lease has expired: this server will not run as the primary until the catalog's \
-                 leader is in contact again"
+                "the primary lease has expired, because neither the catalog's leader nor enough standbys are in \
+                 contact: this server will not run as the primary until the leader is in contact again"
             );
         }
         self.execute(&action, persisted, state, replica_id, &local).await?;
@@ -275,16 +279,21 @@ impl ControlLoop<'_> {
     /// Observes the server. If that fails and the server has no `standby.signal`, it may be a
     /// primary, so it is stopped unless the replication state and the lease allow it to be one.
     async fn observe_or_stop(
-        &self,
+        &mut self,
         state: &ReplicationState,
         replica_id: ReplicaId,
         restored: bool,
     ) -> Result<ServerObservation, ReplicaError> {
         let replica = &self.member.replica;
+        let started_at = Instant::now();
         let observed = replica.observe().await;
+        if let Ok(observed) = &observed {
+            self.standby_replies.observe(started_at, &observed.streaming);
+        }
+
         // A server that is starting up serves no clients. Ignore its lease until it is up, so that
         // crash recovery is not interrupted.
-        let lease_expired = !observed.as_ref().is_err_and(is_starting) && self.is_lease_expired(true);
+        let lease_expired = !observed.as_ref().is_err_and(is_starting) && self.is_lease_expired(state, true);
         if let Err(error) = &observed
             && !replica.layout.standby_signal().exists()
             && unresponsive::must_stop(state, replica_id, restored, lease_expired)
@@ -301,9 +310,11 @@ impl ControlLoop<'_> {
 
     /// Returns true if the lease has expired. Before the first renewal, a running server's lease
     /// counts from the start of the loop, and a stopped server's lease is expired.
-    fn is_lease_expired(&self, is_running: bool) -> bool {
-        let lease_age = self.member.lease_age(is_running.then_some(self.started_at));
-        lease_age > Duration::from_millis(self.member.replica.timing().lease_ms())
+    fn is_lease_expired(&self, state: &ReplicationState, is_running: bool) -> bool {
+        let lease = Duration::from_millis(self.member.replica.timing().lease_ms());
+        let leader_age = self.member.leader_contact_age(is_running.then_some(self.started_at));
+        let quorum_replied_at = state.quorum_replied_at(self.standby_replies.replied_at());
+        leader_age > lease && quorum_replied_at.is_none_or(|at| at.elapsed() > lease)
     }
 
     /// Publishes the report that the member returns to coordinators.

@@ -14,6 +14,7 @@ use atoll_proto::internal::replication::{PostgresState, ReplicaId, WalPosition};
 use atoll_proto::{Generation, Lsn, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::time::SystemTime;
 
 /// A group's initial generation, which applies to WAL without a generation record.
 pub(super) const FIRST_GENERATION: Generation = Generation(1);
@@ -42,6 +43,8 @@ pub struct StandbyProgress {
     pub flushed: Lsn,
     /// WAL up to this LSN is visible to the standby's queries.
     pub replayed: Lsn,
+    /// The time of the standby's last reply, on its own clock. `None` before the first reply.
+    pub reply_time: Option<SystemTime>,
 }
 
 impl ReplicaServer {
@@ -153,11 +156,14 @@ async fn query_status(session: &PgSession) -> Result<Result<ServerObservation, R
 }
 
 async fn streaming_standbys(session: &PgSession) -> Result<BTreeMap<ReplicaId, StandbyProgress>, PgError> {
-    let statement = "select application_name, flush_lsn, replay_lsn from pg_stat_replication where state = 'streaming'";
+    // A standby that has reconnected may be listed twice. The last row wins.
+    let statement = "select application_name, flush_lsn, replay_lsn, reply_time from pg_stat_replication
+                      where state = 'streaming' order by reply_time nulls first";
     let rows = session.query("list its streaming standbys", statement, &[]).await?;
     let parse_row = |row: &Row| {
         let lsn = |column: usize| row.get::<_, Option<PgLsn>>(column).map_or(Lsn(0), |lsn| Lsn(lsn.into()));
-        Some((settings::parse_replica_name(row.get(0))?, StandbyProgress { flushed: lsn(1), replayed: lsn(2) }))
+        let progress = StandbyProgress { flushed: lsn(1), replayed: lsn(2), reply_time: row.get(3) };
+        Some((settings::parse_replica_name(row.get(0))?, progress))
     };
     Ok(rows.iter().filter_map(parse_row).collect())
 }

@@ -31,6 +31,7 @@ impl FailoverWorld {
             3 => self.members[index].agent_up = true,
             4 => self.members[index].paused_until = now + self.random_below(4_000),
             5 => self.members[index].agent_paused_until = now + self.random_below(6_000),
+            6 if self.one_in(4) => self.partition_from_coordinators(index),
             6 => self.partition(),
             7 | 8 => self.cut_links.clear(),
             9 => self.elect_leader(),
@@ -62,6 +63,19 @@ impl FailoverWorld {
             self.cut_links.insert((one, node));
             if two_way {
                 self.cut_links.insert((node, one));
+            }
+        }
+    }
+
+    /// Cuts all coordinators off from the whole group, or from 2 neighboring members. Those members
+    /// still reach each other, so the standbys among them may renew a primary's lease.
+    fn partition_from_coordinators(&mut self, first: usize) {
+        let count = if self.one_in(2) { self.members.len() } else { 2 };
+        for offset in 0..count {
+            let member = (first + offset) % self.members.len();
+            for leader in 0..self.leaders.len() {
+                let node = self.leader_node(leader);
+                self.cut_links.extend([(node, member), (member, node)]);
             }
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The real decision functions of the leader, the catalog and the members run against a model of
 //! PostgreSQL. Faults include stale leaders, crashes that lose unflushed WAL, wiped and restored
-//! data directories, paused processes, one-way and two-way partitions, lost, duplicated and
+//! data directories, paused processes, coordinator outages, one-way and two-way partitions, lost, duplicated and
 //! reordered messages, and clients with stale routing. An oracle checks safety throughout. A
 //! mutation test verifies that the oracle detects deliberately injected protocol bugs.
 //!
@@ -42,6 +42,7 @@ fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
         failovers,
         hand_overs,
         isolations,
+        standby_renewals,
         joins,
         leaves,
         wipes,
@@ -51,7 +52,7 @@ fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
         max_recovery_ms: _,
         needs_operator,
     } = stats;
-    let minimums = [(acknowledged, 50), (in_doubt, 5), (failovers, 1), (joins, 1)];
+    let minimums = [(acknowledged, 50), (in_doubt, 5), (failovers, 1), (joins, 1), (standby_renewals, 1)];
     assert!(needs_operator <= seed_count() / 1_000, "{needs_operator}");
     assert!(nonce_records > seed_count() && restores > seed_count() / 20, "{nonce_records} {restores}");
     assert!(leaves > seed_count() / 4 && isolations > seed_count() / 30, "{leaves} {isolations}");

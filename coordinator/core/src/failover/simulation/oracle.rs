@@ -6,13 +6,15 @@
 //!    activation.
 //! 4. The generation never decreases.
 //! 5. After recovery, every member has every acknowledged write.
+//! 6. An agent keeps a replaced primary running for at most one lease after a successor was chosen,
+//!    or after the last message from before that choice arrived. This bounds stale reads.
 //!
 //! A generation is one attempt to choose a primary. It is activated when its candidate becomes the
 //! primary in the catalog.
 
-use super::servers::{PendingCommit, SimulatedMember};
+use super::servers::{LEASE_MS, PendingCommit, SimulatedMember};
 use atoll_proto::Generation;
-use atoll_proto::internal::replication::{GroupPhase, ReplicaId, ReplicationState};
+use atoll_proto::internal::replication::{GroupPhase, MemberAction, PostgresState, ReplicaId, ReplicationState};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -24,6 +26,10 @@ pub(super) struct SafetyOracle {
     activations: Vec<(Generation, u64)>,
     /// The time at which the latest candidate was chosen.
     promoted_at: u64,
+    /// The time at which each generation's candidate was chosen.
+    promotions: BTreeMap<Generation, u64>,
+    /// The last time that each replaced primary received a message from before its replacement.
+    delayed_deliveries: BTreeMap<ReplicaId, u64>,
     /// The first violation that was found.
     pub(super) violation: Option<String>,
 }
@@ -80,6 +86,7 @@ impl SafetyOracle {
         }
         if let GroupPhase::Promoting { .. } = after.phase {
             self.promoted_at = now;
+            self.promotions.entry(after.generation).or_insert(now);
         }
         let is_activation = after.phase == GroupPhase::Steady && matches!(before.phase, GroupPhase::Promoting { .. });
         if !is_activation {
@@ -97,6 +104,37 @@ impl SafetyOracle {
     /// from property 3, because it stops as soon as it detects the restore.
     fn is_exempt(&self, primary: &SimulatedMember) -> bool {
         primary.restored_at.is_some_and(|restored_at| restored_at >= self.promoted_at)
+    }
+
+    /// Returns the time at which a successor was chosen, if the member's own state still names it
+    /// as the primary.
+    fn replaced_at(&self, member: &SimulatedMember) -> Option<u64> {
+        let state = member.state.as_ref()?;
+        if state.phase != GroupPhase::Steady || state.primary != member.replica {
+            return None;
+        }
+        self.promotions.range(Generation(state.generation.0 + 1)..).next().map(|(_, chosen_at)| *chosen_at)
+    }
+
+    /// Records the arrival of a message that may renew the recipient's lease.
+    pub(super) fn on_delivery(&mut self, recipient: &SimulatedMember, sent_at: u64, now: u64) {
+        if self.replaced_at(recipient).is_some_and(|replaced_at| sent_at <= replaced_at) {
+            self.delayed_deliveries.insert(recipient.replica, now);
+        }
+    }
+
+    /// Checks property 6 when an agent has chosen its next action.
+    pub(super) fn on_agent_action(&mut self, member: &SimulatedMember, action: &MemberAction, now: u64) {
+        let Some(replaced_at) = self.replaced_at(member) else { return };
+        let keeps_running = member.server == PostgresState::Primary && *action != MemberAction::Stop;
+        let last_renewal = replaced_at.max(self.delayed_deliveries.get(&member.replica).copied().unwrap_or(0));
+
+        if (keeps_running || *action == MemberAction::StartPrimary) && now > last_renewal + LEASE_MS {
+            self.record_violation(format!(
+                "{:?} runs as the primary at {now} ms, although it was replaced at {replaced_at} ms",
+                member.replica
+            ));
+        }
     }
 
     /// Checks property 5.

@@ -18,6 +18,7 @@ use std::rc::Rc;
 
 /// A replication connection counts as lost after this long without traffic.
 const CONNECTION_TIMEOUT_MS: u64 = 500;
+pub(super) const LEASE_MS: u64 = FailoverTiming::DEFAULT.lease_ms();
 
 /// A WAL record. IDs are unique and WAL grows only by appending or copying, so two WALs with the
 /// same record at one position are identical up to it.
@@ -62,6 +63,8 @@ pub(super) struct SimulatedMember {
     /// Lost when the agent or the server restarts.
     barrier: Option<(CatalogVersion, usize)>,
     pub(super) lease_renewed_at: u64,
+    /// The time of the last renewal of the lease by the standbys.
+    standby_renewed_at: u64,
     /// True if a confirmed leader has sent an update since the agent started.
     has_leader_contact: bool,
     /// Standby only: the last time that it was connected to the primary.
@@ -108,6 +111,7 @@ impl SimulatedMember {
             state: Some(state.clone()),
             barrier: None,
             lease_renewed_at: 0,
+            standby_renewed_at: 0,
             has_leader_contact: false,
             connected_at: 0,
             nonces: LocalNonces::first(replica.incarnation, 0),
@@ -174,6 +178,24 @@ impl SimulatedMember {
         }
     }
 
+    /// Lets the agent renew its primary's lease from the standbys' replies. Returns true if only they
+    /// keep the lease from expiring.
+    pub(super) fn renew_lease_from_standbys(&mut self, now: u64, bug: Option<FailoverBug>) -> bool {
+        let is_observed = self.is_agent_running(now) && self.is_serving(now);
+        let Some(mut state) = self.state.clone().filter(|_| is_observed) else { return false };
+        match bug {
+            Some(FailoverBug::OneStandbyRenewsLease) => Rc::make_mut(&mut state).write_quorum = 2,
+            Some(FailoverBug::OutsiderRenewsLease) => {
+                Rc::make_mut(&mut state).synchronous_set.extend(self.acked.keys());
+            }
+            _ => {}
+        }
+
+        let replied_at = self.acked.iter().map(|(replica, (_, acked_at))| (*replica, *acked_at)).collect();
+        self.standby_renewed_at = self.standby_renewed_at.max(state.quorum_replied_at(&replied_at).unwrap_or(0));
+        now - self.lease_renewed_at > LEASE_MS && now - self.standby_renewed_at <= LEASE_MS
+    }
+
     /// Returns the agent's next action, or `None` if the agent cannot act now.
     pub(super) fn next_agent_action(&self, now: u64, bug: Option<FailoverBug>) -> Option<MemberAction> {
         let state = self.state.as_ref().filter(|_| self.is_agent_running(now))?;
@@ -185,7 +207,7 @@ impl SimulatedMember {
             restored: self.is_restored(state, bug),
             damaged: false,
             wal_compatibility: if self.diverged { WalCompatibility::Diverged } else { WalCompatibility::Compatible },
-            lease_expired: now - self.lease_renewed_at > FailoverTiming::DEFAULT.lease_ms(),
+            lease_expired: now - self.lease_renewed_at.max(self.standby_renewed_at) > LEASE_MS,
             has_leader_contact: self.has_leader_contact,
         };
         let action = next_action(state, &local);
@@ -348,6 +370,7 @@ impl SimulatedMember {
         (self.state, self.nonces, self.restored_at) = (Some(snapshot.state), snapshot.nonces, Some(now));
         (self.paused_until, self.agent_paused_until) = (until, until);
         (self.lease_renewed_at, self.has_leader_contact) = (0, false);
+        self.standby_renewed_at = 0;
         in_doubt
     }
 

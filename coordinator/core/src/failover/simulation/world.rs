@@ -64,10 +64,14 @@ pub(super) enum FailoverBug {
     RestoreIgnored,
     /// Restore nonces are plain counters without a random part.
     NonceNotRandom,
+    /// One standby renews the primary's lease, although the write quorum needs more.
+    OneStandbyRenewsLease,
+    /// A standby outside the synchronous set renews the primary's lease.
+    OutsiderRenewsLease,
 }
 
 impl FailoverBug {
-    pub(super) const ALL: [Self; 17] = [
+    pub(super) const ALL: [Self; 19] = [
         Self::FencingQuorumTooSmall,
         Self::StaleStateAccepted,
         Self::FencedMemberStreams,
@@ -85,6 +89,8 @@ impl FailoverBug {
         Self::PreferredAlwaysPromoted,
         Self::RestoreIgnored,
         Self::NonceNotRandom,
+        Self::OneStandbyRenewsLease,
+        Self::OutsiderRenewsLease,
     ];
 }
 
@@ -97,6 +103,8 @@ pub(super) struct FailoverStats {
     pub(super) hand_overs: u64,
     /// Failovers from a primary that was running, but isolated from its standbys or unreachable.
     pub(super) isolations: u64,
+    /// Rounds of an agent in which only the standbys kept its primary running.
+    pub(super) standby_renewals: u64,
     pub(super) joins: u64,
     pub(super) leaves: u64,
     pub(super) wipes: u64,
@@ -117,6 +125,7 @@ impl FailoverStats {
             failovers,
             hand_overs,
             isolations,
+            standby_renewals,
             joins,
             leaves,
             wipes,
@@ -131,6 +140,7 @@ impl FailoverStats {
         self.failovers += failovers;
         self.hand_overs += hand_overs;
         self.isolations += isolations;
+        self.standby_renewals += standby_renewals;
         self.joins += joins;
         self.leaves += leaves;
         self.wipes += wipes;
@@ -168,7 +178,8 @@ pub(super) struct FailoverWorld {
     pub(super) leaders: Vec<SimulatedLeader>,
     /// The `(from, to)` pairs of nodes between which messages are dropped.
     pub(super) cut_links: BTreeSet<(usize, usize)>,
-    network: Vec<FailoverMessage>,
+    /// The messages in flight, each with the time at which it was sent.
+    network: Vec<(FailoverMessage, u64)>,
     last_id: u64,
     last_incarnation: u64,
     /// The writes with an unknown outcome, which clients may retry.
@@ -294,7 +305,12 @@ impl FailoverWorld {
     /// Runs one round of an agent: it executes its next action and reports to all leaders.
     fn step_agent(&mut self, index: usize) {
         let id = self.next_id();
-        match self.members[index].next_agent_action(self.now, self.bug) {
+        self.stats.standby_renewals += u64::from(self.members[index].renew_lease_from_standbys(self.now, self.bug));
+        let action = self.members[index].next_agent_action(self.now, self.bug);
+        if let Some(action) = &action {
+            self.oracle.on_agent_action(&self.members[index], action, self.now);
+        }
+        match action {
             None => {}
             Some(MemberAction::Rewind { from }) if is_overwriting(&self.members[index], true) => {
                 self.copy_data(index, from, true)
@@ -323,7 +339,7 @@ impl FailoverWorld {
     /// assumes that none of them outlasts the restore.
     pub(super) fn drop_stale_messages(&mut self, index: usize) {
         let replica = self.members[index].replica;
-        self.network.retain(|message| match message {
+        self.network.retain(|(message, _)| match message {
             FailoverMessage::FlushAck { replica: from, .. } => *from != replica,
             FailoverMessage::StateUpdate { to, .. } => *to != index,
             FailoverMessage::Report { .. } | FailoverMessage::Proposal { .. } => true,
@@ -338,7 +354,7 @@ impl FailoverWorld {
             let lost = self.random_below(MAX_IN_FLIGHT as u64) as usize;
             self.network.swap_remove(lost);
         }
-        self.network.push(message);
+        self.network.push((message, self.now));
     }
 
     /// Picks a random message, and delivers, drops or duplicates it.
@@ -347,12 +363,15 @@ impl FailoverWorld {
             return;
         }
         let index = self.random_below(self.network.len() as u64) as usize;
-        let message = self.network.swap_remove(index);
+        let (message, sent_at) = self.network.swap_remove(index);
         if !self.healed && self.one_in(8) {
             return;
         }
         if !self.healed && self.one_in(10) {
-            self.network.push(message.clone());
+            self.network.push((message.clone(), sent_at));
+        }
+        if let FailoverMessage::StateUpdate { to, .. } | FailoverMessage::FlushAck { to, .. } = &message {
+            self.oracle.on_delivery(&self.members[*to], sent_at, self.now);
         }
         match message {
             FailoverMessage::StateUpdate { from, to, state, confirmed } if self.is_linked(from, to) => {

@@ -13,7 +13,8 @@ use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group};
 use atoll_core::failover::{
-    MAX_SWITCHOVER_LAG_BYTES, ManualRejection, ReplicationChange, plan_accept_loss, plan_switchover,
+    MAX_SWITCHOVER_LAG_BYTES, ManualRejection, ReplicationChange, may_serve_behind_partition, plan_accept_loss,
+    plan_switchover,
 };
 use atoll_proto::api::admin::{AcceptLossRequest, GroupInfo, SwitchoverRequest};
 use atoll_proto::api::problem::{Problem, ProblemCode};
@@ -80,8 +81,20 @@ pub(crate) async fn accept_loss(
              the leader",
         ));
     }
-    let change = plan_accept_loss(&group.replication, &statuses, &responsive.into_iter().collect(), survivor);
+    let responsive = responsive.into_iter().collect();
+    let change = plan_accept_loss(&group.replication, &statuses, &responsive, survivor);
     let change = change.map_err(|rejection| group.rejection_error(rejection, "/survivor"))?;
+
+    if may_serve_behind_partition(&group.replication, &responsive)
+        && let Some(absent) = app.node.cluster_info().coordinators.into_iter().find(|coordinator| !coordinator.up)
+    {
+        let id = absent.id;
+        let detail = format!(
+            "coordinator {id} does not respond, and may still write to the missing workers of group {name} behind a \
+             network partition: start it, or make sure that it stays off and run `atoll coordinator remove {id}`"
+        );
+        return Err(Problem::new(ProblemCode::ShardUnavailable, detail).into());
+    }
     group.commit(&app, change, options).await
 }
 
