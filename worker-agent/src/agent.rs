@@ -20,6 +20,7 @@ use crate::schema::access::{AccessReconciler, watchdog};
 use crate::schema::apply::SchemaApplier;
 use crate::schema::{DriftMonitor, expiry};
 use crate::server::account::{AccountError, ServerAccount};
+use crate::server::disk_monitor::DiskMonitor;
 use crate::server::init::{InitError, OWNER_ROLE, data_major, lock_data_dir, prepare_data_dir};
 use crate::server::install::find::{FindInstallError, InstallCriteria};
 use crate::server::install::version::PgvectorVersion;
@@ -47,6 +48,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -198,6 +200,11 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     for kind in MemoryIndexKind::ALL {
         tasks.spawn(memory::maintain(Arc::clone(&worker), kind, socket.clone(), stop.clone()));
     }
+    tasks.spawn({
+        let (worker, socket, stop) = (Arc::clone(&worker), socket.clone(), stop.clone());
+        let timing = member.as_ref().map(|member| member.replica.timing.clone()).unwrap_or_default().subscribe();
+        async move { DiskMonitor { worker: &worker, socket, timing }.run(stop).await }
+    });
     let access = Arc::new(AccessReconciler::new(Arc::clone(&worker), Arc::clone(&applier)));
     tasks.spawn(Arc::clone(&access).run(stop.clone()));
     tasks.spawn(watchdog::run(Arc::clone(&worker), socket.clone(), stop.clone()));
@@ -351,7 +358,7 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
         tls: tls.clone(),
         ca_file: server_tls.as_ref().map(ServerTls::ca_copy_path),
         dns: DnsCache::default(),
-        timing: tokio::sync::watch::Sender::default(),
+        timing: watch::Sender::default(),
         status_session: tokio::sync::Mutex::new(None),
         terminated_generation: AtomicU64::new(0),
         written_config: std::sync::Mutex::default(),

@@ -100,6 +100,8 @@ pub enum FindingCode {
     PgvectorOld,
     /// A worker's disk is nearly full.
     DiskFilling,
+    /// A worker cannot flush its WAL, or a coordinator cannot flush its Raft log.
+    DiskStalled,
     /// A group's primary fails to archive its WAL.
     ArchiveFailing,
     /// Some groups with data, or some members of one group, archive their WAL and others do not.

@@ -65,6 +65,8 @@ pub enum IssueKind {
         /// The startup process's wait event, or `none`.
         wait_event: String,
     },
+    /// The server has been unable to flush its WAL for several seconds.
+    DiskStalled,
     /// The server exited and has not accepted a connection since.
     ServerExited {
         /// The end of the server's log.
@@ -139,7 +141,13 @@ impl IssueKind {
     /// Returns true if a standby with this problem cannot be fenced (detached from its old primary)
     /// or promoted. Paused replay does not count, because the agent resumes it during a failover.
     pub fn blocks_promotion(&self) -> bool {
-        matches!(self, Self::SettingOverride { .. } | Self::ConfigFileError { .. } | Self::ReplayStalled { .. })
+        matches!(
+            self,
+            Self::SettingOverride { .. }
+                | Self::ConfigFileError { .. }
+                | Self::ReplayStalled { .. }
+                | Self::DiskStalled
+        )
     }
 
     /// Returns true if a primary with this problem could lose a `quorum` write after its commit.

@@ -4,6 +4,7 @@
 pub mod account;
 pub mod bootstrap;
 pub mod credential_reload;
+pub mod disk_monitor;
 pub mod endpoints;
 pub mod health;
 pub mod idle_connection;

@@ -15,6 +15,8 @@ const MAX_REPORTED_ISSUES: usize = 50;
 pub enum IssueSource {
     /// The supervisor, when the server exits.
     Exit,
+    /// The monitor of WAL flushes.
+    DiskStall,
     /// The periodic check of settings and WAL replay.
     Settings,
     /// The health check, when it cannot connect.
@@ -55,6 +57,11 @@ impl IssueLog {
     /// promoting it.
     pub fn blocks_promotion(&self) -> bool {
         self.lock().current.values().flatten().any(IssueKind::blocks_promotion)
+    }
+
+    /// Returns true if `issue` is a current problem.
+    pub fn contains(&self, issue: &IssueKind) -> bool {
+        self.lock().current.values().flatten().any(|current| current == issue)
     }
 
     /// Returns the current problems, followed by the corrected ones.

@@ -92,6 +92,13 @@ fn describe(kind: &IssueKind, corrected: bool) -> IssueDescription {
             ),
             action: "check this worker's disk and PostgreSQL log, then restart its agent".to_owned(),
         },
+        IssueKind::DiskStalled => IssueDescription {
+            severity: Severity::Error,
+            code: FindingCode::DiskStalled,
+            detail: "PostgreSQL cannot flush its WAL, so it commits no writes".to_owned(),
+            action: "check this worker's disk and kernel log; if its group has standbys, they take over automatically"
+                .to_owned(),
+        },
         IssueKind::ServerExited { log } => IssueDescription {
             severity: Severity::Error,
             code: FindingCode::ServerExited,

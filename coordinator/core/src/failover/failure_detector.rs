@@ -23,6 +23,8 @@ const REFUSED_THRESHOLD_MS: u64 = 200;
 pub enum ReportedStatus {
     /// The server is the primary of the current generation.
     Serving,
+    /// The server is the primary of the current generation, but its disk is stalled.
+    Stalled,
     /// The server is not serving as the primary of the current generation.
     Down {
         /// The time from the first such report to the latest, on the leader's clock.
@@ -66,6 +68,8 @@ pub enum SuspicionReason {
     Unresponsive,
     /// The agent reports a serving primary, but neither the leader nor any standby can reach it.
     Unreachable,
+    /// The agent reports that the primary cannot commit, because its disk is stalled.
+    Stalled,
 }
 
 /// Returns the reason to suspect the primary, or `None` if there is none.
@@ -97,6 +101,8 @@ pub fn detect_failure(evidence: &PrimaryEvidence, timing: FailoverTiming) -> Opt
         Some(ReportedStatus::Down { for_ms }) if for_ms >= timing.scale_ms(DOWN_THRESHOLD_MS) => {
             Some(SuspicionReason::Down)
         }
+        // The agent has already applied the threshold.
+        Some(ReportedStatus::Stalled) => Some(SuspicionReason::Stalled),
         // Failed probes alone are not enough. If a standby still reaches the primary, the fault is
         // in the leader's own network.
         Some(ReportedStatus::Serving) if probe_failing_ms >= timing.unreachable_threshold_ms() && all_disconnected => {

@@ -105,3 +105,18 @@ fn stopped_primary_is_not_treated_as_isolated() {
     let fencing = ReplicationState { phase: GroupPhase::Fencing { preferred: None }, ..three };
     assert_eq!(next_step(&fencing, &observed(&reports, &[(2, 9_000), (3, 9_000)])), FailoverStep::Wait);
 }
+
+#[test]
+fn stalled_primary_is_replaced_only_if_the_standbys_can_be_fenced() {
+    let stalled = |report| MemberReport { disk_stalled: true, ..report };
+    let step = |standbys: &[MemberReport]| {
+        let mut observed = observed(&[&[stalled(primary(&[2, 3]))], standbys].concat(), &[]);
+        observed.evidence.reported = Some(crate::failover::ReportedStatus::Stalled);
+        next_step(&state(3, 2, &[1, 2, 3]), &observed)
+    };
+
+    let fence = FailoverStep::Propose(ReplicationChange::Fence { preferred: Some(replica(3)) });
+    assert_eq!(step(&[follower(2, 90), follower(3, 91)]), fence);
+    assert_eq!(step(&[follower(2, 90)]), FailoverStep::Wait, "a fence would only end the reads too");
+    assert_eq!(step(&[follower(2, 90), stalled(follower(3, 91))]), FailoverStep::Wait);
+}

@@ -120,9 +120,9 @@ pub fn next_step(state: &ReplicationState, observed: &GroupObservations) -> Fail
 /// is shutting down, a change of the in-sync set, a repair, or new restore nonces.
 fn steady_change(state: &ReplicationState, observed: &GroupObservations) -> Option<ReplicationChange> {
     if let Some(reason) = detect_failure(&observed.evidence, observed.timing) {
-        // An unreachable primary is still running and has the longest WAL, so it would be chosen
-        // again. Prefer a standby, which lets the standbys decide without it.
-        let preferred = (reason == SuspicionReason::Unreachable)
+        // An unreachable or stalled primary is still running and has the longest WAL, so it could be
+        // chosen again. Prefer a standby, which lets the standbys decide without it.
+        let preferred = matches!(reason, SuspicionReason::Unreachable | SuspicionReason::Stalled)
             .then(|| isolated_primary::most_advanced_follower(state, observed))
             .flatten();
         // Fencing without a quorum would stop a primary that may be healthy, and could not replace
@@ -209,8 +209,8 @@ fn count_fenceable(state: &ReplicationState, observed: &GroupObservations, exclu
     state.in_sync.iter().filter(|replica| Some(**replica) != excluded && is_fenceable(observed, **replica)).count()
 }
 
-/// Returns true if the replica has a fresh report, and its data is complete and was not restored
-/// from a snapshot.
+/// Returns true if the replica has a fresh report and a working disk, and its data is complete and
+/// was not restored from a snapshot.
 fn is_fenceable(observed: &GroupObservations, replica: ReplicaId) -> bool {
     observed.reports.get(&replica.worker).is_some_and(|received| {
         let usable = match received.report.server {
@@ -220,7 +220,11 @@ fn is_fenceable(observed: &GroupObservations, replica: ReplicaId) -> bool {
             | PostgresState::Primary => true,
             PostgresState::Unusable { .. } => false,
         };
-        usable && !received.report.restored && is_fresh(received, observed.timing) && received.report.replica == replica
+        usable
+            && !received.report.disk_stalled
+            && !received.report.restored
+            && is_fresh(received, observed.timing)
+            && received.report.replica == replica
     })
 }
 

@@ -247,6 +247,7 @@ impl GroupObserver {
             Some(since) => {
                 ReportedStatus::Down { for_ms: millis(latest.requested_at.saturating_duration_since(since)) }
             }
+            None if latest.report.disk_stalled => ReportedStatus::Stalled,
             None => ReportedStatus::Serving,
         });
         let unobserved_since =

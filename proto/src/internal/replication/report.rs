@@ -43,6 +43,8 @@ pub struct MemberReport {
     pub restored: bool,
     /// True if the server's configuration or WAL replay would prevent fencing or promotion.
     pub unpromotable: bool,
+    /// True if the server cannot flush its WAL, although it may still respond to queries.
+    pub disk_stalled: bool,
 }
 
 impl MemberReport {
@@ -68,6 +70,7 @@ impl MemberReport {
             restore_nonce: None,
             restored: false,
             unpromotable: false,
+            disk_stalled: false,
         }
     }
 }

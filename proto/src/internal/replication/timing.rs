@@ -96,6 +96,11 @@ impl FailoverTiming {
     pub const fn unresponsive_threshold_ms(self) -> u64 {
         self.timeout_ms
     }
+
+    /// A disk is stalled if one flush of the WAL or the Raft log takes this long.
+    pub const fn disk_stall_threshold_ms(self) -> u64 {
+        self.scale_ms(5_000)
+    }
 }
 
 #[cfg(test)]
@@ -132,6 +137,8 @@ mod tests {
             // Stronger evidence has a shorter threshold.
             assert!(timing.corroborated_threshold_ms() < timing.unreachable_threshold_ms(), "{timing:?}");
             assert!(timing.unreachable_threshold_ms() < timing.unresponsive_threshold_ms(), "{timing:?}");
+            // A slow disk gets more time than a server that does not respond at all.
+            assert!(timing.unresponsive_threshold_ms() < timing.disk_stall_threshold_ms(), "{timing:?}");
         }
     }
 }

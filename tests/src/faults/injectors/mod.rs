@@ -1,9 +1,12 @@
-//! Fault injectors: signals and restarts, network partitions, failpoints, and a throttled copy.
+//! Fault injectors: signals and restarts, network partitions, failpoints, a throttled copy and a
+//! stalled disk.
 
 pub(crate) mod failpoints;
 pub(crate) mod network;
 pub(crate) mod processes;
 pub(crate) mod slow_copy;
+mod stalled_disk;
 
 pub use failpoints::Failpoint;
 pub use processes::{agent_pid, coordinator_name, coordinator_pid, kill_workers, restart_member};
+pub use stalled_disk::StalledDisk;

@@ -25,6 +25,7 @@ use atoll_proto::internal::replication::{
     GroupPhase, LocalState, MemberAction, MemberReport, PostgresState, ReplicaId, ReplicationState, RestoreNonce,
     WalCompatibility, WalPosition, next_action,
 };
+use atoll_proto::internal::server_issue::IssueKind;
 use atoll_proto::{Generation, Lsn, error_chain};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -374,6 +375,7 @@ impl ControlLoop<'_> {
             restore_nonce: None,
             restored: local.restored,
             unpromotable: self.worker.status.issues.blocks_promotion(),
+            disk_stalled: self.worker.status.issues.contains(&IssueKind::DiskStalled),
         }
     }
 

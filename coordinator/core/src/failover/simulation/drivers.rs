@@ -93,7 +93,8 @@ impl SimulatedLeader {
         let age = |since: Option<u64>| since.map_or(0, |since| now - since);
         self.down_since = if is_serving { None } else { self.down_since.or(Some(now)) };
         self.failing_since = if probe_succeeded { None } else { self.failing_since.or(Some(now)) };
-        let reported = primary.map(|_| match is_serving {
+        let reported = primary.map(|(report, _)| match is_serving {
+            true if report.disk_stalled => ReportedStatus::Stalled,
             true => ReportedStatus::Serving,
             false => ReportedStatus::Down { for_ms: age(self.down_since) },
         });

@@ -29,6 +29,7 @@ impl FailoverWorld {
             1 => {}
             2 => self.members[index].crash_agent(),
             3 => self.members[index].agent_up = true,
+            4 if self.one_in(4) => self.members[index].disk_stalled_until = now + self.random_below(6_000),
             4 => self.members[index].paused_until = now + self.random_below(4_000),
             5 => self.members[index].agent_paused_until = now + self.random_below(6_000),
             6 if self.one_in(4) => self.partition_from_coordinators(index),
@@ -48,6 +49,7 @@ impl FailoverWorld {
         self.cut_links.clear();
         for member in &mut self.members {
             (member.paused_until, member.agent_paused_until) = (0, 0);
+            member.disk_stalled_until = 0;
             member.agent_up = true;
         }
         let newest = self.states.last().unwrap().clone();

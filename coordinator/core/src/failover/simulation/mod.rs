@@ -2,9 +2,10 @@
 //!
 //! The real decision functions of the leader, the catalog and the members run against a model of
 //! PostgreSQL. Faults include stale leaders, crashes that lose unflushed WAL, wiped and restored
-//! data directories, paused processes, coordinator outages, one-way and two-way partitions, lost, duplicated and
-//! reordered messages, and clients with stale routing. An oracle checks safety throughout. A
-//! mutation test verifies that the oracle detects deliberately injected protocol bugs.
+//! data directories, stalled disks, paused processes, coordinator outages, one-way and two-way
+//! partitions, lost, duplicated and reordered messages, and clients with stale routing. An oracle
+//! checks safety throughout. A mutation test verifies that the oracle detects deliberately injected
+//! protocol bugs.
 //!
 //! The model omits `AcceptLoss`, agent shutdown, unpromotable standbys and refused connections.
 
@@ -23,7 +24,7 @@ const DEFAULT_SEED_COUNT: u64 = 1_500;
 const MAX_SEEDS_PER_BUG: u64 = 10_000;
 /// Seeds that have exposed rarely triggered bugs. Trying them first saves about a minute. If they
 /// stop working, the normal search follows.
-const KNOWN_FAILING_SEEDS: [u64; 5] = [1_259, 1_348, 1_775, 3_108, 3_308];
+const KNOWN_FAILING_SEEDS: [u64; 7] = [335, 477, 1_154, 1_259, 2_343, 3_308, 5_550];
 
 #[test]
 fn random_faults_lose_no_acknowledged_write_and_group_recovers() {

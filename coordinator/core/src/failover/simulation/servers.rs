@@ -55,6 +55,8 @@ pub(super) struct SimulatedMember {
     pub(super) diverged: bool,
     /// The server is frozen, as by `SIGSTOP`, until this time.
     pub(super) paused_until: u64,
+    /// The disk accepts no write until this time. The server and the agent still respond.
+    pub(super) disk_stalled_until: u64,
     pub(super) agent_up: bool,
     pub(super) agent_paused_until: u64,
     /// The agent's persisted replication state.
@@ -106,6 +108,7 @@ impl SimulatedMember {
             pending_commits: Vec::new(),
             diverged: false,
             paused_until: 0,
+            disk_stalled_until: 0,
             agent_up: true,
             agent_paused_until: 0,
             state: Some(state.clone()),
@@ -165,6 +168,10 @@ impl SimulatedMember {
         bug: Option<FailoverBug>,
     ) {
         if !self.is_agent_running(now) {
+            return;
+        }
+        // An agent cannot accept a state that it cannot persist.
+        if now < self.disk_stalled_until && self.state.as_ref() != Some(received) {
             return;
         }
         self.lease_renewed_at = lease_renewed_at.unwrap_or(self.lease_renewed_at);
@@ -435,6 +442,7 @@ impl SimulatedMember {
             restore_nonce: Some(self.nonces.current).filter(|_| !matches!(server, PostgresState::Unusable { .. })),
             restored: self.is_restored(state, bug),
             unpromotable: false,
+            disk_stalled: now < self.disk_stalled_until,
         })
     }
 }

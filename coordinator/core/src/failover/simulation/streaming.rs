@@ -19,7 +19,7 @@ impl FailoverWorld {
         let versions_behind = if self.one_in(3) { self.random_below(6) as usize } else { 0 };
         let view = &self.states[self.states.len().saturating_sub(1 + versions_behind)];
         let to = self.index_of(view.primary.worker);
-        if !self.members[to].is_serving(self.now) {
+        if !self.members[to].is_serving(self.now) || self.now < self.members[to].disk_stalled_until {
             return;
         }
         let retry = match self.in_doubt.is_empty() || !self.one_in(4) {
@@ -103,7 +103,7 @@ impl FailoverWorld {
         }
         let (flushes, acks_unflushed) = (self.one_in(2), self.bug == Some(FailoverBug::UnflushedWalAcknowledged));
         let member = &mut self.members[index];
-        if flushes && member.is_running(self.now) {
+        if flushes && member.is_running(self.now) && self.now >= member.disk_stalled_until {
             member.flushed = member.wal.len();
         }
         if connected && from != index && !self.members[index].diverged {

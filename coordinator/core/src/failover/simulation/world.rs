@@ -101,7 +101,7 @@ pub(super) struct FailoverStats {
     pub(super) in_doubt: u64,
     pub(super) failovers: u64,
     pub(super) hand_overs: u64,
-    /// Failovers from a primary that was running, but isolated from its standbys or unreachable.
+    /// Failovers from a primary that was running, but isolated, unreachable or stalled.
     pub(super) isolations: u64,
     /// Rounds of an agent in which only the standbys kept its primary running.
     pub(super) standby_renewals: u64,
