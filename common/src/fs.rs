@@ -86,6 +86,17 @@ impl<'a> StagedFile<'a> {
     }
 }
 
+/// Writes and flushes one byte in `directory`, to an anonymous file. Blocks while the disk is stalled.
+///
+/// # Errors
+///
+/// Returns the first I/O error.
+pub fn probe_disk(directory: &Path) -> io::Result<()> {
+    let mut file = tempfile::tempfile_in(directory)?;
+    file.write_all(&[0])?;
+    file.sync_data()
+}
+
 /// Renames a file within its directory, and flushes the directory to disk.
 ///
 /// # Errors

@@ -230,6 +230,7 @@ impl Diagnostics {
             restore_waits_for: catalog.restore_waits_for(),
             archives: self.archive_health(catalog, &no_backup_since),
             coordinators_down: down.map(|coordinator| (coordinator.id.0, coordinator.http.clone())).collect(),
+            stalled_coordinators: self.node.stalled_coordinators().into_iter().map(|id| id.0).collect(),
             partitions: partitions.collect(),
             workers: workers.collect(),
             // Finding these requires connection attempts, so `findings` fills them in.

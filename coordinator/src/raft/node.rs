@@ -2,6 +2,7 @@
 //! proposes changes and checks leadership.
 
 use super::peer_health::PeerMonitor;
+use super::storage::log_writer::FlushTimer;
 use super::storage::state_machine::AppliedWatch;
 use super::types::{LogId, Raft, RaftMember, RaftMetrics};
 use crate::telemetry::Metrics;
@@ -38,6 +39,7 @@ pub(super) struct NodeState {
     /// age, which stops advancing while Raft is blocked on disk I/O.
     pub(super) last_quorum_ack: watch::Receiver<Option<Instant>>,
     pub(super) timing: FailoverTiming,
+    pub(super) flush_timer: FlushTimer,
     pub(super) peers: PeerMonitor,
     /// Set whenever an `AppendEntries` request arrives from a leader.
     pub(super) leader_contact: Arc<AtomicBool>,

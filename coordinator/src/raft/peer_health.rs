@@ -40,6 +40,8 @@ pub struct PeerHealth {
     /// The workers that this coordinator can and cannot reach. Filled in by the HTTP handler,
     /// because the Raft layer does not track it.
     pub reachability: AgentReachability,
+    /// True if the coordinator cannot flush its Raft log, so that its catalog no longer changes.
+    pub disk_stalled: bool,
 }
 
 impl PeerHealth {
@@ -51,6 +53,7 @@ impl PeerHealth {
             term: 0,
             matched: BTreeMap::new(),
             reachability: AgentReachability::default(),
+            disk_stalled: false,
         }
     }
 }
@@ -66,19 +69,44 @@ impl CatalogNode {
             let members = replicated.into_iter();
             matched.extend(members.map(|(id, last)| (CoordinatorId(id), last.map_or(0, |last| last.index))));
         }
-        PeerHealth { term: metrics.current_term, matched, ..PeerHealth::new(self.cluster_id(), self.id()) }
+        let disk_stalled = self.is_disk_stalled();
+        PeerHealth {
+            term: metrics.current_term,
+            matched,
+            disk_stalled,
+            ..PeerHealth::new(self.cluster_id(), self.id())
+        }
+    }
+
+    fn is_disk_stalled(&self) -> bool {
+        self.shared().flush_timer.elapsed() >= Duration::from_millis(self.timing().disk_stall_threshold_ms())
+    }
+
+    /// Returns the coordinators whose disks are stalled, which may include this one.
+    pub fn stalled_coordinators(&self) -> Vec<CoordinatorId> {
+        let peers = self.shared().peers.up.read().expect(UNPOISONED);
+        let stalled_peers = peers.values().filter(|peer| peer.disk_stalled).map(|peer| peer.id);
+        stalled_peers.chain(self.is_disk_stalled().then_some(self.id())).collect()
+    }
+
+    /// Returns true if this coordinator's disk is stalled while a peer's works. The catalog may then
+    /// change without this coordinator.
+    pub fn is_stalled_behind_peers(&self) -> bool {
+        self.is_disk_stalled()
+            && self.shared().peers.up.read().expect(UNPOISONED).values().any(|peer| !peer.disk_stalled)
     }
 
     /// Returns the worker reachability reported by each peer that passed the latest health check.
     pub fn peer_reachability(&self) -> BTreeMap<CoordinatorId, AgentReachability> {
-        self.shared().peers.up.read().expect(UNPOISONED).clone()
+        let peers = self.shared().peers.up.read().expect(UNPOISONED);
+        peers.values().map(|peer| (peer.id, peer.reachability.clone())).collect()
     }
 }
 
-/// Tracks the peers that passed the latest health check, and the workers that each can reach.
+/// Tracks the peers that passed the latest health check, and their responses.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PeerMonitor {
-    up: Arc<RwLock<BTreeMap<CoordinatorId, AgentReachability>>>,
+    up: Arc<RwLock<BTreeMap<CoordinatorId, PeerHealth>>>,
 }
 
 const UNPOISONED: &str = "no code panics while holding this lock";
@@ -102,7 +130,7 @@ impl PeerMonitor {
             let catalog = routing.borrow().catalog.clone();
             let peers = catalog.coordinators.iter().map(|(id, coordinator)| (*id, coordinator.internal.clone()));
             let responses = probe_peers(&client, &local, peers.collect()).await;
-            let up = responses.into_iter().map(|peer| (peer.id, peer.reachability)).collect();
+            let up = responses.into_iter().map(|peer| (peer.id, peer)).collect();
             *self.up.write().expect(UNPOISONED) = up;
         }
     }

@@ -227,6 +227,7 @@ impl CatalogNode {
 
         let cluster_id: Arc<str> = identity.cluster_id.into();
         let network = HttpNetworkFactory { client: client.clone(), cluster_id: cluster_id.clone() };
+        let flush_timer = log.flush_timer();
         let raft = Raft::new(id.0, Arc::new(raft_config(timing)), network, log, state_machine)
             .await
             .map_err(|error| RaftStartError::Raft { reason: error.to_string() })?;
@@ -261,6 +262,7 @@ impl CatalogNode {
             leadership,
             last_quorum_ack,
             timing,
+            flush_timer,
             peers,
             leader_contact,
             removed,

@@ -58,6 +58,8 @@ pub struct ClusterHealth {
     pub archives: Vec<ArchiveHealth>,
     /// The ID and URL of each coordinator that has not responded recently.
     pub coordinators_down: Vec<(u64, String)>,
+    /// The IDs of the coordinators that cannot flush their Raft logs.
+    pub stalled_coordinators: Vec<u64>,
     /// The coordinators that are partitioned from workers, which may include the local coordinator.
     pub partitions: Vec<CoordinatorPartition>,
     pub workers: Vec<WorkerHealth>,
@@ -185,6 +187,7 @@ pub struct RecallShortfall {
 pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     let mut findings = Vec::new();
     check_catalog(cluster, &mut findings);
+    findings.extend(cluster.stalled_coordinators.iter().copied().map(resources::stalled_coordinator_finding));
     findings.extend(cluster.partitions.iter().map(partitions::partition_finding));
     // Skip the workers that this coordinator is partitioned from. They are not down, and the local
     // copy of their status is stale.

@@ -1,4 +1,4 @@
-//! Findings about low disk space and expiring certificates. The corresponding alerts in
+//! Findings about disks and expiring certificates. The corresponding alerts in
 //! `deploy/monitoring/rules/alerts.yml` use the same thresholds.
 
 use super::WorkerHealth;
@@ -24,6 +24,19 @@ pub(super) fn disk_finding(worker: &WorkerHealth) -> Option<Finding> {
         detail: format!("the disk of worker {name} has {percent} % free space: PostgreSQL stops when the disk is full"),
         action: "move shards to other groups, drop unused collections, or enlarge the disk".to_owned(),
     })
+}
+
+/// Reports a coordinator that cannot flush its Raft log.
+pub(super) fn stalled_coordinator_finding(id: u64) -> Finding {
+    Finding {
+        severity: Severity::Error,
+        code: FindingCode::DiskStalled,
+        subject: format!("coordinator {id}"),
+        detail: format!("coordinator {id} cannot flush its Raft log, so it takes no part in catalog changes"),
+        action: "check this coordinator's disk and kernel log; catalog changes and failovers continue if a \
+             majority of the coordinators is healthy"
+            .to_owned(),
+    }
 }
 
 /// Reports a certificate in this coordinator's configuration that expires soon. The finding is only

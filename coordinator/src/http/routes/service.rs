@@ -59,6 +59,9 @@ fn not_ready_reasons(app: &AppState) -> Vec<String> {
     if !app.node.has_caught_up() {
         reasons.push("the catalog has not caught up with the leader yet".to_owned());
     }
+    if app.node.is_stalled_behind_peers() {
+        reasons.push("the disk is stalled, so the catalog may be outdated".to_owned());
+    }
     let unreachable = app.findings.partitioned_workers();
     for group in routing.catalog.groups.values() {
         if unreachable.contains(&group.primary) {

@@ -4,7 +4,7 @@
 //! The log fits in memory because it is compacted every 1,000 entries. The file is read only at
 //! startup.
 
-use super::log_writer::{self, LOG, LogWrite};
+use super::log_writer::{self, FlushTimer, LOG, LogWrite};
 use crate::raft::types::{Entry, LogId, StorageError, TypeConfig, Vote, newer_format};
 use atoll_common::fs::rename_durably;
 use openraft::storage::{LogFlushed, RaftLogStorage};
@@ -63,6 +63,7 @@ struct InMemoryLog {
 pub(crate) struct LogStore {
     memory: Arc<RwLock<InMemoryLog>>,
     writes: mpsc::Sender<LogWrite>,
+    flush_timer: FlushTimer,
     /// The last entry in the snapshot on disk. If set, purges wait for the snapshot to cover them.
     snapshot_log_id: Option<watch::Receiver<Option<LogId>>>,
 }
@@ -92,8 +93,15 @@ impl LogStore {
             return Err(OpenLogError::NewerFormat { path: path.to_path_buf(), kind: "log", found, supported });
         }
         let memory = load(&database, path)?;
-        let (writes, thread) = log_writer::start(database).map_err(OpenLogError::Writer)?;
-        Ok((Self { memory: Arc::new(RwLock::new(memory)), writes, snapshot_log_id: None }, thread))
+        let directory = path.parent().unwrap_or(path).to_path_buf();
+        let flush_timer = FlushTimer::default();
+        let (writes, thread) =
+            log_writer::start(database, directory, flush_timer.clone()).map_err(OpenLogError::Writer)?;
+        Ok((Self { memory: Arc::new(RwLock::new(memory)), writes, flush_timer, snapshot_log_id: None }, thread))
+    }
+
+    pub(crate) fn flush_timer(&self) -> FlushTimer {
+        self.flush_timer.clone()
     }
 
     /// Makes each purge wait until the snapshot on disk covers it. openraft purges the log as soon

@@ -4,13 +4,19 @@
 //! issued them. Queued writes share a transaction and are acknowledged only once it is durable. A
 //! failed write aborts the process: after a failed fsync the disk's contents are unknown, and a
 //! second fsync may falsely report success.
+//!
+//! openraft waits for each append, so a leader with a stalled disk stops its heartbeats and is
+//! replaced. [`FlushTimer`] lets the rest of the coordinator report the stall.
 
 use crate::raft::types::{LogId, TypeConfig, Vote, abort_process};
+use atoll_common::fs::probe_disk;
 use openraft::storage::LogFlushed;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
-use std::sync::mpsc;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
-use tokio::sync::oneshot;
+use std::time::{Duration, Instant};
+use tokio::sync::{oneshot, watch};
 
 /// Log entries as JSON, keyed by index.
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
@@ -23,6 +29,28 @@ pub(super) const PURGED_KEY: &str = "purged";
 
 /// Maximum number of operations in one transaction.
 const MAX_BATCH_OPERATIONS: usize = 256;
+/// An idle writer probes the disk at this interval, so that a stall is known before Raft needs the disk.
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Measures the disk write that the writer thread is waiting for. Clones share the measurement.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FlushTimer {
+    started_at: watch::Sender<Option<Instant>>,
+}
+
+impl FlushTimer {
+    /// Returns the duration of the write in progress, or zero if there is none.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.started_at.borrow().map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    fn measure<T>(&self, write: impl FnOnce() -> T) -> T {
+        self.started_at.send_replace(Some(Instant::now()));
+        let result = write();
+        self.started_at.send_replace(None);
+        result
+    }
+}
 
 /// A queued change to the log file.
 pub(crate) enum LogWrite {
@@ -46,22 +74,38 @@ enum FlushWaiter {
 }
 
 /// Starts the writer thread. It exits and releases the file after the last sender is dropped and
-/// the queue is drained.
-pub(crate) fn start(database: Database) -> std::io::Result<(mpsc::Sender<LogWrite>, JoinHandle<()>)> {
+/// the queue is drained. `directory` contains the file.
+pub(crate) fn start(
+    database: Database,
+    directory: PathBuf,
+    timer: FlushTimer,
+) -> std::io::Result<(mpsc::Sender<LogWrite>, JoinHandle<()>)> {
     let (queue, writes) = mpsc::channel();
-    let thread = std::thread::Builder::new().name("raft-log".to_owned()).spawn(move || run(&database, &writes))?;
+    let thread = std::thread::Builder::new()
+        .name("raft-log".to_owned())
+        .spawn(move || run(&database, &directory, &writes, &timer))?;
     Ok((queue, thread))
 }
 
-fn run(database: &Database, writes: &mpsc::Receiver<LogWrite>) {
-    while let Ok(first) = writes.recv() {
+fn run(database: &Database, directory: &Path, writes: &mpsc::Receiver<LogWrite>, timer: &FlushTimer) {
+    loop {
+        let first = match writes.recv_timeout(IDLE_PROBE_INTERVAL) {
+            Ok(first) => first,
+            Err(RecvTimeoutError::Timeout) => {
+                // Only the duration matters. The next write of the log reports a failing disk.
+                drop(timer.measure(|| probe_disk(directory)));
+                continue;
+            }
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+
         let mut batch = vec![first];
         while batch.len() < MAX_BATCH_OPERATIONS
             && let Ok(next) = writes.try_recv()
         {
             batch.push(next);
         }
-        match write_batch(database, batch) {
+        match timer.measure(|| write_batch(database, batch)) {
             Ok(waiters) => waiters.into_iter().for_each(notify),
             Err(error) => abort_process("failed to write the Raft log", &error),
         }

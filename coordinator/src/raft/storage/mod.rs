@@ -2,7 +2,7 @@
 
 pub(crate) mod identity;
 pub(crate) mod log_store;
-mod log_writer;
+pub(crate) mod log_writer;
 pub(crate) mod snapshot_file;
 pub(crate) mod state_machine;
 #[cfg(test)]

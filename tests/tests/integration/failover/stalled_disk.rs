@@ -6,7 +6,7 @@ use cluster_tests::api::findings;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, assert_no_lost_writes, wait_until_healthy, write_entries};
 use cluster_tests::cluster::{sql, standbys};
-use cluster_tests::faults::injectors::StalledDisk;
+use cluster_tests::faults::injectors::{StalledDisk, coordinator_pid};
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
@@ -74,6 +74,35 @@ async fn stalled_disk_without_standbys_is_a_finding() {
     findings::wait_for_none(&client).await;
     poll::until("a write to succeed", TIMEOUT, async || try_write(&client).await).await;
     cluster.finish(&[&STALL_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs strace"]
+async fn leader_with_a_stalled_disk_is_named_and_replaced() {
+    let options = ClusterOptions { shards: 1, ..ClusterOptions::new("stalled_leader") }.workers(1).coordinators(3);
+    let cluster = Cluster::start(options).await;
+    let leader = cluster.leader().await;
+    let subject = format!("coordinator {} ", cluster.layout().coordinators[usize::from(leader) - 1].id);
+    let stalled = cluster.client_for(leader);
+    let healthy = cluster.client_for(leader % 3 + 1);
+
+    let stall = StalledDisk::inject(coordinator_pid(&cluster, leader)).await;
+    findings::wait_for(&healthy, "disk-stalled", &[&subject]).await;
+    findings::wait_for(&stalled, "disk-stalled", &[&subject]).await;
+    assert!(stalled.get("/readyz").await.expect(503).text().contains("disk is stalled"));
+
+    poll::until("the catalog to change", TIMEOUT, async || {
+        let response = healthy.put("/v1/collections/c", &json!({"dimensions": 3})).await;
+        if response.status < 300 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    poll::until("a write to succeed", TIMEOUT, async || try_write(&healthy).await).await;
+
+    drop(stall);
+    findings::wait_for_none(&stalled).await;
+    poll::until("the old leader to catch up", TIMEOUT, async || try_write(&stalled).await).await;
+    let election_logs = ["\"target\":\"openraft::", r#""code":"no-leader""#];
+    cluster.finish(&[&election_logs[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
 }
 
 async fn try_write(client: &TestClient) -> Result<(), String> {
