@@ -1,12 +1,16 @@
 //! The HTTP client for requests to coordinators and agents. Every request carries the cluster
 //! secret as bearer token and has an absolute deadline. Errors distinguish requests that were not
 //! executed from those with an unknown outcome.
+//!
+//! Another process may take over a peer's IP address. Regular requests would keep the connection to
+//! that process open indefinitely, so a response from the wrong peer drops the connection and the
+//! cached address.
 
 use crate::{ClusterSecret, DnsCache, MaybeTlsConnector, PeerTls, Reloadable, explain_tls_error};
-use atoll_proto::api::problem::Problem;
+use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::index;
 use bytes::Bytes;
-use http::{Method, Request, Response, header};
+use http::{Method, Request, Response, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
@@ -14,6 +18,8 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -27,13 +33,17 @@ const KEEPALIVE_RETRIES: u32 = 3;
 /// listener. Raft snapshots are the largest bodies.
 pub const MAX_BODY_BYTES: usize = 64 * 1024 * 1024;
 
-/// A client for the cluster's internal endpoints. Clones share a connection pool.
+type ConnectionPool = Client<MaybeTlsConnector, Full<Bytes>>;
+
+/// A client for the cluster's internal endpoints. Clones share their connections.
 ///
 /// All request methods fail with a [`CallError`]. Dropping a request's future does not stop the
 /// receiver from executing the request.
 #[derive(Debug, Clone)]
 pub struct InternalClient {
-    client: Client<MaybeTlsConnector, Full<Bytes>>,
+    connector: MaybeTlsConnector,
+    /// One pool per base URL, so that one peer's connections can be dropped.
+    pools: Arc<Mutex<HashMap<String, Arc<ConnectionPool>>>>,
     secret: ClusterSecret,
     dns_cache: DnsCache,
 }
@@ -73,6 +83,19 @@ impl CallError {
             Self::ConnectionLost { .. } | Self::Timeout { .. } | Self::UnexpectedResponse { .. } => true,
         }
     }
+
+    /// Returns true if another member, a member of another cluster or another service would respond
+    /// like this. Members reject a message that is addressed to another member as forbidden.
+    fn suggests_wrong_peer(&self) -> bool {
+        match self {
+            Self::Rejected { problem, .. } => {
+                [ProblemCode::Forbidden, ProblemCode::Unauthenticated, ProblemCode::RouteNotFound]
+                    .contains(&problem.code)
+            }
+            Self::UnexpectedResponse { .. } => true,
+            Self::Unreachable { .. } | Self::ConnectionLost { .. } | Self::Timeout { .. } => false,
+        }
+    }
 }
 
 impl InternalClient {
@@ -87,8 +110,19 @@ impl InternalClient {
         connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
         connector.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
         let connector = MaybeTlsConnector::for_peers(connector, tls);
-        let client = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector);
-        Self { client, secret: secret.clone(), dns_cache }
+        Self { connector, pools: Arc::default(), secret: secret.clone(), dns_cache }
+    }
+
+    /// Drops the connections to `base_url` and its cached addresses, because the wrong peer responded.
+    /// Requests in flight are not affected.
+    ///
+    /// The client does this itself after a rejection that suggests the wrong peer. A caller does it if
+    /// a successful response names the wrong peer.
+    pub fn forget_peer(&self, base_url: &str) {
+        if let Some(host) = base_url.parse::<Uri>().ok().as_ref().and_then(Uri::host) {
+            self.dns_cache.forget(host);
+        }
+        self.pools().remove(base_url);
     }
 
     /// Returns the client's DNS cache, so that other connections can share it.
@@ -104,7 +138,7 @@ impl InternalClient {
         deadline: Instant,
     ) -> Result<T, CallError> {
         let request = self.json_request(Method::GET, base_url, path).body(Full::default());
-        parse_json(base_url, path, self.call(base_url, path, request, deadline).await?)
+        self.parse_json(base_url, path, self.call(base_url, path, request, deadline).await?)
     }
 
     /// Sends a `PUT` request with a JSON body and parses the JSON response.
@@ -163,7 +197,7 @@ impl InternalClient {
         body: &impl Serialize,
         deadline: Instant,
     ) -> Result<T, CallError> {
-        parse_json(base_url, path, self.call(base_url, path, request.body(json_body(body)), deadline).await?)
+        self.parse_json(base_url, path, self.call(base_url, path, request.body(json_body(body)), deadline).await?)
     }
 
     fn json_request(&self, method: Method, base_url: &str, path: &str) -> http::request::Builder {
@@ -186,7 +220,7 @@ impl InternalClient {
             Ok(request) => request,
             Err(error) => return Err(CallError::Unreachable { url, source: error.into() }),
         };
-        let response = match timeout_at(deadline, self.client.request(request)).await {
+        let response = match timeout_at(deadline, self.pool(base_url).request(request)).await {
             Err(_) => return Err(CallError::Timeout { url }),
             Ok(Err(error)) if error.is_connect() => {
                 return Err(CallError::Unreachable { url, source: explain_tls_error(error.into()) });
@@ -203,10 +237,42 @@ impl InternalClient {
         if status.is_success() {
             return Ok(body);
         }
-        match serde_json::from_slice(&body) {
-            Ok(problem) => Err(CallError::Rejected { url, problem: Box::new(problem) }),
-            Err(_) => Err(CallError::UnexpectedResponse { url, status: status.as_u16() }),
+        Err(self.check_peer(
+            base_url,
+            match serde_json::from_slice(&body) {
+                Ok(problem) => CallError::Rejected { url, problem: Box::new(problem) },
+                Err(_) => CallError::UnexpectedResponse { url, status: status.as_u16() },
+            },
+        ))
+    }
+
+    fn parse_json<T: DeserializeOwned>(&self, base_url: &str, path: &str, body: Bytes) -> Result<T, CallError> {
+        serde_json::from_slice(&body).map_err(|_| {
+            self.check_peer(base_url, CallError::UnexpectedResponse { url: url(base_url, path), status: 200 })
+        })
+    }
+
+    /// Forgets the peer if `error` may come from the wrong one. Returns `error`.
+    fn check_peer(&self, base_url: &str, error: CallError) -> CallError {
+        if error.suggests_wrong_peer() {
+            self.forget_peer(base_url);
         }
+        error
+    }
+
+    fn pool(&self, base_url: &str) -> Arc<ConnectionPool> {
+        let mut pools = self.pools();
+        if let Some(pool) = pools.get(base_url) {
+            return Arc::clone(pool);
+        }
+
+        let pool = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(self.connector.clone());
+        Arc::clone(pools.entry(base_url.to_owned()).or_insert(Arc::new(pool)))
+    }
+
+    fn pools(&self) -> MutexGuard<'_, HashMap<String, Arc<ConnectionPool>>> {
+        // Poisoning is harmless, because each change of the map is a single operation.
+        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -223,6 +289,55 @@ async fn read_body(response: Response<Incoming>) -> Result<Bytes, Box<dyn std::e
     Ok(Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await?.to_bytes())
 }
 
-fn parse_json<T: DeserializeOwned>(base_url: &str, path: &str, body: Bytes) -> Result<T, CallError> {
-    serde_json::from_slice(&body).map_err(|_| CallError::UnexpectedResponse { url: url(base_url, path), status: 200 })
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
+    /// Responds to every request without a body, and keeps the connections open.
+    fn serve(listener: TcpListener, status: u16, body: &str) {
+        let response = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let response = response.clone();
+                tokio::spawn(async move {
+                    let mut lines = BufReader::new(stream).lines();
+                    while let Ok(Some(line)) = lines.next_line().await {
+                        if line.is_empty() {
+                            lines.get_mut().write_all(response.as_bytes()).await.unwrap();
+                        }
+                    }
+                });
+            }
+        });
+    }
+
+    /// Sends 2 requests to a name whose cached address belongs to a server with this response. Returns
+    /// true if the second request reaches the name's real address.
+    async fn recovers_from(status: u16, body: &str) -> bool {
+        let right = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = right.local_addr().unwrap().port();
+        let wrong = TcpListener::bind(("127.0.0.2", port)).await.unwrap();
+        let client = InternalClient::new(&ClusterSecret::new("test secret"), None);
+        client.dns_cache.insert("localhost", wrong.local_addr().unwrap().ip());
+        serve(right, 200, "1");
+        serve(wrong, status, body);
+
+        let base_url = format!("http://localhost:{port}");
+        let deadline = Instant::now() + Duration::from_secs(30);
+        assert!(client.get::<u32>(&base_url, "/", deadline).await.is_err());
+        client.get::<u32>(&base_url, "/", deadline).await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn response_of_the_wrong_peer_drops_the_connection_and_the_address() {
+        let problem = |code| serde_json::to_string(&Problem::new(code, "test")).unwrap();
+        assert!(recovers_from(403, &problem(ProblemCode::Forbidden)).await, "another member");
+        assert!(recovers_from(401, &problem(ProblemCode::Unauthenticated)).await, "another cluster");
+        assert!(recovers_from(404, "<html>").await, "another service");
+        assert!(recovers_from(200, "<html>").await, "another service");
+        assert!(!recovers_from(503, &problem(ProblemCode::NoLeader)).await, "the right peer's own error");
+    }
 }

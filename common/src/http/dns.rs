@@ -75,6 +75,19 @@ impl DnsCache {
         }
     }
 
+    /// Discards the cached addresses of `host`, because another process has responded at one of them.
+    pub(crate) fn forget(&self, host: &str) {
+        if let Some(entry) = self.entries().get_mut(host) {
+            entry.cached = None;
+        }
+    }
+
+    /// Caches `address` for `host`, as if a lookup had just returned it.
+    #[cfg(test)]
+    pub(crate) fn insert(&self, host: &str, address: IpAddr) {
+        self.entries().entry(host.to_owned()).or_default().cached = Some((vec![address], Instant::now()));
+    }
+
     fn spawn_lookup(&self, host: &str) -> watch::Receiver<Option<LookupResult>> {
         let (sender, receiver) = watch::channel(None);
         let (cache, host) = (self.clone(), host.to_owned());

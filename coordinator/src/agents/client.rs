@@ -1,6 +1,8 @@
 //! HTTP client for the worker agents' internal API.
 
 use atoll_common::http::client::{CallError, InternalClient};
+use atoll_core::catalog::Worker;
+use atoll_proto::WorkerId;
 use atoll_proto::api::archive::ArchiveStatus;
 use atoll_proto::internal::agent::{
     AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
@@ -31,6 +33,30 @@ impl AgentClient {
     /// Returns the agent's current status, including that of its PostgreSQL server.
     pub async fn status(&self, agent_url: &str, deadline: Instant) -> Result<AgentStatus, CallError> {
         self.client.get(agent_url, STATUS_PATH, deadline).await
+    }
+
+    /// Like [`Self::status`], but verifies that the agent belongs to the worker `id`. If it does not,
+    /// the next request resolves the address and connects again.
+    ///
+    /// An agent with the worker's name is no error, because it may be a replacement that has not been
+    /// admitted yet.
+    pub async fn worker_status(
+        &self,
+        id: WorkerId,
+        worker: &Worker,
+        deadline: Instant,
+    ) -> Result<AgentStatus, CallError> {
+        let status = self.status(&worker.agent_url, deadline).await?;
+        if status.worker == Some(id) {
+            return Ok(status);
+        }
+
+        self.client.forget_peer(&worker.agent_url);
+        if status.name == worker.name {
+            return Ok(status);
+        }
+        let reason = format!("the address leads to the agent of worker {}", status.name);
+        Err(CallError::Unreachable { url: worker.agent_url.clone(), source: reason.into() })
     }
 
     /// Makes the agent recount the rows of its changed tables, and returns its status.

@@ -326,7 +326,7 @@ async fn poll_agents(
 ) -> BTreeMap<WorkerId, AgentStatusEntry> {
     let deadline = Instant::now() + POLL_TIMEOUT;
     let requests = routing.catalog.workers.iter().map(async |(id, worker)| {
-        let response = client.status(&worker.agent_url, deadline).await;
+        let response = client.worker_status(*id, worker, deadline).await;
         (*id, worker.name.to_string(), response)
     });
     let mut responses: FuturesUnordered<_> = requests.collect();

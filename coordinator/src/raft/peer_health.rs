@@ -147,7 +147,11 @@ pub(super) async fn probe_peers(
     let peers = members.into_iter().filter(|(id, _)| *id != local.id);
     let probes = peers.map(|(id, internal)| async move {
         let health: PeerHealth = client.get(&internal, HEALTH_PATH, deadline).await.ok()?;
-        (health.id == id && health.cluster_id == local.cluster_id).then_some(health)
+        if health.id != id || health.cluster_id != local.cluster_id {
+            client.forget_peer(&internal);
+            return None;
+        }
+        Some(health)
     });
     join_all(probes).await.into_iter().flatten().collect()
 }

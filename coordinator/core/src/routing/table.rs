@@ -5,6 +5,7 @@
 //! stores a full copy.
 
 use crate::catalog::{Catalog, Collection, Group};
+use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::internal::agent::{DesiredState, PostgresAddress, shard_schema};
 use atoll_proto::internal::archive::CatalogCopy;
 use atoll_proto::types::shard_map::{ShardMap, ShardRange};
@@ -75,6 +76,9 @@ pub struct WorkerRoute {
     /// The server's own address.
     pub postgres: PostgresAddress,
     pub pooler: Option<PoolerRoute>,
+    /// An external server's system identifier. `None` for a managed server, which has the worker's name
+    /// in a setting.
+    pub external_identifier: Option<String>,
     /// The base URL of the worker's agent.
     pub agent_url: String,
     /// This coordinator's share of the server's `max_connections`, after the reserved connections.
@@ -274,6 +278,8 @@ fn worker_route(catalog: &Catalog, id: WorkerId) -> WorkerRoute {
             let primary = catalog.primary(&catalog.groups[&worker.group]);
             PoolerRoute { address, system_identifier: primary.server_info.system_identifier.clone() }
         }),
+        external_identifier: (worker.mode == WorkerMode::External)
+            .then(|| worker.server_info.system_identifier.clone()),
         agent_url: worker.agent_url.clone(),
         max_connections: worker.server_info.max_connections.saturating_sub(RESERVED_CONNECTIONS) / coordinators,
         cores: worker.server_info.cores,

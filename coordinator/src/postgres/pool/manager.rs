@@ -1,5 +1,6 @@
 //! Opens the sessions of one pool, directly or through a pooler.
 
+use super::identity::{ServerIdentity, WrongServer};
 use super::pooler::{Pooler, PoolerProblem};
 use super::session::WorkerSession;
 use super::worker_pool::{CONNECT_TIMEOUT, PoolSettings, TCP_USER_TIMEOUT};
@@ -28,6 +29,8 @@ pub(crate) enum ConnectError {
     NoFreeConnection(#[source] Error),
     #[error(transparent)]
     Pooler(PoolerProblem),
+    #[error("the address {0}")]
+    WrongServer(WrongServer),
     #[error(transparent)]
     Postgres(Error),
 }
@@ -38,6 +41,8 @@ pub(crate) struct SessionManager {
     worker: String,
     config: Config,
     tls: PostgresTls,
+    /// The server that a direct connection must lead to.
+    expected: ServerIdentity,
     pooler: Option<Arc<Pooler>>,
     pooler_failure: Mutex<Option<PoolerFailure>>,
     pool_cache_version: Arc<AtomicU64>,
@@ -77,6 +82,7 @@ impl SessionManager {
             worker: route.name.clone(),
             config,
             tls: settings.tls.clone(),
+            expected: ServerIdentity::direct(route),
             pooler,
             pooler_failure: Mutex::default(),
             // The version tags statements in a pooler, which remembers those of earlier pools.
@@ -114,13 +120,21 @@ impl SessionManager {
         let (version, pooler) = (self.pool_cache_version.clone(), self.pooler.clone());
         let session = WorkerSession::connect(&self.config, version, self.tls.clone(), pooler).await;
         let session = session.map_err(|error| self.classify(error))?;
-        if let Some(pooler) = &self.pooler
-            && let Some(problem) = pooler.verify(&session).await.map_err(|error| self.classify(error))?
-        {
-            return Err(ConnectError::Pooler(problem));
-        }
+        self.verify(&session).await?;
         self.is_standby.store(session.is_standby, Ordering::Relaxed);
         Ok(session)
+    }
+
+    /// Fails if a new session leads to the wrong server, or through a misconfigured pooler.
+    async fn verify(&self, session: &WorkerSession) -> Result<(), ConnectError> {
+        let problem = match &self.pooler {
+            Some(pooler) => pooler.verify(session).await.map(|problem| problem.map(ConnectError::Pooler)),
+            None => {
+                let found = ServerIdentity::read(session).await;
+                found.map(|found| found.compare(&self.expected).map(ConnectError::WrongServer))
+            }
+        };
+        problem.map_err(|error| self.classify(error))?.map_or(Ok(()), Err)
     }
 
     fn classify(&self, error: Error) -> ConnectError {
@@ -174,7 +188,7 @@ impl managed::Manager for SessionManager {
         match &result {
             Ok(_) => *self.pooler_failure() = None,
             Err(ConnectError::Pooler(problem)) => self.record_pooler_problem(problem),
-            Err(ConnectError::NoFreeConnection(_) | ConnectError::Postgres(_)) => {}
+            Err(ConnectError::NoFreeConnection(_) | ConnectError::WrongServer(_) | ConnectError::Postgres(_)) => {}
         }
         result
     }

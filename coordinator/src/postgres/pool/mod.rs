@@ -8,6 +8,7 @@ mod admission;
 pub(crate) mod connection;
 pub(crate) mod error;
 mod execute;
+mod identity;
 mod idle;
 mod in_doubt;
 pub(crate) mod lock_wait;

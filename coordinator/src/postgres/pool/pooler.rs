@@ -9,9 +9,9 @@
 //! - A prepared statement's text carries a tag that changes when statements become outdated.
 //!   PgBouncer shares statements by text, and would otherwise keep one whose table was recreated.
 
+use super::identity::{ServerIdentity, WrongServer};
 use super::manager;
 use atoll_core::routing::WorkerRoute;
-use atoll_proto::internal::agent::WORKER_NAME_SETTING;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio_postgres::{Client, Error, SimpleQueryMessage};
@@ -23,15 +23,6 @@ pub(super) struct Pooler {
     expected: ServerIdentity,
     /// True if the last transaction that checked ran on a standby.
     is_standby: AtomicBool,
-}
-
-/// Identifies a worker's database. A part that is `None` is unknown, and is not compared.
-#[derive(Debug, Clone)]
-struct ServerIdentity {
-    database: String,
-    system_identifier: Option<String>,
-    /// Distinguishes the managed servers of one group, which share their system identifier.
-    worker: Option<String>,
 }
 
 /// A mistake in a pooler's configuration. Each message includes the remedy.
@@ -50,10 +41,10 @@ pub(crate) enum PoolerProblem {
     )]
     LoginRejected(String),
     #[error(
-        "the pooler leads to {found}, not to {expected}: correct its `[databases]` entry, or the agent's \
+        "the pooler {0}: correct its `[databases]` entry, or the agent's \
          `postgres.pooler_*` settings"
     )]
-    WrongTarget { found: String, expected: String },
+    WrongTarget(WrongServer),
     #[error("the pooler leads to a standby, although this worker is a primary: point it at the primary")]
     Standby,
 }
@@ -61,13 +52,7 @@ pub(crate) enum PoolerProblem {
 impl Pooler {
     /// Returns `None` if the worker has no pooler.
     pub(super) fn for_route(route: &WorkerRoute, statement_timeout: Duration) -> Option<Self> {
-        let identifier = &route.pooler.as_ref()?.system_identifier;
-        let expected = ServerIdentity {
-            database: route.postgres.database.clone(),
-            // An agent that may not read the identifier registers its UID instead.
-            system_identifier: identifier.parse::<i64>().is_ok().then(|| identifier.clone()),
-            worker: Some(route.name.clone()),
-        };
+        let expected = ServerIdentity::behind_pooler(route)?;
         let set_local_sql = manager::set_local_sql(statement_timeout);
         Some(Self { set_local_sql, expected, is_standby: AtomicBool::new(false) })
     }
@@ -104,41 +89,18 @@ impl Pooler {
         let begin = self.with_defaults("begin; set local synchronous_commit = local; select pg_is_in_recovery()", None);
         self.run_and_record_role(client, &begin).await?;
         // The driver names its statements s0, s1 and so on. A pooler that tracks them renames them.
-        let check = format!(
-            "select current_setting('row_security') = 'off' and current_setting('synchronous_commit') = 'local', \
-             not exists (select from pg_prepared_statements where name ~ '^s[0-9]+$'), current_database()::text, \
-             nullif(current_setting('{WORKER_NAME_SETTING}', true), ''), \
-             has_function_privilege('pg_control_system()', 'execute')"
-        );
-        let row = client.query_one(check.as_str(), &[]).await?;
+        let check = "select current_setting('row_security') = 'off' and current_setting('synchronous_commit') = 'local', \
+             not exists (select from pg_prepared_statements where name ~ '^s[0-9]+$')";
+        let row = client.query_one(check, &[]).await?;
         if !row.try_get::<_, bool>(0)? {
             return Ok(Some(PoolerProblem::NoTransactions));
         }
         if !row.try_get::<_, bool>(1)? {
             return Ok(Some(PoolerProblem::NoPreparedStatements));
         }
-        let mut found = ServerIdentity { database: row.try_get(2)?, system_identifier: None, worker: row.try_get(3)? };
-        if row.try_get::<_, bool>(4)? {
-            let identifier = client.query_one("select system_identifier::text from pg_control_system()", &[]).await?;
-            found.system_identifier = identifier.try_get(0)?;
-        }
+        let found = ServerIdentity::read(client).await?;
         client.batch_execute("commit").await?;
-        Ok(found.compare(&self.expected))
-    }
-}
-
-impl ServerIdentity {
-    fn compare(&self, expected: &Self) -> Option<PoolerProblem> {
-        let parts = [
-            ("the server of worker", self.worker.as_ref(), expected.worker.as_ref()),
-            ("the server with system identifier", self.system_identifier.as_ref(), expected.system_identifier.as_ref()),
-            ("the database", Some(&self.database), Some(&expected.database)),
-        ];
-        parts.into_iter().find_map(|(part, found, expected)| {
-            let (found, expected) = found.zip(expected).filter(|(found, expected)| found != expected)?;
-            let (found, expected) = (format!("{part} {found}"), format!("{part} {expected}"));
-            Some(PoolerProblem::WrongTarget { found, expected })
-        })
+        Ok(found.compare(&self.expected).map(PoolerProblem::WrongTarget))
     }
 }
 
@@ -158,26 +120,9 @@ impl PoolerProblem {
 mod tests {
     use super::*;
 
-    fn identity(database: &str, system_identifier: Option<&str>, worker: Option<&str>) -> ServerIdentity {
-        let (system_identifier, worker) = (system_identifier.map(str::to_owned), worker.map(str::to_owned));
-        ServerIdentity { database: database.to_owned(), system_identifier, worker }
-    }
-
-    #[test]
-    fn only_known_parts_of_an_identity_are_compared() {
-        let expected = identity("atoll", Some("7"), Some("w1"));
-        assert_eq!(expected.compare(&expected), None);
-        assert_eq!(identity("atoll", None, None).compare(&expected), None);
-        for other in
-            [identity("app", None, None), identity("atoll", Some("8"), None), identity("atoll", Some("7"), Some("w2"))]
-        {
-            assert!(other.compare(&expected).is_some(), "{other:?}");
-        }
-    }
-
     #[test]
     fn transaction_settings_follow_the_defaults() {
-        let (set_local_sql, expected) = ("DEFAULTS".to_owned(), identity("atoll", None, None));
+        let (set_local_sql, expected) = ("DEFAULTS".to_owned(), ServerIdentity::default());
         let pooler = Pooler { set_local_sql, expected, is_standby: AtomicBool::new(false) };
         assert_eq!(pooler.with_defaults("begin; OWN", None), "begin isolation level read committed; DEFAULTS; OWN");
         assert_eq!(

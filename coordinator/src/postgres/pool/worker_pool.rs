@@ -110,9 +110,10 @@ impl WorkerPool {
 
     /// Returns true if the pool matches `route`, or was created from a newer catalog version.
     pub(super) fn is_valid_for(&self, route: &WorkerRoute) -> bool {
-        let WorkerRoute { postgres, pooler, max_connections, cores, version, .. } = &self.route;
+        let WorkerRoute { postgres, pooler, external_identifier, max_connections, cores, version, .. } = &self.route;
         let is_unchanged = *postgres == route.postgres
             && *pooler == route.pooler
+            && *external_identifier == route.external_identifier
             && *max_connections == route.max_connections
             && *cores == route.cores;
         is_unchanged || *version > route.version

@@ -9,6 +9,7 @@ mod lease_expiry;
 mod primary_loss;
 mod required_settings;
 mod restored_data_directory;
+mod reused_address;
 mod stalled_disk;
 mod standby_data_loss;
 mod standby_wal_removed;
