@@ -37,8 +37,24 @@ pub(crate) async fn readyz(State(app): State<AppState>) -> Response {
     if reasons.is_empty() && !app.pools.verify_credentials(&app.node.routing_table()).await {
         reasons.push("cannot connect to a worker's PostgreSQL: run `atoll doctor` for details".to_owned());
     }
+    if reasons.is_empty() {
+        reasons = unusable_primaries(&app);
+    }
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, Json(ReadinessResponse { ready: reasons.is_empty(), reasons })).into_response()
+}
+
+/// Returns a reason for each primary that this coordinator cannot use, although others may be able to.
+/// A primary that its own agent reports as down is the leader's task, if there is a leader.
+fn unusable_primaries(app: &AppState) -> Vec<String> {
+    let has_leader = app.node.cluster_info().leader.is_some();
+    let mut reasons = Vec::new();
+    for route in app.node.routing_table().primaries() {
+        if app.pools.is_unusable(&route) && (app.status_cache.is_up(route.worker) || !has_leader) {
+            reasons.push(format!("cannot use the PostgreSQL of worker {}: run `atoll doctor` for details", route.name));
+        }
+    }
+    reasons
 }
 
 fn not_ready_reasons(app: &AppState) -> Vec<String> {

@@ -31,6 +31,8 @@ pub(crate) enum ConnectError {
     Pooler(PoolerProblem),
     #[error("the address {0}")]
     WrongServer(WrongServer),
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
     #[error(transparent)]
     Postgres(Error),
 }
@@ -47,8 +49,6 @@ pub(crate) struct SessionManager {
     pooler_failure: Mutex<Option<PoolerFailure>>,
     pool_cache_version: Arc<AtomicU64>,
     is_standby: AtomicBool,
-    /// True if the last attempt to connect found no free connection.
-    was_server_full: AtomicBool,
 }
 
 /// The problem that the last connection to a pooler found.
@@ -88,7 +88,6 @@ impl SessionManager {
             // The version tags statements in a pooler, which remembers those of earlier pools.
             pool_cache_version: Arc::new(AtomicU64::new(rand::random())),
             is_standby: AtomicBool::new(false),
-            was_server_full: AtomicBool::new(false),
         }
     }
 
@@ -103,12 +102,8 @@ impl SessionManager {
         self.pool_cache_version.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Checks a primary for the problems that an open connection hides: a server that has no
-    /// further connection, and a pooler whose configuration has changed.
+    /// Opens and verifies a connection to a primary outside the pool, and closes it.
     pub(super) async fn probe_primary(&self) -> Result<(), ConnectError> {
-        if self.pooler.is_none() && !self.was_server_full.load(Ordering::Relaxed) {
-            return Ok(());
-        }
         managed::Manager::create(self).await?;
         match self.pooler.is_some() && self.is_standby() {
             true => Err(ConnectError::Pooler(PoolerProblem::Standby)),
@@ -184,11 +179,15 @@ impl managed::Manager for SessionManager {
         }
         // Boxed, because this large and rarely used future would enlarge that of every checkout.
         let result = Box::pin(self.connect()).await;
-        self.was_server_full.store(matches!(result, Err(ConnectError::NoFreeConnection(_))), Ordering::Relaxed);
         match &result {
             Ok(_) => *self.pooler_failure() = None,
             Err(ConnectError::Pooler(problem)) => self.record_pooler_problem(problem),
-            Err(ConnectError::NoFreeConnection(_) | ConnectError::WrongServer(_) | ConnectError::Postgres(_)) => {}
+            Err(
+                ConnectError::NoFreeConnection(_)
+                | ConnectError::WrongServer(_)
+                | ConnectError::Timeout(_)
+                | ConnectError::Postgres(_),
+            ) => {}
         }
         result
     }

@@ -1,24 +1,46 @@
 //! Checks whether this coordinator can connect to the workers' PostgreSQL servers. An agent cannot
 //! check this, because it uses a different role, password and network path.
+//!
+//! A *probe* takes the path of a request that needs a new connection: it logs in, through the pooler
+//! if there is one, and runs a statement. It bypasses the pool, whose idle connections may be dead and
+//! whose permits may all be held by requests that hang. A probe that does not finish has failed.
 
-use crate::postgres::pool::{ShardError, WorkerPool, WorkerPools};
+use super::manager::ConnectError;
+use crate::postgres::pool::{WorkerPool, WorkerPools};
 use atoll_common::explain_tls_error;
 use atoll_core::routing::{RoutingTable, WorkerRoute};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::future::ready;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
-/// Timeout for obtaining a connection when diagnosing one worker.
+/// Timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The minimum time between the probes that readiness checks start. It exceeds `PROBE_TIMEOUT`, so
+/// those probes never overlap.
+const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+/// A server is unusable after this many failed probes in a row, which outlasts a failover.
+const MAX_PROBE_FAILURES: u32 = 3;
+/// Failed probes no longer count if no probe has started for this long.
+const PROBE_FAILURE_TTL: Duration = Duration::from_secs(60);
 /// Timeout for the readiness check, because a load balancer waits only a second. A slower
 /// connection attempt continues in the background and counts for the next check.
 const READINESS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of primaries that one check probes. The readiness endpoint is unauthenticated, and a
 /// cluster may have a thousand servers.
 const MAX_READINESS_PROBES: usize = 3;
+
+/// The probes of one server that readiness checks have started.
+#[derive(Debug, Default)]
+pub(super) struct ProbeHistory {
+    started_at: Option<Instant>,
+    /// The pool's number of responses to requests at `started_at`.
+    response_count: u64,
+    consecutive_failures: u32,
+}
 
 impl WorkerPools {
     /// Returns true if the current password and certificates have produced a connection. Until they
@@ -43,19 +65,51 @@ impl WorkerPools {
         probed.map(can_connect).collect::<FuturesUnordered<_>>().any(ready).await
     }
 
-    /// Tries to obtain a connection to a primary and returns the cause if it is unreachable.
-    /// Returns `None` on success, or if all connections are busy.
+    /// Probes a primary now, and returns the cause if the probe fails.
     pub async fn probe_connection(&self, route: &WorkerRoute) -> Option<Box<dyn std::error::Error + Send + Sync>> {
+        let error = self.pool(route).probe_new_connection().await.err()?;
+        Some(explain_tls_error(Box::new(error)))
+    }
+
+    /// Returns true if neither requests nor probes have reached a primary for several seconds.
+    ///
+    /// Does not wait. If a probe is due, it runs in the background and counts for a later call. No
+    /// probe is needed while requests get responses.
+    pub fn is_unusable(&self, route: &WorkerRoute) -> bool {
         let pool = self.pool(route);
-        if pool.is_full() {
-            return None;
+        let mut history = pool.probe_history();
+        let age = history.started_at.map_or(Duration::MAX, |at| at.elapsed());
+        let has_responded = pool.response_count() != history.response_count;
+        if has_responded || age >= PROBE_FAILURE_TTL {
+            history.consecutive_failures = 0;
         }
-        let deadline = Instant::now() + PROBE_TIMEOUT;
-        let source: Box<dyn std::error::Error + Send + Sync> = match pool.connection(deadline).await.map(drop) {
-            Ok(()) => Box::new(timeout_at(deadline, pool.probe_primary()).await.ok()?.err()?),
-            Err(ShardError::Unreachable { source, .. }) => source,
-            Err(_) => return None,
-        };
-        Some(explain_tls_error(source))
+
+        if age >= PROBE_INTERVAL {
+            history.started_at = Some(Instant::now());
+            history.response_count = pool.response_count();
+            if !has_responded {
+                tokio::spawn(Arc::clone(&pool).record_probe());
+            }
+        }
+        history.consecutive_failures >= MAX_PROBE_FAILURES
+    }
+}
+
+impl WorkerPool {
+    async fn probe_new_connection(&self) -> Result<(), ConnectError> {
+        timeout(PROBE_TIMEOUT, self.manager().probe_primary())
+            .await
+            .unwrap_or(Err(ConnectError::Timeout(PROBE_TIMEOUT)))
+    }
+
+    async fn record_probe(self: Arc<Self>) {
+        // A full server is reachable, and the pool's own connections may still work.
+        let is_reachable = matches!(self.probe_new_connection().await, Ok(()) | Err(ConnectError::NoFreeConnection(_)));
+        let mut history = self.probe_history();
+        history.consecutive_failures = if is_reachable { 0 } else { history.consecutive_failures.saturating_add(1) };
+    }
+
+    fn probe_history(&self) -> MutexGuard<'_, ProbeHistory> {
+        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,7 +5,8 @@ use super::admission::AdmissionController;
 use super::connection::PooledConnection;
 use super::idle::IdleEviction;
 use super::lock_wait::LockWaits;
-use super::manager::{ConnectError, SessionManager};
+use super::manager::SessionManager;
+use super::reachability::ProbeHistory;
 use super::replica_latency::LatencyTracker;
 use crate::fairness::{FairPermit, FairSemaphore, KeyTurn, TurnError, TurnKind, WorkerShares};
 use crate::postgres::pool::ShardError;
@@ -15,8 +16,8 @@ use atoll_proto::WorkerId;
 use atoll_proto::internal::agent::PostgresAddress;
 use deadpool::managed::{Pool, PoolError, QueueMode};
 use secrecy::SecretString;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
@@ -76,6 +77,7 @@ pub struct WorkerPool {
     /// Notifies pending requests that the worker was replaced as primary or has a new address.
     pub(crate) superseded: Notify,
     pub(crate) latency: LatencyTracker,
+    pub(super) probes: Mutex<ProbeHistory>,
 }
 
 impl WorkerPool {
@@ -105,6 +107,7 @@ impl WorkerPool {
             admission: Arc::new(AdmissionController::new()),
             superseded: Notify::new(),
             latency: LatencyTracker::new(),
+            probes: Mutex::default(),
         }
     }
 
@@ -168,8 +171,9 @@ impl WorkerPool {
         !self.has_waiters() || self.admission.is_probe_due() || self.has_capacity(1, Instant::now() + timeout)
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.connection_permits.available_permits() == 0
+    /// Returns the number of requests to which the server has responded.
+    pub(super) fn response_count(&self) -> u64 {
+        self.admission.response_count()
     }
 
     pub(super) fn gauge(&self) -> PoolGauge {
@@ -306,9 +310,8 @@ impl WorkerPool {
         self.superseded.notified().await;
     }
 
-    /// Opens a further connection to a primary if an open one could hide a problem.
-    pub(super) async fn probe_primary(&self) -> Result<(), ConnectError> {
-        self.pool.manager().probe_primary().await
+    pub(super) fn manager(&self) -> &SessionManager {
+        self.pool.manager()
     }
 
     /// Classifies a statement's error and updates the pool's state accordingly.

@@ -48,6 +48,30 @@ async fn worker_recovers_after_its_address_led_to_another_worker() {
     cluster.finish(&WORKER_LOSS_LOGS).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_that_never_responds_to_new_connections_is_reported() {
+    let options = ClusterOptions { shards: 1, pooled: false, ..ClusterOptions::new("closed_port") }.workers(1);
+    let mut cluster = Cluster::start(options).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
+    let (_agent, server) = advertise_through_proxies(&mut cluster).await;
+    // This request leaves an idle connection in the pool, which must not hide the fault.
+    client.post("/v1/collections/c/entries/count", &json!({})).await.expect(200);
+
+    server.switch_to(None);
+    findings::wait_for(&client, "worker-unreachable", &["worker w1", "no response within"]).await;
+    poll::until("the coordinator to be unready", TIMEOUT, async || {
+        let text = client.get("/readyz").await.text();
+        if text.contains("cannot use the PostgreSQL of worker w1") { Ok(()) } else { Err(text) }
+    })
+    .await;
+
+    server.switch_to(Some(local_address(&cluster, SERVER_PORT_OFFSET)));
+    findings::wait_for_none(&client).await;
+    cluster.wait_until_ready(1).await;
+    cluster.finish(&WORKER_LOSS_LOGS).await;
+}
+
 fn local_address(cluster: &Cluster, port_offset: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], cluster.first_port() + port_offset))
 }
