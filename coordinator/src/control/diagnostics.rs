@@ -229,6 +229,7 @@ impl Diagnostics {
             placed_shards: (placed_shards, cluster.shard_count.max(placed_shards)),
             restore_waits_for: catalog.restore_waits_for(),
             archives: self.archive_health(catalog, &no_backup_since),
+            losses: catalog.losses.iter().map(|loss| (catalog.group_name(loss.group), loss.clone())).collect(),
             coordinators_down: down.map(|coordinator| (coordinator.id.0, coordinator.http.clone())).collect(),
             stalled_coordinators: self.node.stalled_coordinators().into_iter().map(|id| id.0).collect(),
             partitions: partitions.collect(),

@@ -6,3 +6,4 @@ pub mod failover;
 pub mod moves;
 pub mod rebalance;
 pub mod reconcile;
+pub mod wal_positions;

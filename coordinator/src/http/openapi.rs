@@ -59,6 +59,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(groups::groups))
         .routes(routes!(groups::drain))
         .routes(routes!(groups::activate))
+        .routes(routes!(groups::acknowledge_loss))
         .routes(routes!(groups::remove))
         .routes(routes!(failover::failover))
         .routes(routes!(failover::accept_loss))

@@ -17,6 +17,7 @@ use crate::internal::moves::MoveProgress;
 use crate::internal::replication::{Incarnation, MemberStatus};
 use crate::internal::server_issue::ServerIssue;
 use crate::internal::sql_access::SqlLogin;
+use crate::internal::wal_report::WalReport;
 use crate::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, GroupName, Lsn, MoveId,
     ShardId, SqlLoginName, WorkerId, WorkerName,
@@ -116,6 +117,9 @@ pub struct RegistrationRequest {
     /// The catalog version of the last applied desired state. `None` before the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applied_version: Option<CatalogVersion>,
+    /// The server's WAL positions. `None` for a standby, and if the server does not reveal them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wal: Option<WalReport>,
     #[serde(flatten)]
     pub worker: WorkerRegistration,
 }

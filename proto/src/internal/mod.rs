@@ -19,3 +19,4 @@ pub mod replication;
 pub mod restore;
 pub mod server_issue;
 pub mod sql_access;
+pub mod wal_report;

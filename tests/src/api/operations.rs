@@ -120,6 +120,7 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("get", "/v1/admin/groups", Admin, No, no_body),
     op("post", "/v1/admin/groups/{group}/drain", Admin, No, no_body),
     op("post", "/v1/admin/groups/{group}/activate", Admin, No, no_body),
+    op("post", "/v1/admin/groups/{group}/acknowledge-loss", Admin, No, no_body),
     op("post", "/v1/admin/groups/{group}/failover", Admin, No, no_body),
     op("post", "/v1/admin/groups/{group}/accept-loss", Admin, No, no_body),
     op("delete", "/v1/admin/groups/{group}", Admin, No, no_body),

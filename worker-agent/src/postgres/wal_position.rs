@@ -1,10 +1,26 @@
-//! Reads the LSN below which every write is visible. Coordinators use it to validate cached
-//! results.
+//! Reads a primary's WAL positions. Coordinators use the visible LSN to validate cached results, and
+//! the flush position to detect a restored server.
 
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::{Lsn, error_chain};
 use tokio_postgres::types::PgLsn;
+
+/// The end of the WAL that survives a crash.
+#[derive(Debug, Clone, Copy)]
+pub struct FlushPosition {
+    pub timeline: u32,
+    pub lsn: Lsn,
+}
+
+/// Returns the flush position. Returns `None` on a standby and after any failure, because the health
+/// check's other queries detect a server that is down.
+pub async fn flush_position(session: &PgSession) -> Option<FlushPosition> {
+    let statement = "select ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::integer, lsn
+                       from pg_current_wal_flush_lsn() lsn";
+    let row = session.query_one("read the WAL flush position", statement, &[]).await.ok()?;
+    Some(FlushPosition { timeline: row.get::<_, i32>(0).unsigned_abs(), lsn: Lsn(row.get::<_, PgLsn>(1).into()) })
+}
 
 /// Returns the LSN below which every write is visible to a statement that starts now.
 ///

@@ -153,6 +153,7 @@ impl WorkerRegistrar {
                 .status
                 .applied_version()
                 .filter(|applied| !self.applier.lacks_catalog_copy(*applied)),
+            wal: self.worker.status.wal.report().filter(|_| matches!(state, ServerState::Ready(_))),
             worker,
         })
     }

@@ -164,8 +164,14 @@ async fn monitor_until_unready(
 async fn prepare_server(worker: &WorkerContext) -> Result<(PgSession, ServerInfo), NotReadyReason> {
     let options = &worker.connect_options();
     let first_database = options.maintenance_database.as_deref().unwrap_or(&options.database);
-    validate(worker, &options.connect_to(first_database, STATEMENT_TIMEOUT).await?, ValidationStage::BeforeBootstrap)
-        .await?;
+    let first_session = options.connect_to(first_database, STATEMENT_TIMEOUT).await?;
+    validate(worker, &first_session, ValidationStage::BeforeBootstrap).await?;
+
+    // Bootstrapping writes WAL, which could hide that the position went back.
+    worker.status.wal.reset();
+    worker.status.wal.add(wal_position::flush_position(&first_session).await);
+    drop(first_session);
+
     bootstrap::ensure_database(options).await?;
     bootstrap::prepare_database(options, &Secret::read(&worker.config.postgres_password_file)?).await?;
     if worker.config.archive.is_some() {
@@ -178,6 +184,7 @@ async fn prepare_server(worker: &WorkerContext) -> Result<(PgSession, ServerInfo
         tracing::warn!(settings, "some PostgreSQL settings take effect only after a restart");
     }
     worker.status.set_applied_version(applied_version::read(&session).await?.and_then(|row| row.applied));
+    worker.status.wal.add(wal_position::flush_position(&session).await);
     Ok((session, server_info))
 }
 
@@ -233,6 +240,7 @@ async fn check_periodically(
             let visible_lsn = wal_position::visible_lsn(session).await?;
             worker.status.set_postgres_up(true);
             worker.status.set_visible_lsn(visible_lsn);
+            worker.status.wal.add(wal_position::flush_position(session).await);
         }
         validate(worker, session, ValidationStage::AfterBootstrap).await?;
         // After a failover, the old primary may still accept writes, so probe the other endpoints

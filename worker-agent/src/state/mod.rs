@@ -7,4 +7,5 @@ pub(crate) mod lock_file;
 pub mod memory_index;
 pub mod server_info;
 pub mod status;
+pub mod wal_tracker;
 pub mod worker;

@@ -8,6 +8,7 @@ use crate::config::machine::disk_space;
 use crate::config::secret::random_hex;
 use crate::state::issues::{IssueLog, IssueSource};
 use crate::state::server_info::ServerInfo;
+use crate::state::wal_tracker::WalTracker;
 use atoll_proto::api::index_build::HnswBuild;
 use atoll_proto::internal::agent::{AgentStatus, DesiredStateAck, MoveCapabilities, PostgresInfo, TableStats};
 use atoll_proto::internal::moves::MoveProgress;
@@ -57,6 +58,8 @@ pub struct HnswStatus {
 pub struct StatusStore {
     /// The PostgreSQL server's current and recently corrected problems.
     pub issues: IssueLog,
+    /// The server's flushed WAL positions.
+    pub wal: WalTracker,
     /// Starts a count ahead of schedule.
     pub recount: Notify,
     observed: RwLock<ObservedStatus>,

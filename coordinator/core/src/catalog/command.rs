@@ -10,6 +10,7 @@ use atoll_proto::api::moves::MovePhase;
 use atoll_proto::api::rebalance::RebalancePolicy;
 use atoll_proto::internal::agent::WorkerRegistration;
 use atoll_proto::internal::sql_access::SqlLogin;
+use atoll_proto::internal::wal_report::WalReport;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, GroupId, MoveId, Namespace,
     ShardId, SqlLoginName, WorkerId,
@@ -187,6 +188,10 @@ pub enum CatalogCommand {
         decided_at: CatalogVersion,
         change: ReplicationChange,
     },
+    /// Records the WAL position of a group without standbys, and a loss if that position went back.
+    RecordWal { group: GroupId, report: WalReport },
+    /// Forgets a group's recorded losses. No-op if it has none.
+    AcknowledgeLoss { group: GroupId },
     /// Sets the policy for automatic rebalancing.
     SetRebalancePolicy {
         policy: RebalancePolicy,

@@ -19,6 +19,7 @@ use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
 use atoll_proto::internal::agent::WorkerRegistration;
 use atoll_proto::internal::replication::{Incarnation, ReplicaId, RestoreNonce};
 use atoll_proto::internal::sql_access::ScramVerifier;
+use atoll_proto::internal::wal_report::{WalReading, WalReport};
 use atoll_proto::{Distribution, Durability, IndexKind, IndexProfile, IndexSettings, Metric, VectorType};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -188,6 +189,11 @@ fn build_sample_log() -> LogBuilder {
     builder.push(CatalogCommand::CatchUp);
     // An initialized catalog rejects this command, so the log only fixes its encoding.
     builder.log.push(CommandEnvelope::new(restore_command(&two_groups(&["a", "b"]), 3)));
+    // Groups with standbys ignore these commands, so the log only fixes their encoding.
+    let reading = WalReading { timeline: 2, lsn: atoll_proto::Lsn(3), unix_ms: 4 };
+    let report = WalReport { first: reading, latest: reading };
+    builder.log.push(CommandEnvelope::new(CatalogCommand::RecordWal { group: a, report }));
+    builder.log.push(CommandEnvelope::new(CatalogCommand::AcknowledgeLoss { group: a }));
     // This must come last, because versions differ from log indexes afterwards.
     builder.push(CatalogCommand::SkipVersions { past: CatalogVersion(1_000) });
     builder

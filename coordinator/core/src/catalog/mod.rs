@@ -7,6 +7,7 @@
 mod apply;
 mod command;
 mod layout;
+mod losses;
 mod members;
 pub(crate) mod name_list;
 mod queries;
@@ -24,6 +25,7 @@ pub use apply::reference_copies::ReferenceCopyState;
 pub use apply::schedule::ScheduledPlan;
 pub use command::{CatalogCommand, CommandEnvelope, CommandOutcome, ReshardRequest};
 pub use layout::{ReshardedShard, ShardLayout};
+pub use losses::{LossCause, WalHistory, WriteLoss};
 pub use members::{Coordinator, Group, RemovedGroup, RemovedWorker, Worker};
 pub use rejection::CommandRejection;
 pub use restore::{PendingRestore, RestorePlan, RestoreRecord, RestoredClusterSettings, RestoredGroup};
@@ -54,8 +56,8 @@ pub struct Catalog {
     /// The [`FORMAT`] of the binary that created this catalog. Commands do not update it.
     pub format: u32,
     /// The version of the last change, or 0 before the first. Recording restore nonces (which
-    /// detect restored data directories) and renewing a reference copy's stale mark do not advance
-    /// it.
+    /// detect restored data directories) or WAL positions, and renewing a reference copy's stale
+    /// mark, do not advance it.
     pub version: CatalogVersion,
     /// The number of versions skipped by [`CatalogCommand::SkipVersions`] and by a restore.
     pub version_offset: u64,
@@ -87,6 +89,12 @@ pub struct Catalog {
     /// The restore that created this cluster, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreRecord>,
+    /// The recorded WAL positions of the groups without standbys.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub wal_histories: BTreeMap<GroupId, WalHistory>,
+    /// The losses of writes that no operator has acknowledged, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<WriteLoss>,
     /// The read-only SQL logins. An expired one stays until the next login is created.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sql_logins: BTreeMap<SqlLoginName, SqlLogin>,
@@ -154,6 +162,8 @@ impl Default for Catalog {
             removed_groups: BTreeMap::new(),
             keys: BTreeMap::new(),
             restore: None,
+            wal_histories: BTreeMap::new(),
+            losses: Vec::new(),
             sql_logins: BTreeMap::new(),
         }
     }

@@ -158,6 +158,8 @@ impl Catalog {
             removed_groups: BTreeMap::new(),
             moves: BTreeMap::new(),
             rebalance: None,
+            wal_histories: BTreeMap::new(),
+            losses: Vec::new(),
             restore: Some(RestoreRecord { target, source_cluster, pending }),
             ..archived
         };

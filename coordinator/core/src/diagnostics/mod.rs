@@ -10,6 +10,7 @@ mod blocked;
 mod groups;
 pub mod index_status;
 mod indexes;
+mod losses;
 mod moves;
 mod namespaces;
 mod partitions;
@@ -27,6 +28,7 @@ pub use partitions::CoordinatorPartition;
 pub use reference_copies::StaleCopy;
 pub use stalls::{MoveObservation, MoveStall, StallTracker};
 
+use crate::catalog::WriteLoss;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::api::rebalance::ReshardSuggestion;
@@ -56,6 +58,8 @@ pub struct ClusterHealth {
     pub restore_waits_for: Vec<String>,
     /// The archiving state of every group.
     pub archives: Vec<ArchiveHealth>,
+    /// The losses of writes that no operator has acknowledged, each with its group's name.
+    pub losses: Vec<(String, WriteLoss)>,
     /// The ID and URL of each coordinator that has not responded recently.
     pub coordinators_down: Vec<(u64, String)>,
     /// The IDs of the coordinators that cannot flush their Raft logs.
@@ -214,6 +218,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     }
     check_data(cluster, &mut findings);
     findings.extend(archives::archive_findings(&cluster.archives));
+    findings.extend(cluster.losses.iter().map(|(group, loss)| losses::loss_finding(group, loss)));
     findings.extend(cluster.stale_copies.iter().filter_map(reference_copies::stale_copy_finding));
     for shard_move in &cluster.moves {
         findings.extend(moves::move_finding(shard_move));

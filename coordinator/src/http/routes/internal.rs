@@ -5,8 +5,8 @@
 use super::admin::keys;
 use crate::agents::AgentClient;
 use crate::control::archive::RestoreDriver;
-use crate::control::failover;
 use crate::control::failover::RELAY_PATH;
+use crate::control::{failover, wal_positions};
 use crate::http::middleware::{audit, handle_internal};
 use crate::http::problem::{ApiError, rejection_problem};
 use crate::raft::{
@@ -187,7 +187,7 @@ async fn restore_instruction(State(node): State<CatalogNode>, body: Bytes) -> Ha
 
 /// Registers an agent's worker in the catalog, and returns its IDs and its group's desired state.
 async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
-    let RegistrationRequest { cluster_id, applied_version, worker } = parse_json(&body)?;
+    let RegistrationRequest { cluster_id, applied_version, wal, worker } = parse_json(&body)?;
     reject_other_cluster(node.cluster_id(), cluster_id)?;
     reject_duplicate_worker(&node.routing_table().catalog, &worker)?;
     // Agents register every few seconds, so avoid a Raft log entry if the local catalog shows that
@@ -218,6 +218,9 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
             (worker, existing.group)
         }
     };
+    if let Some(report) = wal {
+        wal_positions::record(&node, group, report);
+    }
     let Some(desired) = node.routing_table().desired_state(worker_id, applied_version) else {
         return Err(rejection_problem(&CommandRejection::NotInitialized).into());
     };

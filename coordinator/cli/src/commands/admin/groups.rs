@@ -47,6 +47,11 @@ pub(crate) enum GroupCommand {
     /// Recover a group from one surviving worker, accepting possible data loss.
     #[command(after_help = ACCEPT_LOSS_HELP)]
     AcceptLoss(AcceptLossArgs),
+    /// Clear a group's `writes-lost` findings. No data changes.
+    AcknowledgeLoss {
+        /// Name of the group (see `atoll doctor`).
+        group: GroupName,
+    },
     /// Move all shards off a group and stop assigning shards to it.
     #[command(after_help = DRAIN_HELP)]
     Drain(DrainArgs),
@@ -100,6 +105,10 @@ impl GroupCommand {
             }
             Self::Failover(args) => args.run(client, output).await,
             Self::AcceptLoss(args) => args.run(client, output).await,
+            Self::AcknowledgeLoss { group } => {
+                let response = client.post(&format!("/v1/admin/groups/{group}/acknowledge-loss"), &json!({})).await?;
+                output.print_response(&response, |_: GroupInfo| format!("group {group} has no unacknowledged loss"))
+            }
             Self::Drain(args) => args.run(client, output).await,
             Self::Activate { group } => {
                 let response = client.post(&format!("/v1/admin/groups/{group}/activate"), &json!({})).await?;

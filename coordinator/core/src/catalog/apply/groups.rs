@@ -51,6 +51,8 @@ impl Catalog {
             RemovedGroup { name: group.name, workers: workers.collect(), removed_at: CatalogVersion(version) };
         self.removed_groups.insert(id, removed);
         self.remove_group_copies(version, id);
+        self.wal_histories.remove(&id);
+        self.acknowledge_losses(id);
         CommandOutcome::Done
     }
 

@@ -47,10 +47,13 @@ impl Catalog {
     /// (`index` plus `version_offset`) as their ID, so IDs are never reused.
     pub fn apply(&mut self, index: u64, command: CatalogCommand) -> CommandOutcome {
         let version = self.version_at(index);
-        // Restore nonces, which detect restored data directories, are recorded every minute by
-        // default and affect nothing that depends on the version.
-        let keeps_version =
-            matches!(command, CatalogCommand::ChangeGroup { change: ReplicationChange::RecordNonces { .. }, .. });
+        // Restore nonces and WAL positions, which detect restored data directories, are recorded
+        // periodically and affect nothing that depends on the version.
+        let keeps_version = matches!(
+            command,
+            CatalogCommand::ChangeGroup { change: ReplicationChange::RecordNonces { .. }, .. }
+                | CatalogCommand::RecordWal { .. }
+        );
         let outcome = match command {
             CatalogCommand::InitCluster {
                 cluster_id,
@@ -121,6 +124,8 @@ impl Catalog {
             CatalogCommand::ChangeGroup { id, decided_at, change } => {
                 self.change_group(version, id, decided_at, change)
             }
+            CatalogCommand::RecordWal { group, report } => self.record_wal(group, &report),
+            CatalogCommand::AcknowledgeLoss { group } => self.acknowledge_losses(group),
             CatalogCommand::SetRebalancePolicy { policy, now_s } => self.set_rebalance_policy(policy, now_s),
             CatalogCommand::FireSchedule { due_s, now_s, plan } => self.fire_schedule(version, due_s, now_s, plan),
             CatalogCommand::RewindSchedule { now_s } => self.rewind_schedule(now_s),

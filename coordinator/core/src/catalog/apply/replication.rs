@@ -91,6 +91,7 @@ impl Catalog {
     pub(super) fn record_external_failover(&mut self, version: u64, id: GroupId) {
         let Some(group) = self.groups.get_mut(&id).filter(|group| group.replication.is_none()) else { return };
         group.generation = Generation(group.generation.0 + 1);
+        self.wal_histories.remove(&id);
         self.abort_moves_involving(version, id);
     }
 

@@ -57,6 +57,25 @@ pub(crate) async fn activate(
     set_state(&app, &name, options, GroupState::Active).await
 }
 
+/// Acknowledge that a group has lost writes.
+///
+/// This clears the group's `writes-lost` findings, and changes no data.
+#[utoipa::path(post, path = "/v1/admin/groups/{group}/acknowledge-loss", tag = "admin",
+    params(("group" = String, Path)),
+    responses((status = 200, description = "The group has no unacknowledged loss", body = GroupInfo)))]
+pub(crate) async fn acknowledge_loss(
+    State(app): State<AppState>,
+    PathParams(name): PathParams<String>,
+    options: RequestOptions,
+) -> ApiResult<Json<GroupInfo>> {
+    let id = find_group_id(&app, &name)?;
+    commit_command(&app, CatalogCommand::AcknowledgeLoss { group: id }, &options).await?;
+
+    let routing = app.node.routing_table();
+    let group = routing.catalog.groups.get(&id).ok_or_else(|| group_not_found(&name))?;
+    Ok(Json(group_info(&app, &routing, id, group)))
+}
+
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
