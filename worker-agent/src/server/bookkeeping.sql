@@ -55,3 +55,10 @@ begin
     return null;
 end $$;
 revoke all on function atoll.record_deletes() from public;
+
+create or replace function atoll.reject_truncate() returns trigger language plpgsql as $$
+begin
+    raise exception 'cannot truncate %.%, because Atoll manages it', tg_table_schema, tg_table_name
+        using errcode = 'object_not_in_prerequisite_state',
+              hint = 'Delete the entries or drop the collection through the API.';
+end $$;

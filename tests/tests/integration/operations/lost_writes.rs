@@ -5,6 +5,7 @@
 use cluster_tests::api::command_line::path_arg;
 use cluster_tests::api::findings;
 use cluster_tests::cluster::recovery::write_entries;
+use cluster_tests::cluster::sql;
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
 use serde_json::json;
 use std::fs;
@@ -44,6 +45,24 @@ async fn restored_snapshot_is_an_error_until_it_is_acknowledged() {
     atoll.run(&["group", "acknowledge-loss", "g1"]).await.expect(0);
     assert!(!has_loss(&client).await);
     cluster.finish(&["recreated empty"]).await;
+}
+
+#[tokio::test]
+async fn truncate_is_rejected() {
+    let cluster = Cluster::start(ClusterOptions { shards: 1, ..ClusterOptions::new("truncate").workers(1) }).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    client.put("/v1/collections/units", &json!({"distribution": "reference"})).await.expect(201);
+    write_entries(&client, "c", 0..20, "retained").await;
+
+    let dsn = cluster.layout().workers[0].owner_dsn();
+    for table in ["s0000_g1.c", "s0000_g1._idempotency", "atoll_reference.units"] {
+        let error = sql::try_rows(&dsn, &format!("truncate {table}")).await.unwrap_err();
+        assert!(error.contains("because Atoll manages it"), "{table}: {error}");
+    }
+
+    assert_eq!(client.export("c", None).await.len(), 20);
+    cluster.finish(&[]).await;
 }
 
 async fn has_loss(client: &TestClient) -> bool {

@@ -185,7 +185,7 @@ async fn deleted_expired_and_truncated_rows_leave_the_index() {
 
     let rows: usize =
         sql::rows(&dsn, &format!("select count(*) from {table} where key like 'b%'")).await[0].parse().unwrap();
-    sql::rows(&dsn, &format!("truncate {table}")).await;
+    sql::rows(&dsn, &format!("set session_replication_role = replica; truncate {table}")).await;
     wait_for_scanned_rows(&client, BACKGROUND_ENTRIES - rows).await;
     wait_for_text_index_rebuild(&client).await;
     cluster.finish(&[]).await;

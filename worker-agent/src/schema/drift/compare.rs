@@ -178,7 +178,7 @@ impl TableComparison<'_> {
         let repairable = self.spec.columns.iter().all(|column| actual.columns.contains_key(column.name));
         for spec in self.spec.triggers {
             if repairable && actual.triggers.get(spec.name).is_none_or(|mode| mode != spec.mode) {
-                let difference = format!("lacks the enabled trigger `{}`, which the vector index needs", spec.name);
+                let difference = format!("lacks the enabled trigger `{}`", spec.name);
                 self.push(difference, DriftRemedy::Repair(DriftRepair::Trigger(spec.clone())), false);
             }
         }

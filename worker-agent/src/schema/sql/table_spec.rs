@@ -47,9 +47,19 @@ const SET_WRITTEN: TriggerSpec = TriggerSpec {
     mode: "always",
 };
 
-/// The triggers that let agents find changed and deleted rows. Logical replication, which applies a
-/// move's changes, fires only row-level triggers in mode `always` or `replica`.
-const CHANGE_TRACKING: [TriggerSpec; 3] = [
+/// The trigger that rejects `TRUNCATE`, which would remove every namespace of a shard unnoticed.
+const REJECT_TRUNCATE: TriggerSpec = TriggerSpec {
+    name: "atoll_no_truncate",
+    events: "before truncate",
+    action: "for each statement execute function atoll.reject_truncate()",
+    mode: "",
+};
+
+/// The triggers of a collection's table. All but the first let agents find changed and deleted rows.
+/// Logical replication, which applies a move's changes, fires only row-level triggers in mode `always`
+/// or `replica`.
+const COLLECTION_TRIGGERS: [TriggerSpec; 4] = [
+    REJECT_TRUNCATE,
     SET_WRITTEN,
     TriggerSpec {
         name: "atoll_deleted",
@@ -128,7 +138,7 @@ impl TableSpec {
             columns,
             primary_key: index("pkey", "(namespace, key)"),
             indexes,
-            triggers: &CHANGE_TRACKING,
+            triggers: &COLLECTION_TRIGGERS,
         }
     }
 
@@ -151,7 +161,7 @@ impl TableSpec {
                 index(IDEMPOTENCY_TABLE, "written", "(written)"),
             ],
             // Only expiry deletes records, and each shard expires its own, so they need no tombstones.
-            triggers: &[SET_WRITTEN],
+            triggers: &[REJECT_TRUNCATE, SET_WRITTEN],
         }
     }
 }
