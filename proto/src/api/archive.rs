@@ -1,5 +1,6 @@
 //! The WAL archive, base backups and restore points. See `docs/how-to/point-in-time-recovery.md`.
 
+use crate::ShardId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -147,6 +148,34 @@ pub struct ArchiveOverview {
     pub unarchived_groups: Vec<String>,
     /// All groups, oldest first.
     pub groups: Vec<GroupArchive>,
+    /// The restore that created this cluster. Null if there was none.
+    pub restored: Option<RestoreSummary>,
+}
+
+/// The state that a restore from an archive reached.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RestoreSummary {
+    /// The requested time, restore point or `latest`.
+    pub target: String,
+    /// The ID of the original cluster.
+    pub source_cluster: String,
+    /// The restored groups, oldest first.
+    pub groups: Vec<RestoredGroupSummary>,
+    /// The ephemeral collections, which were restored without entries.
+    pub emptied_collections: Vec<String>,
+}
+
+/// One group in a [`RestoreSummary`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RestoredGroupSummary {
+    /// The group's name.
+    pub group: String,
+    /// The Unix time of the group's last restored commit. Null if none followed its base backup.
+    pub last_commit_unix_ms: Option<i64>,
+    /// The shards that the group had.
+    pub shards: Vec<ShardId>,
 }
 
 /// One group in an [`ArchiveOverview`].

@@ -70,7 +70,7 @@ pub enum FindingCode {
     StandbyNotInSync,
     /// A worker's data directory was restored from an older snapshot or backup.
     DataDirectoryRestored,
-    /// A group was restored to an earlier state, and no operator has acknowledged the loss.
+    /// A group was restored to an earlier state than the cluster, and no operator has acknowledged the loss.
     WritesLost,
     /// A worker's server does not meet Atoll's requirements, for example because `fsync` is off.
     WorkerMisconfigured,

@@ -92,6 +92,8 @@ pub struct RecoveredData {
     pub schemas: BTreeSet<String>,
     /// The commit time of the last replayed transaction. `None` if none was replayed.
     pub last_commit_unix_micros: Option<i64>,
+    /// The agent's `archive.timeout_seconds`. A working archive has a commit at least this often.
+    pub archive_timeout_seconds: u64,
 }
 
 /// The changes that resolve the moves in progress on one recovered server.

@@ -102,7 +102,8 @@ impl Restorer<'_> {
         self.staging.prepare_recovery(self.config, &replay::allowed_files(&plan))?;
         self.replay_wal(job, &plan, &install).await?;
         let session = self.staging.connect(self.config).await?;
-        let data = sql::read_recovered_data(&session).await?;
+        let archive_timeout = self.config.archive.as_ref().map_or(Duration::ZERO, |section| section.timeout());
+        let data = sql::read_recovered_data(&session, archive_timeout.as_secs()).await?;
         sql::checkpoint(session).await?;
         self.staging.stop_processes().await;
         tracing::info!(stanza = %job.stanza, "recovered the stanza");

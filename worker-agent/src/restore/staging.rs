@@ -282,7 +282,13 @@ mod tests {
 
     fn record(target: RecoveryTarget, modified: bool) -> RecoveryRecord {
         let (system_identifier, schemas) = ("1".to_owned(), BTreeSet::new());
-        let data = RecoveredData { system_identifier, catalog: None, schemas, last_commit_unix_micros: None };
+        let data = RecoveredData {
+            system_identifier,
+            catalog: None,
+            schemas,
+            last_commit_unix_micros: None,
+            archive_timeout_seconds: 60,
+        };
         RecoveryRecord { job: job(target), major: 18, data, modified }
     }
 

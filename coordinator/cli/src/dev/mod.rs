@@ -314,6 +314,9 @@ async fn start_and_supervise(
     // The first requests can be slow on a busy machine.
     let timeout = Duration::from_millis(limits::MAX_DEADLINE_MS);
     let client = topology.client_builder(&url, cluster.api_key.clone()).timeout(timeout).build()?;
+    if args.recovery.is_restore() {
+        restore::print_result(&client, &command_prefix).await;
+    }
     if args.sample {
         sample::load(&cluster.directory, &client, &command_prefix).await;
     }

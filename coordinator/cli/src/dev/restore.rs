@@ -6,12 +6,15 @@ use super::startup::{POLL_INTERVAL, fetch, probe};
 use super::supervisor::Supervisor;
 use super::topology::{Topology, coordinator_name};
 use super::{DevCluster, report_exit};
+use crate::commands::admin::archive::{ARCHIVE_PATH, format_restore};
 use crate::output::error::CommandError;
 use crate::output::print_stderr;
 use atoll_client::Client;
 use atoll_coordinator::control::archive::{NO_AGENT_PREFIX, RECOVERING_PREFIX, RestoreError, RestoreTarget};
 use atoll_coordinator::raft::{HEALTH_PATH, PeerHealth};
 use atoll_proto::api::admin::ReadinessResponse;
+use atoll_proto::api::archive::ArchiveOverview;
+use atoll_proto::api::finding::{FindingCode, FindingList};
 use indicatif::ProgressBar;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -134,6 +137,25 @@ pub(super) async fn wait_for_catalog(
     }
     spinner.suspend(|| print_stderr("the catalog is restored; starting the workers"));
     Ok(())
+}
+
+/// Prints the time that each group reached, and warns of the groups that lack writes.
+pub(super) async fn print_result(client: &Client, command_prefix: &str) {
+    let overview = client.get(ARCHIVE_PATH).await.and_then(|response| response.json::<ArchiveOverview>());
+    let Some(summary) = overview.ok().and_then(|overview| overview.restored) else {
+        // The restored cluster may require an API key.
+        print_stderr(format_args!(
+            "to see which writes the restore lost, run `{command_prefix} backup status` and `{command_prefix} doctor`"
+        ));
+        return;
+    };
+    print_stderr(format_restore(&summary));
+
+    let list = client.get("/v1/admin/findings").await.and_then(|response| response.json::<FindingList>());
+    let findings = list.map(|list| list.findings).unwrap_or_default();
+    for finding in findings.iter().filter(|finding| finding.code == FindingCode::WritesLost) {
+        print_stderr(format_args!("warning: {}", finding.detail));
+    }
 }
 
 /// Returns the next step if `line` reports a wait for a group that `topology` lacks. This is not an

@@ -37,6 +37,8 @@ pub struct WriteLoss {
 pub enum LossCause {
     /// The server's WAL position was `found` below one that was `recorded` before.
     WalWentBack { recorded: WalReading, found: WalReading },
+    /// A restore to `latest` found the end of the group's archive long before another group's.
+    ArchiveEnded { last_commit_unix_ms: i64, newest_commit_unix_ms: i64 },
 }
 
 impl WalHistory {

@@ -6,16 +6,23 @@
 //! group has all its workers. A restored group keeps its ID, so the groups keep their order by age,
 //! and every other group is younger.
 
-use super::{Catalog, CommandOutcome, CommandRejection, Coordinator, Placement, ReferenceCopyState, ShardLayout};
+use super::{
+    Catalog, CommandOutcome, CommandRejection, Coordinator, LossCause, Placement, ReferenceCopyState, ShardLayout,
+    WriteLoss,
+};
+use atoll_proto::api::archive::{RestoreSummary, RestoredGroupSummary};
 use atoll_proto::internal::agent::WorkerRegistration;
-use atoll_proto::internal::restore::{RecoveryJob, RestoreInstruction, RestoreReport, SchemaRepairs};
-use atoll_proto::{CatalogVersion, CoordinatorId, Distribution, GroupId, GroupName, ShardId, WorkerName};
+use atoll_proto::internal::restore::{RecoveryJob, RecoveryTarget, RestoreInstruction, RestoreReport, SchemaRepairs};
+use atoll_proto::{CatalogVersion, CoordinatorId, Distribution, Durability, GroupId, GroupName, ShardId, WorkerName};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of versions between the archived catalog and the restored one. Clients may still hold
 /// versions and IDs that the original cluster issued after the target.
 const RESTORE_VERSION_GAP: u64 = 1_000_000;
+/// A working archive can end this much earlier than its timeout suggests, because a heartbeat takes time
+/// to be committed and archived.
+const ARCHIVE_DELAY_MS: i64 = 5_000;
 
 /// The decision of a restore.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -40,15 +47,15 @@ pub struct RestoredGroup {
     pub repairs: SchemaRepairs,
     /// The commit time of the last replayed transaction, if any.
     pub last_commit_unix_micros: Option<i64>,
+    /// The longest time between 2 commits in a working archive.
+    #[serde(default)]
+    pub archive_timeout_seconds: u64,
 }
 
 /// The restore that created a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreRecord {
-    /// See [`RestorePlan::target`].
-    pub target: String,
-    /// The ID of the original cluster.
-    pub source_cluster: String,
+    pub summary: RestoreSummary,
     /// `None` once the shards are placed.
     pub pending: Option<PendingRestore>,
 }
@@ -81,6 +88,44 @@ fn deserialize_buffered_catalog<'de, D: Deserializer<'de>>(deserializer: D) -> R
     serde_json::from_value(serde_json::Value::deserialize(deserializer)?).map_err(serde::de::Error::custom)
 }
 
+impl RestorePlan {
+    fn summary(&self, source_cluster: String) -> RestoreSummary {
+        let groups = self.groups.iter().map(|group| RestoredGroupSummary {
+            group: group.name().to_string(),
+            last_commit_unix_ms: group.last_commit_unix_ms(),
+            shards: self.catalog.shards_of(group.id()),
+        });
+
+        let collections = self.catalog.collections.values();
+        let emptied = collections.filter(|collection| collection.settings.durability == Durability::Ephemeral);
+
+        RestoreSummary {
+            target: self.target.clone(),
+            source_cluster,
+            groups: groups.collect(),
+            emptied_collections: emptied.map(|collection| collection.name.to_string()).collect(),
+        }
+    }
+
+    /// Returns a loss for each group whose archive had stopped working while another one continued. Every
+    /// other target than `latest` is reached by all groups, or the restore fails.
+    fn losses(&self) -> Vec<WriteLoss> {
+        let commits = self.groups.iter().filter_map(RestoredGroup::last_commit_unix_ms);
+        let Some(newest_commit_unix_ms) = commits.max() else { return Vec::new() };
+
+        let mut losses = Vec::new();
+        for group in self.groups.iter().filter(|group| group.job.target == RecoveryTarget::Latest) {
+            let Some(last_commit_unix_ms) = group.last_commit_unix_ms() else { continue };
+            let allowed_ms = group.archive_timeout_seconds as i64 * 1_000 + ARCHIVE_DELAY_MS;
+            if newest_commit_unix_ms - last_commit_unix_ms > allowed_ms {
+                let cause = LossCause::ArchiveEnded { last_commit_unix_ms, newest_commit_unix_ms };
+                losses.push(WriteLoss { group: group.id(), shards: self.catalog.shards_of(group.id()), cause });
+            }
+        }
+        losses
+    }
+}
+
 impl RestoredGroup {
     pub fn id(&self) -> GroupId {
         self.job.stanza.group
@@ -88,6 +133,10 @@ impl RestoredGroup {
 
     pub fn name(&self) -> &GroupName {
         &self.job.stanza.group_name
+    }
+
+    fn last_commit_unix_ms(&self) -> Option<i64> {
+        self.last_commit_unix_micros.map(|unix_micros| unix_micros / 1_000)
     }
 }
 
@@ -139,11 +188,13 @@ impl Catalog {
         if let Some(cluster) = &self.cluster {
             return CommandOutcome::Rejected(CommandRejection::AlreadyInitialized { cluster_id: cluster.id.clone() });
         }
-        let RestorePlan { target, catalog: mut archived, groups } = plan;
-        let Some(mut cluster) = archived.cluster.take() else {
+        let Some(mut cluster) = plan.catalog.cluster.clone() else {
             return CommandOutcome::Rejected(CommandRejection::NotInitialized);
         };
-        let source_cluster = std::mem::replace(&mut cluster.id, settings.cluster_id);
+        let summary = plan.summary(std::mem::replace(&mut cluster.id, settings.cluster_id));
+        let losses = plan.losses();
+
+        let RestorePlan { catalog: mut archived, groups, .. } = plan;
         (cluster.replicas, cluster.initial_groups) = (settings.replicas.max(1), groups.len() as u32);
         let (placements, layout) = (std::mem::take(&mut archived.placements), std::mem::take(&mut archived.layout));
         let pending = Some(PendingRestore { groups, placements, layout });
@@ -159,8 +210,8 @@ impl Catalog {
             moves: BTreeMap::new(),
             rebalance: None,
             wal_histories: BTreeMap::new(),
-            losses: Vec::new(),
-            restore: Some(RestoreRecord { target, source_cluster, pending }),
+            losses,
+            restore: Some(RestoreRecord { summary, pending }),
             ..archived
         };
         let changed_at = CatalogVersion(self.version_at(index));

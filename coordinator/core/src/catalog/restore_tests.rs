@@ -132,3 +132,19 @@ fn collection_that_was_being_dropped_is_dropped_and_not_recreated() {
     apply(&mut catalog, CatalogCommand::MarkCollectionConverged { id, changed_at });
     assert!(catalog.collections.is_empty());
 }
+
+#[test]
+fn archive_that_ended_early_is_a_loss_only_beyond_the_archive_timeout() {
+    for (spread_s, expected) in [(65, vec![]), (66, vec![(GroupId(2), vec![ShardId(0), ShardId(2)])])] {
+        let mut command = restore_command(&two_groups(&["a", "b"]), 1);
+        let CatalogCommand::RestoreCluster { plan, .. } = &mut command else { panic!("{command:?}") };
+        plan.groups[1].last_commit_unix_micros = Some(spread_s * 1_000_000);
+
+        let mut catalog = Catalog::default();
+        catalog.apply(1, command);
+
+        let losses: Vec<_> = catalog.losses.into_iter().map(|loss| (loss.group, loss.shards)).collect();
+        assert_eq!(losses, expected);
+        assert_eq!(catalog.restore.unwrap().summary.groups[1].last_commit_unix_ms, Some(spread_s * 1_000));
+    }
+}

@@ -41,6 +41,7 @@ pub fn restore_command(archived: &Catalog, replicas: u32) -> CatalogCommand {
             system_identifier: archived.primary(group).server_info.system_identifier.clone(),
             repairs: SchemaRepairs { drop: ["s0000_g9".to_owned()].into(), ..SchemaRepairs::default() },
             last_commit_unix_micros: Some(7),
+            archive_timeout_seconds: 60,
         }
     });
     let plan = RestorePlan { target: "latest".to_owned(), catalog: archived.clone(), groups: groups.collect() };

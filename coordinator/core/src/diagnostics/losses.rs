@@ -17,6 +17,11 @@ pub(super) fn loss_finding(group: &str, loss: &WriteLoss) -> Finding {
             found.lsn,
             format_time(found.unix_ms)
         ),
+        LossCause::ArchiveEnded { last_commit_unix_ms, newest_commit_unix_ms } => format!(
+            "its archive ended at {}, but the restore reached {} in another group",
+            format_time(last_commit_unix_ms),
+            format_time(newest_commit_unix_ms)
+        ),
     };
 
     Finding {

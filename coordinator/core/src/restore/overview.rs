@@ -32,6 +32,7 @@ pub fn archive_overview(
         restore_points: complete_points(&required),
         unarchived_groups: groups.iter().filter(|group| !group.archives).map(|group| group.group.clone()).collect(),
         groups,
+        restored: catalog.restore.as_ref().map(|record| record.summary.clone()),
     }
 }
 

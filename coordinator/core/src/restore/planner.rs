@@ -362,6 +362,7 @@ fn build_plan(target: String, resolution: Resolution, recoveries: &[FinishedReco
             system_identifier: recovery.data.system_identifier.clone(),
             repairs,
             last_commit_unix_micros: recovery.data.last_commit_unix_micros,
+            archive_timeout_seconds: recovery.data.archive_timeout_seconds,
         })
     });
     RestorePlan { target, groups: groups.collect(), catalog: resolution.catalog }

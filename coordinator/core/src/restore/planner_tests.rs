@@ -75,6 +75,7 @@ fn recovered(catalog: &Catalog, group: u64) -> RecoveryState {
         catalog: Some(CatalogCopy { version: catalog.version, json: serde_json::to_string(catalog).unwrap() }),
         schemas: catalog.desired_state(GroupId(group)).unwrap().shard_schemas().into_iter().collect(),
         last_commit_unix_micros: Some(7),
+        archive_timeout_seconds: 60,
     }))
 }
 

@@ -88,7 +88,8 @@ impl fmt::Display for RestoreTarget {
 impl RestoreRequest {
     /// Returns whether this request is the one that created a cluster.
     pub fn matches(&self, record: &RestoreRecord) -> bool {
-        record.target == self.target.to_string() && record.source_cluster.starts_with(&self.cluster_prefix)
+        record.summary.target == self.target.to_string()
+            && record.summary.source_cluster.starts_with(&self.cluster_prefix)
     }
 
     /// Checks that the target is not in the future.

@@ -188,6 +188,11 @@ impl RestoreDriver {
             let last_commit = group.last_commit_unix_micros.map_or_else(|| "none".to_owned(), format_unix_micros);
             tracing::info!(group = %group.name(), worker = %group.worker, last_commit, "group restored");
         }
+        let catalog = node.routing_table().catalog.clone();
+        for restored in groups.iter().filter(|group| catalog.losses.iter().any(|loss| loss.group == group.id())) {
+            let group = restored.name();
+            tracing::warn!(%group, "the group's archive ended early, so it may lack writes; run `atoll doctor`");
+        }
         tracing::info!(archived_version = %version, "catalog restored; waiting for the restored groups to register");
         Ok(())
     }

@@ -7,6 +7,7 @@ mod pgbouncer;
 mod recovery;
 mod recovery_failures;
 mod recovery_in_progress;
+mod recovery_losses;
 mod recovery_s3;
 mod ruvector;
 mod vectorchord;

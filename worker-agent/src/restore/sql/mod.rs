@@ -18,7 +18,10 @@ use postgres_protocol::password::scram_sha_256;
 use std::collections::BTreeSet;
 
 /// Describes the data of a server that has not restarted since its recovery.
-pub(super) async fn read_recovered_data(session: &PgSession) -> Result<RecoveredData, PgError> {
+pub(super) async fn read_recovered_data(
+    session: &PgSession,
+    archive_timeout_seconds: u64,
+) -> Result<RecoveredData, PgError> {
     let statement = "select system_identifier::text, to_regclass('atoll.catalog') is not null,
                             (extract(epoch from pg_last_xact_replay_timestamp()) * 1000000)::bigint
                        from pg_control_system()";
@@ -30,7 +33,13 @@ pub(super) async fn read_recovered_data(session: &PgSession) -> Result<Recovered
         catalog = row.map(|row| CatalogCopy { version: CatalogVersion(from_bigint(row.get(0))), json: row.get(1) });
     }
     let schemas = list_schemas(session).await?;
-    Ok(RecoveredData { system_identifier: server.get(0), catalog, schemas, last_commit_unix_micros: server.get(2) })
+    Ok(RecoveredData {
+        system_identifier: server.get(0),
+        catalog,
+        schemas,
+        last_commit_unix_micros: server.get(2),
+        archive_timeout_seconds,
+    })
 }
 
 /// Removes the records of the original cluster and of its moves, and sets the superuser's password.

@@ -5,12 +5,13 @@ use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_bytes, format_table, or_dash, print_stderr};
 use atoll_client::{Client, Response};
 use atoll_proto::api::archive::{
-    ArchiveOverview, ArchiveStatus, CreateRestorePointRequest, GroupArchive, RestorePoint, StartBaseBackupsRequest,
+    ArchiveOverview, ArchiveStatus, CreateRestorePointRequest, GroupArchive, RestorePoint, RestoreSummary,
+    StartBaseBackupsRequest,
 };
 use jiff::Timestamp;
 use std::time::Duration;
 
-const ARCHIVE_PATH: &str = "/v1/admin/archive";
+pub(crate) const ARCHIVE_PATH: &str = "/v1/admin/archive";
 /// Interval between progress polls. Each poll makes the agents read the repository.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -121,6 +122,24 @@ fn format_overview(overview: &ArchiveOverview) -> String {
         let points = overview.restore_points.iter();
         let rows = points.map(|point| [point.name().to_owned(), format_time(point.unix_ms()), point.to_string()]);
         lines.push(format!("\n{}", format_table(&["RESTORE POINT", "TIME", "ID"], rows)));
+    }
+    lines.extend(overview.restored.iter().map(|summary| format!("\n{}", format_restore(summary))));
+    lines.join("\n")
+}
+
+/// Describes the time that each group reached in a restore.
+pub(crate) fn format_restore(summary: &RestoreSummary) -> String {
+    let rows = summary.groups.iter().map(|group| {
+        let shards: Vec<String> = group.shards.iter().map(ToString::to_string).collect();
+        [group.group.clone(), or_dash(group.last_commit_unix_ms.map(format_time)), shards.join(", ")]
+    });
+
+    let mut lines = vec![
+        format!("restored from cluster {} to {}; later writes are lost:", summary.source_cluster, summary.target),
+        format_table(&["GROUP", "LAST RESTORED COMMIT", "SHARDS"], rows),
+    ];
+    if !summary.emptied_collections.is_empty() {
+        lines.push(format!("ephemeral collections were restored empty: {}", summary.emptied_collections.join(", ")));
     }
     lines.join("\n")
 }
