@@ -626,6 +626,21 @@ tests:
               summary: A replication slot on w2 is inactive.
               runbook: docs/how-to/runbooks/replication.md#atollslotinactive
 
+  - name: one checksum failure alerts at once
+    interval: 1m
+    input_series:
+      - {series: 'postgres_checksum_failures_total{instance="w1",database="atoll"}', values: "0x4 1x10"}
+      - {series: 'postgres_checksum_failures_total{instance="w2",database="atoll"}', values: "0x15"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AtollChecksumFailures, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AtollChecksumFailures
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: w1}
+            exp_annotations:
+              summary: PostgreSQL on w1 has read corrupt pages.
+              runbook: docs/how-to/runbooks/postgresql.md#atollchecksumfailures
+
   # Both expect a backup every hour. The last one of w1 ended after 10 minutes, and w2 keeps up.
   - name: a failing archive and an old base backup alert
     interval: 1m

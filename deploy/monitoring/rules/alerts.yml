@@ -256,6 +256,13 @@ groups:
           summary: A replication slot on {{ $labels.instance }} is inactive.
           runbook: docs/how-to/runbooks/replication.md#atollslotinactive
 
+      - alert: AtollChecksumFailures
+        expr: sum by (instance) (postgres_checksum_failures_total) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: PostgreSQL on {{ $labels.instance }} has read corrupt pages.
+          runbook: docs/how-to/runbooks/postgresql.md#atollchecksumfailures
+
       - alert: AtollArchiveFailing
         expr: atoll_agent_archive_failing == 1
         for: 5m

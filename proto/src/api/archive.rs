@@ -85,14 +85,17 @@ impl From<RestorePointId> for String {
 pub struct ArchiveStatus {
     /// The group's pgBackRest stanza. Null until the worker has registered.
     pub stanza: Option<String>,
-    /// The base backups in the repository, oldest first.
+    /// The base backups whose files are in the repository, oldest first.
     pub backups: Vec<BaseBackup>,
+    /// The labels of the base backups that were found to lack files in the last 24 hours.
+    #[serde(default)]
+    pub lost_backups: Vec<String>,
     /// The IDs of the restore points in the repository, oldest first.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub restore_points: Vec<RestorePointId>,
-    /// The WAL is archived up to this Unix time, so earlier times after the end of the first base
-    /// backup can be restored, except in gaps from past outages. Null if unknown, and from a possible
-    /// gap until the next base backup has succeeded.
+    /// The WAL is archived up to this Unix time, so earlier times after the end of the first
+    /// intact base backup can be restored. Null if unknown, and from a possible gap until the next base
+    /// backup has succeeded.
     pub archived_until_unix_ms: Option<i64>,
     /// The number of completed WAL segments that are not archived yet.
     pub pending_segments: u64,
@@ -109,14 +112,21 @@ pub struct ArchiveStatus {
 }
 
 impl ArchiveStatus {
-    /// Returns the earliest Unix time in milliseconds that is known to follow the oldest base backup.
+    /// Returns the earliest Unix time in milliseconds that is known to follow the oldest base backup
+    /// that has neither corrupt pages nor a later gap in the WAL.
     pub fn restorable_from_unix_ms(&self) -> Option<i64> {
-        self.backups.first().map(|backup| (backup.finished_unix_s + 1) * 1_000)
+        let oldest = self.backups.iter().find(|backup| !backup.has_corrupt_pages && !backup.precedes_gap)?;
+        Some(oldest.follows_at_unix_ms())
+    }
+
+    /// Returns the newest base backup if it has corrupt pages.
+    pub fn corrupt_backup(&self) -> Option<&BaseBackup> {
+        self.backups.last().filter(|backup| backup.has_corrupt_pages)
     }
 }
 
 /// One pgBackRest backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BaseBackup {
     /// pgBackRest's label, such as `20261230-081500F`.
@@ -127,6 +137,19 @@ pub struct BaseBackup {
     pub finished_unix_s: i64,
     /// The space that the backup's own files take in the repository.
     pub bytes: u64,
+    /// Whether pgBackRest copied pages with invalid checksums.
+    #[serde(default)]
+    pub has_corrupt_pages: bool,
+    /// Whether a later WAL segment is missing, so that the backup does not lead to the present.
+    #[serde(default)]
+    pub precedes_gap: bool,
+}
+
+impl BaseBackup {
+    /// Returns the earliest Unix time in milliseconds that is known to follow the backup's end.
+    pub fn follows_at_unix_ms(&self) -> i64 {
+        (self.finished_unix_s + 1) * 1_000
+    }
 }
 
 /// Response of `GET /v1/admin/archive`.

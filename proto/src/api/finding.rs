@@ -86,6 +86,8 @@ pub enum FindingCode {
     ReplayStopped,
     /// A worker's PostgreSQL exited and is not running again.
     ServerExited,
+    /// A worker's PostgreSQL has read pages with invalid checksums.
+    DataCorrupt,
     /// A session has held a lock on one of Atoll's tables for seconds, and blocks other statements.
     TableLocked,
     /// A worker's PostgreSQL has no free connection for its agent.
@@ -110,6 +112,8 @@ pub enum FindingCode {
     ArchiveIncomplete,
     /// A group's base backup is missing, has failed, or is older than 2 backup intervals.
     BaseBackupOld,
+    /// A group's newest base backup has corrupt pages, or files of a base backup are missing.
+    BaseBackupDamaged,
     /// A TLS certificate expires soon.
     CertificateExpiring,
     /// The row counts and sizes of a worker's tables are out of date.

@@ -72,6 +72,11 @@ pub enum IssueKind {
         /// The end of the server's log.
         log: String,
     },
+    /// The server has read pages with invalid checksums since its statistics were reset.
+    ChecksumFailures {
+        /// The time of the last failure, in RFC 3339.
+        last_at: String,
+    },
     /// Objects that Atoll did not create keep shards from moving or being resharded.
     ShardsPinned {
         /// All such shards of the server.

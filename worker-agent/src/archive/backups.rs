@@ -1,7 +1,7 @@
 //! Takes base backups on schedule, and records restore points in the repository.
 //!
 //! One task does both, because pgBackRest cannot annotate a backup while it takes another. It
-//! deletes the expired backups and WAL after each backup.
+//! deletes the expired backups and WAL after each backup that has no corrupt pages.
 
 use super::state::BackupKind;
 use super::wal::WalSegment;
@@ -68,23 +68,34 @@ async fn update_repository(archiver: &Archiver, stanza: &Stanza, timeline: u32) 
     gap::close(archiver, gap_marks)?;
     // The backup is restorable only once a later commit is archived.
     archiver.heartbeat_requested.notify_one();
-    let backups = archiver.read_repository(stanza).await?.listing.status.backups;
-    tracing::info!(label = backups.last().map(|backup| backup.label.as_str()), "base backup finished");
+    let mut status = archiver.read_repository(stanza).await?.listing.status;
+    tracing::info!(label = status.backups.last().map(|backup| backup.label.as_str()), "base backup finished");
+
+    if let Some(backup) = status.corrupt_backup() {
+        tracing::warn!(label = backup.label, "the base backup has pages with invalid checksums, so no backup expires");
+    } else {
+        archiver.pgbackrest.run(Some(stanza), &["expire"]).await?;
+        status = archiver.read_repository(stanza).await?.listing.status;
+    }
+
     archiver.state.send_modify(|state| state.finish_backup(None));
-    record_points(archiver, stanza, &backups).await
+    record_points(archiver, stanza, &status.backups).await
 }
 
-/// Returns the backup that the schedule or a failover calls for, if any.
+/// Returns the backup that the schedule, a failover or missing files call for, if any.
 fn due_backup(info: &StanzaInfo, timeline: u32, now_unix_s: i64, section: &ArchiveSection) -> Option<BackupKind> {
     let backups = &info.listing.status.backups;
     let is_recent = |backup: &BaseBackup, interval: Duration| {
         u64::try_from(now_unix_s - backup.finished_unix_s).unwrap_or(0) < interval.as_secs()
     };
-    if !backups.iter().any(|backup| backup.full && is_recent(backup, section.full_backup_interval())) {
+    if info.is_newest_backup_lost
+        || !backups.iter().any(|backup| backup.full && is_recent(backup, section.full_backup_interval()))
+    {
         return Some(BackupKind::Full);
     }
     let newest_segment = info.newest_backup_segment.as_deref().and_then(WalSegment::parse);
     let is_current = newest_segment.is_some_and(|segment| segment.timeline == timeline)
+        && !info.needs_replacement_backup()
         && backups.last().is_some_and(|backup| is_recent(backup, section.backup_interval()));
     (!is_current).then_some(BackupKind::Incremental)
 }
@@ -95,7 +106,7 @@ async fn take_backup(archiver: &Archiver, stanza: &Stanza, kind: BackupKind) -> 
     archiver.create_stanza(stanza).await?;
     let options = archiver.worker.connect_options();
     let mut command = archiver.pgbackrest.command(Some(stanza));
-    command.arg("backup").arg(match kind {
+    command.args(["backup", "--no-expire-auto"]).arg(match kind {
         BackupKind::Incremental => "--type=incr",
         BackupKind::Full => "--type=full",
     });
@@ -137,23 +148,18 @@ async fn record_points(archiver: &Archiver, stanza: &Stanza, backups: &[BaseBack
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use atoll_proto::api::archive::ArchiveStatus;
-    use atoll_proto::internal::archive::StanzaListing;
 
     const DAY_SECONDS: i64 = 24 * 60 * 60;
 
     fn backup(full: bool, finished_unix_s: i64) -> BaseBackup {
-        BaseBackup { label: finished_unix_s.to_string(), full, finished_unix_s, bytes: 1 }
+        BaseBackup { label: finished_unix_s.to_string(), full, finished_unix_s, ..BaseBackup::default() }
     }
 
     /// Returns the backup that is due with the default intervals, if the newest is on timeline 1.
     fn due(backups: &[BaseBackup], timeline: u32, now_unix_s: i64) -> Option<BackupKind> {
-        let status = ArchiveStatus { backups: backups.to_vec(), ..ArchiveStatus::default() };
-        let info = StanzaInfo {
-            listing: StanzaListing { stanza: Stanza::parse("ab-1-g").unwrap(), status },
-            newest_backup_segment: backups.last().map(|_| "000000010000000000000003".to_owned()),
-            newest_segment: None,
-        };
+        let mut info = StanzaInfo::empty(Stanza::parse("ab-1-g").unwrap());
+        info.listing.status.backups = backups.to_vec();
+        info.newest_backup_segment = backups.last().map(|_| "000000010000000000000003".to_owned());
         due_backup(&info, timeline, now_unix_s, &toml::from_str("path = '/repo'").unwrap())
     }
 

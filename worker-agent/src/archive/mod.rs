@@ -33,7 +33,7 @@ use atoll_common::backoff::Backoff;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::api::archive::ArchiveStatus;
 use atoll_proto::error_chain;
-use atoll_proto::internal::archive::{ArchiveCommand, ArchiveResponse, Stanza, StanzaListing};
+use atoll_proto::internal::archive::{ArchiveCommand, ArchiveResponse, Stanza};
 use state::ArchiveState;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -127,7 +127,11 @@ impl Archiver {
     /// Fails if the repository is unreadable.
     pub async fn fresh_status(&self) -> Result<ArchiveStatus, ArchiveError> {
         if let Ok(stanza) = self.active_stanza() {
-            self.read_repository(&stanza).await?;
+            let info = self.read_repository(&stanza).await?;
+            // After a failed backup, the retry keeps its delay.
+            if info.needs_replacement_backup() && self.state.borrow().backup_error.is_none() {
+                self.repository_work_requested.notify_one();
+            }
         }
         Ok(self.status())
     }
@@ -207,12 +211,11 @@ impl Archiver {
     /// Lists the stanza's contents and updates the status. A missing stanza is empty.
     async fn read_repository(&self, stanza: &Stanza) -> Result<StanzaInfo, ArchiveError> {
         let _listing = self.listing_lock.lock().await;
-        let info = self.pgbackrest.info(Some(stanza)).await?.pop().unwrap_or_else(|| StanzaInfo {
-            listing: StanzaListing { stanza: stanza.clone(), status: ArchiveStatus::default() },
-            newest_backup_segment: None,
-            newest_segment: None,
-        });
-        self.state.send_modify(|state| state.listing = info.listing.status.clone());
+        let archived = self.state.borrow().archived.map(|heartbeat| heartbeat.lsn);
+        let info = self.pgbackrest.inspect(stanza, archived).await?;
+
+        let now_unix_s = jiff::Timestamp::now().as_second();
+        self.state.send_modify(|state| state.set_listing(info.listing.status.clone(), now_unix_s));
         Ok(info)
     }
 

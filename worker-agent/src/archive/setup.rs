@@ -45,7 +45,14 @@ pub(super) fn create_repository_dir(section: &ArchiveSection, account: Option<&S
 ///
 /// Fails if there is no `[archive]` section, or if the repository is unreadable.
 pub async fn list_repository(config: &AgentConfig) -> Result<String, ArchiveError> {
-    with_repository(config, async |pgbackrest: &PgBackRest| Ok(describe(pgbackrest.list().await?))).await
+    with_repository(config, async |pgbackrest: &PgBackRest| {
+        let mut listings = Vec::new();
+        for listing in pgbackrest.list().await? {
+            listings.push(pgbackrest.inspect(&listing.stanza, None).await?.listing);
+        }
+        Ok(describe(listings))
+    })
+    .await
 }
 
 /// Runs `operation` with pgBackRest configured for the repository of `config`.
@@ -82,7 +89,11 @@ fn describe(mut stanzas: Vec<StanzaListing>) -> String {
         for backup in &status.backups {
             let kind = if backup.full { "full" } else { "incremental" };
             let (ended, mebibytes) = (time(backup.finished_unix_s * 1000), backup.bytes as f64 / f64::from(1 << 20));
-            text.push_str(&format!("    {kind} backup {}, ended {ended}, {mebibytes:.1} MiB\n", backup.label));
+            let damage = if backup.has_corrupt_pages { ", has corrupt pages" } else { "" };
+            text.push_str(&format!("    {kind} backup {}, ended {ended}, {mebibytes:.1} MiB{damage}\n", backup.label));
+        }
+        for label in &status.lost_backups {
+            text.push_str(&format!("    backup {label} lacks files and cannot be restored\n"));
         }
         for point in &status.restore_points {
             text.push_str(&format!("    restore point {point}, at {}\n", time(point.unix_ms())));
@@ -108,7 +119,13 @@ mod tests {
     #[test]
     fn listing_is_grouped_by_cluster() {
         let status = ArchiveStatus {
-            backups: vec![BaseBackup { label: "1F".to_owned(), full: true, finished_unix_s: 60, bytes: 3 << 19 }],
+            backups: vec![BaseBackup {
+                label: "1F".to_owned(),
+                full: true,
+                finished_unix_s: 60,
+                bytes: 3 << 19,
+                ..BaseBackup::default()
+            }],
             restore_points: vec![RestorePointId::new(120_000, "nightly").unwrap()],
             ..ArchiveStatus::default()
         };

@@ -3,8 +3,11 @@
 use super::sql::Heartbeat;
 use atoll_proto::api::archive::{ArchiveStatus, RestorePointId};
 use atoll_proto::internal::archive::Stanza;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// A backup that lacks files is reported for this long. pgBackRest forgets it with the next backup.
+const LOST_BACKUP_REPORT_SECONDS: i64 = 24 * 60 * 60;
 
 /// The type of a base backup. A full backup also satisfies a request for an incremental one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,6 +23,8 @@ pub(super) struct ArchiveState {
     pub(super) stanza: Option<Stanza>,
     /// The backups and restore points that the repository had when it was last read.
     pub(super) listing: ArchiveStatus,
+    /// The Unix time at which each backup was first found to lack files, by label.
+    lost_backups: BTreeMap<String, i64>,
     /// The newest heartbeat that is in the archive.
     pub(super) archived: Option<Heartbeat>,
     /// Positive while the archive may have a gap that no base backup follows. Each new sign of a gap
@@ -41,6 +46,19 @@ impl ArchiveState {
     /// A backup counts as running until the repository has been read, because one may be due.
     pub(super) fn activating(stanza: Stanza) -> Self {
         Self { stanza: Some(stanza), backup_running: true, ..Self::default() }
+    }
+
+    pub(super) fn set_listing(&mut self, listing: ArchiveStatus, now_unix_s: i64) {
+        for label in &listing.lost_backups {
+            self.lost_backups.entry(label.clone()).or_insert(now_unix_s);
+        }
+
+        self.lost_backups.retain(|label, found_unix_s| {
+            let is_repaired = listing.backups.iter().any(|backup| backup.label == *label);
+            let is_recent = now_unix_s - *found_unix_s < LOST_BACKUP_REPORT_SECONDS;
+            !is_repaired && (is_recent || listing.lost_backups.contains(label))
+        });
+        self.listing = listing;
     }
 
     pub(super) fn require_backup(&mut self, kind: BackupKind) {
@@ -68,9 +86,11 @@ impl ArchiveState {
         };
         let archived = self.archived.filter(|_| self.gap_marks == 0);
         let newest_backup = self.listing.backups.last();
+        let lost = self.lost_backups.iter().filter(|(_, found)| now_unix_s - **found < LOST_BACKUP_REPORT_SECONDS);
         ArchiveStatus {
             stanza: Some(stanza.to_string()),
             backups: self.listing.backups.clone(),
+            lost_backups: lost.map(|(label, _)| label.clone()).collect(),
             restore_points: self.listing.restore_points.clone(),
             // Recovery to a time needs a commit that is strictly later.
             archived_until_unix_ms: archived.map(|heartbeat| heartbeat.unix_ms - 1),

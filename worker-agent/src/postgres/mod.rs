@@ -5,6 +5,7 @@
 
 pub mod applied_version;
 pub(crate) mod bigint;
+pub mod checksums;
 pub mod connect;
 pub(crate) mod copy_pipe;
 pub mod lock_retry;

@@ -4,6 +4,7 @@
 //! An *override* is a required setting whose effective value is not the agent's, for example after
 //! `ALTER SYSTEM`. Replay that is paused or stalled is reported as an issue.
 
+use crate::postgres::checksums;
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
 use crate::replication::replica::ReplicaServer;
@@ -119,6 +120,8 @@ impl SettingsMonitor<'_> {
                 self.replica.stop().await;
             } else {
                 found.extend(self.replay_issue(replay));
+                // The drift monitor checks a primary.
+                found.extend(checksums::failure_issue(&session).await?);
             }
         }
         issues.set(IssueSource::Settings, found);

@@ -47,6 +47,7 @@ pub(super) struct Backup {
     pub(super) stop_lsn: Lsn,
     /// The time at which the backup ended, rounded down to a second.
     pub(super) stopped_at: Timestamp,
+    pub(super) has_corrupt_pages: bool,
 }
 
 impl Backup {
@@ -128,6 +129,15 @@ pub(super) fn plan(job: &RecoveryJob, contents: &StanzaContents) -> Result<Recov
         let ancestor = contents.switch_points.iter().find(|(_, end)| number < end.0 / SEGMENT_BYTES);
         Segment { timeline: ancestor.map_or(timeline, |(ancestor, _)| *ancestor), number }
     };
+
+    // An older, clean backup and the WAL since then yield the pages that this backup has corrupt.
+    let leads_to_backup = |older: &&Backup| {
+        let mut between = (older.first_segment.number..=backup.first_segment.number).map(segment_at);
+        older.stopped_at <= backup.stopped_at && between.all(|segment| contents.segments.contains(&segment))
+    };
+    let clean = ancestors.iter().copied().filter(|older| !older.has_corrupt_pages).rfind(leads_to_backup);
+    let backup = clean.filter(|_| backup.has_corrupt_pages).unwrap_or(backup);
+
     let first = backup.first_segment.number;
     let segments: Vec<Segment> =
         (first..).map(segment_at).take_while(|segment| contents.segments.contains(segment)).collect();

@@ -148,8 +148,13 @@ mod tests {
 
     fn plan(has_gap: bool) -> RecoveryPlan {
         let first_segment = Segment::parse(FIRST).unwrap();
-        let backup =
-            Backup { label: "F".to_owned(), first_segment, stop_lsn: Lsn(1), stopped_at: Timestamp::UNIX_EPOCH };
+        let backup = Backup {
+            label: "F".to_owned(),
+            first_segment,
+            stop_lsn: Lsn(1),
+            stopped_at: Timestamp::UNIX_EPOCH,
+            has_corrupt_pages: false,
+        };
         let next_segment = Segment::parse(NEXT).unwrap();
         RecoveryPlan { backup, timeline: Some(2), segments: vec![first_segment], next_segment, has_gap }
     }

@@ -33,6 +33,8 @@ struct BackupJson {
     archive: RangeJson<String>,
     lsn: RangeJson<String>,
     timestamp: RangeJson<i64>,
+    /// True if a page had an invalid checksum.
+    error: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -41,7 +43,7 @@ struct RangeJson<T> {
     stop: T,
 }
 
-/// Reads the stanza's contents.
+/// Reads the stanza's contents. Omits the backups that lack files.
 ///
 /// # Errors
 ///
@@ -53,6 +55,10 @@ pub(super) async fn read(pgbackrest: &PgBackRest, stanza: &Stanza) -> Result<Sta
         pgbackrest.info(Some(stanza)).await?;
         return Err(RestoreError::NoBackup { stanza: stanza.to_string() });
     };
+
+    let lost_backups = pgbackrest.inspect(stanza, None).await?.listing.status.lost_backups;
+    contents.backups.retain(|backup| !lost_backups.contains(&backup.label));
+
     let directory = format!("archive/{stanza}/{archive_id}");
     add_files(&mut contents, &pgbackrest.run(Some(stanza), &["repo-ls", "--recurse", &directory]).await?);
     let timeline = contents.newest_timeline();
@@ -80,6 +86,7 @@ fn to_backup(backup: &BackupJson) -> Option<Backup> {
         first_segment: Segment::parse(&backup.archive.start)?,
         stop_lsn: backup.lsn.stop.parse().ok()?,
         stopped_at: Timestamp::from_second(backup.timestamp.stop).ok()?,
+        has_corrupt_pages: backup.error == Some(true),
     })
 }
 

@@ -92,6 +92,9 @@ impl Restorer<'_> {
 
         let label = &plan.backup.label;
         tracing::info!(stanza = %job.stanza, backup = label, recovery_target = ?job.target, "recovering the stanza");
+        if plan.backup.has_corrupt_pages {
+            tracing::warn!(backup = label, "the base backup has corrupt pages, and no clean one leads to the target");
+        }
         self.set_progress(job, format!("restoring base backup {label}"));
         self.staging.clear()?;
         // The explicit path lets the next agent process find a restore that outlived this one.

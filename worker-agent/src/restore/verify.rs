@@ -39,6 +39,16 @@ async fn find_problem(pgbackrest: &PgBackRest, stanza: &Stanza) -> Result<Option
     if !is_valid(&report) {
         return Ok(Some(format!("pgBackRest found invalid or missing files:\n{}", report.trim_end())));
     }
+
+    // `pgbackrest verify` compares each file with the manifest, so a faithful copy of a corrupt page passes.
+    let status = pgbackrest.inspect(stanza, None).await?.listing.status;
+    if let Some(backup) = status.backups.iter().rfind(|backup| backup.has_corrupt_pages) {
+        return Ok(Some(format!("base backup {} has pages with invalid checksums", backup.label)));
+    }
+    if let Some(label) = status.lost_backups.last() {
+        return Ok(Some(format!("base backup {label} lacks files")));
+    }
+
     let mut contents = repository::read(pgbackrest, stanza).await?;
     // The plan starts from the last backup in the list. From the oldest one, it covers all WAL.
     contents.backups.reverse();

@@ -23,6 +23,8 @@ pub enum IssueSource {
     Connection,
     /// The check before the server starts.
     Startup,
+    /// The periodic check of a primary's checksum failures.
+    Checksums,
     /// The periodic check for objects that Atoll did not create.
     ForeignObjects,
     /// The reconciliation of SQL logins.

@@ -73,6 +73,8 @@ pub(crate) mod postgres {
     pub(crate) const ROWS_WRITTEN: PgMetric =
         counter("postgres_rows_written_total", "Rows inserted, updated and deleted.", &["database"]);
     pub(crate) const DEADLOCKS: PgMetric = counter("postgres_deadlocks_total", "Deadlocks detected.", &["database"]);
+    pub(crate) const CHECKSUM_FAILURES: PgMetric =
+        counter("postgres_checksum_failures_total", "Pages read with an invalid checksum.", &["database"]);
     pub(crate) const TEMP_FILES: PgMetric =
         counter("postgres_temp_files_total", "Temporary files created by statements.", &["database"]);
     pub(crate) const TEMP_BYTES: PgMetric =

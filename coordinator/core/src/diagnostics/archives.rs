@@ -1,5 +1,6 @@
 //! Findings about the WAL archive and the base backups that point-in-time recovery needs.
 
+use crate::catalog::name_list::format_name_list;
 use atoll_proto::api::archive::ArchiveStatus;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 
@@ -26,9 +27,15 @@ pub struct ArchiveHealth {
 
 pub(super) fn archive_findings(groups: &[ArchiveHealth]) -> Vec<Finding> {
     let cluster_archives = groups.iter().any(|group| group.has_data && group.archives);
-    let findings = groups
-        .iter()
-        .flat_map(|group| [failure_finding(group), backup_finding(group), incomplete_finding(group, cluster_archives)]);
+    let findings = groups.iter().flat_map(|group| {
+        [
+            failure_finding(group),
+            backup_finding(group),
+            corrupt_backup_finding(group),
+            lost_backups_finding(group),
+            incomplete_finding(group, cluster_archives),
+        ]
+    });
     findings.flatten().collect()
 }
 
@@ -82,6 +89,35 @@ fn backup_finding(ArchiveHealth { group, status, seconds_without_backup, .. }: &
         subject: format!("group {group}"),
         detail,
         action: action.to_owned(),
+    })
+}
+
+fn corrupt_backup_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Option<Finding> {
+    let label = &status.as_ref()?.corrupt_backup()?.label;
+    Some(Finding {
+        severity: Severity::Error,
+        code: FindingCode::BaseBackupDamaged,
+        subject: format!("group {group}"),
+        detail: format!(
+            "base backup {label} of group {group} has pages with invalid checksums, so its primary is corrupt"
+        ),
+        action: "fail over to a standby or restore the cluster, then run `atoll backup base --full`. Until a clean \
+                 backup follows, no backup expires and the repository grows"
+            .to_owned(),
+    })
+}
+
+fn lost_backups_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Option<Finding> {
+    let status = status.as_ref().filter(|status| !status.lost_backups.is_empty())?;
+    let labels = format_name_list(status.lost_backups.iter().cloned());
+    Some(Finding {
+        severity: if status.restorable_from_unix_ms().is_some() { Severity::Warning } else { Severity::Error },
+        code: FindingCode::BaseBackupDamaged,
+        subject: format!("group {group}"),
+        detail: format!("the repository lacks files of these base backups of group {group}: {labels}"),
+        action: "find what deletes the files, such as a bucket's lifecycle rule. The agent takes a new backup if it \
+                 needs one, and `atoll backup status` shows the times that are still restorable"
+            .to_owned(),
     })
 }
 

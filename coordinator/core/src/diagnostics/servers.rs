@@ -105,6 +105,14 @@ fn describe(kind: &IssueKind, corrected: bool) -> IssueDescription {
             detail: format!("PostgreSQL exited and is not running again: {log}"),
             action: "remove the cause that the log names; the agent restarts PostgreSQL automatically".to_owned(),
         },
+        IssueKind::ChecksumFailures { last_at } => IssueDescription {
+            severity: Severity::Error,
+            code: FindingCode::DataCorrupt,
+            detail: format!("PostgreSQL has read pages with invalid checksums, most recently at {last_at}"),
+            action: "PostgreSQL's log names the files. Fail over to a standby or restore from a backup, and check \
+                     the disk (see docs/how-to/runbooks/postgresql.md#atollchecksumfailures)"
+                .to_owned(),
+        },
         IssueKind::ShardsPinned { shards } => describe_pinned_shards(shards),
         IssueKind::StaleSchema { schema, objects, stale_tables } => {
             describe_stale_schema(schema, objects, *stale_tables)

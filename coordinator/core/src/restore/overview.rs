@@ -50,8 +50,10 @@ fn complete_points(archives: &[&ArchiveStatus]) -> Vec<RestorePointId> {
     let Some(oldest) = archives.first() else { return Vec::new() };
     let is_complete = |point: &&RestorePointId| {
         archives.iter().all(|archive| {
-            archive.restore_points.contains(point)
-                || archive.restorable_from_unix_ms().is_none_or(|from| from > point.unix_ms())
+            // A group that has lost backups may have had an earlier one.
+            let started_later = archive.lost_backups.is_empty()
+                && archive.backups.first().is_none_or(|backup| backup.follows_at_unix_ms() > point.unix_ms());
+            archive.restore_points.contains(point) || started_later
         })
     };
     let points: BTreeSet<&RestorePointId> = oldest.restore_points.iter().filter(is_complete).collect();

@@ -8,7 +8,8 @@ use atoll_proto::internal::archive::{Stanza, StanzaListing};
 
 /// Returns a stanza with one base backup.
 pub(super) fn listing(stanza: &str, finished_unix_s: i64, points: &[&str]) -> StanzaListing {
-    let backups = vec![BaseBackup { label: "F".to_owned(), full: true, finished_unix_s, bytes: 1 }];
+    let backups =
+        vec![BaseBackup { label: "F".to_owned(), full: true, finished_unix_s, bytes: 1, ..BaseBackup::default() }];
     let restore_points = points.iter().map(|id| RestorePointId::parse(id).unwrap()).collect();
     let status = ArchiveStatus { backups, restore_points, ..ArchiveStatus::default() };
     StanzaListing { stanza: Stanza::parse(stanza).unwrap(), status }

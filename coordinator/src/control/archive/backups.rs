@@ -137,8 +137,10 @@ impl ClusterArchive {
             status.backup_running = true;
         }
         loop {
-            if let Some(from_unix_ms) = status.restorable_from_unix_ms().filter(|_| !status.backup_running) {
-                let ahead_ms = u64::try_from(from_unix_ms - Timestamp::now().as_millisecond()).unwrap_or(0);
+            let oldest = status.backups.iter().find(|backup| !backup.precedes_gap);
+            if let Some(backup) = oldest.filter(|_| !status.backup_running) {
+                let ahead_ms =
+                    u64::try_from(backup.follows_at_unix_ms() - Timestamp::now().as_millisecond()).unwrap_or(0);
                 sleep(Duration::from_millis(ahead_ms).min(CLOCK_WAIT_TIMEOUT)).await;
                 return Ok(());
             }

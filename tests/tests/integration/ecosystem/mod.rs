@@ -5,6 +5,7 @@ mod major_upgrade;
 mod patroni;
 mod pgbouncer;
 mod recovery;
+mod recovery_damage;
 mod recovery_failures;
 mod recovery_in_progress;
 mod recovery_losses;

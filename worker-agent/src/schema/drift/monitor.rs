@@ -1,9 +1,10 @@
 //! Runs the drift check on the primary, periodically and on request, and executes its repairs.
 //!
 //! *Drift* is a difference between a table and the definition that Atoll created it with. The same
-//! check reports [foreign objects](foreign_objects), and a server without autovacuum.
+//! check reports [foreign objects](foreign_objects), checksum failures, and a server without autovacuum.
 
 use super::compare::{DriftRemedy, SchemaDrift, compare};
+use crate::postgres::checksums;
 use crate::postgres::connect::PgError;
 use crate::schema::apply::SchemaApplier;
 use crate::schema::plan;
@@ -88,11 +89,14 @@ impl DriftMonitor {
         let issues = &self.worker.status.issues;
         if self.worker.server.check_ready().is_err() {
             issues.set(IssueSource::ForeignObjects, Vec::new());
+            issues.set(IssueSource::Checksums, Vec::new());
             issues.set(IssueSource::Schema, Vec::new());
             return Ok(Vec::new());
         }
         let Some((desired, converged)) = self.applier.last_attempt().await else { return Ok(Vec::new()) };
         let session = idle_connection.take(&self.worker, STATEMENT_TIMEOUT).await?;
+        // This comes first, because a corrupt system catalog fails the other queries.
+        issues.set(IssueSource::Checksums, Vec::from_iter(checksums::failure_issue(&session).await?));
         let schemas: Vec<String> = plan::desired_schemas(&desired).into_iter().map(|(schema, _)| schema).collect();
         let tables = definitions::read_tables(&session, &schemas).await?;
         let foreign = foreign_objects::issues(&session, &desired).await?;

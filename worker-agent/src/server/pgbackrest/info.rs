@@ -1,5 +1,6 @@
 //! Parses the output of `pgbackrest info --output=json`.
 
+use super::files::BackupExtent;
 use super::{PgBackRestError, error_message};
 use atoll_proto::api::archive::{ArchiveStatus, BaseBackup, RestorePointId};
 use atoll_proto::internal::archive::{Stanza, StanzaListing};
@@ -19,6 +20,29 @@ pub struct StanzaInfo {
     pub newest_backup_segment: Option<String>,
     /// The name of the last archived WAL segment on the highest timeline. `None` if there is none.
     pub newest_segment: Option<String>,
+    /// True if the newest backup in pgBackRest's records lacks files. An incremental backup would build
+    /// on it.
+    pub is_newest_backup_lost: bool,
+    /// The files that each backup in pgBackRest's records needs.
+    pub(super) extents: Vec<BackupExtent>,
+}
+
+impl StanzaInfo {
+    /// Describes a stanza that is not in the repository.
+    pub fn empty(stanza: Stanza) -> Self {
+        Self {
+            listing: StanzaListing { stanza, status: ArchiveStatus::default() },
+            newest_backup_segment: None,
+            newest_segment: None,
+            is_newest_backup_lost: false,
+            extents: Vec::new(),
+        }
+    }
+
+    /// Returns true if files are missing that only a new backup can make unnecessary.
+    pub fn needs_replacement_backup(&self) -> bool {
+        self.is_newest_backup_lost || self.listing.status.backups.last().is_some_and(|backup| backup.precedes_gap)
+    }
 }
 
 #[derive(Deserialize)]
@@ -54,9 +78,19 @@ struct BackupJson {
     #[serde(rename = "type")]
     kind: String,
     timestamp: StopJson<i64>,
-    archive: StopJson<Option<String>>,
+    archive: SegmentRangeJson,
+    /// The earlier backups that have some of this backup's files.
+    reference: Option<Vec<String>>,
+    /// True if a page had an invalid checksum.
+    error: Option<bool>,
     info: BackupSizesJson,
     annotation: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+struct SegmentRangeJson {
+    start: Option<String>,
+    stop: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -103,16 +137,15 @@ fn describe_failure(message: &str) -> String {
 }
 
 fn stanza_info(stanza: Stanza, entry: StanzaJson) -> StanzaInfo {
-    let annotations = entry.backup.iter().filter_map(|backup| backup.annotation.as_ref());
-    let points: BTreeSet<RestorePointId> = annotations
-        .flat_map(BTreeMap::keys)
-        .filter_map(|key| RestorePointId::parse(key.strip_prefix(RESTORE_POINT_ANNOTATION_PREFIX)?).ok())
-        .collect();
+    let extents: Vec<BackupExtent> = entry.backup.iter().map(backup_extent).collect();
+    let points: BTreeSet<RestorePointId> = extents.iter().flat_map(|extent| extent.restore_points.clone()).collect();
     let backups = entry.backup.iter().map(|backup| BaseBackup {
         label: backup.label.clone(),
         full: backup.kind == "full",
         finished_unix_s: backup.timestamp.stop,
         bytes: backup.info.repository.delta,
+        has_corrupt_pages: backup.error == Some(true),
+        precedes_gap: false,
     });
     let status = ArchiveStatus {
         backups: backups.collect(),
@@ -123,6 +156,22 @@ fn stanza_info(stanza: Stanza, entry: StanzaJson) -> StanzaInfo {
         listing: StanzaListing { stanza, status },
         newest_backup_segment: entry.backup.last().and_then(|backup| backup.archive.stop.clone()),
         newest_segment: entry.archive.last().and_then(|archive| archive.max.clone()),
+        is_newest_backup_lost: false,
+        extents,
+    }
+}
+
+fn backup_extent(backup: &BackupJson) -> BackupExtent {
+    let keys = backup.annotation.iter().flat_map(BTreeMap::keys);
+    let points = keys.filter_map(|key| RestorePointId::parse(key.strip_prefix(RESTORE_POINT_ANNOTATION_PREFIX)?).ok());
+
+    BackupExtent {
+        label: backup.label.clone(),
+        bytes: backup.info.repository.delta,
+        references: backup.reference.clone().unwrap_or_default(),
+        first_segment: backup.archive.start.clone().unwrap_or_default(),
+        last_segment: backup.archive.stop.clone().unwrap_or_default(),
+        restore_points: points.collect(),
     }
 }
 
@@ -144,7 +193,13 @@ mod tests {
     fn backups_and_restore_points_of_atoll_stanzas_are_listed() {
         let stanzas = parse(&format!(r#"[{STANZA}, {{"name":"main"}}, {UNREADABLE}]"#)).unwrap();
         let [info] = stanzas.as_slice() else { panic!("{stanzas:?}") };
-        let backup = BaseBackup { label: "20261230-081500F".to_owned(), full: true, finished_unix_s: 12, bytes: 300 };
+        let backup = BaseBackup {
+            label: "20261230-081500F".to_owned(),
+            full: true,
+            finished_unix_s: 12,
+            bytes: 300,
+            ..BaseBackup::default()
+        };
         assert_eq!(info.listing.status.backups, [backup]);
         assert_eq!(info.listing.status.restore_points, [RestorePointId::new(15_000, "nightly").unwrap()]);
         assert_eq!(info.newest_backup_segment.as_deref(), Some("000000010000000000000003"));

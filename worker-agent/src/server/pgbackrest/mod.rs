@@ -4,6 +4,7 @@
 //! name for the backups and WAL of one group.
 
 mod conf;
+mod files;
 mod info;
 
 pub use info::{RESTORE_POINT_ANNOTATION_PREFIX, StanzaInfo};
@@ -14,7 +15,9 @@ use crate::server::account::ServerAccount;
 use crate::server::init::clean_environment;
 use crate::server::layout::ServerLayout;
 use atoll_common::fs::write_atomically_with;
+use atoll_proto::Lsn;
 use atoll_proto::internal::archive::{Stanza, StanzaListing};
+use files::StanzaFiles;
 use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -153,6 +156,35 @@ impl PgBackRest {
     /// Like [`Self::list`], with more detail, and optionally for only one stanza.
     pub async fn info(&self, stanza: Option<&Stanza>) -> Result<Vec<StanzaInfo>, PgBackRestError> {
         info::parse(&self.run_with_timeout(stanza, &["info", "--output=json"]).await?)
+    }
+
+    /// Like [`Self::info`], but checks that the files of the stanza's backups and WAL exist. A missing
+    /// stanza is empty. The WAL before `archived` must have been archived already.
+    pub async fn inspect(&self, stanza: &Stanza, archived: Option<Lsn>) -> Result<StanzaInfo, PgBackRestError> {
+        let info = self.inspect_once(stanza, archived).await?;
+        if info.listing.status.lost_backups.is_empty() {
+            return Ok(info);
+        }
+
+        // A concurrent expiry removes a backup's record before its files.
+        self.inspect_once(stanza, archived).await
+    }
+
+    async fn inspect_once(&self, stanza: &Stanza, archived: Option<Lsn>) -> Result<StanzaInfo, PgBackRestError> {
+        let mut info = self.info(Some(stanza)).await?.pop().unwrap_or_else(|| StanzaInfo::empty(stanza.clone()));
+        if info.extents.is_empty() {
+            return Ok(info);
+        }
+
+        let backup_listing = self.list_files(stanza, "backup").await?;
+        let archive_listing = self.list_files(stanza, "archive").await?;
+        StanzaFiles::parse(&backup_listing, &archive_listing)?.apply_to(&mut info, archived);
+        Ok(info)
+    }
+
+    async fn list_files(&self, stanza: &Stanza, directory: &str) -> Result<String, PgBackRestError> {
+        let path = format!("{directory}/{stanza}");
+        self.run_with_timeout(Some(stanza), &["repo-ls", "--recurse", "--output=json", &path]).await
     }
 
     /// Returns the start of an `archive_command` or `restore_command`, quoted for the shell and with

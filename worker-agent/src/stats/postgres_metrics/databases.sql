@@ -6,6 +6,7 @@ select case when datname = current_database() then datname::text else 'others' e
        sum(xact_rollback)::float8 as postgres_rollbacks_total,
        sum(tup_inserted + tup_updated + tup_deleted)::float8 as postgres_rows_written_total,
        sum(deadlocks)::float8 as postgres_deadlocks_total,
+       coalesce(sum(checksum_failures), 0)::float8 as postgres_checksum_failures_total,
        sum(temp_files)::float8 as postgres_temp_files_total,
        sum(temp_bytes)::float8 as postgres_temp_bytes_total
   from pg_stat_database

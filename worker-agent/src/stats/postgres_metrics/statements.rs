@@ -54,6 +54,7 @@ const DATABASES: &[PgMetric] = &[
     postgres::ROLLBACKS,
     postgres::ROWS_WRITTEN,
     postgres::DEADLOCKS,
+    postgres::CHECKSUM_FAILURES,
     postgres::TEMP_FILES,
     postgres::TEMP_BYTES,
 ];

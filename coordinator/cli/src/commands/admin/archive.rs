@@ -20,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum ArchiveCommand {
     /// Show each group's archive, and the times and restore points that can be restored.
     ///
-    /// The range can contain gaps from past archive outages, and times at which shards were on a group
-    /// without an archive. A restore to such a time fails and names the cause.
+    /// The range begins with the oldest base backup that has all its files, no corrupt pages, and no later
+    /// gap in the WAL. It can contain times at which shards were on a group without an archive.
     Status,
     /// Take a base backup in every group that archives, and wait for it.
     ///
@@ -66,7 +66,10 @@ async fn take_base_backups(full: bool, client: &Client, output: &CliOutput) -> R
     print_overview(&response, output)?;
     let overview: ArchiveOverview = response.json()?;
     let failure = |group: &GroupArchive| match &group.status {
-        Some(status) => Some(format!("group {}: {}", group.group, status.backup_error.as_ref()?)),
+        Some(status) => {
+            let reason = status.backup_error.clone().or_else(|| describe_corruption(status))?;
+            Some(format!("group {}: {reason}", group.group))
+        }
         None => group.error.clone(),
     };
     let failures: Vec<String> = overview.groups.iter().filter_map(failure).collect();
@@ -74,6 +77,11 @@ async fn take_base_backups(full: bool, client: &Client, output: &CliOutput) -> R
         true => Ok(()),
         false => Err(CommandError::Failed(format!("a base backup failed: {}", failures.join("; ")))),
     }
+}
+
+fn describe_corruption(status: &ArchiveStatus) -> Option<String> {
+    let label = &status.corrupt_backup()?.label;
+    Some(format!("base backup {label} has pages with invalid checksums; run `atoll doctor`"))
 }
 
 /// Polls until no group is taking a base backup, and returns the last response. Prints `activity` and
@@ -106,7 +114,9 @@ fn format_overview(overview: &ArchiveOverview) -> String {
     let mut lines = vec![format_table(&header, overview.groups.iter().map(group_row)), String::new()];
     for GroupArchive { group, status, error, .. } in &overview.groups {
         lines.extend(error.clone());
-        let Some(ArchiveStatus { archive_error, backup_error, .. }) = status else { continue };
+        let Some(status @ ArchiveStatus { archive_error, backup_error, lost_backups, .. }) = status else { continue };
+        lines.extend(describe_corruption(status).map(|corruption| format!("group {group}: {corruption}")));
+        lines.extend(lost_backups.iter().map(|label| format!("group {group}: base backup {label} lacks files")));
         lines.extend(archive_error.iter().map(|error| format!("group {group} fails to archive: {error}")));
         lines.extend(backup_error.iter().map(|error| format!("the last base backup of group {group} failed: {error}")));
     }
@@ -150,6 +160,7 @@ fn group_row(group: &GroupArchive) -> [String; 7] {
         None if group.archives => "unknown",
         None => "off",
         Some(status) if status.archive_error.is_some() => "failing",
+        Some(status) if status.corrupt_backup().is_some() => "corrupt",
         Some(status) if status.backup_running => "backing up",
         Some(_) => "archiving",
     };
