@@ -239,7 +239,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         tasks.spawn(archiver.run(stop.clone()));
     }
     let leaving_member = member.clone();
-    let mover = Arc::new(MoveExecutor::new(Arc::clone(&worker), Arc::clone(&applier), ca_file));
+    let mover = Arc::new(MoveExecutor::new(Arc::clone(&worker), Arc::clone(&applier), ca_file, archiver.clone()));
     let scanner = Arc::new(Scanner::new(Arc::clone(&worker), MachineResources::cores() as usize));
     tasks.spawn({
         let (worker, stop_signal) = (Arc::clone(&worker), stop.clone().cancelled_owned());

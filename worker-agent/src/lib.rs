@@ -14,8 +14,8 @@
 //! - [`agent`] starts and stops all tasks.
 //! - [`http`] serves the agent's API, and [`registration`] registers with the coordinators.
 //! - [`moves`] executes the steps of shard moves, and [`replication`] those of failovers.
-//!   [`archive`] archives WAL and takes base backups.
 //! - [`indexes`] maintains the vector indexes, and [`stats`] collects table and server statistics.
+//!   [`archive`] archives WAL and takes base backups.
 //! - [`schema`] applies the desired state and deletes expired rows.
 //! - [`server`] installs, configures, supervises and health-checks PostgreSQL.
 //! - [`state`] holds the status and identity that the tasks share.

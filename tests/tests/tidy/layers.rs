@@ -57,8 +57,8 @@ const MODULE_LAYERS: &[(&str, Layers)] = &[
         &[
             &["agent"],
             &["http", "registration", "restore"],
-            &["moves", "replication", "archive"],
-            &["indexes", "stats"],
+            &["moves", "replication"],
+            &["archive", "indexes", "stats"],
             &["schema"],
             &["server"],
             &["state"],

@@ -8,10 +8,12 @@
 //! 3. `backups` takes base backups and records restore points in the repository.
 //!
 //! `commands` executes the coordinators' commands. `gap` tracks whether the archive may lack WAL.
+//! `coverage` checks whether a move's copy is restorable.
 
 mod activation;
 mod backups;
 mod commands;
+mod coverage;
 mod error;
 mod gap;
 mod monitor;
@@ -20,6 +22,7 @@ mod sql;
 mod state;
 mod wal;
 
+pub use coverage::ArchiveCoverage;
 pub use error::ArchiveError;
 pub use setup::list_repository;
 pub(crate) use setup::with_repository;

@@ -6,8 +6,10 @@
 //! blocks the shard's writes during the cutover. The source then *retires* the shard's schema by
 //! renaming it.
 
+use super::archive_wait::ArchiveWait;
 use super::subscription_health::SubscriptionHealth;
 use super::{source, target};
+use crate::archive::Archiver;
 use crate::config::secret::{Secret, SecretError};
 use crate::moves::sql;
 use crate::moves::sql::connection_pair::ConnectionPair;
@@ -38,6 +40,8 @@ pub struct MoveExecutor {
     pub(super) applier: Arc<SchemaApplier>,
     /// The CA file with which this server verifies a move's source. `None` without TLS.
     pub(super) ca_file: Option<PathBuf>,
+    /// `None` without an `[archive]` section.
+    pub(super) archiver: Option<Arc<Archiver>>,
     queues: StdMutex<HashMap<MoveId, Arc<CommandQueue>>>,
 }
 
@@ -61,6 +65,7 @@ pub(super) struct MoveResources {
     /// The session of a routed copy's source that keeps the snapshot of its checksums importable.
     pub(super) snapshot_exporter: Option<PgSession>,
     pub(super) copier: RoutedCopier,
+    pub(super) archive_wait: ArchiveWait,
 }
 
 /// Computes the target's checksums. Returns them with the last marker that their snapshot contains.
@@ -103,8 +108,13 @@ pub enum MoveCommandError {
 
 impl MoveExecutor {
     /// Creates an executor. It pauses `applier` while it retires a schema or undoes a rename.
-    pub fn new(worker: Arc<WorkerContext>, applier: Arc<SchemaApplier>, ca_file: Option<PathBuf>) -> Self {
-        Self { worker, applier, ca_file, queues: StdMutex::default() }
+    pub fn new(
+        worker: Arc<WorkerContext>,
+        applier: Arc<SchemaApplier>,
+        ca_file: Option<PathBuf>,
+        archiver: Option<Arc<Archiver>>,
+    ) -> Self {
+        Self { worker, applier, ca_file, archiver, queues: StdMutex::default() }
     }
 
     /// Executes a command and publishes the outcome in the agent's status.

@@ -6,6 +6,7 @@
 //! [`sql`]. Locks and snapshots that span two commands are released when a timeout expires or the
 //! agent exits. See `docs/explanation/moves.md` and `docs/explanation/resharding.md`.
 
+mod archive_wait;
 mod executor;
 mod source;
 pub mod sql;

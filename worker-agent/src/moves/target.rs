@@ -7,6 +7,7 @@
 //! In a resharding job, each command applies to all of this group's copies, and a routed copy takes
 //! the subscription's place.
 
+use super::archive_wait::{check_archive_works, copy_response, takeover_response};
 use super::executor::{MoveCommandError, MoveExecutor, MoveResources};
 use crate::moves::sql;
 use crate::moves::sql::checksum::PausedTarget;
@@ -39,6 +40,10 @@ pub(super) async fn execute(
 ) -> Result<MoveResponse, MoveCommandError> {
     let spec = &command.spec;
     let (worker, is_routed) = (&*executor.worker, sql::is_routed(spec));
+    let archiver = executor.archiver.as_deref();
+    if command.operation == MoveOperation::CreateSubscription {
+        check_archive_works(archiver)?;
+    }
     match command.operation {
         MoveOperation::CreateSubscription if is_routed => {
             resources.copier.prepare(worker, session, spec).await?;
@@ -47,7 +52,10 @@ pub(super) async fn execute(
         MoveOperation::WaitForCopy if is_routed => {
             let is_complete = resources.copier.copy_for(worker, session, spec, WAIT_TIMEOUT).await?;
             worker.status.set_move_progress(copies::progress(session, spec).await?);
-            Ok(if is_complete { MoveResponse::done() } else { MoveResponse::pending(None) })
+            if !is_complete {
+                return Ok(MoveResponse::pending(None));
+            }
+            copy_response(resources.archive_wait.wait(archiver, session, command.phase_version).await?)
         }
         MoveOperation::WaitForMarker if is_routed => {
             resources.copier.catch_up(worker, session, command).await?;
@@ -81,7 +89,7 @@ pub(super) async fn execute(
             let status = subscription_status(session, spec).await?;
             worker.status.set_move_progress(copies::progress(session, spec).await?);
             if status.tables_left == 0 {
-                return Ok(MoveResponse::done());
+                return copy_response(resources.archive_wait.wait(archiver, session, command.phase_version).await?);
             }
             Ok(MoveResponse::pending(resources.health.check(&status, 0, Instant::now())?))
         }
@@ -145,7 +153,8 @@ pub(super) async fn execute(
             }
         }
         MoveOperation::DropSubscription => {
-            *resources = MoveResources::default();
+            // The leader repeats this command until the takeover is archived.
+            resources.archive_wait = std::mem::take(resources).archive_wait;
             match is_routed {
                 true => routed::progress::drop_table(session, spec).await?,
                 false => subscription::drop_subscription(session, spec).await?,
@@ -154,10 +163,13 @@ pub(super) async fn execute(
             // server restored from a backup, or a lagging standby that was promoted, has an empty
             // shard.
             let is_owner = spec.has_switched || executor.is_placed_here(spec);
-            if is_owner && !schemas::has_taken_over(session, spec).await? {
+            if !is_owner {
+                return Ok(MoveResponse::done());
+            }
+            if !schemas::has_taken_over(session, spec).await? {
                 return Err(missing_takeover(spec));
             }
-            Ok(MoveResponse::done())
+            takeover_response(resources.archive_wait.wait(archiver, session, command.phase_version).await?)
         }
         MoveOperation::DropCopy => {
             copies::drop_all(session, spec).await?;

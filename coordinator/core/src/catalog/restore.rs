@@ -10,6 +10,7 @@ use super::{
     Catalog, CommandOutcome, CommandRejection, Coordinator, LossCause, Placement, ReferenceCopyState, ShardLayout,
     WriteLoss,
 };
+use crate::moves::{MoveJob, MoveSide};
 use atoll_proto::api::archive::{RestoreSummary, RestoredGroupSummary};
 use atoll_proto::internal::agent::WorkerRegistration;
 use atoll_proto::internal::restore::{RecoveryJob, RecoveryTarget, RestoreInstruction, RestoreReport, SchemaRepairs};
@@ -176,6 +177,18 @@ impl Catalog {
             self.collections.values().any(|collection| collection.settings.distribution == Distribution::Reference);
         let authoritative = self.groups.keys().next().copied().filter(|_| has_reference);
         self.placements.values().map(|placement| placement.group).chain(authoritative).collect()
+    }
+
+    /// Returns an error message if a job would take rows from a group that archives to one that does not.
+    pub fn check_targets_archive(&self, job: &MoveJob) -> Option<String> {
+        let archives = |id: &GroupId| self.groups.get(id).is_some_and(|group| self.primary(group).archives);
+        let source = self.group_name(job.groups(MoveSide::Source).into_iter().find(archives)?);
+        let target = self.group_name(job.groups(MoveSide::Target).into_iter().find(|id| !archives(id))?);
+
+        Some(format!(
+            "group {source} archives its WAL and group {target} does not, so the cluster could not be restored \
+             afterwards; add an [archive] section to the agents of {target}, or remove it from those of {source}"
+        ))
     }
 
     /// Replaces this uninitialized catalog with the plan's. `index` is the command's log index.

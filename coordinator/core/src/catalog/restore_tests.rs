@@ -148,3 +148,18 @@ fn archive_that_ended_early_is_a_loss_only_beyond_the_archive_timeout() {
         assert_eq!(catalog.restore.unwrap().summary.groups[1].last_commit_unix_ms, Some(spread_s * 1_000));
     }
 }
+
+#[test]
+fn job_may_not_leave_the_archive() {
+    for (archiving, is_rejected) in [("", false), ("a", true), ("b", false), ("ab", false)] {
+        let mut catalog = two_groups(&["a", "b"]);
+        for worker in catalog.workers.values_mut() {
+            worker.archives = archiving.contains(worker.name.as_str());
+        }
+
+        testing::request_reshard(&mut catalog, ReshardRequest::Split { shard: ShardId(0), to: Some(GroupId(3)) });
+
+        let job = catalog.moves.values().next().unwrap();
+        assert_eq!(catalog.check_targets_archive(job).is_some(), is_rejected, "{archiving:?}");
+    }
+}

@@ -49,4 +49,10 @@ pub enum RestoreError {
          or later time, or a restore point"
     )]
     SchemaMissing { group: String, schema: String },
+    /// A restore to `latest` failed, because the groups' archives end at different steps of a move.
+    #[error(
+        "the archive of group {group} ends before a move that other groups have archived, so `latest` cannot be \
+         restored; the newest time that all groups reach is {time}, so restore to that time"
+    )]
+    ArchiveEndsEarly { group: String, time: String },
 }

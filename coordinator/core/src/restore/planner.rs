@@ -4,7 +4,7 @@
 
 use super::RestoreError;
 use super::resolve::{GroupSchemas, Resolution, Unresolved, resolve};
-use super::source::{RestoreRequest, RestoreSource, RestoreTarget, has_backup_before};
+use super::source::{RestoreRequest, RestoreSource, RestoreTarget, format_unix_micros, has_backup_before};
 use crate::catalog::{Catalog, FORMAT, RestorePlan, RestoredGroup};
 use atoll_proto::internal::archive::{Stanza, StanzaListing};
 use atoll_proto::internal::restore::{
@@ -255,6 +255,11 @@ impl RestorePlanner {
             recoveries.iter().map(|recovery| (recovery.assignment.job.stanza.group, &recovery.data.schemas)).collect();
         let needed = match resolve(newest, &copies, &schemas) {
             Ok(resolution) => return Ok(Some(build_plan(target, resolution, &recoveries))),
+            Err(Unresolved::Failed(
+                error @ (RestoreError::MoveUnresolved { .. } | RestoreError::SchemaMissing { .. }),
+            )) if self.is_latest() => {
+                return Err(suggest_common_time(newest, &recoveries).unwrap_or(error));
+            }
             Err(Unresolved::Failed(error)) => return Err(error),
             Err(Unresolved::Needs(groups)) => groups,
         };
@@ -366,6 +371,21 @@ fn build_plan(target: String, resolution: Resolution, recoveries: &[FinishedReco
         })
     });
     RestorePlan { target, groups: groups.collect(), catalog: resolution.catalog }
+}
+
+/// Returns an error that names the newest time which the archives of all needed groups reach.
+fn suggest_common_time(catalog: &Catalog, recoveries: &[FinishedRecovery<'_>]) -> Option<RestoreError> {
+    let with_data = catalog.groups_with_data();
+    let is_needed = |group| {
+        with_data.contains(&group) || catalog.moves.values().any(|job| job.is_open() && job.involves_group(group))
+    };
+
+    let needed = recoveries.iter().filter(|recovery| is_needed(recovery.assignment.job.stanza.group));
+    let first_to_end = needed.min_by_key(|recovery| recovery.data.last_commit_unix_micros)?;
+
+    // PostgreSQL stops at a time only if a later commit follows it.
+    let time = format_unix_micros(first_to_end.data.last_commit_unix_micros? - 1);
+    Some(RestoreError::ArchiveEndsEarly { group: first_to_end.assignment.job.stanza.group_name.to_string(), time })
 }
 
 /// Describes each group of a restore that has found no catalog.

@@ -255,6 +255,10 @@ impl MoveDriver {
             return sleep(RETRY_DELAY).await;
         };
         if operation == MoveOperation::CreatePublication {
+            if let Some(reason) = catalog.check_targets_archive(job) {
+                self.progress.permanent_failure = Some(reason);
+                return;
+            }
             // A restore can resolve the job only if the WAL of each of its groups contains it.
             let groups: Vec<GroupId> = catalog.groups.keys().copied().filter(|id| job.involves_group(*id)).collect();
             let started_at = Instant::now();

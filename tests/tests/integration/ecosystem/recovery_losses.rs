@@ -1,10 +1,13 @@
-//! Verifies restores to `latest` from archives that end at different times.
+//! Verifies restores to `latest` from archives that end at different times, and that a move never drops
+//! the only archived copy of a shard.
 
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::api::findings;
-use cluster_tests::cluster::recovery::{wait_until_archived, write_entries};
-use cluster_tests::cluster::reshard;
+use cluster_tests::cluster::recovery::{other_group, read_entries, wait_until_archived, write_entries};
+use cluster_tests::cluster::reshard::ReshardRequest;
+use cluster_tests::cluster::{moves, reshard};
+use cluster_tests::faults::injectors::Failpoint;
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
 use jiff::Timestamp;
@@ -44,8 +47,67 @@ async fn restore_reports_a_group_whose_archive_ended_early() {
     findings::wait_for(&client, "writes-lost", &[&lagging, "its archive ended", "shards: 1"]).await;
 
     atoll.run(&["group", "acknowledge-loss", &lagging]).await.expect(0);
-    findings::wait_for_no_errors(&client).await;
+    let remaining = findings::list(&client).await;
+    assert!(remaining.iter().all(|finding| finding["code"] != "writes-lost"), "{remaining:?}");
     cluster.finish(&["archive ended early"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs pgBackRest"]
+async fn source_keeps_a_shard_until_the_target_has_archived_it() {
+    let mut cluster = start_with_entries("recovery_move").await;
+    let client = cluster.client();
+    let entries = read_entries(&client, "c").await;
+    let target = other_group(&client, 0).await;
+    let wal_dir = wal_dir(&cluster, target);
+
+    // The archive fails after the copy was archived, so only the cleanup can wait.
+    let failpoint = Failpoint::arm(&cluster, "record-catching-up");
+    let id = moves::start(&client, 0, target).await;
+    failpoint.wait_until_reached(TIMEOUT).await.unwrap();
+    set_writable(&wal_dir, false);
+    findings::wait_for(&client, "archive-failing", &[target]).await;
+    failpoint.release();
+    assert_eq!(moves::wait_until_finished(&client, id).await["phase"], "done");
+    findings::wait_for(&client, "move-cleanup-pending", &["shard 0"]).await;
+
+    let split = ReshardRequest::split(1).to(target).start(&client).await;
+    let split = moves::wait_until_finished(&client, split).await;
+    assert!(split["error"].as_str().is_some_and(|error| error.contains("cannot archive the shard")), "{split}");
+
+    wait_until_any_group_has_archived(&client, Timestamp::now().as_millisecond()).await;
+    cluster.destroy(&ARCHIVE_FAILURE_LOGS).await;
+    set_writable(&wal_dir, true);
+    cluster.restore("latest").await;
+    assert_eq!(read_entries(&client, "c").await, entries);
+    cluster.finish(&["archive ended early"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs pgBackRest"]
+async fn failed_restore_to_latest_names_a_time_that_works() {
+    let mut cluster = start_with_entries("recovery_latest").await;
+    let client = cluster.client();
+    let expected = read_entries(&client, "c").await;
+    let target = other_group(&client, 0).await;
+    let wal_dir = wal_dir(&cluster, target);
+    wait_until_archived(&client).await;
+    let files_before_move = list_dir(&wal_dir);
+
+    let id = moves::start(&client, 0, target).await;
+    reshard::wait_until_done(&client, id).await;
+    moves::wait_for_cleanup(&cluster, &client).await;
+    wait_until_archived(&client).await;
+    cluster.destroy(&[]).await;
+    for file in list_dir(&wal_dir).iter().filter(|file| !files_before_move.contains(file)) {
+        fs::remove_file(file).unwrap();
+    }
+
+    let output = cluster.restore_and_fail("latest").await;
+    let (_, rest) = output.split_once("all groups reach is ").unwrap_or_else(|| panic!("{output}"));
+    cluster.restore(rest.split_once(',').unwrap().0).await;
+    assert_eq!(read_entries(&client, "c").await, expected);
+    cluster.finish(&[]).await;
 }
 
 /// Starts 2 groups with one shard each, and archives 40 entries of the collection `c`.
@@ -76,13 +138,13 @@ async fn wait_until_any_group_has_archived(client: &TestClient, unix_ms: i64) {
 
 /// Returns the directory `archive/<stanza>/<version>/<timeline and log>`, which has a group's segments.
 fn wal_dir(cluster: &Cluster, group: &str) -> PathBuf {
-    let stanzas = entries(&cluster.archive_dir().join("archive"));
+    let stanzas = list_dir(&cluster.archive_dir().join("archive"));
     let stanza = stanzas.iter().find(|path| path.to_string_lossy().ends_with(&format!("-{group}"))).unwrap();
-    let version = entries(stanza).into_iter().find(|path| path.is_dir()).unwrap();
+    let version = list_dir(stanza).into_iter().find(|path| path.is_dir()).unwrap();
     version.join("0000000100000000")
 }
 
-fn entries(directory: &Path) -> Vec<PathBuf> {
+fn list_dir(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
