@@ -3,8 +3,8 @@
 //! for browsers are routed elsewhere and left undocumented.
 
 use super::routes::admin::{
-    archive, cluster, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy, rebalance_run, reshard,
-    sql,
+    archive, cluster, credentials, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy,
+    rebalance_run, reshard, sql,
 };
 use super::routes::data::{aliases, backup, collections, entries, import_export, namespaces, recall, search};
 use super::routes::service;
@@ -46,6 +46,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(import_export::export))
         .routes(routes!(backup::backup))
         .routes(routes!(backup::restore))
+        .routes(routes!(credentials::restore_credentials))
         .routes(routes!(namespaces::list))
         .routes(routes!(namespaces::show, namespaces::delete))
         .routes(routes!(search::search))

@@ -64,7 +64,11 @@ impl EntryReader {
     ///
     /// # Errors
     /// Fails if `grant` does not cover all namespaces, or if a snapshot cannot be taken.
-    pub async fn backup(&self, grant: &NamespaceGrant) -> Result<ReadStream<BackupItem>, RequestError> {
+    pub async fn backup(
+        &self,
+        grant: &NamespaceGrant,
+        has_credentials: bool,
+    ) -> Result<ReadStream<BackupItem>, RequestError> {
         let (taken_at, started_at) = (Timestamp::now(), Instant::now());
         let snapshots = loop {
             match self.take_snapshots(grant).await? {
@@ -82,6 +86,7 @@ impl EntryReader {
             catalog_version: catalog.version,
             taken_at: format!("{taken_at:.6}"),
             within_ms: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
+            catalog: Some(Box::new(catalog.for_backup(has_credentials, taken_at.as_second()))),
         };
         let (sender, items) = mpsc::channel(STREAM_BUFFER_ITEMS);
         let backed_up: Vec<_> =

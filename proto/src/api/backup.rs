@@ -4,9 +4,11 @@
 //! line per entry. A trailer with the entry count comes last, so a backup without one is truncated.
 
 use crate::api::entry::NewEntry;
-use crate::{CatalogVersion, CollectionName, CollectionSettings};
+use crate::api::rebalance::RebalancePolicy;
+use crate::{CatalogVersion, CollectionName, CollectionSettings, Namespace};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
+use std::collections::BTreeMap;
 
 /// The format version that this build writes, and the newest that it can read.
 pub const BACKUP_FORMAT_VERSION: u32 = 1;
@@ -39,6 +41,52 @@ pub struct BackupHeader {
     /// Each server is read from a single snapshot. All snapshots were taken within this many
     /// milliseconds after `taken_at`.
     pub within_ms: u64,
+    /// The parts of the catalog that clients depend on, other than the collections.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog: Option<Box<BackupCatalog>>,
+}
+
+/// The parts of the catalog that a backup has in its header.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct BackupCatalog {
+    /// The collection that each alias points to.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    pub aliases: BTreeMap<CollectionName, CollectionName>,
+    /// The number of shards of each isolated or spread namespace.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, u32>))]
+    pub dedicated_namespaces: BTreeMap<Namespace, u32>,
+    /// Null if no policy was set.
+    pub rebalance_policy: Option<RebalancePolicy>,
+    /// The names of the unexpired API keys.
+    pub api_keys: Vec<String>,
+    /// The names of the unexpired SQL logins.
+    pub sql_logins: Vec<String>,
+    /// Null unless the backup was taken with `credentials=true`.
+    pub credentials: Option<BackupCredentials>,
+}
+
+/// The hashes and privileges of API keys and SQL logins, and the body of
+/// `POST /v1/admin/backup/credentials`. Clients pass the records on unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct BackupCredentials {
+    /// The record of each API key, by ID.
+    #[cfg_attr(feature = "openapi", schema(value_type = Object))]
+    pub api_keys: serde_json::Value,
+    /// The record of each SQL login, by name.
+    #[cfg_attr(feature = "openapi", schema(value_type = Object))]
+    pub sql_logins: serde_json::Value,
+}
+
+/// Response of `POST /v1/admin/backup/credentials`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RestoreCredentialsResponse {
+    /// Describes each key or login that was not restored, with the reason.
+    pub skipped: Vec<String>,
 }
 
 /// The definition of a collection in a backup.

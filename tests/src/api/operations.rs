@@ -107,6 +107,7 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("post", "/v1/collections/{c}/import", Write, No, entry),
     op("post", "/v1/collections/{c}/restore", Admin, No, no_body),
     op("get", "/v1/admin/backup", Admin, All, no_body),
+    op("post", "/v1/admin/backup/credentials", Admin, No, no_body),
     op("delete", ENTRY, Write, One, no_body),
     op("post", "/v1/collections/{c}/entries/delete", Write, One, |ns| json!({"ids": [id(ns)]})),
     op("delete", "/v1/collections/{c}/namespaces/{ns}", Write, One, no_body),

@@ -5,6 +5,7 @@
 //! only ordered maps, so coordinators that apply the same log hold byte-identical catalogs.
 
 mod apply;
+mod backup;
 mod command;
 mod layout;
 mod losses;

@@ -1,5 +1,6 @@
 //! Backups, restarts, diagnostics and the generated reference pages.
 
+mod backup_catalog;
 mod backup_restore;
 mod capacity_plan;
 mod configuration_reference;

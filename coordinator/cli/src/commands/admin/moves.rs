@@ -129,7 +129,8 @@ async fn watch_move(id: u64, client: &Client, output: &CliOutput) -> Result<(), 
     Err(CommandError::Failed(format!("move {id} ended in phase {phase}{reason}; {outcome}")))
 }
 
-async fn poll_until_terminal(id: u64, client: &Client, bar: &ProgressBar) -> Result<Response, CommandError> {
+/// Shows a job's progress on `bar` until the job ends, and returns the last response.
+pub(crate) async fn poll_until_terminal(id: u64, client: &Client, bar: &ProgressBar) -> Result<Response, CommandError> {
     let mut time_left = EtaEstimator::default();
     loop {
         let response = get_with_retry(client, &format!("/v1/admin/moves/{id}")).await?;

@@ -13,7 +13,8 @@ const AFTER_HELP: &str = "\
 The subcommands manage point-in-time recovery. Without one, the command writes a logical backup.
 
 That backup contains each collection's settings and its entries, with their versions and timestamps.
-API keys, the rebalancing policy and the cluster topology are not included.
+It also has the aliases, the isolated and spread namespaces and the rebalancing policy. API keys and
+SQL logins need --credentials. The cluster topology is not included.
 
 Writes can continue while it runs, and every write acknowledged before it started is included. Each
 server is read from its own snapshot. The snapshots are usually taken within milliseconds of each
@@ -32,6 +33,9 @@ pub(crate) struct BackupArgs {
     /// (default: standard output).
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
+    /// Include the hashes of the API keys and of the SQL logins' passwords.
+    #[arg(long)]
+    credentials: bool,
     #[command(subcommand)]
     command: Option<ArchiveCommand>,
 }
@@ -41,12 +45,16 @@ pub(crate) struct BackupArgs {
 pub(crate) async fn run(args: BackupArgs, client: &Client, cli_output: &CliOutput) -> Result<(), CommandError> {
     match (args.command, &args.output) {
         (Some(_), Some(_)) => return Err(CommandError::Usage("--output cannot be used with a subcommand".to_owned())),
+        (Some(_), None) if args.credentials => {
+            return Err(CommandError::Usage("--credentials cannot be used with a subcommand".to_owned()));
+        }
         (Some(command), None) => return command.run(client, cli_output).await,
         (None, _) => {}
     }
     let output = output_file(args.output);
+    let path = if args.credentials { "/v1/admin/backup?credentials=true" } else { "/v1/admin/backup" };
     let result = tokio::select! {
-        result = download(client, "/v1/admin/backup", output.as_deref(), parse_trailer) => result,
+        result = download(client, path, output.as_deref(), parse_trailer) => result,
         // A signal needs handling only if there is a partial file to remove.
         error = wait_for_shutdown("backup"), if output.is_some() => Err(error),
     };
@@ -90,7 +98,7 @@ mod tests {
         let complete = format!("{entry}{{\"end\":{{\"entries\":1}}}}\n");
         for (body, is_complete) in [("", false), ("<html></html>", false), (entry, false), (complete.as_str(), true)] {
             let fake = FakeCoordinator::with_response(200, body).await;
-            let args = BackupArgs { output: Some(target.clone()), command: None };
+            let args = BackupArgs { output: Some(target.clone()), credentials: false, command: None };
             let result = run(args, &fake.client(), &CliOutput::detect(false)).await;
             assert_eq!(result.is_ok(), is_complete, "{body}");
             let expected = if is_complete { body } else { "yesterday's" };

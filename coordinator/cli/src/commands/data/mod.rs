@@ -13,5 +13,6 @@ pub(crate) mod namespace;
 mod query_text;
 pub(crate) mod recall;
 pub(crate) mod restore;
+mod restore_catalog;
 pub(crate) mod search;
 mod vector_input;

@@ -4,10 +4,11 @@
 //! written from a truncated backup. The second pass uploads one collection at a time.
 
 use super::import::{CHUNK_BYTES, ImportInputError, format_rejection, open_maybe_gzipped, progress_bar, upload_to};
+use super::restore_catalog::CatalogRestore;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_table, print_stderr};
 use atoll_client::{Client, path};
-use atoll_proto::api::backup::{BACKUP_FORMAT_VERSION, BackupCollection, BackupControlLine};
+use atoll_proto::api::backup::{BACKUP_FORMAT_VERSION, BackupCatalog, BackupCollection, BackupControlLine};
 use atoll_proto::api::entry::{ImportProgress, NamespacePage};
 use atoll_proto::api::key_scope::NamespacePattern;
 use atoll_proto::api::problem::ProblemCode;
@@ -25,6 +26,9 @@ target cluster can have different servers and a different number of shards. Expi
 skipped. An existing collection must match the backup's dimensions, metric, vector type and
 distribution. It keeps its other settings, except that an empty `memory_entries` with its initial
 settings takes the backup's.
+
+Without --collection and --namespace, the command also restores the aliases, the isolated and spread
+namespaces and the rebalancing policy, unless the cluster has its own. It lists what it left out.
 
 The entire file is read first, and nothing is written if it is truncated. If an entry's line is
 corrupt, the other entries are restored and the exit status is 1. With --namespace, such a line
@@ -60,6 +64,10 @@ pub(crate) struct RestoreArgs {
     /// Create the collections without their embedders. Otherwise, the cluster must define them.
     #[arg(long)]
     no_embedder: bool,
+    /// Restore the API keys and SQL logins of a backup that was taken with --credentials. Those that
+    /// were revoked since become valid again.
+    #[arg(long)]
+    credentials: bool,
 }
 
 /// Validates the backup, then restores the selected collections and namespaces.
@@ -94,9 +102,19 @@ pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &CliOutput) 
             return Err(CommandError::Usage(message));
         }
     }
+    if args.credentials && first_pass.catalog.credentials.is_none() {
+        return Err(CommandError::Usage(format!("{} was taken without --credentials", args.file.display())));
+    }
     if args.check {
         return print_counts(&selected, output);
     }
+
+    let mut catalog = CatalogRestore::new(client, first_pass.catalog);
+    if !args.collections.is_empty() || !args.namespaces.is_empty() {
+        catalog.skip_settings();
+    }
+    catalog.restore_namespaces().await?;
+
     let bar = progress_bar(Some(selected.iter().map(|(_, entries)| entries).sum()));
     let (mut backup, mut processed, mut rejected) = (open()?, 0, 0);
     while let Some(mut collection) = backup.next_collection()? {
@@ -132,6 +150,7 @@ pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &CliOutput) 
         let message = "failed to read the backup a second time: pass a regular file, not a pipe";
         return Err(CommandError::Failed(message.to_owned()));
     }
+    catalog.finish(args.credentials).await?;
     if rejected > 0 {
         return Err(CommandError::Failed(format!(
             "{rejected} entries were rejected; all others were restored or already existed"
@@ -207,6 +226,8 @@ struct BackupReader {
     /// The line number of the first entry that cannot be parsed. An uncompressed file has no
     /// checksum to detect corruption.
     first_corrupt_line: Option<u64>,
+    /// The catalog in the header. Empty until the file is validated.
+    catalog: BackupCatalog,
 }
 
 /// An entry line, parsed only as far as needed to get its namespace.
@@ -223,7 +244,14 @@ struct EntryNamespace {
 impl BackupReader {
     fn open(path: &Path, namespaces: &[NamespacePattern]) -> io::Result<Self> {
         let lines = open_maybe_gzipped(File::open(path)?)?;
-        Ok(Self { lines, namespaces: namespaces.to_vec(), lines_read: 0, control_line: None, first_corrupt_line: None })
+        Ok(Self {
+            lines,
+            namespaces: namespaces.to_vec(),
+            lines_read: 0,
+            control_line: None,
+            first_corrupt_line: None,
+            catalog: BackupCatalog::default(),
+        })
     }
 
     /// Reads and validates the entire file. Returns each collection with its number of selected
@@ -246,6 +274,7 @@ impl BackupReader {
                  {BACKUP_FORMAT_VERSION}: upgrade atoll"
             )));
         }
+        self.catalog = header.catalog.as_deref().cloned().unwrap_or_default();
         let (mut collections, mut total) = (Vec::new(), 0);
         while let Some(collection) = self.next_collection()? {
             let mut selected = 0;
@@ -363,7 +392,7 @@ mod tests {
         let file = directory.join("backup.jsonl");
         std::fs::write(&file, text).unwrap();
         let collections = collections.iter().map(|name| name.parse().unwrap()).collect();
-        RestoreArgs { file, collections, namespaces: Vec::new(), check: false, no_embedder: false }
+        RestoreArgs { file, collections, namespaces: Vec::new(), check: false, no_embedder: false, credentials: false }
     }
 
     #[tokio::test]

@@ -42,7 +42,7 @@ impl ApiKey {
     }
 
     /// Returns whether the key is a cluster admin key that never expires.
-    fn is_permanent_admin(&self) -> bool {
+    pub fn is_permanent_admin(&self) -> bool {
         self.is_cluster_admin() && self.expires_s.is_none()
     }
 }

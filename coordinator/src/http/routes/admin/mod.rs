@@ -2,6 +2,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod cluster;
+pub(crate) mod credentials;
 pub(crate) mod failover;
 pub(crate) mod groups;
 pub(crate) mod index_builds;

@@ -2,7 +2,7 @@
 
 use super::import_export::{ExportedEntry, idle_timeout, start_import, stream_items, to_exported};
 use crate::http::extract::request_options::{caller, default_timeout};
-use crate::http::extract::uri::PathParams;
+use crate::http::extract::uri::{PathParams, QueryParams};
 use crate::http::ndjson::ndjson_channel;
 use crate::http::problem::ApiResult;
 use crate::http::state::AppState;
@@ -15,9 +15,18 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Extensions, HeaderMap};
 use axum::response::Response;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
+
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct BackupQuery {
+    /// Include the hashes of the API keys and of the SQL logins' passwords.
+    #[serde(default)]
+    credentials: bool,
+}
 
 /// Back up all collections.
 ///
@@ -25,15 +34,19 @@ use tracing::{Instrument, Span};
 /// milliseconds of each other. The response is NDJSON: a header, then each collection followed by
 /// its entries, then an `end` line. A backup without the `end` line is truncated, and a last line
 /// with `"problem"` gives the reason.
-#[utoipa::path(get, path = "/v1/admin/backup", tag = "backup",
+#[utoipa::path(get, path = "/v1/admin/backup", tag = "backup", params(BackupQuery),
     responses((status = 200, description = "Control lines and entries, one per line", body = BackupControlLine,
         content_type = "application/x-ndjson")))]
-pub(crate) async fn backup(State(app): State<AppState>, extensions: Extensions) -> ApiResult<Response> {
+pub(crate) async fn backup(
+    State(app): State<AppState>,
+    QueryParams(query): QueryParams<BackupQuery>,
+    extensions: Extensions,
+) -> ApiResult<Response> {
     let caller = caller(&extensions)?.clone();
     let permit = app.admission.stream_permit()?;
     // A stale catalog could silently omit a recently created collection.
     app.node.catch_up(Instant::now() + default_timeout(&app)).await?;
-    let stream = app.reader.backup(&caller.grant).await?;
+    let stream = app.reader.backup(&caller.grant, query.credentials).await?;
     let (sender, response) = ndjson_channel(idle_timeout(&app));
     tokio::spawn(stream_items(app, caller, stream, to_backup_line, sender, permit).instrument(Span::current()));
     Ok(response)
