@@ -21,7 +21,6 @@ pub(crate) mod registry;
 pub(crate) mod replica_latency;
 pub(crate) mod session;
 pub(crate) mod statement;
-pub(crate) mod superseded;
 pub(crate) mod worker_pool;
 
 pub use connection::PooledConnection;
@@ -30,5 +29,4 @@ pub use pipeline::WriteOutput;
 pub use registry::WorkerPools;
 pub use replica_latency::ReadTimer;
 pub use session::WorkerSession;
-pub use superseded::unless_superseded;
-pub use worker_pool::{PoolGauge, PoolSettings, TCP_USER_TIMEOUT, WorkerPool};
+pub use worker_pool::{PoolGauge, PoolSettings, TCP_USER_TIMEOUT, WorkerPool, unless_superseded};

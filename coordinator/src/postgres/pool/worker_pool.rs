@@ -336,6 +336,26 @@ impl WorkerPool {
     }
 }
 
+/// Runs `work` until it completes or the pool's server is superseded. In the latter case `work` is
+/// dropped, which cancels its running statement. A hung server keeps its connections open, so `work`
+/// would otherwise wait until its timeout.
+///
+/// # Errors
+///
+/// Returns the error of `work`, or `ShardError::Superseded`.
+pub async fn unless_superseded<T>(
+    pool: &WorkerPool,
+    work: impl Future<Output = Result<T, ShardError>>,
+) -> Result<T, ShardError> {
+    // A `Notified` receives `notify_waiters` calls even before its first poll.
+    let superseded = pool.superseded.notified();
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = superseded => Err(ShardError::Superseded { worker: pool.worker().to_owned() }),
+    }
+}
+
 /// Returns the time before `deadline` at which a waiting request gives up.
 pub(super) fn time_reserve(deadline: Instant) -> Duration {
     (deadline.saturating_duration_since(Instant::now()) / TIME_RESERVE_DIVISOR).min(MAX_TIME_RESERVE)

@@ -2,7 +2,7 @@
 
 use super::read::NOT_EXPIRED;
 use super::row;
-use crate::postgres::pool::superseded::unless_superseded;
+use crate::postgres::pool::unless_superseded;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
 use atoll_proto::api::entry::Entry;

@@ -11,7 +11,7 @@ use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::BoundStatement;
 use crate::postgres::pool::session::ReadSettings;
 use crate::postgres::pool::statement::{EncodedVector, SqlBuilder};
-use crate::postgres::pool::superseded::unless_superseded;
+use crate::postgres::pool::unless_superseded;
 use crate::postgres::pool::{PooledConnection, ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
 use atoll_proto::api::entry::EntryId;

@@ -9,7 +9,7 @@ use super::read::NOT_EXPIRED;
 use super::row;
 use crate::fairness::FairPermit;
 use crate::postgres::pool::connection::PooledConnection;
-use crate::postgres::pool::superseded::unless_superseded;
+use crate::postgres::pool::unless_superseded;
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
 use crate::postgres::sql::ShardTable;
 use atoll_proto::api::entry::Entry;
