@@ -1,6 +1,6 @@
 //! SQL logins as the catalog stores them and as agents receive them.
 
-use crate::{Namespace, SqlLoginName};
+use crate::SqlLoginName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,11 +9,12 @@ use std::fmt;
 /// and returns a [`SqlAccessAck`].
 pub const SQL_ACCESS_PATH: &str = "/agent/v1/sql-access";
 
-/// A read-only PostgreSQL login. It never changes: a replacement has a new verifier.
+/// A PostgreSQL login that reads all namespaces. It never changes: a replacement has a new verifier.
+///
+/// Unknown fields are rejected, because ignoring a restriction would widen the login's access.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SqlLogin {
-    /// The prefix of the namespaces that the login can read. `None` for all namespaces.
-    pub prefix: Option<Namespace>,
     pub verifier: ScramVerifier,
     /// The creation time, in Unix seconds.
     pub created_s: i64,
@@ -62,5 +63,11 @@ mod tests {
         let verifier = ScramVerifier("SCRAM-SHA-256$4096:c2FsdA==$stored:server".to_owned());
         assert_eq!(verifier.salt(), "c2FsdA==");
         assert!(!format!("{verifier:?}").contains("stored"));
+    }
+
+    #[test]
+    fn stored_login_with_a_restriction_is_rejected() {
+        let login = r#"{"prefix":"a:","verifier":"v","created_s":1,"expires_s":null}"#;
+        assert!(serde_json::from_str::<SqlLogin>(login).is_err());
     }
 }

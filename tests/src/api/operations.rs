@@ -154,7 +154,6 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("get", "/v1/admin/sql/logins", Admin, No, no_body),
     op("post", "/v1/admin/sql/logins", Admin, No, no_body),
     op("delete", "/v1/admin/sql/logins/{login}", Admin, No, no_body),
-    // A restricted key is also sufficient if it covers the prefix of a SQL login.
     op("get", "/v1/sql/shards", Read, All, no_body),
     op("get", "/v1/sql/namespaces/{ns}", Read, One, no_body),
 ];

@@ -139,7 +139,6 @@ async fn ensure_extension(session: &PgSession) -> Result<(), PgError> {
 ///
 /// Attributes that are already correct are omitted, because specifying `nosuperuser` requires a
 /// superuser even if nothing changes. The password cannot be read back, so it is always set.
-/// `BYPASSRLS` is left alone, because the policies of SQL logins require it.
 async fn ensure_role(session: &PgSession, role: &str, extra_attribute: &str, password: &Secret) -> Result<(), PgError> {
     let statement = "select rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolreplication
                        from pg_roles where rolname = $1";

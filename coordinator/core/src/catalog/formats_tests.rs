@@ -301,7 +301,7 @@ fn reshard(builder: &mut LogBuilder, to: GroupId) {
 
 fn manage_sql_logins(builder: &mut LogBuilder) {
     let verifier = ScramVerifier("SCRAM-SHA-256$4096:salt$stored:server".to_owned());
-    let login = SqlLogin { prefix: Some("a:".parse().unwrap()), verifier, created_s: 100, expires_s: Some(200) };
+    let login = SqlLogin { verifier, created_s: 100, expires_s: Some(200) };
     for name in ["ada", "bob"] {
         builder.push(CatalogCommand::PutSqlLogin { name: name.parse().unwrap(), login: login.clone() });
     }

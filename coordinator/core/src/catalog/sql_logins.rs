@@ -42,7 +42,7 @@ mod tests {
     /// Adds a login that lives for 100 s.
     fn put(catalog: &mut Catalog, name: &str, created_s: i64) -> CommandOutcome {
         let verifier = ScramVerifier(created_s.to_string());
-        let login = SqlLogin { prefix: None, verifier, created_s, expires_s: Some(created_s + 100) };
+        let login = SqlLogin { verifier, created_s, expires_s: Some(created_s + 100) };
         catalog.put_sql_login(name.parse().unwrap(), login)
     }
 

@@ -1,12 +1,12 @@
 //! SQL access: read-only PostgreSQL logins, and the addresses of the shards that they can query.
 
-use crate::{Namespace, ShardId, SqlLoginName};
+use crate::{ShardId, SqlLoginName};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The endpoint that creates and lists SQL logins.
 pub const SQL_LOGINS_PATH: &str = "/v1/admin/sql/logins";
-/// Maximum number of SQL logins in a cluster. Each limited login adds a policy to every table.
+/// Maximum number of SQL logins in a cluster.
 pub const MAX_SQL_LOGINS: usize = 100;
 /// Precedes a login's name in the name of its PostgreSQL role.
 pub const SQL_ROLE_PREFIX: &str = "atoll_sql_";
@@ -18,18 +18,15 @@ impl SqlLoginName {
     }
 }
 
-/// Body of `POST /v1/admin/sql/logins`. Set either `prefix` or `all_namespaces`.
+/// Body of `POST /v1/admin/sql/logins`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateSqlLoginRequest {
     /// The login's name, which must be unused.
     pub name: SqlLoginName,
-    /// Limits the login to the namespaces that start with this text. No character is a wildcard.
-    #[serde(default)]
-    pub prefix: Option<Namespace>,
-    /// Lets the login read all namespaces.
-    #[serde(default)]
+    /// Must be true, to confirm that the login may read every namespace. A login cannot be limited
+    /// to some namespaces.
     pub all_namespaces: bool,
     /// The login's lifetime in seconds. Null for a login that never expires.
     #[serde(default)]
@@ -44,8 +41,6 @@ pub struct SqlLoginInfo {
     pub name: SqlLoginName,
     /// The PostgreSQL user name.
     pub role: String,
-    /// The prefix of the namespaces that the login can read. Null for all namespaces.
-    pub prefix: Option<Namespace>,
     /// The creation time (RFC 3339).
     pub created_at: String,
     /// The expiry time (RFC 3339). Null if the login never expires.

@@ -1,6 +1,6 @@
 //! One pass over the server's roles and tables, which changes only what differs from the logins.
 
-use super::plan::{ActualRole, GROUP_ROLE, Reader, plan_table};
+use super::plan::{ActualRole, GROUP_ROLE, plan_table};
 use super::sql::{roles, tables};
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
@@ -23,12 +23,10 @@ pub(super) struct PassOutcome {
 }
 
 impl PassOutcome {
-    /// Records that the logins which read through `reader` lack some access.
-    fn mark_incomplete(&mut self, logins: &Logins, reader: &Reader, reason: &str) {
-        for (name, login) in logins {
-            if reader.role == name.role() || (reader.prefix.is_none() && login.prefix.is_none()) {
-                self.ack.incomplete.entry(name.clone()).or_insert_with(|| reason.to_owned());
-            }
+    /// Records that `logins` lack some access.
+    fn mark_incomplete(&mut self, logins: &Logins, reason: &str) {
+        for name in logins.keys() {
+            self.ack.incomplete.entry(name.clone()).or_insert_with(|| reason.to_owned());
         }
     }
 }
@@ -54,10 +52,9 @@ pub(super) async fn run(
     let mut logins = admit_logins(session, logins, &mut outcome).await?;
     let RoleChanges { revoked, errors } = reconcile_roles(session, &mut logins, &existing, is_managed).await?;
     let logins = &logins;
-    let readers = select_readers(session, logins, &mut outcome).await?;
-    reconcile_tables(session, logins, schemas, &readers, &mut outcome).await?;
+    reconcile_tables(session, logins, schemas, &mut outcome).await?;
     // This comes after the tables, because clients take a usable schema to mean that a shard is ready.
-    tables::grant_schemas(session, schemas, &readers).await?;
+    tables::grant_schemas(session, schemas).await?;
     // After a table has failed or a lock request has timed out, a drop would wait for the same locks.
     let mut is_locked = outcome.failure.is_some();
     for role in revoked {
@@ -83,7 +80,7 @@ async fn admit_logins(session: &PgSession, logins: &Logins, outcome: &mut PassOu
     }
     let problem = "SQL logins are disabled, because a prepared transaction could hold locks indefinitely".to_owned();
     let remedy = "change max_prepared_transactions to 0 and restart PostgreSQL".to_owned();
-    outcome.ack.incomplete.extend(logins.keys().map(|name| (name.clone(), format!("{problem}; {remedy}"))));
+    outcome.mark_incomplete(logins, &format!("{problem}; {remedy}"));
     outcome.issue = Some(IssueKind::SqlAccess { problem, remedy });
     Ok(Logins::new())
 }
@@ -143,68 +140,33 @@ async fn reconcile_roles<'a>(
     Ok(changes)
 }
 
-/// Returns the roles to give access to. The limited logins are left out unless Atoll's own roles
-/// bypass row-level security, because their policies would make Atoll's statements fail.
-async fn select_readers(
-    session: &PgSession,
-    logins: &Logins,
-    outcome: &mut PassOutcome,
-) -> Result<Vec<Reader>, PgError> {
-    let limited = logins.iter().filter(|(_, login)| login.prefix.is_some());
-    let mut readers: Vec<Reader> =
-        limited.map(|(name, login)| Reader { role: name.role(), prefix: login.prefix.clone() }).collect();
-    let denied = if readers.is_empty() { Vec::new() } else { roles::bypass_row_security(session).await? };
-    if !denied.is_empty() {
-        let problem = "SQL logins with a prefix have no access, because Atoll's roles lack BYPASSRLS".to_owned();
-        let remedy = format!("run as a superuser: {}", denied.join("; "));
-        for reader in std::mem::take(&mut readers) {
-            outcome.mark_incomplete(logins, &reader, &format!("{problem}; {remedy}"));
-        }
-        outcome.issue = Some(IssueKind::SqlAccess { problem, remedy });
-    }
-    readers.push(Reader { role: GROUP_ROLE.to_owned(), prefix: None });
-    Ok(readers)
-}
-
-/// Changes each table in a transaction of its own.
-///
-/// A request for an exclusive lock delays the table's other users while it waits. A busy table is
-/// therefore skipped, and no more locks are requested once a request has timed out.
+/// Changes each table's privileges in a transaction of its own.
 async fn reconcile_tables(
     session: &PgSession,
     logins: &Logins,
     schemas: &[String],
-    readers: &[Reader],
     outcome: &mut PassOutcome,
 ) -> Result<(), PgError> {
-    let mut has_timed_out = false;
     for table in &tables::read(session, schemas).await? {
-        let (change, name) = (plan_table(table, readers), format!("{}.{}", table.schema, table.name));
-        if change.is_withheld {
-            let reason = format!("table {name} has row-level security that is not Atoll's; see `atoll doctor`");
-            for reader in readers {
-                outcome.mark_incomplete(logins, reader, &reason);
-            }
+        if table.has_row_security {
+            let reason = format!("table {}.{} has row-level security; see `atoll doctor`", table.schema, table.name);
+            outcome.mark_incomplete(logins, &reason);
         }
+
+        let change = plan_table(table);
         if change.is_empty() {
             continue;
         }
-        let failure = if change.needs_exclusive_lock() && (table.is_busy || has_timed_out) {
-            format!("the policies of table {name} cannot change until a long transaction ends")
-        } else {
-            match tables::change(session, table, &change).await {
-                Ok(()) => continue,
-                // The collection was dropped, or a move has retired the schema.
-                Err(error) if error.is_undefined_table() => continue,
-                Err(error) if error.is_connection_unusable() => return Err(error),
-                Err(error) => {
-                    has_timed_out |= error.is_lock_timeout();
-                    error_chain(&error)
-                }
-            }
+
+        let failure = match tables::change(session, table, &change).await {
+            Ok(()) => continue,
+            // The collection was dropped, or a move has retired the schema.
+            Err(error) if error.is_undefined_table() => continue,
+            Err(error) if error.is_connection_unusable() => return Err(error),
+            Err(error) => error_chain(&error),
         };
-        for reader in &change.grant {
-            outcome.mark_incomplete(logins, reader, &failure);
+        if change.grant {
+            outcome.mark_incomplete(logins, &failure);
         }
         outcome.failure.get_or_insert(failure);
     }

@@ -42,7 +42,7 @@ pub enum AccessError {
     Postgres(#[from] PgError),
 }
 
-/// Keeps the server's roles, privileges and policies in line with the catalog's SQL logins.
+/// Keeps the server's roles and privileges in line with the catalog's SQL logins.
 #[derive(Debug)]
 pub struct AccessReconciler {
     worker: Arc<WorkerContext>,

@@ -96,7 +96,7 @@ fn table_body(TableSpec { columns, primary_key, .. }: &TableSpec) -> String {
 
 /// Returns `CREATE TABLE` with the table's comment, column settings and triggers.
 ///
-/// `value` gets no statistics, because `EXPLAIN` would reveal samples of it to a limited SQL login.
+/// `value` gets no statistics, because no statement filters by it and ANALYZE would read long values.
 fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
     let DesiredCollection { id, name, settings, .. } = collection;
     let (table, spec) = (qualified(schema, name.as_str()), TableSpec::for_collection(collection));

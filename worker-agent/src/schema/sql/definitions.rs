@@ -25,7 +25,7 @@ pub struct ActualTable {
     pub logged: bool,
     /// False if the storage parameter `autovacuum_enabled` is off.
     pub autovacuum: bool,
-    /// True if row-level security is enabled, and not for SQL logins.
+    /// True if row-level security is enabled.
     pub row_security: bool,
     /// True if logical replication identifies rows by the primary key.
     pub default_replica_identity: bool,

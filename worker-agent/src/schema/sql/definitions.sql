@@ -7,9 +7,7 @@ select json_build_object(
     'logged', c.relpersistence = 'p',
     'autovacuum', coalesce((select option_value::bool from pg_options_to_table(c.reloptions)
                              where option_name = 'autovacuum_enabled'), true),
-    -- The policies of SQL logins are checked and repaired separately.
-    'row_security', c.relrowsecurity
-                    and not exists (select from pg_policy where polrelid = c.oid and polname ~ '^atoll_sql(_|$)'),
+    'row_security', c.relrowsecurity,
     'default_replica_identity', c.relreplident = 'd',
     'accessible', has_schema_privilege($2, n.oid, 'usage')
                   and has_table_privilege($2, c.oid, 'select') and has_table_privilege($2, c.oid, 'insert')
@@ -45,7 +43,7 @@ select json_build_object(
     'foreign_objects', array(
         select format('rule %I', rulename) from pg_rewrite where ev_class = c.oid
         union all
-        select format('policy %I', polname) from pg_policy where polrelid = c.oid and polname !~ '^atoll_sql(_|$)'
+        select format('policy %I', polname) from pg_policy where polrelid = c.oid
         union all
         select format('constraint %I', conname) from pg_constraint where conrelid = c.oid and contype in ('c', 'x')
         union all

@@ -22,8 +22,6 @@ dependents (nspname, relname, class, object, part) as (
                when 'pg_trigger'::regclass then exists (
                    select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
                     where t.oid = d.objid and p.pronamespace = 'atoll'::regnamespace)
-               when 'pg_policy'::regclass then exists (
-                   select from pg_policy where oid = d.objid and polrelid = ours.oid and starts_with(polname, 'atoll_'))
                when 'pg_publication_rel'::regclass then exists (
                    select from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
                     where r.oid = d.objid and p.pubname ~ '^atoll_move_[0-9]+$')

@@ -5,12 +5,12 @@ use crate::commands::confirm::Confirmation;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_table, or_dash};
 use atoll_client::Client;
+use atoll_proto::SqlLoginName;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::api::sql::{
     CreateSqlLoginRequest, CreateSqlLoginResponse, PendingGroup, RemoveSqlLoginResponse, SQL_LOGINS_PATH, SqlLoginInfo,
     SqlLoginList,
 };
-use atoll_proto::{Namespace, SqlLoginName};
 
 /// Subcommands of `atoll sql`.
 #[derive(Debug, clap::Subcommand)]
@@ -23,12 +23,9 @@ pub(super) enum LoginCommand {
         /// Name of the login: lowercase letters, digits and underscores.
         #[arg(value_parser = parse_login_name)]
         name: SqlLoginName,
-        /// Limit the login to the namespaces that start with this text, such as `team-a:`. No
-        /// character is a wildcard.
-        #[arg(long, value_parser = parse_prefix)]
-        prefix: Option<Namespace>,
-        /// Let the login read all namespaces.
-        #[arg(long, conflicts_with = "prefix")]
+        /// Confirm that the login may read every namespace. A login cannot be limited to one tenant:
+        /// use an API key for that.
+        #[arg(long, required = true)]
         all_namespaces: bool,
         /// Lifetime of the login, such as 12h or 30d, up to 10 years. By default it never expires.
         #[arg(long, value_name = "DURATION", value_parser = parse_lifetime_seconds)]
@@ -51,12 +48,9 @@ pub(super) enum LoginCommand {
 impl LoginCommand {
     pub(super) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         match self {
-            Self::Grant { name, prefix, all_namespaces, expires_in } => {
-                if prefix.is_none() && !all_namespaces {
-                    return Err(CommandError::Usage("pass --prefix PREFIX or --all-namespaces".to_owned()));
-                }
+            Self::Grant { name, all_namespaces, expires_in } => {
                 let step = format!("choose another name, or revoke the login first: atoll sql revoke {name}");
-                let body = CreateSqlLoginRequest { name, prefix, all_namespaces, expires_in_seconds: expires_in };
+                let body = CreateSqlLoginRequest { name, all_namespaces, expires_in_seconds: expires_in };
                 let response = client.post(SQL_LOGINS_PATH, &body).await.map_err(CommandError::from);
                 let response =
                     response.map_err(|error| error.with_next_step(ProblemCode::AlreadyExists, Some(step)))?;
@@ -83,13 +77,6 @@ fn parse_login_name(text: &str) -> Result<SqlLoginName, &'static str> {
     SqlLoginName::parse(text).ok().ok_or("expected 1 to 48 lowercase letters, digits or underscores, a letter first")
 }
 
-fn parse_prefix(text: &str) -> Result<Namespace, String> {
-    if text.ends_with('*') {
-        return Err("`*` is not a wildcard here; omit it, or pass --all-namespaces instead of --prefix".to_owned());
-    }
-    Namespace::parse(text).map_err(|error| error.to_string())
-}
-
 pub(super) fn login_path(name: &SqlLoginName) -> String {
     format!("{SQL_LOGINS_PATH}/{name}")
 }
@@ -104,17 +91,11 @@ pub(super) fn check_applied(pending: &[PendingGroup], summary: &str) -> Result<(
     Err(CommandError::Failed(format!("{summary} on these groups, whose agents keep trying:\n{}", groups.join("\n"))))
 }
 
-fn describe_scope(login: &SqlLoginInfo) -> String {
-    login.prefix.as_ref().map_or_else(|| "all".to_owned(), |prefix| format!("{prefix}*"))
-}
-
 fn render_created(CreateSqlLoginResponse { login, password, .. }: &CreateSqlLoginResponse) -> String {
     format!(
-        "{password}\n\ncreated SQL login {} (PostgreSQL user {}, namespaces {}); store the password safely, because it \
+        "{password}\n\ncreated SQL login {} (PostgreSQL user {}); store the password safely, because it \
          cannot be shown again",
-        login.name,
-        login.role,
-        describe_scope(login)
+        login.name, login.role
     )
 }
 
@@ -124,7 +105,7 @@ fn logins_table(logins: &[SqlLoginInfo]) -> String {
     }
     let rows = logins.iter().map(|login| {
         let expires = or_dash(login.expires_at.as_deref());
-        [login.name.to_string(), login.role.clone(), describe_scope(login), login.created_at.clone(), expires]
+        [login.name.to_string(), login.role.clone(), login.created_at.clone(), expires]
     });
-    format_table(&["LOGIN", "USER", "NAMESPACES", "CREATED", "EXPIRES"], rows)
+    format_table(&["LOGIN", "USER", "CREATED", "EXPIRES"], rows)
 }

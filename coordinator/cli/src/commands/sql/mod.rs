@@ -14,14 +14,14 @@ Examples:
   atoll sql --namespace team-a:ada                           Open psql on the namespace's shard
   atoll sql --namespace team-a:ada -c 'table notes' -- -x    Run one query, with options for psql
   atoll sql --all-shards -c 'select count(*) from notes'     Run a query on every shard
-  atoll sql grant team_a --prefix team-a:                    Create a login for one tenant
-  atoll sql --namespace team-a:ada --login team_a            Use it, with the password in PGPASSWORD
+  atoll sql grant analyst --all-namespaces                   Create a login
+  atoll sql --namespace team-a:ada --login analyst           Use it, with the password in PGPASSWORD
 
 Each collection is a table. --namespace selects a shard and does not filter its rows: a query sees
-all namespaces of the shard that the login may read.
+all namespaces of the shard.
 
-Without --login, an admin key gets a temporary login for all namespaces. It is revoked at exit, and
-expires after 1 hour.";
+Without --login, an admin key gets a temporary login. It is revoked at exit, and expires after
+1 hour.";
 
 /// Arguments of `atoll sql`.
 #[derive(Debug, clap::Args)]

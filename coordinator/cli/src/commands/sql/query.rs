@@ -175,7 +175,7 @@ async fn retry<T, F: Future<Output = Result<T, QueryError>>>(
 async fn create_temporary_login(client: &Client) -> Result<CreateSqlLoginResponse, CommandError> {
     let name = SqlLoginName::parse(&format!("temp_{:08x}", rand::random::<u32>())).expect("the name is valid");
     let expires_in_seconds = Some(TEMPORARY_LOGIN_SECONDS);
-    let body = CreateSqlLoginRequest { name, prefix: None, all_namespaces: true, expires_in_seconds };
+    let body = CreateSqlLoginRequest { name, all_namespaces: true, expires_in_seconds };
     let step = "pass --login with a login from `atoll sql grant`, or use an admin key".to_owned();
     let response = client.post(SQL_LOGINS_PATH, &body).await;
     Ok(response

@@ -51,9 +51,10 @@ pub(crate) async fn create(
     options: RequestOptions,
     body: JsonBody<CreateSqlLoginRequest>,
 ) -> ApiResult<Response> {
-    let CreateSqlLoginRequest { name, prefix, all_namespaces, expires_in_seconds } = body.value;
-    if prefix.is_some() == all_namespaces {
-        return Err(Problem::invalid("/prefix", "either `prefix` or `all_namespaces` is required, but not both").into());
+    let CreateSqlLoginRequest { name, all_namespaces, expires_in_seconds } = body.value;
+    if !all_namespaces {
+        let detail = "must be true, because a SQL login reads every namespace; give a tenant an API key instead";
+        return Err(Problem::invalid("/all_namespaces", detail).into());
     }
     if expires_in_seconds.is_some_and(|seconds| !(1..=MAX_KEY_LIFETIME_SECONDS).contains(&seconds)) {
         let detail = format!("must be 1 to {MAX_KEY_LIFETIME_SECONDS}, or null for no expiry");
@@ -64,10 +65,10 @@ pub(crate) async fn create(
     let password = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
     let created_s = Timestamp::now().as_second();
     let expires_s = expires_in_seconds.map(|seconds| created_s.saturating_add_unsigned(seconds));
-    let login = SqlLogin { prefix, verifier: ScramVerifier(scram_sha_256(password.as_bytes())), created_s, expires_s };
+    let login = SqlLogin { verifier: ScramVerifier(scram_sha_256(password.as_bytes())), created_s, expires_s };
     let info = login_info(&name, &login);
     commit_command(&app, CatalogCommand::PutSqlLogin { name: name.clone(), login }, &options).await?;
-    tracing::info!(%name, all_namespaces, "SQL login created");
+    tracing::info!(%name, "SQL login created");
     let pending = apply_on_groups(&app, &name, true, deadline).await;
     let created = CreateSqlLoginResponse { login: info, password, pending };
     Ok(([(header::CACHE_CONTROL, "no-store")], Json(created)).into_response())
@@ -97,16 +98,14 @@ pub(crate) async fn remove(
 
 /// Show where to query each shard with a SQL login.
 ///
-/// A key that is restricted to some namespaces must cover the prefix of a SQL login.
+/// The API key must cover all namespaces.
 #[utoipa::path(get, path = "/v1/sql/shards", tag = "sql",
     responses((status = 200, description = "All shards", body = SqlShardList)))]
 pub(crate) async fn shards(State(app): State<AppState>, options: RequestOptions) -> ApiResult<Json<SqlShardList>> {
-    let routing = app.node.routing_table();
-    let prefixes = routing.catalog.sql_logins.values().filter_map(|login| login.prefix.as_ref());
-    let mut scopes = prefixes.map(|prefix| AccessScope::Prefix(prefix.as_str())).chain([AccessScope::All]);
-    if !scopes.any(|scope| options.grant.covers(scope)) {
+    if !options.grant.covers(AccessScope::All) {
         return Err(RequestError::NamespaceForbidden.into());
     }
+    let routing = app.node.routing_table();
     shard_list(&app, routing.shards())
 }
 
@@ -177,7 +176,6 @@ fn login_info(name: &SqlLoginName, login: &SqlLogin) -> SqlLoginInfo {
     SqlLoginInfo {
         name: name.clone(),
         role: name.role(),
-        prefix: login.prefix.clone(),
         created_at: format_time(login.created_s),
         expires_at: login.expires_s.map(format_time),
     }

@@ -17,7 +17,7 @@ async fn hostile_login_cannot_lock_catalogs_keep_writing_or_outlive_its_revocati
     let cluster = Cluster::start(options.workers(1).short_intervals()).await;
     let (client, worker) = (cluster.client(), cluster.layout().workers.remove(0));
     load(&client, &["a:1"]).await;
-    let eve = Login::grant(&client, "eve", None).await;
+    let eve = Login::grant(&client, "eve").await;
     eve.wait_for_namespaces(&client, &["a:1"]).await;
     let (dsn, owner) = (eve.dsn(&worker), worker.owner_dsn());
 

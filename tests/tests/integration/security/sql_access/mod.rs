@@ -1,10 +1,10 @@
-//! SQL access: what a limited login can reach, how its grants follow the shards, and `atoll sql`.
+//! SQL access: what a login can reach, how its grants follow the shards, and `atoll sql`.
 
 #![allow(clippy::unwrap_used)]
 
 mod external_server;
 mod hostile;
-mod isolation;
+mod privileges;
 mod psql;
 mod topology;
 
@@ -30,9 +30,9 @@ struct Login {
 }
 
 impl Login {
-    /// Creates a login, which is limited if it has a prefix. Some groups may not have applied it yet.
-    async fn grant(client: &TestClient, name: &str, prefix: Option<&str>) -> Self {
-        let body = json!({"name": name, "prefix": prefix, "all_namespaces": prefix.is_none()});
+    /// Creates a login. Some groups may not have applied it yet.
+    async fn grant(client: &TestClient, name: &str) -> Self {
+        let body = json!({"name": name, "all_namespaces": true});
         Self::from_response(&client.post(SQL_LOGINS_PATH, &body).await.expect(200).json())
     }
 

@@ -1,4 +1,4 @@
-//! Runs `atoll sql` with the real psql, as an administrator and as a tenant.
+//! Runs `atoll sql` with the real psql, as an administrator and as an analyst.
 
 use super::{ACCESS_RETRY_LOG, Login, SECRET, load, psql_path};
 use cluster_tests::api::command_line::{CommandOutput, path_arg};
@@ -66,23 +66,24 @@ async fn sql_command_joins_on_one_shard_and_combines_all_shards() {
     assert_eq!(command.namespaces().await, ALL);
 
     atoll.run(&["sql", "grant", "ada"]).await.expect(2);
-    let ada = Login::from_response(&atoll.json(&["sql", "grant", "ada", "--prefix", "a:"]).await);
+    let ada = Login::from_response(&atoll.json(&["sql", "grant", "ada", "--all-namespaces"]).await);
     atoll.run(&["sql", "grant", "ada", "--all-namespaces"]).await.expect(1).expect_stderr(&["already exists"]);
-    atoll.run(&["sql", "list"]).await.expect(0).expect_stdout(&["atoll_sql_ada", "a:*"]);
+    atoll.run(&["sql", "list"]).await.expect(0).expect_stdout(&["atoll_sql_ada"]);
 
-    // The tenant has only a login and a read key for its own namespaces.
+    // The analyst has only a login and a read key.
     let admin = client.with_key(&keys::create(&client, "admin", &[]).await);
     let (key_file, password_file) = (cluster.scratch_dir().join("key"), cluster.scratch_dir().join("password"));
-    std::fs::write(&key_file, keys::create(&admin, "read", &["a:*"]).await).unwrap();
+    std::fs::write(&key_file, keys::create(&admin, "read", &[]).await).unwrap();
     std::fs::write(&password_file, &ada.password).unwrap();
     command.options.extend(["--key-file", path_arg(&key_file)].map(str::to_owned));
     command.run(&["--namespace", "a:1"]).await.expect(1).expect_stderr(&["--login"]);
     command.options.extend(["--login", "ada", "--password-file", path_arg(&password_file)].map(str::to_owned));
-    let joined = command.run(&["--namespace", "a:1", "-c", JOIN, "--", "-At"]).await.expect(0);
-    assert_eq!(joined.stdout, "own/red/2\n");
-    let copied = command.run(&["--namespace", "a:1", "-c", "copy labels (value) to stdout"]).await.expect(0);
-    assert_eq!(copied.stdout, "red\n");
-    assert_eq!(command.namespaces().await, &ALL[..3]);
+    command.run(&["--namespace", "a:1", "-c", JOIN]).await.expect(0).expect_stdout(&["own/red/2"]);
+    let copy = "copy (select value from labels where namespace = 'a:labels') to stdout";
+    assert_eq!(command.run(&["--namespace", "a:1", "-c", copy]).await.expect(0).stdout, "red\n");
+    assert_eq!(command.namespaces().await, ALL);
+
+    std::fs::write(&key_file, keys::create(&admin, "read", &["a:*"]).await).unwrap();
     command.run(&["--namespace", "b:2"]).await.expect(1).expect_stderr(&["restricted"]);
 
     std::fs::write(&key_file, admin.key().unwrap()).unwrap();

@@ -5,7 +5,7 @@ use crate::postgres::lock_retry::{self, CancelPolicy};
 use crate::postgres::session::PgSession;
 use crate::schema::access::plan::{ActualRole, GROUP_ROLE, NAME_PATTERN, role_comment};
 use atoll_proto::SqlLoginName;
-use atoll_proto::internal::agent::{COORDINATOR_ROLE, MOVE_ROLE};
+use atoll_proto::internal::agent::COORDINATOR_ROLE;
 use atoll_proto::internal::sql_access::SqlLogin;
 use jiff::Timestamp;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
@@ -30,7 +30,7 @@ pub(in crate::schema::access) async fn create_group(session: &PgSession) -> Resu
     session.run(format!("create the role `{GROUP_ROLE}`"), &format!("create role {GROUP_ROLE} nologin")).await
 }
 
-/// Creates a login's role, without any privilege on a table.
+/// Creates a login's role as a member of the group role.
 ///
 /// The agent's user becomes a member, so that it can see and terminate the role's sessions without
 /// being a superuser.
@@ -46,10 +46,9 @@ pub(in crate::schema::access) async fn create(
     let role = escape_identifier(&name.role());
     let expires_at = login.expires_s.and_then(|seconds| Timestamp::from_second(seconds).ok());
     let valid_until = expires_at.map_or_else(|| "infinity".to_owned(), |at| at.to_string());
-    let group = if login.prefix.is_none() { format!("in role {GROUP_ROLE}") } else { String::new() };
     let mut statements = format!(
-        "create role {role} login connection limit {MAX_SESSIONS_PER_LOGIN} valid until '{valid_until}' {group}
-             role current_user;
+        "create role {role} login connection limit {MAX_SESSIONS_PER_LOGIN} valid until '{valid_until}'
+             in role {GROUP_ROLE} role current_user;
          comment on role {role} is {};\n",
         escape_literal(&role_comment(login))
     );
@@ -77,29 +76,11 @@ pub(in crate::schema::access) async fn revoke(session: &PgSession, role: &Actual
     session.query(operation, terminate, &[&revoked_name]).await.map(drop)
 }
 
-/// Drops a revoked role with its remaining privileges and policies, such as those in a retired schema.
+/// Drops a revoked role with its remaining privileges.
 pub(in crate::schema::access) async fn drop_revoked(session: &PgSession, role: &ActualRole) -> Result<(), PgError> {
     let name = escape_identifier(&role.revoked_name());
     let statements = format!("drop owned by {name}; drop role {name}");
     lock_retry::run(session, &format!("drop the role {name}"), &statements, "", CancelPolicy::Never).await
-}
-
-/// Exempts Atoll's own roles from row-level security. Returns the statements that the agent's user
-/// may not run, which are empty on success.
-pub(in crate::schema::access) async fn bypass_row_security(session: &PgSession) -> Result<Vec<String>, PgError> {
-    let operation = "exempt Atoll's roles from row-level security";
-    let missing = "select format('alter role %I bypassrls', rolname) from pg_roles
-                    where rolname::text in ($1, $2) and not rolbypassrls and not rolsuper order by rolname";
-    let mut denied = Vec::new();
-    for row in session.query(operation, missing, &[&COORDINATOR_ROLE, &MOVE_ROLE]).await? {
-        let statement: String = row.get(0);
-        let result = session.run(operation, &statement).await;
-        match result {
-            Err(error) if error.is_permission_denied() => denied.push(statement),
-            result => result?,
-        }
-    }
-    Ok(denied)
 }
 
 /// Keeps logins from taking advisory locks and from writing WAL. Requires a superuser.
