@@ -316,7 +316,7 @@ pub(crate) enum ReplacePolicy {
 /// `expires_at` and `created_at`. A `created_at` other than `now()` replaces the stored one.
 ///
 /// An entry with unchanged content keeps its version and timestamps, but its TTL is renewed. An
-/// expired entry counts as absent, so its replacement gets a new `created_at`.
+/// expired entry counts as absent, so its replacement gets version 1 and a new `created_at`.
 ///
 /// Like every other write, this orders rows by the table's `"C"` collation, whatever the database's
 /// locale.
@@ -346,7 +346,8 @@ pub(super) fn merge(table: &ShardTable, rows: &str, policy: ReplacePolicy) -> St
          {version}, created_at, now(), expires_at, ttl_seconds from {rows} \
          order by namespace collate \"C\", key collate \"C\" \
          on conflict (namespace, key) do update set value = excluded.value, metadata = excluded.metadata, \
-         tags = excluded.tags{embedding_update}, version = e.version + {changed}::int, \
+         tags = excluded.tags{embedding_update}, \
+         version = case when e.expires_at <= now() then 1 else e.version + {changed}::int end, \
          updated_at = case when {changed} then now() else e.updated_at end, expires_at = excluded.expires_at, \
          ttl_seconds = excluded.ttl_seconds, created_at = case when e.expires_at <= now() \
          or excluded.created_at <> now() then excluded.created_at else e.created_at end where {condition}"

@@ -25,6 +25,7 @@ async fn null_vectors_own_ttls_and_creation_times_are_stored() {
     check_own_ttl(&client).await;
     check_import(&client).await;
     check_round_trips(&client).await;
+    check_replaced_expired_entries(&client).await;
     cluster.finish(&[]).await;
 }
 
@@ -104,6 +105,32 @@ async fn check_expiry(client: &TestClient) {
     .await;
     assert_hits(client, &["b", "f"]).await;
     assert_eq!(client.post(&format!("{ENTRIES_PATH}/count"), &json!({})).await.expect(200).json()["count"], 6);
+}
+
+/// An expired entry counts as absent on every write path, even before the agent deletes its row.
+async fn check_replaced_expired_entries(client: &TestClient) {
+    let keys = ["put", "absent", "batch", "import"];
+    client.put("/v1/collections/brief", &json!({})).await.expect(201);
+    for key in keys {
+        client.put(&path("brief", key), &json!({"value": "1"})).await.expect(201);
+        client.put(&path("brief", key), &json!({"value": "2", "ttl_seconds": 1})).await.expect(200);
+    }
+    poll::until("the entries to expire", Duration::from_secs(60), async || {
+        let count = client.post("/v1/collections/brief/entries/count", &json!({})).await.expect(200).json();
+        if count["count"] == 0 { Ok(()) } else { Err(count.to_string()) }
+    })
+    .await;
+
+    let entry = |key: &str| json!({"namespace": "n", "key": key});
+    client.put(&path("brief", "put"), &json!({})).await.expect(201);
+    let if_absent = client.request(Method::PUT, &path("brief", "absent")).header("if-none-match", "*");
+    if_absent.json(&json!({})).send().await.expect(201);
+    client.post("/v1/collections/brief/entries", &json!({"entries": [entry("batch")]})).await.expect(200);
+    client.import("brief", entry("import").to_string()).await;
+
+    for key in keys {
+        assert_eq!(get(client, "brief", key).await["version"], 1, "{key}");
+    }
 }
 
 /// Returns the time from the last change of the entry `t` to its expiry, in seconds.
