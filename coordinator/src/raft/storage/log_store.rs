@@ -4,6 +4,7 @@
 //! The log fits in memory because it is compacted every 1,000 entries. The file is read only at
 //! startup.
 
+use super::FILE_MODE;
 use super::log_writer::{self, FlushTimer, LOG, LogWrite};
 use crate::raft::types::{Entry, LogId, StorageError, TypeConfig, Vote, newer_format};
 use atoll_common::fs::rename_durably;
@@ -12,7 +13,9 @@ use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError};
 use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::fs::OpenOptions;
 use std::ops::RangeBounds;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock, mpsc};
 use std::thread::JoinHandle;
@@ -149,6 +152,8 @@ fn create_if_missing(path: &Path) -> Result<(), DatabaseError> {
     if temp_path.exists() {
         std::fs::remove_file(&temp_path)?;
     }
+    // redb would create the file with the default permissions.
+    drop(OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(&temp_path)?);
     drop(Database::create(&temp_path)?);
     Ok(rename_durably(&temp_path, path)?)
 }

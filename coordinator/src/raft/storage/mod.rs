@@ -8,5 +8,5 @@ pub(crate) mod state_machine;
 #[cfg(test)]
 mod tests;
 
-/// Permissions of the identity and snapshot files before the umask applies, as for the log file.
-const FILE_MODE: u32 = 0o666;
+/// Permissions of all files. The catalog contains the API keys' hashes and the SQL logins' verifiers.
+const FILE_MODE: u32 = 0o600;

@@ -8,6 +8,7 @@ use cluster_tests::cluster::layout::WorkerLayout;
 use cluster_tests::cluster::sql::{self, SqlSession};
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
 use serde_json::json;
+use std::os::unix::fs::PermissionsExt;
 
 const NOTES: &str = "s0000_g1.notes";
 const ALL: [&str; 2] = ["a:1", "b:1"];
@@ -30,6 +31,7 @@ async fn login_reads_all_namespaces_and_nothing_else() {
     attacks_are_denied(&ada, &worker).await;
     tampering_is_undone(&client, &ada, &worker).await;
     secrets_are_not_stored(&cluster, &ada).await;
+    catalog_files_are_private(&cluster);
 
     let session = SqlSession::open(&ada.dsn(&worker)).await;
     client.delete(&format!("{SQL_LOGINS_PATH}/ada")).await.expect(200);
@@ -143,4 +145,15 @@ async fn secrets_are_not_stored(cluster: &Cluster, login: &Login) {
     }
     let found = files_containing(&cluster.dev_dir().join("coordinator-1"), &[&login.password]);
     assert!(found.is_empty(), "{found:?}");
+}
+
+/// The catalog contains the logins' verifiers.
+fn catalog_files_are_private(cluster: &Cluster) {
+    let directory = cluster.dev_dir().join("coordinator-1");
+    assert!(directory.join("raft.redb").exists());
+
+    for file in std::fs::read_dir(directory).unwrap().map(Result::unwrap) {
+        let mode = file.metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!(mode, 0o600, "{} has mode {mode:o}", file.path().display());
+    }
 }
