@@ -470,7 +470,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         limits: config.limits.clone(),
         requires_api_keys: config.requires_api_keys(),
         audit_all_requests: config.server.audit_all_requests,
-        origin_policy: OriginPolicy::new(&config.http_url(), &config.server.allowed_hosts),
+        origin_policy: OriginPolicy::new(config.server.listen.ip(), &config.http_url(), &config.server.allowed_hosts),
         admission: Admission::new(&config.limits),
         shutting_down: AtomicBool::new(false),
     })

@@ -120,8 +120,8 @@ pub struct HttpServerSettings {
     #[serde(default)]
     pub insecure: bool,
     /// Further host names, without scheme or port, by which clients and browsers may reach a
-    /// cluster that has no API keys, such as a load balancer's. IP addresses, names without a dot
-    /// and the host of `advertise` need no entry.
+    /// cluster that has no API keys, such as a load balancer's. IP addresses, `localhost` and the host
+    /// of `advertise` need no entry.
     #[serde(default)]
     pub allowed_hosts: Vec<String>,
     /// Write every API request to the audit log, including successful reads and writes of entries.

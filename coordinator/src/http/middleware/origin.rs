@@ -11,8 +11,11 @@ use std::net::IpAddr;
 
 /// Probes and scrapers may use any host name. These routes change nothing and never need a key.
 const MONITORING_ROUTES: [&str; 3] = ["/healthz", "/readyz", "/metrics"];
-/// Reserved top-level domains, under which an attacker cannot register a name.
-const RESERVED_SUFFIXES: [&str; 3] = [".localhost", ".local", ".internal"];
+/// Reserved top-level domains that an attacker cannot control. `.local` is not one of them, because
+/// any machine on the local network can answer for such a name by multicast DNS.
+const RESERVED_SUFFIXES: [&str; 2] = [".localhost", ".internal"];
+/// The domain of Kubernetes services.
+const SERVICE_SUFFIX: &str = ".svc.cluster.local";
 
 /// The host names and origins that a cluster without API keys accepts.
 #[derive(Debug)]
@@ -21,13 +24,17 @@ pub struct OriginPolicy {
     advertised_host: Option<String>,
     /// Trusted in `Host` and in `Origin`.
     allowed_hosts: Vec<String>,
+    /// Whether `Host` may be a container's or a service's name. The local network can answer for
+    /// those too, by LLMNR or multicast DNS, so a listener on loopback does not trust them.
+    trusts_service_names: bool,
 }
 
 impl OriginPolicy {
-    /// Creates the policy from the coordinator's public URL and `server.allowed_hosts`.
-    pub fn new(advertised_url: &str, allowed_hosts: &[String]) -> Self {
+    /// Creates the policy from the coordinator's listen address, its public URL and
+    /// `server.allowed_hosts`.
+    pub fn new(listen: IpAddr, advertised_url: &str, allowed_hosts: &[String]) -> Self {
         let allowed_hosts = allowed_hosts.iter().map(|host| host.to_ascii_lowercase()).collect();
-        Self { advertised_host: url_host(advertised_url), allowed_hosts }
+        Self { advertised_host: url_host(advertised_url), allowed_hosts, trusts_service_names: !listen.is_loopback() }
     }
 
     /// Returns the rejection of a request that a foreign web page may have sent, or `None` if the
@@ -54,8 +61,11 @@ impl OriginPolicy {
     fn is_trusted_host(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return false };
         let name = authority.host().to_ascii_lowercase();
+        let is_service_name = !name.contains('.') || name.ends_with(SERVICE_SUFFIX);
+
         name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-            || !name.contains('.')
+            || name == "localhost"
+            || (is_service_name && self.trusts_service_names)
             || RESERVED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
             || self.advertised_host.as_ref() == Some(&name)
             || self.allowed_hosts.contains(&name)
@@ -80,7 +90,15 @@ mod tests {
     use super::*;
 
     fn accepts(route: &str, headers: &[(&'static str, &str)]) -> bool {
-        let policy = OriginPolicy::new("http://node.example.com:7700", &["Proxy.example.com".to_owned()]);
+        accepts_on("0.0.0.0", route, headers)
+    }
+
+    fn accepts_on(listen: &str, route: &str, headers: &[(&'static str, &str)]) -> bool {
+        let policy = OriginPolicy::new(
+            listen.parse().unwrap(),
+            "http://node.example.com:7700",
+            &["Proxy.example.com".to_owned()],
+        );
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.insert(*name, value.parse().unwrap());
@@ -100,6 +118,18 @@ mod tests {
         }
         let rebound = [("host", "evil.com"), ("origin", "http://evil.com"), ("sec-fetch-site", "same-origin")];
         assert!(!accepts("/mcp", &rebound));
+    }
+
+    #[test]
+    fn host_that_the_local_network_could_answer_for_is_rejected() {
+        let accepts_host = |listen: &str, host: &str| accepts_on(listen, "/v1/collections", &[("host", host)]);
+        for host in ["evil.local", "EVIL.LOCAL:7700", "evil.local.", "a.b.local"] {
+            assert!(!accepts_host("0.0.0.0", host) && !accepts_host("127.0.0.1", host), "{host}");
+        }
+        for host in ["evil", "evil.svc.cluster.local"] {
+            assert!(!accepts_host("127.0.0.1", host) && !accepts_host("::1", host), "{host}");
+        }
+        assert!(accepts_host("127.0.0.1", "localhost:7700"));
     }
 
     #[test]

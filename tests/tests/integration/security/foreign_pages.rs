@@ -24,7 +24,11 @@ async fn foreign_pages_are_rejected_until_a_key_exists() {
         assert!(problem["detail"].to_string().contains("server.allowed_hosts"), "{problem}");
     }
     get_as("evil.example:7700", "/metrics").send().await.expect(200);
-    get_as("balancer:7700", NOTES).send().await.expect(200);
+    // Any machine on the local network can answer for these names, by multicast DNS or LLMNR.
+    for host in ["evil.local:7700", "evil.svc.cluster.local", "evil:7700"] {
+        get_as(host, NOTES).send().await.expect_problem(403, "untrusted-origin");
+    }
+    get_as("localhost:7700", NOTES).send().await.expect(200);
     get_as("b.example.com", NOTES).send().await.expect(200);
 
     let admin = client.with_key(&create(&client, "admin", &[]).await);
