@@ -42,7 +42,6 @@ impl Writer {
         let slots =
             slots.map(|entry| VectorSlot { value: entry.value.as_deref(), vector: &mut entry.vector }).collect();
         self.fill_request_vectors(&mut scope, slots, options).await?;
-        self.claim_idempotency_key(&scope, options).await?;
 
         let rule = match batch.mode {
             WriteMode::Upsert => WriteRule::Upsert,

@@ -46,7 +46,6 @@ impl Writer {
                     let detail = format!("expected at most {} IDs, got {count}", limits::MAX_BATCH_ENTRIES);
                     return Err(RequestError::invalid("/ids", detail));
                 }
-                self.claim_idempotency_key(&scope, options).await?;
                 self.delete_by_ids(&mut scope, &ids, options).await
             }
             DeleteEntriesRequest { ids: None, namespace: Some(namespace), filter, limit } => {
@@ -63,7 +62,6 @@ impl Writer {
                     );
                     return Err(RequestError::invalid("/filter", detail));
                 }
-                self.claim_idempotency_key(&scope, options).await?;
                 self.delete_matching(&mut scope, &namespace, &filter, limit, options).await
             }
             DeleteEntriesRequest { .. } => {
@@ -81,7 +79,6 @@ impl Writer {
     ) -> Result<u64, RequestError> {
         let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_namespaces(std::iter::once(namespace))?;
-        self.claim_idempotency_key(&scope, options).await?;
         let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
         let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
             delete_part(&target, &buckets, namespace, None, None, options).await

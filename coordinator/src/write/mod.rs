@@ -1,9 +1,9 @@
 //! The write path: batches, single entries, updates, deletes and imports.
 //!
 //! Each shard's part of a write is one transaction on its primary. Shards are written concurrently,
-//! and there is no atomicity across them. This module holds the steps that all writes share:
-//! claiming the idempotency key, and retrying across shard moves and failovers. `parts` routes a
-//! write to its shards, and routes it again after resharding.
+//! and there is no atomicity across them. This module holds the step that all writes share:
+//! retrying across shard moves and failovers. `parts` routes a write to its shards, and routes it
+//! again after resharding.
 //!
 //! A *cutover* is the end of a move, during which the shard rejects writes (it is *fenced*). A
 //! *reference* collection has a full copy on every group. Its writes are serialized by the *writer
@@ -31,11 +31,10 @@ use crate::consistency::FreshnessTracker;
 use crate::embedding::Embedders;
 use crate::fairness::SharedQuota;
 use crate::postgres::pool::{ShardError, TCP_USER_TIMEOUT, WorkerPools, WriteOutput};
-use crate::postgres::sql::idempotency;
 use crate::raft::CatalogNode;
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::{FAILOVER_WAIT_TIMEOUT, FailoverWaiter, WaitPermit, no_primary_error};
-use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, Relocation, RoutingWatch, ShardTarget};
+use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, Relocation, RoutingWatch, ShardTarget};
 use crate::routing::worker_span;
 use atoll_core::consistency::{CounterSet, GroupPosition};
 use atoll_core::routing::retry::{RetryAction, WriteKind};
@@ -48,10 +47,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-
-/// Delay before an idempotency key is claimed again on a moving shard, unless the routing table
-/// changes first.
-const CLAIM_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns an upper bound on how long a write with an unknown outcome may still take effect, given
 /// the longest request timeout. The write can sit in a socket buffer first, and then run for its
@@ -120,74 +115,6 @@ impl Writer {
     fn refresh_target(&self, target: ShardTarget) -> ShardTarget {
         target.refresh(&self.routing_watch, &self.workers).unwrap_or(target)
     }
-
-    /// Records the request's fingerprint under its idempotency key, on the shard that the key
-    /// hashes to. Fails if a different request has used the key. Does nothing for a request without
-    /// a key.
-    async fn claim_idempotency_key(&self, scope: &CollectionScope, options: &WriteOptions) -> Result<(), RequestError> {
-        let Some(request) = &options.idempotency else { return Ok(()) };
-        let cutover_deadline = options.deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
-        let failover_deadline = options.deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT);
-        let mut scope = scope.clone();
-        let durability = scope.collection.settings.durability;
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            let Some(route) = scope.routing.route_idempotency_key(&request.key) else { return Ok(()) };
-            let target = scope.shard_target(&self.workers, route);
-            self.check_quorum(&target)?;
-            let span = worker_span::for_server("claim", &target);
-            let result = idempotency::claim(&target.pool, route, durability, request, options.deadline).await;
-            let error = match span.finish(result) {
-                Ok(true) => {
-                    self.failover.record_success(&target);
-                    return Ok(());
-                }
-                Ok(false) => return Err(RequestError::IdempotencyKeyReused),
-                Err(error) => error,
-            };
-            // The shards that replace a resharded one have all of its claims.
-            let is_resharded = || target.is_resharded(&self.routing_watch) && Instant::now() < options.deadline;
-            if is_resharded() {
-                scope.routing = self.routing_watch.borrow().clone();
-                continue;
-            }
-            match self.retry_action(WriteKind::KeyClaim, &target, &error, attempts) {
-                RetryAction::AwaitPrimary => {
-                    let found = self.failover.wait_for_primary(&target, failover_deadline, &options.wait_permit).await;
-                    if found.is_none() && !is_resharded() {
-                        return Err(target.read_error(error));
-                    }
-                    scope.routing = self.routing_watch.borrow().clone();
-                }
-                // The key's shard is moving or has moved.
-                RetryAction::FollowShard
-                    if Instant::now() < cutover_deadline && options.wait_permit.try_acquire(&self.wait_permits) =>
-                {
-                    let latest = self.routing_watch.borrow().clone();
-                    // With a newer routing table a retry may succeed, even on the same group if the
-                    // move was rolled back.
-                    if latest.version == scope.routing.version && !latest.is_moving(route.shard) {
-                        return Err(target.read_error(error));
-                    }
-                    let mut routing_watch = self.routing_watch.clone();
-                    let newer = routing_watch.wait_for(|routing| routing.version != scope.routing.version);
-                    let changed = tokio::time::timeout(CLAIM_RETRY_DELAY, newer).await.map(|routing| routing.is_ok());
-                    if changed == Ok(false) {
-                        // The channel is closed because the coordinator is shutting down.
-                        tokio::time::sleep(CLAIM_RETRY_DELAY).await;
-                    }
-                    scope.routing = self.routing_watch.borrow().clone();
-                }
-                RetryAction::FollowShard if scope.routing.is_moving(route.shard) => {
-                    return Err(target.read_error(into_fenced(error)));
-                }
-                RetryAction::FollowShard | RetryAction::Resend | RetryAction::RefreshRoute | RetryAction::Fail => {
-                    return Err(target.read_error(error));
-                }
-            }
-        }
-    }
 }
 
 /// The options for one shard's part of a write.
@@ -218,7 +145,7 @@ async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardErro
     let cutover_deadline = deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
     let failover_deadline = deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT);
     let (mut in_doubt_error, mut attempts) = (None, 0);
-    // The target may be stale, because claiming the idempotency key took time.
+    // The target may be stale, because embedding text or waiting for the writer lock took time.
     if writer.failover.has_route_changed(&target) {
         target = writer.refresh_target(target);
     }

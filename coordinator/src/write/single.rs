@@ -62,7 +62,6 @@ impl Writer {
         }
         let slot = VectorSlot { value: value.as_deref(), vector: &mut vector };
         self.fill_request_vectors(&mut scope, vec![slot], options).await?;
-        self.claim_idempotency_key(&scope, options).await?;
         let (namespace, key) = (id.namespace.to_string(), id.key.to_string());
         let row =
             WriteRow { namespace, key, value, metadata, tags, vector, ttl_seconds, created_at: None, restored: None };
@@ -132,7 +131,6 @@ impl Writer {
             self.fill_request_vectors(&mut scope, vec![slot], options).await?;
         }
         let options = &*options;
-        self.claim_idempotency_key(&scope, options).await?;
         let apply_patch = &|stored: StoredFields| {
             let row = build_patched_row(id, stored, &patch);
             let mut errors = Vec::new();
@@ -179,7 +177,6 @@ impl Writer {
                 return Err(RequestError::invalid("", "If-None-Match is not supported for a delete"));
             }
         };
-        self.claim_idempotency_key(&scope, options).await?;
         let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
             let idempotency = options.idempotent_part(&units);
             delete::one(&target.pool, &target.table, id, if_match, idempotency, options.deadline).await

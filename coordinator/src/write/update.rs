@@ -43,7 +43,6 @@ impl Writer {
             return Err(RequestError::invalid("/filter", detail));
         }
         check_patch(patch, settings)?;
-        self.claim_idempotency_key(&scope, options).await?;
 
         // Every copy of a reference collection must get the same rows, so list them first.
         // `any_copy` adds the matches that an interrupted update left in the other copies.

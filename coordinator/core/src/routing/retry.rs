@@ -17,9 +17,6 @@ pub enum WriteKind {
     NonIdempotent,
     /// A write with an idempotency key, or a batch of an import.
     Idempotent,
-    /// The registration of an idempotency key before a write, which is itself idempotent. It is
-    /// retried only across moves and failovers, and only its deadline limits the attempts.
-    KeyClaim,
 }
 
 /// The cause of a failed attempt, as far as it affects retrying.
@@ -69,14 +66,13 @@ pub enum RetryAction {
 /// Decides whether and how to retry a write.
 pub fn decide(write: FailedWrite) -> RetryAction {
     let FailedWrite { kind, failure, attempts, failover_may_help } = write;
-    let is_claim = kind == WriteKind::KeyClaim;
-    let is_idempotent = kind != WriteKind::NonIdempotent;
+    let is_idempotent = kind == WriteKind::Idempotent;
     match failure {
         WriteFailure::Unreachable | WriteFailure::StaleRoute if failover_may_help => RetryAction::AwaitPrimary,
         WriteFailure::UnknownOutcome if failover_may_help && is_idempotent => RetryAction::AwaitPrimary,
-        WriteFailure::StaleRoute if is_claim || attempts < MAX_ATTEMPTS => RetryAction::FollowShard,
-        WriteFailure::Conflict if !is_claim && attempts < MAX_ATTEMPTS => RetryAction::Resend,
-        WriteFailure::Unreachable if !is_claim && attempts == 1 => RetryAction::RefreshRoute,
+        WriteFailure::StaleRoute if attempts < MAX_ATTEMPTS => RetryAction::FollowShard,
+        WriteFailure::Conflict if attempts < MAX_ATTEMPTS => RetryAction::Resend,
+        WriteFailure::Unreachable if attempts == 1 => RetryAction::RefreshRoute,
         WriteFailure::Conflict
         | WriteFailure::Unreachable
         | WriteFailure::StaleRoute
@@ -89,7 +85,7 @@ pub fn decide(write: FailedWrite) -> RetryAction {
 mod tests {
     use super::RetryAction::{AwaitPrimary, Fail, FollowShard, RefreshRoute, Resend};
     use super::WriteFailure::{Conflict, Rejected, StaleRoute, UnknownOutcome, Unreachable};
-    use super::WriteKind::{Idempotent, KeyClaim, NonIdempotent};
+    use super::WriteKind::{Idempotent, NonIdempotent};
     use super::*;
 
     /// Returns the actions after the attempts 1 to 4.
@@ -101,15 +97,13 @@ mod tests {
     fn unknown_outcome_is_retried_only_if_idempotent_and_the_group_can_fail_over() {
         assert_eq!(actions(NonIdempotent, UnknownOutcome, true), [Fail; 4]);
         assert_eq!(actions(NonIdempotent, UnknownOutcome, false), [Fail; 4]);
-        for kind in [Idempotent, KeyClaim] {
-            assert_eq!(actions(kind, UnknownOutcome, true), [AwaitPrimary; 4]);
-            assert_eq!(actions(kind, UnknownOutcome, false), [Fail; 4]);
-        }
+        assert_eq!(actions(Idempotent, UnknownOutcome, true), [AwaitPrimary; 4]);
+        assert_eq!(actions(Idempotent, UnknownOutcome, false), [Fail; 4]);
     }
 
     #[test]
     fn write_without_effect_waits_for_a_primary_regardless_of_attempts() {
-        for kind in [NonIdempotent, Idempotent, KeyClaim] {
+        for kind in [NonIdempotent, Idempotent] {
             assert_eq!(actions(kind, Unreachable, true), [AwaitPrimary; 4]);
             assert_eq!(actions(kind, StaleRoute, true), [AwaitPrimary; 4]);
         }
@@ -126,15 +120,8 @@ mod tests {
     }
 
     #[test]
-    fn key_claim_is_retried_only_across_moves_and_failovers() {
-        assert_eq!(actions(KeyClaim, StaleRoute, false), [FollowShard; 4]);
-        assert_eq!(actions(KeyClaim, Unreachable, false), [Fail; 4]);
-        assert_eq!(actions(KeyClaim, Conflict, true), [Fail; 4]);
-    }
-
-    #[test]
     fn rejected_write_is_never_retried() {
-        for kind in [NonIdempotent, Idempotent, KeyClaim] {
+        for kind in [NonIdempotent, Idempotent] {
             assert_eq!(actions(kind, Rejected, true), [Fail; 4]);
             assert_eq!(actions(kind, Rejected, false), [Fail; 4]);
         }

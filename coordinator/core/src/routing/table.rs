@@ -211,12 +211,6 @@ impl RoutingTable {
         }
     }
 
-    /// Returns the route of the one shard that stores the record of an idempotency key, regardless
-    /// of which shards the request writes to.
-    pub fn route_idempotency_key(&self, idempotency_key: &str) -> Option<&ShardRoute> {
-        self.ring_route(idempotency_key)
-    }
-
     fn ring_route(&self, name: &str) -> Option<&ShardRoute> {
         self.shard(self.shard_map.ring_shard_of(name)?)
     }

@@ -64,7 +64,6 @@ fn spread_namespace_routes_by_key_until_it_is_merged() {
     reshard(&mut catalog, spread(3));
     let spread_out = table(&catalog, Some(&before));
     assert_eq!(shards_of(&spread_out), [4, 5, 6].map(ShardId));
-    assert_eq!(spread_out.route_idempotency_key("large").unwrap().shard, home);
 
     reshard(&mut catalog, spread(2));
     let respread = table(&catalog, Some(&spread_out));

@@ -103,12 +103,6 @@ pub(crate) fn write_transaction(durability: Durability, deadline: Instant) -> Tr
     TransactionSpec { begin: begin_sql(durability, deadline), commit }
 }
 
-/// Returns a transaction that records which request an idempotency key belongs to. It always
-/// writes, so it needs no forced wait for the standbys. It reports no LSN.
-pub(crate) fn claim_transaction(durability: Durability, deadline: Instant) -> TransactionSpec {
-    TransactionSpec { begin: begin_sql(durability, deadline), commit: CommitKind::Plain("") }
-}
-
 /// Returns a read transaction that starts with the SQL in `begin`.
 pub(crate) fn read_transaction(begin: String) -> TransactionSpec {
     TransactionSpec { begin, commit: CommitKind::Plain("") }

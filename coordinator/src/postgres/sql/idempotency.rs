@@ -1,21 +1,18 @@
-//! Makes writes with an `Idempotency-Key` safe to retry. Each shard's idempotency table has three
+//! Makes writes with an `Idempotency-Key` safe to retry. Each shard's idempotency table has 2
 //! kinds of rows, which agents delete after 24 hours:
 //!
 //! - `done:` holds a request's [`OutcomeRecord`]. Each part of the request adds its outcome in the
 //!   transaction that executes it. A retry returns the recorded outcomes and writes nothing.
-//! - `claim:` holds the request's fingerprint, on the shard that the key hashes to. It detects a
-//!   key that is reused for another request, whichever shards the two requests touch.
 //! - `batch:` records a committed import batch (see `copy.rs`).
+//!
+//! A write depends only on the shards that hold its entries. A key that is reused for another request
+//! is therefore detected only on the shards that both requests write to.
 
-use super::shard_table::idempotency_table;
-use crate::postgres::pool::lock_wait::TableAccess;
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::{BoundStatement, PlanMode, TransactionSpec, WriteOutput};
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
 use crate::postgres::sql::ShardTable;
-use atoll_core::routing::ShardRoute;
 use atoll_core::routing::outcome_record::{OutcomeRecord, Replay, Unit};
-use atoll_proto::Durability;
 use atoll_proto::api::problem::FieldError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -60,33 +57,6 @@ pub enum IdempotentOutcome<T> {
     Rejected(Vec<FieldError>),
     /// The key was already used for a different request.
     KeyReused,
-}
-
-/// Records the request's fingerprint on the shard that its key hashes to, with the same durability
-/// as the write. Returns false if the key was already used for a different request.
-pub async fn claim(
-    pool: &WorkerPool,
-    route: &ShardRoute,
-    durability: Durability,
-    idempotency: &IdempotentRequest,
-    deadline: Instant,
-) -> Result<bool, ShardError> {
-    let table = idempotency_table(route);
-    let text = format!(
-        "insert into {table} as i (key, request_hash) values ($1, $2) \
-         on conflict (key) do update set key = i.key returning request_hash"
-    );
-    let key = format!("claim:{}", idempotency.key);
-    let statements = [BoundStatement { text: &text, params: vec![&key, &idempotency.fingerprint] }];
-    // Build the transaction after checkout, so that its timeout excludes the time spent queued.
-    let result = pool.run_on(TableAccess { tables: vec![table], is_write: true }, deadline, async |session| {
-        pipeline::run_transaction(session, &pipeline::claim_transaction(durability, deadline), &statements).await
-    });
-    let stored: Option<Vec<u8>> = match result.await?.value.first().and_then(|rows| rows.first()) {
-        Some(row) => row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?,
-        None => None,
-    };
-    Ok(stored.as_ref() == Some(&idempotency.fingerprint))
 }
 
 /// Runs write statements in one transaction, and derives the outcome from their rows.

@@ -393,10 +393,8 @@ async fn idempotent_requests_are_applied_once() {
     let fetched = client.get(&entry_path("c", "idem-3", "k")).await.json();
     assert_eq!((&fetched["value"], &fetched["version"]), (&json!("changed"), &json!(2)));
     assert_eq!(client.get(&entry_path("c", "idem-4", "k")).await.json()["version"], 1);
-    for other in [json!({"entries": [entry("idem-0", "2")]}), json!({"entries": [entry("elsewhere", "1")]})] {
-        send(&other).await.expect_problem(422, "idempotency-key-reused");
-    }
-    client.get(&entry_path("c", "elsewhere", "k")).await.expect_problem(404, "entry-not-found");
+    send(&json!({"entries": [entry("idem-0", "2")]})).await.expect_problem(422, "idempotency-key-reused");
+    assert_eq!(client.get(&entry_path("c", "idem-0", "k")).await.json()["value"], "1");
 
     let path = entry_path("c", "idem", "one");
     let put = |value: &str| {

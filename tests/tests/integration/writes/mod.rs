@@ -6,6 +6,7 @@ mod embedders;
 mod entries;
 mod entry_fields;
 mod event_log;
+mod group_independence;
 mod import_into_dropped_collection;
 mod quorum_durability;
 mod reference_collections;

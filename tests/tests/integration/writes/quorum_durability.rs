@@ -45,9 +45,8 @@ async fn quorum_write_is_not_acknowledged_without_standby() {
     // Require a standby that does not exist, so that every synchronous commit waits.
     set_standby_names(&owner_dsn, "ANY 1 (missing)").await;
     no_quorum_write_is_acknowledged(&client).await;
-    // The request times out while it claims the idempotency key, before the write itself is
-    // attempted.
-    send_within_deadline(idempotent_write()).await.expect_problem(504, "deadline-exceeded");
+    // A replay also waits for the standby, because the first attempt might not have reached it.
+    send_within_deadline(idempotent_write()).await.expect_problem(504, "write-outcome-unknown");
     cancelled_commit_has_unknown_outcome(&client, &owner_dsn).await;
     lower_durability_does_not_wait(&client).await;
     // The agent's own commits do not wait for standbys either.

@@ -36,7 +36,7 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     let job = Job::start(&fixture, &[1], vec![(1, kept), (3, given)]).await;
     let (low, high) = (namespace_in(0..128), namespace_in(128..256));
     job.sql(&(insert("s0001_g1", &low, 1, 2_500) + &insert("s0001_g1", &high, 1, 2_500))).await;
-    job.sql("insert into s0001_g1._idempotency (key, request_hash) values ('claim:early', 'a')").await;
+    job.sql("insert into s0001_g1._idempotency (key, request_hash) values ('done:early', 'a')").await;
     job.run(10, MoveOperation::CreatePublication, None).await;
     job.run(10, MoveOperation::CreateSubscription, None).await;
     let copied = "select (select count(*) from s0001_g2.memories) + (select count(*) from s0003_g2.memories)";
@@ -80,7 +80,7 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     assert_eq!(target["checksums"], source["checksums"]);
     assert_eq!(source["checksums"][0]["rows"], job.count("select count(*) from s0001_g1.memories").await);
 
-    job.sql("insert into s0001_g1._idempotency (key, request_hash) values ('claim:late', 'b')").await;
+    job.sql("insert into s0001_g1._idempotency (key, request_hash) values ('done:late', 'b')").await;
     job.cut_over(15).await;
     for (schema, namespace) in [("s0001_g3", &low), ("s0003_g3", &high)] {
         let expected = format!("select {COLUMNS} from retired_3_s0001_g1.memories where namespace = '{namespace}'");
