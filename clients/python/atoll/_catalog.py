@@ -34,7 +34,7 @@ class CatalogOperations:
         # The API's PUT would reset the omitted settings of an existing collection.
         existing = yield from self._find(name)
         if existing is None:
-            yield from self._put(name, {"dimensions": None, **settings})
+            yield from self._change("PUT", name, {"dimensions": None, **settings})
             return
         if not exist_ok:
             message = f"the collection {name} exists: pass exist_ok=True to use it"
@@ -48,14 +48,13 @@ class CatalogOperations:
                 raise ConflictError(message, {"code": "collection-settings-conflict"})
         if existing.state == "creating":
             # The PUT returns when the collection is usable.
-            yield from self._put(existing.name, current)
+            yield from self._change("PUT", existing.name, current)
 
     def update_collection(
         self, name: str, **changes: Unpack[CollectionSettings]
     ) -> Operation[CollectionInfo]:
-        """Changes the given settings and keeps the others. Of 2 concurrent calls, the last wins."""
-        body = yield from self.session.request("GET", path("collections", name))
-        return (yield from self._put(name, _apply(_settings_of(decode_collection(body)), changes)))
+        """Changes the given settings and keeps the others."""
+        return (yield from self._change("PATCH", name, changes))
 
     def delete_collection(self, name: str) -> Operation[None]:
         """Drops a collection with all its entries, if it exists."""
@@ -81,12 +80,14 @@ class CatalogOperations:
         )
         return None if body is None or body["state"] == "dropping" else decode_collection(body)
 
-    def _put(self, name: str, settings: Mapping[str, Any]) -> Operation[CollectionInfo]:
+    def _change(
+        self, method: str, name: str, settings: Mapping[str, Any]
+    ) -> Operation[CollectionInfo]:
         body = dict(settings)
         if body.get("text_index") is not None:
             body["text_index"] = {"language": body["text_index"]}
         reply = yield from self.session.request(
-            "PUT", path("collections", name), body, is_change=True
+            method, path("collections", name), body, is_change=True
         )
         return decode_collection(reply)
 

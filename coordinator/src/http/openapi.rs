@@ -31,7 +31,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
     );
     OpenApiRouter::with_openapi(document.build())
         .routes(routes!(collections::list))
-        .routes(routes!(collections::show, collections::put, collections::delete))
+        .routes(routes!(collections::show, collections::put, collections::patch, collections::delete))
         .routes(routes!(collections::reindex))
         .routes(routes!(aliases::list))
         .routes(routes!(aliases::show, aliases::put, aliases::delete))

@@ -43,6 +43,7 @@ pub use import::{ImportFormat, ImportSettings, ImportState, check_import_line};
 pub use options::{WriteOptions, WriteSession};
 use retry::into_fenced;
 pub use single::Precondition;
+pub(crate) use single::merge_patch;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;

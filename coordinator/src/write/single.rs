@@ -242,7 +242,7 @@ fn build_patched_row(id: &EntryId, stored: StoredFields, patch: &EntryPatch) -> 
 
 /// Applies a JSON Merge Patch (RFC 7396): null removes a member, an object is merged, and any other
 /// value replaces the member.
-pub(super) fn merge_patch(metadata: &mut Metadata, changes: &Metadata) {
+pub(crate) fn merge_patch(metadata: &mut Metadata, changes: &Metadata) {
     for (name, change) in changes {
         match change {
             Value::Null => {

@@ -79,6 +79,7 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("get", "/v1/collections", Read, No, no_body),
     op("get", "/v1/collections/{c}", Read, No, no_body),
     op("put", "/v1/collections/{c}", Admin, No, |_| json!({"dimensions": 3})),
+    op("patch", "/v1/collections/{c}", Admin, No, |_| json!({"ttl_seconds": null})),
     op("post", "/v1/collections/{c}/reindex", Admin, No, no_body),
     op("delete", "/v1/collections/{c}", Admin, No, no_body),
     op("get", "/v1/aliases", Read, No, no_body),

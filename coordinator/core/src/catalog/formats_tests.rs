@@ -194,6 +194,14 @@ fn build_sample_log() -> LogBuilder {
     let report = WalReport { first: reading, latest: reading };
     builder.log.push(CommandEnvelope::new(CatalogCommand::RecordWal { group: a, report }));
     builder.log.push(CommandEnvelope::new(CatalogCommand::AcknowledgeLoss { group: a }));
+    // No collection has this ID, so the log only fixes the command's encoding.
+    let settings = CollectionSettings::memory_entries();
+    let expected = Box::new(settings.clone());
+    builder.log.push(CommandEnvelope::new(CatalogCommand::UpdateCollection {
+        id: CollectionId(0),
+        expected,
+        settings,
+    }));
     // This must come last, because versions differ from log indexes afterwards.
     builder.push(CatalogCommand::SkipVersions { past: CatalogVersion(1_000) });
     builder

@@ -48,9 +48,10 @@ mod tests {
     use utoipa::openapi::path::{Operation, PathItem};
 
     /// The collection routes that do more than read or write entries.
-    const ADMIN_ROUTES: [(&str, &str); 4] = [
+    const ADMIN_ROUTES: [(&str, &str); 5] = [
         ("POST", "/v1/collections/{c}/reindex"),
         ("PUT", "/v1/collections/{c}"),
+        ("PATCH", "/v1/collections/{c}"),
         ("DELETE", "/v1/collections/{c}"),
         ("POST", "/v1/collections/{c}/restore"),
     ];

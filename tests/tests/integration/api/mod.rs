@@ -2,6 +2,7 @@
 
 mod accepted_input;
 mod browser_pages;
+mod collection_patch;
 mod input_validation;
 mod list_across_namespaces;
 mod list_and_export;

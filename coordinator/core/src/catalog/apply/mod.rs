@@ -83,6 +83,9 @@ impl Catalog {
             CatalogCommand::RemoveCoordinator { id } => self.remove_coordinator(id),
             CatalogCommand::RegisterWorker(worker) => self.register_worker(version, worker),
             CatalogCommand::PutCollection { name, settings } => self.put_collection(version, name, settings),
+            CatalogCommand::UpdateCollection { id, expected, settings } => {
+                self.update_collection(version, id, &expected, settings)
+            }
             CatalogCommand::ReindexCollection { id } => self.reindex_collection(version, id),
             CatalogCommand::DropCollection { id } => self.drop_collection(version, id),
             CatalogCommand::PutAlias { name, collection } => self.put_alias(name, collection),
@@ -345,6 +348,22 @@ impl Catalog {
             existing.converged = false;
         }
         CommandOutcome::CollectionPut { id: *id, changed_at: existing.changed_at }
+    }
+
+    fn update_collection(
+        &mut self,
+        version: u64,
+        id: CollectionId,
+        expected: &CollectionSettings,
+        settings: CollectionSettings,
+    ) -> CommandOutcome {
+        let Some(existing) = self.collections.get(&id) else { return CommandOutcome::Unchanged };
+        // A retried command finds its own settings.
+        if existing.settings != *expected && existing.settings != settings {
+            return CommandOutcome::Unchanged;
+        }
+
+        self.put_collection(version, existing.name.clone(), settings)
     }
 
     fn reindex_collection(&mut self, version: u64, id: CollectionId) -> CommandOutcome {

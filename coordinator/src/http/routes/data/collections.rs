@@ -7,17 +7,21 @@ use crate::http::extract::request_options::RequestOptions;
 use crate::http::extract::uri::PathParams;
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
-use atoll_core::catalog::{Catalog, CatalogCommand, Collection, CommandOutcome};
+use crate::routing::json_input;
+use crate::write::merge_patch;
+use atoll_core::catalog::{Catalog, CatalogCommand, Collection, CommandOutcome, CommandRejection};
 use atoll_core::diagnostics::index_status::CollectionTotals;
 use atoll_core::routing::grants::AccessScope;
 use atoll_proto::api::collection::{
     CollectionInfo, CollectionList, CollectionSettings, DropCollectionResponse, IndexStatus,
 };
+use atoll_proto::api::entry::Metadata;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::{CatalogVersion, CollectionId, CollectionName, IndexKind};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use serde_json::Value;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -62,18 +66,8 @@ pub(crate) async fn put(
     body: JsonBody<CollectionSettings>,
 ) -> ApiResult<Response> {
     let settings = body.value;
-    if let Err(error) = settings.validate() {
-        return Err(Problem::invalid(error.pointer(), error.to_string()).into());
-    }
-    if let Some(embedder) = &settings.embedder {
-        app.embedders.check_name(embedder)?;
-    }
     let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
-    if settings.index_kind() == IndexKind::Vchordrq {
-        // A worker with the extension may have just registered through another coordinator.
-        app.node.catch_up(deadline).await?;
-        check_vectorchord(&app.node.routing_table().catalog, &name)?;
-    }
+    check_settings(&app, &name, &settings, deadline).await?;
     // Propose even if the local catalog shows no difference, because it may be stale.
     let proposed = app.node.propose(CatalogCommand::PutCollection { name: name.clone(), settings }, deadline).await?;
     let version = app.node.routing_table().catalog.version_at(proposed.index);
@@ -93,6 +87,85 @@ pub(crate) async fn put(
     // A collection's ID is the catalog version that created it.
     let status = if id.0 == version { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(collection_info(collection, totals, &options))).into_response())
+}
+
+/// Change some of a collection's settings.
+///
+/// The body is a JSON merge patch (RFC 7396): omitted settings keep their values, also inside
+/// `index`, `text_index` and `namespace_quota`. Responds once every server has applied the change.
+#[utoipa::path(patch, path = "/v1/collections/{c}", tag = "collections", params(("c" = CollectionName, Path)),
+    request_body = CollectionSettings,
+    responses((status = 200, description = "The collection was updated or already matched", body = CollectionInfo)))]
+pub(crate) async fn patch(
+    State(app): State<AppState>,
+    PathParams(name): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<CollectionSettings>,
+) -> ApiResult<Json<CollectionInfo>> {
+    // The extractor has checked the names and types. Only the raw body shows which settings it names.
+    let changes: Metadata = serde_json::from_slice(json_input::strip_bom(&body.raw)).map_err(invalid_patch)?;
+    let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
+
+    // A further attempt follows only a concurrent change. The deadline bounds the attempts.
+    let (id, changed_at) = loop {
+        app.node.catch_up(deadline).await?;
+        let routing = app.node.routing_table();
+        if let Some(collection) = routing.catalog.aliases.get(&name).cloned() {
+            return Err(CommandRejection::NameIsAlias { name, collection }.into());
+        }
+        let (id, collection) = routing.catalog.collection(&name).ok_or_else(|| not_found(&name))?;
+
+        let settings = patched_settings(&collection.settings, &changes).map_err(invalid_patch)?;
+        check_settings(&app, &name, &settings, deadline).await?;
+
+        let expected = Box::new(collection.settings.clone());
+        match app.node.propose(CatalogCommand::UpdateCollection { id, expected, settings }, deadline).await?.outcome {
+            CommandOutcome::CollectionPut { id, changed_at } => break (id, changed_at),
+            CommandOutcome::Unchanged => {}
+            CommandOutcome::Rejected(rejection) => return Err(rejection.into()),
+            other @ (CommandOutcome::Done
+            | CommandOutcome::CoordinatorAdded { .. }
+            | CommandOutcome::WorkerRegistered { .. }
+            | CommandOutcome::MoveStarted { .. }) => return Err(unexpected_outcome(&other)),
+        }
+    };
+    wait_until_applied(&app, id, changed_at, deadline).await?;
+
+    let routing = app.node.routing_table();
+    let collection = routing.collection(&name).ok_or_else(|| not_found(&name))?;
+    let totals = cached_totals(&app.status_cache, &routing, collection);
+    Ok(Json(collection_info(collection, totals, &options)))
+}
+
+fn patched_settings(current: &CollectionSettings, changes: &Metadata) -> serde_json::Result<CollectionSettings> {
+    let mut settings: Metadata = serde_json::from_value(serde_json::to_value(current)?)?;
+    merge_patch(&mut settings, changes);
+    serde_json::from_value(Value::Object(settings))
+}
+
+fn invalid_patch(error: serde_json::Error) -> ApiError {
+    Problem::invalid("", format!("the patch does not yield valid settings: {error}")).into()
+}
+
+/// Rejects settings that are invalid, or that this cluster cannot apply.
+async fn check_settings(
+    app: &AppState,
+    name: &CollectionName,
+    settings: &CollectionSettings,
+    deadline: Instant,
+) -> ApiResult<()> {
+    if let Err(error) = settings.validate() {
+        return Err(Problem::invalid(error.pointer(), error.to_string()).into());
+    }
+    if let Some(embedder) = &settings.embedder {
+        app.embedders.check_name(embedder)?;
+    }
+    if settings.index_kind() == IndexKind::Vchordrq {
+        // A worker with the extension may have just registered through another coordinator.
+        app.node.catch_up(deadline).await?;
+        check_vectorchord(&app.node.routing_table().catalog, name)?;
+    }
+    Ok(())
 }
 
 /// Rejects a change to the index kind `vchordrq` if no group could build the index.
