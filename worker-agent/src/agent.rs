@@ -194,6 +194,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         stop.clone(),
     ));
     tasks.spawn(stats::run(Arc::clone(&worker), applier.current(), stop.clone()));
+    tasks.spawn(stats::namespace_usage::run(Arc::clone(&worker), applier.current(), stop.clone()));
     tasks.spawn(postgres_metrics::run(Arc::clone(&worker), stop.clone()));
     tasks.spawn(hnsw::run(Arc::clone(&worker), applier.current(), stop.clone()));
     let socket = member.as_ref().and_then(|member| member.replica.owner_options().ok());

@@ -11,6 +11,7 @@ from .errors import (
     NotFoundError,
     OutcomeUnknownError,
     PreconditionError,
+    QuotaExceededError,
     ServerError,
     UnavailableError,
 )
@@ -51,6 +52,7 @@ __all__ = [
     "NotFoundError",
     "OutcomeUnknownError",
     "PreconditionError",
+    "QuotaExceededError",
     "Scope",
     "SearchOptions",
     "SearchResult",

@@ -28,6 +28,10 @@ class AccessError(AtollError):
     """Use an API key that is valid and covers the request."""
 
 
+class QuotaExceededError(AtollError):
+    """The namespace is full. Delete entries, or raise the collection's `namespace_quota`."""
+
+
 class NotFoundError(AtollError):
     """The collection, alias or entry does not exist. `code` says which."""
 
@@ -83,6 +87,8 @@ def error_from_problem(problem: Mapping[str, Any]) -> AtollError:
     status = problem["status"]
     if problem.get("retryable"):
         kind: type[AtollError] = UnavailableError
+    elif problem.get("code") == "quota-exceeded":
+        kind = QuotaExceededError
     else:
         kind = _ERRORS_BY_STATUS.get(status, InvalidRequestError if status < 500 else ServerError)
     message = f"{problem.get('code') or status}: {problem.get('detail')}"

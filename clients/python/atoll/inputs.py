@@ -39,6 +39,7 @@ class CollectionSettings(TypedDict, total=False):
     text_index: str | None
     embedder: str | None
     ttl_seconds: int | None
+    namespace_quota: Mapping[str, int | None] | None
 
 
 class NewEntry(TypedDict, total=False):

@@ -25,6 +25,7 @@ class CollectionInfo:
     text_index: str | None
     embedder: str | None
     ttl_seconds: int | None
+    namespace_quota: dict[str, int] | None
     entries: int | None
     bytes: int | None
     index_status: dict[str, Any] | None

@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -38,6 +39,25 @@ def test_existing_collection_keeps_its_settings(
     client.delete_collection(name)
     with pytest.raises(atoll.NotFoundError):
         client.collection(name).get("ada", "n1")
+
+
+def test_full_namespace_raises_its_own_error(
+    connect: Connect, atoll_url: str, collection_name: str
+) -> None:
+    client = connect(atoll_url)
+    notes = client.create_collection(collection_name, namespace_quota={"entries": 1})
+    info = client.update_collection(collection_name, namespace_quota={"bytes": 1000})
+    assert info.namespace_quota == {"entries": 1, "bytes": 1000}
+
+    def fill() -> None:
+        deadline = time.monotonic() + 60
+        while time.monotonic() < deadline:
+            notes.put("ada", str(time.monotonic_ns()), "tea")
+            time.sleep(0.1)
+
+    with pytest.raises(atoll.QuotaExceededError):
+        fill()
+    client.delete_collection(collection_name)
 
 
 def test_alias_resolves_until_it_is_deleted(

@@ -12,6 +12,7 @@ use atoll_proto::internal::index::{
     CANDIDATES_PATH, CandidateRequest, CandidateResponse, StatisticsRequest, StatisticsResponse, TERM_STATISTICS_PATH,
 };
 use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse};
+use atoll_proto::internal::namespace_usage::{NAMESPACE_USAGE_PATH, UsageRequest, UsageResponse};
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
 use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
 use atoll_proto::internal::sql_access::{SQL_ACCESS_PATH, SqlAccessAck};
@@ -62,6 +63,16 @@ impl AgentClient {
     /// Makes the agent recount the rows of its changed tables, and returns its status.
     pub async fn fresh_status(&self, agent_url: &str, deadline: Instant) -> Result<AgentStatus, CallError> {
         self.client.get(agent_url, FRESH_STATUS_PATH, deadline).await
+    }
+
+    /// Requests the sizes of the namespaces that may have reached their quota.
+    pub async fn namespace_usage(
+        &self,
+        agent_url: &str,
+        request: &UsageRequest,
+        deadline: Instant,
+    ) -> Result<UsageResponse, CallError> {
+        self.client.post(agent_url, NAMESPACE_USAGE_PATH, request, deadline).await
     }
 
     /// Requests a search's candidates from the agent's indexes.

@@ -5,6 +5,7 @@
 use crate::postgres::pool::ShardError;
 use atoll_proto::CollectionName;
 use atoll_proto::api::problem::{FieldError, Problem, ProblemCode, ShardFailure};
+use atoll_proto::types::quota::QuotaLimit;
 use std::fmt::Display;
 use tokio::time::error::Elapsed;
 
@@ -60,6 +61,9 @@ pub enum RequestError {
     ApiKeyInvalidated,
     #[error("the idempotency key was used for another request")]
     IdempotencyKeyReused,
+    /// The write would add to a namespace that is full.
+    #[error(transparent)]
+    QuotaExceeded(QuotaLimit),
     /// One or more shards failed to respond.
     #[error("{} of {total} shards failed to respond", failures.len())]
     ShardsFailed {
@@ -192,6 +196,7 @@ impl RequestError {
                 ProblemCode::IdempotencyKeyReused,
                 "this Idempotency-Key was used for another request in the last 24 hours; use a new key",
             ),
+            RequestError::QuotaExceeded(limit) => Problem::new(ProblemCode::QuotaExceeded, limit.to_string()),
             RequestError::ShardsFailed { failures, total, cause } => shards_problem(failures, *total, cause),
             RequestError::ReferenceCopiesStale { failures, total, .. } => {
                 let stale = failures.len();

@@ -54,7 +54,11 @@ impl Writer {
             .iter()
             .map(|entry| EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() })
             .collect();
-        let rows: Vec<WriteRow> = batch.entries.into_iter().map(to_write_row).collect();
+        let to_row = |entry: NewEntry| {
+            let reached_limit = self.reached_limit(&scope, &entry.namespace);
+            WriteRow { reached_limit, ..to_write_row(entry) }
+        };
+        let rows: Vec<WriteRow> = batch.entries.into_iter().map(to_row).collect();
         let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
         let parts = self.write_rows(&scope, &ids, &rows, rule, options).await?;
         let shard_count = parts.len();
@@ -133,6 +137,7 @@ pub(super) fn to_write_row(entry: NewEntry) -> WriteRow {
         ttl_seconds,
         created_at: None,
         restored: None,
+        reached_limit: None,
     }
 }
 
@@ -176,6 +181,7 @@ fn entry_result(index: usize, id: &EntryId, lacks_vector: bool, outcome: RowOutc
         RowOutcome::Exists(_) => {
             return failed_result(id, Problem::new(ProblemCode::AlreadyExists, "the entry already exists"));
         }
+        RowOutcome::OverQuota(limit) => return failed_result(id, RequestError::QuotaExceeded(limit).to_problem()),
         RowOutcome::Missing if lacks_vector => {
             let detail = validate::VECTOR_REQUIRED;
             return failed_result(id, Problem::invalid(format!("/entries/{index}/vector"), detail));

@@ -1,9 +1,9 @@
 //! Streaming NDJSON import in bounded memory.
 //!
-//! Invalid or unauthorized lines are counted and skipped. Valid rows are buffered per shard, and
-//! each full batch is written with `COPY` while reading continues. When too many batches are in
-//! flight, reading pauses, which applies backpressure to the client. Only committed rows count as
-//! written, and an interrupted import can be resent in full.
+//! Invalid or unauthorized lines, and those for a full namespace, are counted and skipped. Valid rows
+//! are buffered per shard, and each full batch is written with `COPY` while reading continues. When
+//! too many batches are in flight, reading pauses, which applies backpressure to the client. Only
+//! committed rows count as written, and an interrupted import can be resent in full.
 
 use super::batch::to_write_row;
 use super::commit_pipeline::{CommitOutcome, CommitPipeline, IdHashes};
@@ -178,6 +178,8 @@ impl Writer {
                 }
                 None => is_eof = true,
             }
+            // An import can outlast changes of the quota and of the shards.
+            let latest = scope.refresh(&self.routing_watch)?;
             // Yield to other tasks. A few kilobytes can decompress to millions of lines, or to one
             // endless line, without any await that blocks.
             consume_budget().await;
@@ -206,6 +208,11 @@ impl Writer {
                         continue;
                     }
                 };
+                // A restore must reproduce its backup, even of a namespace that exceeded its quota.
+                if let Some(limit) = self.reached_limit(&latest, &entry.namespace).filter(|_| restored.is_none()) {
+                    record_failure(pipeline.state, line_number, RequestError::QuotaExceeded(limit).to_problem());
+                    continue;
+                }
                 let shard = scope.route(&entry.namespace, entry.key.as_str())?.shard;
                 let batch = open_batches.entry(shard).or_default();
                 batch.entry_ids.push(EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() });

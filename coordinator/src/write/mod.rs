@@ -10,6 +10,7 @@
 //! lock*, a PostgreSQL advisory lock.
 
 mod batch;
+mod capacity;
 mod commit_pipeline;
 mod delete;
 mod embed;
@@ -26,7 +27,7 @@ mod single;
 mod update;
 mod validate;
 
-use crate::agents::AgentStatusCache;
+use crate::agents::{AgentClient, AgentStatusCache, NamespaceUsageCache};
 use crate::consistency::FreshnessTracker;
 use crate::embedding::Embedders;
 use crate::fairness::SharedQuota;
@@ -69,6 +70,7 @@ pub struct Writer {
     freshness: FreshnessTracker,
     import_settings: ImportSettings,
     status_cache: AgentStatusCache,
+    usage_cache: NamespaceUsageCache,
     embedders: Arc<Embedders>,
     /// Writers to reference collections queue here first, so that only one of them occupies a
     /// connection while waiting for the writer lock.
@@ -97,6 +99,7 @@ impl Writer {
         let (routing_watch, wait_permits) = (node.watch_routing(), SharedQuota::new(max_waiting));
         let failover = FailoverWaiter::new(routing_watch.clone(), workers.clone(), wait_permits.clone());
         let (reference_mutex, copy_failures) = (Arc::default(), Arc::default());
+        let usage_cache = NamespaceUsageCache::start(AgentClient::new(node.client().clone()), routing_watch.clone());
         Self {
             node,
             routing_watch,
@@ -104,6 +107,7 @@ impl Writer {
             freshness,
             import_settings,
             status_cache,
+            usage_cache,
             embedders,
             reference_mutex,
             copy_failures,

@@ -62,9 +62,20 @@ impl Writer {
         }
         let slot = VectorSlot { value: value.as_deref(), vector: &mut vector };
         self.fill_request_vectors(&mut scope, vec![slot], options).await?;
+        let reached_limit = self.reached_limit(&scope, &id.namespace);
         let (namespace, key) = (id.namespace.to_string(), id.key.to_string());
-        let row =
-            WriteRow { namespace, key, value, metadata, tags, vector, ttl_seconds, created_at: None, restored: None };
+        let row = WriteRow {
+            namespace,
+            key,
+            value,
+            metadata,
+            tags,
+            vector,
+            ttl_seconds,
+            created_at: None,
+            restored: None,
+            reached_limit,
+        };
         let rule = match precondition {
             Precondition::None => WriteRule::Upsert,
             Precondition::IfMatch(etag) => WriteRule::IfMatch(etag),
@@ -81,6 +92,7 @@ impl Writer {
             RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
             RowOutcome::Unchanged(etag) => Ok((WriteStatus::Unchanged, etag)),
             RowOutcome::Exists(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
+            RowOutcome::OverQuota(limit) => Err(RequestError::QuotaExceeded(limit)),
             RowOutcome::Missing => match precondition {
                 Precondition::None | Precondition::Absent => {
                     Err(RequestError::invalid("/vector", validate::VECTOR_REQUIRED))
@@ -125,6 +137,7 @@ impl Writer {
                 return Err(RequestError::invalid("", "If-None-Match is not supported for a patch"));
             }
         };
+        self.check_room_for_update(&scope, &id.namespace)?;
         // A patch that leaves the value alone also keeps the vector.
         if patch.value.is_some() {
             let slot = VectorSlot { value, vector: &mut patch.vector };
@@ -149,6 +162,7 @@ impl Writer {
             RowOutcome::Created(etag) | RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
             RowOutcome::Unchanged(etag) => Ok((WriteStatus::Unchanged, etag)),
             RowOutcome::Exists(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
+            RowOutcome::OverQuota(limit) => Err(RequestError::QuotaExceeded(limit)),
             RowOutcome::Missing => match precondition {
                 Precondition::None | Precondition::Absent => Err(RequestError::EntryNotFound),
                 Precondition::IfMatch(_) | Precondition::Exists => Err(RequestError::VersionMismatch { current: None }),
@@ -237,6 +251,7 @@ fn build_patched_row(id: &EntryId, stored: StoredFields, patch: &EntryPatch) -> 
         ttl_seconds: patch.ttl_seconds.unwrap_or(ttl_seconds),
         created_at: None,
         restored: None,
+        reached_limit: None,
     }
 }
 

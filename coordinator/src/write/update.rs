@@ -43,6 +43,7 @@ impl Writer {
             return Err(RequestError::invalid("/filter", detail));
         }
         check_patch(patch, settings)?;
+        self.check_room_for_update(&scope, namespace)?;
 
         // Every copy of a reference collection must get the same rows, so list them first.
         // `any_copy` adds the matches that an interrupted update left in the other copies.

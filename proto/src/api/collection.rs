@@ -3,6 +3,7 @@
 
 use crate::api::text::TextIndexSettings;
 use crate::types::limits;
+use crate::types::quota::NamespaceQuota;
 use crate::types::schedule::{CronSchedule, ScheduleError};
 use crate::{CollectionName, Metric, VectorType};
 use serde::{Deserialize, Serialize};
@@ -129,6 +130,9 @@ pub struct CollectionSettings {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub ttl_seconds: Option<u32>,
+    /// The limits that apply to each namespace. Null for no limits.
+    #[serde(default)]
+    pub namespace_quota: Option<NamespaceQuota>,
 }
 
 /// An error from validating [`CollectionSettings`].
@@ -194,6 +198,7 @@ impl CollectionSettings {
             text_index: _,
             embedder: _,
             ttl_seconds: _,
+            namespace_quota: _,
         } = self;
         if *dimensions != requested.dimensions {
             return Some("dimensions");
@@ -223,6 +228,7 @@ impl CollectionSettings {
             text_index: None,
             embedder: None,
             ttl_seconds: None,
+            namespace_quota: None,
         }
     }
 

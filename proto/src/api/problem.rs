@@ -59,6 +59,8 @@ codes! {
     Forbidden = "forbidden", 403, "Forbidden", false;
     /// The cluster has no API keys, and does not trust the request's `Host` or `Origin`.
     UntrustedOrigin = "untrusted-origin", 403, "Untrusted origin", false;
+    /// The write would add to a namespace that has reached its quota.
+    QuotaExceeded = "quota-exceeded", 403, "Quota exceeded", false;
     /// The collection does not exist.
     CollectionNotFound = "collection-not-found", 404, "Collection not found", false;
     /// The alias does not exist.

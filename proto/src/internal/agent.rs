@@ -20,10 +20,10 @@ use crate::internal::sql_access::SqlLogin;
 use crate::internal::wal_report::WalReport;
 use crate::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, GroupName, Lsn, MoveId,
-    ShardId, SqlLoginName, WorkerId, WorkerName,
+    Namespace, ShardId, SqlLoginName, WorkerId, WorkerName,
 };
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Agent endpoint: `GET` returns [`AgentStatus`].
@@ -184,6 +184,9 @@ pub struct DesiredState {
     pub group: GroupId,
     /// The shards that the group owns.
     pub shards: Vec<DesiredShard>,
+    /// The namespaces that have several shards, in any groups.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub spread_namespaces: BTreeSet<Namespace>,
     /// The collections that need a table in each shard. A reference collection, of which every
     /// group has a full copy, needs one table for the whole group.
     pub collections: Vec<DesiredCollection>,

@@ -6,6 +6,7 @@
 //! - [`join`]: adding a coordinator to the Raft cluster.
 //! - [`moves`]: the commands of a shard move.
 //! - [`index`]: requests to an agent's in-memory indexes.
+//! - [`namespace_usage`]: the sizes of the namespaces that may have reached their quota.
 //! - [`replication`]: a group's replication state, and the failover rules for its members.
 //! - [`server_issue`]: problems that an agent found on its PostgreSQL server.
 //! - [`sql_access`]: read-only SQL logins.
@@ -15,6 +16,7 @@ pub mod archive;
 pub mod index;
 pub mod join;
 pub mod moves;
+pub mod namespace_usage;
 pub mod replication;
 pub mod restore;
 pub mod server_issue;

@@ -10,6 +10,7 @@ pub mod lsn;
 pub mod metadata;
 pub mod name;
 pub(crate) mod object;
+pub mod quota;
 pub mod ring;
 pub mod schedule;
 pub mod shard_map;

@@ -30,6 +30,7 @@ use atoll_proto::internal::agent::{
 use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
 use atoll_proto::internal::index::{self, CANDIDATES_PATH, TERM_STATISTICS_PATH};
 use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse, PERMANENT_FAILURE_CODE};
+use atoll_proto::internal::namespace_usage::{NAMESPACE_USAGE_PATH, UsageRequest, UsageResponse};
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
 use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
 use atoll_proto::internal::sql_access::{SQL_ACCESS_PATH, SqlAccessAck};
@@ -89,6 +90,7 @@ pub async fn serve(
         .route(FRESH_STATUS_PATH, get(get_fresh_status))
         .route(CANDIDATES_PATH, post(find_candidates))
         .route(TERM_STATISTICS_PATH, post(count_terms))
+        .route(NAMESPACE_USAGE_PATH, post(post_usage_request))
         .route(ISSUES_PATH, get(get_issues))
         .route(DESIRED_STATE_PATH, put(put_desired_state))
         .route(SQL_ACCESS_PATH, put(put_sql_access))
@@ -147,6 +149,13 @@ async fn get_fresh_status(State(state): State<AgentApiState>) -> Json<AgentStatu
     let stats_pending = !stats::refresh(&state.worker).await && state.worker.status.has_uncounted_burst();
     let Json(status) = get_status(State(state)).await;
     Json(AgentStatus { stats_pending, ..status })
+}
+
+async fn post_usage_request(
+    State(state): State<AgentApiState>,
+    Json(request): Json<UsageRequest>,
+) -> Json<UsageResponse> {
+    Json(state.worker.status.namespace_usage(&request))
 }
 
 /// Scans the in-memory indexes for a search. The request and the response are binary, not JSON.

@@ -298,6 +298,7 @@ mod tests {
             moves: Vec::new(),
             catalog: None,
             sql_logins: BTreeMap::new(),
+            spread_namespaces: Default::default(),
         }
     }
 

@@ -12,9 +12,10 @@ use crate::state::wal_tracker::WalTracker;
 use atoll_proto::api::index_build::HnswBuild;
 use atoll_proto::internal::agent::{AgentStatus, DesiredStateAck, MoveCapabilities, PostgresInfo, TableStats};
 use atoll_proto::internal::moves::MoveProgress;
+use atoll_proto::internal::namespace_usage::{TableUsage, UsageRequest, UsageResponse};
 use atoll_proto::{CatalogVersion, CollectionName, Lsn, MoveId, ShardId, WorkerId};
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{LazyLock, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError, RwLock};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
@@ -88,6 +89,7 @@ struct ObservedStatus {
     bytes: u64,
     tables: Vec<TableStats>,
     query_loads: BTreeMap<String, u64>,
+    namespace_usage: Vec<Arc<TableUsage>>,
     hnsw: HnswStatus,
     counted_at: Option<Instant>,
     counted_lsn: Option<Lsn>,
@@ -287,6 +289,24 @@ impl StatusStore {
     /// Publishes [`AgentStatus::query_loads`].
     pub fn set_query_loads(&self, query_loads: BTreeMap<String, u64>) {
         self.write(|observed| observed.query_loads = query_loads);
+    }
+
+    /// Publishes the reports on all tables with a namespace quota.
+    pub fn set_namespace_usage(&self, reports: Vec<Arc<TableUsage>>) {
+        self.write(|observed| observed.namespace_usage = reports);
+    }
+
+    /// Returns the reports of [`Self::set_namespace_usage`], without repeating the known ones.
+    pub fn namespace_usage(&self, request: &UsageRequest) -> UsageResponse {
+        let mut response = UsageResponse::default();
+        for report in self.read(|observed| observed.namespace_usage.clone()) {
+            if request.known.contains(&report.id) {
+                response.unchanged.insert(report.id);
+            } else {
+                response.changed.push(TableUsage::clone(&report));
+            }
+        }
+        response
     }
 
     /// Publishes the state of the HNSW indexes, as planned from the count that started at

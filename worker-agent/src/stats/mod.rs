@@ -4,6 +4,7 @@
 //! burst of writes ends. Bursts are detected from the WAL position that the health check already
 //! reads, so an idle server gets no additional queries.
 
+pub mod namespace_usage;
 pub mod postgres_metrics;
 mod query_load;
 pub mod row_counts;

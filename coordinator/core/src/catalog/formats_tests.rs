@@ -173,6 +173,7 @@ fn build_sample_log() -> LogBuilder {
             reindex_schedule: Some("0 3 * * 0".to_owned()),
         },
         ttl_seconds: Some(60),
+        namespace_quota: None,
     };
     let collection =
         CollectionId(builder.push(CatalogCommand::PutCollection { name: "notes".parse().unwrap(), settings }));

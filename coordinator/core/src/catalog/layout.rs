@@ -5,7 +5,7 @@ use atoll_proto::types::ring::ShardRing;
 use atoll_proto::types::shard_map::{ShardMap, ShardRange};
 use atoll_proto::{CatalogVersion, Namespace, ShardId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The differences from the initial layout, in which each shard owns its own ring points.
@@ -47,6 +47,13 @@ impl Catalog {
     pub fn dedicated_shards(&self, namespace: &Namespace) -> Vec<ShardId> {
         let shards = self.layout.resharded.iter().filter(|(_, shard)| shard.range.namespace() == Some(namespace));
         shards.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the namespaces that have more than one shard.
+    pub fn spread_namespaces(&self) -> BTreeSet<Namespace> {
+        let mut seen = BTreeSet::new();
+        let dedicated = self.layout.resharded.values().filter_map(|shard| shard.range.namespace());
+        dedicated.filter(|namespace| !seen.insert(*namespace)).cloned().collect()
     }
 
     /// Returns the number of shards that the cluster started with, which defines the hash ring.

@@ -72,6 +72,7 @@ impl Catalog {
             catalog_version: self.version,
             group,
             shards,
+            spread_namespaces: self.spread_namespaces(),
             collections: collections_where(|state| state != CollectionState::Dropping),
             dropping: collections_where(|state| state == CollectionState::Dropping),
             moves: self.open_moves(group),

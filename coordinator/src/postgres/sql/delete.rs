@@ -1,7 +1,9 @@
 //! Deletes entries of one shard: by ID, by filter, or conditionally on an ETag.
 
 use super::filter::push_condition;
-use super::idempotency::{IdempotentOutcome, IdempotentPart, begin_or_replay, record_and_commit, run_write};
+use super::idempotency::{
+    IdempotentOutcome, IdempotentPart, UnitOutcome, begin_or_replay, record_and_commit, run_write,
+};
 use super::matching_keys::{self, KeySelection};
 use super::read::NOT_EXPIRED;
 use super::row::has_etag;
@@ -129,6 +131,8 @@ pub enum DeleteOutcome {
     /// The entry has a different ETag. The value is its current version.
     EtagMismatch(i64),
 }
+
+impl UnitOutcome for DeleteOutcome {}
 
 /// Deletes one entry. If `if_match` is set, the entry must have that ETag.
 pub async fn one(

@@ -59,11 +59,22 @@ pub enum IdempotentOutcome<T> {
     KeyReused,
 }
 
+/// The outcome of one unit, or a count for all units of a part.
+pub(crate) trait UnitOutcome: Serialize + Clone + Debug + Sync {
+    /// Returns false if the unit had no effect and a retry must execute it again. Always true for a
+    /// count.
+    fn is_final(&self) -> bool {
+        true
+    }
+}
+
+impl UnitOutcome for u64 {}
+
 /// Runs write statements in one transaction, and derives the outcome from their rows.
 ///
 /// Without an idempotency key, the transaction is a single pipeline. With a key, it takes several
 /// round trips and executes at most once.
-pub(crate) async fn run_write<T: Serialize + DeserializeOwned + Clone + Debug + Send + Sync>(
+pub(crate) async fn run_write<T: UnitOutcome + DeserializeOwned + Send>(
     pool: &WorkerPool,
     table: &ShardTable,
     statements: &[BoundStatement<'_>],
@@ -123,8 +134,8 @@ pub(super) async fn begin_or_replay<T: DeserializeOwned + Debug + Send + Sync>(
     Ok(Some(WriteOutput { value: IdempotentOutcome::Replayed(replay), lsn }))
 }
 
-/// Adds the part's values to the request's record if there is an idempotency key, and commits.
-pub(super) async fn record_and_commit<T: Serialize + Clone + Debug + Sync>(
+/// Adds the part's final values to the request's record if there is an idempotency key, and commits.
+pub(super) async fn record_and_commit<T: UnitOutcome>(
     session: &WorkerSession,
     transaction: &TransactionSpec,
     table: &ShardTable,
@@ -137,7 +148,10 @@ pub(super) async fn record_and_commit<T: Serialize + Clone + Debug + Sync>(
             table.idempotency_table()
         );
         let store = session.prepare_cached(&store).await?;
-        let part = Json(OutcomeRecord::of_part(units, values.clone()));
+        let is_final = |index: &usize| values.get(*index).is_none_or(T::is_final);
+        let final_units: Vec<Unit> = (0..units.len()).filter(is_final).map(|index| units[index]).collect();
+        let final_values = values.iter().filter(|value| value.is_final()).cloned().collect();
+        let part = Json(OutcomeRecord::of_part(&final_units, final_values));
         session.execute(&store, &[&request.key, &table.quoted(), &part]).await?;
     }
     let lsn = transaction.commit(session).await?;

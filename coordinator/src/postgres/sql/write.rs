@@ -5,7 +5,7 @@
 //! set a vector locks its existing rows before it inserts any. It can deadlock with a batch that
 //! creates the same entry, in which case the aborted write is retried.
 
-use super::idempotency::{IdempotentOutcome, IdempotentPart, run_write};
+use super::idempotency::{IdempotentOutcome, IdempotentPart, UnitOutcome, run_write};
 use super::read::{NOT_EXPIRED, by_id_sql};
 use super::row::{encode_ttl, etag, has_etag};
 use crate::postgres::pool::pipeline::{BoundStatement, PlanMode, WriteOutput};
@@ -14,6 +14,7 @@ use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
 use atoll_proto::ETag;
 use atoll_proto::api::entry::Metadata;
+use atoll_proto::types::quota::QuotaLimit;
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 use std::time::SystemTime;
@@ -55,6 +56,8 @@ pub struct WriteRow {
     pub created_at: Option<SystemTime>,
     /// The original system fields of a row from a backup, or `None` for a normal write.
     pub restored: Option<RestoredFields>,
+    /// The limit that the row's namespace has reached, if any. An import does not check this field.
+    pub reached_limit: Option<QuotaLimit>,
 }
 
 /// The version and timestamps that an entry had when it was backed up.
@@ -89,6 +92,14 @@ pub enum RowOutcome {
     Exists(i64),
     /// The row does not exist, and the rule or the lack of a vector forbids inserting it.
     Missing,
+    /// The row was not written, because it would add to a full namespace.
+    OverQuota(QuotaLimit),
+}
+
+impl UnitOutcome for RowOutcome {
+    fn is_final(&self) -> bool {
+        !matches!(self, Self::OverQuota(_))
+    }
 }
 
 /// Atomically writes rows of one shard. Returns one outcome per row, in input order.
@@ -109,7 +120,8 @@ pub async fn write(
 pub(crate) struct WritePlan {
     pub(crate) plan_mode: PlanMode,
     rule: WriteRule,
-    row_count: usize,
+    /// The outcome of each row if no statement returns it.
+    default_outcomes: Vec<RowOutcome>,
     has_vectors: bool,
     ttl_seconds: Option<f64>,
     if_match: Option<ETag>,
@@ -132,9 +144,24 @@ impl WritePlan {
             WriteRule::Upsert | WriteRule::InsertOnly => true,
             WriteRule::UpdateOnly | WriteRule::IfMatch(_) => false,
         };
-        // A row that keeps its vector cannot be inserted, so it is an update under any rule.
-        let (inserts, updates): (Vec<usize>, Vec<usize>) =
-            (0..rows.len()).partition(|i| may_insert && (!table.has_vectors() || rows[*i].vector.is_some()));
+
+        let mut inserts = Vec::new();
+        let mut updates = Vec::new();
+        let mut default_outcomes = vec![RowOutcome::Missing; rows.len()];
+        for (index, row) in rows.iter().enumerate() {
+            // A row that keeps its vector cannot be inserted, so it is an update under any rule.
+            let can_insert = may_insert && (!table.has_vectors() || row.vector.is_some());
+            match row.reached_limit {
+                Some(limit @ QuotaLimit::Bytes(_)) => default_outcomes[index] = RowOutcome::OverQuota(limit),
+                Some(limit @ QuotaLimit::Entries(_)) if can_insert => {
+                    default_outcomes[index] = RowOutcome::OverQuota(limit);
+                    updates.push(index);
+                }
+                None if can_insert => inserts.push(index),
+                Some(QuotaLimit::Entries(_)) | None => updates.push(index),
+            }
+        }
+
         let plan_mode = if updates.is_empty() && inserts.len() <= MAX_GENERIC_PLAN_ROWS {
             PlanMode::Generic
         } else {
@@ -151,7 +178,7 @@ impl WritePlan {
         Self {
             plan_mode,
             rule,
-            row_count: rows.len(),
+            default_outcomes,
             has_vectors: table.has_vectors(),
             ttl_seconds: table.settings.ttl_seconds.map(f64::from),
             if_match: match rule {
@@ -193,7 +220,7 @@ impl WritePlan {
 
     /// Decodes the statements' results into one outcome per row, in input order.
     pub(super) fn outcomes(&self, results: &[Vec<Row>]) -> Result<Vec<RowOutcome>, Error> {
-        let mut outcomes = vec![RowOutcome::Missing; self.row_count];
+        let mut outcomes = self.default_outcomes.clone();
         // Skip the result of the lock statement.
         let results = results.iter().skip(usize::from(self.lock.is_some()));
         for (step, rows) in self.steps.iter().zip(results) {

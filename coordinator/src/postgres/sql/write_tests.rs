@@ -18,6 +18,7 @@ fn row(key: &str, vector: Option<Vector>) -> WriteRow {
         ttl_seconds: None,
         created_at: None,
         restored: None,
+        reached_limit: None,
     }
 }
 

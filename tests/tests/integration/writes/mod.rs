@@ -8,6 +8,7 @@ mod entry_fields;
 mod event_log;
 mod group_independence;
 mod import_into_dropped_collection;
+mod namespace_quota;
 mod quorum_durability;
 mod reference_collections;
 mod stale_etags;

@@ -370,6 +370,7 @@ pub(crate) fn desired_state(
         dropping,
         moves: Vec::new(),
         sql_logins: Default::default(),
+        spread_namespaces: Default::default(),
         catalog: None,
     }
 }

@@ -9,11 +9,13 @@ use atoll_client::{Client, path};
 use atoll_proto::api::collection::{CollectionInfo, CollectionList, CollectionState, DropCollectionResponse};
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
+use atoll_proto::types::quota::NamespaceQuota;
 use atoll_proto::{
     CollectionName, CollectionSettings, Distribution, Durability, IndexKind, IndexProfile, IndexSettings, Metric,
     VectorType,
 };
 use serde::Serialize;
+use std::num::NonZeroU64;
 
 const METRICS: &[&str] = &["cosine", "l2", "dot"];
 pub(crate) const VECTOR_TYPES: &[&str] = &["float32", "float16"];
@@ -148,6 +150,12 @@ pub(crate) struct CreateArgs {
     /// change applies only to later writes: existing entries keep their expiry time.
     #[arg(long, value_name = "SECONDS")]
     ttl_seconds: Option<u32>,
+    /// Reject new entries in a namespace that has this many. 0 removes the limit (default: 0).
+    #[arg(long, value_name = "N")]
+    namespace_quota_entries: Option<u64>,
+    /// Accept only deletes in a namespace whose entries have this size. 0 removes the limit (default: 0).
+    #[arg(long, value_name = "BYTES")]
+    namespace_quota_bytes: Option<u64>,
 }
 
 fn parse_language(text: &str) -> Result<TextLanguage, serde_json::Error> {
@@ -164,6 +172,11 @@ impl CreateArgs {
             Some(None) => Some(base.text_index.unwrap_or_default()),
             None => base.text_index.filter(|_| !self.no_text_index),
         };
+        let base_quota = base.namespace_quota.unwrap_or_default();
+        let quota = NamespaceQuota {
+            entries: self.namespace_quota_entries.map_or(base_quota.entries, NonZeroU64::new),
+            bytes: self.namespace_quota_bytes.map_or(base_quota.bytes, NonZeroU64::new),
+        };
         CollectionSettings {
             dimensions: if self.no_vectors { None } else { self.dimensions.or(base.dimensions) },
             metric: self.metric.unwrap_or(base.metric),
@@ -178,6 +191,7 @@ impl CreateArgs {
             text_index,
             embedder: self.embedder.as_ref().or(base.embedder.as_ref()).filter(|_| !self.no_embedder).cloned(),
             ttl_seconds: self.ttl_seconds.or(base.ttl_seconds).filter(|seconds| *seconds > 0),
+            namespace_quota: (quota != NamespaceQuota::default()).then_some(quota),
         }
     }
 }
@@ -309,6 +323,10 @@ fn format_details(info: &CollectionInfo) -> String {
     if let Some(embedder) = &info.settings.embedder {
         text.push_str(&format!("\nembedder          {embedder}"));
     }
+    if let Some(NamespaceQuota { entries, bytes }) = info.settings.namespace_quota {
+        let size = or_dash(bytes.map(|bytes| format_bytes(bytes.get())));
+        text.push_str(&format!("\nnamespace quota   entries {}, size {size}", or_dash(entries)));
+    }
     text
 }
 
@@ -383,6 +401,7 @@ mod tests {
             text_index: Some(TextIndexSettings { language: TextLanguage::German }),
             embedder: Some("minilm".to_owned()),
             ttl_seconds: Some(60),
+            namespace_quota: Some(NamespaceQuota { entries: NonZeroU64::new(5), bytes: None }),
         };
         let name = CollectionName::parse("c").unwrap();
         let info = CollectionInfo {
@@ -402,6 +421,10 @@ mod tests {
         let replaced = sent_settings(&["--text-index", "simple", "--embedder", "e5"], 200, &existing_json).await;
         assert_eq!(replaced.text_index, Some(TextIndexSettings { language: TextLanguage::Simple }));
         assert_eq!(replaced.embedder.as_deref(), Some("e5"));
+        let flags = ["--namespace-quota-entries", "0", "--namespace-quota-bytes", "9"];
+        let quota = NamespaceQuota { entries: None, bytes: NonZeroU64::new(9) };
+        assert_eq!(sent_settings(&flags, 200, &existing_json).await.namespace_quota, Some(quota));
+        assert_eq!(sent_settings(&flags[..2], 200, &existing_json).await.namespace_quota, None);
         let changed = sent_settings(
             &["--index-profile", "accuracy", "--ttl-seconds", "0", "--reindex-schedule", ""],
             200,
