@@ -447,7 +447,14 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         recheck_share: config.search.recheck_share,
     }));
     AppState::new(AppComponents {
-        findings: Diagnostics::start(node.clone(), status_cache.clone(), recall.clone(), credentials.clone(), shared),
+        findings: Diagnostics::start(
+            node.clone(),
+            status_cache.clone(),
+            recall.clone(),
+            credentials.clone(),
+            shared,
+            config.cluster.data_dir.clone(),
+        ),
         rebalancer: Rebalancer::new(node.clone(), status_cache.clone()),
         searcher,
         recall,
@@ -466,7 +473,6 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         status_cache,
         pools: workers,
         metrics,
-        data_dir: config.cluster.data_dir.clone(),
         limits: config.limits.clone(),
         requires_api_keys: config.requires_api_keys(),
         audit_all_requests: config.server.audit_all_requests,

@@ -6,7 +6,7 @@
 
 use crate::archive::{ArchiveError, Archiver};
 use crate::config::credentials::{AgentCredentials, CredentialsError};
-use crate::config::machine::MachineResources;
+use crate::config::machine::{MachineResources, disk_space};
 use crate::config::secret::{Secret, SecretError};
 use crate::config::{AgentConfig, ConfigError, Endpoint, PostgresSection};
 use crate::indexes::hnsw;
@@ -31,7 +31,7 @@ use crate::server::settings::SettingsEnforcer;
 use crate::server::settings::conf::ServerSettings;
 use crate::server::supervisor::ServerSupervisor;
 use crate::server::tls::{ServerTls, ServerTlsError};
-use crate::server::{credential_reload, health};
+use crate::server::{ballast, credential_reload, health};
 use crate::state::identity::{IdentityError, WorkerIdentity};
 use crate::state::memory_index::MemoryIndexKind;
 use crate::state::worker::WorkerContext;
@@ -225,6 +225,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         }
     });
     if let Some(layout) = layout {
+        tasks.spawn(ballast::run(Arc::clone(&worker), layout.clone(), stop.clone()));
         tasks.spawn(standby_password::monitor(Arc::clone(&worker), layout, stop.clone()));
     }
     if let Some(member) = member.clone() {
@@ -325,6 +326,8 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
         major: install.major,
         archive_file: config.archive.as_ref().map(|_| layout.archive_settings_file()),
         has_vectorchord: install.has_vectorchord(),
+        // The data directory may not exist yet.
+        disk_bytes: layout.data_dir().ancestors().find_map(disk_space).map(|disk| disk.bytes),
         ..ServerSettings::for_machine(host, port, config.postgres.shared_buffers_mb, fsync, machine)
     };
     let local_address = settings.local_connect_host();

@@ -20,11 +20,12 @@ use atoll_core::rebalance::suggest_for_size;
 use atoll_core::routing::{RoutingTable, ShardRoute};
 use atoll_proto::api::finding::Finding;
 use atoll_proto::api::rebalance::ReshardSuggestion;
-use atoll_proto::internal::agent::AgentStatus;
+use atoll_proto::internal::agent::{AgentStatus, DiskSpace};
 use atoll_proto::internal::server_issue::ServerIssue;
 use atoll_proto::{CollectionId, CoordinatorId, GroupId, Namespace, ShardId, WorkerId};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
@@ -53,6 +54,8 @@ pub struct Diagnostics {
     recall: Arc<RecallMonitor>,
     credentials: Credentials,
     shared_cache: Option<SharedCache>,
+    /// The directory of the catalog's files.
+    data_dir: PathBuf,
     tracked: Arc<Mutex<TrackedProblems>>,
     /// The requests of the current [`REQUEST_WINDOW`].
     requests: Arc<Mutex<RequestCounter>>,
@@ -79,12 +82,13 @@ impl Diagnostics {
         recall: Arc<RecallMonitor>,
         credentials: Credentials,
         shared_cache: Option<SharedCache>,
+        data_dir: PathBuf,
     ) -> Self {
         let (tracked, requests) = (Arc::default(), Arc::default());
         let tracking =
             track_problems(node.watch_routing(), status_cache.clone(), Arc::clone(&tracked), Arc::clone(&requests));
         let _tracking_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(tracking)));
-        Self { node, status_cache, recall, credentials, shared_cache, tracked, requests, _tracking_task }
+        Self { node, status_cache, recall, credentials, shared_cache, data_dir, tracked, requests, _tracking_task }
     }
 
     /// Counts an authorized request for one namespace toward the search for a hot namespace.
@@ -249,11 +253,20 @@ impl Diagnostics {
             stale_copies: stale_copies.collect(),
             moves: moves.collect(),
             certificates: certificates.collect(),
+            coordinator_disk: self.disk_space(),
             shared_cache_failure: self.shared_cache.as_ref().and_then(SharedCache::failure),
             shard_rows: shared_shards.filter_map(row_count).collect(),
             oversized_shards: self.oversized_shards(catalog),
             hot_namespace,
         }
+    }
+
+    /// Returns the space on the catalog's file system, or `None` if it cannot be read.
+    pub fn disk_space(&self) -> Option<DiskSpace> {
+        let disk = rustix::fs::statvfs(&self.data_dir).ok()?;
+        // `f_bavail` excludes the blocks that are reserved for root.
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Some(DiskSpace { bytes: bytes(disk.f_blocks), free_bytes: bytes(disk.f_bavail) })
     }
 
     fn archive_health(&self, catalog: &Catalog, no_backup_since: &BTreeMap<GroupId, Instant>) -> Vec<ArchiveHealth> {

@@ -15,7 +15,6 @@ use crate::search::Searcher;
 use crate::telemetry::Metrics;
 use crate::write::Writer;
 use std::ops::Deref;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -42,8 +41,6 @@ pub struct AppComponents {
     pub reader: EntryReader,
     pub embedders: Arc<Embedders>,
     pub metrics: Metrics,
-    /// The directory that stores the catalog.
-    pub data_dir: PathBuf,
     pub limits: RequestLimits,
     /// Whether the API listens beyond loopback without `server.insecure`. If so, all `/v1/`
     /// requests are rejected until the first key exists.

@@ -64,6 +64,9 @@ pub enum RequestError {
     /// The write would add to a namespace that is full.
     #[error(transparent)]
     QuotaExceeded(QuotaLimit),
+    /// The write would add data to a group whose disk space is below the reserve.
+    #[error("group {group} is out of disk space")]
+    DiskFull { group: String },
     /// One or more shards failed to respond.
     #[error("{} of {total} shards failed to respond", failures.len())]
     ShardsFailed {
@@ -197,6 +200,13 @@ impl RequestError {
                 "this Idempotency-Key was used for another request in the last 24 hours; use a new key",
             ),
             RequestError::QuotaExceeded(limit) => Problem::new(ProblemCode::QuotaExceeded, limit.to_string()),
+            RequestError::DiskFull { group } => Problem::new(
+                ProblemCode::DiskFull,
+                format!(
+                    "group {group} is nearly out of disk space, so it accepts only reads and deletes; enlarge the \
+                     disk, drop a collection or move shards away (see `atoll doctor`)"
+                ),
+            ),
             RequestError::ShardsFailed { failures, total, cause } => shards_problem(failures, *total, cause),
             RequestError::ReferenceCopiesStale { failures, total, .. } => {
                 let stale = failures.len();

@@ -118,6 +118,7 @@ impl Writer {
             write::write(&target.pool, &target.table, &rows, rule, idempotency, options.deadline).await
         };
         let write_part = |part: Part| async move {
+            self.check_disk_space(scope, &part.target.route)?;
             self.check_quorum(&part.target)?;
             self.write_part(options, part, write).await
         };

@@ -1,14 +1,18 @@
-//! Decides whether there is room for a write that can add data. Deletes are never checked.
+//! Checks the namespace's quota and the group's disk space before a write that can add data. Deletes
+//! are never checked.
 //!
 //! The checks use only cached reports, so they cost no round trip and lag by a few seconds.
 
 use super::Writer;
 use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
+use atoll_core::catalog::Group;
+use atoll_core::routing::ShardRoute;
+use atoll_core::routing::disk_reserve::{MemberDisk, is_group_full};
 use atoll_core::routing::grants::AccessScope;
-use atoll_proto::internal::agent::REFERENCE_SCHEMA;
+use atoll_proto::internal::agent::{DiskSpace, REFERENCE_SCHEMA};
 use atoll_proto::types::quota::QuotaLimit;
-use atoll_proto::{Distribution, Namespace};
+use atoll_proto::{Distribution, Namespace, WorkerId};
 
 impl Writer {
     /// Returns the limit that a namespace has reached, or `None` if it has room or the request may not
@@ -33,5 +37,31 @@ impl Writer {
             Some(limit @ QuotaLimit::Bytes(_)) => Err(RequestError::QuotaExceeded(limit)),
             Some(QuotaLimit::Entries(_)) | None => Ok(()),
         }
+    }
+
+    /// Fails if a group that would store a write to `route` is below its disk reserve. Every group stores
+    /// a reference collection.
+    pub(super) fn check_disk_space(&self, scope: &CollectionScope, route: &ShardRoute) -> Result<(), RequestError> {
+        let groups = &scope.routing.catalog.groups;
+        let full_group = match scope.collection.settings.distribution {
+            Distribution::Hash => groups.get(&route.group).filter(|group| self.is_out_of_disk_space(group)),
+            Distribution::Reference => groups.values().find(|group| self.is_out_of_disk_space(group)),
+        };
+        full_group.map_or(Ok(()), |group| Err(RequestError::DiskFull { group: group.name.to_string() }))
+    }
+
+    fn is_out_of_disk_space(&self, group: &Group) -> bool {
+        let standbys = group.members.iter().filter(|member| **member != group.primary);
+        let standbys: Vec<MemberDisk> = standbys.map(|member| self.member_disk(*member)).collect();
+        let write_quorum = group.replication.as_ref().map_or(1, |state| state.write_quorum as usize);
+        is_group_full(self.member_disk(group.primary), &standbys, write_quorum)
+    }
+
+    fn member_disk(&self, worker: WorkerId) -> MemberDisk {
+        if !self.status_cache.is_up(worker) {
+            return MemberDisk::Down;
+        }
+        let disk = self.status_cache.status(worker).and_then(|status| status.disk);
+        if disk.is_some_and(DiskSpace::is_below_reserve) { MemberDisk::BelowReserve } else { MemberDisk::HasRoom }
     }
 }

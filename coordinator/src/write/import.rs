@@ -300,6 +300,7 @@ impl Writer {
         rows: &[WriteRow],
     ) -> Result<PartOutcome<()>, RequestError> {
         let Part { mut target, units, counters } = part;
+        self.check_disk_space(&scope.refresh(&self.routing_watch)?, &target.route)?;
         let rows = select(rows, &units);
         let batch_id = format!("{:032x}", rand::random::<u128>());
         let mut retry_deadline = None;

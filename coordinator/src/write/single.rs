@@ -60,6 +60,7 @@ impl Writer {
         if !errors.is_empty() {
             return Err(RequestError::Invalid(errors));
         }
+        self.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?)?;
         let slot = VectorSlot { value: value.as_deref(), vector: &mut vector };
         self.fill_request_vectors(&mut scope, vec![slot], options).await?;
         let reached_limit = self.reached_limit(&scope, &id.namespace);
@@ -137,6 +138,7 @@ impl Writer {
                 return Err(RequestError::invalid("", "If-None-Match is not supported for a patch"));
             }
         };
+        self.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?)?;
         self.check_room_for_update(&scope, &id.namespace)?;
         // A patch that leaves the value alone also keeps the vector.
         if patch.value.is_some() {

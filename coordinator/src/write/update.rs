@@ -9,6 +9,7 @@ use crate::postgres::sql::update::{self, FilterUpdate, MergeMetadata};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::filter;
+use atoll_core::routing::grants::AccessScope;
 use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::api::entry::Metadata;
 use atoll_proto::api::problem::FieldError;
@@ -43,6 +44,9 @@ impl Writer {
             return Err(RequestError::invalid("/filter", detail));
         }
         check_patch(patch, settings)?;
+        for route in scope.routes(AccessScope::Namespace(namespace))? {
+            self.check_disk_space(&scope, route)?;
+        }
         self.check_room_for_update(&scope, namespace)?;
 
         // Every copy of a reference collection must get the same rows, so list them first.

@@ -26,7 +26,7 @@ macro_rules! codes {
             }
 
             /// Returns the HTTP status: 4xx for a client error, 500 for a bug in Atoll, 502 for a
-            /// faulty embedder, and 503 or 504 for a transient failure.
+            /// faulty embedder, 503 or 504 for a transient failure, and 507 for a full disk.
             pub fn status(self) -> u16 {
                 match self { $(Self::$name => $status,)* }
             }
@@ -133,6 +133,8 @@ codes! {
     DeadlineExceeded = "deadline-exceeded", 504, "Deadline exceeded", true;
     /// The write may or may not have been committed.
     WriteOutcomeUnknown = "write-outcome-unknown", 504, "Write outcome unknown", true;
+    /// A worker's disk is nearly full, so its group accepts no writes but deletes.
+    DiskFull = "disk-full", 507, "Disk full", false;
 }
 
 impl fmt::Display for ProblemCode {

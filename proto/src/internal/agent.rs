@@ -335,7 +335,8 @@ pub struct AgentStatus {
     /// The replication status. `None` in a group without standbys, and before the first check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<MemberStatus>,
-    /// The space on the data directory's file system. `None` for an external server.
+    /// The space on the data directory's file system. The space of a released ballast file does not
+    /// count as free. `None` for an external server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskSpace>,
     /// The state of the WAL archive, which only the active primary fills in. `None` if the agent has
@@ -357,6 +358,19 @@ impl AgentStatus {
 pub struct DiskSpace {
     pub bytes: u64,
     pub free_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Returns the space that writes must leave free for deletes, drops, moves and their WAL: 5 % of the
+    /// disk, from 32 MiB to 4 GiB.
+    pub fn reserve_bytes(self) -> u64 {
+        (self.bytes / 20).clamp(32 << 20, 4 << 30)
+    }
+
+    /// Returns true if the disk must not receive more data. Some file systems report a size of 0.
+    pub fn is_below_reserve(self) -> bool {
+        self.bytes > 0 && self.free_bytes < self.reserve_bytes()
+    }
 }
 
 /// The size of one collection's table in one shard.

@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+/// The warning that an agent logs when its disk is almost full.
+pub const BALLAST_RELEASED_LOG: &str = "the ballast file was deleted";
+
 /// Mount points are named `<prefix><pid>-<number>`.
 const MOUNT_PREFIX: &str = "small-disk-";
 
@@ -50,12 +53,26 @@ impl SmallDisk {
         std::os::unix::fs::symlink(&destination, directory).expect("failed to create the symlink");
     }
 
-    /// Fills the disk completely, and returns the path of the filler file.
+    /// Fills the disk completely, and returns the path of the filler file. A worker's ballast file is
+    /// deleted too, so that its agent cannot free any space.
     pub fn fill(&self) -> PathBuf {
+        self.fill_leaving(0);
+        let _ = std::fs::remove_file(self.mount_point.join("moved/postgres.ballast"));
+        self.fill_leaving(0)
+    }
+
+    /// Grows the filler file until only `free_mb` MiB are free, and returns its path.
+    pub fn fill_leaving(&self, free_mb: u64) -> PathBuf {
         let path = self.mount_point.join("filler");
-        let mut file = std::fs::File::create(&path).expect("failed to create the filler file");
-        let block = [7_u8; 4096];
-        while file.write_all(&block).is_ok() {}
+        let file = std::fs::File::options().create(true).append(true).open(&path);
+        let mut file = file.expect("failed to create the filler file");
+        let free_bytes = || {
+            let disk = rustix::fs::statvfs(&self.mount_point).expect("failed to read the disk's free space");
+            disk.f_bavail * disk.f_frsize
+        };
+
+        let block = vec![7_u8; 64 << 10];
+        while free_bytes() > free_mb << 20 && file.write_all(&block).is_ok() {}
         path
     }
 }

@@ -65,6 +65,11 @@ impl ServerLayout {
         self.sibling(".passfile")
     }
 
+    /// Disk space that the agent releases when the disk is almost full.
+    pub fn ballast_file(&self) -> PathBuf {
+        self.sibling(".ballast")
+    }
+
     /// Locked by the agent that manages the data directory.
     pub fn lock_file(&self) -> PathBuf {
         self.sibling(".lock")

@@ -2,6 +2,7 @@
 //! health checks. For an external server, [`endpoints`] finds the primary.
 
 pub mod account;
+pub mod ballast;
 pub mod bootstrap;
 pub mod credential_reload;
 pub mod disk_monitor;

@@ -10,7 +10,9 @@ use crate::state::issues::{IssueLog, IssueSource};
 use crate::state::server_info::ServerInfo;
 use crate::state::wal_tracker::WalTracker;
 use atoll_proto::api::index_build::HnswBuild;
-use atoll_proto::internal::agent::{AgentStatus, DesiredStateAck, MoveCapabilities, PostgresInfo, TableStats};
+use atoll_proto::internal::agent::{
+    AgentStatus, DesiredStateAck, DiskSpace, MoveCapabilities, PostgresInfo, TableStats,
+};
 use atoll_proto::internal::moves::MoveProgress;
 use atoll_proto::internal::namespace_usage::{TableUsage, UsageRequest, UsageResponse};
 use atoll_proto::{CatalogVersion, CollectionName, Lsn, MoveId, ShardId, WorkerId};
@@ -87,6 +89,7 @@ struct ObservedStatus {
     partial_apply: Option<DesiredStateAck>,
     apply_error: Option<String>,
     bytes: u64,
+    released_ballast_bytes: u64,
     tables: Vec<TableStats>,
     query_loads: BTreeMap<String, u64>,
     namespace_usage: Vec<Arc<TableUsage>>,
@@ -146,7 +149,10 @@ impl StatusStore {
             builds: observed.hnsw.builds.clone(),
             visible_lsn: observed.visible_lsn,
             moves: observed.moves.values().cloned().collect(),
-            disk,
+            disk: disk.map(|disk| DiskSpace {
+                free_bytes: disk.free_bytes.saturating_sub(observed.released_ballast_bytes),
+                ..disk
+            }),
             // The caller fills in these, and the 3 fields of in-memory indexes above.
             archive: None,
             member: None,
@@ -205,6 +211,11 @@ impl StatusStore {
             // The server that comes back may be a different one, so its LSN must be read again.
             observed.visible_lsn = observed.visible_lsn.filter(|_| up);
         });
+    }
+
+    /// Sets the free disk space that belongs to the ballast file, which the status does not report as free.
+    pub fn set_released_ballast_bytes(&self, bytes: u64) {
+        self.write(|observed| observed.released_ballast_bytes = bytes);
     }
 
     /// Sets the LSN below which every write is visible.

@@ -90,6 +90,8 @@ pub struct ClusterHealth {
     /// The certificates that this coordinator presents or trusts: the setting's name, and the
     /// seconds until expiry.
     pub certificates: Vec<(&'static str, u64)>,
+    /// The space on the file system of this coordinator's catalog. `None` if unknown.
+    pub coordinator_disk: Option<DiskSpace>,
     /// The shared cache's address and connection error. `None` if the cache works or is not
     /// configured.
     pub shared_cache_failure: Option<String>,
@@ -226,6 +228,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     for (setting, seconds_left) in &cluster.certificates {
         findings.extend(resources::certificate_finding(setting, *seconds_left));
     }
+    findings.extend(cluster.coordinator_disk.and_then(resources::coordinator_disk_finding));
     findings.extend(cluster.shared_cache_failure.as_deref().map(unused_cache_finding));
     findings.sort_by_key(|finding| finding.severity);
     findings

@@ -14,14 +14,25 @@ const DAY_SECONDS: u64 = 86_400;
 /// Reports a managed server whose disk is nearly full.
 pub(super) fn disk_finding(worker: &WorkerHealth) -> Option<Finding> {
     let WorkerHealth { name, disk, .. } = worker;
-    let DiskSpace { bytes, free_bytes } = (*disk)?;
-    // Some file systems report a size of 0.
-    let percent = free_bytes.saturating_mul(100).checked_div(bytes)?;
-    (percent < MIN_FREE_PERCENT).then(|| Finding {
+    let disk = (*disk)?;
+    let percent = free_percent(disk)?;
+    if percent >= MIN_FREE_PERCENT && !disk.is_below_reserve() {
+        return None;
+    }
+
+    let reserve_mib = disk.reserve_bytes() >> 20;
+    let impact = if !disk.is_below_reserve() {
+        format!("writes are rejected below its reserve of {reserve_mib} MiB")
+    } else if worker.is_standby {
+        format!("it is below its reserve of {reserve_mib} MiB, so writes are rejected if the quorum needs this standby")
+    } else {
+        format!("it is below its reserve of {reserve_mib} MiB, so its group accepts only reads and deletes")
+    };
+    Some(Finding {
         severity: Severity::Error,
         code: FindingCode::DiskFilling,
         subject: format!("worker {name}"),
-        detail: format!("the disk of worker {name} has {percent} % free space: PostgreSQL stops when the disk is full"),
+        detail: format!("the disk of worker {name} has {percent} % free space: {impact}"),
         action: "move shards to other groups, drop unused collections, or enlarge the disk".to_owned(),
     })
 }
@@ -37,6 +48,24 @@ pub(super) fn stalled_coordinator_finding(id: u64) -> Finding {
              majority of the coordinators is healthy"
             .to_owned(),
     }
+}
+
+/// Reports the local coordinator if the catalog's disk is nearly full.
+pub(super) fn coordinator_disk_finding(disk: DiskSpace) -> Option<Finding> {
+    let percent = free_percent(disk).filter(|percent| *percent < MIN_FREE_PERCENT)?;
+    Some(Finding {
+        severity: Severity::Error,
+        code: FindingCode::DiskFilling,
+        subject: "catalog".to_owned(),
+        detail: format!("the disk of this coordinator has {percent} % free space: it exits when the disk is full"),
+        action: "the catalog is small, so remove other files from the disk of cluster.data_dir, or enlarge it"
+            .to_owned(),
+    })
+}
+
+/// Returns `None` for a file system that reports a size of 0.
+fn free_percent(disk: DiskSpace) -> Option<u64> {
+    disk.free_bytes.saturating_mul(100).checked_div(disk.bytes)
 }
 
 /// Reports a certificate in this coordinator's configuration that expires soon. The finding is only
@@ -72,8 +101,9 @@ mod tests {
         };
         assert_eq!(detail_for(100 << 30, 10 << 30), None);
         assert_eq!(detail_for(0, 0), None);
-        let detail = "the disk of worker w has 9 % free space: PostgreSQL stops when the disk is full";
+        let detail = "the disk of worker w has 9 % free space: writes are rejected below its reserve of 4096 MiB";
         assert_eq!(detail_for(100 << 30, (10 << 30) - 1).as_deref(), Some(detail));
+        assert!(detail_for(150 << 20, 30 << 20).is_some_and(|detail| detail.contains("only reads and deletes")));
         assert_eq!(disk_finding(&WorkerHealth::default()), None, "an external server's disk space is unknown");
     }
 

@@ -5,6 +5,7 @@
 //! data. The submodules cover authorization (`grants`), replica selection (`replicas`) and write
 //! retries (`retry`).
 
+pub mod disk_reserve;
 pub mod grants;
 pub mod outcome_record;
 pub mod replicas;

@@ -181,11 +181,9 @@ fn scrape(app: &AppState) -> String {
     metrics.cache_bytes.set(app.searcher.cache_bytes() as i64);
     metrics.catalog_version.set(routing.version.0 as i64);
     metrics.leader.set(i64::from(app.node.is_effective_leader()));
-    if let Ok(disk) = rustix::fs::statvfs(&app.data_dir) {
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize) as i64;
-        metrics.disk_bytes.set(bytes(disk.f_blocks));
-        // `f_bavail` excludes the blocks that are reserved for root.
-        metrics.disk_free_bytes.set(bytes(disk.f_bavail));
+    if let Some(disk) = app.findings.disk_space() {
+        metrics.disk_bytes.set(disk.bytes as i64);
+        metrics.disk_free_bytes.set(disk.free_bytes as i64);
     }
     metrics.render()
 }

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::api::findings;
 use cluster_tests::cluster::small_disk::SmallDisk;
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions};
@@ -29,6 +30,8 @@ async fn coordinator_exits_on_full_disk_and_loses_no_change() {
 
     let mut acknowledged = vec!["/v1/collections/before".to_owned()];
     client.put(&acknowledged[0], &json!({"dimensions": 2})).await.expect(201);
+    disk.fill_leaving(1);
+    findings::wait_for(&client, "disk-filling", &["this coordinator"]).await;
     let filler = disk.fill();
     let write_until_failure = async {
         for i in 0..1_000 {

@@ -6,7 +6,7 @@
 
 use cluster_tests::api::client::TestRequest;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
-use cluster_tests::cluster::small_disk::SmallDisk;
+use cluster_tests::cluster::small_disk::{BALLAST_RELEASED_LOG, SmallDisk};
 use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, assert_no_lost_writes, wait_until_healthy};
 use cluster_tests::cluster::{sql, standbys};
 use cluster_tests::support::poll;
@@ -22,8 +22,9 @@ const WRITES_PER_STEP: usize = 40;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Enough space for a server and for a base backup that replaces it.
 const DISK_MB: u32 = 700;
-/// More WAL segments than the server has preallocated.
-const WAL_SEGMENTS: usize = 64;
+/// Uses more WAL segments than the server has preallocated. A switch has no effect without a record.
+const WRITE_WAL_SQL: &str = "do $$ begin for i in 1..64 loop
+    perform pg_logical_emit_message(false, '', 'x'); perform pg_switch_wal(); end loop; end $$";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root to mount a disk"]
@@ -49,12 +50,8 @@ async fn group_fails_over_when_the_primary_disk_is_full() {
         traffic.wait_for_successes(WRITES_PER_STEP, TIMEOUT).await;
     }
     let filler = disk.fill();
-    let owner_dsn = worker.owner_dsn();
-    let mut crashed = false;
-    for _ in 0..WAL_SEGMENTS {
-        crashed = crashed || sql::try_rows(&owner_dsn, "select pg_switch_wal()").await.is_err();
-    }
-    assert!(crashed, "the server survived {WAL_SEGMENTS} WAL switches on a full disk");
+    let written = sql::try_rows(&worker.owner_dsn(), WRITE_WAL_SQL).await;
+    assert!(written.is_err(), "the server wrote new WAL segments on a full disk");
     poll::until("a new primary", TIMEOUT, async || {
         let group = standbys::group(&client, "g1").await;
         let has_failed_over = group["primary"] != worker.name.as_str() && group["phase"] == "steady";
@@ -65,7 +62,7 @@ async fn group_fails_over_when_the_primary_disk_is_full() {
     for (writer, traffic) in writers {
         traffic.wait_for_successes(WRITES_PER_STEP, TIMEOUT).await;
         let requests = traffic.stop().await;
-        let unexpected = requests.iter().find(|request| !request.succeeded() && !is_unknown_outcome(request));
+        let unexpected = requests.iter().find(|request| !request.succeeded() && !is_expected_failure(request));
         assert!(unexpected.is_none(), "writer {writer}: {unexpected:?}");
         acknowledged
             .extend(requests.iter().filter(|request| request.succeeded()).map(|request| key(writer, request.number)));
@@ -78,7 +75,8 @@ async fn group_fails_over_when_the_primary_disk_is_full() {
     assert_no_lost_writes(&client, "c", &acknowledged).await;
     println!("{} acknowledged writes survived a full disk", acknowledged.len());
     // A switchover may be requested before all standbys are reported as in sync.
-    let full_disk_log_lines = ["No space left on device", r#""code":"not-enough-replicas""#];
+    let full_disk_log_lines =
+        ["No space left on device", r#""code":"not-enough-replicas""#, r#""code":"disk-full""#, BALLAST_RELEASED_LOG];
     cluster.finish(&[&full_disk_log_lines[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
 }
 
@@ -108,6 +106,7 @@ fn write_request(client: &TestClient, writer: u64, number: u64) -> TestRequest<'
     request.json(&json!({"vector": [writer + 1, number, 1]}))
 }
 
-fn is_unknown_outcome(request: &RequestRecord) -> bool {
-    request.outcome == Ok(504) && request.body.contains("write-outcome-unknown")
+/// Writes are rejected while the primary is below its disk reserve, and are in doubt when it crashes.
+fn is_expected_failure(request: &RequestRecord) -> bool {
+    request.outcome == Ok(507) || (request.outcome == Ok(504) && request.body.contains("write-outcome-unknown"))
 }

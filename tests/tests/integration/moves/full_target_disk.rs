@@ -5,7 +5,7 @@
 
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::moves::{shard_of, start, wait_for_cleanup, wait_until_finished};
-use cluster_tests::cluster::small_disk::SmallDisk;
+use cluster_tests::cluster::small_disk::{BALLAST_RELEASED_LOG, SmallDisk};
 use cluster_tests::data::wordnet;
 use cluster_tests::data::wordnet::SampleEntry;
 use cluster_tests::support::poll;
@@ -75,5 +75,7 @@ async fn move_fails_cleanly_when_the_target_disk_is_full() {
     assert!(failed.is_empty(), "{} of {} writes failed: {:?}", failed.len(), requests.len(), failed[0]);
     assert_eq!(client.export("memory_entries", Some("moving")).await.len(), ENTRIES + 100);
     wait_for_cleanup(&cluster, &client).await;
-    cluster.finish(&[&WORKER_LOSS_LOGS[..], &["No space left on device", "not registered"]].concat()).await;
+    cluster
+        .finish(&[&WORKER_LOSS_LOGS[..], &["No space left on device", "not registered", BALLAST_RELEASED_LOG]].concat())
+        .await;
 }

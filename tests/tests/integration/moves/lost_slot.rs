@@ -52,7 +52,7 @@ async fn move_fails_cleanly_when_its_slot_is_lost() {
 /// Generates WAL under a low `max_slot_wal_keep_size` until PostgreSQL invalidates the slot.
 async fn invalidate_slot(dsn: &str) {
     let run = async |statement| sql::rows(dsn, statement).await;
-    assert_eq!(run("show max_slot_wal_keep_size").await, ["4GB"]);
+    assert_ne!(run("show max_slot_wal_keep_size").await, ["-1"]);
     run("alter system set max_slot_wal_keep_size = '16MB'").await;
     run("select pg_reload_conf()").await;
     poll::until("the slot to be lost", Duration::from_secs(60), async || {

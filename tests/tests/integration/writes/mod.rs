@@ -2,6 +2,7 @@
 
 mod crash_durability;
 mod delete_validation;
+mod disk_reserve;
 mod embedders;
 mod entries;
 mod entry_fields;

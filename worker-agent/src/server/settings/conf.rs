@@ -33,6 +33,8 @@ pub struct ServerSettings {
     pub archive_file: Option<PathBuf>,
     /// True if the server preloads VectorChord.
     pub has_vectorchord: bool,
+    /// The size of the data directory's file system. `None` if unknown.
+    pub disk_bytes: Option<u64>,
 }
 
 /// The name of the user name map in `pg_ident.conf`.
@@ -83,6 +85,7 @@ impl ServerSettings {
             major: 0,
             archive_file: None,
             has_vectorchord: false,
+            disk_bytes: None,
         }
     }
 
@@ -97,8 +100,7 @@ impl ServerSettings {
         // These connections are kept for the coordinators' role. PostgreSQL 15 lacks the setting.
         let reserved = if self.major >= 16 { "reserved_connections = 20\n" } else { "" };
         let archive = self.archive_file.as_deref().map(archive_conf_lines).unwrap_or_default();
-        // Each heartbeat of an archiving server uses a whole segment, by default 1 GB of WAL per hour.
-        let slot_wal_gb = if self.archive_file.is_some() { 16 } else { 4 };
+        let wal_limits = self.wal_limit_lines();
         let tls = tls_dir.as_deref().map(tls::conf_lines).unwrap_or_default();
         let preload = if self.has_vectorchord { "shared_preload_libraries = 'vchord'\n" } else { "" };
         let fsync = if *fsync { "on" } else { "off" };
@@ -125,14 +127,13 @@ impl ServerSettings {
              fsync = {fsync}\n\
              full_page_writes = on\n\
              wal_level = logical\n\
-             max_wal_size = 2GB\n\
+             {wal_limits}\
              max_wal_senders = 20\n\
              max_replication_slots = 20\n\
              max_worker_processes = 24\n\
              max_logical_replication_workers = 12\n\
              max_sync_workers_per_subscription = 3\n\
              wal_retrieve_retry_interval = 1s\n\
-             max_slot_wal_keep_size = {slot_wal_gb}GB\n\
              hot_standby = on\n\
              autovacuum = on\n\
              autovacuum_naptime = 30s\n\
@@ -154,6 +155,20 @@ impl ServerSettings {
              {preload}\
              include_if_exists 'atoll.replica.conf'\n"
         )
+    }
+
+    /// Returns the settings that bound the WAL. On a small disk, checkpoints may use 1/32 of the space,
+    /// which fits into the disk reserve, and replication slots 1/8.
+    fn wal_limit_lines(&self) -> String {
+        // Some file systems report a size of 0.
+        let disk_mb = self.disk_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX) / MEBIBYTE;
+        let max_wal_mb = (disk_mb / 32).clamp(32, 2 * 1024);
+        let min_wal_mb = max_wal_mb.min(80);
+
+        // Each heartbeat of an archiving server uses a whole segment, by default 1 GB of WAL per hour.
+        let max_slot_gb = if self.archive_file.is_some() { 16 } else { 4 };
+        let slot_mb = (disk_mb / 8).clamp(64, max_slot_gb * 1024);
+        format!("max_wal_size = {max_wal_mb}MB\nmin_wal_size = {min_wal_mb}MB\nmax_slot_wal_keep_size = {slot_mb}MB\n")
     }
 
     /// Returns the contents of `pg_ident.conf`, which maps the agent's operating system user to the
@@ -279,7 +294,19 @@ mod tests {
         let archiving = ServerSettings { archive_file: Some("/x/a.conf".into()), ..settings("127.0.0.1", 32) };
         let text = archiving.atoll_conf(Path::new("/x"), None);
         assert!(text.contains("\narchive_mode = on\ninclude_if_exists '/x/a.conf'\n"), "{text}");
-        assert!(text.contains("\nmax_slot_wal_keep_size = 16GB\n"), "{text}");
+        assert!(text.contains("\nmax_slot_wal_keep_size = 16384MB\n"), "{text}");
+    }
+
+    #[test]
+    fn wal_limits_fit_the_disk() {
+        for (disk_mb, [max, min, slot]) in
+            [(150, [32, 32, 64]), (16 << 10, [512, 80, 2_048]), (1 << 20, [2_048, 80, 4_096]), (0, [2_048, 80, 4_096])]
+        {
+            let settings = ServerSettings { disk_bytes: Some(disk_mb * MEBIBYTE), ..settings("127.0.0.1", 32) };
+            let expected =
+                format!("max_wal_size = {max}MB\nmin_wal_size = {min}MB\nmax_slot_wal_keep_size = {slot}MB\n");
+            assert!(settings.atoll_conf(Path::new("/x"), None).contains(&expected), "{disk_mb} MB");
+        }
     }
 
     #[test]
