@@ -133,11 +133,12 @@ async fn get_status(State(state): State<AgentApiState>) -> Json<AgentStatus> {
     let WorkerContext { status, config, .. } = &*state.worker;
     let member = state.member.as_ref().and_then(|member| member.status());
     let indexes = &state.worker.indexes;
+    let is_primary = state.worker.server.check_ready().is_ok();
     Json(AgentStatus {
         member,
         archive: state.archiver.as_ref().map(|archiver| archiver.status()),
-        quantized_indexes: indexes.status(MemoryIndexKind::Quantized),
-        text_indexes: indexes.status(MemoryIndexKind::Text),
+        quantized_indexes: indexes.status(MemoryIndexKind::Quantized, is_primary),
+        text_indexes: indexes.status(MemoryIndexKind::Text, is_primary),
         index_memory_limit_bytes: indexes.memory_limit_bytes(),
         ..status.report(config)
     })
@@ -266,7 +267,7 @@ async fn get_metrics(State(state): State<AgentApiState>) -> Response {
     let metrics = &state.worker.metrics;
     metrics.resident_bytes.set(MachineResources::process_memory_bytes().unwrap_or_default() as i64);
     metrics.open_fds.set(MachineResources::process_open_files().unwrap_or_default() as i64);
-    crate::indexes::memory::update_gauges(metrics, &state.worker.indexes);
+    crate::indexes::memory::update_gauges(&state.worker);
     if let Some(archiver) = &state.archiver {
         archiver.update_gauges();
     }

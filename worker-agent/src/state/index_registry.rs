@@ -5,7 +5,7 @@
 use super::memory_index::{IndexDefinition, MemoryIndex, MemoryIndexKind};
 use atoll_proto::internal::agent::{DesiredCollection, DesiredState, REFERENCE_SCHEMA, shard_schema};
 use atoll_proto::internal::index::{AgentIndexState, AgentIndexStatus, Epoch, IndexPosition};
-use atoll_proto::{CollectionId, Distribution};
+use atoll_proto::{CollectionId, Distribution, Durability};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -122,8 +122,9 @@ impl IndexRegistry {
         }
     }
 
-    /// Returns the status of each index of one kind that the group's tables should have.
-    pub fn status(&self, kind: MemoryIndexKind) -> Vec<AgentIndexStatus> {
+    /// Returns the status of each index of one kind that the group's tables should have. Only a
+    /// primary has indexes of ephemeral collections, because a standby cannot read unlogged tables.
+    pub fn status(&self, kind: MemoryIndexKind, is_primary: bool) -> Vec<AgentIndexStatus> {
         let Some(desired) = self.desired() else { return Vec::new() };
         let shards: Vec<_> = desired
             .shards
@@ -134,6 +135,9 @@ impl IndexRegistry {
         let (published, mut statuses) = (self.of_kind(kind).read(), Vec::new());
         for collection in &desired.collections {
             let Some(definition) = kind.definition(collection) else { continue };
+            if collection.settings.durability == Durability::Ephemeral && !is_primary {
+                continue;
+            }
             let schemas = match collection.settings.distribution {
                 Distribution::Hash => &shards[..],
                 Distribution::Reference => &reference,

@@ -7,6 +7,7 @@ mod configuration_reference;
 mod connection_limits;
 mod emptied_shard;
 mod foreign_objects;
+mod healthy_cluster;
 mod lost_writes;
 mod metrics_reference;
 mod misconfiguration_findings;

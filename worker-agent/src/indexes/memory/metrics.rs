@@ -1,13 +1,14 @@
 //! Computes the gauges of the in-memory indexes. Each gauge covers all kinds of index together.
 
-use crate::state::index_registry::IndexRegistry;
 use crate::state::memory_index::MemoryIndexKind;
-use crate::telemetry::AgentMetrics;
+use crate::state::worker::WorkerContext;
 use atoll_proto::internal::index::AgentIndexState::{Building, OverBudget, Ready, Unavailable};
 
 /// Sets the gauges to the current state of the indexes. The agent calls this at each scrape.
-pub fn update_gauges(metrics: &AgentMetrics, indexes: &IndexRegistry) {
-    let statuses = MemoryIndexKind::ALL.map(|kind| indexes.status(kind)).concat();
+pub fn update_gauges(worker: &WorkerContext) {
+    let WorkerContext { metrics, indexes, .. } = worker;
+    let is_primary = worker.server.check_ready().is_ok();
+    let statuses = MemoryIndexKind::ALL.map(|kind| indexes.status(kind, is_primary)).concat();
     metrics.index_rows.reset();
     metrics.index_bytes.reset();
     metrics.index_lag_seconds.reset();
