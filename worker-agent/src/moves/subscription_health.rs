@@ -26,6 +26,8 @@ pub(super) struct SubscriptionHealth {
     /// The server's error count at the last progress.
     baseline_errors: u64,
     stalled_since: Option<Instant>,
+    /// The time since which tables are left to copy, but no worker process copies one.
+    idle_since: Option<Instant>,
 }
 
 impl SubscriptionHealth {
@@ -44,24 +46,34 @@ impl SubscriptionHealth {
         let progress = Some((status.tables_left, marker));
         // A lower error count means that a crash has reset the server's statistics.
         if self.progress != progress || status.errors < self.baseline_errors {
-            *self = Self { progress, baseline_errors: status.errors, stalled_since: None };
+            *self = Self { progress, baseline_errors: status.errors, ..Self::default() };
         }
         let errors = status.errors - self.baseline_errors;
-        let error_message = format!("the subscription has had {errors} errors; see the target's PostgreSQL log");
+        let error_message = format!("the subscription has had {errors} errors");
         if errors > MAX_ERRORS {
             return Err(MoveCommandError::NotReady { reason: error_message });
         }
         self.stalled_since = (!status.is_receiving).then(|| self.stalled_since.unwrap_or(now));
         let stalled_for = self.stalled_since.map_or(Duration::ZERO, |since| now.duration_since(since));
         if stalled_for > STALL_TIMEOUT {
-            let reason = "the subscription has received nothing for minutes; see the logs of both PostgreSQL servers";
+            let reason = "the subscription has received nothing for minutes";
             return Err(MoveCommandError::NotReady { reason: reason.to_owned() });
         }
         let stall_message = "the target's PostgreSQL server receives nothing from the source; \
              check that it can connect to the source, and that the source still has the move's replication slot";
-        Ok((errors > 0)
-            .then_some(error_message)
-            .or_else(|| (stalled_for > STALL_WARNING_THRESHOLD).then(|| stall_message.to_owned())))
+
+        let is_idle = status.tables_left > 0 && !status.is_copying;
+        self.idle_since = is_idle.then(|| self.idle_since.unwrap_or(now));
+        let idle_for = self.idle_since.map_or(Duration::ZERO, |since| now.duration_since(since));
+
+        if errors > 0 {
+            return Ok(Some(error_message));
+        }
+        if stalled_for > STALL_WARNING_THRESHOLD {
+            return Ok(Some(stall_message.to_owned()));
+        }
+        let idle_message = "the target's PostgreSQL server starts no worker process for the initial copy";
+        Ok((idle_for > STALL_WARNING_THRESHOLD).then(|| idle_message.to_owned()))
     }
 }
 
@@ -71,7 +83,7 @@ mod tests {
     use super::*;
 
     fn status(tables_left: u64, errors: u64) -> SubscriptionStatus {
-        SubscriptionStatus { tables_left, errors, is_receiving: true }
+        SubscriptionStatus { tables_left, errors, is_receiving: true, is_copying: true }
     }
 
     #[test]
@@ -86,6 +98,16 @@ mod tests {
         assert_eq!(health.check(&status(2, 272), 1, now).unwrap(), None, "a marker arrived");
         assert_eq!(health.check(&status(2, 5), 1, now).unwrap(), None, "the statistics were reset");
         assert!(health.check(&status(2, 106), 1, now).is_err());
+    }
+
+    #[test]
+    fn copy_without_a_worker_process_is_reported_but_does_not_fail() {
+        let mut health = SubscriptionHealth::default();
+        let start = Instant::now();
+        let idle = SubscriptionStatus { is_copying: false, ..status(1, 0) };
+
+        assert_eq!(health.check(&idle, 0, start).unwrap(), None);
+        assert!(health.check(&idle, 0, start + STALL_TIMEOUT * 2).unwrap().unwrap().contains("no worker process"));
     }
 
     #[test]

@@ -14,7 +14,9 @@ use crate::moves::sql::checksum::PausedTarget;
 use crate::moves::sql::connection_pair::ConnectionPair;
 use crate::moves::sql::indexes::CopyIndexPlan;
 use crate::moves::sql::subscription::SubscriptionStatus;
-use crate::moves::sql::{NO_TIMEOUT, STATEMENT_TIMEOUT, checksum, copies, prewarm, routed, schemas, subscription};
+use crate::moves::sql::{
+    NO_TIMEOUT, STATEMENT_TIMEOUT, checksum, copies, prewarm, routed, schemas, subscription, subscription_log,
+};
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::build_session;
@@ -91,7 +93,7 @@ pub(super) async fn execute(
             if status.tables_left == 0 {
                 return copy_response(resources.archive_wait.wait(archiver, session, command.phase_version).await?);
             }
-            Ok(MoveResponse::pending(resources.health.check(&status, 0, Instant::now())?))
+            Ok(MoveResponse::pending(check_health(resources, session, spec, &status, 0).await?))
         }
         MoveOperation::BuildIndexes => {
             build_indexes(executor, &mut resources.connections, session, spec).await?;
@@ -109,7 +111,7 @@ pub(super) async fn execute(
                 }
                 if started_at.elapsed() >= WAIT_TIMEOUT {
                     let status = subscription_status(session, spec).await?;
-                    let wait_reason = resources.health.check(&status, arrived, Instant::now())?;
+                    let wait_reason = check_health(resources, session, spec, &status, arrived).await?;
                     return Ok(MoveResponse::pending(Some(
                         wait_reason.unwrap_or_else(|| "the copy has not caught up".to_owned()),
                     )));
@@ -186,6 +188,26 @@ pub(super) async fn execute(
         | MoveOperation::DropRetiredSchema => {
             Err(MoveCommandError::NotReady { reason: "the command is not a target operation".to_owned() })
         }
+    }
+}
+
+/// Returns the reason why the subscription is waiting, if it is unhealthy. A reason or a failure
+/// includes PostgreSQL's own error.
+async fn check_health(
+    resources: &mut MoveResources,
+    session: &PgSession,
+    spec: &MoveSpec,
+    status: &SubscriptionStatus,
+    marker: u64,
+) -> Result<Option<String>, MoveCommandError> {
+    let explain = async |symptom: String| match subscription_log::last_error(session, spec).await {
+        Some(error) => format!("{symptom}; PostgreSQL's last error was: {error}"),
+        None => format!("{symptom}; see the logs of both PostgreSQL servers"),
+    };
+    match resources.health.check(status, marker, Instant::now()) {
+        Ok(Some(symptom)) => Ok(Some(explain(symptom).await)),
+        Err(MoveCommandError::NotReady { reason }) => Err(MoveCommandError::NotReady { reason: explain(reason).await }),
+        other => other,
     }
 }
 

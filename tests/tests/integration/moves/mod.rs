@@ -16,5 +16,6 @@ mod rebalance_run;
 mod stale_routing;
 mod stalled_cutover;
 mod status_reporting;
+mod subscription_errors;
 mod throttling_and_warm_up;
 mod unresponsive_target;

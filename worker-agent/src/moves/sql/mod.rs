@@ -20,6 +20,7 @@ pub mod publication;
 pub mod routed;
 pub mod schemas;
 pub mod subscription;
+pub mod subscription_log;
 mod throttle;
 
 use crate::postgres::bigint::{from_bigint, to_bigint};

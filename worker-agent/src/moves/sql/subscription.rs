@@ -152,6 +152,8 @@ pub struct SubscriptionStatus {
     pub errors: u64,
     /// True if a message from the source arrived within the last 2 minutes.
     pub is_receiving: bool,
+    /// True if a worker process is running the initial copy of a table.
+    pub is_copying: bool,
 }
 
 /// Returns the subscription's status, or `None` if it does not exist.
@@ -162,7 +164,9 @@ pub async fn status(session: &PgSession, spec: &MoveSpec) -> Result<Option<Subsc
                 coalesce(max(s.apply_error_count + s.sync_error_count), 0)::bigint,
                 exists (select from pg_stat_subscription h
                          where h.subid = ({SUBSCRIPTION_OID_SQL})
-                           and h.last_msg_receipt_time > now() - interval '2 minutes')
+                           and h.last_msg_receipt_time > now() - interval '2 minutes'),
+                exists (select from pg_stat_subscription h
+                         where h.subid = ({SUBSCRIPTION_OID_SQL}) and h.relid is not null)
            from pg_subscription_rel r
            left join pg_stat_subscription_stats s on s.subid = r.srsubid
           where r.srsubid = ({SUBSCRIPTION_OID_SQL})"
@@ -173,6 +177,7 @@ pub async fn status(session: &PgSession, spec: &MoveSpec) -> Result<Option<Subsc
         tables_left: from_bigint(row.get(1)),
         errors: from_bigint(row.get(2)),
         is_receiving: row.get(3),
+        is_copying: row.get(4),
     };
     Ok(exists.then(to_status))
 }
