@@ -122,6 +122,7 @@ nav:
       - explanation/moves.md
       - explanation/resharding.md
       - explanation/failover.md
+      - explanation/catalog-recovery.md
       - explanation/point-in-time-recovery.md
       - explanation/scaling.md
       - explanation/security.md

@@ -10,6 +10,7 @@ use crate::control::diagnostics::Diagnostics;
 use crate::control::failover::DowntimeMonitor;
 use crate::control::rebalance::{PlanRunner, RebalanceScheduler, Rebalancer};
 use crate::control::reconcile::CollectionReconciler;
+use crate::control::recovery::CatalogMonitor;
 use crate::control::{failover, moves};
 use crate::embedding::Embedders;
 use crate::fairness::SharedQuota;
@@ -214,6 +215,7 @@ async fn serve_until(
         () = &mut stop => return Ok(()),
     };
     node.report_to(&metrics);
+    let catalog_monitor = CatalogMonitor::start(node.clone());
 
     let freshness = FreshnessTracker::new(write::max_write_lifetime(config.statement_timeout()));
     let status_cache =
@@ -247,7 +249,7 @@ async fn serve_until(
     let downtime_monitor = DowntimeMonitor::start(node.clone(), status_cache, app.metrics.clone());
     let copy_repair = app.writer.start_copy_repair();
     tracing::info!(
-        id = %node.id(), cluster = node.cluster_id(), listen = %config.server.listen, "coordinator is serving"
+        id = %node.id(), cluster = node.routing_table().catalog.cluster_id(), listen = %config.server.listen, "coordinator is serving"
     );
 
     let (stopping, stopped) = oneshot::channel::<()>();
@@ -276,6 +278,7 @@ async fn serve_until(
     let (result, ()) = tokio::join!(shutdown, serving);
 
     drop((reconciler, plan_runner, scheduler, move_drivers, failover_drivers, downtime_monitor, copy_repair));
+    drop(catalog_monitor);
     pool_sync.abort();
     catch_up_task.abort();
     membership_task.abort();

@@ -215,7 +215,8 @@ async fn agent_of_another_cluster_cannot_register() {
     let client = InternalClient::new(&secret(), None);
     for (cluster_id, is_ours) in [("another", false), (coordinator.node.cluster_id(), true)] {
         let (cluster_id, worker) = (Some(cluster_id.to_owned()), worker("w1", &agent.url));
-        let request = RegistrationRequest { cluster_id, applied_version: None, wal: None, worker };
+        let request =
+            RegistrationRequest { cluster_id, applied_version: None, stored_catalog: None, wal: None, worker };
         let result: Result<RegistrationResponse, _> =
             client.post(&coordinator.internal, REGISTER_PATH, &request, deadline()).await;
         assert_eq!(result.is_ok(), is_ours, "{result:?}");

@@ -116,7 +116,7 @@ pub(crate) enum Command {
     /// List workers.
     #[command(subcommand)]
     Worker(admin::topology::WorkerCommand),
-    /// List and remove coordinators.
+    /// List, remove and recover coordinators.
     #[command(subcommand)]
     Coordinator(admin::topology::CoordinatorCommand),
     /// Plan, apply and schedule shard moves that balance the groups.
@@ -189,7 +189,7 @@ impl Command {
             }
             Self::Worker(command) => with_client(connection, async move |client| command.run(client, output).await),
             Self::Coordinator(command) => {
-                with_client(connection, async move |client| command.run(client, output).await)
+                with_client(connection, async move |client| command.run(client, connection, output).await)
             }
             Self::Rebalance(command) => with_client(connection, async move |client| command.run(client, output).await),
             Self::Bench(args) => with_client(connection, async move |client| bench::run(*args, client, output).await),

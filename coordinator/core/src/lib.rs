@@ -12,6 +12,7 @@
 //! - [`failover`]: failure detection and replacement of a group's primary.
 //! - [`moves`]: the protocol that moves a shard between groups.
 //! - [`rebalance`]: initial shard placement and rebalance planning.
+//! - [`recovery`]: detection of an outdated catalog, and its recovery from the workers' copies.
 //! - [`restore`]: the decision of a point-in-time recovery.
 //! - [`diagnostics`]: findings about cluster health, reachability and index status.
 //!
@@ -34,6 +35,7 @@ pub mod fairness;
 pub mod filter;
 pub mod moves;
 pub mod rebalance;
+pub mod recovery;
 pub mod restore;
 pub mod routing;
 pub mod search;

@@ -8,6 +8,7 @@ use atoll_proto::internal::agent::{
     AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
 };
 use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
+use atoll_proto::internal::catalog_copy::{CATALOG_PATH, CatalogCopy, CopyStatus, StoredCatalog};
 use atoll_proto::internal::index::{
     CANDIDATES_PATH, CandidateRequest, CandidateResponse, StatisticsRequest, StatisticsResponse, TERM_STATISTICS_PATH,
 };
@@ -112,6 +113,22 @@ impl AgentClient {
         deadline: Instant,
     ) -> Result<DesiredStateAck, CallError> {
         self.client.put(agent_url, DESIRED_STATE_PATH, desired, deadline).await
+    }
+
+    /// Offers the agent a copy of the catalog, and returns the position of the copy that it then stores.
+    /// Without a `copy`, the request changes nothing.
+    pub async fn put_catalog_copy(
+        &self,
+        agent_url: &str,
+        copy: Option<&CatalogCopy>,
+        deadline: Instant,
+    ) -> Result<CopyStatus, CallError> {
+        self.client.put(agent_url, CATALOG_PATH, &copy, deadline).await
+    }
+
+    /// Returns the agent's copy of the catalog.
+    pub async fn stored_catalog(&self, agent_url: &str, deadline: Instant) -> Result<StoredCatalog, CallError> {
+        self.client.get(agent_url, CATALOG_PATH, deadline).await
     }
 
     /// Sends the desired state and waits until the agent has applied its SQL logins. Idempotent.

@@ -227,6 +227,8 @@ impl Diagnostics {
         let placed_shards = routing.shards().len() as u32;
         ClusterHealth {
             has_leader: cluster.leader.is_some(),
+            catalog_status: self.node.comparison().status(),
+            foreign_workers: self.node.comparison().foreign_workers(catalog),
             // At least one group is required, even before the catalog is loaded.
             groups: (catalog.full_groups().count() as u32, cluster.initial_groups.max(1)),
             // Resharding adds shards to the initial ones.

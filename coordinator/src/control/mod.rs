@@ -6,4 +6,5 @@ pub mod failover;
 pub mod moves;
 pub mod rebalance;
 pub mod reconcile;
+pub mod recovery;
 pub mod wal_positions;

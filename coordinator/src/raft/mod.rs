@@ -5,12 +5,14 @@
 //!   the membership. [`LeaderTasks`] runs background tasks on the leader.
 //! - `start` opens the data directory and starts Raft. `address` handles changed addresses.
 //! - `rejoin` has the safety checks for a restart, and `--force-new-cluster`.
+//! - `comparison` stops all changes while the workers may have a newer catalog.
 //! - `propose` sends commands to the leader. `membership` adds and removes coordinators.
 //! - `membership_status` detects this coordinator's removal. `peer_health` polls the others.
 //! - `network` sends Raft RPCs, and `receive` handles them.
 //! - [`storage`] has the log, the snapshot, the state machine and the identity file.
 
 mod address;
+mod comparison;
 mod leader_tasks;
 mod membership;
 mod membership_status;
@@ -27,13 +29,13 @@ mod types;
 #[cfg(test)]
 mod node_tests;
 
+pub use comparison::SharedComparison;
 pub use leader_tasks::LeaderTasks;
 pub use membership::{MembershipError, REMOVE_PATH, RemoveCoordinatorRequest, RequestOrigin};
 pub(crate) use network::{APPEND_PATH, SNAPSHOT_PATH, VOTE_PATH};
 pub use node::{CatalogNode, NodeStopReason};
 pub use peer_health::{HEALTH_PATH, PeerHealth};
 pub use propose::{CommittedCommand, ForwardedCommand, PROPOSE_PATH, ProposeError};
-pub use rejoin::RECOVERY_VERSION_GAP;
 pub(crate) use start::REJOIN_HINT;
 pub use start::{FirstStart, RaftSettings, RaftStartError};
 pub use storage::identity::IdentityFileError;

@@ -1,15 +1,18 @@
 //! [`CatalogNode`], the handle through which the rest of the coordinator reads the routing table,
 //! proposes changes and checks leadership.
 
+use super::comparison::SharedComparison;
 use super::peer_health::PeerMonitor;
 use super::storage::log_writer::FlushTimer;
 use super::storage::state_machine::AppliedWatch;
 use super::types::{LogId, Raft, RaftMember, RaftMetrics};
 use crate::telemetry::Metrics;
 use atoll_common::http::client::InternalClient;
+use atoll_core::recovery::CatalogStatus;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::CoordinatorId;
 use atoll_proto::api::admin::{ClusterInfo, CoordinatorInfo};
+use atoll_proto::internal::catalog_history::TimelineId;
 use atoll_proto::internal::replication::FailoverTiming;
 use openraft::ServerState;
 use std::sync::atomic::AtomicBool;
@@ -30,6 +33,9 @@ pub struct CatalogNode {
 pub(super) struct NodeState {
     pub(super) id: CoordinatorId,
     pub(super) cluster_id: Arc<str>,
+    /// Marks the catalog changes that this process commits as the leader.
+    pub(super) timeline: TimelineId,
+    pub(super) comparison: SharedComparison,
     pub(super) raft: Raft,
     pub(super) applied: AppliedWatch,
     pub(super) client: InternalClient,
@@ -94,6 +100,8 @@ impl CatalogNode {
         self.shared.id
     }
 
+    /// Returns the ID that the coordinators share. It differs from the catalog's, which the workers
+    /// know, once new coordinators have recovered an older cluster.
     pub fn cluster_id(&self) -> &str {
         &self.shared.cluster_id
     }
@@ -144,14 +152,28 @@ impl CatalogNode {
         metrics.state == ServerState::Leader && (is_only_voter || has_recent_ack)
     }
 
-    /// Runs `work` while this coordinator is the leader. The future is cancelled when leadership is
-    /// lost, and a new one is started when it is regained. Returns when the work completes or the
-    /// node stops.
+    /// Runs `work` while this coordinator is the leader and may act on its catalog. The future is
+    /// cancelled when either ends, and a new one is started when both hold again. Returns when the work
+    /// completes or the node stops.
     pub async fn while_leading<F: Future<Output = ()>>(&self, work: impl Fn() -> F) {
         let mut leadership = self.shared.leadership.clone();
+        let mut status = self.comparison().watch_status();
+
         while leadership.wait_for(|is_leader| *is_leader).await.is_ok() {
+            let work_if_current = async {
+                loop {
+                    // The waits cannot fail, because this node holds the sender.
+                    let _ = status.wait_for(|status| *status == CatalogStatus::Current).await;
+                    let outdated = async { status.wait_for(|status| *status != CatalogStatus::Current).await.is_ok() };
+                    tokio::select! {
+                        () = work() => return,
+                        _ = outdated => {}
+                    }
+                }
+            };
+
             tokio::select! {
-                () = work() => return,
+                () = work_if_current => return,
                 lost = leadership.wait_for(|is_leader| !*is_leader) => if lost.is_err() { return },
             }
         }

@@ -4,9 +4,11 @@
 //! coordinators are partitioned from workers. One-off probes gate a coordinator's startup and
 //! removal.
 
+use super::comparison::SharedComparison;
 use super::node::CatalogNode;
 use atoll_common::http::client::{CallError, InternalClient};
 use atoll_core::diagnostics::reachability::AgentReachability;
+use atoll_core::recovery::CopyPositions;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::CoordinatorId;
 use futures::StreamExt;
@@ -42,6 +44,9 @@ pub struct PeerHealth {
     pub reachability: AgentReachability,
     /// True if the coordinator cannot flush its Raft log, so that its catalog no longer changes.
     pub disk_stalled: bool,
+    /// The positions of the workers' catalog copies that this coordinator knows.
+    #[serde(default)]
+    pub copies: CopyPositions,
 }
 
 impl PeerHealth {
@@ -54,6 +59,7 @@ impl PeerHealth {
             matched: BTreeMap::new(),
             reachability: AgentReachability::default(),
             disk_stalled: false,
+            copies: CopyPositions::default(),
         }
     }
 }
@@ -74,6 +80,7 @@ impl CatalogNode {
             term: metrics.current_term,
             matched,
             disk_stalled,
+            copies: self.comparison().snapshot().positions().clone(),
             ..PeerHealth::new(self.cluster_id(), self.id())
         }
     }
@@ -122,6 +129,7 @@ impl PeerMonitor {
         local: PeerHealth,
         client: InternalClient,
         routing: watch::Receiver<Arc<RoutingTable>>,
+        comparison: SharedComparison,
     ) {
         let mut ticker = interval(PROBE_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -130,6 +138,10 @@ impl PeerMonitor {
             let catalog = routing.borrow().catalog.clone();
             let peers = catalog.coordinators.iter().map(|(id, coordinator)| (*id, coordinator.internal.clone()));
             let responses = probe_peers(&client, &local, peers.collect()).await;
+            for peer in &responses {
+                comparison.merge(&catalog, &peer.copies);
+            }
+
             let up = responses.into_iter().map(|peer| (peer.id, peer)).collect();
             *self.up.write().expect(UNPOISONED) = up;
         }

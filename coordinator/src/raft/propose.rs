@@ -3,7 +3,6 @@
 //! until its deadline.
 
 use super::node::{CatalogNode, LeaderLocation};
-use super::types::Raft;
 use atoll_common::http::client::CallError;
 use atoll_core::catalog::{CatalogCommand, CommandEnvelope, CommandOutcome, FORMAT};
 use atoll_proto::api::problem::{Problem, ProblemCode};
@@ -49,8 +48,8 @@ pub enum ProposeError {
     /// This coordinator is shutting down. The command was not applied.
     #[error("this coordinator is shutting down")]
     Stopped,
-    /// The leader rejected the command, for example because it runs an older version. Also returned
-    /// if it runs a newer version and its response cannot be parsed.
+    /// The leader rejected the command, for example because it runs an older version or its catalog is
+    /// outdated. Also returned if it runs a newer version and its response cannot be parsed.
     #[error("the leader rejected the command")]
     Rejected(#[source] Box<Problem>),
 }
@@ -77,6 +76,8 @@ impl CatalogNode {
     /// See [`ProposeError`]. After [`ProposeError::OutcomeUnknown`], or if the future is cancelled,
     /// the command may or may not take effect.
     pub async fn propose(&self, command: CatalogCommand, deadline: Instant) -> Result<CommittedCommand, ProposeError> {
+        self.check_allowed(&command).await?;
+
         let envelope = CommandEnvelope::new(command);
         let started = Instant::now();
         let mut may_have_committed = false;
@@ -155,7 +156,9 @@ impl CatalogNode {
             return Err(ProposeError::NoLeader);
         }
         let deadline = Instant::now() + Duration::from_millis(forwarded.timeout_ms);
-        match propose_local(self.raft(), forwarded.envelope, deadline).await {
+        self.check_allowed(&forwarded.envelope.command).await?;
+
+        match propose_local(self, forwarded.envelope, deadline).await {
             AttemptOutcome::Committed(committed) => Ok(committed),
             AttemptOutcome::NotLeader => Err(ProposeError::NoLeader),
             AttemptOutcome::Unknown => Err(ProposeError::OutcomeUnknown),
@@ -171,6 +174,14 @@ impl CatalogNode {
         let _ = timeout_at(deadline, applied.wait_for(|applied| *applied >= index)).await;
     }
 
+    /// Rejects a change while the workers may have a newer catalog.
+    async fn check_allowed(&self, command: &CatalogCommand) -> Result<(), ProposeError> {
+        if command.is_allowed_while_outdated() {
+            return Ok(());
+        }
+        self.comparison().check_current().await.map_err(ProposeError::Rejected)
+    }
+
     async fn propose_once(
         &self,
         leader: &LeaderLocation,
@@ -178,7 +189,7 @@ impl CatalogNode {
         deadline: Instant,
     ) -> AttemptOutcome {
         match leader {
-            LeaderLocation::Local => propose_local(self.raft(), envelope.clone(), deadline).await,
+            LeaderLocation::Local => propose_local(self, envelope.clone(), deadline).await,
             LeaderLocation::Remote(member) => self.propose_remote(&member.internal, envelope, deadline).await,
         }
     }
@@ -222,8 +233,10 @@ impl CatalogNode {
     }
 }
 
-async fn propose_local(raft: &Raft, envelope: CommandEnvelope, deadline: Instant) -> AttemptOutcome {
-    match timeout_at(deadline, raft.client_write(envelope)).await {
+async fn propose_local(node: &CatalogNode, mut envelope: CommandEnvelope, deadline: Instant) -> AttemptOutcome {
+    envelope.timeline = Some(node.shared().timeline);
+
+    match timeout_at(deadline, node.raft().client_write(envelope)).await {
         Err(_) => AttemptOutcome::Unknown,
         Ok(Ok(response)) => {
             AttemptOutcome::Committed(CommittedCommand { outcome: response.data, index: response.log_id.index })

@@ -9,16 +9,12 @@ use super::peer_health::PeerHealth;
 use super::storage::log_store::LogStore;
 use super::storage::state_machine::{AppliedWatch, CatalogStateMachine};
 use super::types::{Entry, LogId, RaftMember, StorageError, TypeConfig, Vote};
-use atoll_core::catalog::{CatalogCommand, CommandEnvelope, Coordinator};
+use atoll_core::catalog::{CatalogCommand, CommandEnvelope, Coordinator, RECOVERY_VERSION_GAP};
 use atoll_proto::{CatalogVersion, CoordinatorId};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, Membership, RaftLogReader, RaftSnapshotBuilder, StorageHelper};
 use std::collections::BTreeMap;
 use std::iter;
-
-/// The number of catalog versions and Raft terms to skip when recovering from an outdated catalog.
-/// Assumed to exceed any progress that the lost coordinators made unobserved.
-pub const RECOVERY_VERSION_GAP: u64 = 1_000_000;
 
 /// The Raft state found in the data directory, before Raft starts.
 pub(super) struct PersistedState {

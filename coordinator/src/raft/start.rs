@@ -5,6 +5,7 @@
 //! identity without a log therefore means that a vote may have been lost, and such a coordinator
 //! must not vote again.
 
+use super::comparison::SharedComparison;
 use super::membership_status::RemovalDetector;
 use super::network::HttpNetworkFactory;
 use super::node::{CatalogNode, NodeState};
@@ -19,6 +20,7 @@ use super::types::{Raft, RaftMember, RaftMetrics, StorageError};
 use atoll_common::http::client::InternalClient;
 use atoll_common::{ClusterSecret, FailureStreak, PeerTls, Reloadable, log_failure};
 use atoll_core::catalog::{CatalogCommand, CommandOutcome, CommandRejection};
+use atoll_proto::internal::catalog_history::TimelineId;
 use atoll_proto::internal::join::{JOIN_PATH, JoinRequest, JoinResponse};
 use atoll_proto::internal::replication::FailoverTiming;
 use atoll_proto::{CoordinatorId, error_chain};
@@ -237,7 +239,9 @@ impl CatalogNode {
         let (quorum_ack_tx, last_quorum_ack) = watch::channel(None);
         tasks.spawn(track_leadership(raft.metrics(), leadership_tx, quorum_ack_tx));
         let peers = PeerMonitor::default();
-        tasks.spawn(peers.clone().run(local_health.clone(), client.clone(), applied.routing.clone()));
+        let comparison = SharedComparison::new();
+        let routing = applied.routing.clone();
+        tasks.spawn(peers.clone().run(local_health.clone(), client.clone(), routing, comparison.clone()));
         let leader_contact = Arc::new(AtomicBool::new(false));
         let removal_detector = RemovalDetector {
             local: local_health,
@@ -256,6 +260,8 @@ impl CatalogNode {
         let node = Self::new(NodeState {
             id,
             cluster_id,
+            timeline: TimelineId(rand::random()),
+            comparison,
             raft,
             applied,
             client,

@@ -48,6 +48,10 @@ pub enum Severity {
 pub enum FindingCode {
     /// The catalog has no Raft leader.
     NoLeader,
+    /// The workers store a newer catalog than the coordinators have, or none has confirmed it yet.
+    CatalogOutdated,
+    /// A worker of another cluster is trying to register.
+    ForeignWorker,
     /// A coordinator has not responded recently.
     CoordinatorDown,
     /// A coordinator cannot reach workers that other coordinators can reach.
@@ -72,6 +76,8 @@ pub enum FindingCode {
     DataDirectoryRestored,
     /// A group was restored to an earlier state than the cluster, and no operator has acknowledged the loss.
     WritesLost,
+    /// A worker has data that its group's primary lacks, so its agent does not replace it.
+    DataDirectoryKept,
     /// A worker's server does not meet Atoll's requirements, for example because `fsync` is off.
     WorkerMisconfigured,
     /// A setting that durability, fencing or promotion depends on is or was overridden.

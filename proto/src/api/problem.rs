@@ -127,6 +127,8 @@ codes! {
     WriteFenced = "write-fenced", 503, "Write fenced", true;
     /// The catalog currently has no Raft leader.
     NoLeader = "no-leader", 503, "No leader", true;
+    /// The workers store a newer catalog than the coordinators have.
+    CatalogOutdated = "catalog-outdated", 503, "Catalog outdated", true;
     /// Too few replicas are available to acknowledge a write.
     NotEnoughReplicas = "not-enough-replicas", 503, "Not enough replicas", true;
     /// The request's deadline expired.

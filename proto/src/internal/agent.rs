@@ -11,7 +11,9 @@ use crate::api::admin::WorkerMode;
 use crate::api::archive::ArchiveStatus;
 use crate::api::index_build::HnswBuild;
 use crate::api::problem::Problem;
-use crate::internal::archive::{CatalogCopy, Stanza};
+use crate::internal::archive::Stanza;
+use crate::internal::catalog_copy::CatalogCopy;
+use crate::internal::catalog_history::CatalogPosition;
 use crate::internal::index::AgentIndexStatus;
 use crate::internal::moves::MoveProgress;
 use crate::internal::replication::{Incarnation, MemberStatus};
@@ -120,6 +122,9 @@ pub struct RegistrationRequest {
     /// The server's WAL positions. `None` for a standby, and if the server does not reveal them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal: Option<WalReport>,
+    /// The latest change of the worker's copy of the catalog. `None` if it has no copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_catalog: Option<CatalogPosition>,
     #[serde(flatten)]
     pub worker: WorkerRegistration,
 }
@@ -198,8 +203,8 @@ pub struct DesiredState {
     /// The read-only SQL logins, including expired ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sql_logins: BTreeMap<SqlLoginName, SqlLogin>,
-    /// The whole catalog at `catalog_version`, which an archiving server stores before it applies
-    /// the state. `None` if the worker does not archive, or has reported this version as applied.
+    /// The whole catalog at `catalog_version`, which the agent stores before it applies the state.
+    /// `None` in the response to a registration that shows that the worker has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catalog: Option<CatalogCopy>,
 }

@@ -2,7 +2,7 @@
 //! `docs/explanation/point-in-time-recovery.md`.
 
 use crate::api::archive::{ArchiveStatus, RestorePointId};
-use crate::{CatalogVersion, GroupId, GroupName, Lsn};
+use crate::{GroupId, GroupName, Lsn};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
@@ -40,21 +40,6 @@ impl Stanza {
 impl fmt::Display for Stanza {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}-{}", self.cluster_id, self.group.0, self.group_name)
-    }
-}
-
-/// A serialized catalog, which an archiving server stores in the table `atoll.catalog`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CatalogCopy {
-    pub version: CatalogVersion,
-    /// The catalog as JSON. Agents do not parse it.
-    pub json: String,
-}
-
-/// Omits the contents, which are large and include the digests of API keys.
-impl fmt::Debug for CatalogCopy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CatalogCopy").field("version", &self.version).finish_non_exhaustive()
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! - [`agent`]: worker registration, desired state and agent status.
 //! - [`archive`]: WAL archiving, base backups and restore points.
+//! - [`catalog_copy`]: the workers' copies of the catalog, which [`catalog_history`] compares.
 //! - [`restore`]: restoring a cluster from its archive.
 //! - [`join`]: adding a coordinator to the Raft cluster.
 //! - [`moves`]: the commands of a shard move.
@@ -13,6 +14,8 @@
 
 pub mod agent;
 pub mod archive;
+pub mod catalog_copy;
+pub mod catalog_history;
 pub mod index;
 pub mod join;
 pub mod moves;

@@ -14,6 +14,7 @@
 use crate::api::moves::MoveIndexProgress;
 use crate::api::problem::ProblemCode;
 use crate::internal::agent::{DesiredCollection, PostgresAddress, shard_schema};
+use crate::internal::catalog_history::CatalogPosition;
 use crate::types::shard_map::ShardRange;
 use crate::{CatalogVersion, Durability, Generation, GroupId, MoveId, ShardId};
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,9 @@ pub struct MoveCommand {
     /// The catalog version at which the move entered its current phase. This is a fencing token: an
     /// agent that has seen a higher version for this move rejects the command.
     pub phase_version: CatalogVersion,
+    /// The catalog change at `phase_version`, which the agent must store before it executes the command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub based_on: Option<CatalogPosition>,
     pub spec: MoveSpec,
     pub operation: MoveOperation,
     /// The latest marker of each source group in this phase. Empty if none has written one.

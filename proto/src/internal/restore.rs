@@ -5,7 +5,8 @@
 //! until it is told to initialize or to activate a data directory. Each report is complete, so a
 //! coordinator that restarts needs no earlier one.
 
-use super::archive::{CatalogCopy, Stanza, StanzaListing};
+use super::archive::{Stanza, StanzaListing};
+use super::catalog_copy::CatalogCopy;
 use crate::api::archive::RestorePointId;
 use crate::{GroupName, WorkerName};
 use serde::{Deserialize, Serialize};

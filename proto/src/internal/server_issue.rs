@@ -67,6 +67,13 @@ pub enum IssueKind {
     },
     /// The server has been unable to flush its WAL for several seconds.
     DiskStalled,
+    /// The member has data that the group's primary lacks, so the agent neither follows the primary nor
+    /// replaces the data directory.
+    DataKept {
+        data_dir: String,
+        /// True if the primary has another system identifier. Otherwise it has lost the end of its WAL.
+        is_unrelated: bool,
+    },
     /// The server exited and has not accepted a connection since.
     ServerExited {
         /// The end of the server's log.

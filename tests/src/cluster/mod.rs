@@ -4,6 +4,7 @@
 //! A test ends with [`Cluster::finish`], which checks the logs and removes the cluster's directory.
 //! If the test panics, the directory is kept and its path is printed.
 
+pub mod coordinators;
 pub mod external_postgres;
 pub mod layout;
 pub mod logs;

@@ -29,7 +29,7 @@ const MODULE_LAYERS: &[(&str, Layers)] = &[
         "coordinator/core/src",
         &[
             &["diagnostics", "search"],
-            &["routing", "consistency", "fairness", "restore"],
+            &["routing", "consistency", "fairness", "restore", "recovery"],
             &["catalog"],
             &["moves", "failover", "rebalance", "filter"],
         ],

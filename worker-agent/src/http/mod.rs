@@ -28,6 +28,7 @@ use atoll_proto::internal::agent::{
     AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
 };
 use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
+use atoll_proto::internal::catalog_copy::{CATALOG_PATH, CatalogCopy, CopyStatus, StoredCatalog};
 use atoll_proto::internal::index::{self, CANDIDATES_PATH, TERM_STATISTICS_PATH};
 use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse, PERMANENT_FAILURE_CODE};
 use atoll_proto::internal::namespace_usage::{NAMESPACE_USAGE_PATH, UsageRequest, UsageResponse};
@@ -51,6 +52,9 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that a replication state waits for the catalog change that produced it. It is shorter than the
+/// leader's timeout, so that the member still counts as responsive.
+const CATALOG_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_BODY_BYTES: usize = 64 * 1024 * 1024;
 
 /// The components that the request handlers share.
@@ -93,6 +97,7 @@ pub async fn serve(
         .route(NAMESPACE_USAGE_PATH, post(post_usage_request))
         .route(ISSUES_PATH, get(get_issues))
         .route(DESIRED_STATE_PATH, put(put_desired_state))
+        .route(CATALOG_PATH, put(put_catalog_copy).get(get_stored_catalog))
         .route(SQL_ACCESS_PATH, put(put_sql_access))
         .route(ARCHIVE_STATUS_PATH, get(get_archive_status))
         .route(ARCHIVE_COMMAND_PATH, post(post_archive_command))
@@ -190,11 +195,33 @@ async fn put_desired_state(
     ack.map(Json).map_err(|error| ProblemResponse(apply_problem(&error)))
 }
 
+/// Stores a newer copy of the catalog. The response shows a coordinator whether its copy was rejected.
+async fn put_catalog_copy(
+    State(AgentApiState { worker, .. }): State<AgentApiState>,
+    body: Result<Json<Option<CatalogCopy>>, JsonRejection>,
+) -> Result<Json<CopyStatus>, ProblemResponse> {
+    let Json(copy) = body?;
+    let _ = worker.store_catalog(copy.as_ref()).await;
+
+    Ok(Json(CopyStatus {
+        name: worker.config.name.clone(),
+        cluster_id: worker.membership().map(|membership| membership.cluster_id),
+        position: worker.catalog.position(),
+    }))
+}
+
+async fn get_stored_catalog(State(state): State<AgentApiState>) -> Json<StoredCatalog> {
+    Json(state.worker.catalog.contents().await)
+}
+
 async fn put_sql_access(
     State(state): State<AgentApiState>,
     body: Result<Json<DesiredState>, JsonRejection>,
 ) -> Result<Json<SqlAccessAck>, ProblemResponse> {
     let Json(desired) = body?;
+    let stored = state.worker.store_catalog(desired.catalog.as_ref()).await;
+    stored.map_err(|error| ProblemResponse(apply_problem(&error.into())))?;
+
     let ack = state.access.apply(desired).await;
     ack.map(Json).map_err(|error| ProblemResponse(Problem::new(ProblemCode::ShardUnavailable, error_chain(&error))))
 }
@@ -205,8 +232,13 @@ async fn put_replication_state(
     body: Result<Json<StateUpdate>, JsonRejection>,
 ) -> Result<Json<MemberReport>, ProblemResponse> {
     let Json(update) = body?;
-    let report =
-        state.member.as_ref().ok_or_else(not_a_managed_server)?.handle_update(update, state.worker.membership()).await;
+    let member = state.member.as_ref().ok_or_else(not_a_managed_server)?;
+
+    let report = if state.worker.catalog.wait_for(update.based_on, CATALOG_WAIT_TIMEOUT).await {
+        member.handle_update(update, state.worker.membership()).await
+    } else {
+        member.ignore_update(&update, state.worker.membership())
+    };
     report.map(Json).map_err(|error| ProblemResponse(member_problem(&error)))
 }
 
@@ -234,7 +266,9 @@ fn member_problem(error: &MemberError) -> Problem {
     let code = match error {
         MemberError::MembershipMismatch => ProblemCode::Forbidden,
         MemberError::NotObserved(_) => ProblemCode::ShardUnavailable,
-        MemberError::Persist(_) | MemberError::ReadNonce(_) | MemberError::WriteNonce(_) => ProblemCode::Internal,
+        MemberError::Persist(_) | MemberError::ReadNonce(_) | MemberError::WriteNonce(_) | MemberError::MarkUsed(_) => {
+            ProblemCode::Internal
+        }
     };
     Problem::new(code, error_chain(error))
 }
@@ -307,7 +341,7 @@ async fn require_cluster_secret(
 
 fn apply_problem(error: &ApplyError) -> Problem {
     let code = match error {
-        ApplyError::Stale { .. } => ProblemCode::StalePlan,
+        ApplyError::Stale { .. } | ApplyError::OutdatedCatalog(_) => ProblemCode::StalePlan,
         ApplyError::MembershipMismatch { .. } => ProblemCode::Forbidden,
         ApplyError::NotReady { .. } | ApplyError::WrongDatabase { .. } => ProblemCode::ShardUnavailable,
         ApplyError::Postgres { source } => postgres_problem_code(source),

@@ -21,6 +21,7 @@ use crate::schema::apply::{ApplyPauseGuard, SchemaApplier};
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
 use atoll_common::failpoint;
+use atoll_proto::internal::catalog_copy::Takeover;
 use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec, TableChecksum};
 use atoll_proto::{CatalogVersion, MoveId, error_chain};
 use std::collections::HashMap;
@@ -29,6 +30,9 @@ use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::JoinHandle;
+
+/// Time that a command waits for the catalog change that started its phase. Coordinators send both at once.
+const CATALOG_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Executes move commands on this worker's PostgreSQL server.
 ///
@@ -166,6 +170,11 @@ impl MoveExecutor {
 
     async fn execute_serialized(&self, command: MoveCommand) -> Result<MoveResponse, MoveCommandError> {
         self.validate(&command)?;
+        if !self.worker.catalog.wait_for(command.based_on, CATALOG_WAIT_TIMEOUT).await {
+            let reason = "the worker has not stored the catalog change that started this phase".to_owned();
+            return Err(MoveCommandError::NotReady { reason });
+        }
+
         let queue = self.queue_for(command.spec.id);
         queue.newest_phase.send_modify(|newest| *newest = command.phase_version.max(*newest));
         let is_cleanup = matches!(
@@ -197,6 +206,11 @@ impl MoveExecutor {
             }
             result = Box::pin(self.dispatch(&mut resources, &session, &command)) => result,
         };
+        if matches!(command.operation, MoveOperation::TakeOver { .. }) && result.as_ref().is_ok_and(|it| it.done) {
+            let takeover = Takeover { id: command.spec.id, phase_version: command.phase_version };
+            self.worker.catalog.record_takeover(takeover).await;
+        }
+
         // After a failure, the session may be in a transaction.
         let session = result.is_ok().then_some(session);
         failpoint::pause_at(|| failpoint_name("after", command.operation)).await;

@@ -91,6 +91,13 @@ impl WorkerRegistrar {
     async fn attempt(&mut self, server_state: &mut watch::Receiver<ServerState>) -> Duration {
         let can_register = |state: &ServerState| matches!(state, ServerState::Ready(_) | ServerState::Standby);
         let state = server_state.wait_for(can_register).await.map(|state| state.clone());
+        if let Ok(ServerState::Ready(_)) = state
+            && let Err(error) = self.applier.load_catalog_from_server().await
+        {
+            // The applier repeats this before it changes anything.
+            tracing::debug!(error = error_chain(&error), "failed to read the server's copy of the catalog");
+        }
+
         let Some(request) = state.ok().and_then(|state| self.build_request(&state)) else {
             return RETRY_DELAY;
         };
@@ -101,7 +108,7 @@ impl WorkerRegistrar {
             Ok(response) => {
                 self.consecutive_failures = 0;
                 self.unanswered.reset();
-                self.handle_response(&url, response);
+                self.handle_response(&url, response).await;
                 self.worker.config.poll_interval()
             }
             Err(error) => {
@@ -154,6 +161,7 @@ impl WorkerRegistrar {
                 .applied_version()
                 .filter(|applied| !self.applier.lacks_catalog_copy(*applied)),
             wal: self.worker.status.wal.report().filter(|_| matches!(state, ServerState::Ready(_))),
+            stored_catalog: self.worker.catalog.position(),
             worker,
         })
     }
@@ -180,15 +188,30 @@ impl WorkerRegistrar {
         }
     }
 
-    /// Persists the cluster membership, and starts applying the desired state.
-    fn handle_response(&mut self, url: &str, response: RegistrationResponse) {
+    /// Persists the cluster membership and the catalog, and starts applying the desired state.
+    async fn handle_response(&mut self, url: &str, response: RegistrationResponse) {
         let RegistrationResponse { cluster_id, worker, group, desired, stanza } = response;
+
+        // Only a primary receives a stanza.
+        if let Some(member) = self.member.as_ref().filter(|_| stanza.is_some())
+            && let Err(error) = member.replica.mark_used()
+        {
+            tracing::error!(error = error_chain(&error), "failed to mark the data directory as used");
+            return;
+        }
+
         if let Err(error) =
             self.worker.save_membership(ClusterMembership { cluster_id: cluster_id.clone(), worker, group })
         {
             tracing::error!(error = error_chain(&error), "failed to persist the cluster membership");
             return;
         }
+        if let Err(error) = self.worker.store_catalog(desired.catalog.as_ref()).await {
+            // The next registration shows the coordinator that its catalog is outdated.
+            tracing::debug!(coordinator = url, %error, "ignoring the response to a registration");
+            return;
+        }
+
         if !self.has_registered || !self.last_logged_error.is_empty() {
             tracing::info!(coordinator = url, cluster_id, worker = worker.0, group = group.0, "registered");
         }

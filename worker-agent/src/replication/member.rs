@@ -44,6 +44,9 @@ pub enum MemberError {
     /// Repaired data stays unusable until it contains this replica's nonce.
     #[error("failed to write the restore nonce to the data directory")]
     WriteNonce(#[source] ReplicaError),
+    /// The state was not accepted, because the data directory would still count as empty.
+    #[error("failed to mark the data directory as used")]
+    MarkUsed(#[source] ReplicaError),
     /// No observation exists yet, or the server cannot be queried.
     #[error("the server's state is not known yet")]
     NotObserved(#[source] Option<ReplicaError>),
@@ -121,12 +124,8 @@ impl GroupMember {
         update: StateUpdate,
         membership: Option<ClusterMembership>,
     ) -> Result<MemberReport, MemberError> {
-        let is_addressee = |membership: &ClusterMembership| {
-            membership.cluster_id == update.cluster_id && membership.worker == update.worker
-        };
-        if !membership.as_ref().is_some_and(is_addressee) {
-            return Err(MemberError::MembershipMismatch);
-        }
+        check_addressee(&update, membership)?;
+
         let member = Arc::clone(self);
         let accepting = tokio::task::spawn_blocking(move || member.accept_update(update));
         let version = accepting.await.map_err(|_| MemberError::NotObserved(None))??;
@@ -135,6 +134,20 @@ impl GroupMember {
         // An older report is also safe to return: it claims only the generation under which it was
         // observed.
         let _ = tokio::time::timeout(FRESH_REPORT_TIMEOUT, fresh).await;
+        self.latest_report()
+    }
+
+    /// Returns the latest report in response to an update that the member may not act on yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the update is for another worker, or if no report exists yet.
+    pub fn ignore_update(
+        &self,
+        update: &StateUpdate,
+        membership: Option<ClusterMembership>,
+    ) -> Result<MemberReport, MemberError> {
+        check_addressee(update, membership)?;
         self.latest_report()
     }
 
@@ -203,6 +216,9 @@ impl GroupMember {
             // If the state is not newer, take only the addresses, because its nonces may be
             // outdated.
             let state = if is_newer { update.state } else { persisted.replication.clone().unwrap_or(update.state) };
+            if state.in_sync.contains(&replica_id) {
+                self.replica.mark_used().map_err(MemberError::MarkUsed)?;
+            }
             let updated = persisted.with_update(update.worker, state, update.servers, data_nonce);
             match updated.save(&self.state_file) {
                 Ok(()) => {
@@ -279,6 +295,11 @@ impl GroupMember {
         Ok(())
     }
 
+    /// Durably sets [`PersistedMemberState::ahead_of`].
+    pub(super) fn set_ahead_of(&self, ahead_of: Option<ReplicaId>) -> Result<(), IdentityError> {
+        self.update_persisted(|persisted| PersistedMemberState { ahead_of, ..persisted.clone() }).map(|_| ())
+    }
+
     /// Durably starts a new incarnation, which is unusable until a base backup completes.
     pub(super) fn start_new_incarnation(&self) -> Result<Incarnation, IdentityError> {
         self.update_persisted(PersistedMemberState::with_new_incarnation)
@@ -307,4 +328,10 @@ impl GroupMember {
         // Poisoning is harmless, because the value is only ever replaced in one assignment.
         self.persisted.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn check_addressee(update: &StateUpdate, membership: Option<ClusterMembership>) -> Result<(), MemberError> {
+    let is_addressee = membership
+        .is_some_and(|membership| membership.cluster_id == update.cluster_id && membership.worker == update.worker);
+    if is_addressee { Ok(()) } else { Err(MemberError::MembershipMismatch) }
 }

@@ -7,14 +7,19 @@
 
 use crate::state::identity::IdentityError;
 use atoll_common::fs::write_atomically;
-use atoll_proto::WorkerId;
 use atoll_proto::internal::agent::PostgresAddress;
-use atoll_proto::internal::replication::{Incarnation, LocalNonces, ReplicaId, ReplicationState, RestoreNonce};
+use atoll_proto::internal::replication::{
+    GroupPhase, Incarnation, LocalNonces, ReplicaId, ReplicationState, RestoreNonce,
+};
+use atoll_proto::{Generation, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
+
+/// The number of entries in [`PersistedMemberState::primaries`].
+const MAX_REMEMBERED_PRIMARIES: usize = 4;
 
 /// The content of the member's state file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +37,12 @@ pub struct PersistedMemberState {
     /// The replica's last two nonces. `None` if an earlier version of the agent wrote the file.
     #[serde(default)]
     pub restore_nonces: Option<LocalNonces>,
+    /// A primary that has lost WAL which this member has. Its new WAL soon hides that from a comparison.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ahead_of: Option<ReplicaId>,
+    /// The primaries of the latest generations that this member has seen in a steady state.
+    #[serde(default)]
+    pub primaries: BTreeMap<Generation, ReplicaId>,
 }
 
 /// The cheapest operation that can repair an unusable data directory.
@@ -66,8 +77,15 @@ impl PersistedMemberState {
         }
         let incarnation = next_incarnation(None);
         let nonces = Some(LocalNonces::first(incarnation, rand::random()));
-        let persisted =
-            Self { incarnation, replication: None, servers: BTreeMap::new(), unusable: None, restore_nonces: nonces };
+        let persisted = Self {
+            incarnation,
+            replication: None,
+            servers: BTreeMap::new(),
+            unusable: None,
+            restore_nonces: nonces,
+            ahead_of: None,
+            primaries: BTreeMap::new(),
+        };
         persisted.save(path)?;
         Ok(persisted)
     }
@@ -101,7 +119,25 @@ impl PersistedMemberState {
             .or_else(|| recover_nonces(&state, replica_id, data_nonce))
             .unwrap_or_else(|| LocalNonces::first(replica_id.incarnation, random));
         let nonces = nonces.advance(&state, replica_id, random);
-        Self { replication: Some(state), servers, unusable, restore_nonces: Some(nonces), ..self.clone() }
+        let ahead_of = self.ahead_of.filter(|_| state.primary != replica_id);
+
+        let mut primaries = self.primaries.clone();
+        if state.phase == GroupPhase::Steady {
+            primaries.insert(state.generation, state.primary);
+        }
+        if primaries.len() > MAX_REMEMBERED_PRIMARIES {
+            primaries.pop_first();
+        }
+
+        Self {
+            replication: Some(state),
+            servers,
+            unusable,
+            restore_nonces: Some(nonces),
+            ahead_of,
+            primaries,
+            ..self.clone()
+        }
     }
 
     /// Returns the nonce to report. `None` while the data is unusable.
@@ -196,6 +232,8 @@ mod tests {
             servers: BTreeMap::new(),
             unusable: None,
             restore_nonces: Some(LocalNonces::first(replica_id.incarnation, 1)),
+            ahead_of: None,
+            primaries: BTreeMap::new(),
         };
         let accept = |persisted: &PersistedMemberState, nonce| {
             persisted.with_update(replica_id.worker, state_with(nonce), BTreeMap::new(), None)

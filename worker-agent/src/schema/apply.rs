@@ -25,16 +25,17 @@ use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::{ServerState, WorkerContext};
 use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::internal::agent::{BlockedCollection, DesiredState, DesiredStateAck, shard_schema};
-use atoll_proto::internal::archive::CatalogCopy;
+use atoll_proto::internal::catalog_copy::CatalogCopy;
 use atoll_proto::{CatalogVersion, error_chain};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 /// Time that `pause` and `last_attempt` wait for a running apply.
 const APPLY_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+const CATALOG_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backoff after a failed table rewrite, as a multiple of the attempt's duration (counted up to
 /// `STATEMENT_TIMEOUT`). A rewrite blocks all access to its table, so it must not be retried often.
 const REWRITE_BACKOFF_FACTOR: u32 = 3;
@@ -51,6 +52,8 @@ pub struct SchemaApplier {
     requested_version: AtomicU64,
     /// The version of the server's copy of the catalog at the last attempt, or 0 if none is known.
     stored_version: AtomicU64,
+    /// True once the server's copy of the catalog has been compared with the agent's.
+    has_loaded_catalog: AtomicBool,
     current: watch::Sender<Option<Arc<DesiredState>>>,
 }
 
@@ -120,6 +123,7 @@ impl SchemaApplier {
             pause_guard: Mutex::default(),
             requested_version: AtomicU64::new(0),
             stored_version: AtomicU64::new(0),
+            has_loaded_catalog: AtomicBool::new(false),
             current: watch::Sender::new(None),
         }
     }
@@ -176,6 +180,28 @@ impl SchemaApplier {
         self.worker.config.archive.is_some() && self.stored_version.load(Ordering::Relaxed) < version.0
     }
 
+    /// Replaces the agent's copy of the catalog with the server's, if that is newer. That is so after the
+    /// agent of an external server was restored from a backup. Only the first successful call connects.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server's copy cannot be read.
+    pub async fn load_catalog_from_server(&self) -> Result<(), PgError> {
+        if self.has_loaded_catalog.load(Ordering::Acquire) {
+            return Ok(());
+        }
+
+        if self.worker.config.mode == WorkerMode::External && self.worker.identity().provisioned {
+            let session = self.worker.connect_options().connect(CATALOG_READ_TIMEOUT).await?;
+            let copy = catalog_copy::read(&session).await?;
+            // A copy that does not continue the agent's belongs to a cluster or history that was given up.
+            let _ = self.worker.store_catalog(copy.as_ref()).await;
+        }
+
+        self.has_loaded_catalog.store(true, Ordering::Release);
+        Ok(())
+    }
+
     /// Applies `desired` to the server.
     ///
     /// The work runs in its own task, so it completes even if this future is dropped.
@@ -198,6 +224,7 @@ impl SchemaApplier {
         let (catalog_version, requested_at) = (desired.catalog_version.0, Instant::now());
         let is_member = self.check_membership(&desired).is_ok();
         if is_member {
+            self.worker.store_catalog(copy.as_ref()).await.map_err(ApplyError::from)?;
             self.requested_version.store(catalog_version, Ordering::Relaxed);
             self.worker.indexes.set_desired(&desired);
         }
@@ -222,7 +249,7 @@ impl SchemaApplier {
         let message = error_chain(&*error);
         match &*error {
             // The server is fine: the sending coordinator has a stale catalog.
-            ApplyError::Stale { .. } => {
+            ApplyError::Stale { .. } | ApplyError::OutdatedCatalog(_) => {
                 tracing::debug!(catalog_version, error = message, "stale desired state ignored")
             }
             // The server is starting, recovering or waiting for standbys. The caller retries.
@@ -277,6 +304,10 @@ impl SchemaApplier {
         if desired.catalog_version < requested_version {
             return Err(ApplyError::Stale { requested: desired.catalog_version, newest: requested_version });
         }
+
+        self.load_catalog_from_server().await?;
+        self.worker.store_catalog(copy).await?;
+
         let session = state.idle_connection.take(&self.worker, STATEMENT_TIMEOUT).await?;
         let (mut completed, mut is_begun) = (CatalogVersion(0), false);
         if let Some(row) = applied_version::read(&session).await? {
@@ -296,7 +327,7 @@ impl SchemaApplier {
         } else if self.worker.identity().provisioned {
             return Err(ApplyError::WrongDatabase { database: self.worker.config.postgres.database.clone() });
         }
-        if self.worker.config.archive.is_some() {
+        if copy.is_some() || self.worker.config.archive.is_some() {
             self.stored_version.store(catalog_copy::store(&session, copy).await?.0, Ordering::Relaxed);
         }
         // The WAL must contain a catalog version before its changes. The next registration fetches it.

@@ -1,6 +1,7 @@
 //! The reasons why a desired state was not applied.
 
 use crate::postgres::connect::PgError;
+use crate::state::catalog_store::OutdatedCatalog;
 use atoll_proto::CatalogVersion;
 
 /// An error from applying a desired state.
@@ -13,6 +14,9 @@ pub enum ApplyError {
         /// The newest version that was started or is queued.
         newest: CatalogVersion,
     },
+    /// The desired state comes from a catalog that has gone back in time.
+    #[error(transparent)]
+    OutdatedCatalog(#[from] OutdatedCatalog),
     /// The desired state is for another cluster or group.
     #[error("this worker belongs to {ours}, but the desired state is for {theirs}")]
     MembershipMismatch { ours: String, theirs: String },

@@ -21,6 +21,13 @@ create table if not exists atoll.worker (
     only_row boolean primary key default true check (only_row),
     uid text not null
 );
+-- Only the agent's role can read this table, which has the digests of API keys.
+create table if not exists atoll.catalog (
+    only_row boolean primary key default true check (only_row),
+    version bigint not null,
+    catalog text not null
+);
+comment on table atoll.catalog is 'copy of the catalog for recovery; maintained by atoll-agent';
 comment on table atoll.worker is 'UID of the worker that owns this external database; maintained by atoll-agent';
 comment on table atoll.moves is 'latest command, retired schemas and takeover of each move; maintained by atoll-agent';
 comment on table atoll.applied is 'catalog version applied to this server; maintained by atoll-agent';

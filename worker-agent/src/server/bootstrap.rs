@@ -75,15 +75,6 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
     Ok(())
 }
 
-/// Creates the tables that only an archiving server needs.
-pub async fn ensure_archive_tables(options: &ConnectOptions) -> Result<(), PgError> {
-    let session = options.connect(STATEMENT_TIMEOUT).await?;
-    if query_exists(&session, "select to_regclass($1) is not null", "atoll.catalog").await? {
-        return Ok(());
-    }
-    session.run("create the tables for archiving", include_str!("archive_tables.sql")).await
-}
-
 /// Creates the role that standbys use for streaming, base backups and `pg_rewind`. Also lets
 /// coordinators read `atoll.generation`, which records the generations (failover epochs) that the
 /// WAL has passed through.

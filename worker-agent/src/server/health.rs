@@ -174,9 +174,6 @@ async fn prepare_server(worker: &WorkerContext) -> Result<(PgSession, ServerInfo
 
     bootstrap::ensure_database(options).await?;
     bootstrap::prepare_database(options, &Secret::read(&worker.config.postgres_password_file)?).await?;
-    if worker.config.archive.is_some() {
-        bootstrap::ensure_archive_tables(options).await?;
-    }
     let session = options.connect(STATEMENT_TIMEOUT).await?;
     // Validate again, now that the installed pgvector version is known.
     let server_info = validate(worker, &session, ValidationStage::AfterBootstrap).await?;

@@ -6,7 +6,7 @@
 use crate::config::secret::{Secret, SecretError, random_hex};
 use crate::server::account::{AccountError, ServerAccount};
 use crate::server::install::find::PostgresInstall;
-use crate::server::layout::ServerLayout;
+use crate::server::layout::{ServerLayout, UNUSED_MARKER_NAME};
 use crate::server::settings::conf::ServerSettings;
 use crate::state::lock_file::try_lock_file;
 use atoll_common::fs::{rename_durably, write_atomically};
@@ -169,9 +169,12 @@ fn create_data_dir(
 
     let postgresql_conf = staging_dir.join("postgresql.conf");
     append_line(&postgresql_conf, INCLUDE_ATOLL_CONF).map_err(file_error(&postgresql_conf))?;
-    let atoll_conf = staging_dir.join("atoll.conf");
-    write_atomically(&atoll_conf, b"", 0o600).map_err(file_error(&atoll_conf))?;
-    set_owner(account, &atoll_conf)?;
+    for name in ["atoll.conf", UNUSED_MARKER_NAME] {
+        let path = staging_dir.join(name);
+        write_atomically(&path, b"", 0o600).map_err(file_error(&path))?;
+        set_owner(account, &path)?;
+    }
+
     // Archive the previous files only after the steps that are likely to fail.
     install_data_dir(layout, identity_file, &staging_dir, &password)?;
     remove_tree(&parent)

@@ -9,6 +9,9 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// The file name of [`ServerLayout::unused_marker`].
+pub const UNUSED_MARKER_NAME: &str = "atoll.unused";
+
 /// Derives all of a managed server's paths from its data directory.
 #[derive(Debug, Clone)]
 pub struct ServerLayout {
@@ -99,6 +102,12 @@ impl ServerLayout {
     /// [`Self::group_file`] reveals whether the data was restored from a backup.
     pub fn restore_nonce_file(&self) -> PathBuf {
         self.data_dir.join("atoll.restore_nonce")
+    }
+
+    /// Exists from `initdb` until the server may receive writes. Until then, a base backup of any primary
+    /// may replace the data directory.
+    pub fn unused_marker(&self) -> PathBuf {
+        self.data_dir.join(UNUSED_MARKER_NAME)
     }
 
     /// The private directory of the server's Unix socket. `None` if the socket's path would exceed

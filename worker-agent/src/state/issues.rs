@@ -17,6 +17,8 @@ pub enum IssueSource {
     Exit,
     /// The monitor of WAL flushes.
     DiskStall,
+    /// The comparison of a standby's data with the primary's.
+    Lineage,
     /// The periodic check of settings and WAL replay.
     Settings,
     /// The health check, when it cannot connect.

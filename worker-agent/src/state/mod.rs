@@ -1,5 +1,6 @@
 //! The status and identity that the agent's tasks share.
 
+pub mod catalog_store;
 pub mod identity;
 pub mod index_registry;
 pub mod issues;

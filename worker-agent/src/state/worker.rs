@@ -3,6 +3,7 @@
 use crate::config::AgentConfig;
 use crate::config::credentials::AgentCredentials;
 use crate::postgres::connect::ConnectOptions;
+use crate::state::catalog_store::{CatalogStore, OutdatedCatalog};
 use crate::state::identity::{ClusterMembership, IdentityError, WorkerIdentity};
 use crate::state::index_registry::IndexRegistry;
 use crate::state::server_info::ServerInfo;
@@ -10,6 +11,7 @@ use crate::state::status::StatusStore;
 use crate::telemetry::AgentMetrics;
 use atoll_proto::internal::agent::PostgresInfo;
 use atoll_proto::internal::archive::Stanza;
+use atoll_proto::internal::catalog_copy::CatalogCopy;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -24,6 +26,8 @@ pub struct WorkerContext {
     pub server: SharedServerState,
     /// The status that the agent reports to coordinators.
     pub status: StatusStore,
+    /// The worker's copy of the catalog.
+    pub catalog: CatalogStore,
     /// The in-memory indexes.
     pub indexes: IndexRegistry,
     pub metrics: AgentMetrics,
@@ -122,7 +126,10 @@ impl WorkerContext {
         let identity = WorkerIdentity::load_or_create(&identity_file)?;
         let status = StatusStore::default();
         status.set_worker_id(identity.membership.as_ref().map(|membership| membership.worker));
+
+        let cluster_id = identity.membership.as_ref().map(|membership| membership.cluster_id.as_str());
         Ok(Self {
+            catalog: CatalogStore::open(&identity_file, config.name.clone(), cluster_id),
             indexes: IndexRegistry::new(config.index_memory_limit_bytes()),
             config,
             credentials,
@@ -198,6 +205,17 @@ impl WorkerContext {
     /// Returns the worker's cluster membership, or `None` before it has registered.
     pub fn membership(&self) -> Option<ClusterMembership> {
         self.lock_identity().membership.clone()
+    }
+
+    /// Stores the copy of the catalog that came with an instruction, if it is newer. A worker that has not
+    /// joined a cluster stores nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalog has gone back in time. The caller must then ignore the instruction.
+    pub async fn store_catalog(&self, copy: Option<&CatalogCopy>) -> Result<(), OutdatedCatalog> {
+        let Some((copy, membership)) = copy.zip(self.membership()) else { return Ok(()) };
+        self.catalog.offer(copy, &membership.cluster_id).await
     }
 
     /// Persists the membership that registration returned.

@@ -52,6 +52,7 @@ impl FakeCatalog {
                         cluster_id,
                         worker,
                         state,
+                        based_on: None,
                         servers,
                         leader_confirmed: true,
                         timing: Default::default(),

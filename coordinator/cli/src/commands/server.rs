@@ -19,20 +19,15 @@ pub(crate) struct ServeArgs {
     /// process.
     #[arg(long)]
     stop_on_stdin_eof: bool,
-    /// Recover from permanent quorum loss by making this coordinator the only member (may lose
-    /// catalog changes).
+    /// Recover from permanent quorum loss by making this coordinator the only member.
     ///
     /// The catalog is the cluster's metadata, and changing it needs a majority of the coordinators.
-    /// Use this option if a majority is permanently lost, or if all are lost and this coordinator's
-    /// data was restored from a backup.
+    /// Use this option if a majority is permanently lost. The coordinator removes all others and becomes
+    /// the leader. New coordinators can then join.
     ///
-    /// The coordinator treats its local catalog as authoritative, removes all other coordinators
-    /// and becomes the leader. New coordinators can then join.
-    ///
-    /// Changes that only the other coordinators had are lost: the most recent changes to
-    /// collections, workers, moves and keys, or all changes since the backup. If the other
-    /// coordinators' disks still exist, restart those coordinators instead. The option is rejected
-    /// while another coordinator responds.
+    /// If the workers store changes that this coordinator lacks, it serves nothing until you run
+    /// `atoll coordinator recover`. If the other coordinators' disks still exist, restart those
+    /// coordinators instead. The option is rejected while another coordinator responds.
     ///
     /// Pass this option once, manually, to one coordinator. Never start the other coordinators with
     /// their old data afterwards.

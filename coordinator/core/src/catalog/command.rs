@@ -1,6 +1,7 @@
 //! The commands stored in the Raft log, and the outcomes of applying them.
 
-use super::{ApiKey, CommandRejection, RestorePlan, RestoredClusterSettings, ScheduledPlan};
+use super::restore::deserialize_buffered_catalog;
+use super::{ApiKey, Catalog, CommandRejection, RestorePlan, RestoredClusterSettings, ScheduledPlan};
 use crate::failover::ReplicationChange;
 use crate::moves::{CleanupItem, PhaseResult};
 use crate::rebalance::{RequestedRunState, ShardMove};
@@ -9,6 +10,7 @@ use atoll_proto::api::api_key::KeyId;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::api::rebalance::RebalancePolicy;
 use atoll_proto::internal::agent::WorkerRegistration;
+use atoll_proto::internal::catalog_history::TimelineId;
 use atoll_proto::internal::sql_access::SqlLogin;
 use atoll_proto::internal::wal_report::WalReport;
 use atoll_proto::{
@@ -25,12 +27,15 @@ pub struct CommandEnvelope {
     /// The oldest [`super::FORMAT`] that can express the command. Older binaries keep working until
     /// a newer feature is used.
     pub format: u32,
+    /// The timeline of the leader that appended the command. `None` until the command reaches a leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<TimelineId>,
     pub command: CatalogCommand,
 }
 
 impl CommandEnvelope {
     pub fn new(command: CatalogCommand) -> Self {
-        Self { format: command.format(), command }
+        Self { format: command.format(), timeline: None, command }
     }
 }
 
@@ -57,6 +62,15 @@ pub enum CatalogCommand {
     },
     /// Initializes the cluster from an archived catalog, in place of `InitCluster`.
     RestoreCluster { settings: RestoredClusterSettings, plan: Box<RestorePlan> },
+    /// Replaces the catalog, except its coordinators, with a copy from the workers. No-op if the catalog
+    /// has changed since `decided_at`.
+    RecoverCatalog {
+        decided_at: CatalogVersion,
+        #[serde(deserialize_with = "deserialize_buffered_catalog")]
+        catalog: Box<Catalog>,
+        /// The jobs whose targets have all completed the cutover, and which therefore switch.
+        taken_over: Vec<MoveId>,
+    },
     /// Assigns an ID to a joining coordinator. A retry from the same internal address gets the same
     /// ID, so a coordinator that crashed before persisting its ID leaves no orphaned record.
     AddCoordinator {
@@ -267,6 +281,24 @@ impl CatalogCommand {
     /// Returns the oldest [`super::FORMAT`] that can express the command.
     pub fn format(&self) -> u32 {
         1
+    }
+
+    /// Returns true if the command concerns only the coordinators. The workers need not store such a
+    /// change, so it is not part of [`Catalog::history`].
+    pub fn concerns_only_coordinators(&self) -> bool {
+        matches!(
+            self,
+            Self::AddCoordinator { .. }
+                | Self::SetCoordinatorAddresses { .. }
+                | Self::RemoveCoordinator { .. }
+                | Self::SkipVersions { .. }
+                | Self::CatchUp
+        )
+    }
+
+    /// Returns true if the command may be proposed while the workers may have a newer catalog.
+    pub fn is_allowed_while_outdated(&self) -> bool {
+        self.concerns_only_coordinators() || matches!(self, Self::RecoverCatalog { .. })
     }
 }
 

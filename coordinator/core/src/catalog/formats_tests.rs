@@ -17,6 +17,7 @@ use atoll_proto::api::moves::MovePhase;
 use atoll_proto::api::rebalance::{BalanceBy, RebalancePolicy};
 use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
 use atoll_proto::internal::agent::WorkerRegistration;
+use atoll_proto::internal::catalog_history::TimelineId;
 use atoll_proto::internal::replication::{Incarnation, ReplicaId, RestoreNonce};
 use atoll_proto::internal::sql_access::ScramVerifier;
 use atoll_proto::internal::wal_report::{WalReading, WalReport};
@@ -188,7 +189,13 @@ fn build_sample_log() -> LogBuilder {
     builder.push(CatalogCommand::RemoveAlias { name: "old".parse().unwrap() });
     builder.push(CatalogCommand::DropCollection { id: CollectionId(1) });
     builder.push(CatalogCommand::CatchUp);
-    // An initialized catalog rejects this command, so the log only fixes its encoding.
+    // These commands have no effect on this catalog, so the log only fixes their encoding.
+    let recover = CatalogCommand::RecoverCatalog {
+        decided_at: CatalogVersion(0),
+        catalog: Box::default(),
+        taken_over: vec![MoveId(7)],
+    };
+    builder.log.push(CommandEnvelope { timeline: Some(TimelineId(5)), ..CommandEnvelope::new(recover) });
     builder.log.push(CommandEnvelope::new(restore_command(&two_groups(&["a", "b"]), 3)));
     // Groups with standbys ignore these commands, so the log only fixes their encoding.
     let reading = WalReading { timeline: 2, lsn: atoll_proto::Lsn(3), unix_ms: 4 };

@@ -35,6 +35,7 @@ use crate::moves::MoveJob;
 use crate::rebalance::{RebalanceRun, ScheduleState};
 use atoll_proto::api::api_key::KeyId;
 use atoll_proto::api::collection::CollectionState;
+use atoll_proto::internal::catalog_history::CatalogHistory;
 use atoll_proto::internal::sql_access::SqlLogin;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, Generation, GroupId, MoveId,
@@ -46,6 +47,10 @@ use std::collections::BTreeMap;
 /// The newest format of snapshots and commands that this binary can read. A coordinator that finds a
 /// newer one stops. Each command and snapshot is written in the oldest format that can express it.
 pub const FORMAT: u32 = 1;
+
+/// The number of catalog versions and Raft terms to skip after a recovery or a restore. It is assumed
+/// to exceed the progress of the lost coordinators, whose versions and IDs may still be in use.
+pub const RECOVERY_VERSION_GAP: u64 = 1_000_000;
 
 /// The replicated cluster metadata.
 ///
@@ -62,6 +67,9 @@ pub struct Catalog {
     pub version: CatalogVersion,
     /// The number of versions skipped by [`CatalogCommand::SkipVersions`] and by a restore.
     pub version_offset: u64,
+    /// Identifies the changes so far, except those that concern only the coordinators.
+    #[serde(default, skip_serializing_if = "CatalogHistory::is_empty")]
+    pub history: CatalogHistory,
     /// `None` until the cluster is initialized.
     pub cluster: Option<ClusterParameters>,
     /// The Raft voters and learners.
@@ -149,6 +157,7 @@ impl Default for Catalog {
             format: FORMAT,
             version: CatalogVersion(0),
             version_offset: 0,
+            history: CatalogHistory::default(),
             cluster: None,
             coordinators: BTreeMap::new(),
             workers: BTreeMap::new(),

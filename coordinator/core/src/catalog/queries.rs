@@ -15,6 +15,16 @@ impl Catalog {
         index + self.version_offset
     }
 
+    /// Returns the ID by which workers and archives know the cluster. `None` before it is initialized.
+    pub fn cluster_id(&self) -> Option<&str> {
+        self.cluster.as_ref().map(|cluster| cluster.id.as_str())
+    }
+
+    /// Returns true if the cluster has never placed a shard, and so cannot hold entries.
+    pub fn is_new(&self) -> bool {
+        self.placements.is_empty() && self.restore.is_none()
+    }
+
     /// Looks up a collection by name, in any state.
     pub fn collection(&self, name: &CollectionName) -> Option<(CollectionId, &Collection)> {
         self.collections.iter().find(|(_, collection)| collection.name == *name).map(|(id, found)| (*id, found))

@@ -7,8 +7,8 @@
 //! and every other group is younger.
 
 use super::{
-    Catalog, CommandOutcome, CommandRejection, Coordinator, LossCause, Placement, ReferenceCopyState, ShardLayout,
-    WriteLoss,
+    Catalog, CommandOutcome, CommandRejection, Coordinator, LossCause, Placement, RECOVERY_VERSION_GAP,
+    ReferenceCopyState, ShardLayout, WriteLoss,
 };
 use crate::moves::{MoveJob, MoveSide};
 use atoll_proto::api::archive::{RestoreSummary, RestoredGroupSummary};
@@ -18,9 +18,6 @@ use atoll_proto::{CatalogVersion, CoordinatorId, Distribution, Durability, Group
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of versions between the archived catalog and the restored one. Clients may still hold
-/// versions and IDs that the original cluster issued after the target.
-const RESTORE_VERSION_GAP: u64 = 1_000_000;
 /// A working archive can end this much earlier than its timeout suggests, because a heartbeat takes time
 /// to be committed and archived.
 const ARCHIVE_DELAY_MS: i64 = 5_000;
@@ -85,8 +82,13 @@ pub struct RestoredClusterSettings {
 
 /// Deserializes a catalog inside an internally tagged enum. serde buffers such an enum's fields, and
 /// its buffer cannot turn JSON's string keys back into IDs.
-fn deserialize_buffered_catalog<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Catalog, D::Error> {
-    serde_json::from_value(serde_json::Value::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+pub(super) fn deserialize_buffered_catalog<'de, D, C>(deserializer: D) -> Result<C, D::Error>
+where
+    D: Deserializer<'de>,
+    C: From<Catalog>,
+{
+    let buffered = serde_json::Value::deserialize(deserializer)?;
+    serde_json::from_value::<Catalog>(buffered).map(C::from).map_err(serde::de::Error::custom)
 }
 
 impl RestorePlan {
@@ -214,7 +216,7 @@ impl Catalog {
         // Every field that is not named here is restored.
         *self = Self {
             format: self.format,
-            version_offset: archived.version.0 + RESTORE_VERSION_GAP,
+            version_offset: archived.version.0 + RECOVERY_VERSION_GAP,
             cluster: Some(cluster),
             coordinators: BTreeMap::from([(settings.coordinator_id, settings.coordinator)]),
             workers: BTreeMap::new(),

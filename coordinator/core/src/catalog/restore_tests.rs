@@ -56,7 +56,7 @@ fn restored_catalog_has_a_new_identity_and_no_members_or_moves() {
     let mut catalog = restored(&archived, 3);
     let cluster = catalog.cluster.clone().unwrap();
     assert_eq!((cluster.id.as_str(), cluster.replicas, cluster.shard_count), ("restored", 3, 4));
-    assert!(catalog.version.0 > archived.version.0 + RESTORE_VERSION_GAP);
+    assert!(catalog.version.0 > archived.version.0 + RECOVERY_VERSION_GAP);
     assert!(catalog.workers.is_empty() && catalog.groups.is_empty() && catalog.moves.is_empty());
     assert_eq!((catalog.placements.len(), &catalog.layout), (0, &ShardLayout::default()));
     assert_eq!(catalog.aliases, archived.aliases);

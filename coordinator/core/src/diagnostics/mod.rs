@@ -7,6 +7,7 @@
 
 mod archives;
 mod blocked;
+mod catalog_copies;
 mod groups;
 pub mod index_status;
 mod indexes;
@@ -29,6 +30,8 @@ pub use reference_copies::StaleCopy;
 pub use stalls::{MoveObservation, MoveStall, StallTracker};
 
 use crate::catalog::WriteLoss;
+use crate::recovery::CatalogStatus;
+use atoll_proto::WorkerName;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::api::rebalance::ReshardSuggestion;
@@ -49,6 +52,10 @@ const MIN_SKEW_ROWS: u64 = 50_000;
 pub struct ClusterHealth {
     /// Whether the catalog has a Raft leader.
     pub has_leader: bool,
+    /// The result of comparing the catalog with the workers' copies.
+    pub catalog_status: CatalogStatus,
+    /// The workers of other clusters that are trying to register.
+    pub foreign_workers: Vec<WorkerName>,
     /// The number of fully registered groups, and the number that the initial shard placement
     /// requires.
     pub groups: (u32, u32),
@@ -192,6 +199,8 @@ pub struct RecallShortfall {
 /// Returns all findings for the cluster, most severe first.
 pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     let mut findings = Vec::new();
+    findings.extend(catalog_copies::outdated_catalog_finding(&cluster.catalog_status));
+    findings.extend(cluster.foreign_workers.iter().map(catalog_copies::foreign_worker_finding));
     check_catalog(cluster, &mut findings);
     findings.extend(cluster.stalled_coordinators.iter().copied().map(resources::stalled_coordinator_finding));
     findings.extend(cluster.partitions.iter().map(partitions::partition_finding));

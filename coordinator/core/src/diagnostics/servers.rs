@@ -99,6 +99,7 @@ fn describe(kind: &IssueKind, corrected: bool) -> IssueDescription {
             action: "check this worker's disk and kernel log; if its group has standbys, they take over automatically"
                 .to_owned(),
         },
+        IssueKind::DataKept { data_dir, is_unrelated } => describe_kept_data(data_dir, *is_unrelated),
         IssueKind::ServerExited { log } => IssueDescription {
             severity: Severity::Error,
             code: FindingCode::ServerExited,
@@ -137,6 +138,30 @@ fn describe(kind: &IssueKind, corrected: bool) -> IssueDescription {
             detail: format!("table {table} {difference}"),
             action: if corrected { "find the script or person that changed the table" } else { remedy }.to_owned(),
         },
+    }
+}
+
+fn describe_kept_data(data_dir: &str, is_unrelated: bool) -> IssueDescription {
+    let (cause, recovery) = if is_unrelated {
+        (
+            "the primary started from an empty data directory",
+            "follow docs/how-to/runbooks/replication.md to import them",
+        )
+    } else {
+        ("the primary has lost the end of its WAL", "stop the primary's agent, so that a standby takes over")
+    };
+
+    IssueDescription {
+        severity: Severity::Error,
+        code: FindingCode::DataDirectoryKept,
+        detail: format!(
+            "{data_dir} may hold the last copy of some entries, because {cause}. The agent keeps the \
+             directory and does not follow the primary"
+        ),
+        action: format!(
+            "copy the directory. If you need its entries, {recovery}. To discard them, stop this agent, remove \
+             the directory and start the agent"
+        ),
     }
 }
 

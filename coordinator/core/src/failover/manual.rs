@@ -117,6 +117,8 @@ pub fn plan_switchover(
 ///
 /// This is for a group that has no primary and no fencing quorum, or a primary and no write quorum.
 /// `responsive_agents` includes the agents that have no status for their server yet.
+/// `is_verified` is false while the leader waits for more members to confirm its catalog, and therefore
+/// starts no failover.
 ///
 /// # Errors
 ///
@@ -126,6 +128,7 @@ pub fn plan_accept_loss(
     state: &ReplicationState,
     statuses: &MemberStatuses,
     responsive_agents: &BTreeSet<WorkerId>,
+    is_verified: bool,
     survivor: WorkerId,
 ) -> Result<ReplicationChange, ManualRejection> {
     if !state.workers.contains(&survivor) {
@@ -140,7 +143,7 @@ pub fn plan_accept_loss(
     }
     // With a primary, the group needs a write quorum to make progress: the missing replicas may be
     // lost permanently while still in the in-sync set. Without one, it needs a fencing quorum.
-    let quorum = if has_primary { state.write_quorum as usize } else { state.fencing_quorum() };
+    let quorum = if has_primary || !is_verified { state.write_quorum as usize } else { state.fencing_quorum() };
     let available: Vec<&ReplicaId> = state.in_sync.iter().filter(|replica| is_available(replica)).collect();
     // A replica that needs repair acknowledges nothing, and may not start the repair unless the
     // others form a fencing quorum.

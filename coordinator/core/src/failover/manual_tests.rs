@@ -49,7 +49,7 @@ fn plan_accept_loss(
     members: &MemberStatuses,
     survivor: WorkerId,
 ) -> Result<ReplicationChange, ManualRejection> {
-    super::plan_accept_loss(state, members, &members.keys().copied().collect(), survivor)
+    super::plan_accept_loss(state, members, &members.keys().copied().collect(), true, survivor)
 }
 
 fn hand_over_to(worker: u64) -> ReplicationChange {
@@ -141,6 +141,17 @@ fn loss_is_accepted_only_without_a_fencing_quorum() {
 }
 
 #[test]
+fn fencing_quorum_does_not_prevent_accepting_loss_while_the_leader_starts_no_failover() {
+    let pair = ReplicationState { in_sync: [1, 2].map(replica).into(), ..state(GroupPhase::Steady) };
+    let members = statuses(&[follower(2)]);
+    let accept =
+        |is_verified| super::plan_accept_loss(&pair, &members, &[WorkerId(2)].into(), is_verified, WorkerId(2));
+
+    assert_eq!(accept(true), Err(ManualRejection::QuorumAvailable));
+    assert_eq!(accept(false), Ok(ReplicationChange::AcceptLoss { survivor: replica(2) }));
+}
+
+#[test]
 fn primary_without_write_quorum_may_be_the_survivor() {
     let steady = state(GroupPhase::Steady);
     let accept = |members: &[MemberStatus]| plan_accept_loss(&steady, &self::statuses(members), WorkerId(1));
@@ -209,7 +220,8 @@ fn fenced_old_primary_may_be_the_survivor() {
 fn loss_is_rejected_while_in_sync_status_is_pending() {
     let (fencing, members) =
         (state(GroupPhase::Fencing { preferred: None }), statuses(&[status(2, PostgresState::Detached, 50)]));
-    let with_agent = |other| super::plan_accept_loss(&fencing, &members, &[2, other].map(WorkerId).into(), WorkerId(2));
+    let with_agent =
+        |other| super::plan_accept_loss(&fencing, &members, &[2, other].map(WorkerId).into(), true, WorkerId(2));
     assert_eq!(with_agent(3), Err(ManualRejection::StatusPending(WorkerId(3))));
     assert_eq!(
         with_agent(4),

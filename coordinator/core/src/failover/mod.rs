@@ -43,4 +43,4 @@ pub use manual::{
     plan_accept_loss, plan_switchover,
 };
 pub use step::{FailoverStep, GroupObservations, ReceivedReport, next_step};
-pub use transition::{ReplicationChange, apply_change};
+pub use transition::{ReplicationChange, apply_change, merge_diverged};

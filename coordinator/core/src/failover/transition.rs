@@ -10,7 +10,7 @@
 use atoll_proto::internal::replication::{GroupPhase, ReplicaId, ReplicationState, RestoreNonce};
 use atoll_proto::{CatalogVersion, Generation, WorkerId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A change to a group's replication state. It is proposed with the `changed_at` that it was
 /// decided on, and is rejected if the state has changed since (compare-and-swap).
@@ -149,6 +149,31 @@ pub fn apply_change(
         ) => return None,
     }
     Some(next)
+}
+
+/// Reconciles a group's states from two catalogs that have diverged. Returns `ours` if they agree.
+///
+/// Otherwise the result starts a failover among the in-sync replicas of both, at a generation that
+/// neither has used. Every acknowledged write is on a write quorum of that union, so the failover
+/// finds it, whichever catalog the members have obeyed.
+pub fn merge_diverged(ours: &ReplicationState, theirs: &ReplicationState) -> ReplicationState {
+    let roles = |state: &ReplicationState| (state.generation, state.phase, state.primary);
+    if roles(ours) == roles(theirs) && ours.in_sync == theirs.in_sync {
+        return ours.clone();
+    }
+
+    // The union is sorted, so each worker's latest incarnation replaces its earlier ones.
+    let known = ours.in_sync.union(&theirs.in_sync).filter(|replica| ours.workers.contains(&replica.worker));
+    let by_worker: BTreeMap<WorkerId, ReplicaId> = known.map(|replica| (replica.worker, *replica)).collect();
+
+    let mut merged = ReplicationState {
+        generation: ours.generation.max(theirs.generation),
+        in_sync: by_worker.into_values().collect(),
+        repairing: None,
+        ..ours.clone()
+    };
+    start_generation(&mut merged, GroupPhase::Fencing { preferred: None });
+    merged
 }
 
 /// Enters `phase` at the next generation. This cancels any removal in progress, so the next primary

@@ -9,7 +9,7 @@ use crate::catalog::testing::{apply_next, two_groups};
 use crate::restore::testing::{listing, request};
 use atoll_proto::GroupId;
 use atoll_proto::api::admin::GroupState;
-use atoll_proto::internal::archive::CatalogCopy;
+use atoll_proto::internal::catalog_copy::CatalogCopy;
 use atoll_proto::internal::restore::{Recovery, RepositoryListing};
 
 const ATTEMPT: &str = "attempt";

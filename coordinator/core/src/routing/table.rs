@@ -7,7 +7,7 @@
 use crate::catalog::{Catalog, Collection, Group};
 use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::internal::agent::{DesiredState, PostgresAddress, shard_schema};
-use atoll_proto::internal::archive::CatalogCopy;
+use atoll_proto::internal::catalog_copy::CatalogCopy;
 use atoll_proto::types::shard_map::{ShardMap, ShardRange};
 use atoll_proto::{CatalogVersion, CollectionName, Generation, GroupId, Namespace, ShardId, WorkerId};
 use std::collections::{BTreeMap, HashMap};
@@ -35,7 +35,7 @@ pub struct RoutingTable {
     dedicated: HashMap<Namespace, Vec<ShardRoute>>,
     reference: Option<ShardRoute>,
     collections: BTreeMap<CollectionName, Arc<Collection>>,
-    /// The serialized catalog, once an archiving worker has needed it.
+    /// The serialized catalog, once a worker has needed it.
     catalog_copy: OnceLock<CatalogCopy>,
 }
 
@@ -161,17 +161,19 @@ impl RoutingTable {
         table
     }
 
-    /// Returns a worker's desired state, or `None` if the worker does not exist. The state includes the
-    /// catalog if the worker archives, unless it has `applied` this version.
-    pub fn desired_state(&self, worker: WorkerId, applied: Option<CatalogVersion>) -> Option<DesiredState> {
+    /// Returns a worker's desired state with a copy of the catalog, or `None` if the worker does not exist.
+    pub fn desired_state(&self, worker: WorkerId) -> Option<DesiredState> {
         let worker = self.catalog.workers.get(&worker)?;
-        let serialize = || CatalogCopy {
+        let desired = self.catalog.desired_state(worker.group)?;
+        Some(DesiredState { catalog: Some(self.catalog_copy().clone()), ..desired })
+    }
+
+    /// Returns the serialized catalog.
+    pub fn catalog_copy(&self) -> &CatalogCopy {
+        self.catalog_copy.get_or_init(|| CatalogCopy {
             version: self.version,
             json: serde_json::to_string(&*self.catalog).expect("the catalog serializes to JSON"),
-        };
-        let needs_catalog = worker.archives && applied != Some(self.version);
-        let catalog = needs_catalog.then(|| self.catalog_copy.get_or_init(serialize).clone());
-        Some(DesiredState { catalog, ..self.catalog.desired_state(worker.group)? })
+        })
     }
 
     /// Returns the copy of the reference collections that serves reads and is written first. It is

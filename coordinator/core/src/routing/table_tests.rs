@@ -78,12 +78,11 @@ fn spread_namespace_routes_by_key_until_it_is_merged() {
 }
 
 #[test]
-fn catalog_copy_goes_only_to_archiving_workers_that_have_not_applied_it() {
-    let mut catalog = crate::catalog::testing::two_groups(&["a", "b"]);
-    catalog.workers.get_mut(&WorkerId(2)).unwrap().archives = true;
-    let routing = table(&catalog, None);
-    let copy = |worker, applied| routing.desired_state(WorkerId(worker), applied).unwrap().catalog;
-    let sent = copy(2, Some(CatalogVersion(1))).unwrap();
-    assert_eq!((sent.version, &serde_json::from_str::<Catalog>(&sent.json).unwrap()), (catalog.version, &catalog));
-    assert_eq!((copy(2, Some(catalog.version)), copy(3, None)), (None, None));
+fn desired_state_carries_a_copy_whose_header_agents_can_read() {
+    let catalog = crate::catalog::testing::two_groups(&["a", "b"]);
+
+    let sent = table(&catalog, None).desired_state(WorkerId(2)).unwrap().catalog.unwrap();
+
+    assert_eq!(serde_json::from_str::<Catalog>(&sent.json).unwrap(), catalog);
+    assert_eq!(sent.header().unwrap().version, catalog.version);
 }

@@ -77,6 +77,8 @@ struct GroupDriver {
 /// Runs until the group is removed, the catalog node shuts down or a call panics. In the last case,
 /// `LeaderTasks` restarts the loop.
 pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, nonce_interval: Duration) {
+    wait_until_verified(&node, id).await;
+
     let mut routing_watch = node.watch_routing();
     let now = Instant::now();
     let observer = GroupObserver::new(now, nonce_interval, node.timing());
@@ -118,6 +120,26 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, n
                 }
             },
             () = sleep_until(next_probe_at.unwrap_or(next_update_at).min(next_update_at)) => {}
+        }
+    }
+}
+
+/// Waits until enough members have confirmed that the catalog has not forgotten a failover. Until then,
+/// the primary gets no lease, because it may have been replaced.
+async fn wait_until_verified(node: &CatalogNode, id: GroupId) {
+    let mut routing_watch = node.watch_routing();
+    let mut comparison_watch = node.comparison().watch();
+
+    loop {
+        let catalog = routing_watch.borrow_and_update().catalog.clone();
+        let Some(state) = catalog.groups.get(&id).and_then(|group| group.replication.as_ref()) else { return };
+        if comparison_watch.borrow_and_update().is_group_verified(&catalog, state) {
+            return;
+        }
+
+        tokio::select! {
+            Ok(()) = routing_watch.changed() => {}
+            _ = comparison_watch.changed() => {}
         }
     }
 }

@@ -62,9 +62,10 @@ pub(super) fn build_update(
 ) -> StateUpdate {
     let server = |id: &WorkerId| Some((*id, catalog.workers.get(id)?.postgres.clone()));
     StateUpdate {
-        cluster_id: node.cluster_id().to_owned(),
+        cluster_id: catalog.cluster_id().unwrap_or_default().to_owned(),
         worker,
         state: state.clone(),
+        based_on: catalog.history.position_of(state.changed_at),
         servers: state.workers.iter().filter_map(server).collect(),
         leader_confirmed: node.is_confirmed_leader(),
         timing: node.timing(),

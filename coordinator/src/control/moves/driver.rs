@@ -315,6 +315,7 @@ impl MoveDriver {
             Some(MoveCommand {
                 cluster_id: catalog.cluster.as_ref()?.id.clone(),
                 phase_version: job.changed_at,
+                based_on: catalog.history.position_of(job.changed_at),
                 spec: catalog.move_spec(self.id, group)?,
                 operation,
                 markers: self.progress.markers.clone(),

@@ -5,10 +5,10 @@
 
 use super::plan::{ReconcilePlan, plan_reconciliation};
 use crate::agents::{AgentClient, AgentStatusCache};
-use crate::raft::{CatalogNode, RECOVERY_VERSION_GAP};
+use crate::raft::CatalogNode;
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, log_failure};
-use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Placement};
+use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Placement, RECOVERY_VERSION_GAP};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::internal::agent::{DesiredState, DesiredStateAck};
@@ -103,8 +103,9 @@ async fn reconcile(node: &CatalogNode, status_cache: &AgentStatusCache) {
     }
 }
 
-/// Advances a restored catalog past the versions of its lost history. Agents reject versions older
-/// than the one they have applied, and IDs must not be reused.
+/// Advances a restored catalog past the versions of lost changes that concerned only coordinators.
+/// Agents reject versions older than the one they have applied, and IDs must not be reused. The loss
+/// of any other change makes the catalog outdated, which stops this task.
 async fn skip_lost_versions(node: &CatalogNode, applied: CatalogVersion) {
     let deadline = Instant::now() + PROPOSE_TIMEOUT;
     // A new leader's routing table may merely lag behind what its predecessor sent to the agents.
@@ -112,9 +113,7 @@ async fn skip_lost_versions(node: &CatalogNode, applied: CatalogVersion) {
         return;
     }
     let version = node.routing_table().version;
-    tracing::warn!(
-        %version, %applied, "the catalog is older than the workers' state: changes after this version are lost"
-    );
+    tracing::info!(%version, %applied, "skipping catalog versions that the workers have already applied");
     let past = CatalogVersion(applied.0 + RECOVERY_VERSION_GAP);
     if let Err(error) = node.propose(CatalogCommand::SkipVersions { past }, deadline).await {
         tracing::warn!(%error, "failed to skip the lost catalog versions; will retry");
@@ -179,7 +178,7 @@ impl ReconcilerState {
             if self.in_flight.values().any(|worker| *worker == group.primary) {
                 continue;
             }
-            let Some(desired) = routing.desired_state(group.primary, None) else { continue };
+            let Some(desired) = routing.desired_state(group.primary) else { continue };
             let agent_url = catalog.primary(group).agent_url.clone();
             let call = self.calls.spawn(send_update(self.agents.clone(), *id, group.primary, agent_url, desired));
             self.in_flight.insert(call.id(), group.primary);

@@ -22,6 +22,7 @@ use crate::fairness;
 use crate::traces::ServerSpan;
 use atoll_core::consistency::SessionToken;
 use atoll_core::fairness::Claimant;
+use atoll_core::recovery::CatalogStatus;
 use atoll_proto::api::api_key::KeyAccess;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::error_chain;
@@ -43,6 +44,18 @@ const MAX_REQUEST_ID_BYTES: usize = 128;
 /// Maximum wait for an API key created through another coordinator to reach the local catalog.
 const KEY_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The paths that `atoll status`, `atoll doctor` and the list commands read. None returns entries.
+const INSPECTION_PATHS: [&str; 8] = [
+    "/v1/admin/builds",
+    "/v1/admin/cluster",
+    "/v1/admin/findings",
+    "/v1/admin/groups",
+    "/v1/admin/moves",
+    "/v1/admin/shards",
+    "/v1/admin/workers",
+    "/v1/collections",
+];
+
 /// The middleware of the public API. Authenticates and admits the request, runs its handler, then
 /// renders any error and records the outcome.
 pub(super) async fn handle_public(State(app): State<AppState>, request: Request, next: Next) -> Response {
@@ -57,9 +70,12 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
 
     let (request, body_state) = unread_body::track(request);
     let access = required_access(&method, route, identity.uri.path());
+    // The keys of an outdated catalog prove nothing, so this check comes first.
+    let catalog_check = check_catalog(&app, access, &method, identity.uri.path()).await;
     let mut caller = authenticate(&app, access, request.headers());
     let key = caller.as_ref().map_or_else(AuthError::key, |caller| caller.key);
-    let is_awaiting_key = matches!(caller, Err(AuthError::Unauthenticated { claimed: Some(_) }));
+    let is_awaiting_key =
+        catalog_check.is_ok() && matches!(caller, Err(AuthError::Unauthenticated { claimed: Some(_) }));
     let mut audit = AuditGuard {
         method: &method,
         path: identity.uri.path(),
@@ -75,6 +91,7 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
         audit.is_awaiting_key = false;
     }
     let route = route.unwrap_or("none");
+    let caller = catalog_check.and_then(|()| caller.map_err(|denied| Box::new(Problem::from(denied))));
     let response = match caller {
         Ok(caller) => {
             let claimant = Claimant::new(&app.node.routing_table().catalog, caller.key, access);
@@ -83,7 +100,7 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
         }
         Err(denied) => {
             body_state.mark_denied();
-            ApiError::from(Problem::from(denied)).into_response()
+            ApiError::from(denied).into_response()
         }
     };
     admission::count_rejection(&app.metrics, &response);
@@ -111,6 +128,25 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     response
 }
 
+/// Rejects an API request while the workers may have a newer catalog. Until the first worker responds,
+/// an operator can still inspect the cluster to find out why none does.
+async fn check_catalog(
+    app: &AppState,
+    access: Option<KeyAccess>,
+    method: &Method,
+    path: &str,
+) -> Result<(), Box<Problem>> {
+    if access.is_none() {
+        return Ok(());
+    }
+
+    let is_inspection = method.is_safe() && INSPECTION_PATHS.contains(&path);
+    if is_inspection && app.node.comparison().status() == CatalogStatus::Unverified {
+        return Ok(());
+    }
+    app.node.comparison().check_current().await
+}
+
 /// Validates and admits an authorized request, and runs its handler.
 async fn admit_and_run(
     app: &AppState,
@@ -130,7 +166,11 @@ async fn admit_and_run(
     request.extensions_mut().insert(session.clone());
     request.extensions_mut().insert(caller);
     let request = decompress_request(request)?;
+    let may_change_catalog = access == Some(KeyAccess::Admin) && !request.method().is_safe();
     let mut response = next.run(request).await;
+    if may_change_catalog && response.status().is_success() {
+        app.node.wait_until_copied().await;
+    }
     if !response.status().is_client_error() && !response.status().is_server_error() {
         session_token::set_if_absent(&mut response, &session);
     }

@@ -1,11 +1,12 @@
 //! The internal API for coordinators and agents: Raft messages, membership changes, worker
-//! registration, relaying the leader's replication state to agents that it cannot reach, and admin
-//! key recovery. Every route requires the cluster secret.
+//! registration, relaying the leader's replication state to agents that it cannot reach, and the
+//! recovery of an admin key or the catalog. Every route requires the cluster secret.
 
 use super::admin::keys;
 use crate::agents::AgentClient;
 use crate::control::archive::RestoreDriver;
 use crate::control::failover::RELAY_PATH;
+use crate::control::recovery::{self, RecoverCatalogError};
 use crate::control::{failover, wal_positions};
 use crate::http::middleware::{audit, handle_internal};
 use crate::http::problem::{ApiError, rejection_problem};
@@ -23,6 +24,8 @@ use atoll_proto::internal::agent::{
     PostgresAddress, REGISTER_PATH, RegistrationRequest, RegistrationResponse, WorkerRegistration,
 };
 use atoll_proto::internal::archive::Stanza;
+use atoll_proto::internal::catalog_copy::{CopyStatus, RECOVER_CATALOG_PATH};
+use atoll_proto::internal::catalog_history::CatalogPosition;
 use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, READY_PATH};
 use atoll_proto::internal::restore::{RESTORE_PATH, RestoreReport};
 use axum::Router;
@@ -42,6 +45,8 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a status request to an agent whose identity or address conflicts with a
 /// registration.
 const AGENT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for a follower to apply a catalog change that a registering worker already stores.
+const FOLLOWER_LAG_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for committing a recovery key to the Raft log.
 const RECOVER_KEY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a membership change, which includes copying the catalog to a new coordinator. It
@@ -67,6 +72,7 @@ pub fn router(
         .route(RESTORE_PATH, post(restore_instruction))
         .route(RELAY_PATH, put(relay))
         .route(RECOVER_KEY_PATH, post(recover_key))
+        .route(RECOVER_CATALOG_PATH, post(recover_catalog))
         .route(HEALTH_PATH, get(move |State(node)| std::future::ready(health(&node, reachability()))))
         .fallback(no_such_route)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
@@ -164,6 +170,15 @@ async fn recover_key(State(node): State<CatalogNode>, body: Bytes) -> HandlerRes
     recovering.await.expect("the recovery task neither panics nor is cancelled")
 }
 
+/// Replaces the catalog with the workers' newest copy, on the authority of the cluster secret.
+async fn recover_catalog(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    match recovery::recover_catalog(&node, &parse_json(&body)?).await {
+        Ok(response) => Ok(json_response(to_json(&response))),
+        Err(RecoverCatalogError::Propose(error)) => Err(error.into()),
+        Err(RecoverCatalogError::Rejected(problem)) => Err(problem.into()),
+    }
+}
+
 fn health(node: &CatalogNode, reachability: AgentReachability) -> Response {
     json_response(to_json(&PeerHealth { reachability, ..node.health() }))
 }
@@ -187,8 +202,14 @@ async fn restore_instruction(State(node): State<CatalogNode>, body: Bytes) -> Ha
 
 /// Registers an agent's worker in the catalog, and returns its IDs and its group's desired state.
 async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
-    let RegistrationRequest { cluster_id, applied_version, wal, worker } = parse_json(&body)?;
-    reject_other_cluster(node.cluster_id(), cluster_id)?;
+    let RegistrationRequest { cluster_id, applied_version, wal, stored_catalog, worker } = parse_json(&body)?;
+
+    let copy = CopyStatus { name: worker.name.clone(), cluster_id: cluster_id.clone(), position: stored_catalog };
+    node.comparison().record(&node.routing_table().catalog, &copy, &worker.agent_url);
+    node.comparison().check_current().await?;
+
+    reject_other_cluster(&node.routing_table().catalog, cluster_id)?;
+    reject_newer_copy(&node, stored_catalog).await?;
     reject_duplicate_worker(&node.routing_table().catalog, &worker)?;
     // Agents register every few seconds, so avoid a Raft log entry if the local catalog shows that
     // the registration changes nothing or is rejected. If that catalog is stale, a later
@@ -221,29 +242,53 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
     if let Some(report) = wal {
         wal_positions::record(&node, group, report);
     }
-    let Some(desired) = node.routing_table().desired_state(worker_id, applied_version) else {
+
+    let routing = node.routing_table();
+    let Some(mut desired) = routing.desired_state(worker_id) else {
         return Err(rejection_problem(&CommandRejection::NotInitialized).into());
     };
-    let cluster_id = node.cluster_id().to_owned();
-    let stanza = node
-        .routing_table()
-        .catalog
-        .groups
-        .get(&group)
-        .filter(|found| found.primary == worker_id)
-        .map(|found| Stanza { cluster_id: cluster_id.clone(), group, group_name: found.name.clone() });
+    let as_primary = routing.catalog.groups.get(&group).filter(|found| found.primary == worker_id);
+
+    // A primary also stores the copy in its database, when it applies the state.
+    let is_applied = as_primary.is_none() || applied_version == Some(routing.version);
+    if is_applied && stored_catalog == routing.catalog.history.latest() {
+        desired.catalog = None;
+    }
+
+    let cluster_id = desired.cluster_id.clone();
+    let stanza =
+        as_primary.map(|found| Stanza { cluster_id: cluster_id.clone(), group, group_name: found.name.clone() });
     Ok(json_response(to_json(&RegistrationResponse { cluster_id, worker: worker_id, group, desired, stanza })))
 }
 
 /// Rejects an agent of another cluster, which would be assigned shards and not serve them.
-fn reject_other_cluster(ours: &str, theirs: Option<String>) -> crate::http::problem::ApiResult<()> {
-    let Some(theirs) = theirs.filter(|theirs| theirs != ours) else { return Ok(()) };
+fn reject_other_cluster(catalog: &Catalog, theirs: Option<String>) -> crate::http::problem::ApiResult<()> {
+    let Some(theirs) = theirs else { return Ok(()) };
+    let ours = catalog.cluster_id().ok_or(CommandRejection::NotInitialized)?;
+    if theirs == ours {
+        return Ok(());
+    }
+
     let detail = format!(
-        "this agent belongs to cluster {theirs}, but this is cluster {ours}: configure it with its own \
-         cluster's coordinators, or restart it with an empty data directory under a different name (for an \
-         external server: a new database and a new identity file)"
+        "this agent belongs to cluster {theirs}, but this is cluster {ours}: if the coordinators have lost their \
+         data, run `atoll coordinator recover`; otherwise configure the agent with its own cluster's coordinators"
     );
     Err(Problem::new(ProblemCode::Forbidden, detail).into())
+}
+
+/// Rejects an agent whose copy of the catalog has a change that the local catalog lacks. Either this
+/// coordinator lags, or the catalog has gone back in time and must not admit the worker a second time.
+async fn reject_newer_copy(node: &CatalogNode, stored: Option<CatalogPosition>) -> crate::http::problem::ApiResult<()> {
+    let Some(stored) = stored else { return Ok(()) };
+
+    let mut routing_watch = node.watch_routing();
+    let applied = async { routing_watch.wait_for(|routing| routing.catalog.history.includes(stored)).await.is_ok() };
+    if tokio::time::timeout(FOLLOWER_LAG_TIMEOUT, applied).await.unwrap_or(false) {
+        return Ok(());
+    }
+
+    node.comparison().check_current().await?;
+    Err(Problem::new(ProblemCode::NoLeader, "this coordinator's catalog lags behind the worker's copy").into())
 }
 
 /// Rejects an agent that would register an existing worker's data under a second name.

@@ -78,6 +78,8 @@ fn not_ready_reasons(app: &AppState) -> Vec<String> {
     if app.node.is_stalled_behind_peers() {
         reasons.push("the disk is stalled, so the catalog may be outdated".to_owned());
     }
+    let status = app.node.comparison().status();
+    reasons.extend(status.problem().map(|problem| format!("{problem}; {}", status.remedy())));
     let unreachable = app.findings.partitioned_workers();
     for group in routing.catalog.groups.values() {
         if unreachable.contains(&group.primary) {

@@ -123,7 +123,7 @@ impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
                     }
                     let catalog = Arc::make_mut(&mut self.applied.catalog);
                     let number = catalog.version_at(entry.log_id.index);
-                    let outcome = catalog.apply(entry.log_id.index, envelope.command);
+                    let outcome = catalog.apply_entry(entry.log_id.index, envelope);
                     // Comparing catalog versions is not enough, because some changes do not bump
                     // the version.
                     has_changed |= outcome.is_change(number);

@@ -45,6 +45,27 @@ pub enum WalCompatibility {
     /// The primary has already removed the next segments: the member lags by more than
     /// `wal_keep_size`.
     WalRemoved,
+    /// The primary has lost WAL that it once sent to this member, for example in a restore from a recent
+    /// snapshot.
+    Ahead,
+    /// The data may hold writes, and the primary has another system identifier. The primary started
+    /// from an empty data directory.
+    Unrelated,
+}
+
+impl WalCompatibility {
+    /// Returns true if a rewind or a base backup could destroy the last copy of acknowledged writes.
+    pub fn must_keep_data(self) -> bool {
+        match self {
+            Self::Ahead | Self::Unrelated => true,
+            Self::Compatible | Self::Diverged | Self::WalRemoved => false,
+        }
+    }
+
+    /// Returns true if the member needs a rewind or a base backup, and may perform it.
+    pub fn needs_repair(self) -> bool {
+        self != Self::Compatible && !self.must_keep_data()
+    }
 }
 
 /// An agent's observations of its own server and lease. The input of [`next_action`].
@@ -172,6 +193,12 @@ pub fn next_action(state: &ReplicationState, local: &LocalState) -> MemberAction
         {
             MemberAction::Nothing
         }
+        // Only an operator may discard data whose history the primary does not continue.
+        (MemberRole::Standby(_), PostgresState::Detached | PostgresState::Unusable { .. })
+            if local.wal_compatibility.must_keep_data() =>
+        {
+            MemberAction::Nothing
+        }
         // A restored replica counts towards no quorum, so it needs no permission to discard its
         // data.
         (MemberRole::Standby(primary), PostgresState::Detached) if local.restored => {
@@ -184,6 +211,7 @@ pub fn next_action(state: &ReplicationState, local: &LocalState) -> MemberAction
             }
             WalCompatibility::Diverged => MemberAction::Rewind { from: primary },
             WalCompatibility::WalRemoved => MemberAction::BaseBackup { from: primary },
+            WalCompatibility::Ahead | WalCompatibility::Unrelated => MemberAction::Nothing,
         },
         (MemberRole::Standby(primary), PostgresState::Following { worker })
             if worker == primary.worker
@@ -193,7 +221,7 @@ pub fn next_action(state: &ReplicationState, local: &LocalState) -> MemberAction
             MemberAction::Nothing
         }
         (MemberRole::Standby(primary), PostgresState::Stopped { .. })
-            if local.damaged && may_discard_data(state, local.replica) =>
+            if local.damaged && may_discard_data(state, local.replica) && !local.wal_compatibility.must_keep_data() =>
         {
             MemberAction::BaseBackup { from: primary }
         }

@@ -233,3 +233,22 @@ fn older_state_is_rejected() {
     assert!(!accepts(Some(&newer), &with_nonce(3, 1)), "the nonce belongs to another replica");
     assert!(!accepts(Some(&newer), &ReplicationState { changed_at: CatalogVersion(5), ..with_nonce(2, 1) }));
 }
+
+#[test]
+fn data_that_the_primary_does_not_continue_is_neither_overwritten_nor_streamed_to() {
+    let state = ReplicationState { repairing: Some(replica(2)), ..steady() };
+    let expected_actions = [
+        (PostgresState::Detached, MemberAction::Nothing),
+        (PostgresState::Unusable { can_rewind: true }, MemberAction::Nothing),
+        (PostgresState::Unusable { can_rewind: false }, MemberAction::Nothing),
+        (PostgresState::Stopped { standby: true }, MemberAction::StartDetached),
+        (PostgresState::Following { worker: WorkerId(1) }, MemberAction::Detach),
+    ];
+
+    for wal_compatibility in [WalCompatibility::Ahead, WalCompatibility::Unrelated] {
+        for (server, expected) in &expected_actions {
+            let local = LocalState { wal_compatibility, restored: true, damaged: true, ..local_state(2, *server, 4) };
+            assert_eq!(next_action(&state, &local), *expected, "{wal_compatibility:?}, {server:?}");
+        }
+    }
+}

@@ -71,8 +71,11 @@ impl ReplicationState {
 
     /// Returns true if the replica's recorded nonce is not among its local ones, which means that
     /// its data directory was restored.
+    ///
+    /// A recorded nonce from earlier in the sequence means that the catalog was restored instead.
     pub fn indicates_restore(&self, replica: ReplicaId, local: &LocalNonces) -> bool {
-        self.recorded_nonce(replica).is_some_and(|recorded| !local.contains(recorded))
+        self.recorded_nonce(replica)
+            .is_some_and(|recorded| recorded.count >= local.current.count && !local.contains(recorded))
     }
 }
 
@@ -87,6 +90,16 @@ mod tests {
     fn state_with(nonce: Option<RestoreNonce>) -> ReplicationState {
         let initial = ReplicationState::initial(REPLICA, [REPLICA.worker].into(), 2, CatalogVersion(5));
         ReplicationState { restore_nonces: nonce.map(|nonce| (REPLICA.worker, nonce)).into_iter().collect(), ..initial }
+    }
+
+    #[test]
+    fn catalog_with_an_old_nonce_does_not_make_a_replica_restored() {
+        let first = LocalNonces::first(REPLICA.incarnation, 11);
+        let second = first.advance(&state_with(Some(first.current)), REPLICA, 12);
+        let third = second.advance(&state_with(Some(second.current)), REPLICA, 13);
+
+        assert!(!state_with(Some(first.current)).indicates_restore(REPLICA, &third));
+        assert!(state_with(Some(third.current)).indicates_restore(REPLICA, &first));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use super::state::ReplicationState;
 use super::timing::FailoverTiming;
 use crate::WorkerId;
 use crate::internal::agent::PostgresAddress;
+use crate::internal::catalog_history::CatalogPosition;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -20,6 +21,10 @@ pub struct StateUpdate {
     pub worker: WorkerId,
     /// A member ignores a state that is older than its own, but still responds with its report.
     pub state: ReplicationState,
+    /// The catalog change that produced `state`. A member ignores the update until it has stored that
+    /// change, so it never acts on a state from a catalog that has gone back in time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub based_on: Option<CatalogPosition>,
     /// The PostgreSQL addresses of the group's workers.
     pub servers: BTreeMap<WorkerId, PostgresAddress>,
     /// True if a majority of coordinators has recently confirmed the sender as Raft leader. Only

@@ -4,5 +4,7 @@ mod coordinator_address;
 mod coordinator_disk_full;
 mod coordinator_membership;
 mod interrupted_collection_creation;
+mod last_copy;
 mod leader_loss;
+mod lost_coordinators;
 mod stale_catalog_restore;

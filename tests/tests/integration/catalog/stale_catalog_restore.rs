@@ -1,35 +1,75 @@
-//! Verifies recovery from the loss of the only coordinator, using an old backup of its data
-//! directory and `--force-new-cluster`. The workers are ahead of the backup and must lose no data.
+//! Verifies that a coordinator which was restored from an old backup changes and serves nothing until
+//! `atoll coordinator recover` has given it the workers' newer catalog.
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::api::{findings, keys};
+use cluster_tests::cluster::coordinators::{self, OUTDATED_CATALOG_LOGS};
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::moves::{shard_of, start, wait_for_cleanup, wait_for_phase, wait_until_finished};
+use cluster_tests::cluster::sql;
 use cluster_tests::cluster::standbys::{
-    PRIMARY_LOSS_LOGS, assert_no_lost_writes, group, restore_nonce_count, wait_for_primary, wait_until_healthy,
-    write_entries,
+    self, PRIMARY_LOSS_LOGS, assert_no_lost_writes, group, restore_nonce_count, wait_until_healthy, write_entries,
 };
-use cluster_tests::cluster::{sql, standbys};
-use cluster_tests::faults::injectors::{coordinator_name, coordinator_pid};
+use cluster_tests::faults::injectors::{Failpoint, coordinator_name, coordinator_pid};
 use cluster_tests::support::poll;
-use cluster_tests::support::processes::{binary_path, copy_tree};
-use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
+use cluster_tests::{Cluster, ClusterOptions, CommandLine};
 use serde_json::json;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Logged when a request reaches a coordinator before it has become the leader.
-const NO_LEADER: &str = r#""code":"no-leader""#;
 
-/// The backup is taken during a move that later completes. The restored catalog therefore treats
-/// the live shard as an unfinished copy, which cancelling the move would normally drop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelling_a_stale_move_preserves_the_moved_rows() {
-    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("stale_catalog_open_move").short_deadline() };
-    let mut cluster = Cluster::start(options.workers(2)).await;
+async fn old_catalog_lowers_no_durability_recreates_no_shard_and_opens_no_api() {
+    let mut cluster = Cluster::start(ClusterOptions::new("stale_catalog").workers(2).shards(2)).await;
+    let anonymous = cluster.client();
+    anonymous.put("/v1/collections/c", &json!({"dimensions": 3, "durability": "ephemeral"})).await.expect(201);
+    let backup = back_up_catalog(&mut cluster).await;
+
+    anonymous.put("/v1/collections/c", &json!({"dimensions": 3, "durability": "quorum"})).await.expect(200);
+    let mut acknowledged = BTreeSet::new();
+    write_entries(&anonymous, "c", &mut acknowledged).await;
+    let (shard, from) = shard_of(&anonymous, "c", "n").await;
+    let workers = cluster.layout().workers;
+    let target = workers.iter().find(|worker| worker.group != from).unwrap();
+    let id = start(&anonymous, shard, &target.group).await;
+    assert_eq!(wait_until_finished(&anonymous, id).await["phase"], "done");
+    wait_for_cleanup(&cluster, &anonymous).await;
+    let client = anonymous.with_key(&keys::create(&anonymous, "admin", &[]).await);
+
+    for forces_new_cluster in [false, true] {
+        cluster.kill(coordinator_pid(&cluster, 1)).await;
+        coordinators::restore(&cluster, &backup);
+        if forces_new_cluster {
+            coordinators::force_new_cluster(&cluster).await;
+        }
+        cluster.start_member(&coordinator_name(1));
+        coordinators::wait_until_outdated(&cluster).await;
+
+        anonymous.get("/v1/admin/backup").await.expect_problem(503, "catalog-outdated");
+        anonymous.post("/v1/admin/groups/g1/drain", &json!({})).await.expect_problem(503, "catalog-outdated");
+        anonymous.get("/readyz").await.expect(503);
+        let doctor = CommandLine::new(anonymous.base_url()).run(&["doctor"]).await.expect(1);
+        doctor.expect_stderr(&["older than the copy on", "atoll coordinator recover"]);
+    }
+
+    coordinators::recover(&cluster, &[]).await.expect(0).expect_stdout(&["recovered the catalog", "1 API key"]);
+
+    anonymous.get("/v1/collections").await.expect(401);
+    assert_no_lost_writes(&client, "c", &acknowledged).await;
+    wait_for_cleanup(&cluster, &client).await;
+    let unlogged = "select relname from pg_class where relname = 'c' and relpersistence <> 'p'";
+    assert_eq!(sql::rows(&target.dsn, unlogged).await, [""; 0]);
+    findings::wait_for_no_errors(&client).await;
+    cluster.finish(&OUTDATED_CATALOG_LOGS).await;
+}
+
+/// The restored catalog treats the live shard as an unfinished copy, which a cancel would drop.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn catalog_from_the_middle_of_a_finished_move_cannot_cancel_it() {
+    let mut cluster = Cluster::start(ClusterOptions::new("stale_catalog_open_move").workers(2).shards(2)).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
     let mut acknowledged = BTreeSet::new();
@@ -38,139 +78,97 @@ async fn cancelling_a_stale_move_preserves_the_moved_rows() {
     let target = cluster.layout().workers.into_iter().find(|worker| worker.group != from).unwrap();
 
     // The failpoint `warm` pauses the move after its index builds.
-    std::fs::write(cluster.failpoint_dir().join("warm"), "").unwrap();
+    let failpoint = Failpoint::arm(&cluster, "warm");
     let id = start(&client, shard, &target.group).await;
     wait_for_phase(&client, id, &["indexing"]).await;
     let backup = back_up_catalog(&mut cluster).await;
-    std::fs::remove_file(cluster.failpoint_dir().join("warm")).unwrap();
+    failpoint.release();
+    assert_eq!(wait_until_finished(&client, id).await["phase"], "done");
+    write_entries(&client, "c", &mut acknowledged).await;
+
+    cluster.kill(coordinator_pid(&cluster, 1)).await;
+    coordinators::restore(&cluster, &backup);
+    cluster.start_member(&coordinator_name(1));
+    coordinators::wait_until_outdated(&cluster).await;
+    let cancel = CommandLine::new(client.base_url()).run(&["move", "cancel", &id.to_string()]).await;
+    cancel.expect(1).expect_stderr(&["atoll coordinator recover"]);
+
+    coordinators::recover(&cluster, &[]).await.expect(0);
     assert_eq!(wait_until_finished(&client, id).await["phase"], "done");
     wait_for_cleanup(&cluster, &client).await;
-
-    cluster.kill(coordinator_pid(&cluster, 1)).await;
-    force_new_cluster_from(&mut cluster, &backup).await;
-    CommandLine::new(client.base_url()).run(&["move", "cancel", &id.to_string()]).await.expect(0);
-    assert_eq!(wait_until_finished(&client, id).await["phase"], "cancelled");
-    let stored_keys = sql::rows(&target.dsn, &format!("select key from s{shard:04}_g2.c")).await;
-    assert_eq!(BTreeSet::from_iter(stored_keys), acknowledged);
-
-    wait_for_orphaned_rows_finding(&client, true).await;
-    let lines = format!(
-        "select jsonb_build_object('namespace', namespace, 'key', key, 'value', value, 'vector', \
-           embedding::text::jsonb)::text
-           from s{shard:04}_g2.c"
-    );
-    let lines = sql::rows(&target.dsn, &lines).await.join("\n");
-    assert_eq!(client.import("c", lines).await["failed"], 0);
     assert_no_lost_writes(&client, "c", &acknowledged).await;
-    sql::rows(&target.owner_dsn(), &format!("drop schema s{shard:04}_g2 cascade")).await;
-    wait_for_orphaned_rows_finding(&client, false).await;
-    cluster.finish(&[NO_LEADER]).await;
+    cluster.finish(&OUTDATED_CATALOG_LOGS).await;
 }
 
-async fn wait_for_orphaned_rows_finding(client: &TestClient, expected: bool) {
-    poll::until("the orphaned-rows finding to appear or clear", TIMEOUT, async || {
-        let findings = client.get("/v1/admin/findings").await.expect(200).text();
-        if findings.contains("orphaned-rows") == expected { Ok(()) } else { Err(findings) }
-    })
-    .await;
-}
-
-/// The restored catalog has neither the current restore nonces nor the current in-sync set. It
-/// therefore promotes no replica until an operator chooses one. A restore nonce is a periodically
-/// renewed random value. A mismatch with the catalog marks a replica as restored from a snapshot.
+/// The former primary has missed the failover too, so its copy confirms the old catalog. The backup also
+/// has outdated restore nonces, which must not make the members count as restored from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn group_recovers_from_a_stale_catalog_after_accept_loss() {
-    let options = ClusterOptions::new("stale_catalog_standbys").short_deadline().workers(3).replicas(3);
+async fn former_primary_that_starts_first_does_not_serve() {
+    let options = ClusterOptions::new("stale_catalog_standbys").short_deadline().workers(3).replicas(3).shards(2);
     let mut cluster = Cluster::start(options.env("ATOLL__FAILOVER__NONCE_INTERVAL_SECONDS", "1")).await;
-    let (client, workers) = (cluster.client(), cluster.layout().workers);
+    let client = cluster.client();
+    let workers = cluster.layout().workers;
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
     wait_until_healthy(&client).await;
-    let wait_for_nonces = async |before: Vec<u64>, increment: u64| {
-        poll::until("the restore nonces to advance", TIMEOUT, async || {
-            let current: Vec<u64> = workers.iter().map(restore_nonce_count).collect();
-            let has_advanced = current.iter().zip(&before).all(|(current, before)| *current >= before + increment);
-            if has_advanced { Ok(()) } else { Err(format!("{before:?}, {current:?}")) }
-        })
-        .await;
-    };
-    wait_for_nonces(vec![0; 3], 1).await;
-    let backup = back_up_catalog(&mut cluster).await;
-    wait_for_nonces(workers.iter().map(restore_nonce_count).collect(), 2).await;
-    wait_until_healthy(&client).await;
-    let mut acknowledged = BTreeSet::new();
-    write_entries(&client, "c", &mut acknowledged).await;
-    let primary = standbys::primary(&client, "g1").await;
+    let old_name = standbys::primary(&client, "g1").await;
+    let old_primary = workers.iter().find(|worker| worker.name == old_name).unwrap();
+    let others: Vec<_> = workers.iter().filter(|worker| worker.name != old_name).collect();
 
     cluster.kill(coordinator_pid(&cluster, 1)).await;
-    // Without a coordinator, the primary would stop on its own after a few seconds.
-    cluster.kill_worker(workers.iter().find(|worker| worker.name == primary).unwrap()).await;
-    force_new_cluster_from(&mut cluster, &backup).await;
-    poll::until("the group to start fencing", TIMEOUT, async || {
+    cluster.kill_worker(old_primary).await;
+    let backup = coordinators::back_up(&cluster);
+    let nonce_count = restore_nonce_count(others[0]);
+    cluster.start_member(&coordinator_name(1));
+    cluster.wait_until_ready(1).await;
+    poll::until("a failover and newer restore nonces", TIMEOUT, async || {
         let group = group(&client, "g1").await;
-        if group["phase"] == "fencing" { Ok(()) } else { Err(group.to_string()) }
+        let has_failed_over = group["phase"] == "steady" && group["primary"] != old_name.as_str();
+        let has_new_nonces = restore_nonce_count(others[0]) >= nonce_count + 3;
+        if has_failed_over && has_new_nonces { Ok(()) } else { Err(group.to_string()) }
     })
     .await;
-    cluster.start_member(&primary);
-    poll::until("all replicas to be flagged as restored and to report their WAL positions", TIMEOUT, async || {
-        let group = group(&client, "g1").await;
-        let mut members = group["members"].as_array().unwrap().iter();
-        let all_restored = members.all(|member| member["restored"] == true && member["position"].is_object());
-        if all_restored { Ok(()) } else { Err(group.to_string()) }
+    let mut acknowledged = BTreeSet::new();
+    write_entries(&client, "c", &mut acknowledged).await;
+
+    cluster.kill_all().await;
+    coordinators::restore(&cluster, &backup);
+    cluster.start_member(&coordinator_name(1));
+    cluster.start_member(&old_name);
+    poll::until("the coordinator to serve", TIMEOUT, async || {
+        let response = client.request(http::Method::GET, "/v1/aliases").try_send().await?;
+        if response.status == 200 { Ok(()) } else { Err(response.text()) }
     })
     .await;
-    let atoll = CommandLine::new(client.base_url());
-    atoll.run(&["group", "accept-loss", "g1", "--survivor", &primary, "--yes"]).await.expect(0);
-    wait_for_primary(&client, "g1", &primary).await;
+
+    // Each request waits for a primary until its deadline, so a lease would have time to arrive.
+    for _ in 0..3 {
+        let count = client.post("/v1/collections/c/entries/count", &json!({})).await;
+        assert!(count.status >= 500, "the former primary served a read: {}", count.text());
+    }
+
+    for worker in &others {
+        cluster.start_member(&worker.name);
+    }
+    poll::until("the coordinator to find its catalog outdated", TIMEOUT, async || {
+        let response = client.get("/v1/aliases").await;
+        if response.status == 503 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    coordinators::recover(&cluster, &[]).await.expect(0);
+
     wait_until_healthy(&client).await;
     write_entries(&client, "c", &mut acknowledged).await;
     assert_no_lost_writes(&client, "c", &acknowledged).await;
-    cluster
-        .finish(
-            &[
-                &["the data directory was restored from an older snapshot", NO_LEADER][..],
-                &PRIMARY_LOSS_LOGS,
-                &WORKER_LOSS_LOGS,
-            ]
-            .concat(),
-        )
-        .await;
+    let unavailable = [r#""code":"shard-unavailable""#];
+    cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS, &unavailable].concat()).await;
 }
 
 /// Stops the coordinator, copies its data directory and restarts it. Returns the path of the copy.
 async fn back_up_catalog(cluster: &mut Cluster) -> PathBuf {
-    let backup = cluster.scratch_dir().join("catalog");
     cluster.kill(coordinator_pid(cluster, 1)).await;
-    copy_tree(&cluster.dev_dir().join(coordinator_name(1)), &backup);
+    let backup = coordinators::back_up(cluster);
+
     cluster.start_member(&coordinator_name(1));
     cluster.wait_until_ready(1).await;
     backup
-}
-
-/// Restores `backup` by the documented procedure: one start with `--force-new-cluster`, then a
-/// normal start.
-async fn force_new_cluster_from(cluster: &mut Cluster, backup: &Path) {
-    let (name, client) = (coordinator_name(1), cluster.client());
-    std::fs::remove_dir_all(cluster.dev_dir().join(&name)).unwrap();
-    std::fs::rename(backup, cluster.dev_dir().join(&name)).unwrap();
-    let mut process = tokio::process::Command::new(binary_path("atoll"));
-    process.args(["serve", "--force-new-cluster", "--stop-on-stdin-eof", "--config"]);
-    process.arg(cluster.dev_dir().join("config").join(format!("{name}.toml")));
-    let mut process = process.stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let atoll = CommandLine::new(client.base_url());
-    let wait_for_leader = async || {
-        poll::until("the coordinator to become the leader", TIMEOUT, async || {
-            let output = atoll.run(&["coordinator", "list"]).await;
-            if output.code == 0 && output.stdout.contains("leader") {
-                Ok(())
-            } else {
-                Err(output.stdout + &output.stderr)
-            }
-        })
-        .await;
-    };
-    wait_for_leader().await;
-    // `wait` closes the child's standard input, which stops the process.
-    assert!(tokio::time::timeout(TIMEOUT, process.wait()).await.unwrap().unwrap().success());
-    cluster.start_member(&name);
-    wait_for_leader().await;
 }

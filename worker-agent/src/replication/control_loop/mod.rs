@@ -11,6 +11,7 @@
 //! `synchronous_standby_names`.
 
 mod actions;
+mod data_protection;
 
 use super::member::{GroupMember, MemberError};
 use super::persisted::{PersistedMemberState, RepairMethod};
@@ -76,6 +77,8 @@ struct ControlLoop<'a> {
     barrier: Option<(BTreeSet<ReplicaId>, Lsn)>,
     /// The last WAL comparison: the primary, the local position, the result and the time.
     last_comparison: Option<(ReplicaId, WalPosition, WalCompatibility, Instant)>,
+    /// A primary that was found to be unrelated to the local data, and the time of that check.
+    unrelated_primary: Option<(ReplicaId, Instant)>,
     upstream_refreshed_at: Option<Instant>,
     /// The last time that the server was not a disconnected standby, or that a stall triggered a
     /// WAL comparison.
@@ -94,6 +97,8 @@ struct ControlLoop<'a> {
     is_running: bool,
     /// True if the last iteration found the data restored. Prevents repeated warnings.
     was_restored: bool,
+    /// True if the last iteration kept data that the primary lacks.
+    keeps_data: bool,
 }
 
 impl GroupMember {
@@ -108,6 +113,7 @@ impl GroupMember {
             standby_replies: StandbyReplies::default(),
             barrier: None,
             last_comparison: None,
+            unrelated_primary: None,
             upstream_refreshed_at: None,
             stall_timer_start: Instant::now(),
             streaming_since: None,
@@ -117,6 +123,7 @@ impl GroupMember {
             failures: FailureStreak::default(),
             is_running: false,
             was_restored: false,
+            keeps_data: false,
         };
         loop {
             let delay = tokio::select! {
@@ -249,7 +256,16 @@ impl ControlLoop<'_> {
             };
             action = next_action(state, &local);
         }
+
+        // Report first, because the check fails while the primary is unreachable.
         self.publish_report(state, &local, observed.as_ref().ok(), nonce);
+        if let Some(reason) = self.reason_to_keep_data(persisted, state, &local, &action).await? {
+            local.wal_compatibility = reason;
+            action = next_action(state, &local);
+            self.publish_report(state, &local, observed.as_ref().ok(), nonce);
+        }
+        self.report_kept_data(&local);
+
         if action == MemberAction::Stop && local.lease_expired {
             tracing::info!(
                 "the primary lease has expired, because neither the catalog's leader nor enough standbys are in \
@@ -365,7 +381,7 @@ impl ControlLoop<'_> {
             generation: state.generation,
             server: local.server,
             position: local.position,
-            needs_repair: local.wal_compatibility != WalCompatibility::Compatible || local.damaged,
+            needs_repair: local.wal_compatibility.needs_repair() || local.damaged,
             synchronous_set_version: barrier.map(|_| state.changed_at),
             streaming: standbys_where(&|_| true),
             caught_up: standbys_where(&|lsn| barrier.is_some_and(|barrier| lsn >= barrier)),
@@ -415,7 +431,8 @@ impl ControlLoop<'_> {
         }
         let address = persisted.servers.get(&state.primary.worker);
         let address = address.ok_or(ReplicaError::NotReady("the primary's address is not known yet"))?;
-        let compatibility = self.member.replica.compare_wal(observed, address).await?;
+        let is_same_primary = persisted.primaries.get(&position.generation) == Some(&state.primary);
+        let compatibility = self.member.replica.compare_wal(observed, address, is_same_primary).await?;
         self.last_comparison = Some((state.primary, position, compatibility, Instant::now()));
         Ok(compatibility)
     }

@@ -57,6 +57,7 @@ struct PrimaryWal {
 
 impl ReplicaServer {
     /// Compares the WAL position in `observed` with the WAL of the primary at `address`.
+    /// `is_same_primary` means that this server was already the primary when the local WAL was written.
     ///
     /// # Errors
     ///
@@ -66,6 +67,7 @@ impl ReplicaServer {
         &self,
         observed: &ServerObservation,
         address: &PostgresAddress,
+        is_same_primary: bool,
     ) -> Result<WalCompatibility, ReplicaError> {
         let Some(position) = observed.position else {
             return Err(ReplicaError::NotReady("the local WAL position is not known"));
@@ -76,10 +78,16 @@ impl ReplicaServer {
         let primary = self.query_primary(address, position.lsn).await?;
         let timeline =
             history.timeline_at(position.lsn, &primary).max(last_generation.map_or(1, |(_, timeline)| timeline));
-        Ok(match has_diverged(LocalWalEnd { timeline, lsn: position.lsn, last_generation }, &primary) {
-            true => WalCompatibility::Diverged,
-            false if primary.next_segment_removed => WalCompatibility::WalRemoved,
-            false => WalCompatibility::Compatible,
+        let local = LocalWalEnd { timeline, lsn: position.lsn, last_generation };
+
+        Ok(if is_ahead(local, &primary, is_same_primary) {
+            WalCompatibility::Ahead
+        } else if has_diverged(local, &primary) {
+            WalCompatibility::Diverged
+        } else if primary.next_segment_removed {
+            WalCompatibility::WalRemoved
+        } else {
+            WalCompatibility::Compatible
         })
     }
 
@@ -167,20 +175,36 @@ fn parse_history(text: &str) -> BTreeMap<i32, Lsn> {
     text.lines().filter_map(line).collect()
 }
 
-/// Returns false only if the local timeline is provably one of the primary's, and the local WAL
-/// does not extend beyond that timeline's end on the primary.
-fn has_diverged(local: LocalWalEnd, primary: &PrimaryWal) -> bool {
-    let same_history = match local.last_generation {
+/// Returns true only if the local timeline is provably one of the primary's.
+fn shares_history(local: LocalWalEnd, primary: &PrimaryWal) -> bool {
+    match local.last_generation {
         Some((generation, timeline)) => {
             primary.generations.get(&generation) == Some(&timeline) && timeline == local.timeline
         }
         None => primary.generations.values().all(|timeline| *timeline > local.timeline),
-    };
-    let end = match local.timeline == primary.timeline {
-        true => Some(Lsn(primary.lsn)),
-        false => primary.switch_points.get(&local.timeline).copied(),
-    };
-    !same_history || end.is_none_or(|end| local.lsn > end)
+    }
+}
+
+/// Returns true if the primary has lost WAL that it once sent to this server. A primary sends only flushed
+/// WAL, and keeps all of its own when it is promoted again. Only another replica's promotion may discard any.
+fn is_ahead(local: LocalWalEnd, primary: &PrimaryWal, is_same_primary: bool) -> bool {
+    let later_generations = primary.generations.values().filter(|timeline| **timeline > local.timeline).count();
+    let has_kept_its_wal = local.timeline == primary.timeline || (is_same_primary && later_generations == 1);
+
+    let is_beyond_end = timeline_end(local.timeline, primary).is_some_and(|end| local.lsn > end);
+    shares_history(local, primary) && has_kept_its_wal && is_beyond_end
+}
+
+/// Returns the end of `timeline` on the primary, or `None` if the primary was never on it.
+fn timeline_end(timeline: i32, primary: &PrimaryWal) -> Option<Lsn> {
+    if timeline == primary.timeline { Some(Lsn(primary.lsn)) } else { primary.switch_points.get(&timeline).copied() }
+}
+
+/// Returns false only if the local timeline is provably one of the primary's, and the local WAL
+/// does not extend beyond that timeline's end on the primary.
+fn has_diverged(local: LocalWalEnd, primary: &PrimaryWal) -> bool {
+    let end = timeline_end(local.timeline, primary);
+    !shares_history(local, primary) || end.is_none_or(|end| local.lsn > end)
 }
 
 #[cfg(test)]
@@ -220,6 +244,26 @@ mod tests {
         assert_eq!(at(2, "1 0/65", 50), 2, "same timeline ID from an independent promotion");
         assert_eq!(at(3, "1 0/64\n2 0/C8", 50), 3, "timeline of an abandoned candidate");
         assert_eq!(at(1, "", 50), 1);
+    }
+
+    #[test]
+    fn wal_is_ahead_only_if_no_other_replica_has_been_promoted_since() {
+        let primary = PrimaryWal {
+            timeline: 3,
+            lsn: 500,
+            switch_points: [(1, Lsn(100)), (2, Lsn(200))].into(),
+            generations: [(2, 2), (3, 3)].into(),
+            next_segment_removed: false,
+        };
+        let ahead = |timeline, lsn, last_generation, is_same_primary| {
+            is_ahead(LocalWalEnd { timeline, lsn: Lsn(lsn), last_generation }, &primary, is_same_primary)
+        };
+
+        assert!(ahead(3, 501, Some((3, 3)), true) && !ahead(3, 500, Some((3, 3)), true));
+        assert!(ahead(2, 201, Some((2, 2)), true) && !ahead(2, 200, Some((2, 2)), true), "promoted again");
+        assert!(!ahead(2, 201, Some((2, 2)), false), "a former primary's unacknowledged writes");
+        assert!(!ahead(1, 101, None, true), "another replica may have been the primary in between");
+        assert!(!ahead(4, 900, Some((3, 3)), true), "a standby that was promoted manually");
     }
 
     #[test]

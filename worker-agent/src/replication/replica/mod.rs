@@ -12,6 +12,7 @@
 
 mod disk_space;
 mod history;
+mod lineage;
 mod major_version;
 mod resync;
 mod settings;

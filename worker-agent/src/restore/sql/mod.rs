@@ -6,12 +6,12 @@ use crate::moves::sql::discard;
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
+use crate::schema::sql::catalog_copy;
 use crate::schema::sql::foreign_objects::stale_schema;
 use crate::server::init::OWNER_ROLE;
+use atoll_proto::MoveId;
 use atoll_proto::internal::agent::MOVE_ROLE;
-use atoll_proto::internal::archive::CatalogCopy;
 use atoll_proto::internal::restore::{RecoveredData, SchemaRepairs};
-use atoll_proto::{CatalogVersion, MoveId};
 use jiff::Timestamp;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use postgres_protocol::password::scram_sha_256;
@@ -26,12 +26,7 @@ pub(super) async fn read_recovered_data(
                             (extract(epoch from pg_last_xact_replay_timestamp()) * 1000000)::bigint
                        from pg_control_system()";
     let server = session.query_one("describe the recovered server", statement, &[]).await?;
-    let mut catalog = None;
-    if server.get::<_, bool>(1) {
-        let row =
-            session.query_opt("read the stored catalog", "select version, catalog from atoll.catalog", &[]).await?;
-        catalog = row.map(|row| CatalogCopy { version: CatalogVersion(from_bigint(row.get(0))), json: row.get(1) });
-    }
+    let catalog = if server.get(1) { catalog_copy::read(session).await? } else { None };
     let schemas = list_schemas(session).await?;
     Ok(RecoveredData {
         system_identifier: server.get(0),

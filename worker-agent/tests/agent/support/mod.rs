@@ -275,7 +275,8 @@ impl RunningAgent {
     ) -> (u16, serde_json::Value) {
         let markers = marker.map(|marker| (GROUP, marker)).into_iter().collect();
         let (cluster_id, phase_version, spec) = (CLUSTER.to_owned(), CatalogVersion(version), spec.clone());
-        self.put_json(MOVE_PATH, &MoveCommand { cluster_id, phase_version, spec, operation, markers }).await
+        self.put_json(MOVE_PATH, &MoveCommand { cluster_id, phase_version, based_on: None, spec, operation, markers })
+            .await
     }
 
     /// Repeats a move command, as the leader does, until the agent reports it as done.

@@ -2,7 +2,8 @@
 //! secret.
 
 use crate::commands::confirm::Confirmation;
-use crate::commands::connection::{ConnectionArgs, read_trimmed};
+use crate::commands::connection::ConnectionArgs;
+use crate::commands::internal_listener::InternalListenerArgs;
 use crate::commands::one_of;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_table, or_dash, print_stderr};
@@ -12,7 +13,6 @@ use atoll_proto::api::api_key::{
     RECOVER_KEY_PATH, RateLimit, RecoverKeyRequest,
 };
 use atoll_proto::api::key_scope::{KeyNamespaces, NamespacePattern};
-use atoll_proto::api::problem::ProblemCode;
 use std::io::Write;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -87,20 +87,8 @@ pub(crate) enum KeyCommand {
         /// Label that identifies the key's owner or purpose.
         #[arg(default_value = "recovered")]
         name: String,
-        /// File that contains the cluster secret (`secret_file` in the coordinator's
-        /// configuration).
-        #[arg(long, value_name = "FILE")]
-        secret_file: PathBuf,
-        /// URL of a coordinator's internal listener (`server.internal_listen`).
-        #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7750")]
-        internal_url: String,
-        /// Client certificate (PEM), if the cluster uses mutual TLS. You can use the coordinator's
-        /// own certificate.
-        #[arg(long, value_name = "FILE", requires = "cert_key_file")]
-        cert_file: Option<PathBuf>,
-        /// Private key (PEM) of the client certificate.
-        #[arg(long, value_name = "FILE", requires = "cert_file")]
-        cert_key_file: Option<PathBuf>,
+        #[command(flatten)]
+        listener: InternalListenerArgs,
         /// Write the key to a new file that only you can read, instead of printing it.
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
@@ -141,24 +129,11 @@ impl KeyCommand {
                 let body = CreateKeyRequest { name, access, namespaces, expires_in_seconds: expires_in, rate_limit };
                 create_and_output_key(async { Ok(client.post("/v1/admin/keys", &body).await?) }, out, output).await
             }
-            Self::Recover { name, secret_file, internal_url, cert_file, cert_key_file, out } => {
-                // The file may list several secrets. The first is the active one.
-                let secrets = read_trimmed(&secret_file, "the cluster secret")?;
-                let secret = secrets.lines().next().unwrap_or_default().trim();
-                let mut builder = connection.builder_for(&internal_url, Some(secret.into()));
-                if let Some((cert_file, key_file)) = cert_file.zip(cert_key_file) {
-                    builder = builder.client_certificate(cert_file, key_file);
-                }
-                let client = builder.build()?;
+            Self::Recover { name, listener, out } => {
+                let client = listener.client(connection)?;
                 let request = async {
-                    match client.post(RECOVER_KEY_PATH, &RecoverKeyRequest { name }).await {
-                        Err(error) if error.is(ProblemCode::Unauthenticated) => Err(wrong_secret_error(&secret_file)),
-                        Err(error) if error.is(ProblemCode::RouteNotFound) => Err(CommandError::Usage(format!(
-                            "{internal_url} is not a coordinator's internal listener; set --internal-url to \
-                             the address in `server.internal_listen`"
-                        ))),
-                        response => Ok(response?),
-                    }
+                    let response = client.post(RECOVER_KEY_PATH, &RecoverKeyRequest { name }).await;
+                    response.map_err(|error| listener.explain(error))
                 };
                 create_and_output_key(request, out, output).await
             }
@@ -209,14 +184,6 @@ async fn create_and_output_key(
         return output.print_line(info);
     }
     output.print_line(format_args!("wrote key {} to {}", created.info.id, path.display()))
-}
-
-fn wrong_secret_error(file: &Path) -> CommandError {
-    CommandError::Failed(format!(
-        "{} does not contain the cluster secret; set --secret-file to the file named by `secret_file` in \
-         the coordinator's configuration",
-        file.display()
-    ))
 }
 
 fn create_private_file(path: &Path) -> Result<std::fs::File, CommandError> {

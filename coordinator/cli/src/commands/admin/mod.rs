@@ -7,6 +7,7 @@ pub(crate) mod groups;
 pub(crate) mod keys;
 pub(crate) mod moves;
 pub(crate) mod rebalance;
+mod recover;
 pub(crate) mod reshard;
 pub(crate) mod resize;
 pub(crate) mod status;

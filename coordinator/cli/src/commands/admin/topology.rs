@@ -2,9 +2,11 @@
 //! topology. `atoll group` is in [`super::groups`].
 
 use super::moves::StartMoveArgs;
+use super::recover::RecoverArgs;
 use super::reshard::SplitArgs;
 use super::resize::ResizeArgs;
 use crate::commands::confirm::Confirmation;
+use crate::commands::connection::ConnectionArgs;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_bytes, format_table, or_dash, pluralize, yes_no};
 use atoll_client::{Client, path};
@@ -77,6 +79,18 @@ pub(crate) enum CoordinatorCommand {
         #[command(flatten)]
         confirmation: Confirmation,
     },
+    /// Rebuild the catalog from the workers' copies, after the coordinators lost their data or were
+    /// restored from a backup.
+    ///
+    /// Every worker stores the catalog: collections, aliases, API keys, SQL logins and shard placement.
+    /// Start the coordinators and all agents as usual, and run this command once on a coordinator's
+    /// host. All coordinators then serve the newest copy. No entry is changed, and the command is safe
+    /// to repeat.
+    ///
+    /// The request goes to a coordinator's internal listener (--internal-url), not to --url.
+    ///
+    /// Example: `atoll coordinator recover --secret-file /etc/atoll/cluster.secret`
+    Recover(RecoverArgs),
 }
 
 impl ShardCommand {
@@ -103,8 +117,15 @@ impl WorkerCommand {
 }
 
 impl CoordinatorCommand {
-    pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+    /// Runs the subcommand. `connection` configures the client for the internal listener.
+    pub(crate) async fn run(
+        self,
+        client: &Client,
+        connection: &ConnectionArgs,
+        output: &CliOutput,
+    ) -> Result<(), CommandError> {
         match self {
+            Self::Recover(args) => args.run(connection, output).await,
             Self::List => {
                 let response = client.get("/v1/admin/cluster").await?;
                 output.print_response(&response, |cluster: ClusterInfo| coordinators_table(&cluster))

@@ -7,20 +7,22 @@ mod groups;
 pub(crate) mod keys;
 mod moves;
 mod rebalance;
+mod recovery;
 pub(crate) mod reference_copies;
 mod replication;
 mod reshard;
 pub(crate) mod schedule;
 
 use super::{
-    Catalog, CatalogCommand, ClusterParameters, Collection, CommandOutcome, CommandRejection, Coordinator, Group,
-    Placement, RestoredGroup, Worker,
+    Catalog, CatalogCommand, ClusterParameters, Collection, CommandEnvelope, CommandOutcome, CommandRejection,
+    Coordinator, Group, Placement, RestoredGroup, Worker,
 };
 use crate::failover::ReplicationChange;
 use crate::rebalance::initial_placement;
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::internal::agent::WorkerRegistration;
+use atoll_proto::internal::catalog_history::CatalogPosition;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, Generation, GroupId, GroupName,
     WorkerId,
@@ -41,6 +43,21 @@ pub enum RegistrationEffect {
 }
 
 impl Catalog {
+    /// Like [`Self::apply`], but also records a change in [`Self::history`].
+    pub fn apply_entry(&mut self, index: u64, entry: CommandEnvelope) -> CommandOutcome {
+        let previous_version = self.version;
+        let timeline = entry.timeline.filter(|_| !entry.command.concerns_only_coordinators());
+
+        let outcome = self.apply(index, entry.command);
+
+        if let Some(timeline) = timeline
+            && self.version != previous_version
+        {
+            self.history.record(CatalogPosition { timeline, version: self.version });
+        }
+        outcome
+    }
+
     /// Applies the command in the Raft log entry at `index`.
     ///
     /// New groups, workers, collections, moves and joining coordinators use the entry's version
@@ -74,6 +91,9 @@ impl Catalog {
                 self.init_cluster(version, cluster, coordinator, Coordinator { http, internal })
             }
             CatalogCommand::RestoreCluster { settings, plan } => self.restore_cluster(index, settings, *plan),
+            CatalogCommand::RecoverCatalog { decided_at, catalog, taken_over } => {
+                self.recover_catalog(index, decided_at, *catalog, &taken_over)
+            }
             CatalogCommand::AddCoordinator { http, internal } => {
                 self.add_coordinator(version, Coordinator { http, internal })
             }

@@ -147,11 +147,16 @@ impl Catalog {
     /// A move that has already switched continues, because standbys acknowledged all that it still
     /// needs.
     pub(super) fn abort_moves_involving(&mut self, version: u64, group: GroupId) {
-        let name = self.group_name(group);
+        let cause = format!("the primary of group {} changed", self.group_name(group));
+        self.abort_moves(version, &cause, |job| job.involves_group(group));
+    }
+
+    /// Aborts the selected moves that have started and have not switched.
+    pub(super) fn abort_moves(&mut self, version: u64, cause: &str, is_selected: impl Fn(&MoveJob) -> bool) {
         let has_begun = |job: &MoveJob| job.phase.is_cancellable() && job.phase != MovePhase::Planned;
-        let is_affected = |job: &MoveJob| job.involves_group(group) && has_begun(job);
-        for (_, job) in self.moves.iter_mut().filter(|(_, job)| is_affected(job)) {
-            let error = Some(format!("the primary of group {name} changed during the move; start the move again"));
+
+        for job in self.moves.values_mut().filter(|job| is_selected(job) && has_begun(job)) {
+            let error = Some(format!("{cause} during the move; start the move again"));
             let phase_result = PhaseResult { error, ..PhaseResult::default() };
             if let Some(next) = job.transition(MovePhase::Cancelling, CatalogVersion(version), phase_result) {
                 *job = next;

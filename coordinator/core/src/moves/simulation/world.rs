@@ -84,6 +84,7 @@ impl MoveLeader {
         let command = |group| MoveCommand {
             cluster_id: String::new(),
             phase_version: job.changed_at,
+            based_on: self.catalog.history.position_of(job.changed_at),
             spec: self.catalog.move_spec(id, group).unwrap(),
             operation,
             markers: self.progress.markers.clone().into_iter().take(awaited_groups).collect(),

@@ -81,8 +81,9 @@ pub(crate) async fn accept_loss(
              the leader",
         ));
     }
+    let is_verified = app.node.comparison().snapshot().is_group_verified(&group.catalog, &group.replication);
     let responsive = responsive.into_iter().collect();
-    let change = plan_accept_loss(&group.replication, &statuses, &responsive, survivor);
+    let change = plan_accept_loss(&group.replication, &statuses, &responsive, is_verified, survivor);
     let change = change.map_err(|rejection| group.rejection_error(rejection, "/survivor"))?;
 
     if may_serve_behind_partition(&group.replication, &responsive)
@@ -95,7 +96,9 @@ pub(crate) async fn accept_loss(
         );
         return Err(Problem::new(ProblemCode::ShardUnavailable, detail).into());
     }
-    group.commit(&app, change, options).await
+    let response = group.commit(&app, change, options).await?;
+    app.node.comparison().accept_survivor(survivor);
+    Ok(response)
 }
 
 /// A snapshot of a group with standbys, taken when the request arrived.

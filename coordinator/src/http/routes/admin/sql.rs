@@ -153,7 +153,7 @@ async fn apply_on_groups(
     let (catalog, agents) = (&routing.catalog, &AgentClient::new(app.node.client().clone()));
     let mut calls = Vec::new();
     for group in catalog.groups.values() {
-        let desired = routing.desired_state(group.primary, None);
+        let desired = routing.desired_state(group.primary);
         let desired = desired.filter(|desired| desired.sql_logins.contains_key(name) == should_exist);
         calls.push(async move {
             let reason = match desired {
