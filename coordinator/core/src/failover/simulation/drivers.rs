@@ -131,6 +131,10 @@ impl FailoverWorld {
     /// Runs one round of a random leader: it observes, decides, and sends the state to some
     /// members.
     pub(super) fn step_leader(&mut self) {
+        if self.is_catalog_held() {
+            return;
+        }
+
         let leader = self.random_below(self.leaders.len() as u64) as usize;
         let refreshes = !self.leaders[leader].is_stale || self.one_in(20);
         let (now, newest) = (self.now, self.states.last().unwrap().clone());
@@ -206,6 +210,10 @@ impl FailoverWorld {
 
     /// Applies a proposal to the catalog, unless the catalog rejects it.
     pub(super) fn propose(&mut self, decided_at: CatalogVersion, change: ReplicationChange) {
+        if self.is_catalog_held() {
+            return;
+        }
+
         let state = self.states.last().unwrap().clone();
         let decided_at = if self.bug == Some(FailoverBug::NoVersionCheck) { state.changed_at } else { decided_at };
         self.catalog_version += 1;
@@ -237,6 +245,7 @@ impl FailoverWorld {
             | ReplicationChange::AcceptLoss { .. } => {}
         }
         self.oracle.on_state_change(&state, &next, self.now, &self.members);
+        self.copies.record(&next);
         self.states.push(Rc::new(next));
     }
 }

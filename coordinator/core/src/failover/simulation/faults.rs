@@ -105,11 +105,12 @@ impl FailoverWorld {
     }
 
     /// Wipes a member's data directory, unless the group would then need an operator.
-    fn wipe(&mut self, index: usize) {
+    pub(super) fn wipe(&mut self, index: usize) {
         if !self.can_lose_data(index) {
             return;
         }
         self.stats.wipes += 1;
+        self.copies.wipe(index);
         let incarnation = self.next_incarnation();
         let in_doubt = self.members[index].wipe(incarnation, self.bug);
         self.mark_in_doubt(in_doubt);
@@ -132,6 +133,11 @@ impl FailoverWorld {
     /// Returns true if the loss of this member's data is within the protocol's fault model: the
     /// other in-sync replicas are healthy enough to form a fencing quorum.
     fn can_lose_data(&mut self, index: usize) -> bool {
+        // A restored catalog may not know which replicas are in sync.
+        if self.copies.is_restored() {
+            return false;
+        }
+
         let state = self.states.last().unwrap().clone();
         let lost = self.members[index].replica;
         let is_healthy = |replica: &atoll_proto::internal::replication::ReplicaId| {

@@ -7,8 +7,11 @@
 //! checks safety throughout. A mutation test verifies that the oracle detects deliberately injected
 //! protocol bugs.
 //!
+//! In some runs, the catalog goes back in time, or an emptied worker founds the group again.
+//!
 //! The model omits `AcceptLoss`, agent shutdown, unpromotable standbys and refused connections.
 
+mod catalog_loss;
 mod drivers;
 mod faults;
 mod oracle;
@@ -50,12 +53,15 @@ fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
         nonce_records,
         restores,
         rewinds,
+        catalog_restores,
+        catalog_recoveries,
         max_recovery_ms: _,
         needs_operator,
     } = stats;
     let minimums = [(acknowledged, 50), (in_doubt, 5), (failovers, 1), (joins, 1), (standby_renewals, 1)];
     assert!(needs_operator <= seed_count() / 1_000, "{needs_operator}");
     assert!(nonce_records > seed_count() && restores > seed_count() / 20, "{nonce_records} {restores}");
+    assert!(catalog_recoveries > seed_count() / 20, "{catalog_recoveries} of {catalog_restores}");
     assert!(leaves > seed_count() / 4 && isolations > seed_count() / 30, "{leaves} {isolations}");
     assert!(minimums.iter().all(|(count, per_seed)| *count > per_seed * seed_count()), "{minimums:?}");
     assert!(

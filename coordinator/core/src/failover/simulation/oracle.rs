@@ -116,6 +116,11 @@ impl SafetyOracle {
         self.promotions.range(Generation(state.generation.0 + 1)..).next().map(|(_, chosen_at)| *chosen_at)
     }
 
+    /// Exempts the primary of `generation` from property 6, because no record of a successor remains.
+    pub(super) fn forget_candidates_after(&mut self, generation: Generation) {
+        self.promotions.retain(|chosen_in, _| *chosen_in <= generation);
+    }
+
     /// Records the arrival of a message that may renew the recipient's lease.
     pub(super) fn on_delivery(&mut self, recipient: &SimulatedMember, sent_at: u64, now: u64) {
         if self.replaced_at(recipient).is_some_and(|replaced_at| sent_at <= replaced_at) {

@@ -53,6 +53,8 @@ pub(super) struct SimulatedMember {
     pub(super) acked: BTreeMap<ReplicaId, (usize, u64)>,
     pub(super) pending_commits: Vec<PendingCommit>,
     pub(super) diverged: bool,
+    /// True if the agent has found that the primary has another system identifier.
+    pub(super) is_unrelated: bool,
     /// The server is frozen, as by `SIGSTOP`, until this time.
     pub(super) paused_until: u64,
     /// The disk accepts no write until this time. The server and the agent still respond.
@@ -107,6 +109,7 @@ impl SimulatedMember {
             acked: BTreeMap::new(),
             pending_commits: Vec::new(),
             diverged: false,
+            is_unrelated: false,
             paused_until: 0,
             disk_stalled_until: 0,
             agent_up: true,
@@ -213,7 +216,7 @@ impl SimulatedMember {
             synchronous_set: self.synchronous_set.clone(),
             restored: self.is_restored(state, bug),
             damaged: false,
-            wal_compatibility: if self.diverged { WalCompatibility::Diverged } else { WalCompatibility::Compatible },
+            wal_compatibility: self.wal_compatibility(),
             lease_expired: now - self.lease_renewed_at.max(self.standby_renewed_at) > LEASE_MS,
             has_leader_contact: self.has_leader_contact,
         };
@@ -235,6 +238,13 @@ impl SimulatedMember {
             | MemberAction::Rewind { .. }
             | MemberAction::BaseBackup { .. } => self.is_running(now).then_some(action),
         }
+    }
+
+    fn wal_compatibility(&self) -> WalCompatibility {
+        if self.is_unrelated {
+            return WalCompatibility::Unrelated;
+        }
+        if self.diverged { WalCompatibility::Diverged } else { WalCompatibility::Compatible }
     }
 
     fn should_be_fenced(&self, state: &ReplicationState) -> bool {

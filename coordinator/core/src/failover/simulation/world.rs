@@ -7,6 +7,7 @@
 
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
+use super::catalog_loss::CatalogCopies;
 use super::drivers::SimulatedLeader;
 use super::oracle::SafetyOracle;
 use super::servers::SimulatedMember;
@@ -68,10 +69,16 @@ pub(super) enum FailoverBug {
     OneStandbyRenewsLease,
     /// A standby outside the synchronous set renews the primary's lease.
     OutsiderRenewsLease,
+    /// Members act on the states of a catalog that has gone back in time, and no coordinator checks.
+    OutdatedCatalogAccepted,
+    /// A restored leader acts on the group once a single member has confirmed its catalog.
+    OneMemberVerifiesCatalog,
+    /// A member replaces its data from a primary with another system identifier.
+    UnrelatedDataReplaced,
 }
 
 impl FailoverBug {
-    pub(super) const ALL: [Self; 19] = [
+    pub(super) const ALL: [Self; 22] = [
         Self::FencingQuorumTooSmall,
         Self::StaleStateAccepted,
         Self::FencedMemberStreams,
@@ -91,6 +98,9 @@ impl FailoverBug {
         Self::NonceNotRandom,
         Self::OneStandbyRenewsLease,
         Self::OutsiderRenewsLease,
+        Self::OutdatedCatalogAccepted,
+        Self::OneMemberVerifiesCatalog,
+        Self::UnrelatedDataReplaced,
     ];
 }
 
@@ -111,6 +121,9 @@ pub(super) struct FailoverStats {
     pub(super) nonce_records: u64,
     pub(super) restores: u64,
     pub(super) rewinds: u64,
+    pub(super) catalog_restores: u64,
+    /// Restored catalogs that were outdated, and were replaced by a member's copy.
+    pub(super) catalog_recoveries: u64,
     pub(super) max_recovery_ms: u64,
     /// Runs that ended without a fencing quorum, because one replica was lost while another was
     /// being repaired. Only an operator can resolve that.
@@ -132,6 +145,8 @@ impl FailoverStats {
             nonce_records,
             restores,
             rewinds,
+            catalog_restores,
+            catalog_recoveries,
             max_recovery_ms,
             needs_operator,
         } = other;
@@ -147,6 +162,8 @@ impl FailoverStats {
         self.nonce_records += nonce_records;
         self.restores += restores;
         self.rewinds += rewinds;
+        self.catalog_restores += catalog_restores;
+        self.catalog_recoveries += catalog_recoveries;
         self.needs_operator += needs_operator;
         self.max_recovery_ms = self.max_recovery_ms.max(max_recovery_ms);
     }
@@ -174,6 +191,11 @@ pub(super) struct FailoverWorld {
     /// Every committed replication state, oldest first. The older ones serve as stale views.
     pub(super) states: Vec<Rc<ReplicationState>>,
     pub(super) catalog_version: u64,
+    pub(super) copies: CatalogCopies,
+    /// True if this run's faults include restores of the catalog.
+    pub(super) loses_catalog: bool,
+    /// True if this run ends with an emptied worker that founds the group again.
+    refounds_group: bool,
     pub(super) members: Vec<SimulatedMember>,
     pub(super) leaders: Vec<SimulatedLeader>,
     /// The `(from, to)` pairs of nodes between which messages are dropped.
@@ -207,6 +229,9 @@ impl FailoverWorld {
             bug,
             now: 0,
             catalog_version: 1,
+            copies: CatalogCopies::default(),
+            loses_catalog: seed % 5 == 2,
+            refounds_group: seed % 15 == 1,
             members: (1..=count).map(|worker| SimulatedMember::new(worker, &initial)).collect(),
             leaders: (0..2).map(|_| SimulatedLeader::new(initial.clone(), 0)).collect(),
             states: vec![initial],
@@ -227,10 +252,14 @@ impl FailoverWorld {
             self.step()?;
         }
         self.healed = true;
+        if self.refounds_group {
+            return self.refound_group().map(|()| self.stats);
+        }
+
         self.heal();
         let since = self.now;
         for _ in 0..MAX_RECOVERY_STEPS {
-            if self.is_recovered() {
+            if self.is_recovered() && !self.copies.is_restored() {
                 self.oracle.check_final_state(&self.members);
                 self.stats.max_recovery_ms = self.now - since;
                 return self.oracle.violation.take().map_or(Ok(self.stats), Err);
@@ -297,16 +326,21 @@ impl FailoverWorld {
             85..96 if !self.healed || self.one_in(10) => self.write(),
             96 if !self.healed => self.cancel_commit_wait(),
             97 | 98 if !self.healed => self.inject_fault(),
+            99 if self.loses_catalog && !self.healed && self.one_in(15) => self.restore_catalog(),
+            99 => (0..3).for_each(|_| self.compare_copy()),
             _ => {}
         }
         self.oracle.violation.take().map_or(Ok(()), Err)
     }
 
     /// Runs one round of an agent: it executes its next action and reports to all leaders.
-    fn step_agent(&mut self, index: usize) {
+    pub(super) fn step_agent(&mut self, index: usize) {
         let id = self.next_id();
         self.stats.standby_renewals += u64::from(self.members[index].renew_lease_from_standbys(self.now, self.bug));
-        let action = self.members[index].next_agent_action(self.now, self.bug);
+        let mut action = self.members[index].next_agent_action(self.now, self.bug);
+        if action.as_ref().is_some_and(|action| self.check_lineage(index, action)) {
+            action = self.members[index].next_agent_action(self.now, self.bug);
+        }
         if let Some(action) = &action {
             self.oracle.on_agent_action(&self.members[index], action, self.now);
         }
@@ -349,6 +383,11 @@ impl FailoverWorld {
         });
     }
 
+    /// Drops the messages to and from coordinators, which have all stopped.
+    pub(super) fn drop_coordinator_messages(&mut self) {
+        self.network.retain(|(message, _)| matches!(message, FailoverMessage::FlushAck { .. }));
+    }
+
     pub(super) fn send(&mut self, message: FailoverMessage) {
         if self.network.len() >= MAX_IN_FLIGHT {
             let lost = self.random_below(MAX_IN_FLIGHT as u64) as usize;
@@ -358,7 +397,7 @@ impl FailoverWorld {
     }
 
     /// Picks a random message, and delivers, drops or duplicates it.
-    fn deliver(&mut self) {
+    pub(super) fn deliver(&mut self) {
         if self.network.is_empty() {
             return;
         }
@@ -375,6 +414,9 @@ impl FailoverWorld {
         }
         match message {
             FailoverMessage::StateUpdate { from, to, state, confirmed } if self.is_linked(from, to) => {
+                if !self.stores_change(to, &state) {
+                    return;
+                }
                 let random = self.next_id();
                 let lease_renewed_at = confirmed.then_some(self.now);
                 self.members[to].receive_state(&state, self.now, lease_renewed_at, random, self.bug);

@@ -38,10 +38,16 @@ pub(super) enum MoveBug {
     CopySkipsDeletes,
     /// A request follows a shard ID to its new schema although the shard's range has changed.
     RequestIgnoresRange,
+    /// An agent executes a command before it has stored the catalog change that started its phase.
+    CommandBeforeCopy,
+    /// A target does not record its takeover, so a recovered catalog can roll back a switch.
+    TakeoverNotRecorded,
+    /// Coordinators and agents accept a catalog that has gone back in time.
+    OutdatedCatalogAccepted,
 }
 
 impl MoveBug {
-    pub(super) const ALL: [Self; 17] = [
+    pub(super) const ALL: [Self; 20] = [
         Self::NoVersionCheck,
         Self::StaleCommandsAccepted,
         Self::LastMarkerNotAwaited,
@@ -59,5 +65,8 @@ impl MoveBug {
         Self::CopyIgnoresRange,
         Self::CopySkipsDeletes,
         Self::RequestIgnoresRange,
+        Self::CommandBeforeCopy,
+        Self::TakeoverNotRecorded,
+        Self::OutdatedCatalogAccepted,
     ];
 }

@@ -3,6 +3,7 @@
 //! The real `next_step`, catalog and routing table run against a model of 3 groups. Faults include
 //! stale leaders, outages, failovers, crashes that lose unflushed changes, cancels, and lost,
 //! delayed, duplicated and reordered messages. Clients read and write with stale routing tables.
+//! In some runs, the coordinators lose their data or are restored from a backup.
 //!
 //! A run checks that:
 //!
@@ -15,6 +16,7 @@
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
 mod bugs;
+mod catalog_loss;
 mod clients;
 mod scenario;
 mod servers;

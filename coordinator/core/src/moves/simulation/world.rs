@@ -4,14 +4,16 @@
 //! finish.
 
 use super::bugs::MoveBug;
+use super::catalog_loss::CatalogCopies;
 use super::clients::Clients;
 use super::scenario::{INITIAL_SHARDS, ROW_COUNT, Scenario, WORKERS};
 use super::servers::{CommandResult, Servers};
 use crate::catalog::testing::{init, worker};
-use crate::catalog::{Catalog, CatalogCommand, CommandOutcome};
+use crate::catalog::{Catalog, CatalogCommand, CommandEnvelope, CommandOutcome};
 use crate::moves::{CleanupItem, MoveJob, MoveSide, MoveStep, PhaseProgress, SideResponse, next_step};
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::agent::WorkerRegistration;
+use atoll_proto::internal::catalog_history::TimelineId;
 use atoll_proto::internal::moves::{MoveCommand, MoveOperation};
 use atoll_proto::{CatalogVersion, CollectionId, GroupId, MoveId};
 use std::sync::Arc;
@@ -53,10 +55,15 @@ struct Envelope {
 
 pub(super) struct MoveWorld {
     rng_state: u64,
-    bug: Option<MoveBug>,
-    catalog: Arc<Catalog>,
+    pub(super) bug: Option<MoveBug>,
+    pub(super) catalog: Arc<Catalog>,
     /// The Raft log index of the last catalog command.
-    index: u64,
+    pub(super) index: u64,
+    /// Changes whenever the coordinators are replaced.
+    pub(super) timeline: TimelineId,
+    pub(super) copies: CatalogCopies,
+    /// True if this run's faults include the loss of the catalog.
+    loses_catalog: bool,
     /// The current job.
     id: MoveId,
     servers: Servers,
@@ -122,6 +129,9 @@ impl MoveWorld {
             rng_state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678_9abc_def1,
             bug,
             index: 5,
+            timeline: TimelineId(1),
+            copies: CatalogCopies::default(),
+            loses_catalog: seed % 4 == 3,
             id: MoveId(0),
             servers: Servers::new(&catalog),
             clients: Clients::new(&catalog, bug),
@@ -156,8 +166,8 @@ impl MoveWorld {
         let outcome = self.apply(start);
         let CommandOutcome::MoveStarted { id } = outcome else { panic!("{scenario:?} did not start: {outcome:?}") };
         (self.id, self.injects_faults) = (id, true);
-        self.leaders.clear();
-        self.elect_leader();
+        self.reset_copies();
+        self.replace_leaders();
         for _ in 0..fault_steps {
             if self.job().is_open() {
                 self.step()?;
@@ -181,8 +191,7 @@ impl MoveWorld {
     fn recover(&mut self) -> Result<(), String> {
         self.injects_faults = false;
         self.servers.hosts.values_mut().for_each(|host| host.is_down = false);
-        self.leaders.clear();
-        self.elect_leader();
+        self.replace_leaders();
         for _ in 0..MAX_RECOVERY_STEPS {
             if !self.job().is_open() {
                 self.network.extend(self.delayed.drain(..).map(|message| Envelope { call: None, message }));
@@ -195,34 +204,38 @@ impl MoveWorld {
         Err(format!("{STUCK_PREFIX}: {:?}", self.job()))
     }
 
-    fn job(&self) -> &MoveJob {
+    pub(super) fn job(&self) -> &MoveJob {
         &self.catalog.moves[&self.id]
     }
 
     /// Returns a pseudo-random number in `0..n` (xorshift).
-    fn random_below(&mut self, n: u64) -> u64 {
+    pub(super) fn random_below(&mut self, n: u64) -> u64 {
         self.rng_state ^= self.rng_state << 13;
         self.rng_state ^= self.rng_state >> 7;
         self.rng_state ^= self.rng_state << 17;
         self.rng_state % n
     }
 
-    fn random_index(&mut self, len: usize) -> usize {
+    pub(super) fn random_index(&mut self, len: usize) -> usize {
         self.random_below(len as u64) as usize
     }
 
-    fn one_in(&mut self, n: u64) -> bool {
+    pub(super) fn one_in(&mut self, n: u64) -> bool {
         self.random_below(n) == 0
     }
 
     /// Returns true with probability 1/`period` while faults are injected.
-    fn has_fault(&mut self, period: u64) -> bool {
+    pub(super) fn has_fault(&mut self, period: u64) -> bool {
         self.injects_faults && self.one_in(period)
     }
 
-    fn step(&mut self) -> Result<(), String> {
+    pub(super) fn step(&mut self) -> Result<(), String> {
         let position = self.random_index(WORKERS.len());
         let group = *self.catalog.groups.keys().nth(position).unwrap();
+        if self.loses_catalog {
+            self.step_copies(group)?;
+        }
+
         match self.random_below(100) {
             0..25 => self.step_leader(),
             25..53 => self.deliver(),
@@ -279,6 +292,19 @@ impl MoveWorld {
         let mut registration = WorkerRegistration { follows_primary: true, ..worker(name) };
         registration.postgres.host = format!("standby-{}", self.index);
         self.apply(CatalogCommand::RegisterWorker(registration));
+        self.send_copy(group);
+    }
+
+    /// Stops all leaders, and elects a new one.
+    pub(super) fn replace_leaders(&mut self) {
+        self.leaders.clear();
+        self.elect_leader();
+    }
+
+    /// Drops the proposals in flight, which cannot outlive the coordinators. Commands to agents can.
+    pub(super) fn drop_proposals(&mut self) {
+        self.network.retain(|envelope| matches!(envelope.message, MoveMessage::Command(..)));
+        self.delayed.retain(|message| matches!(message, MoveMessage::Command(..)));
     }
 
     /// Elects a new leader with no progress. The deposed leader may keep running.
@@ -373,7 +399,11 @@ impl MoveWorld {
         let sender = self.leaders.iter().position(is_waiting);
         match &message {
             MoveMessage::Command(side, command) => {
-                let result = arrives.then(|| self.servers.execute(*side, command, self.bug));
+                let is_executed = arrives && self.may_execute(command);
+                let result = is_executed.then(|| self.servers.execute(*side, command, self.bug));
+                if matches!(&result, Some(Ok(response)) if response.done) {
+                    self.record_takeover(command);
+                }
                 let result = result.filter(|_| is_answered).unwrap_or_else(|| Err("no response".to_owned()));
                 if let Some(sender) = sender {
                     self.leaders[sender].receive(command, result);
@@ -394,7 +424,7 @@ impl MoveWorld {
         }
     }
 
-    fn apply(&mut self, command: CatalogCommand) -> CommandOutcome {
+    pub(super) fn apply(&mut self, command: CatalogCommand) -> CommandOutcome {
         let command = match command {
             CatalogCommand::AdvanceMove { id, to, phase_result, .. } if self.bug == Some(MoveBug::NoVersionCheck) => {
                 CatalogCommand::AdvanceMove { id, decided_at: self.job().changed_at, to, phase_result }
@@ -403,7 +433,8 @@ impl MoveWorld {
         };
         self.index += 1;
         let catalog = Arc::make_mut(&mut self.catalog);
-        let outcome = catalog.apply(self.index, command);
+        let entry = CommandEnvelope { timeline: Some(self.timeline), ..CommandEnvelope::new(command) };
+        let outcome = catalog.apply_entry(self.index, entry);
         if let Some(job) = catalog.moves.get_mut(&self.id) {
             if self.bug == Some(MoveBug::NoCleanupItems) && job.phase == MovePhase::Preparing {
                 job.cleanups.clear();
