@@ -4,6 +4,7 @@
 
 use super::cluster::role_name;
 use super::propose::commit_command;
+use crate::control::recovery::check_no_orphaned_rows;
 use crate::http::extract::json::Json;
 use crate::http::extract::request_options::RequestOptions;
 use crate::http::extract::uri::{PathParams, QueryParams};
@@ -114,6 +115,8 @@ pub(crate) async fn remove(
         {
             return Err(rejection.into());
         }
+        check_no_orphaned_rows(&app.node, &app.status_cache, id).await?;
+
         // The reference copies that will serve reads next may differ without being marked stale, if
         // a writer crashed between two copies.
         app.writer.diverged_copies_on_removal(id, deadline).await?
