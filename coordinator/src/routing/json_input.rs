@@ -2,7 +2,7 @@
 
 use crate::routing::error::abbreviate_error;
 use atoll_proto::api::problem::{Problem, ProblemCode};
-use atoll_proto::types::exact_number;
+use atoll_proto::types::{exact_number, limits};
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 /// The byte order mark that some editors and shells write at the start of a file.
@@ -29,6 +29,9 @@ pub(crate) fn describe_error<T: DeserializeOwned>(
     tail_chars: usize,
 ) -> Problem {
     let message = error.to_string();
+    if message.starts_with("recursion limit exceeded") {
+        return excessive_nesting(&error_pointer::<T>(json));
+    }
     if error.is_data() {
         let detail = abbreviate_error(&add_suggestion(&message), HEAD_CHARS, tail_chars);
         return Problem::invalid(error_pointer::<T>(json), detail);
@@ -55,6 +58,25 @@ pub(crate) fn describe_error<T: DeserializeOwned>(
         pointer if pointer.is_empty() => malformed(detail),
         pointer => Problem::invalid(pointer, detail),
     }
+}
+
+/// Describes JSON that exceeds the parser's nesting limit at `pointer`. The problem points at the
+/// enclosing metadata or filter.
+fn excessive_nesting(pointer: &str) -> Problem {
+    let mut field = String::new();
+    for segment in pointer.split('/').skip(1) {
+        field = format!("{field}/{segment}");
+        if matches!(segment, "metadata" | "filter") {
+            break;
+        }
+    }
+
+    let detail = format!(
+        "the JSON is nested too deeply: metadata may have {} levels, and a filter {} nested filters; flatten it",
+        limits::MAX_METADATA_DEPTH,
+        limits::MAX_FILTER_DEPTH
+    );
+    Problem::invalid(field, detail)
 }
 
 /// Rejects a number in metadata that parsing has rounded. `json` must be a valid `T`.

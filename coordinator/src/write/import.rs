@@ -395,7 +395,7 @@ fn validate_entry(
     // client sent.
     match &restored {
         None => validate::check_names(&entry.namespace, &entry.key, "", &mut errors),
-        Some(_) => validate::check_metadata_text(&entry.metadata, "", &mut errors),
+        Some(_) => validate::check_metadata_content(&entry.metadata, "", &mut errors),
     }
     validate::check_fields(&fields, settings, "", &mut errors);
     // A restore never embeds, because it must reproduce the backup exactly.

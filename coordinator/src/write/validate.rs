@@ -28,7 +28,7 @@ pub(super) fn check_fields(
     errors: &mut Vec<FieldError>,
 ) {
     if let Some(metadata) = fields.metadata {
-        check_metadata_text(metadata, pointer, errors);
+        check_metadata_content(metadata, pointer, errors);
     }
     let mut add_error = |field: &str, detail: String| {
         errors.push(FieldError { pointer: format!("{pointer}/{field}"), detail });
@@ -81,8 +81,20 @@ pub(super) fn check_fields(
     }
 }
 
-/// Appends an error if the metadata contains NUL, which PostgreSQL's `jsonb` rejects.
-pub(super) fn check_metadata_text(metadata: &Metadata, pointer: &str, errors: &mut Vec<FieldError>) {
+/// Appends an error if the metadata is nested too deeply, or contains NUL, which PostgreSQL's
+/// `jsonb` rejects.
+pub(super) fn check_metadata_content(metadata: &Metadata, pointer: &str, errors: &mut Vec<FieldError>) {
+    let depth = 1 + metadata.values().map(nesting_depth).max().unwrap_or(0);
+    if depth > limits::MAX_METADATA_DEPTH {
+        let detail = format!(
+            "the metadata is nested {depth} levels deep, but at most {} are allowed; flatten it, or store the deep \
+             part as a string",
+            limits::MAX_METADATA_DEPTH
+        );
+        errors.push(FieldError { pointer: format!("{pointer}/metadata"), detail });
+        return;
+    }
+
     if let Some(path) = find_nul_in_members(metadata) {
         let detail = "text must not contain NUL".to_owned();
         errors.push(FieldError { pointer: format!("{pointer}/metadata{path}"), detail });
@@ -100,6 +112,15 @@ pub(super) fn check_names(namespace: &Namespace, key: &EntryKey, pointer: &str, 
             let detail = format!("a {field} must not be `.` or `..`, because HTTP clients remove these from paths");
             errors.push(FieldError { pointer: format!("{pointer}/{field}"), detail });
         }
+    }
+}
+
+/// Returns the number of nested objects and arrays, which is 0 for a scalar.
+fn nesting_depth(value: &Value) -> usize {
+    match value {
+        Value::Array(values) => 1 + values.iter().map(nesting_depth).max().unwrap_or(0),
+        Value::Object(members) => 1 + members.values().map(nesting_depth).max().unwrap_or(0),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => 0,
     }
 }
 

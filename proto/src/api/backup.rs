@@ -6,8 +6,7 @@
 use crate::api::entry::NewEntry;
 use crate::api::rebalance::RebalancePolicy;
 use crate::{CatalogVersion, CollectionName, CollectionSettings, Namespace};
-use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::value::RawValue;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The format version that this build writes, and the newest that it can read.
@@ -113,7 +112,6 @@ pub struct BackupTrailer {
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct BackupEntry {
     /// The entry's content.
-    #[serde(deserialize_with = "deserialize_with_fresh_depth")]
     pub entry: NewEntry,
     /// The entry's version and timestamps.
     pub written: EntrySystemFields,
@@ -137,14 +135,6 @@ pub struct EntrySystemFields {
 }
 
 crate::types::object::only_objects!(BackupEntry, EntrySystemFields);
-
-/// Parses the entry as a separate JSON document, which resets `serde_json`'s recursion limit.
-/// Metadata that was written at the maximum depth is nested one level deeper in a backup line, and
-/// could not be restored otherwise.
-fn deserialize_with_fresh_depth<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NewEntry, D::Error> {
-    let entry = <Box<RawValue>>::deserialize(deserializer)?;
-    serde_json::from_str(entry.get()).map_err(serde::de::Error::custom)
-}
 
 #[cfg(test)]
 mod tests {
@@ -170,15 +160,5 @@ mod tests {
             r#"{"entry":{"namespace":"n","key":"k"},"written":{"version":3,"created_at":"a","updated_at":"b"}}"#;
         assert!(serde_json::from_str::<BackupControlLine>(entry).is_err());
         assert_eq!(serde_json::from_str::<BackupEntry>(entry).unwrap().written.version, 3);
-    }
-
-    #[test]
-    fn backup_line_allows_same_nesting_depth_as_request() {
-        // With the 2 enclosing objects, 125 arrays reach `serde_json`'s maximum depth of 127.
-        let deep = format!("{}{}", "[".repeat(125), "]".repeat(125));
-        let entry = format!(r#"{{"namespace":"n","key":"k","metadata":{{"a":{deep}}}}}"#);
-        assert!(serde_json::from_str::<NewEntry>(&entry).is_ok());
-        let line = format!(r#"{{"entry":{entry},"written":{{"version":3,"created_at":"a","updated_at":"b"}}}}"#);
-        assert!(serde_json::from_str::<BackupEntry>(&line).is_ok());
     }
 }

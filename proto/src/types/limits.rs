@@ -28,6 +28,9 @@ pub const MAX_INDEXED_TEXT_CHARS: usize = 100_000;
 pub const MAX_SEARCH_TEXT_BYTES: usize = 16 * 1024;
 /// Maximum size of an entry's metadata as compact JSON.
 pub const MAX_METADATA_BYTES: usize = 64 * 1024;
+/// Maximum nesting of objects and arrays in an entry's metadata, including the metadata itself.
+/// Responses add a few levels, and common JSON parsers stop at 64 to 128.
+pub const MAX_METADATA_DEPTH: usize = 32;
 /// Maximum number of tags per entry.
 pub const MAX_TAGS: usize = 256;
 /// Maximum length of a tag in UTF-8.

@@ -6,4 +6,5 @@ pub mod entries;
 pub mod findings;
 pub mod indexes;
 pub mod keys;
+pub mod mcp;
 pub mod operations;

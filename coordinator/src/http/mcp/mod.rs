@@ -14,9 +14,12 @@ mod results;
 mod tools;
 
 use super::extract::json::JsonBody;
+use super::problem::ApiResult;
 use super::state::AppState;
+use crate::routing::json_input;
 use api_client::ApiClient;
 use atoll_proto::api::problem::Problem;
+use atoll_proto::types::json::PlainJson;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
@@ -32,10 +35,16 @@ use rmcp::transport::streamable_http_server::session::never::NeverSessionManager
 use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
 use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde::de::IgnoredAny;
+use serde_json::Value;
 use std::sync::Arc;
 
 /// The endpoint's path.
 pub(super) const MCP_PATH: &str = "/mcp";
+
+/// The length of the end of a long parse error that is returned to the caller.
+const ERROR_TAIL_CHARS: usize = 400;
+/// `serde_json` parses the string under this key as JSON, with a new recursion limit.
+const EMBEDDED_JSON_KEY: &str = "$serde_json::private::RawValue";
 
 const INSTRUCTIONS: &str = "Atoll is a long-term memory that persists across conversations. A memory is a text \
     with optional metadata and tags. It is identified by a collection, a namespace (such as a user or a project) \
@@ -65,9 +74,32 @@ async fn serve(
     transport: StreamableHttpService<MemoryServer, NeverSessionManager>,
     parts: Parts,
     body: JsonBody<IgnoredAny>,
-) -> Response {
+) -> ApiResult<Response> {
+    check_message(json_input::strip_bom(&body.raw))?;
+
     let request = Request::from_parts(parts, Body::from(body.raw.clone()));
-    Box::pin(transport.handle(request)).await.map(Body::new)
+    Ok(Box::pin(transport.handle(request)).await.map(Body::new))
+}
+
+/// Rejects a message whose nesting could overflow the stack in rmcp, which does not use
+/// [`PlainJson`].
+fn check_message(json: &[u8]) -> Result<(), Box<Problem>> {
+    let describe = |error| json_input::describe_error::<PlainJson<Value>>(json, &error, ERROR_TAIL_CHARS);
+    let PlainJson::<Value>(message) = serde_json::from_slice(json).map_err(describe)?;
+
+    if has_embedded_json(&message) {
+        let detail = format!("an MCP message must not contain the key {EMBEDDED_JSON_KEY}; rename it");
+        return Err(Box::new(Problem::invalid("", detail)));
+    }
+    Ok(())
+}
+
+fn has_embedded_json(value: &Value) -> bool {
+    match value {
+        Value::Object(members) => members.contains_key(EMBEDDED_JSON_KEY) || members.values().any(has_embedded_json),
+        Value::Array(values) => values.iter().any(has_embedded_json),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => false,
+    }
 }
 
 /// Serves MCP requests. rmcp uses a separate clone for each request.

@@ -3,9 +3,10 @@
 //! Most results are deserialized from the API's responses. This drops the fields that would only
 //! fill a language model's context, such as versions, plans and timings.
 
+use atoll_proto::types::json::PlainJson;
 use rmcp::model::JsonObject;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Collections {
@@ -77,6 +78,7 @@ struct Memory {
     key: String,
     /// The memory's text.
     value: Option<String>,
+    #[serde(default, deserialize_with = "plain_metadata")]
     metadata: Option<JsonObject>,
     tags: Option<Vec<String>>,
     /// The relevance in a search. Higher is better. Scores of different searches are not comparable.
@@ -88,4 +90,10 @@ struct Memory {
     /// The time at which the memory expires, if any. Searches omit it.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
+}
+
+/// Deserializes stored metadata without giving any key a special meaning.
+fn plain_metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<JsonObject>, D::Error> {
+    let metadata = Option::<PlainJson<JsonObject>>::deserialize(deserializer)?;
+    Ok(metadata.map(|PlainJson(metadata)| metadata))
 }

@@ -1,5 +1,6 @@
 //! The tools' definitions, and the translation of each call to a request of the public API.
 
+use super::ERROR_TAIL_CHARS;
 use super::api_client::{ApiClient, ToolResult};
 use super::arguments::{
     KeysArguments, ListArguments, ListNamespacesArguments, NoArguments, SearchArguments, SearchMode, StoreArguments,
@@ -22,8 +23,6 @@ use serde_json::{Value, json};
 
 /// Smaller than the API's default, because the page goes into a language model's context.
 const DEFAULT_PAGE_ENTRIES: u32 = 20;
-/// The length of the end of a long parse error that is returned to the caller.
-const ERROR_TAIL_CHARS: usize = 400;
 
 /// Returns the tools that [`call`] executes.
 pub(super) fn definitions() -> Vec<Tool> {

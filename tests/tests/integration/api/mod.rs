@@ -7,6 +7,7 @@ mod input_validation;
 mod list_across_namespaces;
 mod list_and_export;
 mod metrics;
+mod nesting;
 mod openapi;
 mod overload_and_shutdown;
 mod primary_key_lookup;

@@ -111,12 +111,12 @@ async fn malformed_bodies_are_rejected() {
     ] {
         assert_rejected(client, Method::PUT, entry_path, body, expected, pointer).await;
     }
+    assert_rejected(client, Method::PUT, entry_path, &"[".repeat(200_000), MALFORMED, "").await;
     for deep in [
-        "[".repeat(200_000),
         format!("{{\"metadata\":{}", "{\"a\":".repeat(200_000)),
         format!("{{\"metadata\":{}1{}}}", "{\"a\":".repeat(500), "}".repeat(500)),
     ] {
-        assert_rejected(client, Method::PUT, entry_path, &deep, MALFORMED, "").await;
+        assert_rejected(client, Method::PUT, entry_path, &deep, INVALID, "/metadata").await;
     }
     let response =
         client.request(Method::PUT, entry_path).body("application/json", vec![b'"', 0xff, b'"']).send().await;
