@@ -9,6 +9,10 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+const DEFAULT_DOCUMENT_CONCURRENCY: usize = 4;
+/// Higher than the default for documents, because a query's call has only one short text.
+const DEFAULT_QUERY_CONCURRENCY: usize = 32;
+
 /// An OpenAI-compatible embeddings endpoint, which collections refer to by name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -36,16 +40,26 @@ pub struct EmbedderSettings {
     /// 256 KiB of text.
     #[serde(default = "default_batch_size")]
     pub batch_size: usize,
-    /// Maximum number of concurrent calls for writes: 1 to 1,024. Searches do not wait for these
-    /// calls, and are limited by `limits.concurrency`.
-    #[serde(default = "default_concurrency")]
-    pub concurrency: usize,
+    /// Maximum number of concurrent calls for writes, and separately for searches: 1 to 1,024.
+    /// Defaults to 4 for writes and 32 for searches. API keys share the calls.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub concurrency: Option<usize>,
     /// Timeout of one call including its retries, in milliseconds: 1 to 600,000.
     #[serde(default = "default_timeout_ms")]
     pub timeout_ms: u64,
 }
 
 impl EmbedderSettings {
+    /// Returns the maximum number of concurrent calls for writes.
+    pub(crate) fn document_concurrency(&self) -> usize {
+        self.concurrency.unwrap_or(DEFAULT_DOCUMENT_CONCURRENCY)
+    }
+
+    /// Returns the maximum number of concurrent calls for searches.
+    pub(crate) fn query_concurrency(&self) -> usize {
+        self.concurrency.unwrap_or(DEFAULT_QUERY_CONCURRENCY)
+    }
+
     /// Returns an error for the first invalid setting of the embedder `name`.
     pub(super) fn validate(&self, name: &str) -> Result<(), ConfigError> {
         // The names of environment variables are converted to lowercase, so an override could not
@@ -68,7 +82,7 @@ impl EmbedderSettings {
         if !(1..=512).contains(&self.batch_size) {
             return invalid("batch_size", "must be 1 to 512");
         }
-        if !(1..=1_024).contains(&self.concurrency) {
+        if self.concurrency.is_some_and(|calls| !(1..=1_024).contains(&calls)) {
             return invalid("concurrency", "must be 1 to 1024");
         }
         if !(1..=600_000).contains(&self.timeout_ms) {
@@ -113,10 +127,6 @@ fn invalid_setting(name: &str, key: &str, detail: &str) -> ConfigError {
 
 fn default_batch_size() -> usize {
     32
-}
-
-fn default_concurrency() -> usize {
-    4
 }
 
 fn default_timeout_ms() -> u64 {

@@ -28,9 +28,10 @@ pub(super) struct Embedder {
     name: String,
     settings: EmbedderSettings,
     endpoint: Reloadable<Endpoint, ConfigError>,
-    /// Limits the concurrent calls for documents. Queries take no permit, so that they never queue
-    /// behind an import.
+    /// Limits the concurrent calls for documents.
     document_permits: FairSemaphore,
+    /// Limits the concurrent calls for queries, which therefore never queue behind an import.
+    query_permits: FairSemaphore,
     metrics: Metrics,
 }
 
@@ -41,7 +42,8 @@ impl Embedder {
             name: name.to_owned(),
             settings: settings.clone(),
             endpoint: Reloadable::new(move || Endpoint::load(&endpoint_name, &endpoint_settings))?,
-            document_permits: FairSemaphore::new(settings.concurrency),
+            document_permits: FairSemaphore::new(settings.document_concurrency()),
+            query_permits: FairSemaphore::with_headroom(settings.query_concurrency()),
             metrics: metrics.clone(),
         })
     }
@@ -57,7 +59,10 @@ impl Embedder {
         deadline: Instant,
     ) -> Result<Vector, EmbedError> {
         let texts = [text];
-        let call = self.call(&self.settings.query_prefix, &texts, collection, Some(deadline));
+        let call = async {
+            let _permit = self.query_permits.acquire().await;
+            self.call(&self.settings.query_prefix, &texts, collection, Some(deadline)).await
+        };
         let mut vectors = before_deadline(Some(deadline), call).await?;
         Ok(vectors.pop().expect("a call returns one vector per text"))
     }
@@ -77,7 +82,7 @@ impl Embedder {
             });
         }
         // A request queues only a few calls at a time, so that concurrent requests take turns.
-        before_deadline(deadline, stream::iter(calls).buffered(self.settings.concurrency).try_concat()).await
+        before_deadline(deadline, stream::iter(calls).buffered(self.settings.document_concurrency()).try_concat()).await
     }
 
     /// Embeds one batch within the embedder's timeout. Does not start a retry after `deadline`.

@@ -33,8 +33,8 @@ impl FairSemaphore {
         Self { queues: KeyQueues::new(permits, permits), permits: Arc::new(Semaphore::new(permits)) }
     }
 
-    /// Creates a semaphore for work whose duration the client controls. A key that has peers may
-    /// hold only half of the permits, rounded up.
+    /// Creates a semaphore for work that other keys should not have to wait for. A key that has
+    /// peers may hold only half of the permits, rounded up.
     pub fn with_headroom(permits: usize) -> Self {
         Self { queues: KeyQueues::new(permits, permits.div_ceil(2)), permits: Arc::new(Semaphore::new(permits)) }
     }

@@ -20,6 +20,7 @@ use crate::agents::AgentClient;
 use crate::cache::results::ResultCache;
 use crate::embedding::Embedders;
 use crate::postgres::pool::WorkerPools;
+use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::FailoverWaiter;
 use crate::routing::layout::read_in_one_layout;
@@ -183,6 +184,8 @@ impl Searcher {
         deadline: Instant,
     ) -> Result<Option<Vector>, RequestError> {
         let round = |vector: &Vector| vectors::round_to_storage(vector, scope.collection.settings.vector_type);
+        let has_no_namespaces = matches!(&search.scope, SearchScope::Namespaces(names) if names.is_empty());
+
         // The futures are boxed, so that the future of the common case stays small.
         Ok(match (&search.vector, &search.like, &search.text) {
             (Some(vector), _, _) => Some(round(vector)),
@@ -192,12 +195,20 @@ impl Searcher {
                 };
                 Some(Box::pin(read_in_one_layout(&self.routing_watch, scope, deadline, look_up)).await?)
             }
-            (None, None, Some(text)) if search.mode != SearchMode::Keyword => {
+            (None, None, None) => None,
+            (None, None, Some(_)) if search.mode == SearchMode::Keyword => None,
+            (None, None, Some(_)) if has_no_namespaces => Some(placeholder_vector(scope)),
+            (None, None, Some(text)) => {
                 Some(round(&Box::pin(self.embedders.embed_query(scope, text, deadline)).await?))
             }
-            (None, None, _) => None,
         })
     }
+}
+
+/// Returns a vector for a search that reads no row, and so needs no call to the embedder.
+fn placeholder_vector(scope: &CollectionScope) -> Vector {
+    let dimensions = scope.collection.settings.dimensions.unwrap_or(1);
+    Vector::new(vec![1.0; dimensions as usize]).expect("a collection's dimensions are valid for a vector")
 }
 
 /// Returns a search's query, and the keyword query that follows it in a hybrid search.

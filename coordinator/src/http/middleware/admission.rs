@@ -84,8 +84,8 @@ pub(super) fn admit(
     caller: &ApiCaller,
 ) -> ApiResult<Option<QuotaPermit>> {
     let is_sub_request = request.extensions().get::<McpSubRequest>().is_some();
-    if !is_sub_request && let Some(key) = caller.key {
-        app.admission.rate_limiters.check(&app.node.routing_table().catalog, key).map_err(Rejection::RateLimit)?;
+    if !is_sub_request {
+        check_rate_limit(app, caller)?;
     }
     let is_streaming = matches!(
         (request.method(), route),
@@ -110,6 +110,12 @@ pub(super) fn admit(
     Ok(Some(app.admission.requests.try_acquire().ok_or(Rejection::Requests)?))
 }
 
+/// Counts one request, or one further search of a batch, against the caller's rate limit.
+pub(crate) fn check_rate_limit(app: &AppState, caller: &ApiCaller) -> Result<(), Rejection> {
+    let Some(key) = caller.key else { return Ok(()) };
+    app.admission.rate_limiters.check(&app.node.routing_table().catalog, key).map_err(Rejection::RateLimit)
+}
+
 /// Counts a handler's response if it is a rejection with status 429.
 pub(super) fn count_rejection(metrics: &Metrics, response: &Response) {
     let error = response.extensions().get::<ApiError>();
@@ -120,6 +126,12 @@ pub(super) fn count_rejection(metrics: &Metrics, response: &Response) {
 }
 
 impl Rejection {
+    pub(crate) fn to_problem(self) -> Problem {
+        let is_rate_limit = matches!(self, Self::RateLimit(_));
+        let code = if is_rate_limit { ProblemCode::RateLimited } else { ProblemCode::Overloaded };
+        Problem::new(code, self.to_string())
+    }
+
     pub(crate) fn count(self, metrics: &Metrics) {
         let reason = match self {
             Self::RateLimit(_) => "rate_limit",
@@ -135,8 +147,6 @@ impl Rejection {
 
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> Self {
-        let is_rate_limit = matches!(rejection, Rejection::RateLimit(_));
-        let code = if is_rate_limit { ProblemCode::RateLimited } else { ProblemCode::Overloaded };
-        Self { problem: Box::new(Problem::new(code, rejection.to_string())), cause: Some(Arc::new(rejection)) }
+        Self { problem: Box::new(rejection.to_problem()), cause: Some(Arc::new(rejection)) }
     }
 }

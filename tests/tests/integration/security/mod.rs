@@ -2,6 +2,7 @@
 
 mod api_keys;
 mod cluster_tls;
+mod embedder_limits;
 mod fairness;
 mod foreign_pages;
 mod key_propagation;

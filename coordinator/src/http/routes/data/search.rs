@@ -1,9 +1,10 @@
 //! Handlers for search, batch search and explain.
 
 use crate::http::extract::json::{Json, JsonBody};
-use crate::http::extract::request_options::RequestOptions;
+use crate::http::extract::request_options::{RequestOptions, caller};
 use crate::http::extract::session_token;
 use crate::http::extract::uri::PathParams;
+use crate::http::middleware::admission::check_rate_limit;
 use crate::http::problem::ApiResult;
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
@@ -18,6 +19,7 @@ use atoll_proto::api::search::{
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, error_chain};
 use axum::extract::State;
+use axum::http::Extensions;
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use std::time::Instant;
@@ -67,7 +69,7 @@ pub(crate) async fn explain(
 /// Run a batch of up to 32 searches.
 ///
 /// Each search succeeds or fails independently, and has either an `answer` or a `problem` in the
-/// response.
+/// response. Each search counts against the API key's rate limit.
 #[utoipa::path(post, path = "/v1/collections/{c}/search/batch", tag = "search", params(("c" = CollectionName, Path)),
     request_body = SearchBatchRequest,
     responses((status = 200, description = "The results, in request order", body = SearchBatchResponse)))]
@@ -75,6 +77,7 @@ pub(crate) async fn batch(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
     options: RequestOptions,
+    extensions: Extensions,
     body: JsonBody<SearchBatchRequest>,
 ) -> ApiResult<Response> {
     let searches = body.value.searches;
@@ -83,29 +86,23 @@ pub(crate) async fn batch(
         return Err(Problem::invalid("/searches", detail).into());
     }
     // Resolve an alias once, so that all searches of the batch use the same collection.
-    let collection = app.node.routing_table().catalog.resolve_alias(&collection).clone();
-    let (app, collection, options) = (&app, &collection, &options);
-    let answers = stream::iter(searches)
-        .map(|request| async move {
-            match run_search(app, collection, &request, options).await {
-                Ok(result) => SearchBatchItem { answer: Some(result), problem: None },
-                Err(error) => {
-                    let problem = error.to_problem();
-                    if problem.status >= 500 {
-                        // The batch as a whole returns 200, so the middleware does not log this.
-                        tracing::warn!(
-                            code = problem.code.as_str(),
-                            chain = error_chain(&error),
-                            "a search in a batch failed"
-                        );
-                    }
-                    SearchBatchItem { answer: None, problem: Some(problem) }
-                }
-            }
-        })
-        .buffered(BATCH_CONCURRENCY)
-        .collect::<Vec<_>>()
-        .await;
+    let collection = &app.node.routing_table().catalog.resolve_alias(&collection).clone();
+    let caller = caller(&extensions)?;
+
+    let app = &app;
+    let options = &options;
+    let run = |(index, request): (usize, SearchRequest)| async move {
+        // The middleware has counted the first search.
+        if index > 0
+            && let Err(rejection) = check_rate_limit(app, caller)
+        {
+            rejection.count(&app.metrics);
+            return SearchBatchItem { answer: None, problem: Some(rejection.to_problem()) };
+        }
+        run_batch_item(app, collection, &request, options).await
+    };
+    let answers =
+        stream::iter(searches.into_iter().enumerate()).map(run).buffered(BATCH_CONCURRENCY).collect::<Vec<_>>().await;
     let session = merge_session_tokens(&options.session, &answers);
     // Serializing a full batch with vectors takes about a second, which would stall other requests
     // and the leader's Raft heartbeats on the async runtime.
@@ -113,6 +110,26 @@ pub(crate) async fn batch(
     let mut response = serializing.await.expect("serializing a response does not panic");
     session_token::set_if_absent(&mut response, &session);
     Ok(response)
+}
+
+/// Runs one search of a batch, and returns its response or its problem.
+async fn run_batch_item(
+    app: &AppState,
+    collection: &CollectionName,
+    request: &SearchRequest,
+    options: &RequestOptions,
+) -> SearchBatchItem {
+    let error = match run_search(app, collection, request, options).await {
+        Ok(response) => return SearchBatchItem { answer: Some(response), problem: None },
+        Err(error) => error,
+    };
+
+    let problem = error.to_problem();
+    if problem.status >= 500 {
+        // The batch as a whole returns 200, so the middleware does not log this.
+        tracing::warn!(code = problem.code.as_str(), chain = error_chain(&error), "a search in a batch failed");
+    }
+    SearchBatchItem { answer: None, problem: Some(problem) }
 }
 
 /// Merges the session tokens of all searches in a batch into `session`.
