@@ -225,7 +225,7 @@ async fn slow_body_holds_its_permit_only_until_the_deadline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_bodies_share_a_memory_limit() {
-    let server = TestServer::bootstrap("body_bytes = 100000, bodies_bytes = 150000").await;
+    let server = TestServer::bootstrap("body_bytes = 100000, memory_bytes = 300000").await;
     let partial_body = format!("{{\"entries\":[],\"x\":\"{}", "x".repeat(90_000));
     let large = format!("{{\"entries\":[],\"x\":\"{}\"}}", "x".repeat(80_000));
     let entries = "/v1/collections/memory_entries/entries";

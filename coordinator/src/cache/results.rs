@@ -21,6 +21,7 @@
 use crate::cache::shared::{CacheKey, MAX_VALUE_BYTES, SharedCache};
 use crate::config::CacheSettings;
 use crate::consistency::FreshnessTracker;
+use crate::fairness::MemorySize;
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
@@ -28,7 +29,7 @@ use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::{Metrics, millis_since};
 use atoll_core::consistency::{CacheValidator, ClockReading, CounterSet, SessionToken, VisibleLsns};
 use atoll_proto::Vector;
-use atoll_proto::api::search::{CachePolicy, Consistency, Hit, SearchProfile, SearchResponse, SearchTimings};
+use atoll_proto::api::search::{CachePolicy, Consistency, SearchProfile, SearchResponse, SearchTimings};
 use moka::sync::Cache;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -40,6 +41,9 @@ use tokio::time::Instant;
 /// TTL of a result for which overload resolved the profile `auto` to `speed`. Short, because the
 /// same search gets a better recall once the load drops.
 const DEGRADED_RESULT_TTL: Duration = Duration::from_secs(1);
+
+/// Larger results are not cached, because each hit of the cache copies its result.
+const MAX_RESULT_BYTES: usize = 4 * 1024 * 1024;
 
 /// One coordinator's cache of search results.
 pub struct ResultCache {
@@ -228,7 +232,8 @@ impl ResultCache {
         let is_degraded = profile == SearchProfile::Auto && response.plan.profile == Some(SearchProfile::Speed);
         let degraded_expiry = is_degraded.then(|| SystemTime::now() + DEGRADED_RESULT_TTL);
         let expires_at = expires_at.into_iter().chain(degraded_expiry).min();
-        if !self.freshness.is_valid(&validator, &SessionToken::default()) {
+        let is_too_large = response.hits.memory_bytes() > MAX_RESULT_BYTES;
+        if is_too_large || !self.freshness.is_valid(&validator, &SessionToken::default()) {
             return;
         }
         let cached = CachedResult { response: response.clone(), validator, started_at, expires_at };
@@ -319,21 +324,9 @@ impl CachedResult {
     /// Returns the approximate memory footprint in bytes.
     fn bytes(&self) -> u32 {
         let fixed_bytes = size_of::<Self>() + size_of::<CacheKey>() + self.validator.heap_bytes();
-        let bytes = fixed_bytes + self.response.hits.iter().map(hit_bytes).sum::<usize>();
+        let bytes = fixed_bytes + self.response.hits.memory_bytes();
         u32::try_from(bytes).unwrap_or(u32::MAX)
     }
-}
-
-fn hit_bytes(hit: &Hit) -> usize {
-    let Hit { namespace, key, score: _, distance: _, version: _, value, metadata, tags, vector } = hit;
-    let text_bytes = [Some(namespace), Some(key), value.as_ref()].into_iter().flatten().map(String::len).sum::<usize>();
-    let tags = tags.iter().flatten().map(|tag| size_of::<String>() + tag.len()).sum::<usize>();
-    let vector_bytes = vector.as_ref().map_or(0, |vector| size_of_val(vector.as_slice()));
-    size_of::<Hit>()
-        + text_bytes
-        + tags
-        + vector_bytes
-        + metadata.as_ref().map_or(0, |metadata| metadata.as_str().len())
 }
 
 #[cfg(test)]

@@ -202,11 +202,10 @@ pub struct PostgresClientSettings {
 pub struct RequestLimits {
     /// Maximum size of a request body after decompression, in bytes.
     pub body_bytes: usize,
-    /// Maximum total memory for the bodies of in-flight requests, in bytes. JSON objects and arrays
-    /// count at their parsed size. Writes that wait for a shard's cutover are included, and imports
-    /// are not. Further requests get status 429, and a body that exceeds the limit on its own gets
-    /// 413.
-    pub bodies_bytes: usize,
+    /// Maximum total memory of requests, in bytes: their parsed bodies, the rows that they fetch,
+    /// and their unsent responses. One API key may use half of it. Further requests get status 429,
+    /// and a request that exceeds its key's share on its own gets 413 or 422.
+    pub memory_bytes: usize,
     /// Default request deadline, in milliseconds.
     pub deadline_ms: u64,
     /// Maximum deadline that a request may set, in milliseconds. Streams have no deadline, but each
@@ -297,7 +296,7 @@ impl Default for RequestLimits {
     fn default() -> Self {
         Self {
             body_bytes: limits::MAX_BODY_BYTES,
-            bodies_bytes: 512 * 1024 * 1024,
+            memory_bytes: 384 * 1024 * 1024,
             deadline_ms: limits::DEFAULT_DEADLINE_MS,
             deadline_ms_max: limits::MAX_DEADLINE_MS,
             concurrency: 512,

@@ -56,7 +56,7 @@ fn invalid_setting_is_reported_by_key() {
     assert_eq!(rejected_key("password_file = \"p\"", "password_file = \"p\"\nca_file = \"ca\""), "postgres.ca_file");
     for (section, keys) in [
         ("postgres", &["queue"][..]),
-        ("limits", &["body_bytes", "bodies_bytes", "deadline_ms", "concurrency", "streams", "idle_ms"]),
+        ("limits", &["body_bytes", "memory_bytes", "deadline_ms", "concurrency", "streams", "idle_ms"]),
         ("import", &["batch_rows", "batch_bytes", "parallel"]),
         ("cache", &["ttl_seconds"]),
     ] {

@@ -101,7 +101,7 @@ impl Config {
         let positive_settings = [
             ("postgres.queue", postgres.queue),
             ("limits.body_bytes", limits.body_bytes),
-            ("limits.bodies_bytes", limits.bodies_bytes),
+            ("limits.memory_bytes", limits.memory_bytes),
             ("limits.deadline_ms", limits.deadline_ms as usize),
             ("limits.concurrency", limits.concurrency),
             ("limits.streams", limits.streams),

@@ -1,8 +1,8 @@
 //! Enforces each API key's share of the coordinator's limited resources, and its rate limit. The
 //! rules are in [`atoll_core::fairness`].
 //!
-//! - A [`SharedQuota`] rejects what exceeds a key's share: requests, streams, body memory and
-//!   permits to wait for a failover.
+//! - A [`SharedQuota`] rejects what exceeds a key's share: requests, streams, permits to wait for
+//!   a failover, and the [`memory`] of requests.
 //! - A [`FairSemaphore`] makes keys take turns: embedder calls, recall measurements, exports and
 //!   large exact scans.
 //! - [`WorkerShares`] keeps a key's backlog out of a worker's connection queue.
@@ -10,11 +10,16 @@
 //! The middleware stores the request's [`Claimant`] in a task-local value, from which these types
 //! read it. A task that continues a request's work must be wrapped in [`inherit`].
 
+mod channel;
+pub mod memory;
+mod memory_size;
 mod queue;
 mod quota;
 mod rate_limit;
 mod worker;
 
+pub use channel::{STREAM_CHANNEL_BYTES, STREAM_CHANNEL_ITEMS, send_sized};
+pub use memory_size::{MemorySize, chunk_ranges};
 pub use queue::{Backlog, FairPermit, FairSemaphore, KeyTurn};
 pub use quota::{QuotaPermit, SharedQuota};
 pub use rate_limit::RateLimiters;
@@ -33,8 +38,8 @@ pub fn scope<F: Future>(claimant: Claimant, work: F) -> TaskLocalFuture<Claimant
 }
 
 /// Charges the resources that `work` uses to the current request, even if another task runs it.
-pub fn inherit<F: Future>(work: F) -> TaskLocalFuture<Claimant, F> {
-    scope(current(), work)
+pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    scope(current(), memory::inherit(work))
 }
 
 /// Returns the claimant of the current request, or the default for background work.

@@ -2,6 +2,7 @@
 
 use super::current;
 use atoll_core::fairness::{Claimant, ShareLedger};
+use std::cmp::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A number of units that API keys share by the rules of [`ShareLedger`]. Clones share the units.
@@ -30,7 +31,12 @@ impl SharedQuota {
 
     /// Returns a permit of the current request that holds no units yet.
     pub fn empty_permit(&self) -> QuotaPermit {
-        QuotaPermit { quota: self.clone(), claimant: current(), units: 0 }
+        self.empty_permit_of(current())
+    }
+
+    /// Returns a permit of `claimant` that holds no units yet.
+    pub(super) fn empty_permit_of(&self, claimant: Claimant) -> QuotaPermit {
+        QuotaPermit { quota: self.clone(), claimant, units: 0 }
     }
 
     fn ledger(&self) -> MutexGuard<'_, ShareLedger> {
@@ -47,6 +53,21 @@ impl QuotaPermit {
         self.units >= units
     }
 
+    /// Sets the permit's size, even if that exceeds its key's share.
+    pub(super) fn resize(&mut self, units: usize) {
+        match units.cmp(&self.units) {
+            Ordering::Greater => self.quota.ledger().take(self.claimant.account, units - self.units),
+            Ordering::Less => self.quota.ledger().release(self.claimant.account, self.units - units),
+            Ordering::Equal => {}
+        }
+        self.units = units;
+    }
+
+    /// Returns whether all permits of the key hold more than half of its current share.
+    pub(super) fn is_over_half_of_share(&self) -> bool {
+        self.quota.ledger().is_over_half_of_share(self.claimant)
+    }
+
     /// Returns the size that the permit could reach if no other permit existed.
     pub fn max_units(&self) -> usize {
         self.quota.ledger().max_share(self.claimant)
@@ -55,8 +76,6 @@ impl QuotaPermit {
 
 impl Drop for QuotaPermit {
     fn drop(&mut self) {
-        if self.units > 0 {
-            self.quota.ledger().release(self.claimant.account, self.units);
-        }
+        self.resize(0);
     }
 }

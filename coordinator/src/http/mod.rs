@@ -14,6 +14,7 @@ mod middleware;
 mod ndjson;
 mod openapi;
 mod problem;
+mod response_body;
 pub mod routes;
 mod state;
 mod swagger_ui;

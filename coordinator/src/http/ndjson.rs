@@ -2,16 +2,23 @@
 //! If the producer is dropped, for example by a panic, the response is aborted so that the client
 //! cannot mistake it for a complete one.
 
+use super::response_body::{OverBudget, with_guard};
+use crate::fairness::memory::{MemoryError, Reservation};
+use crate::fairness::{STREAM_CHANNEL_BYTES, STREAM_CHANNEL_ITEMS, send_sized};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use serde::Serialize;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-const MAX_BUFFERED_LINES: usize = 64;
+/// A stream passes through a channel of entries and a channel of lines.
+const STREAM_CHANNELS: usize = 2;
+/// The number of large entries that a stream holds between PostgreSQL's socket and the client's.
+const LARGE_ITEMS_IN_FLIGHT: usize = 12;
 
 /// The producer's side of a streaming response. Dropping it without calling [`Self::finish`] or
 /// [`Self::finish_with`] aborts the response.
@@ -19,6 +26,9 @@ pub(super) struct NdjsonSender {
     lines: mpsc::Sender<Bytes>,
     last_line: oneshot::Sender<Bytes>,
     idle_timeout: Duration,
+    /// Covers all buffers of the stream. Each unsent line shares it.
+    memory: Arc<Mutex<Reservation>>,
+    over_budget: OverBudget,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -26,12 +36,13 @@ pub(super) enum NdjsonSendError {
     Disconnected,
     /// The client read nothing within the idle timeout.
     IdleTimeout,
+    Memory(MemoryError),
 }
 
 /// Creates a streaming response and its sender. A send fails if the client reads nothing for
 /// `idle_timeout`.
-pub(super) fn ndjson_channel(idle_timeout: Duration) -> (NdjsonSender, Response) {
-    let (lines, lines_rx) = mpsc::channel(MAX_BUFFERED_LINES);
+pub(super) fn ndjson_channel(idle_timeout: Duration, over_budget: OverBudget) -> (NdjsonSender, Response) {
+    let (lines, lines_rx) = mpsc::channel(STREAM_CHANNEL_ITEMS);
     let (last_line, last_line_rx) = oneshot::channel();
     let body = stream::unfold((lines_rx, Some(last_line_rx)), |(mut lines_rx, last_line_rx)| async {
         if let Some(line) = lines_rx.recv().await {
@@ -45,17 +56,37 @@ pub(super) fn ndjson_channel(idle_timeout: Duration) -> (NdjsonSender, Response)
     // The compression layer polls the stream once more after it has ended.
     let body = body.fuse();
     let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
-    (NdjsonSender { lines, last_line, idle_timeout }, ([content_type], Body::from_stream(body)).into_response())
+    let sender = NdjsonSender { lines, last_line, idle_timeout, memory: Arc::default(), over_budget };
+    (sender, ([content_type], Body::from_stream(body)).into_response())
 }
 
 impl NdjsonSender {
     /// Sends a line, waiting for buffer space if necessary.
     pub(super) async fn send(&self, value: &impl Serialize) -> Result<(), NdjsonSendError> {
-        match timeout(self.idle_timeout, self.lines.send(encode_line(value))).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(NdjsonSendError::Disconnected),
+        let line = encode_line(value);
+        let line_bytes = line.len();
+        self.reserve_buffers(line_bytes).map_err(NdjsonSendError::Memory)?;
+
+        let line = with_guard(line, self.memory.clone());
+        match timeout(self.idle_timeout, send_sized(&self.lines, line, line_bytes)).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(NdjsonSendError::Disconnected),
             Err(_) => Err(NdjsonSendError::IdleTimeout),
         }
+    }
+
+    /// Grows the reservation to the size that the stream's buffers reach with lines of this size.
+    fn reserve_buffers(&self, line_bytes: usize) -> Result<(), MemoryError> {
+        let channel_bytes = STREAM_CHANNEL_BYTES.min(STREAM_CHANNEL_ITEMS * line_bytes);
+        let bytes = STREAM_CHANNELS * channel_bytes + LARGE_ITEMS_IN_FLIGHT * line_bytes;
+
+        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        match self.over_budget {
+            _ if bytes <= memory.bytes() => {}
+            OverBudget::Reject => memory.grow_to(bytes)?,
+            OverBudget::Overdraw => memory.resize(bytes),
+        }
+        Ok(())
     }
 
     /// Waits until the client disconnects.
@@ -98,15 +129,15 @@ mod tests {
 
     #[tokio::test]
     async fn unfinished_stream_is_reported_as_truncated() {
-        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT, OverBudget::Reject);
         sender.send(&1).await.unwrap();
         sender.finish_with(&2);
         assert_eq!(read(response).await.unwrap(), "1\n2\n");
-        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT, OverBudget::Reject);
         sender.send(&1).await.unwrap();
         sender.finish();
         assert_eq!(read(response).await.unwrap(), "1\n");
-        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT, OverBudget::Reject);
         sender.send(&1).await.unwrap();
         drop(sender);
         assert!(read(response).await.is_err());
@@ -114,15 +145,15 @@ mod tests {
 
     #[tokio::test]
     async fn idle_client_times_out_and_still_gets_the_last_line() {
-        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
-        for number in 0..MAX_BUFFERED_LINES {
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT, OverBudget::Reject);
+        for number in 0..STREAM_CHANNEL_ITEMS {
             sender.send(&number).await.unwrap();
         }
-        assert_eq!(sender.send(&MAX_BUFFERED_LINES).await, Err(NdjsonSendError::IdleTimeout));
+        assert_eq!(sender.send(&STREAM_CHANNEL_ITEMS).await, Err(NdjsonSendError::IdleTimeout));
         sender.finish_with(&"truncated");
         let text = String::from_utf8(read(response).await.unwrap().into()).unwrap();
-        assert_eq!((text.lines().count(), text.lines().last()), (MAX_BUFFERED_LINES + 1, Some("\"truncated\"")));
-        let (sender, response) = ndjson_channel(IDLE_TIMEOUT);
+        assert_eq!((text.lines().count(), text.lines().last()), (STREAM_CHANNEL_ITEMS + 1, Some("\"truncated\"")));
+        let (sender, response) = ndjson_channel(IDLE_TIMEOUT, OverBudget::Reject);
         drop(response);
         assert_eq!(sender.send(&1).await, Err(NdjsonSendError::Disconnected));
     }

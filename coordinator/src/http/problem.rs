@@ -5,6 +5,7 @@
 //! request ID, logs the causes once, and writes the document. Causes go only to the log, so a 5xx
 //! response never exposes their SQL, PostgreSQL messages or host names.
 
+use super::response_body;
 use crate::raft::{MembershipError, ProposeError};
 use crate::routing::error::RequestError;
 use atoll_core::catalog::CommandRejection;
@@ -175,7 +176,8 @@ pub(super) fn to_response(problem: &Problem) -> Response {
     let status = status_code(problem);
     let body = serde_json::to_vec(problem).unwrap_or_default();
     let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
-    let mut response = (status, [content_type], body).into_response();
+    let mut response = (status, [content_type], ()).into_response();
+    response_body::set_body(&mut response, body.into());
     if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     }

@@ -9,7 +9,8 @@
 //! cutover before then fails the attempt, and a later one cannot drop the locked tables.
 
 use super::EntryReader;
-use super::export::{ReadStream, STREAM_BUFFER_ITEMS};
+use super::export::ReadStream;
+use crate::fairness::STREAM_CHANNEL_ITEMS;
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::snapshot::BackupSnapshot;
 use crate::routing::error::RequestError;
@@ -88,7 +89,7 @@ impl EntryReader {
             within_ms: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
             catalog: Some(Box::new(catalog.for_backup(has_credentials, taken_at.as_second()))),
         };
-        let (sender, items) = mpsc::channel(STREAM_BUFFER_ITEMS);
+        let (sender, items) = mpsc::channel(STREAM_CHANNEL_ITEMS);
         let backed_up: Vec<_> =
             snapshots.collections.iter().map(|included| (included.id, included.collection.name.clone())).collect();
         let routing_watch = self.routing_watch.clone();

@@ -5,7 +5,7 @@
 //! skips the rows that belonged to a finished shard, so each row is sent once.
 
 use super::EntryReader;
-use crate::fairness;
+use crate::fairness::{self, STREAM_CHANNEL_ITEMS};
 use crate::postgres::pool::{ShardError, WorkerPools};
 use crate::postgres::sql::export;
 use crate::routing::error::RequestError;
@@ -23,9 +23,6 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-
-/// Number of items that are buffered for a slow client.
-pub(super) const STREAM_BUFFER_ITEMS: usize = 64;
 
 /// A running export or backup.
 pub struct ReadStream<T> {
@@ -73,7 +70,7 @@ impl EntryReader {
     ) -> Result<ReadStream<Entry>, RequestError> {
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         scope.authorize(namespace.map_or(AccessScope::All, AccessScope::Namespace))?;
-        let (sender, items) = mpsc::channel(STREAM_BUFFER_ITEMS);
+        let (sender, items) = mpsc::channel(STREAM_CHANNEL_ITEMS);
         let mut task = ExportTask {
             routing_watch: self.routing_watch.clone(),
             workers: self.workers.clone(),

@@ -1,6 +1,8 @@
 //! Lists and counts the entries of one or more namespaces.
 
 use super::{EntryReader, ReadOptions};
+use crate::fairness::MemorySize;
+use crate::fairness::memory::Reservation;
 use crate::postgres::sql::knn::SearchScope;
 use crate::postgres::sql::list::{ListOrder, ListedEntry, PageQuery, SortField};
 use crate::postgres::sql::{list, read};
@@ -93,8 +95,10 @@ impl EntryReader {
             .await
         };
         let (mut merged, mut page_size) = (Vec::<ListedEntry>::new(), 0);
+        let mut memory = Reservation::default();
         for_each_shard(shards, read, |entries| {
-            merged.extend(entries);
+            merged.extend(entries.rows);
+            memory.absorb(entries.memory);
             match page.order.descending {
                 true => merged.sort_by(|a, b| b.position.cmp(&a.position)),
                 false => merged.sort_by(|a, b| a.position.cmp(&b.position)),
@@ -102,8 +106,10 @@ impl EntryReader {
             let lengths = merged.iter().map(|listed| listed.entry.value.as_ref().map_or(0, String::len));
             page_size = page_len(lengths.take(page.limit as usize - 1));
             merged.truncate(page_size + 1);
+            memory.resize(merged.memory_bytes());
         })
         .await?;
+        memory.hold_until_response();
         let has_more = merged.len() > page_size;
         merged.truncate(page_size);
         Ok(MergedPage { entries: merged, has_more })

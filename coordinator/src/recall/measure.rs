@@ -3,6 +3,7 @@
 
 use super::RecallMonitor;
 use super::probe::ProbeResult;
+use crate::fairness::memory::Reservation;
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
@@ -58,6 +59,7 @@ impl RecallMonitor {
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         validate_request(request, &scope)?;
         authorize_request(request, &scope)?;
+        let _memory = Reservation::new(measurement_bytes(request, &scope))?;
         let select = |scope: CollectionScope| async move { self.select_queries(&scope, request, deadline).await };
         let queries = read_in_one_layout(&self.routing_watch, &scope, deadline, select).await?;
         let has_no_queries = queries.is_empty();
@@ -136,6 +138,14 @@ impl RecallMonitor {
         }
         Ok(QueryMeasurement { is_recent_query: search.like.is_none(), exact, profiles })
     }
+}
+
+/// Returns the approximate memory for a measurement's queries and the distances of their hits.
+fn measurement_bytes(request: &RecallRequest, scope: &CollectionScope) -> usize {
+    // A sampled vector is held as a row and in its decoded form.
+    let query_bytes = 2 * scope.collection.settings.dimensions.unwrap_or(0) as usize * size_of::<f32>();
+    let distance_bytes = (request.profiles.len() + 1) * request.k as usize * size_of::<f64>();
+    request.sample as usize * (query_bytes + distance_bytes)
 }
 
 /// Checks that the grant covers both the namespaces that are sampled and those that are searched.

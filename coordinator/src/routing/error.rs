@@ -2,6 +2,7 @@
 //! documents (RFC 9457). A 5xx document never contains SQL, PostgreSQL messages or host names:
 //! those go only to the log. It may name groups and workers.
 
+use crate::fairness::memory::MemoryError;
 use crate::postgres::pool::ShardError;
 use atoll_proto::CollectionName;
 use atoll_proto::api::problem::{FieldError, Problem, ProblemCode, ShardFailure};
@@ -126,7 +127,10 @@ pub enum RequestError {
     /// The client neither sent nor read any data within the idle timeout.
     #[error("the client was idle for {seconds} s")]
     ClientIdle { seconds: u64 },
-    /// The coordinator is at a concurrency or memory limit.
+    /// The request exceeds its API key's share of the memory budget.
+    #[error(transparent)]
+    Memory(#[from] MemoryError),
+    /// The workers' queues are too long.
     #[error("too many requests are in progress")]
     Overloaded,
     #[error("a request task panicked")]
@@ -137,6 +141,16 @@ impl RequestError {
     /// Returns a validation error for the field at the JSON pointer `pointer`.
     pub fn invalid(pointer: impl Into<String>, detail: impl Into<String>) -> Self {
         Self::Invalid(vec![FieldError { pointer: pointer.into(), detail: detail.into() }])
+    }
+
+    /// Returns the cause if the request failed for lack of memory.
+    pub fn memory_error(&self) -> Option<MemoryError> {
+        if let Self::ShardsFailed { cause, .. } = self
+            && let ShardError::Memory(error) = **cause
+        {
+            return Some(error);
+        }
+        if let Self::Memory(error) = self { Some(*error) } else { None }
     }
 
     /// Converts the error to a problem document. The caller adds the path and the request ID.
@@ -240,6 +254,7 @@ impl RequestError {
             RequestError::TaskPanicked(_) => {
                 Problem::new(ProblemCode::Internal, "internal error; search the log for the request ID")
             }
+            RequestError::Memory(error) => memory_problem(*error),
             RequestError::Overloaded => {
                 Problem::new(ProblemCode::Overloaded, "too many requests are in progress; retry shortly")
             }
@@ -256,6 +271,14 @@ fn fields_problem(code: ProblemCode, summary: String, errors: &[FieldError]) -> 
     let mut problem = Problem::new(code, detail);
     problem.errors = errors.to_vec();
     problem
+}
+
+fn memory_problem(error: MemoryError) -> Problem {
+    let code = match error {
+        MemoryError::TooLarge { .. } => ProblemCode::MemoryLimitExceeded,
+        MemoryError::Overloaded => ProblemCode::Overloaded,
+    };
+    Problem::new(code, error.to_string())
 }
 
 /// Builds the problem for a partially applied write. Its code must not imply that nothing was
@@ -281,6 +304,8 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
     };
     let mut problem = if matches!(cause, ShardError::Rejected { .. } | ShardError::MalformedRow { .. }) {
         Problem::new(ProblemCode::Internal, "a shard failed to execute the request; search the log for the request ID")
+    } else if let ShardError::Memory(error) = cause {
+        memory_problem(*error)
     } else if any_reason_is("overloaded") && all_reasons_in(&["overloaded", "deadline"]) {
         Problem::new(ProblemCode::Overloaded, format!("{summary}: too many requests are queued for their workers"))
     } else if cause.is_connection_limit() {

@@ -169,6 +169,7 @@ impl FailoverWaiter {
             | ShardError::StaleBatch { .. }
             | ShardError::IndexUnavailable { .. }
             | ShardError::PermissionDenied { .. }
+            | ShardError::Memory(_)
             | ShardError::Rejected { .. }
             | ShardError::MalformedRow { .. } => false,
         }

@@ -430,6 +430,7 @@ fn is_retryable_read(error: &ShardError) -> bool {
         | ShardError::StaleBatch { .. }
         | ShardError::IndexUnavailable { .. }
         | ShardError::PermissionDenied { .. }
+        | ShardError::Memory(_)
         | ShardError::Rejected { .. }
         | ShardError::MalformedRow { .. } => false,
     }

@@ -397,6 +397,7 @@ fn is_transient_server_error(error: &ShardError) -> bool {
         | ShardError::StaleBatch { .. }
         | ShardError::IndexUnavailable { .. }
         | ShardError::PermissionDenied { .. }
+        | ShardError::Memory(_)
         | ShardError::Rejected { .. }
         | ShardError::MalformedRow { .. } => false,
     }

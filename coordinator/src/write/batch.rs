@@ -2,9 +2,11 @@
 //! transaction.
 
 use super::embed::VectorSlot;
+use super::memory::entry_bytes;
 use super::parts::{Part, PartResult, PartRouter, WriteItems, select};
 use super::validate::EntryFields;
 use super::{WriteOptions, Writer, merge_errors, validate};
+use crate::fairness::memory::{self, Reservation};
 use crate::postgres::sql::write;
 use crate::postgres::sql::write::{RowOutcome, WriteRow, WriteRule};
 use crate::routing::error::RequestError;
@@ -38,6 +40,8 @@ impl Writer {
         let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_namespaces(batch.entries.iter().map(|entry| &entry.namespace))?;
         validate_batch(&batch, &scope)?;
+        let _memory = Reservation::new(batch_bytes(&batch, &scope))?;
+        memory::offload_remaining_steps().await;
         let slots = batch.entries.iter_mut();
         let slots =
             slots.map(|entry| VectorSlot { value: entry.value.as_deref(), vector: &mut entry.vector }).collect();
@@ -140,6 +144,13 @@ pub(super) fn to_write_row(entry: NewEntry) -> WriteRow {
         restored: None,
         reached_limit: None,
     }
+}
+
+/// Returns the memory that writing a batch takes in addition to its body.
+fn batch_bytes(batch: &WriteBatchRequest, scope: &CollectionScope) -> usize {
+    let settings = &scope.collection.settings;
+    let bytes = |entry: &NewEntry| entry_bytes(entry.value.as_deref(), Some(&entry.metadata), &entry.tags, settings);
+    batch.entries.iter().map(bytes).sum()
 }
 
 fn validate_batch(batch: &WriteBatchRequest, scope: &CollectionScope) -> Result<(), RequestError> {

@@ -5,6 +5,7 @@
 //! retried.
 
 use super::import::ImportState;
+use crate::fairness::memory::Reservation;
 use crate::routing::error::RequestError;
 use atoll_proto::api::entry::NewEntry;
 use futures::StreamExt;
@@ -20,10 +21,18 @@ pub(super) struct CommitPipeline<'a, P> {
     max_in_flight: usize,
     in_flight: FuturesUnordered<CommitFuture<'a>>,
     in_flight_ids: HashSet<u64>,
+    /// The memory of the batches in flight.
+    memory: Reservation,
     hasher: RandomState,
 }
 
-type CommitFuture<'a> = Pin<Box<dyn Future<Output = (IdHashes, Result<CommitOutcome, RequestError>)> + Send + 'a>>;
+type CommitFuture<'a> = Pin<Box<dyn Future<Output = FinishedBatch> + Send + 'a>>;
+
+struct FinishedBatch {
+    ids: IdHashes,
+    memory_bytes: usize,
+    result: Result<CommitOutcome, RequestError>,
+}
 
 /// The number of committed rows, and the result of the rest of the batch: writing to its other
 /// shards, or propagating a reference collection's rows. The rows count as written in any case.
@@ -36,7 +45,15 @@ pub(super) struct IdHashes(HashSet<u64>);
 impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
     pub(super) fn new(max_in_flight: usize, state: &'a mut ImportState, on_progress: P) -> Self {
         let (in_flight, ids, hasher) = (FuturesUnordered::new(), HashSet::new(), RandomState::new());
-        Self { state, on_progress, max_in_flight: max_in_flight.max(1), in_flight, in_flight_ids: ids, hasher }
+        Self {
+            state,
+            on_progress,
+            max_in_flight: max_in_flight.max(1),
+            in_flight,
+            in_flight_ids: ids,
+            memory: Reservation::default(),
+            hasher,
+        }
     }
 
     /// Adds an entry's ID to its batch's `ids`.
@@ -44,24 +61,40 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
         ids.0.insert(self.hasher.hash_one((&entry.namespace, &entry.key)));
     }
 
+    /// Returns the memory of the batches in flight, which is 0 only if there are none.
+    pub(super) fn in_flight_bytes(&self) -> usize {
+        self.memory.bytes()
+    }
+
+    /// Returns whether fewer than the maximum number of batches are in flight.
+    pub(super) fn has_free_slot(&self) -> bool {
+        self.in_flight.len() < self.max_in_flight
+    }
+
     /// Starts a batch once a slot is free and no batch in flight shares an ID with it. Fails if an
     /// earlier batch fails during the wait.
     pub(super) async fn submit(
         &mut self,
         ids: IdHashes,
+        memory: Reservation,
         commit: impl Future<Output = Result<CommitOutcome, RequestError>> + Send + 'a,
     ) -> Result<(), RequestError> {
-        while self.in_flight.len() >= self.max_in_flight || !self.in_flight_ids.is_disjoint(&ids.0) {
+        while !self.has_free_slot() || !self.in_flight_ids.is_disjoint(&ids.0) {
             self.wait_for_commit().await?;
         }
         self.in_flight_ids.extend(&ids.0);
-        self.in_flight.push(Box::pin(async move { (ids, commit.await) }));
+        let memory_bytes = memory.bytes();
+        self.memory.absorb(memory);
+        self.in_flight.push(Box::pin(async move { FinishedBatch { ids, memory_bytes, result: commit.await } }));
         Ok(())
     }
 
     /// Waits for the next batch to finish. Never returns if none is in flight. Cancel safe.
     pub(super) async fn wait_for_commit(&mut self) -> Result<(), RequestError> {
-        let Some((ids, result)) = self.in_flight.next().await else { return std::future::pending().await };
+        let Some(FinishedBatch { ids, memory_bytes, result }) = self.in_flight.next().await else {
+            return std::future::pending().await;
+        };
+        self.memory.resize(self.memory.bytes() - memory_bytes);
         self.in_flight_ids.retain(|id| !ids.0.contains(id));
         let (rows, rest) = result?;
         self.state.written += rows;
@@ -103,18 +136,27 @@ mod tests {
             (ids, finish, async move { Ok((finished.await.unwrap(), Ok(()))) })
         };
         let (ids, finish_first, first) = batch(&pipeline, ["a", "b"]);
-        assert_eq!(pipeline.submit(ids, first).now_or_never().map(|submitted| submitted.is_ok()), Some(true));
+        assert_eq!(
+            pipeline.submit(ids, Reservation::default(), first).now_or_never().map(|submitted| submitted.is_ok()),
+            Some(true)
+        );
         let (ids, _finish_second, second) = batch(&pipeline, ["c", "d"]);
-        assert!(pipeline.submit(ids, second).now_or_never().is_some(), "the batches share no ID");
+        assert!(
+            pipeline.submit(ids, Reservation::default(), second).now_or_never().is_some(),
+            "the batches share no ID"
+        );
         let (ids, _finish_third, third) = batch(&pipeline, ["b", "e"]);
-        let mut submitted = Box::pin(pipeline.submit(ids, third));
+        let mut submitted = Box::pin(pipeline.submit(ids, Reservation::default(), third));
         assert!(submitted.as_mut().now_or_never().is_none(), "the first batch may still write b");
         finish_first.send(2).unwrap();
         assert!(submitted.now_or_never().is_some());
         let (ids, _finish_fourth, fourth) = batch(&pipeline, ["f", "g"]);
-        assert!(pipeline.submit(ids, fourth).now_or_never().is_some());
+        assert!(pipeline.submit(ids, Reservation::default(), fourth).now_or_never().is_some());
         let (ids, _finish_fifth, fifth) = batch(&pipeline, ["h", "i"]);
-        assert!(pipeline.submit(ids, fifth).now_or_never().is_none(), "at most three batches may be in flight");
+        assert!(
+            pipeline.submit(ids, Reservation::default(), fifth).now_or_never().is_none(),
+            "at most three batches may be in flight"
+        );
         drop(pipeline);
         assert_eq!((state.written, reported), (2, vec![2]));
     }
@@ -124,9 +166,18 @@ mod tests {
         let mut state = ImportState::default();
         let mut pipeline = CommitPipeline::new(3, &mut state, |_: &ImportState| {});
         let (finish, finished) = oneshot::channel::<u64>();
-        pipeline.submit(IdHashes::default(), async { Err(RequestError::DeadlineExceeded) }).await.unwrap();
-        pipeline.submit(IdHashes::default(), async { Ok((finished.await.unwrap(), Ok(()))) }).await.unwrap();
-        pipeline.submit(IdHashes::default(), async { Ok((2, Err(RequestError::DeadlineExceeded))) }).await.unwrap();
+        pipeline
+            .submit(IdHashes::default(), Reservation::default(), async { Err(RequestError::DeadlineExceeded) })
+            .await
+            .unwrap();
+        pipeline
+            .submit(IdHashes::default(), Reservation::default(), async { Ok((finished.await.unwrap(), Ok(()))) })
+            .await
+            .unwrap();
+        pipeline
+            .submit(IdHashes::default(), Reservation::default(), async { Ok((2, Err(RequestError::DeadlineExceeded))) })
+            .await
+            .unwrap();
         let mut draining = Box::pin(pipeline.drain());
         assert!(draining.as_mut().now_or_never().is_none(), "the second batch is still in flight");
         finish.send(5).unwrap();

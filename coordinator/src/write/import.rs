@@ -2,17 +2,21 @@
 //!
 //! Invalid or unauthorized lines, and those for a full namespace, are counted and skipped. Valid rows
 //! are buffered per shard, and each full batch is written with `COPY` while reading continues. When
-//! too many batches are in flight, reading pauses, which applies backpressure to the client. Only
-//! committed rows count as written, and an interrupted import can be resent in full.
+//! too many batches are in flight or memory is scarce, reading pauses, which applies backpressure to
+//! the client.
+//!
+//! Only committed rows count as written, and an interrupted import can be resent in full.
 
 use super::batch::to_write_row;
 use super::commit_pipeline::{CommitOutcome, CommitPipeline, IdHashes};
 use super::embed::VectorSlot;
 use super::import_line;
 use super::lines::{InputLine, LineSplitter};
+use super::memory::{reserve_line, vector_bytes};
 use super::parts::{Part, PartOutcome, PartRouter, WriteItems, select};
 use super::validate::EntryFields;
 use super::{ShardWriteOptions, WriteSession, Writer, merge_errors, validate, write_with_retry};
+use crate::fairness::memory::{LARGE_REQUEST_BYTES, Reservation, outside_worker_thread};
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::copy;
 use crate::postgres::sql::idempotency::IdempotentOutcome;
@@ -38,6 +42,7 @@ use std::fmt::Display;
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
 use tokio::task::coop::consume_budget;
+use tokio::task::yield_now;
 use tokio::time::Instant;
 
 /// Maximum number of rejected lines that the import's final report describes.
@@ -104,7 +109,28 @@ struct ImportBatch {
     /// The size of the batch's NDJSON lines.
     text_bytes: usize,
     /// The estimated size of the parsed rows.
+    memory: Reservation,
+}
+
+/// The batches that are still being filled, of which there is one per shard.
+#[derive(Default)]
+struct OpenBatches {
+    by_shard: BTreeMap<ShardId, ImportBatch>,
+    /// The total size of the batches' parsed rows.
     memory_bytes: usize,
+}
+
+impl OpenBatches {
+    fn take(&mut self, shard: ShardId) -> Option<ImportBatch> {
+        let batch = self.by_shard.remove(&shard)?;
+        self.memory_bytes -= batch.memory.bytes();
+        Some(batch)
+    }
+
+    fn take_largest(&mut self) -> Option<ImportBatch> {
+        let (largest, _) = self.by_shard.iter().max_by_key(|(_, batch)| batch.memory.bytes())?;
+        self.take(*largest)
+    }
 }
 
 impl Writer {
@@ -159,8 +185,11 @@ impl Writer {
         let max_line_bytes = self.import_settings.max_line_bytes;
         let mut lines = LineSplitter::new(max_line_bytes);
         let mut line_number = 0;
-        let mut open_batches: BTreeMap<ShardId, ImportBatch> = BTreeMap::new();
-        let mut buffered_bytes = 0;
+        let mut open_batches = OpenBatches::default();
+        let mut input_memory = Reservation::default();
+        let settings = &scope.collection.settings;
+        let embedding_bytes = if settings.embedder.is_some() { vector_bytes(settings) } else { 0 };
+        let mut bytes_since_yield = 0;
         let mut is_eof = false;
         while !is_eof {
             let chunk = loop {
@@ -178,6 +207,7 @@ impl Writer {
                 }
                 None => is_eof = true,
             }
+            input_memory.resize(lines.buffered_bytes());
             // An import can outlast changes of the quota and of the shards.
             let latest = scope.refresh(&self.routing_watch)?;
             // Yield to other tasks. A few kilobytes can decompress to millions of lines, or to one
@@ -195,13 +225,32 @@ impl Writer {
                 if line.iter().all(u8::is_ascii_whitespace) {
                     continue;
                 }
-                let memory_bytes = estimate_parsed_bytes(line);
+                let memory_bytes = estimate_parsed_bytes(line) + embedding_bytes;
                 if memory_bytes > MAX_BUFFERED_BYTES {
                     let detail = "the line has too many values";
                     record_failure(pipeline.state, line_number, Problem::invalid("", detail));
                     continue;
                 }
-                let ParsedLine { entry, created_at, restored } = match parse_line(scope, format, line) {
+                let line_memory = loop {
+                    let held_bytes = open_batches.memory_bytes + pipeline.in_flight_bytes();
+                    if let Some(reservation) = reserve_line(memory_bytes, held_bytes).await? {
+                        break reservation;
+                    }
+                    while pipeline.has_free_slot()
+                        && let Some(batch) = open_batches.take_largest()
+                    {
+                        self.submit_batch(scope, session, batch, pipeline).await?;
+                    }
+                    pipeline.wait_for_commit().await?;
+                };
+                bytes_since_yield += memory_bytes;
+                if bytes_since_yield >= LARGE_REQUEST_BYTES {
+                    bytes_since_yield = 0;
+                    yield_now().await;
+                }
+                let parse = || parse_line(scope, format, line);
+                let parsed = if memory_bytes < LARGE_REQUEST_BYTES { parse() } else { outside_worker_thread(parse) };
+                let ParsedLine { entry, created_at, restored } = match parsed {
                     Ok(parsed) => parsed,
                     Err(problem) => {
                         record_failure(pipeline.state, line_number, *problem);
@@ -214,33 +263,42 @@ impl Writer {
                     continue;
                 }
                 let shard = scope.route(&entry.namespace, entry.key.as_str())?.shard;
-                let batch = open_batches.entry(shard).or_default();
+                let batch = open_batches.by_shard.entry(shard).or_default();
                 batch.entry_ids.push(EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() });
                 pipeline.add_entry_id(&mut batch.ids, &entry);
                 batch.text_bytes += line.len();
-                batch.memory_bytes += memory_bytes;
-                buffered_bytes += memory_bytes;
+                batch.memory.absorb(line_memory);
+                open_batches.memory_bytes += memory_bytes;
                 batch.rows.push(WriteRow { created_at, restored, ..to_write_row(entry) });
                 let is_full = batch.rows.len() >= self.import_settings.batch_rows
-                    || batch.text_bytes.max(batch.memory_bytes / TYPICAL_PARSE_EXPANSION)
+                    || batch.text_bytes.max(batch.memory.bytes() / TYPICAL_PARSE_EXPANSION)
                         >= self.import_settings.batch_bytes;
-                let shard_to_flush = match buffered_bytes > MAX_BUFFERED_BYTES {
-                    true => {
-                        open_batches.iter().max_by_key(|(_, batch)| batch.memory_bytes).map(|(largest, _)| *largest)
-                    }
-                    false => is_full.then_some(shard),
-                };
-                if let Some(batch) = shard_to_flush.and_then(|shard| open_batches.remove(&shard)) {
-                    buffered_bytes -= batch.memory_bytes;
-                    let ImportBatch { rows, entry_ids, ids, .. } = batch;
-                    pipeline.submit(ids, Box::pin(self.commit_batch(scope, session, entry_ids, rows))).await?;
+                if open_batches.memory_bytes > MAX_BUFFERED_BYTES
+                    && let Some(batch) = open_batches.take_largest()
+                {
+                    self.submit_batch(scope, session, batch, pipeline).await?;
+                } else if is_full && let Some(batch) = open_batches.take(shard) {
+                    self.submit_batch(scope, session, batch, pipeline).await?;
                 }
             }
         }
-        for ImportBatch { rows, entry_ids, ids, .. } in open_batches.into_values() {
-            pipeline.submit(ids, Box::pin(self.commit_batch(scope, session, entry_ids, rows))).await?;
+        for batch in open_batches.by_shard.into_values() {
+            self.submit_batch(scope, session, batch, pipeline).await?;
         }
         Ok(())
+    }
+
+    /// Starts to commit a batch, which holds its memory until it has finished.
+    async fn submit_batch<'a>(
+        &'a self,
+        scope: &'a CollectionScope,
+        session: &'a WriteSession,
+        batch: ImportBatch,
+        pipeline: &mut CommitPipeline<'a, impl FnMut(&ImportState) + Send>,
+    ) -> Result<(), RequestError> {
+        let ImportBatch { rows, entry_ids, ids, memory, .. } = batch;
+        let commit = Box::pin(self.commit_batch(scope, session, entry_ids, rows));
+        pipeline.submit(ids, memory, commit).await
     }
 
     /// Embeds the rows that omit their vector, and writes the batch.

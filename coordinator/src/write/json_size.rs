@@ -15,6 +15,16 @@ const KEY_BYTES: usize = 68;
 /// Returns the approximate combined size of the JSON text and its parsed form. A vector counts only
 /// as its text, which is larger than its parsed form.
 pub(crate) fn estimate_parsed_bytes(json: &[u8]) -> usize {
+    estimate(json, is_vector)
+}
+
+/// Like [`estimate_parsed_bytes`], for JSON that is parsed into a `Value`, which has no compact form
+/// for vectors.
+pub(crate) fn estimate_value_bytes(json: &[u8]) -> usize {
+    estimate(json, |_, _| false)
+}
+
+fn estimate(json: &[u8], is_vector: impl Fn(u128, &[u8]) -> bool) -> usize {
     let (mut bytes, mut rest) = (json.len(), json);
     // A bit stack of the open containers: a leading 1, then 1 for an object and 0 for an array.
     // JSON that is deep enough to overflow it is rejected by the parser.
@@ -110,13 +120,13 @@ mod tests {
 
     #[test]
     fn vector_batch_fits_body_budget_but_tiny_objects_exceed_it() {
-        let bodies_bytes = RequestLimits::default().bodies_bytes;
+        let memory_bytes = RequestLimits::default().memory_bytes;
         let vector = ["-0.0123456"; 768].join(",");
         let entry = format!(r#"{{"namespace":"n","key":"k","metadata":{{"a":1}},"tags":["t"],"vector":[{vector}]}}"#);
         let batch = format!(r#"{{"entries":[{}]}}"#, vec![entry; 1_000].join(","));
-        assert!(estimate_parsed_bytes(batch.as_bytes()) < bodies_bytes / 40);
+        assert!(estimate_parsed_bytes(batch.as_bytes()) < memory_bytes / 30);
         let objects = r#"{"":0},"#.repeat(1_000);
         let repetitions = RequestLimits::default().body_bytes / objects.len();
-        assert!(estimate_parsed_bytes(objects.as_bytes()) * repetitions > bodies_bytes);
+        assert!(estimate_parsed_bytes(objects.as_bytes()) * repetitions > memory_bytes);
     }
 }

@@ -1,6 +1,7 @@
 //! Splits a byte stream into lines in bounded memory, by discarding the content of overlong lines.
 
 use bytes::{Buf, BytesMut};
+use memchr::memchr;
 
 /// Buffers chunks of input and yields complete lines.
 #[derive(Debug)]
@@ -31,10 +32,15 @@ impl LineSplitter {
         self.buffer.extend_from_slice(bytes);
     }
 
+    /// Returns the size of the input that has not been returned as lines yet.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
     /// Returns the next line, or `None` if no complete line is buffered. If `is_eof`, the last line
     /// needs no newline.
     pub(super) fn next_line(&mut self, is_eof: bool) -> Option<InputLine> {
-        let line = match self.buffer[self.scanned_bytes..].iter().position(|byte| *byte == b'\n') {
+        let line = match memchr(b'\n', &self.buffer[self.scanned_bytes..]) {
             Some(end) => {
                 let line = self.buffer.split_to(self.scanned_bytes + end);
                 self.buffer.advance(1);

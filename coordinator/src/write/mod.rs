@@ -18,6 +18,7 @@ mod import;
 mod import_line;
 pub(crate) mod json_size;
 mod lines;
+mod memory;
 mod options;
 mod parts;
 mod quorum_check;

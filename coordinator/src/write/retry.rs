@@ -47,6 +47,7 @@ fn classify(error: &ShardError) -> WriteFailure {
         | ShardError::StaleBatch { .. }
         | ShardError::IndexUnavailable { .. }
         | ShardError::PermissionDenied { .. }
+        | ShardError::Memory(_)
         | ShardError::Rejected { .. }
         | ShardError::MalformedRow { .. } => WriteFailure::Rejected,
     }

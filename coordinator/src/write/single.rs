@@ -1,9 +1,11 @@
 //! Single-entry writes: put, patch and delete, each with an optional HTTP precondition.
 
 use super::embed::VectorSlot;
+use super::memory::entry_bytes;
 use super::parts::WriteItems;
 use super::validate::EntryFields;
 use super::{WriteOptions, Writer, validate};
+use crate::fairness::memory::Reservation;
 use crate::postgres::pool::{ShardError, WriteOutput};
 use crate::postgres::sql::delete::DeleteOutcome;
 use crate::postgres::sql::idempotency::IdempotentOutcome;
@@ -61,6 +63,8 @@ impl Writer {
             return Err(RequestError::Invalid(errors));
         }
         self.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?)?;
+        let _memory =
+            Reservation::new(entry_bytes(value.as_deref(), Some(&metadata), &tags, &scope.collection.settings))?;
         let slot = VectorSlot { value: value.as_deref(), vector: &mut vector };
         self.fill_request_vectors(&mut scope, vec![slot], options).await?;
         let reached_limit = self.reached_limit(&scope, &id.namespace);
@@ -140,6 +144,8 @@ impl Writer {
         };
         self.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?)?;
         self.check_room_for_update(&scope, &id.namespace)?;
+        let tags = patch.tags.as_deref().unwrap_or_default();
+        let _memory = Reservation::new(entry_bytes(value, patch.metadata.as_ref(), tags, settings))?;
         // A patch that leaves the value alone also keeps the vector.
         if patch.value.is_some() {
             let slot = VectorSlot { value, vector: &mut patch.vector };

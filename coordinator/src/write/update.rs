@@ -15,7 +15,7 @@ use atoll_proto::api::entry::Metadata;
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdatePatch};
 use atoll_proto::types::limits::MAX_UPDATE_ENTRIES;
-use atoll_proto::{CollectionName, CollectionSettings};
+use atoll_proto::{CollectionName, CollectionSettings, StoredMetadata};
 use std::sync::Arc;
 
 impl Writer {
@@ -58,16 +58,19 @@ impl Writer {
             ),
             None => None,
         };
-        let merge = patch
-            .metadata
-            .as_ref()
-            .map(|changes| move |key: &str, stored: Metadata| merge_metadata(key, stored, changes, settings));
+        let merge = patch.metadata.as_ref().map(|changes| {
+            move |key: &str, stored: Metadata| {
+                merge_metadata(key, stored, changes, settings).map(|merged| StoredMetadata::from_object(&merged))
+            }
+        });
+        let added_bytes =
+            patch.metadata.as_ref().map_or(0, |changes| StoredMetadata::from_object(changes).as_str().len());
         let update = &FilterUpdate {
             namespace,
             filter,
             candidates: matches.as_ref().map(|matches| matches.authoritative.as_slice()),
             max_entries: MAX_UPDATE_ENTRIES,
-            merge: merge.as_ref().map(|merge| merge as MergeMetadata<'_>),
+            merge: merge.as_ref().map(|apply| MergeMetadata { apply, added_bytes }),
             tags: patch.tags.as_deref(),
         };
         let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {

@@ -111,6 +111,8 @@ codes! {
     IdempotencyKeyReused = "idempotency-key-reused", 422, "Idempotency key reused", false;
     /// The collection's embedder rejected a text, for example because it is too long.
     TextRejected = "text-rejected", 422, "Text rejected", false;
+    /// The request needs more of the coordinator's memory than its API key may use.
+    MemoryLimitExceeded = "memory-limit-exceeded", 422, "Memory limit exceeded", false;
     /// The client has exceeded its rate limit.
     RateLimited = "rate-limited", 429, "Rate limited", true;
     /// The service is at capacity.

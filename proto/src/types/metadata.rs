@@ -21,6 +21,11 @@ impl StoredMetadata {
         RawValue::from_string(json).map(Self)
     }
 
+    /// Serializes parsed metadata.
+    pub fn from_object(object: &Map<String, Value>) -> Self {
+        Self(serde_json::value::to_raw_value(object).expect("a JSON object serializes to JSON"))
+    }
+
     /// Returns the JSON text.
     pub fn as_str(&self) -> &str {
         self.0.get()

@@ -29,16 +29,30 @@ impl ShareLedger {
 
     /// Gives `units` more to the claimant if they fit into its share. Returns whether they did.
     pub fn try_take(&mut self, claimant: Claimant, units: usize) -> bool {
-        let held = self.held.get(&claimant.account).copied().unwrap_or(0);
+        let held = self.held_by(claimant.account);
         let fits = held.saturating_add(units) <= self.share(claimant, self.used - held);
-        if fits && units > 0 {
-            self.held.insert(claimant.account, held + units);
-            self.used += units;
+        if fits {
+            self.take(claimant.account, units);
         }
         fits
     }
 
-    /// Returns units that [`Self::try_take`] gave to `account`.
+    /// Gives `units` more to an account even beyond its share, because they are already in use.
+    /// [`Self::try_take`] then fails until the account is within its share again.
+    pub fn take(&mut self, account: Account, units: usize) {
+        if units > 0 {
+            *self.held.entry(account).or_default() += units;
+            self.used += units;
+        }
+    }
+
+    /// Returns whether the claimant holds more than half of its current share.
+    pub fn is_over_half_of_share(&self, claimant: Claimant) -> bool {
+        let held = self.held_by(claimant.account);
+        held > self.share(claimant, self.used - held) / 2
+    }
+
+    /// Returns units that `account` has taken.
     pub fn release(&mut self, account: Account, units: usize) {
         let Some(held) = self.held.get_mut(&account) else { return };
         *held -= units;
@@ -51,6 +65,10 @@ impl ShareLedger {
     /// Returns the claimant's share while no other account holds anything.
     pub fn max_share(&self, claimant: Claimant) -> usize {
         self.share(claimant, 0)
+    }
+
+    fn held_by(&self, account: Account) -> usize {
+        self.held.get(&account).copied().unwrap_or(0)
     }
 
     fn share(&self, claimant: Claimant, held_by_others: usize) -> usize {
@@ -121,6 +139,18 @@ mod tests {
             assert!(take_all(&mut ledger, operator()) >= 1, "capacity {capacity}");
             assert!(ledger.used <= capacity + (capacity / RESERVE_DIVISOR).max(MIN_RESERVE_UNITS));
         }
+    }
+
+    #[test]
+    fn overdrawn_account_gets_nothing_until_it_is_within_its_share() {
+        let mut ledger = ShareLedger::new(10);
+        ledger.take(tenant(1).account, 7);
+        assert!(!ledger.try_take(tenant(1), 1));
+        assert!(ledger.is_over_half_of_share(tenant(1)));
+
+        ledger.release(tenant(1).account, 5);
+        assert!(!ledger.is_over_half_of_share(tenant(1)));
+        assert_eq!(take_all(&mut ledger, tenant(1)), 3);
     }
 
     #[test]

@@ -82,8 +82,14 @@ impl TableSample {
     }
 }
 
-fn map_bytes(map: &Map<String, Value>) -> usize {
-    map.iter().map(|(name, value)| size_of::<String>() + name.len() + value_bytes(value)).sum()
+/// Returns the approximate memory use of a parsed JSON object.
+pub fn map_bytes(map: &Map<String, Value>) -> usize {
+    // A map allocates B-tree nodes for 11 members, however few it has.
+    const NODE_BYTES: usize = 640;
+
+    let member_bytes: usize =
+        map.iter().map(|(name, value)| size_of::<String>() + name.len() + value_bytes(value)).sum();
+    if map.is_empty() { 0 } else { NODE_BYTES + member_bytes }
 }
 
 /// Returns the approximate memory use of a JSON value.
@@ -91,7 +97,10 @@ fn value_bytes(value: &Value) -> usize {
     let heap_bytes = match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => 0,
         Value::String(text) => text.len(),
-        Value::Array(values) => values.iter().map(value_bytes).sum(),
+        Value::Array(values) => {
+            let unused_bytes = (values.capacity() - values.len()) * size_of::<Value>();
+            unused_bytes + values.iter().map(value_bytes).sum::<usize>()
+        }
         Value::Object(map) => map_bytes(map),
     };
     size_of::<Value>() + heap_bytes

@@ -1,36 +1,46 @@
 //! The JSON request body extractor and the JSON response type. Unlike axum's `Json`, the extractor
-//! enforces the request deadline and the body memory budget, and reports invalid input as a problem
+//! enforces the request deadline and the memory budget, and reports invalid input as a problem
 //! document with a JSON pointer.
 
 use super::request_options::{caller, client_timeout, default_timeout};
-use crate::http::middleware::admission::Rejection;
-use crate::http::middleware::body_budget::{BodyReadError, BodyReservation};
+use crate::fairness::memory::{self, MemoryError, Reservation};
 use crate::http::middleware::revocation::wait_until_revoked;
 use crate::http::problem::{ApiError, ApiResult};
+use crate::http::response_body::{OverBudget, json_response};
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::routing::json_input;
+use crate::write::json_size::estimate_parsed_bytes;
 use atoll_proto::api::problem::{Problem, ProblemCode};
-use axum::body::HttpBody;
+use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
-
-/// Bodies of at least this size are parsed on a blocking thread. Parsing takes about 2 ms per MiB,
-/// which would stall other requests on the async runtime.
-const BLOCKING_PARSE_MIN_BYTES: usize = 256 * 1024;
 
 /// Extracts and deserializes a JSON request body.
 pub(crate) struct JsonBody<T> {
     pub(crate) value: T,
     /// The unparsed body, used for the idempotency fingerprint.
     pub(crate) raw: Bytes,
-    /// The body's share of the memory budget, released on drop.
-    _reservation: BodyReservation,
+    /// The body's share of the memory budget, released on drop. A write holds it while it waits for
+    /// a cutover, so the budget also bounds the memory of queued writes.
+    _reservation: Reservation,
+}
+
+/// The reason that a request body could not be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+enum BodyReadError {
+    #[error("the body exceeds the size limit")]
+    TooLarge,
+    #[error(transparent)]
+    Memory(#[from] MemoryError),
+    #[error("the body is truncated or cannot be decompressed")]
+    Interrupted,
 }
 
 impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T> {
@@ -52,7 +62,7 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
         let caller = caller(&parts.extensions)?;
         let read = tokio::select! {
             biased;
-            read = timeout_at(deadline, app.admission.body_budget.read(body, app.limits.body_bytes)) => read,
+            read = timeout_at(deadline, read_body(body, app.limits.body_bytes)) => read,
             () = wait_until_revoked(app, caller) => return Err(RequestError::ApiKeyInvalidated.into()),
         };
         let (raw, reservation) = match read {
@@ -63,18 +73,33 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
                 return Err(Problem::new(ProblemCode::DeadlineExceeded, detail).into());
             }
         };
-        let (value, reservation) = if raw.len() < BLOCKING_PARSE_MIN_BYTES {
-            (parse(&raw)?, reservation)
-        } else {
-            let bytes = raw.clone();
-            // The task owns the reservation, so the memory stays accounted for even if the request
-            // is cancelled during parsing.
-            let parsing = tokio::task::spawn_blocking(move || (parse::<T>(&bytes), reservation));
-            let (value, reservation) = parsing.await.expect("parsing does not panic");
-            (value?, reservation)
-        };
-        Ok(Self { value, raw, _reservation: reservation })
+        Ok(Self { value: parse(&raw)?, raw, _reservation: reservation })
     }
+}
+
+/// Reads a JSON body of at most `max_bytes`. Reserves memory as the bytes arrive, regardless of
+/// `Content-Length`, and finally grows the reservation to the estimated parsed size.
+async fn read_body(body: Body, max_bytes: usize) -> Result<(Bytes, Reservation), BodyReadError> {
+    let mut chunks = Vec::new();
+    let mut reservation = Reservation::default();
+    let mut stream = body.into_data_stream();
+    while let Some(chunk) = stream.next().await {
+        let chunk = chunk.map_err(|_| BodyReadError::Interrupted)?;
+        if reservation.bytes() + chunk.len() > max_bytes {
+            return Err(BodyReadError::TooLarge);
+        }
+        reservation.grow(chunk.len())?;
+        chunks.push(chunk);
+        memory::offload_remaining_steps().await;
+    }
+
+    let raw = match chunks.len() {
+        0 | 1 => chunks.pop().unwrap_or_default(),
+        _ => Bytes::from(std::mem::take(&mut chunks).concat()),
+    };
+    reservation.grow_to(estimate_parsed_bytes(&raw))?;
+    memory::offload_remaining_steps().await;
+    Ok((raw, reservation))
 }
 
 /// Like [`JsonBody`], but treats an empty body as `{}`.
@@ -105,7 +130,7 @@ fn is_json(headers: &HeaderMap) -> bool {
 
 fn body_error(error: BodyReadError, app: &AppState) -> ApiError {
     match error {
-        BodyReadError::TooLarge => {
+        BodyReadError::TooLarge | BodyReadError::Memory(MemoryError::TooLarge { .. }) => {
             let max_bytes = app.limits.body_bytes;
             let detail = format!(
                 "the body is too large: the limit is {max_bytes} bytes, or less if it holds many JSON \
@@ -113,10 +138,8 @@ fn body_error(error: BodyReadError, app: &AppState) -> ApiError {
             );
             Problem::new(ProblemCode::BodyTooLarge, detail).into()
         }
-        BodyReadError::Overloaded => Rejection::BodyMemory.into(),
-        BodyReadError::Interrupted => {
-            Problem::new(ProblemCode::MalformedJson, "the body is truncated or cannot be decompressed").into()
-        }
+        BodyReadError::Memory(error @ MemoryError::Overloaded) => RequestError::Memory(error).into(),
+        BodyReadError::Interrupted => Problem::new(ProblemCode::MalformedJson, error.to_string()).into(),
     }
 }
 
@@ -138,20 +161,13 @@ fn parse<T: DeserializeOwned>(raw: &[u8]) -> ApiResult<T> {
     Ok(value)
 }
 
-/// A JSON response.
+/// A JSON response that is sent even beyond the key's share of the memory budget, because its
+/// request may have changed something. A read of entries uses `read_response` instead.
 pub(crate) struct Json<T>(pub(crate) T);
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        // Fits a typical search response, which would otherwise reallocate the buffer 6 times.
-        let mut body = Vec::with_capacity(8 * 1024);
-        match serde_json::to_writer(&mut body, &self.0) {
-            Ok(()) => ([(header::CONTENT_TYPE, "application/json")], body).into_response(),
-            Err(error) => {
-                let problem = Problem::new(ProblemCode::Internal, "failed to serialize the response");
-                ApiError { problem: Box::new(problem), cause: Some(std::sync::Arc::new(error)) }.into_response()
-            }
-        }
+        json_response(&self.0, OverBudget::Overdraw).into_response()
     }
 }
 
@@ -194,6 +210,22 @@ mod tests {
             parse_error("{\"entries\":[{\"namespace\":\"a\",\"key\":\"k\",\"vector\":[1e999]}]}").0,
             ProblemCode::ValidationFailed
         );
+    }
+
+    #[tokio::test]
+    async fn body_is_charged_at_its_parsed_size() {
+        let budget = memory::MemoryBudget::new(2 * 1024 * 1024);
+        let read = async |objects: usize| {
+            let reading = read_body(Body::from(r#"{"":0},"#.repeat(objects)), usize::MAX);
+            budget.begin_request(Default::default()).run(std::pin::pin!(reading)).await
+        };
+
+        let (_, reservation) = read(1_000).await.unwrap();
+        assert_eq!(read(1_000).await.err(), Some(BodyReadError::Memory(MemoryError::Overloaded)));
+        assert!(matches!(read(2_000).await, Err(BodyReadError::Memory(MemoryError::TooLarge { .. }))));
+
+        drop(reservation);
+        assert!(read(1_000).await.is_ok());
     }
 
     #[test]

@@ -1,22 +1,35 @@
 //! Sends a tool's requests to the public API in process, with the MCP caller's API key.
 
 use crate::auth::ApiCaller;
+use crate::fairness::memory::{self, MemoryError, Reservation};
 use crate::http::middleware::admission::McpSubRequest;
 use crate::http::state::AppState;
+use crate::routing::error::RequestError;
+use crate::write::json_size::estimate_value_bytes;
 use atoll_core::routing::grants::NamespaceGrant;
 use atoll_proto::CollectionName;
 use atoll_proto::api::collection::CollectionSettings;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::Router;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, header};
+use futures::TryStreamExt;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tower::Service;
 
 /// The headers that are copied from the MCP request to the API request.
 const FORWARDED_HEADERS: [&str; 5] = ["authorization", "host", "traceparent", "x-request-id", "x-timeout-ms"];
+
+/// A tool holds this many parsed copies of the API's response.
+const PARSED_COPIES: usize = 2;
+/// The size of a tool's texts, as a multiple of the API's response. The reply contains the result
+/// both as JSON and as an escaped string, and the buffers for them grow by doubling.
+const TEXT_COPIES: usize = 6;
+/// The response to a write is below this size. It is never rejected, because the write has
+/// committed.
+const SMALL_RESPONSE_BYTES: usize = 16 * 1024;
 
 /// The outcome of a tool, or of one of its steps.
 pub(super) type ToolResult<T> = Result<T, Box<Problem>>;
@@ -77,12 +90,39 @@ impl<'a> ApiClient<'a> {
         let responding = self.api.clone().call(request);
         let Ok(response) = responding.await;
         let is_success = response.status().is_success();
-        let body = to_bytes(response.into_body(), usize::MAX).await.map_err(unreadable_response)?;
+        let body = read_body(response.into_body()).await?;
         if !is_success {
             return Err(Box::new(serde_json::from_slice::<Problem>(&body).map_err(unreadable_response)?));
         }
         serde_json::from_slice(&body).map_err(unreadable_response)
     }
+}
+
+/// Reads a response of the API, and reserves the memory for turning it into an MCP reply.
+async fn read_body(body: Body) -> ToolResult<Vec<u8>> {
+    let to_problem = |error: MemoryError| Box::new(RequestError::Memory(error).to_problem());
+    let mut reservation = Reservation::default();
+    let mut json = Vec::new();
+
+    let mut chunks = body.into_data_stream();
+    while let Some(chunk) = chunks.try_next().await.map_err(unreadable_response)? {
+        json.extend_from_slice(&chunk);
+        if json.len() > SMALL_RESPONSE_BYTES {
+            reservation.grow_to(json.len()).map_err(to_problem)?;
+            memory::offload_remaining_steps().await;
+        }
+    }
+
+    // The API's response has been released, so only a reply that can never fit counts as too large.
+    let reply_bytes = TEXT_COPIES * json.len() + PARSED_COPIES * estimate_value_bytes(&json);
+    if json.len() > SMALL_RESPONSE_BYTES {
+        reservation.grow_to(reply_bytes).map_err(to_problem)?;
+    } else {
+        reservation.resize(reply_bytes);
+    }
+    reservation.hold_until_response();
+    memory::offload_remaining_steps().await;
+    Ok(json)
 }
 
 fn unreadable_response(error: impl std::error::Error) -> Box<Problem> {

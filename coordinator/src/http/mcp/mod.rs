@@ -5,8 +5,7 @@
 //! Authorization, limits, deadlines, the audit log and metrics are therefore those of the API.
 //!
 //! Only the outer request takes a request permit and counts against the rate limit. Both requests
-//! reserve memory for their bodies, and fail instead of waiting for it, so the nesting cannot
-//! deadlock.
+//! reserve memory, and fail instead of waiting for it, so the nesting cannot deadlock.
 
 mod api_client;
 mod arguments;
@@ -15,13 +14,17 @@ mod tools;
 
 use super::extract::json::JsonBody;
 use super::problem::ApiResult;
+use super::response_body;
 use super::state::AppState;
+use crate::fairness::memory::{self, RequestMemory, Reservation};
+use crate::routing::error::RequestError;
 use crate::routing::json_input;
+use crate::write::json_size::estimate_value_bytes;
 use api_client::ApiClient;
-use atoll_proto::api::problem::Problem;
+use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::types::json::PlainJson;
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::response::Response;
@@ -36,6 +39,7 @@ use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, Stream
 use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use std::pin::pin;
 use std::sync::Arc;
 
 /// The endpoint's path.
@@ -45,6 +49,9 @@ pub(super) const MCP_PATH: &str = "/mcp";
 const ERROR_TAIL_CHARS: usize = 400;
 /// `serde_json` parses the string under this key as JSON, with a new recursion limit.
 const EMBEDDED_JSON_KEY: &str = "$serde_json::private::RawValue";
+
+/// rmcp and the tool hold up to this many parsed copies of a message at a time.
+const MESSAGE_COPIES: usize = 4;
 
 const INSTRUCTIONS: &str = "Atoll is a long-term memory that persists across conversations. A memory is a text \
     with optional metadata and tags. It is identified by a collection, a namespace (such as a user or a project) \
@@ -72,13 +79,26 @@ pub(super) fn routes(app: AppState, api: Router) -> Router {
 /// memory budget, and `body` holds its reservation until the response is ready.
 async fn serve(
     transport: StreamableHttpService<MemoryServer, NeverSessionManager>,
-    parts: Parts,
+    mut parts: Parts,
     body: JsonBody<IgnoredAny>,
 ) -> ApiResult<Response> {
+    let _copies = Reservation::new(MESSAGE_COPIES * estimate_value_bytes(&body.raw)).map_err(RequestError::Memory)?;
+    memory::offload_remaining_steps().await;
     check_message(json_input::strip_bom(&body.raw))?;
 
+    // rmcp runs the tool in another task.
+    if let Some(memory) = RequestMemory::current() {
+        parts.extensions.insert(memory);
+    }
     let request = Request::from_parts(parts, Body::from(body.raw.clone()));
-    Ok(Box::pin(transport.handle(request)).await.map(Body::new))
+    let (head, reply) = Box::pin(transport.handle(request)).await.into_parts();
+
+    // The tool has reserved the memory for the reply.
+    let reply = to_bytes(Body::new(reply), usize::MAX).await;
+    let reply = reply.map_err(|_| Problem::new(ProblemCode::Internal, "failed to read the reply to an MCP message"))?;
+    let mut response = Response::from_parts(head, Body::empty());
+    response_body::set_body(&mut response, reply);
+    Ok(response)
 }
 
 /// Rejects a message whose nesting could overflow the stack in rmcp, which does not use
@@ -129,16 +149,24 @@ impl ServerHandler for MemoryServer {
         request: CallToolRequestParams,
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
-        let client = context.extensions.get::<Parts>().and_then(|parts| ApiClient::new(&self.app, &self.api, parts));
-        let client = client.ok_or_else(|| ErrorData::internal_error("the request was not authenticated", None))?;
-        let call = tools::call(&client, &request.name, request.arguments.unwrap_or_default());
+        let parts = context.extensions.get::<Parts>();
+        let client = parts.and_then(|parts| ApiClient::new(&self.app, &self.api, parts));
+        let memory = parts.and_then(|parts| parts.extensions.get::<RequestMemory>());
+        let (Some(client), Some(memory)) = (client, memory) else {
+            return Err(ErrorData::internal_error("the request was not authenticated", None));
+        };
+
+        let call = pin!(async {
+            match tools::call(&client, &request.name, request.arguments.unwrap_or_default()).await {
+                Some(Ok(result)) => Ok(CallToolResult::structured(result).into()),
+                Some(Err(problem)) => Ok(CallToolResult::error(vec![ContentBlock::text(describe(&problem))]).into()),
+                None => Err(ErrorData::invalid_params("no such tool; tools/list returns the available tools", None)),
+            }
+        });
+
         // rmcp runs this method in its own task, which a disconnect does not abort.
-        match context.ct.run_until_cancelled(call).await {
-            Some(Some(Ok(result))) => Ok(CallToolResult::structured(result).into()),
-            Some(Some(Err(problem))) => Ok(CallToolResult::error(vec![ContentBlock::text(describe(&problem))]).into()),
-            Some(None) => Err(ErrorData::invalid_params("no such tool; tools/list returns the available tools", None)),
-            None => Err(ErrorData::internal_error("the request was cancelled", None)),
-        }
+        let response = context.ct.run_until_cancelled(memory.run(call)).await;
+        response.unwrap_or_else(|| Err(ErrorData::internal_error("the request was cancelled", None)))
     }
 }
 

@@ -1,9 +1,9 @@
 //! Admission control of the public API: rate limits, and each API key's share of the concurrent
-//! requests, the streams and the body memory. A rejected request gets status 429.
+//! requests, the streams and the memory. A rejected request gets status 429.
 
-use super::body_budget::BodyBudget;
 use crate::auth::ApiCaller;
 use crate::config::RequestLimits;
+use crate::fairness::memory::MemoryBudget;
 use crate::fairness::{QuotaPermit, RateLimiters, SharedQuota};
 use crate::http::connections::ConnectionSlot;
 use crate::http::problem::{ApiError, ApiResult};
@@ -27,7 +27,7 @@ pub struct Admission {
     requests: SharedQuota,
     /// The concurrent imports, exports, backups and restores.
     streams: SharedQuota,
-    pub(crate) body_budget: BodyBudget,
+    pub(super) memory: MemoryBudget,
 }
 
 /// A request extension that marks an MCP tool's request to the API. The MCP request has already
@@ -44,8 +44,8 @@ pub(crate) enum Rejection {
     Requests,
     #[error("too many imports and exports are in progress, in total or with this API key; retry when one has finished")]
     Streams,
-    #[error("too many large requests are in progress, in total or with this API key; retry shortly")]
-    BodyMemory,
+    #[error("requests hold too much memory")]
+    Memory,
     #[error("too many connections are open")]
     Connections,
     #[error("too many requests are queued for the workers")]
@@ -58,7 +58,7 @@ impl Admission {
             rate_limiters: RateLimiters::new(limits.default_rate_limit()),
             requests: SharedQuota::new(limits.concurrency),
             streams: SharedQuota::new(limits.streams),
-            body_budget: BodyBudget::new(limits.bodies_bytes.max(limits.body_bytes)),
+            memory: MemoryBudget::new(limits.memory_bytes.max(limits.body_bytes.saturating_mul(2))),
         }
     }
 
@@ -120,8 +120,10 @@ pub(crate) fn check_rate_limit(app: &AppState, caller: &ApiCaller) -> Result<(),
 pub(super) fn count_rejection(metrics: &Metrics, response: &Response) {
     let error = response.extensions().get::<ApiError>();
     if let Some(error) = error.filter(|error| error.status() == StatusCode::TOO_MANY_REQUESTS) {
-        let rejection = error.cause.as_ref().and_then(|cause| cause.downcast_ref::<Rejection>());
-        rejection.copied().unwrap_or(Rejection::Workers).count(metrics);
+        let cause = error.cause.as_deref();
+        let rejection = cause.and_then(|cause| cause.downcast_ref::<Rejection>()).copied();
+        let memory_error = cause.and_then(|cause| cause.downcast_ref::<RequestError>()?.memory_error());
+        rejection.or(memory_error.map(|_| Rejection::Memory)).unwrap_or(Rejection::Workers).count(metrics);
     }
 }
 
@@ -137,7 +139,7 @@ impl Rejection {
             Self::RateLimit(_) => "rate_limit",
             Self::Requests => "requests",
             Self::Streams => "streams",
-            Self::BodyMemory => "body_memory",
+            Self::Memory => "memory",
             Self::Connections => "connections",
             Self::Workers => "workers",
         };

@@ -5,7 +5,6 @@
 
 pub(crate) mod admission;
 pub(crate) mod audit;
-pub(crate) mod body_budget;
 mod decompression;
 pub(crate) mod origin;
 mod permissions;
@@ -34,6 +33,7 @@ use axum::response::{IntoResponse, Response};
 use decompression::decompress_request;
 use jiff::Timestamp;
 use permissions::required_access;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 use tracing::{Instrument, Span};
 
@@ -92,20 +92,23 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     }
     let route = route.unwrap_or("none");
     let caller = catalog_check.and_then(|()| caller.map_err(|denied| Box::new(Problem::from(denied))));
+    let claimant = Claimant::new(&app.node.routing_table().catalog, caller.as_ref().ok().and(key), access);
+    let memory = app.admission.memory.begin_request(claimant);
     let response = match caller {
         Ok(caller) => {
-            let claimant = Claimant::new(&app.node.routing_table().catalog, caller.key, access);
-            let serving = admit_and_run(&app, caller, access, route, request, next).instrument(span.clone());
-            fairness::scope(claimant, serving).instrument(server_span.span.clone()).await.into_response()
+            let serving = pin!(admit_and_run(&app, caller, access, route, request, next).instrument(span.clone()));
+            let serving = fairness::scope(claimant, memory.run(serving));
+            serving.instrument(server_span.span.clone()).await.into_response()
         }
         Err(denied) => {
             body_state.mark_denied();
             ApiError::from(denied).into_response()
         }
     };
+    memory.end_handler();
     admission::count_rejection(&app.metrics, &response);
     let problem_code = response.extensions().get::<ApiError>().map(|error| error.problem.code.as_str());
-    let mut response = span.in_scope(|| render_problem(response, &method, &identity, log_public));
+    let mut response = span.in_scope(|| memory.in_scope(|| render_problem(response, &method, &identity, log_public)));
     body_state.close_if_unread(&mut response);
 
     if let Ok(value) = HeaderValue::from_str(&identity.request_id) {

@@ -1,6 +1,7 @@
 //! Classifies the failures of statements on a worker.
 
 use super::manager::ConnectError;
+use crate::fairness::memory::MemoryError;
 use atoll_proto::api::explain::FallbackReason;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
@@ -40,6 +41,9 @@ pub enum ShardError {
     /// The worker's connection queue is too long. Nothing was sent.
     #[error("too many requests are waiting for worker {worker}")]
     Overloaded { worker: String },
+    /// The rows exceed the API key's share of the coordinator's memory. Nothing was written.
+    #[error(transparent)]
+    Memory(#[from] MemoryError),
     /// The table is missing or the server is read-only: the routing snapshot is outdated, or the
     /// table has not been created yet. Nothing was written.
     #[error("worker {worker} has no such table, or its server is read-only")]
@@ -160,7 +164,7 @@ impl ShardError {
             | Self::PermissionDenied { .. }
             | Self::Conflict { .. } => "unavailable",
             Self::DeadlineExceeded { .. } | Self::StatementTimeout { .. } => "deadline",
-            Self::Overloaded { .. } => "overloaded",
+            Self::Overloaded { .. } | Self::Memory(_) => "overloaded",
             Self::Stale { .. } | Self::StaleBatch { .. } => "stale",
             Self::IndexUnavailable { .. } => "index_unavailable",
             Self::Fenced { .. } => "fenced",
@@ -178,6 +182,7 @@ impl ShardError {
             Self::Unreachable { .. }
             | Self::StatementTimeout { .. }
             | Self::Overloaded { .. }
+            | Self::Memory(_)
             | Self::Stale { .. }
             | Self::StaleBatch { .. }
             | Self::IndexUnavailable { .. }

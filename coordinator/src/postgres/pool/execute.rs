@@ -6,8 +6,10 @@ use super::session::WorkerSession;
 use super::worker_pool::time_reserve;
 use crate::fairness::TurnKind;
 use crate::postgres::pool::{ShardError, WorkerPool};
+use std::future::poll_fn;
 use std::mem;
 use std::pin::{Pin, pin};
+use std::task::Poll;
 use tokio::sync::futures::Notified;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::Error;
@@ -159,9 +161,12 @@ impl WorkerPool {
             session.roll_back().await?;
             Box::pin(self.lock_waits.diagnose(session, access)).await.map(Attempt::Blocked)
         };
+        // Only `statements` sets the error, and is polled just before, so this future needs no waker.
+        let memory_error = poll_fn(|_| session.memory_error.get().copied().map_or(Poll::Pending, Poll::Ready));
         let result = tokio::select! {
             biased;
             result = timeout_at(deadline, statements) => result,
+            error = memory_error => return Err(ShardError::Memory(error)),
             // Dropping the connection cancels the running statement.
             () = superseded => return Err(ShardError::Superseded { worker: self.worker().to_owned() }),
         };

@@ -6,6 +6,8 @@
 
 use super::lock_wait::TableAccess;
 use super::session::{ReadSettings, WorkerSession};
+use crate::fairness::MemorySize;
+use crate::fairness::memory::Reservation;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use atoll_proto::internal::server_issue::{
     RESTORING_STANDBYS_SETTING, STANDBYS_CHECKSUM_SETTING, STANDBYS_CHECKSUM_SQL,
@@ -22,6 +24,34 @@ use tokio_postgres::{Error, Row, SimpleQueryMessage, Statement};
 
 /// The initial capacity for a read's rows: the number of candidates in a typical search.
 const INITIAL_ROW_CAPACITY: usize = 18;
+
+/// After a lack of memory, a read discards up to this much of its remaining rows. Beyond that, opening
+/// a new connection is cheaper.
+const MAX_DRAINED_BYTES: usize = 32 * 1024 * 1024;
+/// The approximate size of the driver's description of one column in a row.
+const COLUMN_OVERHEAD_BYTES: usize = 24;
+
+/// Decoded rows, and the reservation for their memory.
+#[derive(Debug)]
+pub struct ReservedRows<T> {
+    pub rows: Vec<T>,
+    pub memory: Reservation,
+}
+
+impl<T> ReservedRows<T> {
+    /// Returns the rows, whose memory stays reserved until the request's handler returns.
+    pub fn hold_until_response(self) -> Vec<T> {
+        self.memory.hold_until_response();
+        self.rows
+    }
+}
+
+impl MemorySize for Row {
+    /// A row is a slice of a read buffer, which on average is 1.5 times as large.
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.len() * COLUMN_OVERHEAD_BYTES + self.raw_size_bytes() * 3 / 2
+    }
+}
 
 /// A statement's SQL text and its borrowed parameters.
 pub(crate) struct BoundStatement<'a> {
@@ -198,7 +228,7 @@ pub(crate) fn statement_timeout_sql(deadline: Instant) -> String {
     format!("set local statement_timeout = {timeout_ms}")
 }
 
-/// Runs one read statement.
+/// Runs one read statement. Its rows count against the memory budget only until they are returned.
 pub(crate) async fn read(
     pool: &WorkerPool,
     access: TableAccess,
@@ -206,14 +236,15 @@ pub(crate) async fn read(
     statement: BoundStatement<'_>,
     deadline: Instant,
 ) -> Result<Vec<Row>, ShardError> {
-    pool.run_on(access, deadline, async |session| read_on_session(session, settings, &statement, Ok).await).await?
+    let read = pool.run_on(access, deadline, async |session| read_on_session(session, settings, &statement, Ok).await);
+    Ok(read.await??.rows)
 }
 
 /// The decoded rows or the first decoding error, which leaves the connection usable.
-pub(crate) type DecodedRows<T> = Result<Vec<T>, ShardError>;
+pub(crate) type DecodedRows<T> = Result<ReservedRows<T>, ShardError>;
 
 /// Prepares and runs a read on `session`, and passes each row to `decode` as it arrives.
-pub(super) async fn read_on_session<T>(
+pub(super) async fn read_on_session<T: MemorySize>(
     session: &WorkerSession,
     settings: &ReadSettings,
     statement: &BoundStatement<'_>,
@@ -224,8 +255,8 @@ pub(super) async fn read_on_session<T>(
 }
 
 /// Runs a prepared read, and passes each row to `decode` as it arrives. The first poll sends both
-/// the changed settings and the statement.
-pub(crate) async fn read_prepared<T>(
+/// the changed settings and the statement. The decoded rows count against the memory budget.
+pub(crate) async fn read_prepared<T: MemorySize>(
     session: &WorkerSession,
     settings: &ReadSettings,
     prepared: &Statement,
@@ -234,16 +265,34 @@ pub(crate) async fn read_prepared<T>(
 ) -> Result<DecodedRows<T>, Error> {
     let query = async {
         let mut stream = pin!(session.query_raw(prepared, params.iter().copied()).await?);
-        let mut rows = Ok(Vec::with_capacity(INITIAL_ROW_CAPACITY));
-        // Drain the stream even after a decoding error, so that the connection stays usable.
+        let mut rows = Vec::with_capacity(INITIAL_ROW_CAPACITY);
+        let mut memory = Reservation::default();
+
+        let error = loop {
+            let Some(row) = stream.try_next().await? else { return Ok(Ok(ReservedRows { rows, memory })) };
+            let decoded = match decode(row) {
+                Ok(decoded) => decoded,
+                Err(error) => break error,
+            };
+            if let Err(error) = memory.grow(decoded.memory_bytes()) {
+                break error.into();
+            }
+            rows.push(decoded);
+        };
+        drop(rows);
+        drop(memory);
+
+        // Drain the stream, so that the connection stays usable.
+        let mut drained_bytes = 0;
         while let Some(row) = stream.try_next().await? {
-            if let Ok(decoded) = &mut rows
-                && let Err(error) = decode(row).map(|row| decoded.push(row))
+            drained_bytes += row.raw_size_bytes();
+            if drained_bytes > MAX_DRAINED_BYTES
+                && let ShardError::Memory(error) = error
             {
-                rows = Err(error);
+                session.abort(error).await;
             }
         }
-        Ok(rows)
+        Ok(Err(error))
     };
     // `join` first polls the futures in this order, so they are pipelined in this order.
     let (changed, rows) = join(session.apply_settings(settings), query).await;

@@ -14,6 +14,7 @@ use super::in_doubt;
 use super::in_doubt::{InDoubtFlag, MonitoredClient};
 use super::pooler::Pooler;
 use super::prepared::StatementCache;
+use crate::fairness::memory::{MemoryError, Reservation};
 use atoll_common::PostgresTls;
 use atoll_core::search::plan::MAX_VCHORDRQ_ROWS;
 use atoll_proto::internal::index::Epoch;
@@ -23,7 +24,7 @@ use futures::future::join;
 use std::borrow::Cow;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
@@ -39,6 +40,8 @@ pub struct WorkerSession {
     in_doubt_flag: InDoubtFlag,
     /// Set by [`Self::mark_outcome_unknown`].
     outcome_unknown: AtomicBool,
+    /// Set by [`Self::abort`]. The connection is then closed.
+    pub(super) memory_error: OnceLock<MemoryError>,
     pub(super) is_standby: bool,
     /// `None` for a direct connection.
     pooler: Option<Arc<Pooler>>,
@@ -165,6 +168,7 @@ impl WorkerSession {
             client,
             in_doubt_flag,
             outcome_unknown,
+            memory_error: OnceLock::new(),
             is_standby,
             pooler,
             lock_timeout_ms: AtomicU64::new(0),
@@ -186,6 +190,20 @@ impl WorkerSession {
     /// Records that a statement ran outside its transaction, or that a commit may not be durable.
     pub(super) fn mark_outcome_unknown(&self) {
         self.outcome_unknown.store(true, Ordering::Relaxed);
+    }
+
+    /// Grows `memory` by `extra_bytes`, or else calls [`Self::abort`].
+    pub(crate) async fn reserve(&self, memory: &mut Reservation, extra_bytes: usize) {
+        if let Err(error) = memory.grow(extra_bytes) {
+            self.abort(error).await;
+        }
+    }
+
+    /// Never returns. The pool cancels the running statement, closes the connection and reports
+    /// `ShardError::Memory`. Must run within `WorkerPool::run` or `run_on`, before a commit is sent.
+    pub(super) async fn abort(&self, error: MemoryError) {
+        self.memory_error.get_or_init(|| error);
+        std::future::pending().await
     }
 
     /// Returns the TLS configuration for further connections to this server, such as cancel

@@ -93,8 +93,9 @@ pub async fn in_buckets(
         let (mut deleted, mut after) = (0_u64, None);
         loop {
             let wanted = limit.map_or(CHUNK_KEYS, |limit| (limit - deleted as u32).min(CHUNK_KEYS));
-            let keys = matching_keys::lock(session, table, selection, after.take(), wanted).await?;
-            let statement = BoundStatement { text: &text, params: vec![&namespace, &keys] };
+            let locked = matching_keys::lock(session, table, selection, after.take(), wanted).await?;
+            let keys = &locked.rows;
+            let statement = BoundStatement { text: &text, params: vec![&namespace, keys] };
             pipeline::run_sequentially(session, &[statement]).await?;
             deleted += keys.len() as u64;
             if keys.len() < wanted as usize || limit.map(u64::from) == Some(deleted) {

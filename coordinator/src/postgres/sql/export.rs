@@ -2,6 +2,7 @@
 
 use super::read::NOT_EXPIRED;
 use super::row;
+use crate::fairness::send_sized;
 use crate::postgres::pool::unless_superseded;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
@@ -96,7 +97,9 @@ pub(super) async fn send_rows<T, E>(
         let next = next.map_err(|_| ShardError::DeadlineExceeded { worker: pool.worker().to_owned() })?;
         let Some(row) = next.map_err(|error| pool.handle_error(error))? else { return Ok(Some(sent)) };
         let Some(item) = decode(&row)? else { continue };
-        if sender.send(Ok(item)).await.is_err() {
+        let bytes = row.raw_size_bytes();
+        drop(row);
+        if !send_sized(sender, Ok(item), bytes).await {
             return Ok(None);
         }
         sent += 1;

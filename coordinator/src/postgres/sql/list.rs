@@ -5,10 +5,11 @@
 
 use super::filter::{INSTANT_NANOS, push_condition, system_time};
 use super::knn::{SearchScope, push_scope};
-use super::read::{NOT_EXPIRED, query};
+use super::read::{NOT_EXPIRED, query_decoded};
 use super::{ShardTable, row};
+use crate::fairness::MemorySize;
 use crate::postgres::pool::statement::SqlBuilder;
-use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::postgres::pool::{ReservedRows, ShardError, WorkerPool};
 use atoll_core::filter::{Comparison, Expr, Predicate, TimeField};
 use atoll_proto::api::entry::{Entry, IncludeField};
 use atoll_proto::internal::agent::TIME_INDEX_PREDICATE;
@@ -101,6 +102,17 @@ pub struct ListedEntry {
     pub entry: Entry,
 }
 
+impl MemorySize for ListedEntry {
+    fn memory_bytes(&self) -> usize {
+        let PageCursor { value, namespace, key } = &self.position;
+        let sort_bytes = match value {
+            SortValue::None | SortValue::Time(_) => 0,
+            SortValue::Member { number, text, .. } => number.0.len() + text.len(),
+        };
+        size_of::<PageCursor>() + sort_bytes + namespace.len() + key.len() + self.entry.memory_bytes()
+    }
+}
+
 /// Returns one page of the entries in `scope`. To bound the caller's memory, the page ends one
 /// entry after its values reach [`limits::MAX_PAGE_VALUE_BYTES`].
 pub async fn page(
@@ -109,8 +121,7 @@ pub async fn page(
     scope: &SearchScope,
     page: &PageQuery<'_>,
     deadline: Instant,
-) -> Result<Vec<ListedEntry>, ShardError> {
-    let rows = query(pool, table, &page_statement(table, scope, page), deadline).await?;
+) -> Result<ReservedRows<ListedEntry>, ShardError> {
     let decode = |row: &Row| {
         let entry = row::entry(pool.worker(), table, page.include, row)?;
         let value = sort_value(&page.order.field, &entry, row)
@@ -118,7 +129,7 @@ pub async fn page(
         let position = PageCursor { value, namespace: entry.namespace.clone(), key: entry.key.clone() };
         Ok(ListedEntry { position, entry })
     };
-    rows.iter().map(decode).collect()
+    query_decoded(pool, table, &page_statement(table, scope, page), deadline, decode).await
 }
 
 fn page_statement(table: &ShardTable, scope: &SearchScope, page: &PageQuery<'_>) -> SqlBuilder {

@@ -5,15 +5,18 @@
 
 use super::filter::push_condition;
 use super::read::NOT_EXPIRED;
-use crate::postgres::pool::WorkerSession;
-use crate::postgres::pool::pipeline::{self, BoundStatement};
+use crate::fairness::MemorySize;
+use crate::fairness::memory::Reservation;
 use crate::postgres::pool::statement::SqlBuilder;
+use crate::postgres::pool::{ReservedRows, WorkerSession};
 use crate::postgres::sql::ShardTable;
 use atoll_core::filter::Expr;
 use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::Namespace;
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::types::shard_map::key_bucket;
+use futures::TryStreamExt;
+use std::pin::pin;
 use tokio_postgres::Error;
 
 /// The smallest page of keys, so that a small limit does not cause many round trips.
@@ -38,24 +41,31 @@ pub(super) async fn lock(
     selection: KeySelection<'_>,
     mut after: Option<String>,
     limit: u32,
-) -> Result<Vec<String>, Error> {
+) -> Result<ReservedRows<String>, Error> {
     let page_size = limit.max(MIN_PAGE_KEYS);
-    let mut keys: Vec<String> = Vec::new();
+    let mut keys = ReservedRows { rows: Vec::new(), memory: Reservation::default() };
     loop {
         let sql = page_sql(table, selection, after.take(), page_size);
-        let statement = BoundStatement { text: &sql.text, params: sql.params() };
-        let rows = pipeline::run_sequentially(session, &[statement]).await?.pop().unwrap_or_default();
-        for row in &rows {
+        let statement = session.prepare_cached(&sql.text).await?;
+        let mut page = pin!(session.query_raw(&statement, sql.params()).await?);
+
+        let mut page_rows = 0;
+        while let Some(row) = page.try_next().await? {
             let key: String = row.try_get(0)?;
+            page_rows += 1;
+            if page_rows == page_size {
+                after = Some(key.clone());
+            }
             if selection.buckets.binary_search(&key_bucket(&key)).is_ok() {
-                keys.push(key);
+                session.reserve(&mut keys.memory, key.memory_bytes()).await;
+                keys.rows.push(key);
             }
         }
-        if keys.len() >= limit as usize || rows.len() < page_size as usize {
-            keys.truncate(limit as usize);
+
+        if keys.rows.len() >= limit as usize || page_rows < page_size {
+            keys.rows.truncate(limit as usize);
             return Ok(keys);
         }
-        after = rows.last().map(|row| row.try_get::<_, String>(0)).transpose()?;
     }
 }
 

@@ -3,8 +3,9 @@
 
 use super::idempotency::{self, IdempotentOutcome, IdempotentPart};
 use super::read::NOT_EXPIRED;
-use super::row::{decode_ttl, etag};
+use super::row::{decode_ttl, etag, max_parsed_metadata_bytes};
 use super::write::{self, RowOutcome, WriteRow, WriteRule};
+use crate::fairness::memory::{self, Reservation};
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::WriteOutput;
 use crate::postgres::pool::{ShardError, WorkerPool};
@@ -16,6 +17,11 @@ use atoll_proto::types::json::PlainJson;
 use std::num::NonZeroU32;
 use tokio::time::Instant;
 use tokio_postgres::types::Json;
+
+/// A patch holds the stored row, its fields, the statement's parameters and their encoding.
+const TEXT_COPIES: usize = 4;
+/// A patch holds the parsed metadata, and its copy in the statement's parameters.
+const PARSED_COPIES: usize = 2;
 
 /// The stored fields of an entry that a patch can read. The vector is not loaded.
 #[derive(Debug, Clone)]
@@ -40,8 +46,8 @@ pub async fn patch(
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<RowOutcome>>, ShardError> {
     let find = format!(
-        "select version, value, metadata, tags, updated_at, ttl_seconds from {} where namespace = $1 and key = $2 \
-         and {NOT_EXPIRED} for update",
+        "select version, value, metadata, tags, updated_at, ttl_seconds, octet_length(metadata::text) from {} \
+         where namespace = $1 and key = $2 and {NOT_EXPIRED} for update",
         table.quoted()
     );
     let (namespace, key) = (id.namespace.as_str(), id.key.as_str());
@@ -54,6 +60,11 @@ pub async fn patch(
         let outcome = match found {
             None => RowOutcome::Missing,
             Some(row) => {
+                let parsed_bytes = max_parsed_metadata_bytes(row.try_get::<_, i32>(6)? as usize);
+                let mut memory = Reservation::default();
+                session.reserve(&mut memory, TEXT_COPIES * row.raw_size_bytes() + PARSED_COPIES * parsed_bytes).await;
+                memory::offload_next_step().await;
+
                 let current = etag(row.try_get(0)?, row.try_get(4)?);
                 let Json(PlainJson(metadata)) = row.try_get(2)?;
                 let stored = StoredFields {

@@ -4,11 +4,12 @@ use super::filter::{push_condition, push_condition_for_path};
 use super::knn::{SearchScope, push_scope};
 use super::wal_position::{LsnTracking, ReadOutput};
 use super::{row, wal_position};
+use crate::fairness::MemorySize;
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::BoundStatement;
 use crate::postgres::pool::session::ReadSettings;
 use crate::postgres::pool::statement::SqlBuilder;
-use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::postgres::pool::{ReservedRows, ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
 use atoll_core::filter::Expr;
 use atoll_core::routing::grants::AccessScope;
@@ -46,9 +47,12 @@ pub async fn get_with_lsn(
 ) -> Result<ReadOutput<Vec<Entry>>, ShardError> {
     let sql = get_statement(table, ids, filter, include);
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
-    let rows =
-        wal_position::read(pool, table.read_access(), &get_settings(deadline), statement, tracking, deadline).await?;
-    rows.and_then(|rows| rows.iter().map(|row| row::entry(pool.worker(), table, include, row)).collect())
+    let settings = get_settings(deadline);
+    let decode = |row: &Row| row::entry(pool.worker(), table, include, row);
+
+    let output =
+        wal_position::read(pool, table.read_access(), &settings, statement, tracking, deadline, decode).await?;
+    output.and_then(|entries| Ok(entries.hold_until_response()))
 }
 
 /// Returns settings that force a primary key lookup, whatever the table statistics are.
@@ -137,14 +141,13 @@ pub async fn list_ids(
         push_condition(&mut sql, filter);
     }
     sql.push(" order by key limit ").bind(limit.map(i64::from));
-    let rows = query(pool, table, &sql, deadline).await?;
     let malformed = |source| ShardError::MalformedRow { worker: pool.worker().to_owned(), source };
     let id = |row: &Row| {
         let key: String = row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
         let key = EntryKey::parse(&key).map_err(|error| malformed(Box::new(error)))?;
         Ok(EntryId { namespace: namespace.clone(), key })
     };
-    rows.iter().map(id).collect()
+    Ok(query_decoded(pool, table, &sql, deadline, id).await?.hold_until_response())
 }
 
 /// Returns the non-empty namespaces in `scope` that sort after `after`, in byte order.
@@ -169,9 +172,8 @@ pub async fn list_namespaces(
     sql.push(" as t where ").push(NOT_EXPIRED).push(" and t.namespace > names.namespace and t.namespace < $2");
     sql.push(" order by t.namespace limit 1) from names where names.namespace is not null)");
     sql.push(" select namespace from names where namespace is not null limit ").bind(i64::from(limit));
-    let rows = query(pool, table, &sql, deadline).await?;
-    let worker = pool.worker();
-    rows.iter().map(|row| row.try_get(0).map_err(|error| ShardError::from_postgres(worker, error))).collect()
+    let name = |row: &Row| row.try_get::<_, String>(0).map_err(|error| ShardError::from_postgres(pool.worker(), error));
+    Ok(query_decoded(pool, table, &sql, deadline, name).await?.hold_until_response())
 }
 
 /// Returns the number of entries in each of `namespaces` that has any in this table.
@@ -198,6 +200,21 @@ fn name_range(scope: AccessScope<'_>) -> (&str, String) {
         AccessScope::Prefix(prefix) => (prefix, namespace_prefix_end(prefix)),
         AccessScope::All => ("", namespace_prefix_end("")),
     }
+}
+
+/// Runs a read whose size depends on stored data, and decodes its rows as they arrive.
+pub(super) async fn query_decoded<T: MemorySize>(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    sql: &SqlBuilder,
+    deadline: Instant,
+    decode: impl Fn(&Row) -> Result<T, ShardError> + Sync,
+) -> Result<ReservedRows<T>, ShardError> {
+    let statement = BoundStatement { text: &sql.text, params: sql.params() };
+    let settings = ReadSettings::with_deadline(deadline);
+
+    let read = wal_position::read(pool, table.read_access(), &settings, statement, LsnTracking::Off, deadline, decode);
+    Ok(read.await?.value)
 }
 
 pub(super) async fn query(

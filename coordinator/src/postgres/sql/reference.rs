@@ -7,6 +7,7 @@
 //! stale copy is repaired by copying the rows whose digests differ.
 
 use super::row;
+use crate::fairness::MemorySize;
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::BoundStatement;
 use crate::postgres::pool::session::ReadSettings;
@@ -156,6 +157,30 @@ pub struct StoredRow {
     updated_at: SystemTime,
     expires_at: Option<SystemTime>,
     ttl_seconds: Option<i64>,
+}
+
+/// Returns the approximate size in memory of each ID's row, in the order of `ids`.
+pub async fn row_sizes(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    ids: &[EntryId],
+    deadline: Instant,
+) -> Result<Vec<usize>, ShardError> {
+    let (namespaces, keys) = id_columns(ids);
+    let mut sql = SqlBuilder::new(
+        "select coalesce(array_agg(coalesce(octet_length(value), 0) \
+         + coalesce(octet_length(metadata::text) + octet_length(tags::text), 0) order by id.ordinal), '{}') from unnest(",
+    );
+    sql.bind(namespaces).push("::text[], ").bind(keys).push("::text[]) with ordinality as id (n, k, ordinal) ");
+    sql.push("left join ").push(&table.quoted()).push(" on namespace = id.n and key = id.k");
+
+    let rows = super::read::query(pool, table, &sql, deadline).await?;
+    let row = rows.first().expect("an aggregate returns one row");
+    let payload_sizes: Vec<i32> = row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
+
+    let fixed_bytes = size_of::<StoredRow>() + table.settings.dimensions.unwrap_or(0) as usize * size_of::<f32>();
+    let sizes = ids.iter().zip(payload_sizes).map(|(id, bytes)| fixed_bytes + id.memory_bytes() + bytes as usize);
+    Ok(sizes.collect())
 }
 
 /// Returns the stored rows for `ids`, including expired ones.

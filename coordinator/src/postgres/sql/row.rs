@@ -3,6 +3,7 @@
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::ShardTable;
 use atoll_proto::api::entry::{Entry, IncludeField};
+use atoll_proto::types::limits::MAX_METADATA_BYTES;
 use atoll_proto::{ETag, StoredMetadata, Vector, VectorType};
 use std::num::NonZeroU32;
 use std::time::SystemTime;
@@ -88,6 +89,15 @@ pub(super) fn encode_ttl(seconds: Option<NonZeroU32>) -> Option<i64> {
 pub(super) fn metadata(worker: &str, row: &Row, column: usize) -> Result<Option<StoredMetadata>, ShardError> {
     let stored: Option<RawJsonb> = row.try_get(column).map_err(|error| ShardError::from_postgres(worker, error))?;
     Ok(stored.map(|RawJsonb(metadata)| metadata))
+}
+
+/// Returns an upper bound on the memory that metadata with this much text takes once it is parsed.
+pub(super) fn max_parsed_metadata_bytes(text_bytes: usize) -> usize {
+    /// The 5 bytes of `{"":}` become a map of 640 bytes.
+    const MAX_EXPANSION: usize = 128;
+
+    // The text beyond the limit consists of the spaces and zeros that PostgreSQL adds.
+    MAX_EXPANSION * text_bytes.min(MAX_METADATA_BYTES)
 }
 
 /// Decodes an embedding column without loss of precision.

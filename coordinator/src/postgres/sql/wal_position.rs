@@ -6,11 +6,12 @@
 //! its own snapshot. WAL never rewinds during a connection, so the generation that is read last is
 //! an upper bound for the earlier statements.
 
+use crate::fairness::MemorySize;
 use crate::postgres::pool::lock_wait::TableAccess;
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::BoundStatement;
 use crate::postgres::pool::session::{ReadSettings, WorkerSession};
-use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::postgres::pool::{ReservedRows, ShardError, WorkerPool};
 use atoll_core::consistency::ReadWalSpan;
 use atoll_proto::{Generation, Lsn};
 use futures::future::{OptionFuture, join};
@@ -49,22 +50,23 @@ impl<T> ReadOutput<T> {
     }
 }
 
-/// Runs one read statement and reports the WAL positions that `tracking` requests.
-pub(crate) async fn read(
+/// Runs one read statement, decodes its rows, and reports the WAL positions that `tracking` requests.
+pub(crate) async fn read<T: MemorySize>(
     pool: &WorkerPool,
     access: TableAccess,
     settings: &ReadSettings,
     statement: BoundStatement<'_>,
     tracking: LsnTracking,
     deadline: Instant,
-) -> Result<ReadOutput<Vec<Row>>, ShardError> {
+    decode: impl Fn(&Row) -> Result<T, ShardError> + Sync,
+) -> Result<ReadOutput<ReservedRows<T>>, ShardError> {
     let run = async |session: &WorkerSession| {
         let prepared = session.prepare_for_read(statement.text, settings).await?;
         with_tracking(
             session,
             settings,
             tracking,
-            pipeline::read_prepared(session, settings, &prepared, &statement.params, Ok),
+            pipeline::read_prepared(session, settings, &prepared, &statement.params, |row| decode(&row)),
         )
         .await
     };

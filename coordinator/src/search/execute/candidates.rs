@@ -4,6 +4,8 @@
 //! with a lower and an upper bound on its distance.
 
 use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch, agent};
+use crate::fairness::MemorySize;
+use crate::fairness::memory::Reservation;
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::knn::Ranking;
 use crate::routing::scope::ShardTarget;
@@ -13,6 +15,7 @@ use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{Candidate, CandidateQuery, CandidateRequest, CandidateResponse, ScannedTable};
 use atoll_proto::{ShardId, WorkerId};
 use futures::future::join_all;
+use std::sync::Arc;
 use tracing::Instrument;
 
 /// One agent's candidates for those shards of a batch that use its index.
@@ -24,6 +27,8 @@ pub(crate) struct AgentCandidates {
     pub(super) shards: Vec<ShardId>,
     /// The response, or the reason why all tables need an exact scan.
     pub(super) response: Result<CandidateResponse, FallbackReason>,
+    /// The reservation for the response.
+    _memory: Option<Arc<Reservation>>,
 }
 
 /// Requests candidates from the primaries for all pending batches, and prunes those that cannot be
@@ -64,7 +69,8 @@ pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut Searc
 ///
 /// # Errors
 ///
-/// Fails only if the agent is overloaded, because an exact scan would add to the load.
+/// Fails if the agent is overloaded, because an exact scan would add to the load. Also fails if the
+/// candidates exceed the key's share of memory.
 pub(super) async fn request_candidates(
     context: &SearchContext<'_>,
     plan: &SearchPlan,
@@ -96,7 +102,8 @@ pub(super) async fn request_candidates(
     Ok(match response.await?.filter(|response| response.tables.len() == shards().count()) {
         Some(response) => {
             let shards = shards().map(|shard| shard.target.route.shard).collect();
-            AgentCandidates { worker, shards, response: Ok(response) }
+            let memory = Arc::new(Reservation::new(response.candidates.memory_bytes())?);
+            AgentCandidates { worker, shards, response: Ok(response), _memory: Some(memory) }
         }
         None => AgentCandidates::fallback(worker, FallbackReason::AgentUnavailable),
     })
@@ -105,7 +112,7 @@ pub(super) async fn request_candidates(
 impl AgentCandidates {
     /// Returns a value that makes all shards fall back to an exact scan.
     pub(super) fn fallback(worker: WorkerId, cause: FallbackReason) -> Self {
-        Self { worker, shards: Vec::new(), response: Err(cause) }
+        Self { worker, shards: Vec::new(), response: Err(cause), _memory: None }
     }
 
     /// Returns a shard's scan statistics and candidates, or the reason why it needs an exact scan.

@@ -252,7 +252,8 @@ fn large_fallback_cause(
 /// Returns true if a read ran out of time or was shed because of load.
 fn is_timeout(error: &ShardError) -> bool {
     let is_checkout_timeout = matches!(error, ShardError::Unreachable { source, .. } if source.is::<Elapsed>());
-    is_checkout_timeout || matches!(error.reason(), "deadline" | "overloaded" | "index_unavailable")
+    let is_shed = matches!(error.reason(), "deadline" | "overloaded" | "index_unavailable");
+    is_checkout_timeout || (is_shed && !matches!(error, ShardError::Memory(_)))
 }
 
 impl ShardBatch {

@@ -18,6 +18,7 @@ pub(super) use respond::{short_reason, summarize};
 
 use super::replicas::ReplicaReader;
 use super::{Searcher, explain};
+use crate::fairness::memory::{self, Reservation};
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
@@ -68,6 +69,8 @@ pub(crate) struct ExecutionResult {
     pub(crate) expires_at: Option<SystemTime>,
     /// The plan, with the results of each batch's last round.
     pub(crate) plan: SearchPlan,
+    /// The reservation for the hits.
+    _memory: Reservation,
 }
 
 /// Runs [`search`], and starts again if resharding replaces one of its shards.
@@ -101,20 +104,22 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
             continue;
         }
         respond::check_coverage(context, &mut plan)?;
+        memory::offload_next_step().await;
         let ranking = traces::phase("rerank").in_scope(|| rerank::rerank(context, &mut plan));
         timer.end(SearchPhase::Rerank);
         if let Some(ranking) = ranking {
             break ranking;
         }
     };
-    let (mut response, expires_at) = respond::respond(context, &plan, &ranking, &timer.phases)?;
+    let mut memory = Reservation::default();
+    let (mut response, expires_at) = respond::respond(context, &plan, &ranking, &timer.phases, &mut memory)?;
     let returned = ranking.hits.get(context.search.offset..).unwrap_or_default();
     response.explain = context.search.explain.then(|| SearchExplanation {
         keyword: statistics.as_ref().map(bm25::explain),
         ..explain::explain_plan(context, &plan, returned, timer.phases)
     });
     let groups = returned.iter().map(|hit| plan.row(*hit).group.clone()).collect();
-    Ok(ExecutionResult { response, groups, expires_at, plan })
+    Ok(ExecutionResult { response, groups, expires_at, plan, _memory: memory })
 }
 
 /// Identifies a fetched row.

@@ -2,6 +2,9 @@
 
 use super::rerank::HitRanking;
 use super::{SearchContext, SearchPlan};
+use crate::fairness::MemorySize;
+use crate::fairness::memory::Reservation;
+use crate::postgres::pool::ShardError;
 use crate::routing::error::RequestError;
 use crate::telemetry::{millis, millis_since};
 use atoll_core::search::plan::{SearchStrategy, UsableIndex};
@@ -14,8 +17,15 @@ use atoll_proto::error_chain;
 use std::time::SystemTime;
 
 /// Fails if shards are missing and the request does not accept a result from the remaining ones.
-/// Also fails if resharding has replaced a missing shard, so that the search starts again.
+/// Also fails if resharding has replaced a missing shard, so that the search starts again. A lack
+/// of memory always fails the search.
 pub(super) fn check_coverage(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Result<(), RequestError> {
+    for batch in &plan.batches {
+        if let Some(Err(ShardError::Memory(error))) = batch.result {
+            return Err(error.into());
+        }
+    }
+
     let (failures, total) = (shard_failures(plan), plan.shards().count());
     let failed_batches = plan.batches.iter().filter(|batch| matches!(batch.result, Some(Err(_))));
     let is_resharded = failed_batches
@@ -30,12 +40,13 @@ pub(super) fn check_coverage(context: &SearchContext<'_>, plan: &mut SearchPlan)
     }
 }
 
-/// Returns the response, and the earliest expiry time of a hit.
+/// Returns the response, and the earliest expiry time of a hit. Adds the hits to `memory`.
 pub(super) fn respond(
     context: &SearchContext<'_>,
     plan: &SearchPlan,
     ranking: &HitRanking,
     phases: &[PhaseExplain],
+    memory: &mut Reservation,
 ) -> Result<(SearchResponse, Option<SystemTime>), RequestError> {
     let SearchContext { scope, search, .. } = context;
     let (mut hits, mut expires_at) = (Vec::with_capacity(ranking.hits.len()), None);
@@ -45,6 +56,7 @@ pub(super) fn respond(
         let decoded =
             row.to_hit(target.pool.worker(), &scope.collection.settings, &search.include, context.is_keyword());
         let (hit, expires) = decoded.map_err(|error| target.read_error(error))?;
+        memory.grow(hit.memory_bytes())?;
         hits.push(hit);
         expires_at = expires_at.into_iter().chain(expires).min();
     }

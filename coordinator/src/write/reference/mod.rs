@@ -9,6 +9,7 @@
 mod repair;
 
 use super::Writer;
+use crate::fairness::{chunk_ranges, memory};
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::reference::WriterLock;
 use crate::postgres::sql::{delete, read, reference};
@@ -40,6 +41,11 @@ const STALE_COPY_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MIN_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for the writer locks before a group's removal.
 const REMOVAL_PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The maximum size of the rows that one transaction copies to a secondary copy.
+const SYNC_CHUNK_BYTES: usize = 4 * 1024 * 1024;
+/// Up to this many rows are copied at once, without a query for their sizes.
+const MAX_UNMEASURED_ROWS: usize = 4;
 
 /// Holds a reference collection's writer lock, and tracks which copies the write has reached.
 pub(super) struct ReferenceWriteGuard<'a> {
@@ -226,7 +232,15 @@ impl ReferenceWriteGuard<'_> {
         )
         .await;
         let authoritative = result.map_err(|error| target.read_error(error))?;
-        let secondaries = self.run_on_secondaries(deadline, list_ids).await;
+        // A lack of memory fails the request, and must not mark a copy as stale.
+        let list_secondary = |target: ShardTarget, until: Instant| async move {
+            match list_ids(target, until).await {
+                Err(ShardError::Memory(error)) => Ok(Err(error)),
+                result => result.map(Ok),
+            }
+        };
+        let secondaries = self.run_on_secondaries(deadline, list_secondary).await;
+        let secondaries = secondaries.into_iter().collect::<Result<Vec<_>, _>>()?;
         let any_copy: BTreeSet<EntryId> =
             secondaries.into_iter().flatten().chain(authoritative.iter().cloned()).collect();
         Ok(MatchingIds { authoritative, any_copy: any_copy.into_iter().collect() })
@@ -237,7 +251,9 @@ impl ReferenceWriteGuard<'_> {
     pub(super) async fn propagate(mut self, ids: &[EntryId], deadline: Instant) -> Result<(), RequestError> {
         let deadline = deadline.max(Instant::now() + MIN_PROPAGATION_TIMEOUT);
         if !self.secondaries.is_empty() {
-            self.sync_secondaries(ids, deadline).await;
+            // The write has committed, so it must not fail for lack of memory. A coordinator
+            // propagates one chunk at a time.
+            memory::exempt(Box::pin(self.sync_in_chunks(ids, deadline))).await;
         }
         self.finish(deadline).await
     }
@@ -287,6 +303,26 @@ impl ReferenceWriteGuard<'_> {
             self.record_all_missed(ShardError::Superseded { worker: self.authoritative.pool.worker().to_owned() });
         }
         !is_lost
+    }
+
+    /// Calls [`Self::sync_secondaries`] for chunks of at most [`SYNC_CHUNK_BYTES`].
+    async fn sync_in_chunks(&mut self, ids: &[EntryId], deadline: Instant) {
+        if ids.len() <= MAX_UNMEASURED_ROWS {
+            return self.sync_secondaries(ids, deadline).await;
+        }
+
+        let sizes = reference::row_sizes(&self.authoritative.pool, &self.authoritative.table, ids, deadline).await;
+        let sizes = match sizes {
+            Ok(sizes) => sizes,
+            Err(error) => return self.record_all_missed(error),
+        };
+
+        for range in chunk_ranges(&sizes, SYNC_CHUNK_BYTES) {
+            if self.secondaries.is_empty() {
+                break;
+            }
+            self.sync_secondaries(&ids[range], deadline).await;
+        }
     }
 
     /// Copies the authoritative rows for `ids` to every secondary copy.

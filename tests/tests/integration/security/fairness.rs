@@ -18,7 +18,7 @@ use std::time::Duration;
 const CONCURRENCY: usize = 8;
 const STREAMS: usize = 4;
 const CONNECTIONS: usize = 64;
-const BODIES_BYTES: usize = 1024 * 1024;
+const MEMORY_BYTES: usize = 8 * 1024 * 1024;
 /// The number of requests that a key sends beyond its share.
 const EXCESS_REQUESTS: usize = 3;
 /// The timeout of stalled requests. It exceeds `POLL_TIMEOUT`, so that they never end unaided.
@@ -34,8 +34,8 @@ async fn one_key_cannot_lock_out_other_keys_or_the_operator() {
         .env("ATOLL__LIMITS__CONCURRENCY", CONCURRENCY.to_string())
         .env("ATOLL__LIMITS__STREAMS", STREAMS.to_string())
         .env("ATOLL__LIMITS__CONNECTIONS", CONNECTIONS.to_string())
-        .env("ATOLL__LIMITS__BODY_BYTES", BODIES_BYTES.to_string())
-        .env("ATOLL__LIMITS__BODIES_BYTES", BODIES_BYTES.to_string())
+        .env("ATOLL__LIMITS__BODY_BYTES", (MEMORY_BYTES / 2).to_string())
+        .env("ATOLL__LIMITS__MEMORY_BYTES", MEMORY_BYTES.to_string())
         .env("ATOLL__LIMITS__DEADLINE_MS_MAX", STALL_TIMEOUT_MS.to_string())
         .env("ATOLL__LIMITS__IDLE_MS", STALL_TIMEOUT_MS.to_string());
     let cluster = Cluster::start(options).await;
@@ -125,14 +125,14 @@ async fn stalled_imports_leave_streams_for_others(operator: &Operator, ada: &Tes
 async fn stalled_bodies_leave_memory_for_others(operator: &Operator, ada: &TestClient) {
     let bob = operator.client.with_key(&create(&operator.client, "read", &["bob"]).await);
     // Both bodies fit into the budget, but not into half of it.
-    let padding = " ".repeat(BODIES_BYTES * 2 / 5);
+    let padding = " ".repeat(MEMORY_BYTES * 2 / 5);
     let stalled = [(); 2].map(|()| RawRequest::stall(&bob, SEARCH_PATH, &padding));
-    poll::until("a body to be rejected", POLL_TIMEOUT, async || match operator.rejections("body_memory").await {
+    poll::until("a body to be rejected", POLL_TIMEOUT, async || match operator.rejections("memory").await {
         0 => Err("no rejection yet".to_owned()),
         _ => Ok(()),
     })
     .await;
-    let entry = json!({"vector": [1, 0, 0], "value": "x".repeat(BODIES_BYTES / 16)});
+    let entry = json!({"vector": [1, 0, 0], "value": "x".repeat(MEMORY_BYTES / 16)});
     ada.put("/v1/collections/notes/namespaces/ada/entries/large", &entry).await.expect(201);
     operator.remove_key(&bob).await;
     drop(stalled);

@@ -6,6 +6,7 @@ mod embedder_limits;
 mod fairness;
 mod foreign_pages;
 mod key_propagation;
+mod memory_budget;
 mod namespace_isolation;
 mod postgres_tls;
 mod sql_access;

@@ -6,6 +6,7 @@ use crate::http::extract::request_options::{caller, default_timeout};
 use crate::http::extract::uri::{PathParams, QueryParams};
 use crate::http::ndjson::ndjson_channel;
 use crate::http::problem::ApiResult;
+use crate::http::response_body::OverBudget;
 use crate::http::state::AppState;
 use crate::read::BackupItem;
 use crate::write::ImportFormat;
@@ -50,7 +51,8 @@ pub(crate) async fn backup(
     check_no_emptied_shards(&app.node, &app.status_cache).await?;
 
     let stream = app.reader.backup(&caller.grant, query.credentials).await?;
-    let (sender, response) = ndjson_channel(idle_timeout(&app));
+    // A backup must complete however much memory the tenants hold.
+    let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Overdraw);
     tokio::spawn(stream_items(app, caller, stream, to_backup_line, sender, permit).instrument(Span::current()));
     Ok(response)
 }

@@ -5,6 +5,7 @@ use crate::http::extract::request_options::{EntryWriteOptions, RequestOptions, i
 use crate::http::extract::session_token;
 use crate::http::extract::uri::{EntryPath, PathParams};
 use crate::http::problem::ApiResult;
+use crate::http::response_body::read_response;
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::write::WriteOptions;
@@ -97,7 +98,7 @@ pub(crate) async fn get_one(
     if etag.to_str().is_ok_and(|etag| if_none_match_contains(&headers, etag)) {
         return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
-    Ok(([(header::ETAG, etag)], Json(entry)).into_response())
+    Ok(([(header::ETAG, etag)], read_response(entry).await?).into_response())
 }
 
 /// Delete one entry.
@@ -125,9 +126,9 @@ pub(crate) async fn get_many(
     PathParams(collection): PathParams<CollectionName>,
     options: RequestOptions,
     body: JsonBody<GetEntriesRequest>,
-) -> ApiResult<Json<EntryList>> {
+) -> ApiResult<Response> {
     let entries = app.reader.get(&collection, &body.value, &options.into_read_options()).await?;
-    Ok(Json(EntryList { entries }))
+    read_response(EntryList { entries }).await
 }
 
 /// Update the metadata and tags of a namespace's entries that match a filter.
@@ -171,8 +172,9 @@ pub(crate) async fn list(
     PathParams(collection): PathParams<CollectionName>,
     options: RequestOptions,
     body: JsonBody<ListEntriesRequest>,
-) -> ApiResult<Json<EntryPage>> {
-    Ok(Json(app.reader.list(&collection, &body.value, &options.into_read_options()).await?))
+) -> ApiResult<Response> {
+    let page: EntryPage = app.reader.list(&collection, &body.value, &options.into_read_options()).await?;
+    read_response(page).await
 }
 
 /// Count the entries of some namespaces, or of the collection.

@@ -8,6 +8,7 @@ use crate::http::extract::uri::{PathParams, QueryParams};
 use crate::http::middleware::revocation::{is_still_authorized, wait_until_revoked};
 use crate::http::ndjson::{NdjsonSendError, NdjsonSender, ndjson_channel};
 use crate::http::problem::ApiResult;
+use crate::http::response_body::OverBudget;
 use crate::http::state::AppState;
 use crate::read::ReadStream;
 use crate::routing::error::RequestError;
@@ -73,7 +74,7 @@ pub(super) fn start_import(
     let caller = caller(extensions)?.clone();
     CollectionScope::resolve(&app.node.watch_routing(), &collection, &caller.grant)?;
     let permit = app.admission.stream_permit()?;
-    let (sender, response) = ndjson_channel(idle_timeout(&app));
+    let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Overdraw);
     let import = ImportTask { app, collection, session: session(extensions), caller, source, permit };
     tokio::spawn(traces::inherit(fairness::inherit(import.run(body, sender))).instrument(Span::current()));
     Ok(response)
@@ -190,7 +191,7 @@ pub(crate) async fn export(
     let caller = caller(&extensions)?.clone();
     let permit = app.admission.stream_permit()?;
     let export = app.reader.export(&collection, query.namespace.as_ref(), session(&extensions), &caller.grant)?;
-    let (sender, response) = ndjson_channel(idle_timeout(&app));
+    let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Reject);
     let to_line = |entry| to_exported(entry, |vector| vector);
     tokio::spawn(stream_items(app, caller, export, to_line, sender, permit).instrument(Span::current()));
     Ok(response)
@@ -235,6 +236,7 @@ async fn send_items<T, L: Serialize>(
         match sender.send(&line).await {
             Ok(()) => {}
             Err(NdjsonSendError::Disconnected) => return Ok(()),
+            Err(NdjsonSendError::Memory(error)) => return Err(error.into()),
             Err(NdjsonSendError::IdleTimeout) => return Err(RequestError::ClientIdle { seconds: max_idle.as_secs() }),
         }
     }

@@ -1,11 +1,14 @@
 //! Handlers for search, batch search and explain.
 
-use crate::http::extract::json::{Json, JsonBody};
+use crate::fairness::MemorySize;
+use crate::fairness::memory::Reservation;
+use crate::http::extract::json::JsonBody;
 use crate::http::extract::request_options::{RequestOptions, caller};
 use crate::http::extract::session_token;
 use crate::http::extract::uri::PathParams;
 use crate::http::middleware::admission::check_rate_limit;
 use crate::http::problem::ApiResult;
+use crate::http::response_body::read_response;
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::search::SearchOutput;
@@ -20,8 +23,8 @@ use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, error_chain};
 use axum::extract::State;
 use axum::http::Extensions;
-use axum::response::{IntoResponse, Response};
-use futures::{StreamExt, stream};
+use axum::response::Response;
+use futures::{StreamExt, TryStreamExt, stream};
 use std::time::Instant;
 use tracing::Instrument;
 
@@ -39,9 +42,8 @@ pub(crate) async fn search(
     body: JsonBody<SearchRequest>,
 ) -> ApiResult<Response> {
     let result = run_search(&app, &collection, &body.value, &options).await?;
-    let session = result.session.clone();
-    let mut response = Json(result).into_response();
-    session_token::set_encoded(&mut response, session.as_deref());
+    let mut response = read_response(&result).await?;
+    session_token::set_encoded(&mut response, result.session.as_deref());
     Ok(response)
 }
 
@@ -60,8 +62,12 @@ pub(crate) async fn explain(
 ) -> ApiResult<Response> {
     let RequestOptions { session, grant, deadline, .. } = &options;
     let explained = app.searcher.explain(&collection, &body.value, session, grant, *deadline).await?;
+    if let Some(result) = &explained.answer {
+        reserve_hits(result)?;
+    }
+
     let session = explained.answer.as_ref().and_then(|result| result.session.clone());
-    let mut response = Json(explained).into_response();
+    let mut response = read_response(explained).await?;
     session_token::set_encoded(&mut response, session.as_deref());
     Ok(response)
 }
@@ -69,7 +75,8 @@ pub(crate) async fn explain(
 /// Run a batch of up to 32 searches.
 ///
 /// Each search succeeds or fails independently, and has either an `answer` or a `problem` in the
-/// response. Each search counts against the API key's rate limit.
+/// response. Each search counts against the API key's rate limit. The whole batch fails if its
+/// results exceed the key's share of memory.
 #[utoipa::path(post, path = "/v1/collections/{c}/search/batch", tag = "search", params(("c" = CollectionName, Path)),
     request_body = SearchBatchRequest,
     responses((status = 200, description = "The results, in request order", body = SearchBatchResponse)))]
@@ -97,30 +104,32 @@ pub(crate) async fn batch(
             && let Err(rejection) = check_rate_limit(app, caller)
         {
             rejection.count(&app.metrics);
-            return SearchBatchItem { answer: None, problem: Some(rejection.to_problem()) };
+            return Ok(SearchBatchItem { answer: None, problem: Some(rejection.to_problem()) });
         }
         run_batch_item(app, collection, &request, options).await
     };
-    let answers =
-        stream::iter(searches.into_iter().enumerate()).map(run).buffered(BATCH_CONCURRENCY).collect::<Vec<_>>().await;
+    let answers = stream::iter(searches.into_iter().enumerate())
+        .map(run)
+        .buffered(BATCH_CONCURRENCY)
+        .try_collect::<Vec<_>>()
+        .await?;
     let session = merge_session_tokens(&options.session, &answers);
-    // Serializing a full batch with vectors takes about a second, which would stall other requests
-    // and the leader's Raft heartbeats on the async runtime.
-    let serializing = tokio::task::spawn_blocking(move || Json(SearchBatchResponse { answers }).into_response());
-    let mut response = serializing.await.expect("serializing a response does not panic");
+    let mut response = read_response(SearchBatchResponse { answers }).await?;
     session_token::set_if_absent(&mut response, &session);
     Ok(response)
 }
 
-/// Runs one search of a batch, and returns its response or its problem.
+/// Runs one search of a batch, and returns its response or its problem. A lack of memory is an error
+/// of the whole batch, whose other results have caused it.
 async fn run_batch_item(
     app: &AppState,
     collection: &CollectionName,
     request: &SearchRequest,
     options: &RequestOptions,
-) -> SearchBatchItem {
+) -> Result<SearchBatchItem, RequestError> {
     let error = match run_search(app, collection, request, options).await {
-        Ok(response) => return SearchBatchItem { answer: Some(response), problem: None },
+        Ok(response) => return Ok(SearchBatchItem { answer: Some(response), problem: None }),
+        Err(error) if error.memory_error().is_some() => return Err(error),
         Err(error) => error,
     };
 
@@ -129,13 +138,19 @@ async fn run_batch_item(
         // The batch as a whole returns 200, so the middleware does not log this.
         tracing::warn!(code = problem.code.as_str(), chain = error_chain(&error), "a search in a batch failed");
     }
-    SearchBatchItem { answer: None, problem: Some(problem) }
+    Ok(SearchBatchItem { answer: None, problem: Some(problem) })
 }
 
 /// Merges the session tokens of all searches in a batch into `session`.
 fn merge_session_tokens(session: &SessionToken, answers: &[SearchBatchItem]) -> SessionToken {
     let tokens = answers.iter().filter_map(|item| item.answer.as_ref()?.session.as_ref()?.parse().ok());
     session.followed_by_all(tokens)
+}
+
+/// Counts a finished search's hits until the response has been serialized.
+fn reserve_hits(response: &SearchResponse) -> Result<(), RequestError> {
+    Reservation::new(response.hits.memory_bytes())?.hold_until_response();
+    Ok(())
 }
 
 /// Runs one search, passes it to the live recall estimator, and records its metrics.
@@ -148,6 +163,7 @@ async fn run_search(
     let started = Instant::now();
     let search = app.searcher.search(collection, request, &options.session, &options.grant, options.deadline);
     let SearchOutput { response, executed } = search.instrument(traces::phase("search")).await?;
+    reserve_hits(&response)?;
     // A search of no namespaces says nothing about recall.
     if let Some(executed) = executed.filter(|_| response.coverage.shards.total > 0) {
         app.recall.observe(executed, &response);

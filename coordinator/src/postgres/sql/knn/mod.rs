@@ -19,6 +19,8 @@ pub use term_statistics::{CountBatch, CountedRows, TableCount, count_terms};
 
 use super::wal_position;
 use super::wal_position::{LsnTracking, ReadOutput};
+use crate::fairness::MemorySize;
+use crate::fairness::memory::Reservation;
 use crate::postgres::pool::lock_wait::TableAccess;
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::session::WorkerSession;
@@ -130,6 +132,8 @@ pub struct KnnResult {
     pub tail_sizes: Vec<(usize, u64)>,
     /// The time spent waiting for a connection or a lock.
     pub queue_time: Duration,
+    /// The reservation for `rows`.
+    memory: Reservation,
 }
 
 impl SearchScope {
@@ -205,9 +209,17 @@ pub async fn nearest(
     let access = TableAccess { tables: batch.tables.iter().map(|read| read.table.quoted()).collect(), is_write: false };
     let Some((output, queue_time)) = pool.run_on(access, deadline, run).await? else { return Ok(None) };
     let nearest = output.and_then(|results| {
-        let mut nearest = KnnResult { rows: Vec::new(), tail_bound: f64::INFINITY, tail_sizes: Vec::new(), queue_time };
-        for rows in results {
-            nearest.add_statement(rows?, &batch.query);
+        let mut nearest = KnnResult {
+            rows: Vec::new(),
+            tail_bound: f64::INFINITY,
+            tail_sizes: Vec::new(),
+            queue_time,
+            memory: Reservation::default(),
+        };
+        for result in results {
+            let decoded = result?;
+            nearest.add_statement(decoded.rows, &batch.query);
+            nearest.memory.absorb(decoded.memory);
         }
         Ok(nearest)
     });
@@ -216,7 +228,7 @@ pub async fn nearest(
 
 /// Sends all statements without waiting for a response in between. `decoder` takes a statement's
 /// `first_table`, and returns the function that decodes its rows.
-async fn run_pipeline<T, D: FnMut(Row) -> Result<T, ShardError>>(
+async fn run_pipeline<T: MemorySize, D: FnMut(Row) -> Result<T, ShardError>>(
     session: &WorkerSession,
     statements: &[PlannedStatement],
     tracking: LsnTracking,

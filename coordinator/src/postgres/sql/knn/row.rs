@@ -1,6 +1,7 @@
 //! Decodes the rows of k-NN statements. The value, metadata and tags are decoded only for the rows
 //! that become hits.
 
+use crate::fairness::MemorySize;
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::row;
 use atoll_core::search::distance::{QueryVector, score};
@@ -36,6 +37,13 @@ pub(super) enum DecodedRow {
         table: usize,
         rows: u64,
     },
+}
+
+impl MemorySize for DecodedRow {
+    fn memory_bytes(&self) -> usize {
+        let Self::Row(KnnRow { namespace, key, group, row, .. }) = self else { return size_of::<Self>() };
+        size_of::<Self>() + namespace.len() + key.len() + group.as_ref().map_or(0, String::len) + row.memory_bytes()
+    }
 }
 
 /// Decodes the rows of one statement.

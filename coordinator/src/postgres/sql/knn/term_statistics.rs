@@ -3,6 +3,7 @@
 
 use super::statements::{PlannedStatement, exact_tail_condition, push_exclusion, push_scope};
 use super::{SearchScope, run_pipeline};
+use crate::fairness::memory::Reservation;
 use crate::postgres::pool::lock_wait::TableAccess;
 use crate::postgres::pool::session::{ReadSettings, WorkerSession};
 use crate::postgres::pool::statement::SqlBuilder;
@@ -16,6 +17,9 @@ use postgres_protocol::escape::escape_literal;
 use std::sync::{Mutex, PoisonError};
 use tokio::time::Instant;
 use tokio_postgres::Row;
+
+/// The ID of a changed row is in a growing list, and then in the request to the agent.
+const CHANGED_ROW_COPIES: usize = 3;
 
 /// The tables to count on one worker.
 #[derive(Debug)]
@@ -45,6 +49,8 @@ pub struct CountedRows {
     pub totals: TermStatistics,
     /// The rows that changed since a position. Each table is given by its index in the batch.
     pub changed_rows: Vec<RowId>,
+    /// The reservation for `changed_rows`, and for the request that sends them to the agent.
+    memory: Reservation,
 }
 
 /// Runs a batch. Returns `None` if its positions come from another run of the server.
@@ -72,8 +78,10 @@ pub async fn count_terms(
         let decoder = |first_table| {
             let counted = &counted;
             move |row| {
-                let added = counted.lock().unwrap_or_else(PoisonError::into_inner).add(first_table, &row);
-                added.map_err(|error| ShardError::from_postgres(pool.worker(), error))
+                let mut counted = counted.lock().unwrap_or_else(PoisonError::into_inner);
+                let added_bytes =
+                    counted.add(first_table, &row).map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
+                counted.memory.grow(CHANGED_ROW_COPIES * added_bytes).map_err(ShardError::Memory)
             }
         };
         let output = run_pipeline(session, &statements, tracking, decoder).await?;
@@ -143,7 +151,8 @@ fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
 }
 
 impl CountedRows {
-    fn add(&mut self, first_table: usize, row: &Row) -> Result<(), tokio_postgres::Error> {
+    /// Counts a row, and returns the bytes that it adds to `changed_rows`.
+    fn add(&mut self, first_table: usize, row: &Row) -> Result<usize, tokio_postgres::Error> {
         let number: Option<i32> = row.try_get(0)?;
         for term in row.try_get::<_, Option<Vec<String>>>(4)?.into_iter().flatten() {
             *self.totals.document_frequencies.entry(term).or_default() += u64::from(number.is_some());
@@ -152,9 +161,12 @@ impl CountedRows {
             self.totals.documents += 1;
             self.totals.total_length += length.unsigned_abs();
         }
-        if let (Some(number), Some(namespace), Some(key)) = (number, row.try_get(1)?, row.try_get(2)?) {
-            self.changed_rows.push(RowId { table: first_table as u32 + number.unsigned_abs(), namespace, key });
-        }
-        Ok(())
+        let (Some(number), Some(namespace), Some(key)) = (number, row.try_get(1)?, row.try_get(2)?) else {
+            return Ok(0);
+        };
+        let id = RowId { table: first_table as u32 + number.unsigned_abs(), namespace, key };
+        let bytes = size_of::<RowId>() + id.namespace.len() + id.key.len();
+        self.changed_rows.push(id);
+        Ok(bytes)
     }
 }
