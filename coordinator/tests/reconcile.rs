@@ -46,7 +46,7 @@ async fn collection_converges_when_every_agent_has_applied_it() {
         CollectionReconciler::start(first.node.clone(), caches[0].clone()),
         CollectionReconciler::start(second.node.clone(), caches[1].clone()),
     ];
-    let agents = [FakeAgent::start().await, FakeAgent::start().await];
+    let agents = [FakeAgent::start("w1").await, FakeAgent::start("w2").await];
 
     let registered = register(&first, "w1", &agents[0]).await.unwrap();
     assert_eq!(registered.cluster_id, first.node.cluster_id());
@@ -126,7 +126,7 @@ async fn collection_converges_when_every_agent_has_applied_it() {
 async fn restored_catalog_converges_only_after_agents_accept_it() {
     let coordinator = TestCoordinator::bootstrap(1).await;
     let cache = start_status_cache(&coordinator);
-    let agent = FakeAgent::start().await;
+    let agent = FakeAgent::start("w1").await;
     let lost_version = CatalogVersion(1_000_000);
     agent.state.lock().unwrap().preexisting_version = Some(lost_version);
     register(&coordinator, "w1", &agent).await.unwrap();
@@ -160,7 +160,7 @@ async fn new_leader_continues_reconciliation() {
     let first = TestCoordinator::bootstrap(1).await;
     let second = TestCoordinator::join(&[&first]).await;
     let third = TestCoordinator::join(&[&first]).await;
-    let agent = FakeAgent::start().await;
+    let agent = FakeAgent::start("w1").await;
     register(&second, "w1", &agent).await.unwrap();
     eventually("all three coordinators are voters", async || {
         let voters = first.node.cluster_info().coordinators.iter().filter(|member| member.role == "voter").count();
@@ -191,7 +191,7 @@ async fn new_leader_continues_reconciliation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_or_conflicting_registration_writes_nothing() {
     let coordinator = TestCoordinator::bootstrap(1).await;
-    let agent = FakeAgent::start().await;
+    let agent = FakeAgent::start("w1").await;
     let registered = register(&coordinator, "w1", &agent).await.unwrap();
     let index_before = coordinator.node.cluster_info().applied_index;
     let repeated = register(&coordinator, "w1", &agent).await.unwrap();
@@ -211,7 +211,7 @@ async fn repeated_or_conflicting_registration_writes_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_of_another_cluster_cannot_register() {
     let coordinator = TestCoordinator::bootstrap(1).await;
-    let agent = FakeAgent::start().await;
+    let agent = FakeAgent::start("w1").await;
     let client = InternalClient::new(&secret(), None);
     for (cluster_id, is_ours) in [("another", false), (coordinator.node.cluster_id(), true)] {
         let (cluster_id, worker) = (Some(cluster_id.to_owned()), worker("w1", &agent.url));
@@ -227,7 +227,7 @@ async fn agent_of_another_cluster_cannot_register() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cloned_worker_is_rejected_while_the_original_responds() {
     let coordinator = TestCoordinator::bootstrap(1).await;
-    let agents = [FakeAgent::start().await, FakeAgent::start().await];
+    let agents = [FakeAgent::start("w1").await, FakeAgent::start("w1").await];
     let registered = register(&coordinator, "w1", &agents[0]).await.unwrap();
     for (agent, instance_id) in agents.iter().zip(["first", "second"]) {
         let mut state = agent.state.lock().unwrap();

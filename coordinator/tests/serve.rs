@@ -83,7 +83,7 @@ impl TestServer {
     /// Starts a coordinator with one worker, which has a fake agent and no PostgreSQL server.
     async fn with_worker(limits: &str) -> (Self, FakeAgent) {
         let server = Self::bootstrap(limits).await;
-        let agent = FakeAgent::start().await;
+        let agent = FakeAgent::start("w1").await;
         server.register("w1", &agent).await;
         eventually("the first collection is active", async || {
             let response = server.request("GET", "/v1/collections/memory_entries", "", "").await;
@@ -123,7 +123,7 @@ impl TestServer {
     async fn request(&self, method: &str, path: &str, headers: &str, body: &str) -> RawResponse {
         let length = body.len();
         let text = format!(
-            "{method} {path} HTTP/1.1\r\nhost: h\r\nconnection: close\r\ncontent-type: application/json\r\n\
+            "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-type: application/json\r\n\
              content-length: {length}\r\n{headers}\r\n{body}"
         );
         read_response(self.send(&text).await).await
@@ -165,7 +165,7 @@ impl RawResponse {
 }
 
 const ENTRIES_REQUEST_HEAD: &str =
-    "POST /v1/collections/c/entries HTTP/1.1\r\nhost: h\r\ncontent-type: application/json\r\n";
+    "POST /v1/collections/c/entries HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_delay_keeps_serving_while_reporting_not_ready() {
@@ -173,17 +173,17 @@ async fn shutdown_delay_keeps_serving_while_reporting_not_ready() {
     // Wait until the coordinator is serving. Before that it stops immediately, because no load
     // balancer uses it yet.
     server.request("GET", "/version", "", "").await.expect(200, "atoll");
-    let mut open_connection = server.send("GET /version HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    let mut open_connection = server.send("GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n").await;
     server.stop.send(()).unwrap();
     let unready = eventually("/readyz reports the shutdown", async || {
         let mut stream = TcpStream::connect(server.public.address).await.map_err(|error| error.to_string())?;
-        stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n").await.unwrap();
+        stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await.unwrap();
         let response = read_response(stream).await;
         if response.text.contains("shutting down") { Ok(response) } else { Err(response.text) }
     });
     unready.await.expect(503, "the coordinator is shutting down");
     // An existing connection is still served.
-    open_connection.write_all(b"GET /version HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n").await.unwrap();
+    open_connection.write_all(b"GET /version HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await.unwrap();
     let responses = read_response(open_connection).await.text;
     assert_eq!(responses.matches("\"name\":\"atoll\"").count(), 2, "{responses}");
     timeout(TEST_TIMEOUT, server.task).await.expect("the coordinator stops in time").unwrap().unwrap();
@@ -264,13 +264,13 @@ async fn early_rejection_reaches_a_client_that_is_still_sending() {
         ("/v1/collections/c/entries", "text/plain", 415, "unsupported-media-type"),
         ("/v1/collections/c/entries", "application/json", 413, "body-too-large"),
     ] {
-        let head = format!("POST {path} HTTP/1.1\r\nhost: h\r\ncontent-type: {media_type}\r\n");
+        let head = format!("POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: {media_type}\r\n");
         let response = server.send(&format!("{head}content-length: {}\r\n\r\n{large}", large.len())).await;
         let response = read_response(response).await.expect(status, code);
         assert!(response.text.contains("connection: close"), "{}", response.text);
     }
     // A rejected request with a small body does not close the connection.
-    let request_head = "POST /nothing HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n";
+    let request_head = "POST /nothing HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n";
     let response =
         read_response(server.send(&format!("{request_head}\r\n{{}}{request_head}connection: close\r\n\r\n{{}}")).await)
             .await;
@@ -334,7 +334,7 @@ async fn newer_session_token_prevents_collection_not_found() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_import_ends_with_a_deadline_error() {
     let (server, _agent) = TestServer::with_worker("idle_ms = 300, streams = 1").await;
-    let head = "POST /v1/collections/memory_entries/import HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\
+    let head = "POST /v1/collections/memory_entries/import HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
                 content-type: application/x-ndjson\r\ntransfer-encoding: chunked\r\n\r\n";
     let response = read_response(server.send(head).await).await.expect(200, "\"done\":true");
     assert!(response.text.contains("deadline-exceeded"), "{}", response.text);
@@ -366,7 +366,7 @@ async fn pending_collection_does_not_affect_readiness() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_is_rejected_if_a_server_lacks_capabilities() {
     let (server, source) = TestServer::with_worker("").await;
-    let target = FakeAgent::start().await;
+    let target = FakeAgent::start("w2").await;
     server.register("w2", &target).await;
     let capable = MoveCapabilities {
         logical_wal: true,
@@ -405,7 +405,7 @@ async fn move_is_rejected_if_a_server_lacks_capabilities() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_worker_cannot_claim_the_server_of_a_running_worker() {
     let (server, first) = TestServer::with_worker("").await;
-    let mut registration = worker("w2", &FakeAgent::start().await.url);
+    let mut registration = worker("w2", &FakeAgent::start("w2").await.url);
     registration.postgres = worker("w1", &first.url).postgres;
     let (client, internal) = (InternalClient::new(&secret(), None), format!("http://{}", server.internal.address));
     let rejected =

@@ -21,6 +21,7 @@ pub struct FakeAgent {
 
 #[derive(Default)]
 pub struct FakeAgentState {
+    name: String,
     pub failing: bool,
     pub last_applied: Option<DesiredState>,
     /// A version that the server applied under a catalog history that has since been lost. Older
@@ -35,10 +36,11 @@ pub struct FakeAgentState {
 }
 
 impl FakeAgent {
-    pub async fn start() -> Self {
+    /// Starts the agent of the worker `name`.
+    pub async fn start(name: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let state = Arc::new(Mutex::new(FakeAgentState::default()));
+        let state = Arc::new(Mutex::new(FakeAgentState { name: name.to_owned(), ..FakeAgentState::default() }));
         let router = Router::new()
             .route(STATUS_PATH, get(get_status))
             .route(DESIRED_STATE_PATH, put(put_desired_state))
@@ -52,7 +54,7 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
     let mut state = state.lock().unwrap();
     state.status_requests += 1;
     Json(AgentStatus {
-        name: "fake".parse().unwrap(),
+        name: state.name.parse().unwrap(),
         worker: state.worker,
         instance_id: state.instance_id.clone(),
         postgres_up: true,

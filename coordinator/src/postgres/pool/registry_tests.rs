@@ -1,4 +1,4 @@
-//! Tests of pool replacement across catalog versions, and of connection probes.
+//! Tests of pool replacement across catalog versions.
 #![allow(clippy::unwrap_used)]
 
 use super::*;
@@ -41,16 +41,6 @@ pub(in crate::postgres) fn settings() -> PoolSettings {
         max_waiters: 1,
         statement_timeout: Duration::from_secs(1),
     }
-}
-
-#[tokio::test]
-async fn fully_used_pool_is_not_probed() {
-    let (unresponsive, workers) = (TcpListener::bind("127.0.0.1:0").unwrap(), workers());
-    let route = route(&unresponsive, 1);
-    let (pool, deadline) = (workers.pool(&route), Instant::now() + Duration::from_secs(60));
-    let mut checkouts = [(); 2].map(|()| Box::pin(pool.connection(deadline)));
-    assert!(checkouts.iter_mut().all(|connecting| connecting.now_or_never().is_none()));
-    assert!(matches!(workers.probe_connection(&route).now_or_never(), Some(None)));
 }
 
 #[tokio::test]

@@ -420,7 +420,7 @@ async fn invalid_headers_and_methods_are_rejected() {
     }
     for (method, path, allowed) in [
         (Method::POST, "/v1/collections", "GET"),
-        (Method::PATCH, &format!("/v1/collections/{collection}"), "PUT"),
+        (Method::POST, &format!("/v1/collections/{collection}"), "PATCH"),
         (Method::GET, search_path, "POST"),
         (Method::PUT, entries_path, "POST"),
         (Method::DELETE, "/healthz", "GET"),
