@@ -12,6 +12,7 @@ mod losses;
 mod members;
 pub(crate) mod name_list;
 mod queries;
+mod recovery;
 mod rejection;
 mod restore;
 mod shard_size;

@@ -9,7 +9,7 @@ use atoll_proto::internal::catalog_history::CatalogPosition;
 use atoll_proto::{Durability, GroupId, MoveId, WorkerName};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What one responding agent stores.
+/// The catalog and the takeovers that one responding agent stores.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct WorkerCopy {
     /// `None` if the agent has no copy, for example because its disk was replaced.

@@ -7,7 +7,6 @@ mod groups;
 pub(crate) mod keys;
 mod moves;
 mod rebalance;
-mod recovery;
 pub(crate) mod reference_copies;
 mod replication;
 mod reshard;

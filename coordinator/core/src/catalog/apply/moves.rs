@@ -85,7 +85,7 @@ impl Catalog {
         CommandOutcome::MoveStarted { id }
     }
 
-    pub(super) fn advance_move(
+    pub(in crate::catalog) fn advance_move(
         &mut self,
         version: u64,
         id: MoveId,
@@ -152,7 +152,12 @@ impl Catalog {
     }
 
     /// Aborts the selected moves that have started and have not switched.
-    pub(super) fn abort_moves(&mut self, version: u64, cause: &str, is_selected: impl Fn(&MoveJob) -> bool) {
+    pub(in crate::catalog) fn abort_moves(
+        &mut self,
+        version: u64,
+        cause: &str,
+        is_selected: impl Fn(&MoveJob) -> bool,
+    ) {
         let has_begun = |job: &MoveJob| job.phase.is_cancellable() && job.phase != MovePhase::Planned;
 
         for job in self.moves.values_mut().filter(|job| is_selected(job) && has_begun(job)) {

@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// The longest time that a restored catalog runs before a worker with a newer copy responds.
 const MAX_UNDETECTED_STEPS: u64 = 300;
 
-/// What the agents store, and the backups of the coordinators.
+/// The agents' copies of the catalog, and the backups of the coordinators.
 #[derive(Default)]
 pub(super) struct CatalogCopies {
     agents: BTreeMap<GroupId, SimulatedAgent>,

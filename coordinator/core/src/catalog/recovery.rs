@@ -1,6 +1,6 @@
 //! Replaces the catalog with a copy from the workers. See `docs/explanation/catalog-recovery.md`.
 
-use crate::catalog::{Catalog, CommandOutcome, RECOVERY_VERSION_GAP};
+use super::{Catalog, CommandOutcome, RECOVERY_VERSION_GAP};
 use crate::moves::PhaseResult;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::{CatalogVersion, MoveId};
