@@ -206,7 +206,8 @@ fn advanced(catalog: &Catalog, timeline: u64, id: MoveId, phases: &[MovePhase]) 
 fn choice_between_diverged_copies_keeps_the_cutover_of_a_move() {
     use MovePhase::{Cancelling, CatchingUp, Copying, Fencing, Indexing, Preparing, Switching, Verifying};
 
-    let (idle, shard, to) = (backup(), ShardId(0), GroupId(3));
+    let (shard, to) = (ShardId(0), GroupId(3));
+    let idle = after(&backup(), 1, [put("cache", Durability::Quorum)]);
     let converged = idle
         .collections
         .iter()
