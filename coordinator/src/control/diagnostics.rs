@@ -325,6 +325,7 @@ impl Diagnostics {
         Some(GroupHealth {
             name: group.name.to_string(),
             has_primary: self.status_cache.has_primary(state),
+            is_unverified: !self.node.comparison().watch().borrow().is_group_verified(catalog, state),
             write_quorum: state.write_quorum,
             replicas: catalog.cluster.as_ref().map_or(0, |cluster| cluster.replicas),
             owns_shards: catalog.placements.values().any(|placement| placement.group == id),

@@ -49,7 +49,7 @@ impl SharedComparison {
         self.comparison.send_modify(CatalogComparison::accept);
     }
 
-    /// Records that an operator has accepted the loss of all other members of a worker's group.
+    /// Records that an operator lets a worker confirm its group's state without the other members.
     pub fn accept_survivor(&self, survivor: WorkerId) {
         self.comparison.send_modify(|comparison| comparison.accept_survivor(survivor));
     }

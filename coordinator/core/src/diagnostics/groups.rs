@@ -21,7 +21,12 @@ pub(super) fn check_group(group: &GroupHealth, findings: &mut Vec<Finding>) {
         // acknowledged write.
         let fencing_quorum =
             if in_sync_count < write_quorum { in_sync_count } else { in_sync_count - write_quorum + 1 };
-        let action = if available >= fencing_quorum {
+        let action = if group.is_unverified {
+            "start the group's other workers: since the coordinators restarted, too few of them have \
+             confirmed that the catalog knows the last failover. If the coordinators were not restored from a \
+             backup, `atoll coordinator recover --allow-missing` safely continues without them"
+                .to_owned()
+        } else if available >= fencing_quorum {
             "a standby is promoted automatically within seconds if the catalog has a leader; if this \
              persists, check the leader's log"
                 .to_owned()
@@ -112,8 +117,15 @@ mod tests {
         };
         let members = members.iter().map(member).collect();
         let mut findings = Vec::new();
-        let group =
-            GroupHealth { name: "g".to_owned(), has_primary, write_quorum: 2, replicas: 3, owns_shards: true, members };
+        let group = GroupHealth {
+            name: "g".to_owned(),
+            has_primary,
+            is_unverified: false,
+            write_quorum: 2,
+            replicas: 3,
+            owns_shards: true,
+            members,
+        };
         check_group(&group, &mut findings);
         findings.into_iter().map(|finding| (finding.code, finding.action)).collect()
     }

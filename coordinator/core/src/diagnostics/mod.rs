@@ -140,6 +140,8 @@ pub struct GroupHealth {
     pub name: String,
     /// Whether a primary is serving requests.
     pub has_primary: bool,
+    /// Whether the leader waits for more members to confirm that the catalog has not forgotten a failover.
+    pub is_unverified: bool,
     /// The number of replicas that must hold a write before it is acknowledged.
     pub write_quorum: u32,
     /// The configured number of workers per group.

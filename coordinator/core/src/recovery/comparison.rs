@@ -50,7 +50,10 @@ impl CatalogStatus {
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Current => "no action is needed",
-            Self::Unverified => "start the agents and a majority of the coordinators",
+            Self::Unverified => {
+                "start the agents and a majority of the coordinators. If they are running, or if no worker has \
+                 its data, run `atoll coordinator recover --allow-missing` on a coordinator's host"
+            }
             Self::Outdated(_) => "start all agents, and run `atoll coordinator recover` on a coordinator's host",
             Self::Lost(_) => {
                 "start all agents, and run `atoll coordinator recover` on a coordinator's host. If you want a \
@@ -74,7 +77,7 @@ pub struct CopyPositions {
     workers: BTreeMap<WorkerName, CatalogPosition>,
     /// True if an operator has accepted the catalog without a worker's confirmation.
     is_accepted: bool,
-    /// The workers that an operator has chosen as their group's only survivor.
+    /// The workers that an operator lets confirm their group's state without the other members.
     survivors: BTreeSet<WorkerId>,
 }
 
@@ -139,7 +142,7 @@ impl CatalogComparison {
         self.positions.is_accepted = true;
     }
 
-    /// Records that an operator has accepted the loss of all other members of a worker's group.
+    /// Records that an operator lets a worker confirm its group's state without the other members.
     pub fn accept_survivor(&mut self, survivor: WorkerId) {
         self.positions.survivors.insert(survivor);
     }

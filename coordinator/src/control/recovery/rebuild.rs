@@ -65,7 +65,7 @@ pub async fn recover_catalog(
         tracing::info!(from, missing = ?plan.missing, "recovered the catalog from the workers");
     }
 
-    node.comparison().accept();
+    accept_catalog(node, &responses);
     let mut status = node.comparison().watch_status();
     let resumed = async { status.wait_for(|status| *status == CatalogStatus::Current).await.is_ok() };
     let _ = timeout(RESUME_TIMEOUT, resumed).await;
@@ -81,6 +81,18 @@ pub async fn recover_catalog(
         api_keys: catalog.keys.len() as u64,
         missing: plan.missing,
     })
+}
+
+/// Lets the coordinators act on the catalog, and on each group of which a member has sent its copy. The
+/// plan has ensured that the other members have responded too, or that the operator does without them.
+fn accept_catalog(node: &CatalogNode, responses: &BTreeMap<WorkerName, WorkerCopy>) {
+    node.comparison().accept();
+
+    for (id, worker) in &node.routing_table().catalog.workers {
+        if responses.get(&worker.name).is_some_and(|response| response.catalog.is_some()) {
+            node.comparison().accept_survivor(*id);
+        }
+    }
 }
 
 fn agent_urls(catalog: &Catalog) -> impl Iterator<Item = String> {
@@ -137,13 +149,14 @@ fn to_problem(error: RecoveryError) -> Problem {
         RecoveryError::NoCopies => Problem::new(
             ProblemCode::ShardUnavailable,
             "no worker with a copy of the catalog has responded: start the agents, and check that their \
-             `coordinators` setting lists this coordinator",
+             `coordinators` setting lists this coordinator. If no worker has a copy, --allow-missing keeps the \
+             coordinators' catalog",
         ),
         RecoveryError::Missing(workers) => Problem::new(
             ProblemCode::ShardUnavailable,
             format!(
                 "these workers do not respond and may have a newer catalog: {}. Start their agents, or pass \
-                 --allow-missing if they are permanently lost",
+                 --allow-missing to continue without them",
                 join(&workers)
             ),
         ),

@@ -163,6 +163,43 @@ async fn former_primary_that_starts_first_does_not_serve() {
     cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS, &unavailable].concat()).await;
 }
 
+/// The coordinator cannot tell this restart from the restore in the previous test.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operator_resumes_a_group_whose_standby_is_down_after_a_restart() {
+    let options = ClusterOptions::new("restart_without_standby").short_deadline().workers(2).replicas(2).shards(2);
+    let mut cluster = Cluster::start(options).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
+    standbys::wait_until_healthy_with(&client, 2).await;
+    let mut acknowledged = BTreeSet::new();
+    write_entries(&client, "c", &mut acknowledged).await;
+
+    let primary = standbys::primary(&client, "g1").await;
+    let standby = cluster.layout().workers.into_iter().find(|worker| worker.name != primary).unwrap();
+    cluster.kill_all().await;
+    cluster.start_member(&coordinator_name(1));
+    cluster.start_member(&primary);
+
+    poll::until("the doctor to name the command", TIMEOUT, async || {
+        let text = client.request(http::Method::GET, "/v1/admin/findings").try_send().await?.text();
+        if text.contains("--allow-missing` safely continues") { Ok(()) } else { Err(text) }
+    })
+    .await;
+
+    coordinators::recover(&cluster, &["--allow-missing"]).await.expect(0);
+    poll::until("the primary to serve reads", TIMEOUT, async || {
+        let count = client.post("/v1/collections/c/entries/count", &json!({})).await;
+        if count.status == 200 { Ok(()) } else { Err(count.text()) }
+    })
+    .await;
+
+    cluster.start_member(&standby.name);
+    standbys::wait_until_healthy_with(&client, 2).await;
+    assert_no_lost_writes(&client, "c", &acknowledged).await;
+    let unavailable = [r#""code":"shard-unavailable""#];
+    cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS, &unavailable].concat()).await;
+}
+
 /// Stops the coordinator, copies its data directory and restarts it. Returns the path of the copy.
 async fn back_up_catalog(cluster: &mut Cluster) -> PathBuf {
     cluster.kill(coordinator_pid(cluster, 1)).await;
