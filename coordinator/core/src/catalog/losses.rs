@@ -156,6 +156,7 @@ mod tests {
     fn restored_server_is_a_loss_even_after_its_wal_has_passed_the_record() {
         let mut catalog = recorded();
         report(&mut catalog, reading(30, 300), reading(31, 900));
+        assert!(catalog.version > recorded().version);
         let cause = LossCause::WalWentBack { recorded: reading(20, 500), found: reading(30, 300) };
         assert_eq!(catalog.losses, [WriteLoss { group: GROUP, shards: vec![ShardId(0), ShardId(2)], cause }]);
 

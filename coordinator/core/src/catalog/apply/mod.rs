@@ -70,6 +70,8 @@ impl Catalog {
             CatalogCommand::ChangeGroup { change: ReplicationChange::RecordNonces { .. }, .. }
                 | CatalogCommand::RecordWal { .. }
         );
+        let loss_count = self.losses.len();
+
         let outcome = match command {
             CatalogCommand::InitCluster {
                 cluster_id,
@@ -162,7 +164,9 @@ impl Catalog {
             CatalogCommand::SkipVersions { past } => self.skip_versions(version, past),
             CatalogCommand::CatchUp => CommandOutcome::Unchanged,
         };
-        if outcome.is_change(version) && !keeps_version {
+
+        // A new loss needs a version, because only then do the workers' copies receive it.
+        if outcome.is_change(version) && (!keeps_version || self.losses.len() != loss_count) {
             // Recompute the version, because the command may have just changed the offset.
             self.version = CatalogVersion(self.version_at(index));
         }
