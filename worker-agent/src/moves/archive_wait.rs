@@ -37,14 +37,14 @@ impl ArchiveWait {
     }
 }
 
-/// Returns the response once the initial copy is complete. A failing archive ends the job, which leaves
-/// the shard where it is.
+/// Returns the response once the initial copy is complete. PostgreSQL retries a failed push, so only an
+/// archive that keeps failing ends the job, which leaves the shard where it is.
 pub(super) fn copy_response(coverage: ArchiveCoverage) -> Result<MoveResponse, MoveCommandError> {
     let reason = match coverage {
         ArchiveCoverage::Restorable => return Ok(MoveResponse::done()),
         ArchiveCoverage::AwaitsWal => "the target has not archived its copy yet",
         ArchiveCoverage::AwaitsBackup => "the target's archive needs a base backup first",
-        ArchiveCoverage::Failing(error) => return Err(failing_archive(&error)),
+        ArchiveCoverage::Failing(error) => return Err(MoveCommandError::NotReady { reason: describe_failure(&error) }),
     };
     Ok(MoveResponse::pending(Some(reason.to_owned())))
 }
@@ -67,12 +67,11 @@ pub(super) fn takeover_response(coverage: ArchiveCoverage) -> Result<MoveRespons
 /// Rejects a job before it copies anything if the target's archive is failing.
 pub(super) fn check_archive_works(archiver: Option<&Archiver>) -> Result<(), MoveCommandError> {
     match archiver.and_then(|archiver| archiver.status().archive_error) {
-        Some(error) => Err(failing_archive(&error)),
+        Some(error) => Err(MoveCommandError::Impossible { reason: describe_failure(&error) }),
         None => Ok(()),
     }
 }
 
-fn failing_archive(error: &str) -> MoveCommandError {
-    let reason = format!("the target cannot archive the shard; repair its archive, and start the job again: {error}");
-    MoveCommandError::Impossible { reason }
+fn describe_failure(error: &str) -> String {
+    format!("the target cannot archive the shard; repair its archive, and start the job again: {error}")
 }
