@@ -22,6 +22,7 @@ use crate::postgres::session::PgSession;
 use crate::schema::sql::build_session;
 use atoll_common::failpoint;
 use atoll_proto::error_chain;
+use atoll_proto::internal::agent::DiskSpace;
 use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveProgress, MoveResponse, MoveSource, MoveSpec};
 use std::time::{Duration, Instant};
 
@@ -46,6 +47,10 @@ pub(super) async fn execute(
     if command.operation == MoveOperation::CreateSubscription {
         check_archive_works(archiver)?;
     }
+    if matches!(command.operation, MoveOperation::CreateSubscription | MoveOperation::WaitForCopy) {
+        check_disk_reserve(worker.status.disk(&worker.config))?;
+    }
+
     match command.operation {
         MoveOperation::CreateSubscription if is_routed => {
             resources.copier.prepare(worker, session, spec).await?;
@@ -189,6 +194,16 @@ pub(super) async fn execute(
             Err(MoveCommandError::NotReady { reason: "the command is not a target operation".to_owned() })
         }
     }
+}
+
+/// Ends a job whose copy would use the disk reserve. `disk` is `None` for an external server.
+fn check_disk_reserve(disk: Option<DiskSpace>) -> Result<(), MoveCommandError> {
+    if !disk.is_some_and(DiskSpace::is_below_reserve) {
+        return Ok(());
+    }
+
+    let reason = "the target is below its disk reserve; free space, or choose another group".to_owned();
+    Err(MoveCommandError::Impossible { reason })
 }
 
 /// Returns the reason why the subscription is waiting, if it is unhealthy. A reason or a failure

@@ -115,9 +115,17 @@ impl StatusStore {
         self.read(|observed| observed.applied_version)
     }
 
+    /// Returns the data directory's disk, or `None` for an external server. The space of a released
+    /// ballast file does not count as free.
+    pub fn disk(&self, config: &AgentConfig) -> Option<DiskSpace> {
+        let disk = config.data_dir().and_then(disk_space)?;
+        let released_bytes = self.read(|observed| observed.released_ballast_bytes);
+        Some(DiskSpace { free_bytes: disk.free_bytes.saturating_sub(released_bytes), ..disk })
+    }
+
     /// Builds the status report for coordinators.
     pub fn report(&self, config: &AgentConfig) -> AgentStatus {
-        let disk = config.data_dir().and_then(disk_space);
+        let disk = self.disk(config);
         self.read(|observed| AgentStatus {
             name: config.name.clone(),
             worker: observed.worker,
@@ -149,10 +157,7 @@ impl StatusStore {
             builds: observed.hnsw.builds.clone(),
             visible_lsn: observed.visible_lsn,
             moves: observed.moves.values().cloned().collect(),
-            disk: disk.map(|disk| DiskSpace {
-                free_bytes: disk.free_bytes.saturating_sub(observed.released_ballast_bytes),
-                ..disk
-            }),
+            disk,
             // The caller fills in these, and the 3 fields of in-memory indexes above.
             archive: None,
             member: None,

@@ -58,7 +58,9 @@ async fn move_fails_cleanly_when_the_target_disk_is_full() {
     // The error must point an operator to the cause. If the full disk crashed the server, the agent
     // can report only that the server is unavailable.
     let error = finished["error"].as_str().unwrap_or_default();
-    let reported = ["No space left on device", "the server is unavailable"].iter().any(|reason| error.contains(reason));
+    let reported = ["No space left on device", "below its disk reserve", "the server is unavailable"]
+        .iter()
+        .any(|reason| error.contains(reason));
     assert!(reported, "{finished}");
     assert_eq!(shard_of(&client, "memory_entries", "moving").await, (shard, from));
 
@@ -76,6 +78,12 @@ async fn move_fails_cleanly_when_the_target_disk_is_full() {
     assert_eq!(client.export("memory_entries", Some("moving")).await.len(), ENTRIES + 100);
     wait_for_cleanup(&cluster, &client).await;
     cluster
-        .finish(&[&WORKER_LOSS_LOGS[..], &["No space left on device", "not registered", BALLAST_RELEASED_LOG]].concat())
+        .finish(
+            &[
+                &WORKER_LOSS_LOGS[..],
+                &["No space left on device", "below its disk reserve", "not registered", BALLAST_RELEASED_LOG],
+            ]
+            .concat(),
+        )
         .await;
 }

@@ -19,7 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const DISK_MB: u32 = 200;
 /// Less than one WAL segment.
 const FREE_MB: u64 = 15;
-const FULL_DISK_LOGS: [&str; 3] = [BALLAST_RELEASED_LOG, "out of disk space", "No space left on device"];
+const RESERVE_ERROR: &str = "the target is below its disk reserve";
+const FULL_DISK_LOGS: [&str; 4] = [BALLAST_RELEASED_LOG, RESERVE_ERROR, "out of disk space", "No space left on device"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root to mount a disk"]
@@ -44,6 +45,10 @@ async fn full_primary_rejects_writes_but_serves_reads_deletes_drops_and_moves() 
     wait_for_put_status(&client, 507).await;
     findings::wait_for(&client, "disk-filling", &[&full.name, "only reads and deletes"]).await;
     writes_that_add_data_are_rejected(&client).await;
+
+    let id = moves::start(&client, 1 - shard, &full.group).await;
+    let incoming = moves::wait_until_finished(&client, id).await;
+    assert!(incoming["error"].as_str().is_some_and(|error| error.contains(RESERVE_ERROR)), "{incoming}");
 
     // The next WAL segment fits only into the ballast's space.
     sql::rows(&full.owner_dsn(), "select pg_switch_wal()").await;
