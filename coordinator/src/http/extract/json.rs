@@ -80,23 +80,24 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
 /// Reads a JSON body of at most `max_bytes`. Reserves memory as the bytes arrive, regardless of
 /// `Content-Length`, and finally grows the reservation to the estimated parsed size.
 async fn read_body(body: Body, max_bytes: usize) -> Result<(Bytes, Reservation), BodyReadError> {
-    let mut chunks = Vec::new();
+    let mut buffer = Vec::new();
     let mut reservation = Reservation::default();
     let mut stream = body.into_data_stream();
+
     while let Some(chunk) = stream.next().await {
         let chunk = chunk.map_err(|_| BodyReadError::Interrupted)?;
-        if reservation.bytes() + chunk.len() > max_bytes {
+        if buffer.len() + chunk.len() > max_bytes {
             return Err(BodyReadError::TooLarge);
         }
+
+        // Copy the chunk, because even a single byte keeps a read buffer of at least 8 KiB alive.
         reservation.grow(chunk.len())?;
-        chunks.push(chunk);
+        buffer.extend_from_slice(&chunk);
         memory::offload_remaining_steps().await;
     }
 
-    let raw = match chunks.len() {
-        0 | 1 => chunks.pop().unwrap_or_default(),
-        _ => Bytes::from(std::mem::take(&mut chunks).concat()),
-    };
+    buffer.shrink_to_fit();
+    let raw = Bytes::from(buffer);
     reservation.grow_to(estimate_parsed_bytes(&raw))?;
     memory::offload_remaining_steps().await;
     Ok((raw, reservation))
@@ -226,6 +227,18 @@ mod tests {
 
         drop(reservation);
         assert!(read(1_000).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn chunk_is_released_before_the_next_one_is_read() {
+        let read_buffer = Bytes::from(b"[1]".to_vec());
+        let chunks = (0..3).map(move |index| {
+            assert!(read_buffer.is_unique(), "an earlier chunk still holds the read buffer");
+            Ok::<_, std::convert::Infallible>(read_buffer.slice(index..=index))
+        });
+
+        let read = read_body(Body::from_stream(futures::stream::iter(chunks)), 3).await;
+        assert!(read.is_ok_and(|(raw, _)| raw == "[1]"));
     }
 
     #[test]
