@@ -87,8 +87,18 @@ pub(super) fn encode_ttl(seconds: Option<NonZeroU32>) -> Option<i64> {
 
 /// Decodes a metadata column, and keeps the JSON as text.
 pub(super) fn metadata(worker: &str, row: &Row, column: usize) -> Result<Option<StoredMetadata>, ShardError> {
+    metadata_text(worker, row, column)?.map(|text| parse_metadata(worker, text)).transpose()
+}
+
+/// Returns the text of a metadata column, without checking its syntax.
+pub(super) fn metadata_text(worker: &str, row: &Row, column: usize) -> Result<Option<String>, ShardError> {
     let stored: Option<RawJsonb> = row.try_get(column).map_err(|error| ShardError::from_postgres(worker, error))?;
-    Ok(stored.map(|RawJsonb(metadata)| metadata))
+    Ok(stored.map(|RawJsonb(text)| text))
+}
+
+/// Checks the syntax of the result of [`metadata_text`].
+pub(super) fn parse_metadata(worker: &str, text: String) -> Result<StoredMetadata, ShardError> {
+    StoredMetadata::new(text).map_err(|error| malformed(worker, error))
 }
 
 /// Returns an upper bound on the memory that metadata with this much text takes once it is parsed.
@@ -128,12 +138,12 @@ pub(super) fn read_components(
 }
 
 /// A `jsonb` value in PostgreSQL's binary format: the version byte 1, followed by the JSON text.
-struct RawJsonb(StoredMetadata);
+struct RawJsonb(String);
 
 impl<'a> FromSql<'a> for RawJsonb {
     fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Self, Box<dyn std::error::Error + Sync + Send>> {
         let Some((&1, text)) = raw.split_first() else { return Err("unsupported jsonb format version".into()) };
-        Ok(Self(StoredMetadata::new(std::str::from_utf8(text)?.to_owned())?))
+        Ok(Self(std::str::from_utf8(text)?.to_owned()))
     }
 
     fn accepts(ty: &Type) -> bool {

@@ -53,8 +53,7 @@ pub(super) fn respond(
     for reference in &ranking.hits {
         let row = plan.row(*reference);
         let target = &plan.batches[reference.batch].shards[row.table].target;
-        let decoded =
-            row.to_hit(target.pool.worker(), &scope.collection.settings, &search.include, context.is_keyword());
+        let decoded = row.to_hit(target.pool.worker(), &scope.collection.settings, context.is_keyword());
         let (hit, expires) = decoded.map_err(|error| target.read_error(error))?;
         memory.grow(hit.memory_bytes())?;
         hits.push(hit);

@@ -100,6 +100,28 @@ async fn imports_that_exceed_the_budget_together_all_complete() {
     cluster.finish(&[]).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exact_search_does_not_hold_the_embeddings_of_all_shards() {
+    let options = ClusterOptions::new("memory_exact_search")
+        .env("ATOLL__LIMITS__BODY_BYTES", MIB.to_string())
+        .env("ATOLL__LIMITS__MEMORY_BYTES", (8 * MIB).to_string());
+    let cluster = Cluster::start(options).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 1_536})).await.expect(201);
+
+    // The embeddings take 6 MB, which exceeds the share of 4 MiB.
+    let vector = vec![1; 1_536];
+    let line = |key: usize| json!({"namespace": format!("n{}", key % 50), "key": key.to_string(), "vector": vector});
+    let lines: String = (0..1_000).map(|key| format!("{}\n", line(key))).collect();
+    assert_eq!(client.import("c", lines).await["written"], 1_000);
+
+    let search = json!({"vector": vector, "all": true, "k": 1_000, "exact": true, "include": []});
+    let response = client.post("/v1/collections/c/search", &search).await.expect(200).json();
+    assert_eq!(response["hits"].as_array().unwrap().len(), 1_000);
+
+    cluster.finish(&[]).await;
+}
+
 async fn oversized_reads_are_rejected(tenant: &Tenant) {
     let search = |namespace: &str| json!({"vector": [1, 0], "namespaces": [namespace], "k": 1_000});
     let text_search = |mode: &str| json!({"mode": mode, "text": "cat", "namespaces": ["a:many"], "k": 1_000});

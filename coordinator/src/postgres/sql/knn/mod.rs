@@ -198,8 +198,15 @@ pub async fn nearest(
             Ranking::Vector(vector) => Some(QueryVector::new(settings.metric, vector.as_slice())),
             Ranking::Keyword(_) => None,
         };
+        let keeps_vectors = batch.query.include.contains(&IncludeField::Vector) && settings.dimensions.is_some();
         let decoder = |first_table| {
-            let mut decoder = row::KnnRowDecoder::new(pool.worker(), query.as_ref(), settings.vector_type, first_table);
+            let mut decoder = row::KnnRowDecoder::new(
+                pool.worker(),
+                query.as_ref(),
+                settings.vector_type,
+                keeps_vectors,
+                first_table,
+            );
             move |row| decoder.decode(row)
         };
         let output = run_pipeline(session, &statements, tracking, decoder).await?;

@@ -1,14 +1,13 @@
-//! Decodes the rows of k-NN statements. The value, metadata and tags are decoded only for the rows
-//! that become hits.
+//! Decodes the rows of k-NN statements. A row keeps its embedding only if the client has requested it,
+//! because an exact search holds about k rows of every shard.
 
 use crate::fairness::MemorySize;
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::row;
 use atoll_core::search::distance::{QueryVector, score};
 use atoll_core::search::grouping::group_key;
-use atoll_proto::api::entry::IncludeField;
 use atoll_proto::api::search::Hit;
-use atoll_proto::{CollectionSettings, VectorType};
+use atoll_proto::{CollectionSettings, Vector, VectorType};
 use std::time::SystemTime;
 use tokio_postgres::Row;
 
@@ -26,7 +25,19 @@ pub struct KnnRow {
     pub distance: f64,
     /// The key of the row's group. `None` if the row is its own group, or without `group_by`.
     pub group: Option<String>,
-    row: Row,
+    payload: RowPayload,
+}
+
+/// The columns that only a hit needs. A field that the client has not requested is `None`.
+#[derive(Debug)]
+struct RowPayload {
+    version: i64,
+    expires_at: Option<SystemTime>,
+    value: Option<String>,
+    /// JSON text, which is parsed only if the row becomes a hit.
+    metadata: Option<String>,
+    tags: Option<Vec<String>>,
+    vector: Option<Vector>,
 }
 
 /// A row of any statement in a batch.
@@ -41,8 +52,13 @@ pub(super) enum DecodedRow {
 
 impl MemorySize for DecodedRow {
     fn memory_bytes(&self) -> usize {
-        let Self::Row(KnnRow { namespace, key, group, row, .. }) = self else { return size_of::<Self>() };
-        size_of::<Self>() + namespace.len() + key.len() + group.as_ref().map_or(0, String::len) + row.memory_bytes()
+        let Self::Row(KnnRow { namespace, key, group, payload, .. }) = self else { return size_of::<Self>() };
+        let RowPayload { value, metadata, tags, vector, .. } = payload;
+
+        let text_bytes: usize = [group, value, metadata].into_iter().flatten().map(String::len).sum();
+        let tag_bytes = tags.as_deref().map_or(0, <[String]>::memory_bytes);
+        let vector_bytes = vector.as_ref().map_or(0, |vector| size_of_val(vector.as_slice()));
+        size_of::<Self>() + namespace.len() + key.len() + text_bytes + tag_bytes + vector_bytes
     }
 }
 
@@ -52,6 +68,8 @@ pub(super) struct KnnRowDecoder<'a> {
     /// `None` in a keyword search, whose rows end with their distance.
     query: Option<&'a QueryVector<'a>>,
     vector_type: VectorType,
+    /// True if the hits have vectors.
+    keeps_vectors: bool,
     first_table: usize,
     /// Reused for each row's vector.
     components: Vec<f32>,
@@ -78,30 +96,27 @@ impl KnnRow {
     ///
     /// # Errors
     ///
-    /// Fails if a column has an unexpected type or content.
+    /// Fails if the metadata is malformed.
     pub fn to_hit(
         &self,
         worker: &str,
         settings: &CollectionSettings,
-        include: &[IncludeField],
         is_keyword: bool,
     ) -> Result<(Hit, Option<SystemTime>), ShardError> {
-        let (row, classify) = (&self.row, |error| ShardError::from_postgres(worker, error));
+        let RowPayload { version, expires_at, value, metadata, tags, vector } = &self.payload;
+
         let hit = Hit {
             namespace: self.namespace.clone(),
             key: self.key.clone(),
             score: if is_keyword { -self.distance } else { score(settings.metric, self.distance) },
             distance: (!is_keyword).then_some(self.distance),
-            version: row.try_get(column::VERSION).map_err(classify)?,
-            value: row.try_get(column::VALUE).map_err(classify)?,
-            metadata: row::metadata(worker, row, column::METADATA)?,
-            tags: row.try_get(column::TAGS).map_err(classify)?,
-            vector: match include.contains(&IncludeField::Vector) && settings.dimensions.is_some() {
-                true => row::embedding(worker, settings.vector_type, row, column::EMBEDDING)?,
-                false => None,
-            },
+            version: *version,
+            value: value.clone(),
+            metadata: metadata.clone().map(|text| row::parse_metadata(worker, text)).transpose()?,
+            tags: tags.clone(),
+            vector: vector.clone(),
         };
-        Ok((hit, row.try_get(column::EXPIRES_AT).map_err(classify)?))
+        Ok((hit, *expires_at))
     }
 }
 
@@ -111,9 +126,10 @@ impl<'a> KnnRowDecoder<'a> {
         worker: &'a str,
         query: Option<&'a QueryVector<'a>>,
         vector_type: VectorType,
+        keeps_vectors: bool,
         first_table: usize,
     ) -> Self {
-        Self { worker, query, vector_type, first_table, components: Vec::new() }
+        Self { worker, query, vector_type, keeps_vectors, first_table, components: Vec::new() }
     }
 
     pub(super) fn decode(&mut self, row: Row) -> Result<DecodedRow, ShardError> {
@@ -142,7 +158,23 @@ impl<'a> KnnRowDecoder<'a> {
                 true => row.try_get::<_, Option<&str>>(column::GROUP).map_err(classify)?.map(group_key),
                 false => None,
             },
-            row,
+            payload: self.decode_payload(&row)?,
         }))
+    }
+
+    fn decode_payload(&self, row: &Row) -> Result<RowPayload, ShardError> {
+        let classify = |error| ShardError::from_postgres(self.worker, error);
+
+        Ok(RowPayload {
+            version: row.try_get(column::VERSION).map_err(classify)?,
+            expires_at: row.try_get(column::EXPIRES_AT).map_err(classify)?,
+            value: row.try_get(column::VALUE).map_err(classify)?,
+            metadata: row::metadata_text(self.worker, row, column::METADATA)?,
+            tags: row.try_get(column::TAGS).map_err(classify)?,
+            vector: match self.keeps_vectors {
+                true => row::embedding(self.worker, self.vector_type, row, column::EMBEDDING)?,
+                false => None,
+            },
+        })
     }
 }
