@@ -202,6 +202,22 @@ impl SchemaApplier {
         Ok(())
     }
 
+    /// Stores `copy` in the database. Only an archiving server fails without it, because the agent has a
+    /// copy too, and a server with a full disk must still accept a drop.
+    async fn store_catalog_on_server(&self, session: &PgSession, copy: Option<&CatalogCopy>) -> Result<(), PgError> {
+        let is_required = self.worker.config.archive.is_some();
+        if copy.is_none() && !is_required {
+            return Ok(());
+        }
+
+        match catalog_copy::store(session, copy).await {
+            Ok(version) => self.stored_version.store(version.0, Ordering::Relaxed),
+            Err(error) if is_required => return Err(error),
+            Err(error) => tracing::info!(error = error_chain(&error), "the database keeps its older catalog copy"),
+        }
+        Ok(())
+    }
+
     /// Applies `desired` to the server.
     ///
     /// The work runs in its own task, so it completes even if this future is dropped.
@@ -327,9 +343,7 @@ impl SchemaApplier {
         } else if self.worker.identity().provisioned {
             return Err(ApplyError::WrongDatabase { database: self.worker.config.postgres.database.clone() });
         }
-        if copy.is_some() || self.worker.config.archive.is_some() {
-            self.stored_version.store(catalog_copy::store(&session, copy).await?.0, Ordering::Relaxed);
-        }
+        self.store_catalog_on_server(&session, copy).await?;
         // The WAL must contain a catalog version before its changes. The next registration fetches it.
         if !is_begun && self.lacks_catalog_copy(desired.catalog_version) {
             return Err(ApplyError::NotReady { reason: "the desired state lacks the catalog to archive".to_owned() });
