@@ -193,11 +193,18 @@ impl WorkerRegistrar {
         let RegistrationResponse { cluster_id, worker, group, desired, stanza } = response;
 
         // Only a primary receives a stanza.
-        if let Some(member) = self.member.as_ref().filter(|_| stanza.is_some())
+        let is_primary = stanza.is_some();
+        if let Some(member) = self.member.as_ref().filter(|_| is_primary)
             && let Err(error) = member.replica.mark_used()
         {
             tracing::error!(error = error_chain(&error), "failed to mark the data directory as used");
             return;
+        }
+
+        // A new standby's server is writable until its first replication state arrives. It must not be
+        // provisioned, not even by a late request that was meant for a primary at this address.
+        if !is_primary && self.member.as_ref().is_some_and(|member| !member.has_replication_state()) {
+            self.worker.set_passive(true);
         }
 
         if let Err(error) =

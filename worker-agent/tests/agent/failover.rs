@@ -116,14 +116,12 @@ async fn standby_is_promoted_and_old_primary_rejoins_as_standby() {
     let (mut fixtures, mut agents) = (BTreeMap::new(), BTreeMap::new());
     for worker in [first, second, third] {
         let fixture = WorkerFixture::new(&format!("group{worker}")).await;
-        fixture.coordinator.set_worker(worker);
+        fixture.coordinator.set_worker(worker, worker == first);
         fixture.coordinator.set_desired(desired_state(2, vec![collection(5, "memories")], Vec::new()));
         agents.insert(worker, fixture.start_agent());
         fixtures.insert(worker, fixture);
     }
-    for (worker, fixture) in &fixtures {
-        fixture.wait_until_applied(&agents[worker], 2).await;
-    }
+    fixtures[&first].wait_until_applied(&agents[&first], 2).await;
 
     // Create the group with the first worker's replica as its primary.
     let url = format!("{}{STATE_UPDATE_PATH}", agents[&first].url);

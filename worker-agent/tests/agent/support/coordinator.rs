@@ -4,6 +4,7 @@
 use super::{CLUSTER, GROUP, SECRET, WORKER, desired_state};
 use atoll_proto::WorkerId;
 use atoll_proto::internal::agent::{DesiredState, REGISTER_PATH, RegistrationResponse, WorkerRegistration};
+use atoll_proto::internal::archive::Stanza;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::routing::post;
@@ -19,6 +20,7 @@ pub(crate) struct FakeCoordinator {
 struct FakeCoordinatorState {
     cluster_id: String,
     worker: WorkerId,
+    is_primary: bool,
     desired: DesiredState,
     registrations: Vec<WorkerRegistration>,
 }
@@ -28,8 +30,13 @@ impl FakeCoordinator {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let desired = desired_state(1, Vec::new(), Vec::new());
-        let state =
-            FakeCoordinatorState { cluster_id: CLUSTER.to_owned(), worker: WORKER, desired, registrations: Vec::new() };
+        let state = FakeCoordinatorState {
+            cluster_id: CLUSTER.to_owned(),
+            worker: WORKER,
+            is_primary: true,
+            desired,
+            registrations: Vec::new(),
+        };
         let coordinator = Self { port, state: Arc::new(Mutex::new(state)) };
         let routes = Router::new().route(REGISTER_PATH, post(register)).with_state(coordinator.clone());
         tokio::spawn(axum::serve(listener, routes).into_future());
@@ -40,9 +47,11 @@ impl FakeCoordinator {
         self.state.lock().unwrap().desired = desired;
     }
 
-    /// Sets the worker ID that later registrations are assigned.
-    pub(crate) fn set_worker(&self, worker: WorkerId) {
-        self.state.lock().unwrap().worker = worker;
+    /// Sets the worker ID and the role that later registrations are assigned.
+    pub(crate) fn set_worker(&self, worker: WorkerId, is_primary: bool) {
+        let mut state = self.state.lock().unwrap();
+        state.worker = worker;
+        state.is_primary = is_primary;
     }
 
     pub(crate) fn set_cluster(&self, cluster_id: &str) {
@@ -66,5 +75,8 @@ async fn register(
     let mut state = coordinator.state.lock().unwrap();
     state.registrations.push(request);
     let (cluster_id, worker, desired) = (state.cluster_id.clone(), state.worker, state.desired.clone());
-    Json(RegistrationResponse { cluster_id, worker, group: GROUP, desired, stanza: None })
+
+    let stanza = Stanza { cluster_id: cluster_id.clone(), group: GROUP, group_name: "g1".parse().unwrap() };
+    let stanza = state.is_primary.then_some(stanza);
+    Json(RegistrationResponse { cluster_id, worker, group: GROUP, desired, stanza })
 }
