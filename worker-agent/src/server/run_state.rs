@@ -14,8 +14,10 @@ pub enum ServerRunState {
     Always,
     /// Run the server, but do not restart it if it exits.
     Once,
-    /// A stop was requested or the server exited, and the supervisor has not confirmed it yet.
+    /// A stop was requested, and the server may still be running. Only `Stopped` can follow.
     Stopping,
+    /// The server has exited or failed to start, and the supervisor waits before its next step.
+    Exited,
     /// The server is not running and will not be started. Only the supervisor sets this state.
     Stopped,
 }
@@ -42,10 +44,10 @@ impl RunControl {
     }
 
     /// Requests a start without waiting for it. The caller must connect to find out whether the
-    /// server is up.
+    /// server is up. This has no effect during a stop, which another task may have requested.
     pub fn start(&self) {
         self.0.send_if_modified(|state| {
-            let is_stopped = matches!(state, ServerRunState::Stopping | ServerRunState::Stopped);
+            let is_stopped = matches!(state, ServerRunState::Exited | ServerRunState::Stopped);
             if is_stopped {
                 *state = ServerRunState::Once;
             }
@@ -57,41 +59,49 @@ impl RunControl {
     /// directory until [`Self::start`] is called.
     pub async fn stop(&self) {
         self.0.send_if_modified(|state| {
-            let should_run = matches!(state, ServerRunState::Always | ServerRunState::Once);
-            if should_run {
+            let is_new_request = !matches!(state, ServerRunState::Stopping | ServerRunState::Stopped);
+            if is_new_request {
                 *state = ServerRunState::Stopping;
             }
-            should_run
+            is_new_request
         });
-        // This cannot fail, because `self` holds the sender.
-        let _ = self.0.subscribe().wait_for(|state| *state == ServerRunState::Stopped).await;
+
+        // Another task may start the server again before this one sees `Stopped`.
+        self.wait_for(|state| state != ServerRunState::Stopping).await;
     }
 
     /// Called by the supervisor when the server has exited or failed to start.
     pub(super) fn record_exit(&self) {
-        self.transition(ServerRunState::Once, ServerRunState::Stopping);
+        self.transition(ServerRunState::Once, ServerRunState::Exited);
     }
 
     /// Called by the supervisor when no server is running. Completes a pending stop, and returns
     /// the resulting state.
     pub(super) fn confirm_not_running(&self) -> ServerRunState {
+        self.transition(ServerRunState::Exited, ServerRunState::Stopped);
         self.transition(ServerRunState::Stopping, ServerRunState::Stopped);
         self.current()
     }
 
-    /// Waits until the server is stopping or stopped. Cancel safe.
-    pub async fn wait_until_stop_requested(&self) {
-        let _ = self
-            .0
-            .subscribe()
-            .wait_for(|state| matches!(state, ServerRunState::Stopping | ServerRunState::Stopped))
-            .await;
+    /// Waits until the server has exited or stopped. Cancel safe.
+    pub async fn wait_until_down(&self) {
+        self.wait_for(|state| matches!(state, ServerRunState::Exited | ServerRunState::Stopped)).await;
+    }
+
+    /// Waits until a running server must stop. Cancel safe.
+    pub(super) async fn wait_until_stop_requested(&self) {
+        self.wait_for(|state| state == ServerRunState::Stopping).await;
     }
 
     /// Waits until a stopped server has a request. That can be a stop which replaced a start before
     /// the supervisor saw it, and which needs a confirmation too. Cancel safe.
     pub(super) async fn wait_for_request(&self) {
-        let _ = self.0.subscribe().wait_for(|state| *state != ServerRunState::Stopped).await;
+        self.wait_for(|state| state != ServerRunState::Stopped).await;
+    }
+
+    async fn wait_for(&self, condition: impl Fn(ServerRunState) -> bool) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.0.subscribe().wait_for(|state| condition(*state)).await;
     }
 
     fn transition(&self, from: ServerRunState, to: ServerRunState) {
@@ -124,6 +134,21 @@ mod tests {
         assert!(stopped.as_mut().now_or_never().is_none());
         assert!(supervisor.now_or_never().is_some(), "only the supervisor can confirm the stop");
         assert_eq!(control.confirm_not_running(), ServerRunState::Stopped);
+        assert!(stopped.now_or_never().is_some());
+    }
+
+    #[test]
+    fn start_neither_cancels_a_stop_nor_hides_its_completion() {
+        let control = RunControl::new(true);
+        let mut stopped = pin!(control.stop());
+        assert!(stopped.as_mut().now_or_never().is_none());
+
+        control.start();
+        assert!(control.wait_until_stop_requested().now_or_never().is_some());
+        assert_eq!(control.confirm_not_running(), ServerRunState::Stopped);
+
+        control.start();
+        assert_eq!(control.current(), ServerRunState::Once);
         assert!(stopped.now_or_never().is_some());
     }
 }

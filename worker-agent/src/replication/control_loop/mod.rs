@@ -134,7 +134,7 @@ impl GroupMember {
                 () = tokio::time::sleep(delay) => {}
                 Ok(()) = state_rx.changed() => {}
                 // Report a crash immediately, because failover waits for the report.
-                () = self.replica.run_control.wait_until_stop_requested(), if control_loop.is_running => {}
+                () = self.replica.run_control.wait_until_down(), if control_loop.is_running => {}
                 () = stop.cancelled() => return,
             }
         }

@@ -55,9 +55,14 @@ impl ReplicaServer {
     ///
     /// # Errors
     ///
-    /// Fails if the server cannot be queried, or is between following and detached.
+    /// Fails if the server cannot be queried, is shutting down, or is between following and detached.
     pub async fn observe(&self) -> Result<ServerObservation, ReplicaError> {
-        if matches!(self.run_control.current(), ServerRunState::Stopping | ServerRunState::Stopped) {
+        let run_state = self.run_control.current();
+        if run_state == ServerRunState::Stopping {
+            return Err(ReplicaError::NotReady("the server is shutting down"));
+        }
+
+        if matches!(run_state, ServerRunState::Exited | ServerRunState::Stopped) {
             let standby = self.layout.standby_signal().exists();
             let server = PostgresState::Stopped { standby };
             return Ok(ServerObservation {
