@@ -22,9 +22,9 @@ const WRITES_PER_STEP: usize = 40;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Enough space for a server and for a base backup that replaces it.
 const DISK_MB: u32 = 700;
-/// Uses more WAL segments than the server has preallocated. A switch has no effect without a record.
-const WRITE_WAL_SQL: &str = "do $$ begin for i in 1..64 loop
-    perform pg_logical_emit_message(false, '', 'x'); perform pg_switch_wal(); end loop; end $$";
+/// Uses more WAL segments than the server has preallocated. The old primary's WAL then ends with a partial
+/// record, far beyond the new primary's position.
+const WRITE_WAL_SQL: &str = "select pg_logical_emit_message(true, '', repeat('x', 160 * 1024 * 1024))";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root to mount a disk"]

@@ -19,7 +19,7 @@ use crate::postgres::types::PgLsn;
 use crate::server::init;
 use atoll_proto::Lsn;
 use atoll_proto::internal::agent::PostgresAddress;
-use atoll_proto::internal::replication::WalCompatibility;
+use atoll_proto::internal::replication::{PostgresState, WalCompatibility};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -58,6 +58,7 @@ struct PrimaryWal {
 impl ReplicaServer {
     /// Compares the WAL position in `observed` with the WAL of the primary at `address`.
     /// `is_same_primary` means that this server was already the primary when the local WAL was written.
+    /// If a standby waits for a segment beyond the primary's WAL, this also advances the primary.
     ///
     /// # Errors
     ///
@@ -80,15 +81,29 @@ impl ReplicaServer {
             history.timeline_at(position.lsn, &primary).max(last_generation.map_or(1, |(_, timeline)| timeline));
         let local = LocalWalEnd { timeline, lsn: position.lsn, last_generation };
 
-        Ok(if is_ahead(local, &primary, is_same_primary) {
-            WalCompatibility::Ahead
-        } else if has_diverged(local, &primary) {
+        if is_ahead(local, &primary, is_same_primary) {
+            return Ok(WalCompatibility::Ahead);
+        }
+
+        let is_disconnected = matches!(observed.server, PostgresState::Following { .. }) && !observed.connected;
+        if is_disconnected && awaits_rest_of_record(local, &primary) {
+            self.advance_primary(address).await?;
+        }
+
+        Ok(if has_diverged(local, &primary) {
             WalCompatibility::Diverged
         } else if primary.next_segment_removed {
             WalCompatibility::WalRemoved
         } else {
             WalCompatibility::Compatible
         })
+    }
+
+    /// Makes the primary start a new WAL segment. A switch has no effect without a new record.
+    async fn advance_primary(&self, address: &PostgresAddress) -> Result<(), ReplicaError> {
+        let session = self.connect_to_peer(address).await?;
+        let statements = "select pg_logical_emit_message(false, 'atoll', ''); select pg_switch_wal()";
+        Ok(session.run("switch to a new WAL segment", statements).await?)
     }
 
     /// Reads the newest timeline history file. Timeline 1 has none.
@@ -193,6 +208,16 @@ fn is_ahead(local: LocalWalEnd, primary: &PrimaryWal, is_same_primary: bool) -> 
 
     let is_beyond_end = timeline_end(local.timeline, primary).is_some_and(|end| local.lsn > end);
     shares_history(local, primary) && has_kept_its_wal && is_beyond_end
+}
+
+/// Returns true if a following standby requests WAL that a promoted primary has not written yet.
+///
+/// That happens if the old timeline ends with a partial record that crosses a segment boundary.
+/// PostgreSQL requests the next segment, and discards the record only after it has received that
+/// segment. `pg_rewind` does not help, because no complete record has diverged.
+fn awaits_rest_of_record(local: LocalWalEnd, primary: &PrimaryWal) -> bool {
+    let has_forked = local.last_generation.map_or(1, |(_, timeline)| timeline) < primary.timeline;
+    has_forked && local.lsn > Lsn(primary.lsn)
 }
 
 /// Returns the end of `timeline` on the primary, or `None` if the primary was never on it.
