@@ -249,7 +249,7 @@ impl ReplicaServer {
         }
         let conninfo = self.primary_conninfo(replica_id, address, &ips)?;
         let config = ReplicaConfig::Following { worker, conninfo: &conninfo };
-        let text = config.render(self.timing());
+        let text = config.render(self.timing(), self.settings.wal_keep_mb());
 
         // The settings monitor undoes and reports a manual edit of the file.
         if is_connected && self.written_config.lock().unwrap_or_else(PoisonError::into_inner).as_ref() == Some(&text) {
@@ -419,7 +419,7 @@ impl ReplicaServer {
         let mut written = self.written_config.lock().unwrap_or_else(PoisonError::into_inner);
         // After a failed write the file may have either content, and neither may be restored.
         *written = None;
-        let text = config.render(self.timing());
+        let text = config.render(self.timing(), self.settings.wal_keep_mb());
         self.write_file(self.layout.replica_settings_file(), &text)?;
         *written = Some(text);
         Ok(())

@@ -60,7 +60,7 @@ pub(super) enum ReplicaConfig<'a> {
 }
 
 impl ReplicaConfig<'_> {
-    pub(super) fn render(&self, timing: FailoverTiming) -> String {
+    pub(super) fn render(&self, timing: FailoverTiming, wal_keep_mb: u64) -> String {
         let (upstream, conninfo) = match self {
             Self::Following { worker, conninfo } => (worker.0.to_string(), quote_conf_value(conninfo)),
             Self::Detached | Self::Primary { .. } | Self::Draining { .. } => (String::new(), quote_conf_value("")),
@@ -103,7 +103,7 @@ impl ReplicaConfig<'_> {
              hot_standby_feedback = on\n\
              max_standby_streaming_delay = 500ms\n\
              max_standby_archive_delay = 500ms\n\
-             wal_keep_size = 1GB\n\
+             wal_keep_size = {wal_keep_mb}MB\n\
              wal_receiver_timeout = {receiver_timeout}\n\
              wal_receiver_status_interval = 1s\n\
              wal_retrieve_retry_interval = 100ms\n"
@@ -202,23 +202,25 @@ mod tests {
         assert_eq!(text(&[replica(1)].into(), 2), BLOCK_ALL_COMMITS);
         assert_eq!(text(&[replica(1)].into(), 1), "");
         assert!(
-            ReplicaConfig::Detached.render(TIMING).contains("synchronous_standby_names = 'ANY 1 (atoll_nobody)'\n")
+            ReplicaConfig::Detached
+                .render(TIMING, 1_024)
+                .contains("synchronous_standby_names = 'ANY 1 (atoll_nobody)'\n")
         );
     }
 
     #[test]
     fn draining_differs_from_primary_only_in_read_only() {
         let three: BTreeSet<ReplicaId> = (1..=3).map(replica).collect();
-        let primary =
-            ReplicaConfig::Primary { primary: replica(1), synchronous_set: &three, write_quorum: 2 }.render(TIMING);
-        let draining =
-            ReplicaConfig::Draining { primary: replica(1), synchronous_set: &three, write_quorum: 2 }.render(TIMING);
+        let primary = ReplicaConfig::Primary { primary: replica(1), synchronous_set: &three, write_quorum: 2 }
+            .render(TIMING, 1_024);
+        let draining = ReplicaConfig::Draining { primary: replica(1), synchronous_set: &three, write_quorum: 2 }
+            .render(TIMING, 1_024);
         assert_eq!(primary.replace("read_only = false", "read_only = true"), draining);
         assert!(
             primary.contains("wal_receiver_timeout = 60s"),
             "a 1 s timeout would disconnect a move's subscription from an idle source"
         );
-        assert!(ReplicaConfig::Detached.render(TIMING).contains("default_transaction_read_only = false"));
+        assert!(ReplicaConfig::Detached.render(TIMING, 1_024).contains("default_transaction_read_only = false"));
     }
 
     #[test]
@@ -241,8 +243,8 @@ mod tests {
     #[test]
     fn upstream_is_parsed_from_rendered_config() {
         let following = ReplicaConfig::Following { worker: WorkerId(12), conninfo: "host='db'" };
-        assert_eq!(parse_upstream(&following.render(TIMING)), Some(WorkerId(12)));
-        assert_eq!(parse_upstream(&ReplicaConfig::Detached.render(TIMING)), None);
+        assert_eq!(parse_upstream(&following.render(TIMING, 1_024)), Some(WorkerId(12)));
+        assert_eq!(parse_upstream(&ReplicaConfig::Detached.render(TIMING, 1_024)), None);
         assert_eq!(parse_upstream(""), None);
     }
 

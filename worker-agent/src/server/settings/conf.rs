@@ -160,15 +160,27 @@ impl ServerSettings {
     /// Returns the settings that bound the WAL. On a small disk, checkpoints may use 1/32 of the space,
     /// which fits into the disk reserve, and replication slots 1/8.
     fn wal_limit_lines(&self) -> String {
-        // Some file systems report a size of 0.
-        let disk_mb = self.disk_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX) / MEBIBYTE;
-        let max_wal_mb = (disk_mb / 32).clamp(32, 2 * 1024);
+        let max_wal_mb = (self.disk_mb() / 32).clamp(32, 2 * 1024);
         let min_wal_mb = max_wal_mb.min(80);
 
         // Each heartbeat of an archiving server uses a whole segment, by default 1 GB of WAL per hour.
         let max_slot_gb = if self.archive_file.is_some() { 16 } else { 4 };
-        let slot_mb = (disk_mb / 8).clamp(64, max_slot_gb * 1024);
+        let slot_mb = self.retained_wal_mb(max_slot_gb);
         format!("max_wal_size = {max_wal_mb}MB\nmin_wal_size = {min_wal_mb}MB\nmax_slot_wal_keep_size = {slot_mb}MB\n")
+    }
+
+    /// Returns the `wal_keep_size` of a group member. Replication slots retain the same segments.
+    pub fn wal_keep_mb(&self) -> u64 {
+        self.retained_wal_mb(1)
+    }
+
+    fn retained_wal_mb(&self, max_gb: u64) -> u64 {
+        (self.disk_mb() / 8).clamp(64, max_gb * 1024)
+    }
+
+    fn disk_mb(&self) -> u64 {
+        // Some file systems report a size of 0.
+        self.disk_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX) / MEBIBYTE
     }
 
     /// Returns the contents of `pg_ident.conf`, which maps the agent's operating system user to the
@@ -306,6 +318,7 @@ mod tests {
             let expected =
                 format!("max_wal_size = {max}MB\nmin_wal_size = {min}MB\nmax_slot_wal_keep_size = {slot}MB\n");
             assert!(settings.atoll_conf(Path::new("/x"), None).contains(&expected), "{disk_mb} MB");
+            assert_eq!(settings.wal_keep_mb(), slot.min(1_024));
         }
     }
 
