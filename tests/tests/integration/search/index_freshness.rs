@@ -252,7 +252,9 @@ async fn index_is_not_used_after_a_crash_reuses_transaction_ids() {
     assert_eq!(response["plan"]["strategies"]["text_index"], 0, "{response}");
     quantized::resume(&cluster);
     assert_indexed(&client, &["new"]).await;
-    cluster.finish(&[&WORKER_LOSS_LOGS[..], &standbys::PRIMARY_LOSS_LOGS].concat()).await;
+    // PgBouncer rejects clients for a while after it has failed to connect during the crash recovery.
+    let unavailable = [r#""code":"shard-unavailable""#];
+    cluster.finish(&[&WORKER_LOSS_LOGS[..], &standbys::PRIMARY_LOSS_LOGS, &unavailable].concat()).await;
 }
 
 /// A standby's snapshot does not list the transactions that are running on the primary.
