@@ -1,6 +1,7 @@
 //! Batch writes. Entries are grouped by shard, and each shard is written concurrently in its own
 //! transaction.
 
+use super::capacity::have_committed;
 use super::embed::VectorSlot;
 use super::memory::entry_bytes;
 use super::parts::{Part, PartResult, PartRouter, WriteItems, select};
@@ -122,7 +123,12 @@ impl Writer {
             write::write(&target.pool, &target.table, &rows, rule, idempotency, options.deadline).await
         };
         let write_part = |part: Part| async move {
-            self.check_disk_space(scope, &part.target.route)?;
+            if let Err(rejection) = self.check_disk_space(scope, &part.target.route)
+                && !have_committed(std::slice::from_ref(&part), options).await
+            {
+                return Err(rejection);
+            }
+
             self.check_quorum(&part.target)?;
             self.write_part(options, part, write).await
         };

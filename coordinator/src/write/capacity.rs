@@ -1,20 +1,52 @@
 //! Checks the namespace's quota and the group's disk space before a write that can add data. Deletes
-//! are never checked.
+//! are never rejected, and neither is the retry of a write that has committed.
 //!
 //! The checks use only cached reports, so they cost no round trip and lag by a few seconds.
 
-use super::Writer;
+use super::parts::{Part, PartRouter, WriteItems};
+use super::{WriteOptions, Writer};
+use crate::postgres::sql::idempotency::{self, IdempotentPart};
 use crate::routing::error::RequestError;
-use crate::routing::scope::CollectionScope;
+use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::catalog::Group;
 use atoll_core::routing::ShardRoute;
 use atoll_core::routing::disk_reserve::{MemberDisk, is_group_full};
 use atoll_core::routing::grants::AccessScope;
+use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::internal::agent::{DiskSpace, REFERENCE_SCHEMA};
 use atoll_proto::types::quota::QuotaLimit;
 use atoll_proto::{Distribution, Namespace, WorkerId};
 
 impl Writer {
+    /// Returns the result of a capacity check, unless it rejects a retry that will write nothing.
+    pub(super) async fn admit_retry(
+        &self,
+        checked: Result<(), RequestError>,
+        scope: &CollectionScope,
+        items: WriteItems<'_>,
+        options: &WriteOptions,
+    ) -> Result<(), RequestError> {
+        let Err(rejection) = checked else { return Ok(()) };
+
+        let router = PartRouter::new(self, scope, items)?;
+        if have_committed(router.pending(), options).await { Ok(()) } else { Err(rejection) }
+    }
+
+    /// Identifies some units of a delete. Returns `None` if the request has no idempotency key.
+    pub(super) fn idempotent_delete<'a>(
+        &self,
+        target: &ShardTarget,
+        units: &'a [Unit],
+        options: &'a WriteOptions,
+    ) -> Option<IdempotentPart<'a>> {
+        let part = options.idempotent_part(units)?;
+
+        let catalog = self.routing_watch.borrow().catalog.clone();
+        let is_disk_full =
+            catalog.groups.get(&target.route.group).is_some_and(|group| self.is_out_of_disk_space(group));
+        Some(IdempotentPart { is_disk_full, ..part })
+    }
+
     /// Returns the limit that a namespace has reached, or `None` if it has room or the request may not
     /// access it.
     pub(super) fn reached_limit(&self, scope: &CollectionScope, namespace: &Namespace) -> Option<QuotaLimit> {
@@ -27,12 +59,15 @@ impl Writer {
         quota.reached_limit(self.usage_cache.usage(scope.collection_id()?, schemas, namespace.as_str()))
     }
 
-    /// Fails if a namespace's existing entries may not grow.
+    /// Fails if a namespace's existing entries on `routes` may not grow.
     pub(super) fn check_room_for_update(
         &self,
         scope: &CollectionScope,
         namespace: &Namespace,
+        routes: &[ShardRoute],
     ) -> Result<(), RequestError> {
+        routes.iter().try_for_each(|route| self.check_disk_space(scope, route))?;
+
         match self.reached_limit(scope, namespace) {
             Some(limit @ QuotaLimit::Bytes(_)) => Err(RequestError::QuotaExceeded(limit)),
             Some(QuotaLimit::Entries(_)) | None => Ok(()),
@@ -64,4 +99,18 @@ impl Writer {
         let disk = self.status_cache.status(worker).and_then(|status| status.disk);
         if disk.is_some_and(DiskSpace::is_below_reserve) { MemberDisk::BelowReserve } else { MemberDisk::HasRoom }
     }
+}
+
+/// Returns true if earlier attempts of the request are known to have committed all of `parts`.
+pub(super) async fn have_committed(parts: &[Part], options: &WriteOptions) -> bool {
+    for Part { target, units, .. } in parts {
+        let Some(part) = options.idempotent_part(units) else { return false };
+
+        // Boxing keeps this rare path from enlarging the future of every write.
+        let is_recorded = Box::pin(idempotency::is_recorded(&target.pool, &target.table, part, options.deadline)).await;
+        if !matches!(is_recorded, Ok(true)) {
+            return false;
+        }
+    }
+    true
 }

@@ -21,6 +21,7 @@ use atoll_core::filter::{self, Expr};
 use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::api::entry::{DeleteEntriesRequest, EntryId};
 use atoll_proto::types::limits;
+use atoll_proto::types::shard_map::KEY_BUCKETS;
 use atoll_proto::{CollectionName, Namespace};
 use std::sync::Arc;
 
@@ -81,7 +82,7 @@ impl Writer {
         scope.authorize_namespaces(std::iter::once(namespace))?;
         let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
         let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
-            delete_part(&target, &buckets, namespace, None, None, options).await
+            self.delete_part(&target, &buckets, namespace, None, None, options).await
         };
         let parts = self.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
         let is_replayed = parts.iter().any(|part| part.is_replayed);
@@ -121,7 +122,7 @@ impl Writer {
         // Apply the filter again: a write that waits for a failover may run after other writes, and
         // a row may no longer match.
         let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
-            let idempotency = options.idempotent_part(&buckets);
+            let idempotency = self.idempotent_delete(&target, &buckets, options);
             delete::by_ids(&target.pool, &target.table, ids, filter, idempotency, options.deadline).await
         };
         let parts = self.write_parts(scope, WriteItems::Namespace(namespace), options, write).await?;
@@ -149,7 +150,7 @@ impl Writer {
         while remaining > 0 && !router.is_done() {
             let limit = Some(remaining);
             let write = &|target: ShardTarget, buckets: Arc<[Unit]>| async move {
-                delete_part(&target, &buckets, namespace, filter, limit, options).await
+                self.delete_part(&target, &buckets, namespace, filter, limit, options).await
             };
             let finished = router.run_next(1, |part: Part| self.write_part(options, part, write)).await?;
             for part in finished {
@@ -165,7 +166,7 @@ impl Writer {
         }
         let mut result = total_count(parts, "delete");
         if let Err(RequestError::PartialWrite { untried, .. }) = &mut result {
-            *untried = router.pending_count();
+            *untried = router.pending().len();
         }
         result
     }
@@ -179,7 +180,7 @@ impl Writer {
         let copies = self.begin_reference_write(scope, options.deadline).await?;
         let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
             let ids: Vec<EntryId> = select(ids, &units).into_iter().cloned().collect();
-            let idempotency = options.idempotent_part(&units);
+            let idempotency = self.idempotent_delete(&target, &units, options);
             delete::by_ids(&target.pool, &target.table, &ids, None, idempotency, options.deadline).await
         };
         let parts = self.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
@@ -189,23 +190,33 @@ impl Writer {
         }
         Ok(deleted)
     }
-}
 
-/// Deletes at most `limit` matching entries in `buckets` from one shard. The shard holds other
-/// buckets only if it was resharded after a part of the request had finished.
-async fn delete_part(
-    target: &ShardTarget,
-    buckets: &[Unit],
-    namespace: &Namespace,
-    filter: Option<&Expr>,
-    limit: Option<u32>,
-    options: &WriteOptions,
-) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
-    let (idempotency, deadline) = (options.idempotent_part(buckets), options.deadline);
-    if buckets.len() == target.route.range.buckets().len() {
-        return delete::by_filter(&target.pool, &target.table, namespace, filter, limit, idempotency, deadline).await;
+    /// Deletes at most `limit` matching entries in `buckets` from one shard. The shard holds other
+    /// buckets only if it was resharded after a part of the request had finished.
+    async fn delete_part(
+        &self,
+        target: &ShardTarget,
+        buckets: &[Unit],
+        namespace: &Namespace,
+        filter: Option<&Expr>,
+        limit: Option<u32>,
+        options: &WriteOptions,
+    ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
+        // A retry must find every count of a limit that several shards share.
+        let shares_limit = limit.is_some() && buckets.len() < KEY_BUCKETS as usize;
+        let idempotency = if shares_limit {
+            options.idempotent_part(buckets)
+        } else {
+            self.idempotent_delete(target, buckets, options)
+        };
+        let deadline = options.deadline;
+
+        if buckets.len() == target.route.range.buckets().len() {
+            return delete::by_filter(&target.pool, &target.table, namespace, filter, limit, idempotency, deadline)
+                .await;
+        }
+        let selection = KeySelection { namespace, filter, candidates: None, buckets };
+        // Boxing keeps this rare path from enlarging the future of every delete.
+        Box::pin(delete::in_buckets(&target.pool, &target.table, selection, limit, idempotency, deadline)).await
     }
-    let selection = KeySelection { namespace, filter, candidates: None, buckets };
-    // Boxing keeps this rare path from enlarging the future of every delete.
-    Box::pin(delete::in_buckets(&target.pool, &target.table, selection, limit, idempotency, deadline)).await
 }

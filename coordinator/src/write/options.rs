@@ -36,7 +36,7 @@ impl WriteOptions {
 
     /// Identifies some units of this request. Returns `None` if it has no idempotency key.
     pub(super) fn idempotent_part<'a>(&'a self, units: &'a [Unit]) -> Option<IdempotentPart<'a>> {
-        self.idempotency.as_ref().map(|request| IdempotentPart { request, units })
+        self.idempotency.as_ref().map(|request| IdempotentPart { request, units, is_disk_full: false })
     }
 }
 

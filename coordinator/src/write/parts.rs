@@ -89,9 +89,9 @@ impl<'a> PartRouter<'a> {
         self.pending.is_empty()
     }
 
-    /// Returns the number of parts that have not been sent.
-    pub(super) fn pending_count(&self) -> usize {
-        self.pending.len()
+    /// Returns the parts that have not been sent.
+    pub(super) fn pending(&self) -> &[Part] {
+        &self.pending
     }
 
     /// Writes all parts concurrently, and returns results that cover each unit once. Fails only if

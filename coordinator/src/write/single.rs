@@ -18,6 +18,7 @@ use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::api::entry::{EntryBody, EntryId, EntryPatch, Metadata, WriteStatus};
 use atoll_proto::{CollectionName, ETag};
 use serde_json::Value;
+use std::slice;
 use std::sync::Arc;
 
 /// The condition under which a write is applied.
@@ -62,7 +63,8 @@ impl Writer {
         if !errors.is_empty() {
             return Err(RequestError::Invalid(errors));
         }
-        self.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?)?;
+        let capacity = self.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?);
+        self.admit_retry(capacity, &scope, WriteItems::Entries(slice::from_ref(id)), options).await?;
         let _memory =
             Reservation::new(entry_bytes(value.as_deref(), Some(&metadata), &tags, &scope.collection.settings))?;
         let slot = VectorSlot { value: value.as_deref(), vector: &mut vector };
@@ -142,8 +144,9 @@ impl Writer {
                 return Err(RequestError::invalid("", "If-None-Match is not supported for a patch"));
             }
         };
-        self.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?)?;
-        self.check_room_for_update(&scope, &id.namespace)?;
+        let route = scope.route(&id.namespace, id.key.as_str())?;
+        let capacity = self.check_room_for_update(&scope, &id.namespace, slice::from_ref(route));
+        self.admit_retry(capacity, &scope, WriteItems::Entries(slice::from_ref(id)), options).await?;
         let tags = patch.tags.as_deref().unwrap_or_default();
         let _memory = Reservation::new(entry_bytes(value, patch.metadata.as_ref(), tags, settings))?;
         // A patch that leaves the value alone also keeps the vector.
@@ -200,7 +203,7 @@ impl Writer {
             }
         };
         let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
-            let idempotency = options.idempotent_part(&units);
+            let idempotency = self.idempotent_delete(&target, &units, options);
             delete::one(&target.pool, &target.table, id, if_match, idempotency, options.deadline).await
         };
         match self.write_one(&mut scope, id, options, write).await?.unwrap_or(DeleteOutcome::Missing) {
@@ -233,7 +236,7 @@ impl Writer {
         options: &WriteOptions,
         write: impl Fn(ShardTarget, Arc<[Unit]>) -> F,
     ) -> Result<Option<T>, RequestError> {
-        let ids = std::slice::from_ref(id);
+        let ids = slice::from_ref(id);
         let copies = self.begin_reference_write(scope, options.deadline).await?;
         let mut parts = self.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
         let outcome = parts.pop().expect("a write of one entry has one part").values?.pop();

@@ -44,10 +44,9 @@ impl Writer {
             return Err(RequestError::invalid("/filter", detail));
         }
         check_patch(patch, settings)?;
-        for route in scope.routes(AccessScope::Namespace(namespace))? {
-            self.check_disk_space(&scope, route)?;
-        }
-        self.check_room_for_update(&scope, namespace)?;
+        let routes = scope.routes(AccessScope::Namespace(namespace))?;
+        let capacity = self.check_room_for_update(&scope, namespace, routes);
+        self.admit_retry(capacity, &scope, WriteItems::Namespace(namespace), options).await?;
 
         // Every copy of a reference collection must get the same rows, so list them first.
         // `any_copy` adds the matches that an interrupted update left in the other copies.

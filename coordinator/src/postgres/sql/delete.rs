@@ -133,7 +133,11 @@ pub enum DeleteOutcome {
     EtagMismatch(i64),
 }
 
-impl UnitOutcome for DeleteOutcome {}
+impl UnitOutcome for DeleteOutcome {
+    fn has_no_effect(&self) -> bool {
+        *self != Self::Deleted
+    }
+}
 
 /// Deletes one entry. If `if_match` is set, the entry must have that ETag.
 pub async fn one(

@@ -15,7 +15,7 @@ use crate::postgres::sql::ShardTable;
 use atoll_core::routing::outcome_record::{OutcomeRecord, Replay, Unit};
 use atoll_proto::api::problem::FieldError;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use std::fmt::Debug;
 use tokio::time::Instant;
 use tokio_postgres::types::Json;
@@ -43,6 +43,9 @@ pub struct IdempotentRequest {
 pub struct IdempotentPart<'a> {
     pub request: &'a IdempotentRequest,
     pub units: &'a [Unit],
+    /// True if the shard's group is below its disk reserve. A delete that finds no entry then leaves no
+    /// record, because clients could otherwise fill the disk with records.
+    pub is_disk_full: bool,
 }
 
 /// The result of a write that may be a retry.
@@ -66,9 +69,40 @@ pub(crate) trait UnitOutcome: Serialize + Clone + Debug + Sync {
     fn is_final(&self) -> bool {
         true
     }
+
+    /// Returns true if a delete or an update has changed no entry.
+    fn has_no_effect(&self) -> bool {
+        false
+    }
 }
 
-impl UnitOutcome for u64 {}
+impl UnitOutcome for u64 {
+    fn has_no_effect(&self) -> bool {
+        *self == 0
+    }
+}
+
+/// Returns true if earlier attempts have committed all units of `part`, so that a retry writes nothing.
+pub(crate) async fn is_recorded(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    IdempotentPart { request, units, .. }: IdempotentPart<'_>,
+    deadline: Instant,
+) -> Result<bool, ShardError> {
+    let text = format!("select outcome from {} where key = {OUTCOME_KEY}", table.idempotency_table());
+
+    pool.run(deadline, async |session| {
+        let statement = session.prepare_cached(&text).await?;
+        let Some(row) = session.query_opt(&statement, &[&request.key, &table.quoted()]).await? else {
+            return Ok(false);
+        };
+
+        let record: Option<Json<OutcomeRecord<IgnoredAny>>> = row.try_get(0)?;
+        let replay = record.and_then(|Json(record)| record.replay(units));
+        Ok(replay.is_some_and(|replay| replay.missing.is_empty()))
+    })
+    .await
+}
 
 /// Runs write statements in one transaction, and derives the outcome from their rows.
 ///
@@ -113,7 +147,7 @@ pub(super) async fn begin_or_replay<T: DeserializeOwned + Debug + Send + Sync>(
     idempotency: Option<IdempotentPart<'_>>,
 ) -> Result<Option<WriteOutput<IdempotentOutcome<T>>>, Error> {
     session.batch_execute(&transaction.opening_sql(session)).await?;
-    let Some(IdempotentPart { request, units }) = idempotency else { return Ok(None) };
+    let Some(IdempotentPart { request, units, .. }) = idempotency else { return Ok(None) };
     let lock = format!(
         "insert into {} as i (key, request_hash) values ({OUTCOME_KEY}, $3) \
          on conflict (key) do update set key = i.key returning request_hash, outcome",
@@ -142,18 +176,48 @@ pub(super) async fn record_and_commit<T: UnitOutcome>(
     idempotency: Option<IdempotentPart<'_>>,
     values: Vec<T>,
 ) -> Result<WriteOutput<IdempotentOutcome<T>>, Error> {
-    if let Some(IdempotentPart { request, units }) = idempotency {
-        let store = format!(
-            "update {} set outcome = coalesce(outcome, '{{}}') || $3::jsonb where key = {OUTCOME_KEY}",
-            table.idempotency_table()
-        );
-        let store = session.prepare_cached(&store).await?;
-        let is_final = |index: &usize| values.get(*index).is_none_or(T::is_final);
-        let final_units: Vec<Unit> = (0..units.len()).filter(is_final).map(|index| units[index]).collect();
-        let final_values = values.iter().filter(|value| value.is_final()).cloned().collect();
-        let part = Json(OutcomeRecord::of_part(&final_units, final_values));
-        session.execute(&store, &[&request.key, &table.quoted(), &part]).await?;
+    match idempotency {
+        Some(part) if part.is_disk_full && values.iter().all(T::has_no_effect) => {
+            discard_empty_record(session, table, part.request).await?;
+        }
+        Some(part) => record(session, table, part, &values).await?,
+        None => {}
     }
+
     let lsn = transaction.commit(session).await?;
     Ok(WriteOutput { value: IdempotentOutcome::Executed(values), lsn })
+}
+
+async fn record<T: UnitOutcome>(
+    session: &WorkerSession,
+    table: &ShardTable,
+    IdempotentPart { request, units, .. }: IdempotentPart<'_>,
+    values: &[T],
+) -> Result<(), Error> {
+    let store = format!(
+        "update {} set outcome = coalesce(outcome, '{{}}') || $3::jsonb where key = {OUTCOME_KEY}",
+        table.idempotency_table()
+    );
+    let store = session.prepare_cached(&store).await?;
+
+    let is_final = |index: &usize| values.get(*index).is_none_or(T::is_final);
+    let final_units: Vec<Unit> = (0..units.len()).filter(is_final).map(|index| units[index]).collect();
+    let final_values = values.iter().filter(|value| value.is_final()).cloned().collect();
+    let part = Json(OutcomeRecord::of_part(&final_units, final_values));
+
+    session.execute(&store, &[&request.key, &table.quoted(), &part]).await?;
+    Ok(())
+}
+
+/// Deletes the record that [`begin_or_replay`] has inserted, unless it holds another part's outcome.
+async fn discard_empty_record(
+    session: &WorkerSession,
+    table: &ShardTable,
+    request: &IdempotentRequest,
+) -> Result<(), Error> {
+    let delete = format!("delete from {} where key = {OUTCOME_KEY} and outcome is null", table.idempotency_table());
+    let delete = session.prepare_cached(&delete).await?;
+
+    session.execute(&delete, &[&request.key, &table.quoted()]).await?;
+    Ok(())
 }

@@ -11,7 +11,8 @@ use cluster_tests::cluster::small_disk::{BALLAST_RELEASED_LOG, SmallDisk};
 use cluster_tests::cluster::standbys::{self, PRIMARY_LOSS_LOGS};
 use cluster_tests::cluster::{moves, sql};
 use cluster_tests::support::poll;
-use cluster_tests::{Cluster, ClusterOptions, TestClient};
+use cluster_tests::{Cluster, ClusterOptions, TestClient, TestResponse};
+use http::Method;
 use serde_json::json;
 use std::time::Duration;
 
@@ -41,10 +42,13 @@ async fn full_primary_rejects_writes_but_serves_reads_deletes_drops_and_moves() 
     wait_for_put_status(&client, 200).await;
     assert_eq!(sql::rows(&full.owner_dsn(), "show max_wal_size").await, ["32MB"]);
 
+    keyed(&client, Method::PUT, "before").await.expect(201);
+
     disk.fill_leaving(FREE_MB);
     wait_for_put_status(&client, 507).await;
     findings::wait_for(&client, "disk-filling", &[&full.name, "only reads and deletes"]).await;
     writes_that_add_data_are_rejected(&client).await;
+    retries_are_replayed_and_empty_deletes_leave_no_record(&client, &full).await;
 
     let id = moves::start(&client, 1 - shard, &full.group).await;
     let incoming = moves::wait_until_finished(&client, id).await;
@@ -100,6 +104,29 @@ async fn wait_for_put_status(client: &TestClient, status: u16) {
         if response.status == status { Ok(()) } else { Err(response.text()) }
     })
     .await;
+}
+
+/// Sends a request for the entry `key`, with an idempotency key.
+async fn keyed(client: &TestClient, method: Method, key: &str) -> TestResponse {
+    let idempotency_key = format!("{method}-{key}");
+    let has_body = method == Method::PUT;
+
+    let request = client.request(method, &entry_path("c", "n", key)).header("idempotency-key", &idempotency_key);
+    if has_body { request.json(&json!({})).send().await } else { request.send().await }
+}
+
+async fn retries_are_replayed_and_empty_deletes_leave_no_record(client: &TestClient, worker: &WorkerLayout) {
+    keyed(client, Method::PUT, "before").await.expect(201);
+    keyed(client, Method::PUT, "after").await.expect_problem(507, "disk-full");
+
+    for _ in 0..2 {
+        keyed(client, Method::DELETE, "before").await.expect(200);
+        keyed(client, Method::DELETE, "missing").await.expect(404);
+    }
+
+    let schema = client.get("/v1/collections/c/namespaces/n").await.expect(200).json()["schema"].clone();
+    let count = format!("select count(*) from {}._idempotency", schema.as_str().unwrap());
+    assert_eq!(sql::rows(&worker.owner_dsn(), &count).await, ["2"]);
 }
 
 async fn writes_that_add_data_are_rejected(client: &TestClient) {

@@ -108,10 +108,16 @@ async fn byte_limit_rejects_all_but_deletes(client: &TestClient) {
     let settings = json!({"dimensions": 1, "distribution": "reference", "namespace_quota": {"bytes": 10_000}});
     client.put("/v1/collections/r", &settings).await.expect(201);
     let large = json!({"value": "x".repeat(10_000), "vector": [1]});
-    client.put(&entry_path("r", "n", "large"), &large).await.expect(201);
+    let path = entry_path("r", "n", "large");
+    client.put(&path, &json!({"vector": [1]})).await.expect(201);
+    let keyed_patch =
+        async |key: &str| client.request(Method::PATCH, &path).header("idempotency-key", key).json(&large).send().await;
+    keyed_patch("grow").await.expect(200);
     wait_for_room(client, "r", "n", false).await;
 
-    let path = entry_path("r", "n", "large");
+    // Only the patch that filled the namespace is replayed.
+    keyed_patch("grow").await.expect(200);
+    keyed_patch("other").await.expect_problem(403, "quota-exceeded");
     client.put(&path, &large).await.expect_problem(403, "quota-exceeded");
     client.patch(&path, &json!({"tags": ["t"]})).await.expect_problem(403, "quota-exceeded");
     client.post("/v1/collections/r/entries/update", &update_of("n")).await.expect_problem(403, "quota-exceeded");
