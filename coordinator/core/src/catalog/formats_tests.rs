@@ -221,11 +221,12 @@ fn change_groups(builder: &mut LogBuilder, id: GroupId) {
     let both = BTreeSet::from([first, second]);
     let nonce = RestoreNonce { incarnation: second.incarnation, count: 3, random: u64::MAX };
     for change in [
-        ReplicationChange::SetInSync { in_sync: both.clone(), caught_up: both },
+        ReplicationChange::SetInSync { in_sync: both.clone(), caught_up: both.clone() },
         ReplicationChange::RecordNonces { nonces: vec![(second.worker, nonce)] },
         ReplicationChange::SetSynchronousSet { replicas: BTreeSet::from([first]) },
         ReplicationChange::AllowRepair { replica: Some(second) },
         ReplicationChange::HandOver { to: second },
+        ReplicationChange::FenceAll { replicas: both },
         ReplicationChange::Fence { preferred: Some(second) },
         ReplicationChange::Promote { candidate: second },
         ReplicationChange::Activate,

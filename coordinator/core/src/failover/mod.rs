@@ -35,6 +35,7 @@ mod step;
 #[cfg(test)]
 mod testing;
 mod transition;
+mod unverified;
 
 pub use disconnected::DisconnectTracker;
 pub use failure_detector::{PrimaryEvidence, ReportedStatus, SuspicionReason, detect_failure};
@@ -44,3 +45,4 @@ pub use manual::{
 };
 pub use step::{FailoverStep, GroupObservations, ReceivedReport, next_step};
 pub use transition::{ReplicationChange, apply_change, merge_diverged};
+pub use unverified::plan_fence_all;

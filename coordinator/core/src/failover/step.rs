@@ -35,6 +35,8 @@ const STRAGGLER_TIMEOUT_MS: u64 = 3_000;
 const CANDIDATE_REPORT_TIMEOUT_MS: u64 = 1_500;
 /// A candidate is abandoned if it has not become the primary after this long.
 const PROMOTION_TIMEOUT_MS: u64 = 10_000;
+/// A repair that writes depend on no longer waits for the replicas that have been absent for this long.
+const REPAIR_WAIT_TIMEOUT_MS: u64 = 5_000;
 
 /// A member's report and its age at the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -212,20 +214,15 @@ fn count_fenceable(state: &ReplicationState, observed: &GroupObservations, exclu
 /// Returns true if the replica has a fresh report and a working disk, and its data is complete and
 /// was not restored from a snapshot.
 fn is_fenceable(observed: &GroupObservations, replica: ReplicaId) -> bool {
-    observed.reports.get(&replica.worker).is_some_and(|received| {
-        let usable = match received.report.server {
-            PostgresState::Stopped { .. }
-            | PostgresState::Detached
-            | PostgresState::Following { .. }
-            | PostgresState::Primary => true,
-            PostgresState::Unusable { .. } => false,
-        };
-        usable
-            && !received.report.disk_stalled
-            && !received.report.restored
-            && is_fresh(received, observed.timing)
-            && received.report.replica == replica
-    })
+    let received = observed.reports.get(&replica.worker).filter(|received| received.report.replica == replica);
+    received.is_some_and(|received| can_complete_fence(received, observed.timing))
+}
+
+/// Like [`is_fenceable`], for whichever replica has sent the report.
+pub(super) fn can_complete_fence(received: &ReceivedReport, timing: FailoverTiming) -> bool {
+    let report = &received.report;
+    let is_usable = !matches!(report.server, PostgresState::Unusable { .. });
+    is_usable && !report.disk_stalled && !report.restored && is_fresh(received, timing)
 }
 
 /// Starts a switchover if the primary's agent is shutting down. The target is the most advanced
@@ -253,8 +250,9 @@ fn shutdown_hand_over(
 
 /// Grants or ends the permission for one in-sync standby to discard its data for a repair.
 ///
-/// Permission requires that the other in-sync replicas can form a fencing quorum. A standby that
-/// can leave the in-sync set does so first, and then needs no permission.
+/// Permission requires that the other in-sync replicas can form a fencing quorum, or that the group
+/// has long been unable to acknowledge writes. A standby that can leave the in-sync set does so
+/// first, and then needs no permission.
 fn repair_change(
     state: &ReplicationState,
     observed: &GroupObservations,
@@ -273,9 +271,19 @@ fn repair_change(
         let is_idle =
             |report: &MemberReport| matches!(report.server, PostgresState::Detached | PostgresState::Stopped { .. });
         let needs_repair = received.is_some_and(|ReceivedReport { report, .. }| report.needs_repair && is_idle(report));
-        needs_repair && count_fenceable(state, observed, Some(*replica)) >= state.fencing_quorum()
+        let allows_failover = count_fenceable(state, observed, Some(*replica)) >= state.fencing_quorum();
+        needs_repair && (allows_failover || has_long_lacked_write_quorum(state, observed))
     };
     state.in_sync_standbys().find(may_repair).map(|replica| ReplicationChange::AllowRepair { replica: Some(replica) })
+}
+
+/// Returns true if fewer than a write quorum of the in-sync replicas have streamed recently.
+fn has_long_lacked_write_quorum(state: &ReplicationState, observed: &GroupObservations) -> bool {
+    let timeout_ms = observed.timing.scale_ms(REPAIR_WAIT_TIMEOUT_MS);
+    let is_absent = |replica: &ReplicaId| observed.absent_ms.get(replica).is_some_and(|ms| *ms >= timeout_ms);
+
+    let present_standbys = state.in_sync_standbys().filter(|replica| !is_absent(replica)).count();
+    present_standbys + 1 < state.write_quorum as usize
 }
 
 /// Records the in-sync replicas' restore nonces, if that is due and any is newer than the

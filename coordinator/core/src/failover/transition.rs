@@ -12,6 +12,9 @@ use atoll_proto::{CatalogVersion, Generation, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// [`ReplicationChange::FenceAll`] skips this many generations, which a forgotten history may have used.
+const SKIPPED_GENERATIONS: u64 = 1_000_000;
+
 /// A change to a group's replication state. It is proposed with the `changed_at` that it was
 /// decided on, and is rejected if the state has changed since (compare-and-swap).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +24,12 @@ pub enum ReplicationChange {
     Fence {
         /// See [`GroupPhase::Fencing`].
         preferred: Option<ReplicaId>,
+    },
+    /// Starts a failover among all members, at a generation that no forgotten failover has used. See
+    /// [`plan_fence_all`](super::plan_fence_all).
+    FenceAll {
+        /// The new in-sync set: the current one, and a replica of each other member.
+        replicas: BTreeSet<ReplicaId>,
     },
     /// Starts a switchover to an in-sync standby.
     HandOver { to: ReplicaId },
@@ -76,6 +85,11 @@ pub fn apply_change(
     let mut next = ReplicationState { changed_at: version, ..state.clone() };
     match (state.phase, change) {
         (_, ReplicationChange::Fence { preferred }) => start_generation(&mut next, GroupPhase::Fencing { preferred }),
+        (_, ReplicationChange::FenceAll { replicas }) if extends_in_sync_set_to_all(state, &replicas) => {
+            next.in_sync = replicas;
+            next.generation = Generation(state.generation.0 + SKIPPED_GENERATIONS);
+            start_generation(&mut next, GroupPhase::Fencing { preferred: None });
+        }
         (GroupPhase::Steady, ReplicationChange::HandOver { to })
             if to != state.primary && state.in_sync.contains(&to) =>
         {
@@ -138,7 +152,8 @@ pub fn apply_change(
             | GroupPhase::HandingOver { .. }
             | GroupPhase::Fencing { .. }
             | GroupPhase::Promoting { .. },
-            ReplicationChange::HandOver { .. }
+            ReplicationChange::FenceAll { .. }
+            | ReplicationChange::HandOver { .. }
             | ReplicationChange::Promote { .. }
             | ReplicationChange::Activate
             | ReplicationChange::SetSynchronousSet { .. }
@@ -182,6 +197,13 @@ fn start_generation(state: &mut ReplicationState, phase: GroupPhase) {
     state.generation = Generation(state.generation.0 + 1);
     state.phase = phase;
     state.synchronous_set = state.in_sync.clone();
+}
+
+/// Returns true if `replicas` has one replica of each member, and contains an in-sync set that is a write
+/// quorum. Every acknowledged `quorum` write is then on a write quorum of `replicas` too.
+fn extends_in_sync_set_to_all(state: &ReplicationState, replicas: &BTreeSet<ReplicaId>) -> bool {
+    let has_each_member = replicas.iter().map(|replica| &replica.worker).eq(&state.workers);
+    has_each_member && state.in_sync.is_subset(replicas) && state.in_sync.len() >= state.write_quorum as usize
 }
 
 /// Returns true if `in_sync` is a valid new in-sync set: every acknowledged `quorum` write, past or

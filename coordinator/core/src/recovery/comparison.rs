@@ -203,11 +203,14 @@ impl CatalogComparison {
 
     /// Returns true if the leader may act on a group's replication state. See [`has_compared_quorum`].
     pub fn is_group_verified(&self, catalog: &Catalog, state: &ReplicationState) -> bool {
-        let is_compared = |id: WorkerId| {
-            let position = catalog.workers.get(&id).and_then(|worker| self.positions.workers.get(&worker.name));
-            position.is_some_and(|position| catalog.history.includes(*position))
-        };
-        !self.positions.survivors.is_disjoint(&state.workers) || has_compared_quorum(state, is_compared)
+        let is_accepted = !self.positions.survivors.is_disjoint(&state.workers);
+        is_accepted || has_compared_quorum(state, |id| self.has_confirmed(catalog, id))
+    }
+
+    /// Returns true if the worker has a copy, and the catalog contains it.
+    pub fn has_confirmed(&self, catalog: &Catalog, id: WorkerId) -> bool {
+        let position = catalog.workers.get(&id).and_then(|worker| self.positions.workers.get(&worker.name));
+        position.is_some_and(|position| catalog.history.includes(*position))
     }
 }
 

@@ -10,6 +10,7 @@
 use super::observations::GroupObserver;
 use super::probe::{ProbeResult, probe_server};
 use super::relay::{UPDATE_TIMEOUT, build_update, relays, send_via_relay};
+use super::verification;
 use crate::agents::AgentClient;
 use crate::raft::{CatalogNode, CommittedCommand, ProposeError};
 use atoll_common::http::client::CallError;
@@ -77,7 +78,7 @@ struct GroupDriver {
 /// Runs until the group is removed, the catalog node shuts down or a call panics. In the last case,
 /// `LeaderTasks` restarts the loop.
 pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, nonce_interval: Duration) {
-    wait_until_verified(&node, id).await;
+    verification::verify(&node, &agents, id).await;
 
     let mut routing_watch = node.watch_routing();
     let now = Instant::now();
@@ -105,7 +106,7 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, n
         driver.observe(group, state);
         let next_update_at = driver.send_updates(&catalog, state);
         let next_probe_at = driver.probe_primary(&catalog, state);
-        driver.propose_next(state);
+        driver.propose_next(&catalog, state);
         tokio::select! {
             changed = routing_watch.changed() => if changed.is_err() { return },
             Some(outcome) = driver.calls.join_next() => match outcome {
@@ -120,26 +121,6 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, n
                 }
             },
             () = sleep_until(next_probe_at.unwrap_or(next_update_at).min(next_update_at)) => {}
-        }
-    }
-}
-
-/// Waits until enough members have confirmed that the catalog has not forgotten a failover. Until then,
-/// the primary gets no lease, because it may have been replaced.
-async fn wait_until_verified(node: &CatalogNode, id: GroupId) {
-    let mut routing_watch = node.watch_routing();
-    let mut comparison_watch = node.comparison().watch();
-
-    loop {
-        let catalog = routing_watch.borrow_and_update().catalog.clone();
-        let Some(state) = catalog.groups.get(&id).and_then(|group| group.replication.as_ref()) else { return };
-        if comparison_watch.borrow_and_update().is_group_verified(&catalog, state) {
-            return;
-        }
-
-        tokio::select! {
-            Ok(()) = routing_watch.changed() => {}
-            _ = comparison_watch.changed() => {}
         }
     }
 }
@@ -211,12 +192,18 @@ impl GroupDriver {
         Some(self.next_probe_at)
     }
 
-    fn propose_next(&mut self, state: &ReplicationState) {
+    fn propose_next(&mut self, catalog: &Catalog, state: &ReplicationState) {
         let now = Instant::now();
         if self.proposing || now < self.next_proposal_at {
             return;
         }
-        let FailoverStep::Propose(change) = next_step(state, &self.observer.observations(state, now)) else { return };
+
+        let observed = self.observer.observations(state, now);
+        let FailoverStep::Propose(mut change) = next_step(state, &observed) else { return };
+        if let ReplicationChange::SetInSync { .. } = change {
+            change = verification::fence_instead_of_join(&self.node, catalog, state, &observed).unwrap_or(change);
+        }
+
         self.proposing = true;
         let command = CatalogCommand::ChangeGroup { id: self.id, decided_at: state.changed_at, change: change.clone() };
         let node = self.node.clone();

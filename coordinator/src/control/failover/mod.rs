@@ -12,6 +12,7 @@ mod driver;
 mod observations;
 mod probe;
 mod relay;
+mod verification;
 
 pub use downtime::DowntimeMonitor;
 pub use relay::{RELAY_PATH, is_any_reachable_via_relay, relay_update};

@@ -13,7 +13,7 @@ use cluster_tests::cluster::standbys::{
 };
 use cluster_tests::faults::injectors::{Failpoint, coordinator_name, coordinator_pid};
 use cluster_tests::support::poll;
-use cluster_tests::{Cluster, ClusterOptions, CommandLine};
+use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -149,11 +149,7 @@ async fn former_primary_that_starts_first_does_not_serve() {
     for worker in &others {
         cluster.start_member(&worker.name);
     }
-    poll::until("the coordinator to find its catalog outdated", TIMEOUT, async || {
-        let response = client.get("/v1/aliases").await;
-        if response.status == 503 { Ok(()) } else { Err(response.text()) }
-    })
-    .await;
+    wait_for_rejection(&client).await;
     coordinators::recover(&cluster, &[]).await.expect(0);
 
     wait_until_healthy(&client).await;
@@ -163,7 +159,63 @@ async fn former_primary_that_starts_first_does_not_serve() {
     cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS, &unavailable].concat()).await;
 }
 
-/// The coordinator cannot tell this restart from the restore in the previous test.
+/// The missing member was promoted alone after the backup. Its generation must not outrank the writes that
+/// the other two acknowledge without it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_quorum_serves_without_an_in_sync_replica_and_keeps_its_writes() {
+    let options = ClusterOptions::new("forgotten_promotion").short_deadline().workers(3).replicas(3).shards(2);
+    let mut cluster = Cluster::start(options).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
+    wait_until_healthy(&client).await;
+
+    let primary_name = standbys::primary(&client, "g1").await;
+    let mut workers = cluster.layout().workers;
+    workers.sort_by_key(|worker| worker.name != primary_name);
+    let [primary, promoted, lagging] = &workers[..] else { panic!("expected 3 workers") };
+    cluster.kill_worker(lagging).await;
+    standbys::wait_for_in_sync_count(&client, "g1", 2).await;
+    let mut acknowledged = BTreeSet::new();
+    write_entries(&client, "c", &mut acknowledged).await;
+
+    // The lagging member will need a base backup before it can acknowledge writes.
+    for statement in ["alter system set wal_keep_size = 0", "select pg_reload_conf()"] {
+        sql::rows(&primary.owner_dsn(), statement).await;
+    }
+    for _ in 0..3 {
+        sql::rows(&primary.owner_dsn(), "select pg_switch_wal()").await;
+        sql::rows(&primary.owner_dsn(), "checkpoint").await;
+    }
+
+    let backup = back_up_catalog(&mut cluster).await;
+    write_entries(&client, "c", &mut acknowledged).await;
+    cluster.kill_worker(primary).await;
+    standbys::wait_for_primary(&client, "g1", &promoted.name).await;
+
+    cluster.kill_all().await;
+    coordinators::restore(&cluster, &backup);
+    for name in [&coordinator_name(1), &primary.name, &lagging.name] {
+        cluster.start_member(name);
+    }
+    poll::until("the group to acknowledge a write", TIMEOUT, async || {
+        let request = client.request(http::Method::PUT, "/v1/collections/c/namespaces/probe/entries/k");
+        let response = request.json(&json!({"vector": [1, 0, 0]})).try_send().await?;
+        if response.status < 300 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    write_entries(&client, "c", &mut acknowledged).await;
+
+    cluster.start_member(&promoted.name);
+    wait_for_rejection(&client).await;
+    coordinators::recover(&cluster, &["--from", &promoted.name]).await.expect(0);
+
+    wait_until_healthy(&client).await;
+    assert_no_lost_writes(&client, "c", &acknowledged).await;
+    let unavailable = [r#""code":"shard-unavailable""#, r#""code":"not-enough-replicas""#];
+    cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS, &unavailable].concat()).await;
+}
+
+/// The coordinator cannot tell this restart from a restore.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operator_resumes_a_group_whose_standby_is_down_after_a_restart() {
     let options = ClusterOptions::new("restart_without_standby").short_deadline().workers(2).replicas(2).shards(2);
@@ -198,6 +250,15 @@ async fn operator_resumes_a_group_whose_standby_is_down_after_a_restart() {
     assert_no_lost_writes(&client, "c", &acknowledged).await;
     let unavailable = [r#""code":"shard-unavailable""#];
     cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS, &unavailable].concat()).await;
+}
+
+/// Waits until a serving coordinator finds its catalog outdated.
+async fn wait_for_rejection(client: &TestClient) {
+    poll::until("the coordinator to find its catalog outdated", TIMEOUT, async || {
+        let response = client.get("/v1/aliases").await;
+        if response.status == 503 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
 }
 
 /// Stops the coordinator, copies its data directory and restarts it. Returns the path of the copy.

@@ -6,16 +6,18 @@
 use super::drivers::SimulatedLeader;
 use super::servers::WalRecord;
 use super::world::{FailoverBug, FailoverWorld};
-use crate::failover::merge_diverged;
+use crate::failover::{ReceivedReport, merge_diverged, plan_fence_all};
 use crate::recovery::has_compared_quorum;
 use atoll_proto::internal::catalog_history::{CatalogHistory, CatalogPosition, TimelineId};
-use atoll_proto::internal::replication::{MemberAction, PostgresState, ReplicationState};
+use atoll_proto::internal::replication::{FailoverTiming, MemberAction, PostgresState, ReplicationState};
 use atoll_proto::{CatalogVersion, Generation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// The number of rounds in which the members with data face the emptied primary.
 const REFOUNDED_ROUNDS: usize = 500;
+/// The number of rounds that suffices to detect a failure and to promote a standby.
+const LONE_PROMOTION_ROUNDS: usize = 500;
 
 /// A catalog that consists of the group's replication state.
 #[derive(Clone)]
@@ -118,6 +120,55 @@ impl FailoverWorld {
         }
 
         let kept = 2 + self.random_below(self.states.len() as u64 - 2) as usize;
+        self.truncate_catalog(kept);
+    }
+
+    /// Promotes an in-sync standby while all other members are down, if that is possible. Then restores
+    /// the catalog from before that failover, and starts only the others.
+    pub(super) fn forget_lone_promotion(&mut self) {
+        let before = self.states.last().unwrap().clone();
+        let Some(standby) = before.in_sync_standbys().next() else { return };
+        let has_restored_member = self.members.iter().any(|member| member.restored_at.is_some());
+        if self.copies.is_restored() || has_restored_member || self.states.len() < 2 || before.fencing_quorum() > 1 {
+            return;
+        }
+
+        let kept = self.states.len();
+        let promoted = self.index_of(standby.worker);
+        self.heal();
+        self.keep_only_agents(|index| index == promoted);
+        self.run_protocol(LONE_PROMOTION_ROUNDS);
+
+        self.keep_only_agents(|index| index != promoted);
+        self.truncate_catalog(kept);
+    }
+
+    /// Starts the selected members' agents, and crashes the other members.
+    fn keep_only_agents(&mut self, is_selected: impl Fn(usize) -> bool) {
+        for index in 0..self.members.len() {
+            if is_selected(index) {
+                self.members[index].agent_up = true;
+            } else {
+                self.members[index].crash_agent();
+                let in_doubt = self.members[index].stop();
+                self.mark_in_doubt(in_doubt);
+            }
+        }
+    }
+
+    /// Runs the leader, the network and the members without new faults or writes.
+    fn run_protocol(&mut self, rounds: usize) {
+        for round in 0..rounds {
+            self.now += 10;
+            self.step_leader();
+            (0..8).for_each(|_| self.deliver());
+            self.step_agent(round % self.members.len());
+            self.stream(round % self.members.len());
+        }
+    }
+
+    /// Restarts the coordinators with only the first `kept` states.
+    fn truncate_catalog(&mut self, kept: usize) {
         self.states.truncate(kept);
         self.copies.histories.truncate(kept - 1);
         self.catalog_version = self.states.last().unwrap().changed_at.0;
@@ -163,16 +214,35 @@ impl FailoverWorld {
         self.copies.is_verified |= has_quorum || self.bug == Some(FailoverBug::OneMemberVerifiesCatalog);
 
         if compared.len() < self.members.len() {
+            self.fence_unverified_group(&compared);
             return;
         }
 
         self.copies.compared = None;
         if self.copies.is_outdated {
             self.recover_catalog();
-        } else if !has_quorum {
-            // The only member that knew of a later candidate has lost its disk, and the operator accepts that.
+        }
+
+        // The only member that knew of a later candidate may have lost its disk. The operator accepts that.
+        if self.copies.is_outdated || !has_quorum {
             self.oracle.forget_candidates_after(self.states.last().unwrap().generation);
         }
+    }
+
+    /// Fails over without the members that have not been compared, if the others allow that.
+    fn fence_unverified_group(&mut self, compared: &BTreeSet<usize>) {
+        if self.copies.is_verified || self.copies.is_outdated {
+            return;
+        }
+
+        let confirmed = compared.iter().filter(|index| self.copies.members.contains_key(index));
+        let reports = confirmed.filter_map(|index| self.members[*index].report(self.now, self.bug));
+        let reports: Vec<ReceivedReport> = reports.map(|report| ReceivedReport { report, age_ms: 0 }).collect();
+
+        let state = self.states.last().unwrap().clone();
+        let Some(change) = plan_fence_all(&state, &reports, FailoverTiming::DEFAULT) else { return };
+        self.copies.is_verified = true;
+        self.propose(state.changed_at, change);
     }
 
     /// Continues from the newest copy, or from a random one of several that have diverged.
@@ -241,13 +311,7 @@ impl FailoverWorld {
         self.drop_coordinator_messages();
 
         let before = self.writes_on_disk();
-        for round in 0..REFOUNDED_ROUNDS {
-            self.now += 10;
-            self.step_leader();
-            (0..8).for_each(|_| self.deliver());
-            self.step_agent(round % self.members.len());
-            self.stream(round % self.members.len());
-        }
+        self.run_protocol(REFOUNDED_ROUNDS);
 
         match before.difference(&self.writes_on_disk()).next() {
             Some(lost) => Err(format!("the emptied primary destroyed the last copy of acknowledged write {lost}")),

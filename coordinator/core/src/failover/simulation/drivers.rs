@@ -11,7 +11,7 @@ use crate::failover::{
 use atoll_proto::internal::replication::{
     FailoverTiming, GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState,
 };
-use atoll_proto::{CatalogVersion, WorkerId};
+use atoll_proto::{CatalogVersion, Generation, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -224,13 +224,17 @@ impl FailoverWorld {
             // Bypass the catalog's check that the new set covers the synchronous set.
             Rc::make_mut(&mut state).synchronous_set = in_sync.clone();
         }
-        let Some(next) = apply_change(&state, decided_at, change.clone(), CatalogVersion(self.catalog_version)) else {
-            return;
-        };
+        let version = CatalogVersion(self.catalog_version);
+        let Some(mut next) = apply_change(&state, decided_at, change.clone(), version) else { return };
+        if let (Some(FailoverBug::ForgottenGenerationReused), ReplicationChange::FenceAll { .. }) = (self.bug, &change)
+        {
+            next.generation = Generation(state.generation.0 + 1);
+        }
         match change {
             ReplicationChange::Fence { preferred: Some(_) } if state.phase == GroupPhase::Steady => {
                 self.stats.isolations += 1
             }
+            ReplicationChange::FenceAll { .. } => self.stats.unverified_fences += 1,
             ReplicationChange::HandOver { .. } => self.stats.hand_overs += 1,
             ReplicationChange::Activate => self.stats.failovers += 1,
             ReplicationChange::SetInSync { in_sync, .. } if in_sync.is_superset(&state.in_sync) => {

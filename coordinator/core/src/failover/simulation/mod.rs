@@ -27,7 +27,7 @@ const DEFAULT_SEED_COUNT: u64 = 1_500;
 const MAX_SEEDS_PER_BUG: u64 = 10_000;
 /// Seeds that have exposed rarely triggered bugs. Trying them first saves about a minute. If they
 /// stop working, the normal search follows.
-const KNOWN_FAILING_SEEDS: [u64; 7] = [335, 477, 1_154, 1_259, 2_343, 3_308, 5_550];
+const KNOWN_FAILING_SEEDS: [u64; 8] = [335, 477, 1_154, 1_259, 2_343, 3_308, 5_550, 8_997];
 
 #[test]
 fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
@@ -55,6 +55,7 @@ fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
         rewinds,
         catalog_restores,
         catalog_recoveries,
+        unverified_fences,
         max_recovery_ms: _,
         needs_operator,
     } = stats;
@@ -62,6 +63,7 @@ fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
     assert!(needs_operator <= seed_count() / 1_000, "{needs_operator}");
     assert!(nonce_records > seed_count() && restores > seed_count() / 20, "{nonce_records} {restores}");
     assert!(catalog_recoveries > seed_count() / 20, "{catalog_recoveries} of {catalog_restores}");
+    assert!(unverified_fences > seed_count() / 200, "{unverified_fences}");
     assert!(leaves > seed_count() / 4 && isolations > seed_count() / 30, "{leaves} {isolations}");
     assert!(minimums.iter().all(|(count, per_seed)| *count > per_seed * seed_count()), "{minimums:?}");
     assert!(

@@ -73,12 +73,14 @@ pub(super) enum FailoverBug {
     OutdatedCatalogAccepted,
     /// A restored leader acts on the group once a single member has confirmed its catalog.
     OneMemberVerifiesCatalog,
+    /// A restored leader fences all members at the next generation, which it may have forgotten.
+    ForgottenGenerationReused,
     /// A member replaces its data from a primary with another system identifier.
     UnrelatedDataReplaced,
 }
 
 impl FailoverBug {
-    pub(super) const ALL: [Self; 22] = [
+    pub(super) const ALL: [Self; 23] = [
         Self::FencingQuorumTooSmall,
         Self::StaleStateAccepted,
         Self::FencedMemberStreams,
@@ -100,6 +102,7 @@ impl FailoverBug {
         Self::OutsiderRenewsLease,
         Self::OutdatedCatalogAccepted,
         Self::OneMemberVerifiesCatalog,
+        Self::ForgottenGenerationReused,
         Self::UnrelatedDataReplaced,
     ];
 }
@@ -124,6 +127,8 @@ pub(super) struct FailoverStats {
     pub(super) catalog_restores: u64,
     /// Restored catalogs that were outdated, and were replaced by a member's copy.
     pub(super) catalog_recoveries: u64,
+    /// Failovers that started because too few in-sync replicas confirmed a restored catalog.
+    pub(super) unverified_fences: u64,
     pub(super) max_recovery_ms: u64,
     /// Runs that ended without a fencing quorum, because one replica was lost while another was
     /// being repaired. Only an operator can resolve that.
@@ -147,6 +152,7 @@ impl FailoverStats {
             rewinds,
             catalog_restores,
             catalog_recoveries,
+            unverified_fences,
             max_recovery_ms,
             needs_operator,
         } = other;
@@ -164,6 +170,7 @@ impl FailoverStats {
         self.rewinds += rewinds;
         self.catalog_restores += catalog_restores;
         self.catalog_recoveries += catalog_recoveries;
+        self.unverified_fences += unverified_fences;
         self.needs_operator += needs_operator;
         self.max_recovery_ms = self.max_recovery_ms.max(max_recovery_ms);
     }
@@ -327,6 +334,7 @@ impl FailoverWorld {
             96 if !self.healed => self.cancel_commit_wait(),
             97 | 98 if !self.healed => self.inject_fault(),
             99 if self.loses_catalog && !self.healed && self.one_in(15) => self.restore_catalog(),
+            99 if self.loses_catalog && !self.healed && self.one_in(8) => self.forget_lone_promotion(),
             99 => (0..3).for_each(|_| self.compare_copy()),
             _ => {}
         }
