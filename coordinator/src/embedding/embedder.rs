@@ -4,7 +4,7 @@
 use super::endpoint::Endpoint;
 use super::error::EmbedError;
 use crate::config::{ConfigError, EmbedderSettings};
-use crate::fairness::FairSemaphore;
+use crate::fairness::{FairPermit, FairSemaphore};
 use crate::routing::vectors;
 use crate::telemetry::Metrics;
 use atoll_common::backoff::Backoff;
@@ -12,8 +12,10 @@ use atoll_common::{Reloadable, log_reload};
 use atoll_proto::{CollectionSettings, Vector, error_chain};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::StatusCode;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
+use tracing::Instrument;
 
 /// Maximum size of the texts in one call. A longer text is sent alone.
 const MAX_CALL_BYTES: usize = 256 * 1024;
@@ -60,14 +62,14 @@ impl Embedder {
     ) -> Result<Vector, EmbedError> {
         let texts = [text];
         let call = async {
-            let _permit = self.query_permits.acquire().await;
-            self.call(&self.settings.query_prefix, &texts, collection, Some(deadline)).await
+            let permit = self.query_permits.acquire().await;
+            self.call(permit, &self.settings.query_prefix, &texts, collection, Some(deadline)).await
         };
         let mut vectors = before_deadline(Some(deadline), call).await?;
         Ok(vectors.pop().expect("a call returns one vector per text"))
     }
 
-    /// Returns one vector per text, in the same order. The first failure cancels the other calls.
+    /// Returns one vector per text, in the same order. After a failure, no further call starts.
     pub(super) async fn embed_documents(
         &self,
         texts: &[&str],
@@ -77,8 +79,8 @@ impl Embedder {
         let mut calls = Vec::new();
         for batch in split_batches(texts, self.settings.batch_size) {
             calls.push(async move {
-                let _permit = self.document_permits.acquire().await;
-                self.call(&self.settings.document_prefix, batch, collection, deadline).await
+                let permit = self.document_permits.acquire().await;
+                self.call(permit, &self.settings.document_prefix, batch, collection, deadline).await
             });
         }
         // A request queues only a few calls at a time, so that concurrent requests take turns.
@@ -88,17 +90,19 @@ impl Embedder {
     /// Embeds one batch within the embedder's timeout. Does not start a retry after `deadline`.
     async fn call(
         &self,
+        permit: FairPermit,
         prefix: &str,
         texts: &[&str],
         collection: &CollectionSettings,
         deadline: Option<Instant>,
     ) -> Result<Vec<Vector>, EmbedError> {
-        let inputs: Vec<String> = texts.iter().map(|text| format!("{prefix}{text}")).collect();
+        let permit = Arc::new(permit);
+        let inputs: Arc<[String]> = texts.iter().map(|text| format!("{prefix}{text}")).collect();
         let call_deadline = Instant::now() + Duration::from_millis(self.settings.timeout_ms);
         let retry_deadline = deadline.map_or(call_deadline, |deadline| deadline.min(call_deadline));
         let (mut backoff, mut failures) = (Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY), 0);
         loop {
-            let error = match self.attempt(&inputs, collection, call_deadline).await {
+            let error = match self.attempt(permit.clone(), inputs.clone(), collection, call_deadline).await {
                 Ok(vectors) => return Ok(vectors),
                 Err(error) => error,
             };
@@ -116,14 +120,24 @@ impl Embedder {
     }
 
     /// Sends one HTTP request, validates its vectors and records its metrics.
+    ///
+    /// The request continues and holds `permit` if this future is dropped. Most providers keep computing
+    /// after a disconnect, so a client with short deadlines could otherwise exceed its share.
     async fn attempt(
         &self,
-        inputs: &[String],
+        permit: Arc<FairPermit>,
+        inputs: Arc<[String]>,
         collection: &CollectionSettings,
         call_deadline: Instant,
     ) -> Result<Vec<Vector>, EmbedError> {
         let (started, endpoint) = (Instant::now(), self.endpoint.current());
-        let result = timeout_at(call_deadline, endpoint.embed(inputs)).await.unwrap_or(Err(EmbedError::Timeout));
+        let request = async move {
+            let _permit = permit;
+            timeout_at(call_deadline, endpoint.embed(&inputs)).await.unwrap_or(Err(EmbedError::Timeout))
+        };
+
+        // The task fails only if it panics or the runtime shuts down.
+        let result = tokio::spawn(request.in_current_span()).await.unwrap_or(Err(EmbedError::Timeout));
         let result = result.and_then(|vectors| {
             let dimensions = collection.dimensions.unwrap_or_default();
             let checked = vectors.iter().try_for_each(|vector| vectors::validate(vector, dimensions, collection));

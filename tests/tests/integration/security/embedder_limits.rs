@@ -30,8 +30,9 @@ async fn searches_of_one_key_get_only_a_share_of_the_embedder() {
     check_search_of_no_namespaces(&admin, &server).await;
     check_rate_limit_of_a_batch(&admin, &server).await;
     check_share_of_calls(&admin, &server).await;
+    check_abandoned_calls_keep_their_permits(&admin, &server).await;
 
-    cluster.finish(&[]).await;
+    cluster.finish(&[r#""code":"deadline-exceeded""#]).await;
 }
 
 /// Returns a batch of 32 searches with different texts.
@@ -84,4 +85,17 @@ async fn check_share_of_calls(admin: &TestClient, server: &EmbeddingServer) {
     assert_eq!(calls, CONCURRENCY / 2);
     assert_eq!(server.take_inputs(), json!([["cat"]]), "the flood's other searches must still wait");
     flood.abort();
+}
+
+async fn check_abandoned_calls_keep_their_permits(admin: &TestClient, server: &EmbeddingServer) {
+    let impatient = admin.with_key(&keys::create(admin, "write", &["c"]).await);
+    server.script(&[Reply::Hang]);
+
+    for number in 0..2 * CONCURRENCY {
+        let request = impatient.request(Method::POST, SEARCH_PATH).header("x-timeout-ms", "200");
+        let search = json!({"text": format!("cat {number}"), "namespaces": ["c"]});
+        request.json(&search).send().await.expect_problem(504, "deadline-exceeded");
+    }
+
+    assert!(server.take_calls().len() <= CONCURRENCY / 2);
 }
