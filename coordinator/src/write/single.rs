@@ -145,7 +145,10 @@ impl Writer {
             }
         };
         let route = scope.route(&id.namespace, id.key.as_str())?;
-        let capacity = self.check_room_for_update(&scope, &id.namespace, slice::from_ref(route));
+        let capacity = match can_add_bytes(&patch) {
+            true => self.check_room_for_update(&scope, &id.namespace, slice::from_ref(route)),
+            false => self.check_disk_space(&scope, route),
+        };
         self.admit_retry(capacity, &scope, WriteItems::Entries(slice::from_ref(id)), options).await?;
         let tags = patch.tags.as_deref().unwrap_or_default();
         let _memory = Reservation::new(entry_bytes(value, patch.metadata.as_ref(), tags, settings))?;
@@ -245,6 +248,12 @@ impl Writer {
         }
         Ok(outcome)
     }
+}
+
+/// Returns false if a patch only restarts or changes the entry's TTL.
+fn can_add_bytes(EntryPatch { value, vector, metadata, tags, ttl_seconds: _ }: &EntryPatch) -> bool {
+    let changes_metadata = metadata.as_ref().is_some_and(|metadata| !metadata.is_empty());
+    value.is_some() || vector.is_some() || tags.is_some() || changes_metadata
 }
 
 fn build_patched_row(id: &EntryId, stored: StoredFields, patch: &EntryPatch) -> WriteRow {

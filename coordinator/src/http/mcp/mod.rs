@@ -173,9 +173,13 @@ impl ServerHandler for MemoryServer {
 /// Renders a problem as text from which a language model can correct its call.
 fn describe(problem: &Problem) -> String {
     let mut lines = vec![format!("{}: {}", problem.code.as_str(), problem.detail)];
-    for error in problem.errors.iter().filter(|error| !error.pointer.is_empty()) {
+    for error in &problem.errors {
         // `store_memory` sends its arguments as a batch of one entry.
         let argument = error.pointer.trim_start_matches("/entries/0").trim_start_matches('/');
+        if argument.is_empty() {
+            continue;
+        }
+
         lines.push(match error.detail == problem.detail {
             true => format!("Correct the argument `{argument}`."),
             false => format!("Correct the argument `{argument}`: {}", error.detail),
@@ -183,6 +187,8 @@ fn describe(problem: &Problem) -> String {
     }
     if problem.retryable {
         lines.push("The failure is temporary. Retry shortly.".to_owned());
+    } else if problem.code == ProblemCode::QuotaExceeded {
+        lines.push("Delete memories that are no longer needed from this namespace, and retry.".to_owned());
     } else if matches!(problem.status, 403 | 404) {
         lines.push("Call list_collections to see the collections and namespaces that you may use.".to_owned());
     }

@@ -120,6 +120,7 @@ async fn byte_limit_rejects_all_but_deletes(client: &TestClient) {
     keyed_patch("other").await.expect_problem(403, "quota-exceeded");
     client.put(&path, &large).await.expect_problem(403, "quota-exceeded");
     client.patch(&path, &json!({"tags": ["t"]})).await.expect_problem(403, "quota-exceeded");
+    client.patch(&path, &json!({"metadata": {}, "ttl_seconds": 3_600})).await.expect(200);
     client.post("/v1/collections/r/entries/update", &update_of("n")).await.expect_problem(403, "quota-exceeded");
 
     let arguments = json!({"collection": "r", "namespace": "n", "key": "m", "value": "tea", "vector": [1]});
@@ -127,7 +128,7 @@ async fn byte_limit_rejects_all_but_deletes(client: &TestClient) {
                       "params": {"name": "store_memory", "arguments": arguments}});
     let request = client.request(Method::POST, "/mcp").header("accept", "application/json, text/event-stream");
     let response = request.json(&call).send().await.expect(200).text();
-    assert!(response.contains("quota-exceeded"), "{response}");
+    assert!(response.contains("quota-exceeded") && response.contains("Delete memories"), "{response}");
 
     client.delete(&path).await.expect(200);
     wait_for_room(client, "r", "n", true).await;
