@@ -14,6 +14,7 @@ import json
 import math
 import operator
 import sys
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -35,7 +36,7 @@ from langgraph.store.base import (
 )
 from langgraph.store.base.embed import ensure_embeddings, get_text_at_path
 
-from .. import Collection, Entry, Field, Filter, NewEntry, NotFoundError
+from .. import AtollError, Collection, Entry, Field, Filter, NewEntry, NotFoundError
 from .._reads import chunks
 from ._arguments import reject_arguments
 
@@ -218,8 +219,7 @@ class AtollStore(BaseStore):
         metadata = entry.metadata or {}
         if refresh_ttl and entry.expires_at:
             for part in range(max(metadata["vectors"], 1)):
-                with suppress(NotFoundError):
-                    self.collection.patch(entry.namespace, _key(metadata["key"], part), metadata={})
+                self._restart_ttl(entry.namespace, _key(metadata["key"], part))
         return {
             "namespace": _labels(entry.namespace),
             "key": metadata["key"],
@@ -227,6 +227,17 @@ class AtollStore(BaseStore):
             "created_at": entry.created_at,
             "updated_at": entry.updated_at,
         }
+
+    def _restart_ttl(self, namespace: str, key: str) -> None:
+        try:
+            self.collection.patch(namespace, key, metadata={})
+        except NotFoundError:
+            pass
+        except AtollError as error:
+            # A full disk rejects only writes, so it must not fail a read.
+            if error.code != "disk-full":
+                raise
+            warnings.warn(f"an item's TTL was not restarted: {error}", stacklevel=2)
 
     def _list_namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
         conditions = op.match_conditions or ()
