@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Self
@@ -114,7 +115,11 @@ class AtollVectorStore(VectorStore):
         # The inherited method ignores unknown arguments, such as a misplaced `filter`.
         if unknown := sorted(kwargs.keys() - VectorStoreRetriever.model_fields.keys()):
             raise TypeError(f"as_retriever() does not take {unknown}: put them in `search_kwargs`")
-        return super().as_retriever(**kwargs)
+
+        # A retriever also adds documents, and passes no `search_kwargs` when it does.
+        store = copy.copy(self)
+        store.namespace = self._namespace(kwargs.get("search_kwargs", {}).get("namespace"))
+        return VectorStore.as_retriever(store, **kwargs)
 
     def similarity_search(self, query: str, k: int = 4, **kwargs: Any) -> list[Document]:
         return [document for document, _ in self.similarity_search_with_score(query, k, **kwargs)]

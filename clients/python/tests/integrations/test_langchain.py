@@ -177,6 +177,14 @@ async def test_writes_and_deletes_honour_the_namespace(store: AtollVectorStore) 
     assert store.get_by_ids(list("abcd")) == DOCUMENTS
 
 
+def test_retriever_adds_to_the_namespace_that_it_searches(store: AtollVectorStore) -> None:
+    retriever = store.as_retriever(search_kwargs={"namespace": f"{store.namespace}/bob"})
+    retriever.add_documents([Document("tea", id="bob")])
+
+    assert ids(retriever.invoke("tea")) == "bob"
+    assert store.get_by_ids(["bob"]) == []
+
+
 async def test_unknown_arguments_are_rejected(store: AtollVectorStore) -> None:
     calls: dict[str, Any] = {"add_texts": ["tea"], "add_documents": DOCUMENTS, "delete": ["a"]}
     for name, argument in calls.items():
