@@ -181,7 +181,8 @@ impl SchemaApplier {
     }
 
     /// Replaces the agent's copy of the catalog with the server's, if that is newer. That is so after the
-    /// agent of an external server was restored from a backup. Only the first successful call connects.
+    /// agent of an external server was restored from a backup, or if the agent's file is missing. Only the
+    /// first successful call connects.
     ///
     /// # Errors
     ///
@@ -191,7 +192,9 @@ impl SchemaApplier {
             return Ok(());
         }
 
-        if self.worker.config.mode == WorkerMode::External && self.worker.identity().provisioned {
+        let may_be_outdated =
+            self.worker.config.mode == WorkerMode::External || self.worker.catalog.position().is_none();
+        if may_be_outdated && self.worker.identity().provisioned {
             let session = self.worker.connect_options().connect(CATALOG_READ_TIMEOUT).await?;
             let copy = catalog_copy::read(&session).await?;
             // A copy that does not continue the agent's belongs to a cluster or history that was given up.

@@ -112,6 +112,29 @@ async fn recovery_names_a_missing_worker_and_proceeds_only_on_request() {
     cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &WORKER_LOSS_LOGS].concat()).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_uses_the_copy_in_the_database_if_the_file_is_missing() {
+    let mut cluster = Cluster::start(ClusterOptions::new("recover_from_database").workers(1).shards(1)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
+    let mut acknowledged = BTreeSet::new();
+    write_entries(&client, "c", &mut acknowledged).await;
+
+    cluster.kill_all().await;
+    coordinators::delete(&cluster, 1);
+    std::fs::remove_file(cluster.dev_dir().join("w1/postgres.identity.catalog")).unwrap();
+    cluster.start_member(&coordinator_name(1));
+    cluster.start_member("w1");
+    wait_for_status(&client, "/v1/aliases", 503, "worker w1").await;
+
+    coordinators::recover(&cluster, &[]).await.expect(0);
+
+    cluster.wait_until_ready(1).await;
+    client.wait_until_active("c").await;
+    assert_no_lost_writes(&client, "c", &acknowledged).await;
+    cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &WORKER_LOSS_LOGS].concat()).await;
+}
+
 /// Waits until a `GET` of `path` returns `status`, with `text` in its body.
 async fn wait_for_status(client: &TestClient, path: &str, status: u16, text: &str) {
     poll::until(&format!("{path} to return {status} with `{text}`"), TIMEOUT, async || {
