@@ -64,9 +64,12 @@ pub(super) fn move_finding(health: &MoveHealth) -> Option<Finding> {
         subject,
         detail: format!(
             "move {id} of shard {shard} has aborted its verification or cutover {attempts} times: other \
-             sessions hold locks on its tables"
+             sessions hold locks on its tables, or the workers are too slow for the write pause"
         ),
-        action: format!("end long transactions on the source, wait for lower traffic, or run `atoll move cancel {id}`"),
+        action: format!(
+            "end long transactions on the source, or wait for lower traffic; or run `atoll move cancel {id}`, and \
+             move the shard with a larger --max-write-pause-ms"
+        ),
     })
 }
 
