@@ -8,6 +8,8 @@ use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 const FIRST_BACKUP_TIMEOUT_SECONDS: u64 = 600;
 /// A base backup is old after this many backup intervals.
 const MAX_BACKUP_AGE_INTERVALS: u64 = 2;
+/// A gap in the archived WAL is reported until a base backup has followed it for this long.
+const GAP_REPORT_SECONDS: i64 = 24 * 60 * 60;
 
 /// The archiving state of one group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,6 +35,7 @@ pub(super) fn archive_findings(groups: &[ArchiveHealth]) -> Vec<Finding> {
             backup_finding(group),
             corrupt_backup_finding(group),
             lost_backups_finding(group),
+            wal_gap_finding(group),
             incomplete_finding(group, cluster_archives),
         ]
     });
@@ -121,6 +124,31 @@ fn lost_backups_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> 
     })
 }
 
+fn wal_gap_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Option<Finding> {
+    let status = status.as_ref()?;
+    let before_gap = status.backups.iter().rposition(|backup| backup.precedes_gap)?;
+
+    let now_unix_s = status.backups.last()?.finished_unix_s.saturating_add_unsigned(status.backup_age_seconds?);
+    let replacement = status.backups.get(before_gap + 1);
+    if replacement.is_some_and(|backup| now_unix_s - backup.finished_unix_s >= GAP_REPORT_SECONDS) {
+        return None;
+    }
+
+    let label = &status.backups[before_gap].label;
+    Some(Finding {
+        severity: if status.restorable_from_unix_ms().is_some() { Severity::Warning } else { Severity::Error },
+        code: FindingCode::BaseBackupDamaged,
+        subject: format!("group {group}"),
+        detail: format!(
+            "the repository lacks WAL of group {group} that follows base backup {label}, so the times from that gap \
+             to the next base backup cannot be restored"
+        ),
+        action: "find what deleted the WAL or interrupted the archiving. The agent takes a new backup, and `atoll \
+                 backup status` shows the times that are still restorable"
+            .to_owned(),
+    })
+}
+
 fn incomplete_finding(health: &ArchiveHealth, cluster_archives: bool) -> Option<Finding> {
     let ArchiveHealth { group, has_data, archives, unarchived_workers, .. } = health;
     let detail = match archives {
@@ -148,6 +176,7 @@ fn incomplete_finding(health: &ArchiveHealth, cluster_archives: bool) -> Option<
 mod tests {
     use super::*;
     use FindingCode::{ArchiveFailing, ArchiveIncomplete, BaseBackupOld};
+    use atoll_proto::api::archive::BaseBackup;
 
     fn codes(groups: &[ArchiveHealth]) -> Vec<FindingCode> {
         archive_findings(groups).into_iter().map(|finding| finding.code).collect()
@@ -171,6 +200,20 @@ mod tests {
         assert_eq!(codes_for(aged(None), 600), [BaseBackupOld]);
         assert_eq!(codes_for(ArchiveStatus { backup_error: error.clone(), ..aged(Some(1)) }, 0), [BaseBackupOld]);
         assert_eq!(codes_for(ArchiveStatus { archive_error: error, ..aged(Some(1)) }, 0), [ArchiveFailing]);
+    }
+
+    #[test]
+    fn wal_gap_is_reported_until_a_day_after_the_next_backup() {
+        let severities = |gaps: &[bool], age| {
+            let backups = gaps.iter().map(|gap| BaseBackup { precedes_gap: *gap, ..BaseBackup::default() }).collect();
+            let status = ArchiveStatus { backups, backup_age_seconds: Some(age), ..ArchiveStatus::default() };
+            wal_gap_finding(&ArchiveHealth { status: Some(status), ..Default::default() }).map(|found| found.severity)
+        };
+
+        assert_eq!(severities(&[false], 0), None);
+        assert_eq!(severities(&[true], 86_400), Some(Severity::Error));
+        assert_eq!(severities(&[true, false], 86_399), Some(Severity::Warning));
+        assert_eq!(severities(&[true, false], 86_400), None);
     }
 
     #[test]
