@@ -7,7 +7,7 @@ use cluster_tests::api::findings;
 use cluster_tests::cluster::standbys;
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -21,15 +21,16 @@ async fn no_combination_of_collection_settings_causes_a_finding() {
         for distribution in ["hash", "reference"] {
             for kind in ["quantized", "hnsw", "none"] {
                 let name = format!("{durability}_{distribution}_{kind}");
-                let settings = json!({"dimensions": 2, "durability": durability, "distribution": distribution,
-                                      "index": {"kind": kind}, "text_index": {}, "ttl_seconds": 3_600});
+                let settings = settings(durability, distribution, kind);
                 client.put(&format!("/v1/collections/{name}"), &settings).await.expect(201);
                 client.put(&entry_path(&name, "n", "k"), &json!({"value": "tea", "vector": [1, 0]})).await.expect(201);
             }
         }
     }
-    client.patch("/v1/collections/quorum_hash_quantized", &json!({"durability": "ephemeral"})).await.expect(200);
-    client.patch("/v1/collections/ephemeral_hash_quantized", &json!({"durability": "quorum"})).await.expect(200);
+    for (from, to) in [("quorum", "ephemeral"), ("ephemeral", "quorum")] {
+        let path = format!("/v1/collections/{from}_hash_quantized");
+        client.put(&path, &settings(to, "hash", "quantized")).await.expect(200);
+    }
 
     // An index that is still building has no finding yet. These gauges also feed the alerts.
     for (port, worker) in (cluster.first_port() + 100..).zip(cluster.layout().workers) {
@@ -44,4 +45,9 @@ async fn no_combination_of_collection_settings_causes_a_finding() {
     }
     findings::wait_for_none(&client).await;
     cluster.finish(&[]).await;
+}
+
+fn settings(durability: &str, distribution: &str, index_kind: &str) -> Value {
+    json!({"dimensions": 2, "durability": durability, "distribution": distribution,
+           "index": {"kind": index_kind}, "text_index": {}, "ttl_seconds": 3_600})
 }
