@@ -6,7 +6,7 @@ use super::rolling_restart;
 use crate::cluster::ClusterOptions;
 use crate::faults::harness::{COORDINATORS, Harness};
 use crate::faults::injectors::network::Network;
-use crate::faults::injectors::processes::{Injection, Target, WorkerPart};
+use crate::faults::injectors::processes::{Injection, ProcessFault, Target, WorkerPart};
 use crate::faults::injectors::{coordinator_name, kill_workers};
 use crate::faults::report::CaseReport;
 use crate::faults::runner::Scenario;
@@ -24,7 +24,7 @@ const REQUIRED_SUCCESSES: usize = 30;
 /// The duration of a fault that requires neither an election nor a failover.
 const FAULT_DURATION: Duration = Duration::from_secs(6);
 
-/// The grace period covers a stopped coordinator that executes an abandoned write when it resumes.
+/// The options for a case that stops no coordinator. See [`check_options`].
 const CHECK_OPTIONS: CheckOptions = CheckOptions {
     grace_period: Duration::from_secs(15),
     min_counts: OperationCounts {
@@ -54,7 +54,12 @@ pub(super) struct FailoverScenario {
     /// after `harness`, because only empty cgroups can be removed.
     network: Result<Network, String>,
     /// The history of each case so far. Its index determines its namespaces.
-    histories: Vec<Vec<Operation>>,
+    histories: Vec<CaseHistory>,
+}
+
+struct CaseHistory {
+    operations: Vec<Operation>,
+    options: CheckOptions,
 }
 
 /// The state of a case just before its fault.
@@ -105,6 +110,7 @@ impl Scenario for FailoverScenario {
         let context = CaseContext { case, members: &members, leader, workload: &workload };
         problems.extend(Box::pin(self.inject_and_recover(&context)).await.err());
         let fault_ended = Instant::now();
+        let options = check_options(case, self.harness.now() - fault_started);
         let healthy = group::wait_until_healthy(&self.harness).await;
         let recovery_time = healthy.is_ok().then(|| fault_ended.elapsed());
         problems.extend(healthy.err());
@@ -119,17 +125,17 @@ impl Scenario for FailoverScenario {
         }
         let status = group::status(&self.harness).await;
         report.failed_over = status.is_ok_and(|group| group["primary"] != members.primary.name.as_str());
-        report.violations = history::check(&operations, &CHECK_OPTIONS);
+        report.violations = history::check(&operations, &options);
         report.problems.extend(problems);
-        self.histories.push(operations);
+        self.histories.push(CaseHistory { operations, options });
         report
     }
 
     /// Reads the data of every case again, because a later fault could have destroyed it.
     async fn final_check(&self) -> Vec<String> {
-        let options = CheckOptions { min_counts: OperationCounts::default(), ..CHECK_OPTIONS };
         let mut failures = Vec::new();
-        for (run, operations) in (0..).zip(&self.histories) {
+        for (run, CaseHistory { operations, options }) in (0..).zip(&self.histories) {
+            let options = CheckOptions { min_counts: OperationCounts::default(), ..*options };
             match self.read_back(run).await {
                 Ok(reads) => {
                     let violations = history::check(&[operations.as_slice(), &reads].concat(), &options);
@@ -147,6 +153,16 @@ impl Scenario for FailoverScenario {
     async fn finish(self) {
         self.harness.finish(&EXPECTED_LOG_LINES).await;
     }
+}
+
+/// Returns the options for checking a case's history. A stopped coordinator executes an abandoned write
+/// when it resumes, however long it was stopped.
+fn check_options(case: FailoverCase, fault_duration: Duration) -> CheckOptions {
+    let stops_coordinator =
+        matches!(case, FailoverCase::Process(Victim::Leader | Victim::LeaderAndPrimary, ProcessFault::Stop));
+    let stopped_for = if stops_coordinator { fault_duration } else { Duration::ZERO };
+
+    CheckOptions { grace_period: CHECK_OPTIONS.grace_period + stopped_for, ..CHECK_OPTIONS }
 }
 
 impl FailoverScenario {
