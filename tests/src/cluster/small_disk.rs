@@ -71,8 +71,13 @@ impl SmallDisk {
             disk.f_bavail * disk.f_frsize
         };
 
+        // The agent may release its ballast meanwhile. Only a disk that must be full loses that space too.
         let block = vec![7_u8; 64 << 10];
-        while free_bytes() > free_mb << 20 && file.write_all(&block).is_ok() {}
+        let max_bytes = if free_mb == 0 { u64::MAX } else { free_bytes().saturating_sub(free_mb << 20) };
+        let mut written = 0;
+        while written < max_bytes && free_bytes() > free_mb << 20 && file.write_all(&block).is_ok() {
+            written += block.len() as u64;
+        }
         path
     }
 }
