@@ -8,6 +8,8 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 /// Embeddings up to this size are stored inline. TOAST makes an exact scan 2.7 times slower.
 const MAX_INLINE_EMBEDDING_BYTES: u64 = 6_000;
+/// PostgreSQL's default for `toast_tuple_target`.
+const DEFAULT_TOAST_TARGET_BYTES: u64 = 2_032;
 /// Precedes the collection's ID in a table's comment.
 pub const COMMENT_PREFIX: &str = "atoll collection ";
 
@@ -96,7 +98,7 @@ fn table_body(TableSpec { columns, primary_key, .. }: &TableSpec) -> String {
 
 /// Returns `CREATE TABLE` with the table's comment, column settings and triggers.
 ///
-/// `value` gets no statistics, because no statement filters by it and ANALYZE would read long values.
+/// `value` gets no statistics, because no index supports it and ANALYZE would read long values.
 fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
     let DesiredCollection { id, name, settings, .. } = collection;
     let (table, spec) = (qualified(schema, name.as_str()), TableSpec::for_collection(collection));
@@ -111,6 +113,12 @@ fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
     if let Some(dimensions) = settings.dimensions {
         let storage = embedding_storage(dimensions, settings.vector_type);
         sql.push_str(&format!("alter table {table} alter column embedding set storage {storage};\n"));
+
+        // An inline embedding would otherwise push the names and the metadata out of the row.
+        if let Some(bytes) = inline_embedding_bytes(dimensions, settings.vector_type) {
+            let target = bytes + DEFAULT_TOAST_TARGET_BYTES;
+            sql.push_str(&format!("alter table {table} set (toast_tuple_target = {target});\n"));
+        }
     } else {
         // With the default histogram, a filter that matches 1 % of an event log can be estimated at
         // 0.01 %. Each page of a list would then sort all matches instead of scanning in time order.
@@ -153,11 +161,17 @@ pub fn type_name(vector_type: VectorType) -> &'static str {
 }
 
 fn embedding_storage(dimensions: u32, vector_type: VectorType) -> &'static str {
+    if inline_embedding_bytes(dimensions, vector_type).is_some() { "plain" } else { "external" }
+}
+
+/// Returns an embedding's size, or `None` if it is stored out of line.
+fn inline_embedding_bytes(dimensions: u32, vector_type: VectorType) -> Option<u64> {
     let element_bytes = match vector_type {
         VectorType::Float32 => 4,
         VectorType::Float16 => 2,
     };
-    if u64::from(dimensions) * element_bytes <= MAX_INLINE_EMBEDDING_BYTES { "plain" } else { "external" }
+
+    Some(u64::from(dimensions) * element_bytes).filter(|bytes| *bytes <= MAX_INLINE_EMBEDDING_BYTES)
 }
 
 #[cfg(test)]
@@ -195,6 +209,7 @@ mod tests {
 comment on table "s0003_g2"."memories" is 'atoll collection 7';
 alter table "s0003_g2"."memories" alter column namespace set statistics 1000, alter column value set statistics 0;
 alter table "s0003_g2"."memories" alter column embedding set storage plain;
+alter table "s0003_g2"."memories" set (toast_tuple_target = 3568);
 create or replace trigger atoll_no_truncate before truncate on "s0003_g2"."memories" for each statement execute function atoll.reject_truncate();
 alter table "s0003_g2"."memories" enable trigger atoll_no_truncate;
 create or replace trigger atoll_written before insert or update on "s0003_g2"."memories" for each row when (new.written is distinct from pg_current_xact_id()) execute function atoll.set_written();
