@@ -4,10 +4,12 @@
 pub(crate) mod error_chain;
 pub mod exact_number;
 pub mod id;
+pub mod instant;
 pub mod json;
 pub mod limits;
 pub mod lsn;
 pub mod metadata;
+pub mod metadata_path;
 pub mod name;
 pub(crate) mod object;
 pub mod quota;

@@ -1,11 +1,11 @@
 //! Validates a client's filter and converts it to an [`Expr`]. Also enforces the size limits that
 //! bound a filter's cost on the workers.
 
-use super::path::parse_path;
 use super::{Bound, Comparison, Expr, MetadataPath, PathSegment, Predicate, TimeField, parse_instant};
 use atoll_proto::api::filter::{Filter, FilterClause, FilterRange, MAX_NESTED_FILTERS};
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::types::limits;
+use atoll_proto::types::metadata_path::parse_path;
 use serde::Serialize;
 use serde_json::Value;
 

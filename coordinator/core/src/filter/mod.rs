@@ -4,12 +4,10 @@
 
 mod check;
 mod expr;
-mod instant;
-mod path;
 mod vacuous;
 
+pub use atoll_proto::types::instant::parse_instant;
+pub use atoll_proto::types::metadata_path::{MetadataPath, PathSegment, parse_member_path};
 pub use check::check;
 pub use expr::{Bound, Comparison, Expr, Predicate, TimeField};
-pub use instant::parse_instant;
-pub use path::{MetadataPath, PathSegment, parse_member_path};
 pub use vacuous::is_vacuous;

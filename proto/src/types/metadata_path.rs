@@ -30,7 +30,11 @@ pub fn parse_member_path(field: &str) -> Result<Vec<String>, String> {
 
 /// Parses `metadata.` followed by names that are separated by dots. Each name may be written as a
 /// JSON string, and may be followed by any number of `[]`.
-pub(super) fn parse_path(field: &str) -> Result<MetadataPath, String> {
+///
+/// # Errors
+///
+/// Returns a message for the client if `field` is not a metadata path.
+pub fn parse_path(field: &str) -> Result<MetadataPath, String> {
     let mut rest = field.strip_prefix("metadata.").ok_or("the path must start with `metadata.`")?;
     let mut path = Vec::new();
     loop {
