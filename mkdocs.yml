@@ -118,6 +118,7 @@ nav:
       - explanation/search.md
       - explanation/keyword-search.md
       - explanation/indexes.md
+      - explanation/saved-indexes.md
       - explanation/consistency.md
       - explanation/moves.md
       - explanation/resharding.md

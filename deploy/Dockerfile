@@ -17,6 +17,7 @@ FROM scratch AS manifests
 COPY Cargo.toml Cargo.lock /
 COPY proto/Cargo.toml /proto/
 COPY common/Cargo.toml /common/
+COPY text/Cargo.toml /text/
 COPY clients/rust/Cargo.toml /clients/rust/
 COPY coordinator/Cargo.toml /coordinator/
 COPY coordinator/cli/Cargo.toml /coordinator/cli/
@@ -30,6 +31,7 @@ COPY tests/Cargo.toml /tests/
 FROM scratch AS sources
 COPY proto /proto
 COPY common /common
+COPY text /text
 COPY clients/rust /clients/rust
 COPY coordinator /coordinator
 COPY worker-agent /worker-agent
@@ -41,7 +43,8 @@ ARG CARGO_PROFILE=fast
 WORKDIR /src
 # Build the dependencies against stub crates first, so that a source change does not recompile them.
 COPY --from=manifests / .
-RUN for crate in proto common clients/rust coordinator coordinator/cli coordinator/core worker-agent worker-agent/index tests; do \
+RUN for crate in proto common text clients/rust coordinator coordinator/cli coordinator/core \
+        worker-agent worker-agent/index tests; do \
         mkdir -p "$crate/src" \
             && echo '//! Stub.' > "$crate/src/lib.rs" \
             && printf '//! Stub.\nfn main() {}\n' > "$crate/src/main.rs" || exit 1; \
@@ -50,7 +53,7 @@ RUN for crate in proto common clients/rust coordinator coordinator/cli coordinat
 COPY --from=sources / .
 # Touch the sources, because Cargo compares modification times and they may be older than the stubs.
 # Delete the target directory, which would add about 1 GB to each build's layer.
-RUN find proto common clients coordinator worker-agent -name '*.rs' -exec touch {} + \
+RUN find proto common text clients coordinator worker-agent -name '*.rs' -exec touch {} + \
     && CARGO_INCREMENTAL=0 cargo build --locked --profile "$CARGO_PROFILE" --package atoll --package atoll-agent --bins \
     && install -D -t /binaries target/*/atoll target/*/atoll-agent \
     && rm -rf target

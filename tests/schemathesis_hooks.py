@@ -14,7 +14,7 @@ QUERY_FIELDS = {"vector": [1], "like": None}
 SCOPE_FIELDS = {"all": True, "namespaces": None, "prefix": None}
 OPERATORS = ["eq", "ne", "in", "not_in", "range", "exists", "any", "all", "prefix", "contains"]
 GROUP_BY = ["namespace", "metadata.a", "metadata.a.b"]
-FIELDS = ["metadata.a", "metadata.a.b", 'metadata.a[]."b.c"', "tags", "key", "created_at", "updated_at"]
+FIELDS = ["metadata.a", "metadata.a.b", 'metadata.a[]."b.c"', "tags", "key", "value", "created_at", "updated_at"]
 
 
 @schemathesis.hook
@@ -52,6 +52,7 @@ def fix_search(search):
     else:
         # The test collection has no embedder.
         search.pop("text", None)
+        search.pop("match", None)
     if mode != "hybrid":
         search.pop("fusion", None)
     if "namespaces" in search:

@@ -405,38 +405,20 @@ tests:
               summary: The index of collection b on w1 lags by 2m 0s.
               runbook: docs/how-to/runbooks/search.md#atollindexlag
 
-  - name: the indexes of all collections count toward the memory budget
-    interval: 15s
-    input_series:
-      - {series: 'atoll_agent_index_bytes{instance="w1",collection="a"}', values: "50x100"}
-      - {series: 'atoll_agent_index_bytes{instance="w1",collection="b"}', values: "45x100"}
-      - {series: 'atoll_agent_index_memory_limit_bytes{instance="w1"}', values: "100x100"}
-      - {series: 'atoll_agent_index_bytes{instance="w2",collection="a"}', values: "85x100"}
-      - {series: 'atoll_agent_index_memory_limit_bytes{instance="w2"}', values: "100x100"}
-    alert_rule_test:
-      - {eval_time: 4m, alertname: AtollIndexMemoryHigh, exp_alerts: []}
-      - eval_time: 7m
-        alertname: AtollIndexMemoryHigh
-        exp_alerts:
-          - exp_labels: {severity: warning, instance: w1}
-            exp_annotations:
-              summary: Indexes on w1 use 95% of their memory budget.
-              runbook: docs/how-to/runbooks/search.md#atollindexmemoryhigh
-
-  - name: an index over budget alerts, and one that is building does not
+  - name: an unavailable index alerts, and one that is building does not
     interval: 15s
     input_series:
       - {series: 'atoll_agent_index_tables{instance="w1",state="building"}', values: "3x100"}
-      - {series: 'atoll_agent_index_tables{instance="w1",state="unavailable"}', values: "0x100"}
-      - {series: 'atoll_agent_index_tables{instance="w1",state="over_budget"}', values: "2x100"}
+      - {series: 'atoll_agent_index_tables{instance="w2",state="unavailable"}', values: "0x100"}
+      - {series: 'atoll_agent_index_tables{instance="w1",state="unavailable"}', values: "2x100"}
     alert_rule_test:
       - {eval_time: 1m, alertname: AtollIndexUnavailable, exp_alerts: []}
       - eval_time: 3m
         alertname: AtollIndexUnavailable
         exp_alerts:
-          - exp_labels: {severity: critical, instance: w1, state: over_budget}
+          - exp_labels: {severity: critical, instance: w1, state: unavailable}
             exp_annotations:
-              summary: 2 indexes on w1 are in state over_budget.
+              summary: 2 indexes on w1 are in state unavailable.
               runbook: docs/how-to/runbooks/search.md#atollindexunavailable
 
   - name: queued HNSW builds alert only while none is running

@@ -10,7 +10,7 @@ use crate::config::machine::{MachineResources, disk_space};
 use crate::config::secret::{Secret, SecretError};
 use crate::config::{AgentConfig, ConfigError, Endpoint, PostgresSection};
 use crate::indexes::hnsw;
-use crate::indexes::memory::{self, Scanner};
+use crate::indexes::segments::{self, Scanner};
 use crate::moves::MoveExecutor;
 use crate::postgres::connect::ConnectOptions;
 use crate::replication::replica::{ReplicaError, ReplicaServer};
@@ -33,7 +33,6 @@ use crate::server::supervisor::ServerSupervisor;
 use crate::server::tls::{ServerTls, ServerTlsError};
 use crate::server::{ballast, credential_reload, health};
 use crate::state::identity::{IdentityError, WorkerIdentity};
-use crate::state::memory_index::MemoryIndexKind;
 use crate::state::worker::WorkerContext;
 use crate::stats::postgres_metrics;
 use crate::{http, registration, stats};
@@ -166,6 +165,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         }
     };
     let PreparedServer { connect_options, supervised, member, server_tls } = prepared;
+    let index_directory = config.index_directory(&identity_file);
     let worker = Arc::new(WorkerContext::new(config, credentials, connect_options, identity_file)?);
     let archiver = Archiver::new(&worker).await?;
     credential_reload::update_expiry_metrics(&worker, server_tls.as_ref());
@@ -198,9 +198,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     tasks.spawn(postgres_metrics::run(Arc::clone(&worker), stop.clone()));
     tasks.spawn(hnsw::run(Arc::clone(&worker), applier.current(), stop.clone()));
     let socket = member.as_ref().and_then(|member| member.replica.owner_options().ok());
-    for kind in MemoryIndexKind::ALL {
-        tasks.spawn(memory::maintain(Arc::clone(&worker), kind, socket.clone(), stop.clone()));
-    }
+    tasks.spawn(segments::maintain(Arc::clone(&worker), index_directory, socket.clone(), stop.clone()));
     tasks.spawn({
         let (worker, socket, stop) = (Arc::clone(&worker), socket.clone(), stop.clone());
         let timing = member.as_ref().map(|member| member.replica.timing.clone()).unwrap_or_default().subscribe();

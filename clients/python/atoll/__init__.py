@@ -23,6 +23,7 @@ from .inputs import (
     NewEntry,
     Scope,
     SearchOptions,
+    TextIndex,
     Unset,
     Vector,
 )
@@ -57,6 +58,7 @@ __all__ = [
     "SearchOptions",
     "SearchResult",
     "ServerError",
+    "TextIndex",
     "UnavailableError",
     "Unset",
     "Vector",

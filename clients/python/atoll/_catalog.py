@@ -83,9 +83,7 @@ class CatalogOperations:
     def _change(
         self, method: str, name: str, settings: Mapping[str, Any]
     ) -> Operation[CollectionInfo]:
-        body = dict(settings)
-        if body.get("text_index") is not None:
-            body["text_index"] = {"language": body["text_index"]}
+        body = _encode_settings(settings)
         reply = yield from self.session.request(
             method, path("collections", name), body, is_change=True
         )
@@ -111,6 +109,29 @@ def _settings_of(info: CollectionInfo) -> dict[str, Any]:
     return {name: getattr(info, name) for name in CollectionSettings.__annotations__}
 
 
+def _encode_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the settings in the API's format."""
+    body = dict(settings)
+    text_index = body.get("text_index")
+
+    if isinstance(text_index, str):
+        body["text_index"] = {"language": text_index}
+    elif text_index is not None and text_index.get("fields") is not None:
+        fields = text_index["fields"]
+        if isinstance(fields, str):
+            raise TypeError(f"expected a list of fields, got the string {fields!r}")
+        body["text_index"] = {**text_index, "fields": list(fields)}
+
+    return body
+
+
 def _apply(current: dict[str, Any], changes: CollectionSettings) -> dict[str, Any]:
-    index = {**current["index"], **changes.get("index", {})}
-    return {**current, **changes, "index": {k: v for k, v in index.items() if v is not None}}
+    """Returns the settings after `changes`. `index` and `text_index` keep their omitted members."""
+    changed = {**current, **_encode_settings(changes)}
+
+    index = {**current["index"], **changed["index"]}
+    changed["index"] = {k: v for k, v in index.items() if v is not None}
+    if changed["text_index"] is not None and current["text_index"] is not None:
+        changed["text_index"] = {**current["text_index"], **changed["text_index"]}
+
+    return changed

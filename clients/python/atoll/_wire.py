@@ -100,7 +100,7 @@ def decode(kind: type[T], body: Mapping[str, Any], **overrides: object) -> T:
 
 
 def decode_collection(body: Mapping[str, Any]) -> CollectionInfo:
-    return decode(CollectionInfo, body, text_index=(body["text_index"] or {}).get("language"))
+    return decode(CollectionInfo, body)
 
 
 def decode_entry(body: Mapping[str, Any]) -> Entry:

@@ -149,7 +149,7 @@ class Filter:
 
 
 class Field:
-    """A field to filter on: `key`, `tags`, `created_at`, `updated_at` or `metadata.<path>`."""
+    """A filter's field: `key`, `value`, `tags`, `created_at`, `updated_at` or `metadata.<path>`."""
 
     def __init__(self, path: str) -> None:
         self.path = path

@@ -27,8 +27,16 @@ FilterLike = Filter | Mapping[str, Any]
 Include = Sequence[Literal["value", "metadata", "tags", "vector"]]
 
 
+class TextIndex(TypedDict, total=False):
+    """A text index's settings. `fields` has `"value"` and paths such as `"metadata.title"`."""
+
+    language: str
+    fields: Sequence[str]
+    fold_accents: bool
+
+
 class CollectionSettings(TypedDict, total=False):
-    """A collection's settings. `text_index` is a language, such as `"english"`."""
+    """A collection's settings. `text_index="english"` is short for `{"language": "english"}`."""
 
     dimensions: int | None
     metric: Literal["cosine", "l2", "dot"]
@@ -36,7 +44,7 @@ class CollectionSettings(TypedDict, total=False):
     distribution: Literal["hash", "reference"]
     durability: Literal["quorum", "local", "ephemeral"]
     index: Mapping[str, str | None]
-    text_index: str | None
+    text_index: str | TextIndex | None
     embedder: str | None
     ttl_seconds: int | None
     namespace_quota: Mapping[str, int | None] | None
@@ -71,6 +79,7 @@ class SearchOptions(Scope, total=False):
     vector: Vector | None
     like: tuple[str, str] | None
     mode: Literal["vector", "keyword", "hybrid"] | None
+    match: Literal["any", "all"] | None
     fusion: Mapping[str, Any] | None
     exclude: Sequence[str] | None
     k: int | None

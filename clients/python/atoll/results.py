@@ -22,7 +22,7 @@ class CollectionInfo:
     distribution: Literal["hash", "reference"]
     durability: Literal["quorum", "local", "ephemeral"]
     index: dict[str, str]
-    text_index: str | None
+    text_index: dict[str, Any] | None
     embedder: str | None
     ttl_seconds: int | None
     namespace_quota: dict[str, int] | None

@@ -33,12 +33,35 @@ def test_existing_collection_keeps_its_settings(
         client.create_collection(name, dimensions=3, exist_ok=True)
     assert client.create_collection(name, dimensions=2, exist_ok=True).info().ttl_seconds == 3600
     info = client.update_collection(name, ttl_seconds=None, index={"profile": "speed"})
-    assert (info.metric, info.text_index, info.ttl_seconds) == ("l2", "simple", None)
+    assert (info.metric, info.ttl_seconds) == ("l2", None)
+    assert info.text_index == {"language": "simple", "fields": ["value"], "fold_accents": True}
     assert info.index == {"kind": "none", "profile": "speed"}
     assert name in [item.name for item in client.list_collections()]
     client.delete_collection(name)
     with pytest.raises(atoll.NotFoundError):
         client.collection(name).get("ada", "n1")
+
+
+def test_text_index_keeps_its_omitted_members(
+    connect: Connect, atoll_url: str, collection_name: str
+) -> None:
+    client = connect(atoll_url)
+    text_index: atoll.TextIndex = {"fields": ("value", "metadata.title"), "fold_accents": False}
+    notes = client.create_collection(collection_name, text_index=text_index)
+
+    notes.put("ada", "n1", "tea", metadata={"title": "Café"})
+    assert [hit.key for hit in notes.search("café", mode="keyword", namespace="ada")] == ["n1"]
+    assert not notes.search("cafe", mode="keyword", namespace="ada").hits
+
+    client.create_collection(collection_name, text_index=text_index, exist_ok=True)
+    client.create_collection(collection_name, text_index="english", exist_ok=True)
+    with pytest.raises(atoll.ConflictError, match="text_index"):
+        client.create_collection(collection_name, text_index={"fold_accents": True}, exist_ok=True)
+
+    info = client.update_collection(collection_name, text_index="german")
+    fields = ["value", "metadata.title"]
+    assert info.text_index == {"language": "german", "fields": fields, "fold_accents": False}
+    client.delete_collection(collection_name)
 
 
 def test_full_namespace_raises_its_own_error(

@@ -130,6 +130,25 @@ def test_rejected_request_stops_the_batch(notes: Collection, namespace: str) -> 
     assert [item.status for item in caught.value.result.results] == ["created", "failed"]
 
 
+def test_keyword_search_can_require_words_and_phrases(notes: Collection, namespace: str) -> None:
+    def keys(result: atoll.SearchResult) -> set[str]:
+        return {hit.key for hit in result}
+
+    fill(notes, namespace)
+    assert keys(notes.search("green tea", mode="keyword", namespace=namespace)) == {"n0", "n2"}
+    assert keys(notes.search("tea four", mode="keyword", match="all", prefix=namespace)) == {"n0"}
+    assert keys(notes.search('"green tea"', mode="keyword", namespace=namespace)) == {"n2"}
+
+
+def test_filters_apply_to_the_value(notes: Collection, namespace: str) -> None:
+    fill(notes, namespace)
+    value = Field("value")
+
+    assert notes.count(namespace=namespace, filter=value == "green tea") == 1
+    assert notes.count(namespace=namespace, filter=value.starts_with("t")) == 2
+    assert notes.count(namespace=namespace, filter=~value.contains("tea")) == 1
+
+
 def test_each_kind_of_search_returns_its_hits(notes: Collection, namespace: str) -> None:
     def keys(result: atoll.SearchResult) -> list[str]:
         return [hit.key for hit in result]

@@ -65,7 +65,7 @@ pub(crate) enum Command {
     /// The entries are built into the binary. They are written to the collection `memory_entries`
     /// of a running cluster. Existing entries are not overwritten.
     Sample,
-    /// Estimate the shards, groups, disk and index memory that a collection needs.
+    /// Estimate the shards, groups, disk and memory that a collection needs.
     Plan(plan::PlanArgs),
     /// Print a coordinator's effective configuration, including environment overrides.
     Config(server::ConfigArgs),

@@ -63,7 +63,6 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         query_loads: BTreeMap::new(),
         quantized_indexes: Vec::new(),
         text_indexes: Vec::new(),
-        index_memory_limit_bytes: 0,
         builds: Vec::new(),
         stats_pending: false,
         moves: Vec::new(),

@@ -266,7 +266,7 @@ fn cache_key(collection_scope: &CollectionScope, search: &ValidatedSearch, vecto
         text: _,
         // Only the mode `vector` is cached.
         mode: _,
-        language: _,
+        keyword: _,
         fusion: _,
         like,
         k,

@@ -338,7 +338,6 @@ fn worker_indexes(status: &AgentStatus) -> WorkerIndexes {
     WorkerIndexes {
         quantized: status.quantized_indexes.clone(),
         text: status.text_indexes.clone(),
-        memory_limit_bytes: status.index_memory_limit_bytes,
         hnsw_builds: status.builds.clone(),
         ..WorkerIndexes::default()
     }

@@ -5,13 +5,14 @@ use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
 use crate::routing::{namespace_selection, vectors};
 use atoll_core::filter::{self, Expr};
+use atoll_core::search::bm25::KeywordSearch;
 use atoll_core::search::grouping::GroupBy;
 use atoll_core::search::merge::MergeLimits;
 use atoll_core::search::params::{SearchParams, resolve_profile};
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::api::search::{CachePolicy, Consistency, PartialResultPolicy, SearchProfile, SearchRequest};
-use atoll_proto::api::text::{Fusion, SearchMode, TextLanguage};
+use atoll_proto::api::text::{Fusion, SearchMode};
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionSettings, Durability, IndexKind, Metric, Namespace, Vector};
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use std::time::Duration;
 pub(crate) struct ValidatedSearch {
     pub(crate) mode: SearchMode,
     pub(crate) text: Option<String>,
-    /// The language of the keyword ranking. `None` in the mode `vector`.
-    pub(crate) language: Option<TextLanguage>,
+    /// The query of the keyword ranking. `None` in the mode `vector`.
+    pub(crate) keyword: Option<Arc<KeywordSearch>>,
     pub(crate) fusion: Fusion,
     /// The vector in the request. Recall measurement supplies its vector separately.
     pub(crate) vector: Option<Vector>,
@@ -132,10 +133,12 @@ pub(crate) fn validate(
     collection_scope.authorize_search(&scope)?;
     let other_namespaces = request.like.iter().map(|entry| &entry.namespace).chain(request.exclude.iter().flatten());
     collection_scope.authorize_namespaces(other_namespaces)?;
+
+    let keyword = keyword_search(request, settings)?;
     Ok(ValidatedSearch {
         mode: request.mode,
         text: request.text.clone(),
-        language: settings.text_index.filter(|_| request.mode != SearchMode::Vector).map(|index| index.language),
+        keyword,
         fusion: request.fusion.unwrap_or_default(),
         vector: request.vector.clone(),
         like: request.like.clone(),
@@ -160,6 +163,25 @@ pub(crate) fn validate(
         explain: request.explain,
         is_background: false,
     })
+}
+
+/// Analyzes the text of a request whose fields are valid. Returns `None` in the mode `vector`.
+fn keyword_search(
+    request: &SearchRequest,
+    settings: &CollectionSettings,
+) -> Result<Option<Arc<KeywordSearch>>, RequestError> {
+    let text_index = settings.text_index.as_ref().filter(|_| request.mode != SearchMode::Vector);
+    let Some((text_index, text)) = text_index.zip(request.text.as_deref()) else { return Ok(None) };
+    let keyword = KeywordSearch::new(text_index, text, request.match_mode.unwrap_or_default());
+
+    let required_words: usize = keyword.query.required.iter().map(|spellings| spellings[0].0.len()).sum();
+    if required_words > limits::MAX_REQUIRED_WORDS {
+        let limit = limits::MAX_REQUIRED_WORDS;
+        let detail = format!("at most {limit} words can be required; shorten the quoted phrases, or use the match any");
+        return Err(RequestError::invalid("/text", detail));
+    }
+
+    Ok(Some(Arc::new(keyword)))
 }
 
 /// Checks that the request has one source for its query vector, or none in a keyword search.
@@ -209,6 +231,9 @@ fn check_text_query(add_error: &mut impl FnMut(&str, String), request: &SearchRe
         let advice = r#"add "text_index": {"language": "english"} to its settings"#;
         add_error("/mode", format!("the collection has no text index; {advice}"));
     }
+    if request.mode == SearchMode::Vector && request.match_mode.is_some() {
+        add_error("/match", "match requires the mode keyword or hybrid".to_owned());
+    }
     match request.fusion {
         Some(_) if request.mode != SearchMode::Hybrid => {
             add_error("/fusion", "fusion requires the mode hybrid".to_owned())
@@ -256,7 +281,7 @@ impl ValidatedSearch {
         Self {
             mode: SearchMode::Vector,
             text: None,
-            language: None,
+            keyword: None,
             fusion: Fusion::default(),
             vector: None,
             like,

@@ -213,8 +213,8 @@ fn placeholder_vector(scope: &CollectionScope) -> Vector {
 
 /// Returns a search's query, and the keyword query that follows it in a hybrid search.
 fn queries<'a>(search: &'a ValidatedSearch, vector: Option<&'a Vector>) -> (SearchQuery<'a>, Option<SearchQuery<'a>>) {
-    let keyword = search.text.as_deref().zip(search.language);
-    let keyword = keyword.map(|(text, language)| SearchQuery::Keyword { text, language });
+    let keyword = search.keyword.as_deref().map(SearchQuery::Keyword);
+
     match vector {
         Some(vector) => (SearchQuery::Vector(vector), keyword),
         None => (keyword.expect("a validated search has a vector or a keyword query"), None),

@@ -118,6 +118,7 @@ mod tests {
     #[test]
     fn estimate_is_cached_per_filter_and_grant() {
         let row = |name: &str| SampledRow {
+            value: None,
             namespace: name.to_owned(),
             key: name.to_owned(),
             metadata: serde_json::Map::new(),

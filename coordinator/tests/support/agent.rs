@@ -79,7 +79,6 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
         query_loads: Default::default(),
         quantized_indexes: Vec::new(),
         text_indexes: Vec::new(),
-        index_memory_limit_bytes: 0,
         builds: Vec::new(),
         stats_pending: false,
         visible_lsn: None,

@@ -177,16 +177,8 @@ groups:
           summary: The index of collection {{ $labels.collection }} on {{ $labels.instance }} lags by {{ $value | humanizeDuration }}.
           runbook: docs/how-to/runbooks/search.md#atollindexlag
 
-      - alert: AtollIndexMemoryHigh
-        expr: sum by (instance) (atoll_agent_index_bytes) / max by (instance) (atoll_agent_index_memory_limit_bytes > 0) > scalar(atoll:threshold{of="index_memory_used"})
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: Indexes on {{ $labels.instance }} use {{ $value | humanizePercentage }} of their memory budget.
-          runbook: docs/how-to/runbooks/search.md#atollindexmemoryhigh
-
       - alert: AtollIndexUnavailable
-        expr: atoll_agent_index_tables{state=~"over_budget|unavailable"} > 0
+        expr: atoll_agent_index_tables{state="unavailable"} > 0
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -47,10 +47,8 @@ groups:
       - {record: "atoll:threshold", labels: {of: buffer_hit_min_reads}, expr: vector(100)}
       - {record: "atoll:threshold", labels: {of: replication_lag_warning}, expr: vector(10)}
       - {record: "atoll:threshold", labels: {of: replication_lag_critical}, expr: vector(60)}
-      # Seconds that an in-memory index lags behind its table.
+      # Seconds that a quantized or text index lags behind its table.
       - {record: "atoll:threshold", labels: {of: index_lag}, expr: vector(60)}
-      # The share of index.memory_limit_mb that an agent's in-memory indexes use.
-      - {record: "atoll:threshold", labels: {of: index_memory_used}, expr: vector(0.9)}
       # 14 days.
       - {record: "atoll:threshold", labels: {of: certificate_remaining_seconds}, expr: vector(1209600)}
       # The replay lag of a group's standby, in seconds.

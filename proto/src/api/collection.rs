@@ -169,6 +169,9 @@ pub enum CollectionSettingsError {
     /// A collection without vectors has nothing to embed.
     #[error("an embedder requires dimensions; set them to the size of its model's vectors")]
     EmbedderWithoutDimensions,
+    /// The text index's list of fields is invalid.
+    #[error("{0}")]
+    TextFields(String),
 }
 
 impl CollectionSettingsError {
@@ -180,6 +183,7 @@ impl CollectionSettingsError {
             Self::ReindexSchedule(_) => "/index/reindex_schedule",
             Self::ZeroTtl => "/ttl_seconds",
             Self::EmbedderWithoutDimensions => "/embedder",
+            Self::TextFields(_) => "/text_index/fields",
         }
     }
 }
@@ -259,6 +263,9 @@ impl CollectionSettings {
         }
         if self.embedder.is_some() && self.dimensions.is_none() {
             return Err(CollectionSettingsError::EmbedderWithoutDimensions);
+        }
+        if let Some(text_index) = &self.text_index {
+            text_index.validate().map_err(CollectionSettingsError::TextFields)?;
         }
         Ok(())
     }

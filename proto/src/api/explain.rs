@@ -141,8 +141,6 @@ pub enum FallbackReason {
     AgentUnavailable,
     /// The agent is still building the index.
     IndexBuilding,
-    /// The index does not fit into the agent's memory limit.
-    IndexOverBudget,
     /// The agent cannot read the table, or its index belongs to an earlier run of the server.
     IndexUnavailable,
     /// Too few of the index's candidates matched, or their error bounds were too wide.
@@ -155,7 +153,6 @@ impl FallbackReason {
         match self {
             Self::AgentUnavailable => "agent_unavailable",
             Self::IndexBuilding => "index_building",
-            Self::IndexOverBudget => "index_over_budget",
             Self::IndexUnavailable => "index_unavailable",
             Self::TooFewCandidates => "too_few_candidates",
         }

@@ -1,4 +1,4 @@
-//! The JSON syntax of filters: conditions on an entry's metadata, tags, key and timestamps.
+//! The JSON syntax of filters: conditions on an entry's metadata, tags, key, value and timestamps.
 
 use crate::types::{json, limits};
 use serde::de::{Deserializer, Error as _, SeqAccess, Visitor};
@@ -41,8 +41,8 @@ pub struct FilterClause {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(no_recursion))]
     pub filter: Option<Box<Filter>>,
-    /// The field to test: `metadata.<path>`, `tags`, `key`, `created_at` or `updated_at`. In a
-    /// path, a name in double quotes is one segment, and `[]` is any element of an array.
+    /// The field to test: `metadata.<path>`, `tags`, `key`, `value`, `created_at` or `updated_at`.
+    /// In a path, a name in double quotes is one segment, and `[]` is any element of an array.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
     /// Matches if the field equals this scalar.

@@ -134,8 +134,8 @@ pub enum FindingCode {
     ReferenceCopyStale,
     /// A quantized index is far behind its table.
     IndexLag,
-    /// A worker's quantized indexes are near or over their memory budget.
-    IndexMemory,
+    /// An agent cannot write the files of its indexes, or has found a damaged one.
+    IndexStorage,
     /// An agent cannot maintain a quantized index.
     IndexUnavailable,
     /// A vector index build in PostgreSQL failed, or is blocked by an old transaction.

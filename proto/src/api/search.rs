@@ -3,7 +3,7 @@
 use crate::api::entry::{EntryId, IncludeField};
 use crate::api::filter::{Filter, deserialize_bounded};
 use crate::api::problem::ShardFailure;
-use crate::api::text::{Fusion, SearchMode};
+use crate::api::text::{Fusion, MatchMode, SearchMode};
 use crate::types::limits;
 use crate::{CatalogVersion, Namespace, StoredMetadata, Vector};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -22,6 +22,10 @@ pub struct SearchRequest {
     /// has neither `vector` nor `like`, the collection's embedder computes one from this text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
+    /// The words of `text` that a keyword hit must have. Defaults to `any`. Words in double quotes
+    /// are a phrase, which is always required.
+    #[serde(default, rename = "match", skip_serializing_if = "Option::is_none")]
+    pub match_mode: Option<MatchMode>,
     /// The way the mode `hybrid` combines its two rankings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fusion: Option<Fusion>,

@@ -1,21 +1,84 @@
 //! Settings and request options of keyword and hybrid search.
 
-use crate::types::limits;
+use crate::types::metadata_path::parse_member_path;
 use serde::{Deserialize, Serialize};
 
 crate::types::object::only_objects!(TextIndexSettings, Fusion);
 
+const MAX_TEXT_FIELDS: usize = 16;
+const MAX_TEXT_FIELD_BYTES: usize = 256;
+
 /// Settings of the index that keyword search uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(remote = "Self", deny_unknown_fields, default)]
 pub struct TextIndexSettings {
-    /// The language of the entries' values. Defaults to `english`.
+    /// The language of the entries' text. Defaults to `english`.
     pub language: TextLanguage,
+    /// The 1 to 16 fields that are searched together: `value`, and paths such as `metadata.title`.
+    /// Defaults to `["value"]`.
+    pub fields: Vec<String>,
+    /// Whether `cafe` and `café` are the same word. Defaults to true.
+    pub fold_accents: bool,
 }
 
-/// One of PostgreSQL's built-in text search configurations, which selects the stemmer and the stop
-/// words. `simple` only converts words to lowercase.
+impl Default for TextIndexSettings {
+    fn default() -> Self {
+        Self { language: TextLanguage::default(), fields: vec!["value".to_owned()], fold_accents: true }
+    }
+}
+
+impl TextIndexSettings {
+    /// Checks the list of fields.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the client if a field is invalid or repeated, or if there are too few
+    /// or too many.
+    pub fn validate(&self) -> Result<(), String> {
+        if !(1..=MAX_TEXT_FIELDS).contains(&self.fields.len()) {
+            return Err(format!("the list must have 1 to {MAX_TEXT_FIELDS} fields"));
+        }
+
+        let mut parsed = Vec::new();
+        for (number, field) in (1..).zip(&self.fields) {
+            let field = TextField::parse(field).map_err(|detail| format!("field {number} is invalid: {detail}"))?;
+            if parsed.contains(&field) {
+                return Err(format!("field {number} repeats an earlier field"));
+            }
+            parsed.push(field);
+        }
+
+        Ok(())
+    }
+}
+
+/// A field of a text index.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TextField {
+    /// The entry's value.
+    Value,
+    /// All strings and numbers below this path of member names.
+    Metadata(Vec<String>),
+}
+
+impl TextField {
+    /// Parses `value` or a metadata path.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the client if `field` is neither.
+    pub fn parse(field: &str) -> Result<Self, String> {
+        match field {
+            "value" => Ok(Self::Value),
+            _ if field.len() > MAX_TEXT_FIELD_BYTES => Err(format!("it is longer than {MAX_TEXT_FIELD_BYTES} bytes")),
+            _ if field.starts_with("metadata.") => parse_member_path(field).map(Self::Metadata),
+            _ => Err("it must be `value` or a path such as `metadata.title`".to_owned()),
+        }
+    }
+}
+
+/// The language that selects the Snowball stemmer and the stop words. `simple` has neither.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
@@ -53,16 +116,22 @@ pub enum TextLanguage {
 }
 
 impl TextLanguage {
-    /// Returns the name in JSON, which is also the name of PostgreSQL's configuration.
+    /// Returns the name in JSON, which is also the name of the Snowball stemmer.
     pub fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
+}
 
-    /// Returns the SQL that splits the text expression `text` into terms. Agents and coordinators
-    /// must use the same expression, so that an entry scores the same before and after indexing.
-    pub fn tsvector_sql(self, text: &str) -> String {
-        format!("to_tsvector('pg_catalog.{}', left({text}, {}))", self.name(), limits::MAX_INDEXED_TEXT_CHARS)
-    }
+/// The words of a keyword query that a hit must have. Phrases in double quotes are always required.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum MatchMode {
+    /// At least one word.
+    #[default]
+    Any,
+    /// Every word but the stop words.
+    All,
 }
 
 /// The way a search ranks entries.
@@ -73,7 +142,7 @@ pub enum SearchMode {
     /// By the distance between the entry's vector and the query vector.
     #[default]
     Vector,
-    /// By the BM25 score of the entry's value for `text`.
+    /// By the BM25 score of the entry's text for `text`.
     Keyword,
     /// By both, combined according to `fusion`.
     Hybrid,
@@ -114,9 +183,9 @@ pub enum FusionMethod {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeywordExplain {
-    /// The number of entries whose value has at least one term.
+    /// The number of entries whose text has at least one term.
     pub documents: u64,
-    /// The average number of terms in those values.
+    /// The average number of words in those entries, without stop words.
     pub average_length: f64,
     /// The query's terms after stemming and the removal of stop words, sorted.
     pub terms: Vec<TermExplain>,

@@ -326,8 +326,6 @@ pub struct AgentStatus {
     /// The text index of each served table whose collection has the setting `text_index`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub text_indexes: Vec<AgentIndexStatus>,
-    /// The memory that all quantized and text indexes of the agent may use together.
-    pub index_memory_limit_bytes: u64,
     /// The running and queued HNSW index builds.
     pub builds: Vec<HnswBuild>,
     /// True if a [`FRESH_STATUS_PATH`] request timed out while a burst of writes was still uncounted.

@@ -105,6 +105,18 @@ pub enum IssueKind {
         /// The operator's next step.
         remedy: String,
     },
+    /// The agent cannot write the files of its indexes.
+    IndexNotWritable {
+        /// The failure, with the directory's path.
+        error: String,
+    },
+    /// A file of a table's index was damaged, so the agent rebuilds the index.
+    IndexDamaged {
+        /// The schema-qualified table.
+        table: String,
+        /// The damage, with the file's path.
+        error: String,
+    },
     /// A session holds a lock that blocks statements on one of Atoll's tables.
     TableLocked(TableLock),
     /// The server rejected the agent's connection because of a connection limit.

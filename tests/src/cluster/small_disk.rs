@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The warning that an agent logs when its disk is almost full.
 pub const BALLAST_RELEASED_LOG: &str = "the ballast file was deleted";
+/// The warnings that an agent logs when its disk has no space for index files.
+pub const INDEX_STORAGE_LOGS: [&str; 2] = ["failed to save the indexes", "failed to build an index"];
 
 /// Mount points are named `<prefix><pid>-<number>`.
 const MOUNT_PREFIX: &str = "small-disk-";

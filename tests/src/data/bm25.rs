@@ -1,7 +1,7 @@
 //! Computes the ground truth for keyword searches by brute force. It shares no code with Atoll.
 //!
-//! Terms are the runs of ASCII letters in a value. For lowercase words, those are the terms of the
-//! language `simple`.
+//! Terms are the runs of ASCII letters in a value. For lowercase words between spaces, those are the
+//! terms of the language `simple`. It has no stop words, so a document's length is its number of terms.
 
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -10,6 +10,9 @@ const K1: f64 = 1.2;
 const B: f64 = 0.75;
 /// Allows for rounding in the logarithm and in JSON.
 const SCORE_TOLERANCE: f64 = 1e-9;
+/// Adding and subtracting this number rounds a term's score, so that ties do not depend on the order
+/// of the terms in a sum.
+const ROUNDING_OFFSET: f64 = 4_096.0;
 
 /// An entry whose value has at least one term.
 #[derive(Debug, Clone)]
@@ -49,7 +52,8 @@ pub fn rank<'a>(scope: impl IntoIterator<Item = &'a Document>, query: &str) -> V
         for Match { document, score } in &mut matches {
             let frequency = document.terms.iter().filter(|other| **other == term).count() as f64;
             let normalization = K1 * (1.0 - B + B * document.terms.len() as f64 / average_length);
-            *score += idf * (frequency * (K1 + 1.0)) / (frequency + normalization);
+            let term_score = idf * (frequency * (K1 + 1.0)) / (frequency + normalization);
+            *score += (term_score + ROUNDING_OFFSET) - ROUNDING_OFFSET;
         }
     }
     matches.retain(|found| found.score > 0.0);

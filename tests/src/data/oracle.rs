@@ -60,6 +60,15 @@ pub fn hit_ids(response: &Value) -> Vec<(String, String)> {
     hits.iter().map(|hit| (text(hit, "namespace"), text(hit, "key"))).collect()
 }
 
+/// Returns the sorted keys in a JSON array of hits or entries.
+pub fn sorted_keys(rows: &Value) -> Vec<String> {
+    let rows = rows.as_array().unwrap_or_else(|| panic!("not an array: {rows}"));
+    let mut keys: Vec<String> = rows.iter().map(|row| row["key"].as_str().expect("a row has a key").into()).collect();
+
+    keys.sort_unstable();
+    keys
+}
+
 /// Returns the value of the metric's pgvector operator. Lower is nearer.
 pub fn distance(metric: Metric, a: &[f32], b: &[f32]) -> f64 {
     distance_from(metric, a)(b)

@@ -53,8 +53,12 @@ fn assert_confined(directory: &str, words: &[&str], allowed: &[&str]) {
 }
 
 #[test]
-fn index_library_has_no_io_or_clock() {
-    assert_confined("worker-agent/index/src", IMPURE, &[]);
+fn index_library_has_no_clock_and_only_its_store_does_io() {
+    // The merge policy receives the time as a value.
+    assert_confined("worker-agent/index/src", IMPURE, &["storage/store.rs", "storage/merge.rs"]);
+    assert_confined("worker-agent/index/src", &["std::fs"], &["storage/store.rs"]);
+    assert_confined("worker-agent/index/src", &["tokio", "std::thread", "SystemTime::now", "Instant::now"], &[]);
+    assert_confined("text/src", IMPURE, &[]);
 }
 
 #[test]
@@ -91,7 +95,7 @@ fn sql_is_written_only_in_database_modules() {
             "postgres/",
             "archive/sql.rs",
             "indexes/sql/",
-            "indexes/memory/change_feed/",
+            "indexes/segments/change_feed/",
             "moves/sql/",
             "replication/replica/",
             "restore/sql/",

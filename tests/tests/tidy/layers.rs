@@ -6,13 +6,14 @@ use crate::source::{Source, dependencies, is_identifier_char, production_sources
 /// Each crate's directory, and its dependencies within the workspace in alphabetical order.
 const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("proto", &[]),
+    ("text", &["atoll-proto"]),
     ("common", &["atoll-proto"]),
     ("clients/rust", &["atoll-common", "atoll-proto"]),
-    ("coordinator/core", &["atoll-proto"]),
-    ("coordinator", &["atoll-common", "atoll-core", "atoll-proto"]),
+    ("coordinator/core", &["atoll-proto", "atoll-text"]),
+    ("coordinator", &["atoll-common", "atoll-core", "atoll-proto", "atoll-text"]),
     ("coordinator/cli", &["atoll-client", "atoll-common", "atoll-coordinator", "atoll-proto"]),
-    ("worker-agent/index", &["atoll-proto"]),
-    ("worker-agent", &["atoll-common", "atoll-index", "atoll-proto"]),
+    ("worker-agent/index", &["atoll-proto", "atoll-text"]),
+    ("worker-agent", &["atoll-common", "atoll-index", "atoll-proto", "atoll-text"]),
     ("tests", &["atoll-client", "atoll-common", "atoll-proto"]),
 ];
 

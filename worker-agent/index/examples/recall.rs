@@ -7,15 +7,15 @@
 //! An f16bin file holds the row count and the dimensions as little-endian `u32`, then the rows as
 //! half-precision floats. The metric is cosine, and the vectors must have unit length.
 
-use atoll_index::{Index, Quantizer, Scope, Search, SearchParams};
+use atoll_index::{Activity, NewRow, Quantizer, Scope, Search, SearchParams, Selection, Store, TableIndex};
 use atoll_proto::Metric;
-use atoll_proto::internal::index::Signature;
 use half::f16;
 use std::error::Error;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 const K: usize = 10;
 const MAX_QUERIES: usize = 300;
+const ROWS_PER_FLUSH: usize = 10_000;
 
 fn read_f16bin(path: &str) -> Result<Vec<Vec<f32>>, Box<dyn Error>> {
     let bytes = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
@@ -39,16 +39,27 @@ fn kth_similarity(rows: &[Vec<f32>], query: &[f32]) -> f32 {
     *similarities.select_nth_unstable_by(K - 1, |a, b| b.total_cmp(a)).1
 }
 
-fn build(rows: &[Vec<f32>]) -> Result<Index, Box<dyn Error>> {
+fn build(rows: &[Vec<f32>], store: &Store) -> Result<TableIndex, Box<dyn Error>> {
     let sample = rows.iter().step_by(rows.len().div_ceil(1_000)).map(Vec::as_slice);
-    let mut index = Index::new(Quantizer::train(Metric::Cosine, rows[0].len(), sample)?);
-    let numbered: Vec<_> = rows.iter().enumerate().collect();
-    for batch in numbered.chunks(10_000) {
-        let mut writer = index.writer();
-        for (number, row) in batch {
-            writer.upsert("namespace", &format!("{number:010}"), row, Signature::FULL)?;
+    let mut index = TableIndex::new(Some(Quantizer::train(Metric::Cosine, rows[0].len(), sample)?));
+
+    for (number, row) in rows.iter().enumerate() {
+        let key = format!("{number:010}");
+        index.upsert(NewRow {
+            namespace: "namespace",
+            key: &key,
+            vector: Some(row.as_slice()),
+            ..NewRow::default()
+        })?;
+        if (number + 1).is_multiple_of(ROWS_PER_FLUSH) {
+            index.flush(store)?;
         }
-        writer.commit();
+    }
+    index.flush(store)?;
+
+    while let Some(merge) = index.plan_merge(Activity::Quiet, SystemTime::now()) {
+        index.finish_merge(merge.run(store)?)?;
+        store.remove_unused([]);
     }
     Ok(index)
 }
@@ -62,14 +73,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     if rows.len() < K || queries.is_empty() {
         return Err(format!("the files need at least {K} rows and 1 query").into());
     }
+
+    let directory = tempfile::tempdir()?;
+    let store = Store::open(directory.path().to_owned(), |_| true);
     let started = Instant::now();
-    let index = build(&rows)?;
-    println!(
-        "{} rows: built in {:.2?}, {} bytes per row",
-        rows.len(),
-        started.elapsed(),
-        index.memory_bytes() / rows.len()
-    );
+    let index = build(&rows, &store)?;
+    let bytes_per_row = index.size().bytes / rows.len() as u64;
+    println!("{} rows: built in {:.2?}, {bytes_per_row} bytes per row", rows.len(), started.elapsed());
+
     let truth: Vec<f32> = queries.iter().map(|query| kth_similarity(&rows, query)).collect();
 
     println!("confidence  recall@{K}  refined  candidates  time per search");
@@ -78,8 +89,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         for (query, kth) in queries.iter().zip(&truth) {
             let started = Instant::now();
             let mut search = Search::new(Metric::Cosine, query, SearchParams { confidence, ..SearchParams::new(K) })?;
-            search.scan(&index, Scope::All)?;
-            let result = search.finish();
+            search.scan(&index, &Selection::of(Scope::All))?;
+            let result = search.finish()?;
             elapsed += started.elapsed();
             let found = result.candidates.iter().filter_map(|candidate| rows.get(candidate.key.parse::<usize>().ok()?));
             hits += found.filter(|row| similarity(query, row) >= *kth).count().min(K);

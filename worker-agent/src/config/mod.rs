@@ -15,7 +15,6 @@ pub use endpoint::Endpoint;
 pub use postgres::PostgresSection;
 
 use crate::config::archive::ArchiveSection;
-use crate::config::machine::MachineResources;
 use atoll_common::{PeerTlsFiles, PostgresTlsMode};
 use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::{GroupName, WorkerName};
@@ -112,11 +111,11 @@ pub struct StatsSection {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IndexSection {
-    /// Memory in MiB that all in-memory indexes may use together. 0 means a quarter of this
-    /// worker's share of the machine's memory. A table whose index does not fit is searched by
-    /// exact scans.
+    /// The directory of the quantized and text indexes' files, which no other agent may use. Defaults to
+    /// the path of the identity file with the extension `.index`. The files are a cache: deleting them
+    /// only causes a rebuild, and backups can omit them.
     #[serde(default)]
-    pub memory_limit_mb: u64,
+    pub directory: Option<PathBuf>,
 }
 
 /// The `[moves]` section.
@@ -281,14 +280,18 @@ impl AgentConfig {
         self.postgres.data_dir.as_deref()
     }
 
-    /// Returns the memory that all in-memory indexes may use together. The default is 1 GiB if the
-    /// machine's memory is unknown.
-    pub fn index_memory_limit_bytes(&self) -> u64 {
-        let machine_bytes = || MachineResources::detect().shared_by(self.postgres.servers_on_machine).memory_bytes;
-        match self.index.memory_limit_mb {
-            0 => machine_bytes().unwrap_or(4 << 30) / 4,
-            mebibytes => mebibytes.saturating_mul(1 << 20),
+    /// Returns the directory of the indexes' files.
+    pub fn index_directory(&self, identity_file: &Path) -> PathBuf {
+        if let Some(directory) = &self.index.directory {
+            return directory.clone();
         }
+
+        // Any other extension stays, because it may be all that distinguishes two agents' files.
+        let has_usual_extension = identity_file.extension().is_some_and(|extension| extension == "identity");
+        let mut path =
+            if has_usual_extension { identity_file.with_extension("") } else { identity_file.into() }.into_os_string();
+        path.push(".index");
+        path.into()
     }
 
     /// Returns the interval between collections of table statistics.
@@ -309,7 +312,8 @@ impl AgentConfig {
     fn make_paths_absolute(&mut self) -> io::Result<()> {
         let PostgresSection { bin, password_file, ca_file, cert_file, key_file, .. } = &mut self.postgres;
         let required = [&mut self.cluster_secret_file, &mut self.postgres_password_file];
-        let optional = [&mut self.identity_file, bin, password_file, ca_file, cert_file, key_file];
+        let optional =
+            [&mut self.identity_file, &mut self.index.directory, bin, password_file, ca_file, cert_file, key_file];
         let tls_files = self.tls.iter_mut().flat_map(|tls| [&mut tls.ca_file, &mut tls.cert_file, &mut tls.key_file]);
         let archive_files = self.archive.iter_mut().flat_map(|archive| archive.local_paths());
         for path in required.into_iter().chain(optional.into_iter().flatten()).chain(tls_files).chain(archive_files) {

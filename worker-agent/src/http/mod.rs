@@ -9,14 +9,14 @@
 
 use crate::archive::{ArchiveError, Archiver};
 use crate::config::machine::MachineResources;
-use crate::indexes::memory::{ScanError, Scanner};
+use crate::indexes::segments::{ScanError, Scanner};
 use crate::moves::{MoveCommandError, MoveExecutor};
 use crate::postgres::connect::PgError;
 use crate::replication::{GroupMember, MemberError};
 use crate::schema::DriftMonitor;
 use crate::schema::access::AccessReconciler;
 use crate::schema::apply::{ApplyError, SchemaApplier};
-use crate::state::memory_index::MemoryIndexKind;
+use crate::state::index_version::IndexPart;
 use crate::state::worker::WorkerContext;
 use crate::stats;
 use crate::stats::postgres_metrics;
@@ -29,7 +29,7 @@ use atoll_proto::internal::agent::{
 };
 use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
 use atoll_proto::internal::catalog_copy::{CATALOG_PATH, CatalogCopy, CopyStatus, StoredCatalog};
-use atoll_proto::internal::index::{self, CANDIDATES_PATH, TERM_STATISTICS_PATH};
+use atoll_proto::internal::index::{self, CANDIDATES_PATH, CATCH_UP_PATH, TERM_STATISTICS_PATH};
 use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse, PERMANENT_FAILURE_CODE};
 use atoll_proto::internal::namespace_usage::{NAMESPACE_USAGE_PATH, UsageRequest, UsageResponse};
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
@@ -94,6 +94,7 @@ pub async fn serve(
         .route(FRESH_STATUS_PATH, get(get_fresh_status))
         .route(CANDIDATES_PATH, post(find_candidates))
         .route(TERM_STATISTICS_PATH, post(count_terms))
+        .route(CATCH_UP_PATH, post(wait_for_index))
         .route(NAMESPACE_USAGE_PATH, post(post_usage_request))
         .route(ISSUES_PATH, get(get_issues))
         .route(DESIRED_STATE_PATH, put(put_desired_state))
@@ -142,9 +143,8 @@ async fn get_status(State(state): State<AgentApiState>) -> Json<AgentStatus> {
     Json(AgentStatus {
         member,
         archive: state.archiver.as_ref().map(|archiver| archiver.status()),
-        quantized_indexes: indexes.status(MemoryIndexKind::Quantized, is_primary),
-        text_indexes: indexes.status(MemoryIndexKind::Text, is_primary),
-        index_memory_limit_bytes: indexes.memory_limit_bytes(),
+        quantized_indexes: indexes.status(IndexPart::Quantized, is_primary),
+        text_indexes: indexes.status(IndexPart::Text, is_primary),
         ..status.report(config)
     })
 }
@@ -164,7 +164,7 @@ async fn post_usage_request(
     Json(state.worker.status.namespace_usage(&request))
 }
 
-/// Scans the in-memory indexes for a search. The request and the response are binary, not JSON.
+/// Scans the indexes for a search. The request and the response are binary, not JSON.
 async fn find_candidates(State(state): State<AgentApiState>, body: Bytes) -> Result<Vec<u8>, ProblemResponse> {
     let request = index::decode(&body).ok_or_else(|| malformed_request("candidate"))?;
     Ok(index::encode(&state.scanner.scan(request).await?))
@@ -174,6 +174,14 @@ async fn find_candidates(State(state): State<AgentApiState>, body: Bytes) -> Res
 async fn count_terms(State(state): State<AgentApiState>, body: Bytes) -> Result<Vec<u8>, ProblemResponse> {
     let request = index::decode(&body).ok_or_else(|| malformed_request("statistics"))?;
     Ok(index::encode(&state.scanner.statistics(request).await?))
+}
+
+/// Responds when a table's index has caught up. The request is binary, not JSON.
+async fn wait_for_index(State(state): State<AgentApiState>, body: Bytes) -> Result<Vec<u8>, ProblemResponse> {
+    let request = index::decode(&body).ok_or_else(|| malformed_request("catch-up"))?;
+    state.scanner.catch_up(request).await;
+
+    Ok(index::encode(&()))
 }
 
 fn malformed_request(kind: &str) -> ProblemResponse {
@@ -301,7 +309,7 @@ async fn get_metrics(State(state): State<AgentApiState>) -> Response {
     let metrics = &state.worker.metrics;
     metrics.resident_bytes.set(MachineResources::process_memory_bytes().unwrap_or_default() as i64);
     metrics.open_fds.set(MachineResources::process_open_files().unwrap_or_default() as i64);
-    crate::indexes::memory::update_gauges(&state.worker);
+    crate::indexes::segments::update_gauges(&state.worker);
     if let Some(archiver) = &state.archiver {
         archiver.update_gauges();
     }
@@ -388,6 +396,7 @@ impl From<ScanError> for ProblemResponse {
             ScanError::Overloaded => ProblemCode::Overloaded,
             ScanError::Timeout => ProblemCode::DeadlineExceeded,
             ScanError::InvalidQuery(_) => ProblemCode::ValidationFailed,
+            ScanError::Damaged => ProblemCode::ShardUnavailable,
         };
         Self(Problem::new(code, error_chain(&error)))
     }

@@ -45,6 +45,9 @@ pub enum PgError {
     /// The server did not respond in time.
     #[error("PostgreSQL did not respond within {} s", timeout.as_secs_f32())]
     Timeout { timeout: Duration },
+    /// A new connection of the indexes may belong to a later run of the server than their other ones.
+    #[error("the indexes' connection to PostgreSQL has ended")]
+    EpochEnded,
     /// The user lacks a privilege, which an operator must grant.
     #[error("the PostgreSQL user lacks the privilege to {operation}")]
     PermissionDenied { operation: String, source: tokio_postgres::Error },
@@ -152,7 +155,9 @@ impl PgError {
     ///
     /// PostgreSQL reports a shutdown or a terminated backend as an ordinary statement error.
     pub fn is_disconnected(&self) -> bool {
-        let Self::Rejected { source, .. } = self else { return matches!(self, Self::Unreachable { .. }) };
+        let Self::Rejected { source, .. } = self else {
+            return matches!(self, Self::Unreachable { .. } | Self::EpochEnded);
+        };
         source.code().is_some_and(|code| [SqlState::ADMIN_SHUTDOWN, SqlState::CRASH_SHUTDOWN].contains(code))
     }
 

@@ -22,7 +22,11 @@ impl PgError {
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::SlotLost | Self::CopyFailed { .. } => true,
-            Self::Unreachable { .. } | Self::Timeout { .. } | Self::CopyBlocked { .. } | Self::Locked { .. } => false,
+            Self::Unreachable { .. }
+            | Self::EpochEnded
+            | Self::Timeout { .. }
+            | Self::CopyBlocked { .. }
+            | Self::Locked { .. } => false,
             Self::PermissionDenied { source, .. } | Self::Rejected { source, .. } => {
                 source.code().is_some_and(|code| is_permanent_sqlstate(code.code()))
             }

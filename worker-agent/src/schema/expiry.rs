@@ -6,7 +6,7 @@
 use crate::postgres::connect::PgError;
 use crate::schema::apply::SchemaApplier;
 use crate::schema::sql::expired_rows::{self, ExpiryCursors};
-use crate::state::memory_index::MemoryIndexKind;
+use crate::state::index_version::IndexDefinition;
 use crate::state::worker::WorkerContext;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
@@ -79,9 +79,8 @@ async fn expire_once(
     expired_rows::delete_expired(&session, &served_schemas(desired), &unindexed_collections(desired), cursors).await
 }
 
-/// Returns the names of the collections that have no in-memory index.
+/// Returns the names of the collections that have no index in the agent.
 fn unindexed_collections(desired: &DesiredState) -> Vec<&str> {
-    let is_unindexed =
-        |collection: &&DesiredCollection| MemoryIndexKind::ALL.iter().all(|kind| kind.definition(collection).is_none());
+    let is_unindexed = |collection: &&DesiredCollection| IndexDefinition::of(&collection.settings).is_empty();
     desired.collections.iter().filter(is_unindexed).map(|collection| collection.name.as_str()).collect()
 }

@@ -32,7 +32,19 @@ comment on table atoll.worker is 'UID of the worker that owns this external data
 comment on table atoll.moves is 'latest command, retired schemas and takeover of each move; maintained by atoll-agent';
 comment on table atoll.applied is 'catalog version applied to this server; maintained by atoll-agent';
 
--- Change tracking for the in-memory indexes and resharding jobs. See docs/explanation/indexes.md.
+-- Change tracking for the agents' indexes and resharding jobs. See docs/explanation/indexes.md.
+create table if not exists atoll.index_markers (
+    epoch bigint primary key,
+    sequence bigint not null,
+    written xid8 not null,
+    written_at timestamptz not null
+);
+comment on table atoll.index_markers is 'commits that prove which saved indexes fit this server; maintained by atoll-agent';
+create table if not exists atoll.purged_tombstones (
+    table_oid oid primary key,
+    written xid8 not null
+);
+comment on table atoll.purged_tombstones is 'newest transaction whose rows were purged from deleted_rows, by table';
 create table if not exists atoll.deleted_rows (
     table_oid oid not null,
     namespace text collate "C" not null,

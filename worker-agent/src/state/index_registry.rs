@@ -1,88 +1,71 @@
-//! The published state of the in-memory indexes, which searches, moves and status reports read.
-//!
-//! Each kind of index has its own *maintainer*, the task that builds and updates the indexes.
+//! The published state of the tables' indexes, which searches, moves and status reports read.
 
-use super::memory_index::{IndexDefinition, MemoryIndex, MemoryIndexKind};
+use super::index_version::{IndexDefinition, IndexPart, IndexVersion};
+use atoll_index::{IndexSize, StorageError};
 use atoll_proto::internal::agent::{DesiredCollection, DesiredState, REFERENCE_SCHEMA, shard_schema};
-use atoll_proto::internal::index::{AgentIndexState, AgentIndexStatus, Epoch, IndexPosition};
+use atoll_proto::internal::index::{AgentIndexState, AgentIndexStatus, Epoch};
 use atoll_proto::{CollectionId, Distribution, Durability};
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::time::{Duration, Instant};
-use tokio::sync::Notify;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 const WARM_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long, `wait_until_built` skips tables that are unknown or unavailable.
 const WARM_START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The current version of each table's indexes.
-#[derive(Debug)]
-pub struct IndexRegistry {
-    memory_limit_bytes: u64,
-    desired: Mutex<Option<Arc<DesiredState>>>,
-    quantized: IndexSet,
-    text: IndexSet,
-}
-
-/// The indexes of one kind.
+/// The current version of each table's index.
 #[derive(Debug, Default)]
-pub(crate) struct IndexSet {
+pub struct IndexRegistry {
+    desired: Mutex<Option<Arc<DesiredState>>>,
     published: RwLock<PublishedIndexes>,
     refresh_requested: AtomicBool,
-    /// Wakes the maintainer.
+    /// Makes the maintainer take a new position now.
     pub(crate) wake: Notify,
-    /// The memory that indexes of the other kind must leave to these.
-    pub(crate) reserved_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct PublishedIndexes {
     /// Identifies the maintainer's connection, to which all of these indexes belong.
     pub(crate) epoch: Epoch,
-    /// True after the maintainer failed to connect, until it succeeds.
+    /// True after that connection has ended. The indexes no longer advance, and a coordinator uses
+    /// them only on a connection to the same run of the server.
     pub(crate) disconnected: bool,
     /// By collection and schema.
-    pub(crate) tables: HashMap<CollectionId, HashMap<String, PublishedTable>>,
+    pub(crate) tables: HashMap<CollectionId, HashMap<String, Arc<TableHandle>>>,
+}
+
+/// Connects the task of one table with the users of its index.
+#[derive(Debug)]
+pub(crate) struct TableHandle {
+    pub(crate) published: watch::Sender<PublishedTable>,
+    /// Wakes the table's task.
+    pub(crate) wake: Notify,
+    poll_requested: AtomicBool,
+    /// A failure, with the ID of the build that it concerns.
+    reported_error: Mutex<Option<(u64, StorageError)>>,
 }
 
 /// One table's index, as of the last change.
-#[derive(Debug)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct PublishedTable {
-    pub(crate) definition: IndexDefinition,
-    /// The index, or the reason that there is none.
-    pub(crate) version: Result<Arc<IndexVersion>, AgentIndexState>,
-    pub(crate) rows: u64,
-    pub(crate) bytes: u64,
+    /// True until the table's saved index has been opened or rejected.
+    pub(crate) is_loading: bool,
+    /// The index that searches use. After a change of the settings, it can lack a part.
+    pub(crate) version: Option<Arc<IndexVersion>>,
+    /// The size of the build in progress.
+    pub(crate) built: IndexSize,
+    /// True if no build can succeed at present.
+    pub(crate) is_unavailable: bool,
+    /// The index has all writes that committed before this time. `None` if it does not advance.
+    pub(crate) current_as_of: Option<Instant>,
     /// The time since which the table has changes that are not applied.
     pub(crate) pending_since: Option<Instant>,
-    /// Set by scans. The maintainer polls a searched table more often.
-    pub(crate) searched: Arc<AtomicBool>,
-}
-
-/// An immutable index that contains all writes up to its position.
-#[derive(Debug)]
-pub(crate) struct IndexVersion {
-    pub(crate) index: MemoryIndex,
-    pub(crate) position: IndexPosition,
 }
 
 impl IndexRegistry {
-    /// Creates an empty registry for indexes that may use `memory_limit_bytes` together.
-    pub fn new(memory_limit_bytes: u64) -> Self {
-        Self {
-            memory_limit_bytes,
-            desired: Mutex::default(),
-            quantized: IndexSet::default(),
-            text: IndexSet::default(),
-        }
-    }
-
-    /// Returns the memory that all indexes may use together.
-    pub fn memory_limit_bytes(&self) -> u64 {
-        self.memory_limit_bytes
-    }
-
     /// Sets the collections to index, unless a newer desired state is known.
     pub fn set_desired(&self, desired: &DesiredState) {
         let mut current = self.desired.lock().unwrap_or_else(PoisonError::into_inner);
@@ -92,10 +75,10 @@ impl IndexRegistry {
         }
     }
 
-    /// Makes the maintainers list the tables now, because one may have been created or renamed.
+    /// Makes the maintainer list the tables now, because one may have been created or renamed.
     pub fn request_refresh(&self) {
-        self.quantized.request_refresh();
-        self.text.request_refresh();
+        self.refresh_requested.store(true, Ordering::Relaxed);
+        self.wake.notify_one();
     }
 
     /// Waits until the collections' indexes in a schema are ready, or cannot be built.
@@ -104,16 +87,17 @@ impl IndexRegistry {
     pub async fn wait_until_built<'a>(&self, schema: &str, collections: impl Iterator<Item = &'a DesiredCollection>) {
         let started = Instant::now();
         self.request_refresh();
+
         let mut wanted = Vec::new();
         for collection in collections {
-            let kinds = MemoryIndexKind::ALL.into_iter().filter(|kind| kind.definition(collection).is_some());
-            wanted.extend(kinds.map(|kind| (collection.id, kind)));
+            let definition = IndexDefinition::of(&collection.settings);
+            wanted.extend((!definition.is_empty()).then_some(collection.id));
         }
-        for (collection, kind) in wanted {
+
+        for collection in wanted {
             loop {
-                let state = self.of_kind(kind).read().table(collection, schema).map(PublishedTable::state);
-                match state {
-                    Some(AgentIndexState::Ready | AgentIndexState::OverBudget) => break,
+                match self.build_state(collection, schema) {
+                    Some(AgentIndexState::Ready) => break,
                     Some(AgentIndexState::Unavailable) | None if started.elapsed() > WARM_START_TIMEOUT => break,
                     Some(AgentIndexState::Building | AgentIndexState::Unavailable) | None => {}
                 }
@@ -122,69 +106,50 @@ impl IndexRegistry {
         }
     }
 
-    /// Returns the status of each index of one kind that the group's tables should have. Only a
+    /// Returns the status of one part of each index that the group's tables should have. Only a
     /// primary has indexes of ephemeral collections, because a standby cannot read unlogged tables.
-    pub fn status(&self, kind: MemoryIndexKind, is_primary: bool) -> Vec<AgentIndexStatus> {
+    pub fn status(&self, part: IndexPart, is_primary: bool) -> Vec<AgentIndexStatus> {
         let Some(desired) = self.desired() else { return Vec::new() };
-        let shards: Vec<_> = desired
-            .shards
-            .iter()
-            .map(|placed| (Some(placed.shard), shard_schema(placed.shard, placed.generation)))
-            .collect();
+        let shards = desired.shards.iter();
+        let shards: Vec<_> =
+            shards.map(|placed| (Some(placed.shard), shard_schema(placed.shard, placed.generation))).collect();
         let reference = [(None, REFERENCE_SCHEMA.to_owned())];
-        let (published, mut statuses) = (self.of_kind(kind).read(), Vec::new());
+
+        let published = self.read();
+        let mut statuses = Vec::new();
         for collection in &desired.collections {
-            let Some(definition) = kind.definition(collection) else { continue };
-            if collection.settings.durability == Durability::Ephemeral && !is_primary {
+            let definition = IndexDefinition::of(&collection.settings);
+            if !definition.has(part) || (collection.settings.durability == Durability::Ephemeral && !is_primary) {
                 continue;
             }
+
             let schemas = match collection.settings.distribution {
                 Distribution::Hash => &shards[..],
                 Distribution::Reference => &reference,
             };
             for (shard, schema) in schemas {
-                // An index of the previous language is about to be discarded.
-                let table = published.table(collection.id, schema).filter(|table| table.definition == definition);
-                let pending_since = table.and_then(|table| table.pending_since);
+                let table = published.table(collection.id, schema).filter(|_| !published.disconnected);
+                let table = table.map(|table| table.published.borrow().clone()).unwrap_or_default();
+                let serving = table.version_with(part, definition);
+                let (rows, bytes) =
+                    part_size(serving.map_or(table.built, |version| version.index.size()), part, definition);
+
                 statuses.push(AgentIndexStatus {
                     shard: *shard,
                     collection: collection.name.clone(),
-                    state: table.map_or(published.state_of_unknown_table(), PublishedTable::state),
-                    rows: table.map_or(0, |table| table.rows),
-                    bytes: table.map_or(0, |table| table.bytes),
-                    lag_seconds: pending_since.map_or(0.0, |since| since.elapsed().as_secs_f64()),
+                    state: serving.map_or(published.missing_state(&table), |_| AgentIndexState::Ready),
+                    rows,
+                    bytes,
+                    lag_seconds: table.pending_since.map_or(0.0, |since| since.elapsed().as_secs_f64()),
                 });
             }
         }
+
         statuses
     }
 
     pub(crate) fn desired(&self) -> Option<Arc<DesiredState>> {
         self.desired.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub(crate) fn of_kind(&self, kind: MemoryIndexKind) -> &IndexSet {
-        match kind {
-            MemoryIndexKind::Quantized => &self.quantized,
-            MemoryIndexKind::Text => &self.text,
-        }
-    }
-
-    /// Returns the memory that the indexes of one kind may use together.
-    pub(crate) fn budget_bytes(&self, kind: MemoryIndexKind) -> u64 {
-        let other = match kind {
-            MemoryIndexKind::Quantized => &self.text,
-            MemoryIndexKind::Text => &self.quantized,
-        };
-        self.memory_limit_bytes.saturating_sub(other.reserved_bytes.load(Ordering::Relaxed))
-    }
-}
-
-impl IndexSet {
-    /// Makes the maintainer list the tables now.
-    pub(crate) fn request_refresh(&self) {
-        self.refresh_requested.store(true, Ordering::Relaxed);
-        self.wake.notify_one();
     }
 
     pub(crate) fn take_refresh_request(&self) -> bool {
@@ -198,20 +163,90 @@ impl IndexSet {
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, PublishedIndexes> {
         self.published.write().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Returns `Ready` if a table's index has all parts that its collection's settings require.
+    /// Returns `None` if the table is unknown.
+    fn build_state(&self, collection: CollectionId, schema: &str) -> Option<AgentIndexState> {
+        let desired = self.desired()?;
+        let settings = &desired.collections.iter().find(|desired| desired.id == collection)?.settings;
+
+        let published = self.read();
+        let table = published.table(collection, schema).filter(|_| !published.disconnected)?.published.borrow().clone();
+        let is_built =
+            table.version.as_ref().is_some_and(|version| version.tracking.definition == IndexDefinition::of(settings));
+
+        Some(if is_built { AgentIndexState::Ready } else { published.missing_state(&table) })
+    }
 }
 
 impl PublishedIndexes {
-    pub(crate) fn table(&self, collection: CollectionId, schema: &str) -> Option<&PublishedTable> {
+    pub(crate) fn table(&self, collection: CollectionId, schema: &str) -> Option<&Arc<TableHandle>> {
         self.tables.get(&collection)?.get(schema)
     }
 
-    pub(crate) fn state_of_unknown_table(&self) -> AgentIndexState {
-        if self.disconnected { AgentIndexState::Unavailable } else { AgentIndexState::Building }
+    /// Returns the reason why a table lacks an index.
+    fn missing_state(&self, table: &PublishedTable) -> AgentIndexState {
+        if self.disconnected { AgentIndexState::Unavailable } else { table.missing_state() }
+    }
+}
+
+impl TableHandle {
+    /// Creates the handle of a table. `is_loading` is true if the table has a saved index.
+    pub(crate) fn new(is_loading: bool) -> Self {
+        Self {
+            published: watch::Sender::new(PublishedTable { is_loading, ..PublishedTable::default() }),
+            wake: Notify::new(),
+            poll_requested: AtomicBool::new(false),
+            reported_error: Mutex::default(),
+        }
+    }
+
+    /// Makes the table's task poll at the next position, even if the table has been quiet.
+    pub(crate) fn request_poll(&self) {
+        if !self.poll_requested.swap(true, Ordering::AcqRel) {
+            self.wake.notify_one();
+        }
+    }
+
+    pub(crate) fn is_poll_requested(&self) -> bool {
+        self.poll_requested.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn clear_poll_request(&self) {
+        self.poll_requested.store(false, Ordering::Release);
+    }
+
+    /// Notifies the table's task that a file of `version` is damaged or missing.
+    pub(crate) fn report(&self, version: &IndexVersion, error: StorageError) {
+        *self.reported_error.lock().unwrap_or_else(PoisonError::into_inner) = Some((version.tracking.build_id, error));
+        self.wake.notify_one();
+    }
+
+    /// Returns the last reported failure, unless it concerns an index that `serving` has replaced.
+    pub(crate) fn take_reported_error(&self, serving: &IndexVersion) -> Option<StorageError> {
+        let (build_id, error) = self.reported_error.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+
+        (build_id == serving.tracking.build_id).then_some(error)
     }
 }
 
 impl PublishedTable {
-    fn state(&self) -> AgentIndexState {
-        self.version.as_ref().map_or_else(|state| *state, |_| AgentIndexState::Ready)
+    /// Returns the index if it has `part`, built with the settings of `wanted`.
+    fn version_with(&self, part: IndexPart, wanted: IndexDefinition) -> Option<&Arc<IndexVersion>> {
+        self.version.as_ref().filter(|version| version.tracking.definition.intersection(wanted).has(part))
+    }
+
+    /// Returns the reason why the table lacks an index, or a part of one.
+    pub(crate) fn missing_state(&self) -> AgentIndexState {
+        if self.is_unavailable { AgentIndexState::Unavailable } else { AgentIndexState::Building }
+    }
+}
+
+/// Returns the rows and bytes of one part. The attributes count as text if the index has text.
+fn part_size(size: IndexSize, part: IndexPart, definition: IndexDefinition) -> (u64, u64) {
+    match part {
+        IndexPart::Quantized if definition.has(IndexPart::Text) => (size.vector_rows, size.vector_bytes),
+        IndexPart::Quantized => (size.vector_rows, size.bytes),
+        IndexPart::Text => (size.text_rows, size.bytes - size.vector_bytes),
     }
 }

@@ -31,6 +31,8 @@ pub enum IssueSource {
     ForeignObjects,
     /// The reconciliation of SQL logins.
     SqlAccess,
+    /// The writes of the indexes' files.
+    IndexFiles,
     /// The periodic check for schema drift. It is last, so that the report limit applies to it first.
     Schema,
 }
@@ -54,7 +56,17 @@ impl IssueLog {
     /// Records and logs that the agent corrected a problem.
     pub fn record_correction(&self, issue: IssueKind) {
         tracing::warn!(?issue, "corrected a manual change to PostgreSQL");
+        self.record_repair(issue);
+    }
+
+    /// Records that the agent repairs a problem, which the caller has logged.
+    pub fn record_repair(&self, issue: IssueKind) {
         self.lock().corrected.insert(issue, Instant::now());
+    }
+
+    /// Returns true if `source` has found a current problem.
+    pub fn has_any(&self, source: IssueSource) -> bool {
+        self.lock().current.get(&source).is_some_and(|found| !found.is_empty())
     }
 
     /// Returns true if a current problem prevents fencing this standby (stopping its WAL stream) or

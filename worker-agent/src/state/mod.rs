@@ -3,9 +3,9 @@
 pub mod catalog_store;
 pub mod identity;
 pub mod index_registry;
+pub mod index_version;
 pub mod issues;
 pub(crate) mod lock_file;
-pub mod memory_index;
 pub mod server_info;
 pub mod status;
 pub mod wal_tracker;

@@ -153,7 +153,6 @@ impl StatusStore {
             query_loads: observed.query_loads.clone(),
             quantized_indexes: Vec::new(),
             text_indexes: Vec::new(),
-            index_memory_limit_bytes: 0,
             builds: observed.hnsw.builds.clone(),
             visible_lsn: observed.visible_lsn,
             moves: observed.moves.values().cloned().collect(),

@@ -130,7 +130,7 @@ impl WorkerContext {
         let cluster_id = identity.membership.as_ref().map(|membership| membership.cluster_id.as_str());
         Ok(Self {
             catalog: CatalogStore::open(&identity_file, config.name.clone(), cluster_id),
-            indexes: IndexRegistry::new(config.index_memory_limit_bytes()),
+            indexes: IndexRegistry::default(),
             config,
             credentials,
             server: SharedServerState::unknown(),

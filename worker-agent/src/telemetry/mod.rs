@@ -19,20 +19,20 @@ pub mod names {
     pub const BUILDS_ACTIVE: &str = "hnsw_index_builds_active";
     /// Queued HNSW index builds.
     pub const BUILDS_WAITING: &str = "hnsw_index_builds_waiting";
-    /// Rows in in-memory indexes.
+    /// Rows in quantized and text indexes.
     pub const INDEX_ROWS: &str = "atoll_agent_index_rows";
-    /// Memory of in-memory indexes.
+    /// Size of the quantized and text indexes.
     pub const INDEX_BYTES: &str = "atoll_agent_index_bytes";
-    /// Time that changes have been waiting for an in-memory index.
+    /// Time that changes have been waiting for a quantized or text index.
     pub const INDEX_LAG_SECONDS: &str = "atoll_agent_index_lag_seconds";
-    /// In-memory indexes of tables, by state.
+    /// Quantized and text indexes of tables, by state.
     pub const INDEX_TABLES: &str = "atoll_agent_index_tables";
-    /// Memory that all in-memory indexes may use.
-    pub const INDEX_MEMORY_LIMIT_BYTES: &str = "atoll_agent_index_memory_limit_bytes";
-    /// Time to serve a candidate request, in which a search scans the in-memory indexes.
+    /// Time to serve a candidate request, in which a search scans the quantized and text indexes.
     pub const INDEX_SCAN_SECONDS: &str = "atoll_agent_index_scan_seconds";
-    /// Finished builds of in-memory indexes.
+    /// Finished builds of quantized and text indexes.
     pub const INDEX_BUILDS: &str = "atoll_agent_index_builds_total";
+    /// Checkpoints in which the indexes were saved.
+    pub const INDEX_CHECKPOINTS: &str = "atoll_agent_index_checkpoints_total";
     /// 1 if WAL is not being archived, else 0.
     pub const ARCHIVE_FAILING: &str = "atoll_agent_archive_failing";
     /// Completed WAL segments that are not archived yet.
@@ -193,8 +193,8 @@ pub struct AgentMetrics {
     pub index_lag_seconds: GaugeVec,
     /// [`names::INDEX_TABLES`] by `state`.
     pub index_tables: IntGaugeVec,
-    /// [`names::INDEX_MEMORY_LIMIT_BYTES`].
-    pub index_memory_limit_bytes: IntGauge,
+    /// [`names::INDEX_CHECKPOINTS`].
+    pub index_checkpoints: IntCounter,
     /// [`names::ARCHIVE_FAILING`] by `stanza`.
     pub archive_failing: IntGaugeVec,
     /// [`names::ARCHIVE_PENDING_SEGMENTS`] by `stanza`.
@@ -241,19 +241,16 @@ impl AgentMetrics {
                 "Time to serve a candidate request.",
                 &SCAN_BUCKETS_SECONDS,
             ),
-            index_builds: plain_counter(names::INDEX_BUILDS, "Finished builds of in-memory indexes."),
-            index_rows: gauge(names::INDEX_ROWS, "Rows in in-memory indexes.", &["collection"]),
-            index_bytes: gauge(names::INDEX_BYTES, "Memory of in-memory indexes.", &["collection"]),
+            index_builds: plain_counter(names::INDEX_BUILDS, "Finished builds of quantized and text indexes."),
+            index_rows: gauge(names::INDEX_ROWS, "Rows in quantized and text indexes.", &["collection"]),
+            index_bytes: gauge(names::INDEX_BYTES, "Size of the quantized and text indexes.", &["collection"]),
             index_lag_seconds: real_gauge(
                 names::INDEX_LAG_SECONDS,
                 "Longest time that a table's changes have been waiting.",
                 &["collection"],
             ),
-            index_tables: gauge(names::INDEX_TABLES, "In-memory indexes of tables, by state.", &["state"]),
-            index_memory_limit_bytes: plain_gauge(
-                names::INDEX_MEMORY_LIMIT_BYTES,
-                "Memory that all in-memory indexes may use.",
-            ),
+            index_tables: gauge(names::INDEX_TABLES, "Quantized and text indexes of tables, by state.", &["state"]),
+            index_checkpoints: plain_counter(names::INDEX_CHECKPOINTS, "Checkpoints in which the indexes were saved."),
             archive_failing: gauge(names::ARCHIVE_FAILING, "1 if WAL is not being archived, else 0.", &["stanza"]),
             archive_pending_segments: gauge(
                 names::ARCHIVE_PENDING_SEGMENTS,

@@ -166,7 +166,7 @@ fn build_sample_log() -> LogBuilder {
         vector_type: VectorType::Float16,
         distribution: Distribution::Reference,
         durability: Durability::Local,
-        text_index: Some(TextIndexSettings { language: TextLanguage::German }),
+        text_index: Some(TextIndexSettings { language: TextLanguage::German, ..TextIndexSettings::default() }),
         embedder: Some("minilm".to_owned()),
         index: IndexSettings {
             kind: IndexKind::Hnsw,

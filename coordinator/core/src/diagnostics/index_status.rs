@@ -73,7 +73,7 @@ impl CollectionTotals {
     pub fn with_text_index(self, collection: &CollectionName, tables: &[TableReport<'_>]) -> Self {
         let text = Self::sum(tables, |report| {
             let indexes = report.status.map(|status| status.text_indexes.as_slice()).unwrap_or_default();
-            let totals = Self::for_memory_index(indexes, report.shard, collection);
+            let totals = Self::for_agent_index(indexes, report.shard, collection);
             if report.is_up { totals } else { Self { state: IndexState::Unavailable, ..totals } }
         });
         Self { text_index: Some(text.index_status()), ..self }
@@ -105,9 +105,7 @@ impl CollectionTotals {
             let stats =
                 status.tables.iter().find(|table| table.shard == report.shard && table.collection == *collection);
             totals = match (kind, stats) {
-                (IndexKind::Quantized, _) => {
-                    Self::for_memory_index(&status.quantized_indexes, report.shard, collection)
-                }
+                (IndexKind::Quantized, _) => Self::for_agent_index(&status.quantized_indexes, report.shard, collection),
                 (IndexKind::Hnsw | IndexKind::Vchordrq, Some(stats)) => Self::for_hnsw(status, stats),
                 (IndexKind::Hnsw | IndexKind::Vchordrq, None) => Self { state: IndexState::Building, ..totals },
                 (IndexKind::None, _) => totals,
@@ -120,14 +118,14 @@ impl CollectionTotals {
         totals
     }
 
-    fn for_memory_index(indexes: &[AgentIndexStatus], shard: Option<ShardId>, collection: &CollectionName) -> Self {
+    fn for_agent_index(indexes: &[AgentIndexStatus], shard: Option<ShardId>, collection: &CollectionName) -> Self {
         let Some(index) = indexes.iter().find(|index| index.shard == shard && index.collection == *collection) else {
             return Self { state: IndexState::Building, ..Self::default() };
         };
         let state = match index.state {
             AgentIndexState::Ready if index.lag_seconds <= MAX_READY_LAG_SECONDS => IndexState::Ready,
             AgentIndexState::Ready | AgentIndexState::Building => IndexState::Building,
-            AgentIndexState::OverBudget | AgentIndexState::Unavailable => IndexState::Unavailable,
+            AgentIndexState::Unavailable => IndexState::Unavailable,
         };
         Self { state, indexed_entries: index.rows, index_bytes: index.bytes, ..Self::default() }
     }
@@ -160,7 +158,7 @@ mod tests {
         let table = json!({"shard": shard, "collection": "c", "rows": rows, "bytes": 70, "vector_index_bytes": 30,
                            "large_namespaces": [], "hnsw_ready": hnsw_ready});
         let status = json!({"name": "w", "postgres_up": true, "bytes": 0, "tables": [table],
-                            "index_memory_limit_bytes": 0, "stats_pending": false, "moves": [],
+                            "stats_pending": false, "moves": [],
                             "quantized_indexes": quantized, "builds": builds});
         serde_json::from_value(status).unwrap()
     }
@@ -185,7 +183,7 @@ mod tests {
             (quantized(Some(1), "ready", 1.1), Building),
             (quantized(Some(1), "building", 0.0), Building),
             (status(Some(1), 100, false, &[], &[]), Building),
-            (quantized(Some(1), "over_budget", 0.0), Unavailable),
+            (quantized(Some(1), "unavailable", 0.0), Unavailable),
             (quantized(Some(1), "unavailable", 0.0), Unavailable),
         ] {
             let totals = totals(IndexKind::Quantized, &[quantized(Some(0), "ready", 0.0), second], true);

@@ -9,8 +9,6 @@ use atoll_proto::{CollectionName, ShardId};
 
 /// The lag at which an index is reported. An index normally catches up within a second.
 const MAX_LAG_SECONDS: f64 = 60.0;
-/// The share of the memory budget at which a warning starts.
-const MEMORY_WARNING_PERCENT: u64 = 90;
 /// The age at which a transaction that blocks a build is reported.
 const MAX_BLOCKER_AGE_SECONDS: u64 = 1_800;
 
@@ -19,8 +17,6 @@ const MAX_BLOCKER_AGE_SECONDS: u64 = 1_800;
 pub struct WorkerIndexes {
     pub quantized: Vec<AgentIndexStatus>,
     pub text: Vec<AgentIndexStatus>,
-    /// The memory budget that all quantized and text indexes share. 0 if unknown.
-    pub memory_limit_bytes: u64,
     /// The running and queued HNSW builds.
     pub hnsw_builds: Vec<HnswBuild>,
     /// The collections of index kind `vchordrq`, if the worker lacks VectorChord.
@@ -33,7 +29,7 @@ pub(super) fn index_findings(worker: &WorkerHealth) -> Vec<Finding> {
     if !worker.up {
         return Vec::new();
     }
-    let checks = [unavailable_finding, memory_finding, lag_finding, stuck_build_finding, extension_finding];
+    let checks = [unavailable_finding, lag_finding, stuck_build_finding, extension_finding];
     checks.into_iter().filter_map(|check| check(worker)).collect()
 }
 
@@ -62,32 +58,9 @@ fn unavailable_finding(worker: &WorkerHealth) -> Option<Finding> {
         code: FindingCode::IndexUnavailable,
         subject: format!("worker {}", worker.name),
         detail: format!("the index of {tables} is unavailable: searches scan the table or fail"),
-        action: "see the agent's log and any schema-drift finding: the agent cannot read the table, or the table's \
-                 change-tracking trigger is disabled"
+        action: "see the agent's log and any schema-drift finding: the agent cannot read the table or write \
+                 the index, or the table's change-tracking trigger is disabled"
             .to_owned(),
-    })
-}
-
-fn memory_finding(worker: &WorkerHealth) -> Option<Finding> {
-    let used_bytes: u64 = worker.indexes.quantized.iter().chain(&worker.indexes.text).map(|index| index.bytes).sum();
-    let limit_bytes = worker.indexes.memory_limit_bytes;
-    let (used_percent, limit_mib) = ((used_bytes * 100).checked_div(limit_bytes).unwrap_or(0), limit_bytes >> 20);
-    let (severity, detail) = match matching_tables(worker, |index| index.state == AgentIndexState::OverBudget) {
-        Some(tables) => (
-            Severity::Error,
-            format!("the index of {tables} does not fit into {limit_mib} MiB: searches scan the table or fail"),
-        ),
-        None if used_percent >= MEMORY_WARNING_PERCENT => {
-            (Severity::Warning, format!("in-memory indexes use {used_percent} % of their budget of {limit_mib} MiB"))
-        }
-        None => return None,
-    };
-    Some(Finding {
-        severity,
-        code: FindingCode::IndexMemory,
-        subject: format!("worker {}", worker.name),
-        detail,
-        action: format!("raise index.memory_limit_mb on the agent of {}, or add a worker and rebalance", worker.name),
     })
 }
 
@@ -100,7 +73,7 @@ fn lag_finding(worker: &WorkerHealth) -> Option<Finding> {
         subject: format!("worker {}", worker.name),
         detail: format!("the index of {tables} lags by over {MAX_LAG_SECONDS} s: searches are correct but slower"),
         action: format!(
-            "this is normal during a large import; otherwise check the CPU and the agent's log on {}",
+            "this is normal after a large write in SQL; otherwise check the CPU and the agent's log on {}",
             worker.name
         ),
     })
@@ -149,13 +122,13 @@ fn table_name(collection: &CollectionName, shard: Option<ShardId>) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use AgentIndexState::{Building, OverBudget, Ready, Unavailable};
+    use AgentIndexState::{Building, Ready, Unavailable};
     use atoll_proto::api::index_build::BlockingTransaction;
 
     fn worker(state: AgentIndexState, bytes: u64, lag_seconds: f64) -> WorkerHealth {
         let (shard, collection) = (Some(ShardId(3)), "c".parse().unwrap());
         let quantized = vec![AgentIndexStatus { shard, collection, state, rows: 1, bytes, lag_seconds }];
-        let indexes = WorkerIndexes { quantized, memory_limit_bytes: 100, ..WorkerIndexes::default() };
+        let indexes = WorkerIndexes { quantized, ..WorkerIndexes::default() };
         WorkerHealth { up: true, indexes, ..WorkerHealth::default() }
     }
 
@@ -168,19 +141,8 @@ mod tests {
         assert_eq!(codes(&worker(Ready, 89, 59.0)), []);
         assert_eq!(codes(&worker(Building, 0, 600.0)), []);
         assert_eq!(codes(&worker(Ready, 89, 60.0)), [(Severity::Warning, FindingCode::IndexLag)]);
-        assert_eq!(codes(&worker(Ready, 90, 0.0)), [(Severity::Warning, FindingCode::IndexMemory)]);
-        assert_eq!(codes(&worker(OverBudget, 0, 0.0)), [(Severity::Error, FindingCode::IndexMemory)]);
         assert_eq!(codes(&worker(Unavailable, 0, 0.0)), [(Severity::Error, FindingCode::IndexUnavailable)]);
         assert_eq!(codes(&WorkerHealth { up: false, ..worker(Unavailable, 0, 0.0) }), []);
-    }
-
-    #[test]
-    fn text_indexes_count_toward_the_memory_budget() {
-        let mut worker = worker(Ready, 45, 0.0);
-        worker.indexes.text = worker.indexes.quantized.clone();
-        assert_eq!(codes(&worker), [(Severity::Warning, FindingCode::IndexMemory)]);
-        worker.indexes.text[0].state = OverBudget;
-        assert!(index_findings(&worker)[0].detail.contains("c shard 3 (text) does not fit"));
     }
 
     #[test]

@@ -124,6 +124,19 @@ fn describe(kind: &IssueKind, corrected: bool) -> IssueDescription {
             detail: problem.clone(),
             action: remedy.clone(),
         },
+        IssueKind::IndexNotWritable { error } => IssueDescription {
+            severity: Severity::Error,
+            code: FindingCode::IndexStorage,
+            detail: format!("the agent cannot write its indexes, so searches get slower with each write: {error}"),
+            action: "free space on that disk, or set index.directory to another one; namespace_quota limits a tenant"
+                .to_owned(),
+        },
+        IssueKind::IndexDamaged { table, error } => IssueDescription {
+            severity: Severity::Warning,
+            code: FindingCode::IndexStorage,
+            detail: format!("the index of {table} was discarded for a rebuild, because {error}"),
+            action: "check the disk, and whether another process writes to the agent's index directory".to_owned(),
+        },
         IssueKind::TableLocked(lock) => describe_lock(lock),
         IssueKind::NoFreeConnection { error } => IssueDescription {
             severity: Severity::Error,

@@ -83,6 +83,7 @@ enum FilterField {
     Metadata(MetadataPath),
     Tags,
     Key,
+    Value,
     Time(TimeField),
 }
 
@@ -174,6 +175,7 @@ impl FilterChecker {
             let expr = match field {
                 FilterField::Metadata(path) => Expr::Predicate(Predicate::MetadataExists(self.count_segments(&path))),
                 FilterField::Tags => Expr::Predicate(Predicate::TagsExist),
+                FilterField::Value => Expr::Predicate(Predicate::ValueExists),
                 FilterField::Key | FilterField::Time(_) => Expr::All(Vec::new()),
             };
             return if *should_exist { expr } else { negate(expr) };
@@ -222,6 +224,7 @@ impl FilterChecker {
             }
             FilterField::Tags => Expr::Predicate(Predicate::TagsAny(self.sorted_strings(values, pointer))),
             FilterField::Key => Expr::Predicate(Predicate::KeyIn(self.sorted_strings(values, pointer))),
+            FilterField::Value => Expr::Predicate(Predicate::ValueIn(self.sorted_strings(values, pointer))),
             FilterField::Time(time) => {
                 let times = values.iter().filter_map(|value| self.check_time(value, pointer));
                 let mut times: Vec<i64> = times.filter(|time| !time.has_sub_micros).map(|time| time.micros).collect();
@@ -301,6 +304,7 @@ impl FilterChecker {
                 Expr::Predicate(Predicate::Time(*field, comparison, micros))
             }
             (FilterField::Tags, _) => self.reject_expr(pointer, "range is not supported for tags"),
+            (FilterField::Value, _) => self.reject_expr(pointer, "range is not supported for the value"),
             (FilterField::Metadata(_), _) => self.reject_expr(pointer, "a metadata bound must be a number or a string"),
             (FilterField::Key, _) => self.reject_expr(pointer, "a key bound must be a string"),
         }
@@ -341,7 +345,7 @@ impl FilterChecker {
                 Expr::Predicate(metadata_predicate(path.clone(), values.to_vec()))
             }
             FilterField::Tags => Expr::Predicate(tags_predicate(self.sorted_strings(values, pointer))),
-            FilterField::Key | FilterField::Time(_) => {
+            FilterField::Key | FilterField::Value | FilterField::Time(_) => {
                 self.reject_expr(pointer, "any and all apply only to tags and metadata arrays")
             }
         }
@@ -353,6 +357,7 @@ impl FilterChecker {
             FilterField::Metadata(path) => Expr::Predicate(Predicate::MetadataPrefix(self.count_segments(&path), text)),
             FilterField::Tags => Expr::Predicate(Predicate::TagsPrefix(text)),
             FilterField::Key => Expr::Predicate(Predicate::KeyPrefix(text)),
+            FilterField::Value => Expr::Predicate(Predicate::ValuePrefix(text)),
             FilterField::Time(_) => self.reject_expr(pointer, "prefix is not supported for timestamps"),
         }
     }
@@ -363,6 +368,7 @@ impl FilterChecker {
             FilterField::Metadata(path) => Predicate::MetadataContains(self.count_segments(&path), text),
             FilterField::Tags => Predicate::TagsContains(text),
             FilterField::Key => Predicate::KeyContains(text),
+            FilterField::Value => Predicate::ValueContains(text),
             FilterField::Time(_) => return self.reject_expr(pointer, "contains is not supported for timestamps"),
         })
     }
@@ -390,7 +396,7 @@ impl FilterChecker {
         }
     }
 
-    /// Validates that all values are strings, and sorts them to allow binary search.
+    /// Validates that all values are strings, and returns the distinct ones sorted, to allow binary search.
     fn sorted_strings(&mut self, values: &[Value], pointer: &str) -> Vec<String> {
         let mut texts = Vec::with_capacity(values.len());
         for value in values {
@@ -403,6 +409,7 @@ impl FilterChecker {
             }
         }
         texts.sort_unstable();
+        texts.dedup();
         texts
     }
 
@@ -450,10 +457,11 @@ fn parse_field(field: &str) -> Result<FilterField, String> {
     match field {
         "tags" => Ok(FilterField::Tags),
         "key" => Ok(FilterField::Key),
+        "value" => Ok(FilterField::Value),
         "created_at" => Ok(FilterField::Time(TimeField::Created)),
         "updated_at" => Ok(FilterField::Time(TimeField::Updated)),
         _ if field.starts_with("metadata.") => parse_path(field).map(FilterField::Metadata),
-        _ => Err("field must be metadata.<path>, tags, key, created_at or updated_at".to_owned()),
+        _ => Err("field must be metadata.<path>, tags, key, value, created_at or updated_at".to_owned()),
     }
 }
 

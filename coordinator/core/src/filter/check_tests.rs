@@ -42,7 +42,7 @@ fn errors_point_to_the_invalid_field() {
     assert_eq!(error_pointer(json!({"must": [{"eq": 1}]})), "/filter/must/0");
     assert_eq!(error_pointer(json!({"must": [{"field": "metadata.a"}]})), "/filter/must/0");
     assert_eq!(error_pointer(json!({"must": [{"field": "metadata.a", "eq": 1, "ne": 2}]})), "/filter/must/0");
-    assert_eq!(error_pointer(json!({"must": [{"field": "value", "eq": 1}]})), "/filter/must/0/field");
+    assert_eq!(error_pointer(json!({"must": [{"field": "version", "eq": 1}]})), "/filter/must/0/field");
     assert_eq!(error_pointer(json!({"must": [{"field": "metadata.", "eq": 1}]})), "/filter/must/0/field");
     assert_eq!(error_pointer(json!({"should": [{"field": "tags", "any": [1]}]})), "/filter/should/0/any");
     assert_eq!(error_pointer(json!({"must": [{"field": "key", "prefix": "a\u{0}"}]})), "/filter/must/0/prefix");

@@ -54,6 +54,14 @@ pub enum Predicate {
     KeyPrefix(String),
     /// The key has this substring.
     KeyContains(String),
+    /// The value is not null.
+    ValueExists,
+    /// The value is in this sorted list.
+    ValueIn(Vec<String>),
+    /// The value has this prefix.
+    ValuePrefix(String),
+    /// The value has this substring.
+    ValueContains(String),
     /// The timestamp satisfies the comparison with a value in microseconds since the Unix epoch.
     Time(TimeField, Comparison, i64),
     /// The timestamp is in this sorted list of microseconds since the Unix epoch.
@@ -81,6 +89,10 @@ impl Predicate {
             | Self::Key(..)
             | Self::KeyPrefix(_)
             | Self::KeyContains(_)
+            | Self::ValueExists
+            | Self::ValueIn(_)
+            | Self::ValuePrefix(_)
+            | Self::ValueContains(_)
             | Self::Time(..)
             | Self::TimeIn(..) => false,
         }

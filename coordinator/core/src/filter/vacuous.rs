@@ -39,6 +39,8 @@ fn constant_predicate_value(predicate: &Predicate) -> Option<bool> {
         | Predicate::TagsPrefix(text)
         | Predicate::MetadataPrefix(_, text)
         | Predicate::KeyContains(text)
+        | Predicate::ValuePrefix(text)
+        | Predicate::ValueContains(text)
         | Predicate::TagsContains(text)
         | Predicate::MetadataContains(_, text) => text.is_empty().then_some(true),
         // Keys are never empty.
@@ -56,6 +58,8 @@ fn constant_predicate_value(predicate: &Predicate) -> Option<bool> {
         | Predicate::TagsAny(_)
         | Predicate::TagsAll(_)
         | Predicate::TagsExist
+        | Predicate::ValueExists
+        | Predicate::ValueIn(_)
         | Predicate::Time(..) => None,
     }
 }

@@ -49,6 +49,18 @@ pub fn tail_cutoff(bound: f64) -> f64 {
     bound + SQL_DISTANCE_ERROR * bound.abs().max(1.0)
 }
 
+/// Lowers an agent's bound if the fetched rows contradict their own bounds. `violations` has each
+/// candidate's lower bound minus its exact distance.
+///
+/// Similar vectors have similar errors. If most candidates are nearer than their bounds allow, then the
+/// omitted rows are probably too.
+pub fn corrected_bound(bound: f64, mut violations: Vec<f64>) -> f64 {
+    violations.sort_unstable_by(f64::total_cmp);
+    let median = violations.get(violations.len().saturating_sub(1) / 2).copied().unwrap_or_default();
+
+    bound - 2.0 * median.max(0.0)
+}
+
 /// Returns true if no row at or beyond `bound` could change the hits.
 pub fn is_complete(merged: &MergeResult<impl MergeCandidate>, limits: MergeLimits, bound: f64) -> bool {
     if bound == f64::INFINITY {
@@ -176,6 +188,13 @@ mod tests {
                 prop_assert!(has_cause, "without deletes or a per-group limit, one round must suffice");
             }
         }
+    }
+
+    #[test]
+    fn bound_is_lowered_only_if_most_candidates_contradict_theirs() {
+        assert_eq!(corrected_bound(5.0, vec![]), 5.0);
+        assert_eq!(corrected_bound(5.0, vec![-0.1, 3.0]), 5.0);
+        assert_eq!(corrected_bound(5.0, vec![1.0, -0.1, 3.0]), 3.0);
     }
 
     #[test]

@@ -4,7 +4,8 @@
 //!   [`selectivity`].
 //! - Execution: [`bounds`] selects candidates and decides whether a result is complete;
 //!   [`distance`], [`grouping`] and [`merge`] re-rank.
-//! - Text: [`bm25`] weights the terms of a keyword search, and [`fusion`] scores a hybrid search.
+//! - Text: [`bm25`] weights the terms of a keyword search, [`shortlist`] keeps its best rows, and
+//!   [`fusion`] scores a hybrid search.
 //! - Diagnostics: [`recall`] and [`recall_estimate`] measure recall; [`warnings`] and [`pg_plan`]
 //!   produce the warnings of an explained search.
 
@@ -22,4 +23,5 @@ pub mod recall;
 pub mod recall_estimate;
 pub mod sample;
 pub mod selectivity;
+pub mod shortlist;
 pub mod warnings;

@@ -1,16 +1,19 @@
 //! Chooses each shard's access path by estimated cost.
 //!
-//! With a filter, the choice yields three regimes. If few rows match, PostgreSQL finds them with a
-//! GIN index. Otherwise the agent skips rows by their signatures (summaries of their tags and
-//! metadata values), and the search over-fetches for the conditions that signatures cannot express.
-//! A wrong estimate costs time. With HNSW, it also affects `ef` and therefore recall.
+//! The agent's index applies a filter itself, so its plan needs no estimate of the filter's
+//! selectivity. An index in PostgreSQL cannot: if few rows match, a GIN index finds them instead, and
+//! otherwise the search over-fetches. A wrong estimate costs time. With HNSW, it also affects `ef`
+//! and therefore recall.
 
 use super::params::SearchParams;
 use atoll_proto::types::limits;
 
 // All costs are CPU microseconds, measured with 384 dimensions and warm caches.
 const EXACT_ROW_COST: f64 = 0.75;
-/// Splitting a value of about 150 bytes into terms, and scoring them.
+/// Evaluating a filter of unknown selectivity, which may have to parse a timestamp.
+const FILTER_ROW_COST: f64 = 2.25;
+/// Sending a value of about 300 bytes to the coordinator and analyzing it, once to count its terms and
+/// once to score it.
 const TOKENIZE_ROW_COST: f64 = 50.0;
 /// A keyword search assumes at least this many rows in the scope. Row counts can be seconds old, and
 /// tokenizing a scope that has grown meanwhile can exceed the deadline.
@@ -28,7 +31,7 @@ const QUANTIZED_ROW_COST: f64 = 0.005;
 pub(super) const CANDIDATE_COST: f64 = 5.0;
 /// Beyond this many neighbours, an exact scan replaces the quantized index.
 pub(super) const MAX_NEIGHBOURS: u32 = 8_000;
-/// The share of candidates that is assumed to pass a filter before the table has been sampled.
+/// The share of candidates that is assumed to pass a filter of unknown selectivity.
 const UNKNOWN_PASS_RATE: f64 = 0.5;
 /// The share of candidates that is assumed to survive the limit per group.
 const GROUPED_PASS_RATE: f64 = 0.25;
@@ -90,9 +93,9 @@ pub enum ScopeKind {
 /// The planner's input about a filter.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct FilterInput {
-    /// True if row signatures express the whole filter.
-    pub is_covered_by_signatures: bool,
-    /// `None` until the table has been sampled.
+    /// True if the agent's attribute index can evaluate the whole filter.
+    pub is_covered_by_attributes: bool,
+    /// `None` until the table has been sampled, and if the plan needs no sample.
     pub selectivity: Option<Selectivity>,
 }
 
@@ -188,7 +191,7 @@ impl RowPath {
 }
 
 /// Chooses the cheapest strategy that the request allows for one shard. A usable index wins
-/// regardless of cost for an unfiltered range (agent's index), an explicit `ef` (HNSW), or uncounted
+/// regardless of cost for a range of namespaces (agent's index), an explicit `ef` (HNSW), or uncounted
 /// rows.
 pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
     let (row_path, exact_cost) = cheapest_exact_scan(input);
@@ -209,7 +212,7 @@ pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
     let is_forced = match strategy {
         // Always use the index here: one statement then covers all of a worker's shards, and stale
         // row counts cannot cause a bad plan.
-        SearchStrategy::AgentIndex { .. } => input.scope == ScopeKind::Range && input.filter.is_none(),
+        SearchStrategy::AgentIndex { .. } => input.scope == ScopeKind::Range,
         SearchStrategy::Hnsw { .. } => params.ef.is_some(),
         SearchStrategy::Exact | SearchStrategy::Vchordrq => false,
     };
@@ -230,7 +233,9 @@ fn cheapest_exact_scan(input: &ShardInput) -> (RowPath, f64) {
     let rows = input.rows.unwrap_or_default() as f64;
     let scan = (RowPath::Namespaces, rows * EXACT_ROW_COST);
     let Some(filter) = input.filter else { return scan };
-    let Some(Selectivity { matching, indexed }) = filter.selectivity else { return (RowPath::Any, scan.1) };
+    let Some(Selectivity { matching, indexed }) = filter.selectivity else {
+        return (RowPath::Any, scan.1 + rows * FILTER_ROW_COST);
+    };
     let Some(indexed) = indexed else { return scan };
     let indexed_rows = indexed * input.table_rows as f64;
     let by_filter = (RowPath::Filter, GIN_SCAN_COST + indexed_rows * GIN_ROW_COST);
@@ -245,17 +250,15 @@ fn tokenizing_cost(input: &ShardInput) -> f64 {
     if input.index != UsableIndex::Text {
         return 0.0;
     }
-    let matching = input.filter.and_then(|filter| filter.selectivity).map_or(1.0, |selectivity| selectivity.matching);
-    input.rows.unwrap_or_default().max(MIN_TOKENIZED_ROWS) as f64 * matching * TOKENIZE_ROW_COST
+
+    input.rows.unwrap_or_default().max(MIN_TOKENIZED_ROWS) as f64 * TOKENIZE_ROW_COST
 }
 
 /// Returns the strategy and cost of using the agent's index, or the reason why it cannot be used.
 fn agent_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrategy, f64), &'static str> {
-    let mut pass_rate = match input.filter {
-        None | Some(FilterInput { is_covered_by_signatures: true, .. }) => 1.0,
-        Some(FilterInput { selectivity: None, .. }) => UNKNOWN_PASS_RATE,
-        Some(FilterInput { selectivity: Some(share), .. }) => (share.matching / share.indexed.unwrap_or(1.0)).min(0.9),
-    };
+    let is_covered = input.filter.is_none_or(|filter| filter.is_covered_by_attributes);
+    let mut pass_rate = if is_covered { 1.0 } else { UNKNOWN_PASS_RATE };
+
     // A few namespaces rarely fill `k` hits, and only a full scan of their vectors can prove that.
     if params.groups_by_namespace && input.scope != ScopeKind::Range && input.index == UsableIndex::Quantized {
         return Err("hits are limited per namespace");

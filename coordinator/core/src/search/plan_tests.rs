@@ -16,10 +16,10 @@ fn strategy(input: ShardInput) -> SearchStrategy {
 }
 
 /// Returns `LARGE` with a filter that keeps the share `matching` of the rows. Only an equality is
-/// supported by GIN indexes and row signatures.
+/// supported by GIN indexes.
 fn filtered(matching: f64, is_equality: bool) -> ShardInput {
     let selectivity = Some(Selectivity { matching, indexed: is_equality.then_some(matching) });
-    ShardInput { filter: Some(FilterInput { is_covered_by_signatures: is_equality, selectivity }), ..LARGE }
+    ShardInput { filter: Some(FilterInput { is_covered_by_attributes: true, selectivity }), ..LARGE }
 }
 
 #[test]
@@ -39,12 +39,23 @@ fn uncounted_table_uses_its_hnsw_index() {
 }
 
 #[test]
-fn selectivity_chooses_among_gin_signatures_and_over_fetch() {
-    let rare = plan_shard(&PARAMS, &filtered(0.001, true));
+fn agent_index_serves_a_filter_of_any_selectivity() {
+    for input in [filtered(0.05, true), filtered(0.001, true), filtered(0.001, false)] {
+        assert_eq!(strategy(input), SearchStrategy::AgentIndex { neighbours: 11 });
+    }
+
+    let uncovered = Some(FilterInput { is_covered_by_attributes: false, selectivity: None });
+    assert_eq!(strategy(ShardInput { filter: uncovered, ..LARGE }), SearchStrategy::AgentIndex { neighbours: 33 });
+}
+
+#[test]
+fn rare_equality_uses_the_gin_index_instead_of_hnsw() {
+    let plan = |input| plan_shard(&PARAMS, &ShardInput { index: UsableIndex::Hnsw, ..input });
+
+    let rare = plan(filtered(0.001, true));
     assert_eq!((rare.strategy, rare.row_path), (SearchStrategy::Exact, RowPath::Filter));
-    assert_eq!(strategy(filtered(0.05, true)), SearchStrategy::AgentIndex { neighbours: 11 });
-    assert_eq!(strategy(filtered(0.05, false)), SearchStrategy::AgentIndex { neighbours: 356 });
-    let rare_range = plan_shard(&PARAMS, &filtered(0.001, false));
+
+    let rare_range = plan(filtered(0.001, false));
     assert_eq!((rare_range.strategy, rare_range.row_path), (SearchStrategy::Exact, RowPath::Namespaces));
 }
 

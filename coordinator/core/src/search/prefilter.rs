@@ -1,160 +1,243 @@
-//! Translates a filter into a condition on row signatures, which the agent applies during its scan.
-//! A signature summarizes a row's tags and metadata values. The condition may pass rows that do not
-//! match, so PostgreSQL still applies the full filter.
+//! Translates a filter into a condition on the agents' attribute indexes.
+//!
+//! The condition passes every row that matches the filter. It is exact except for long strings, so
+//! PostgreSQL still applies the full filter. The complement of a superset is not a superset, so a
+//! negation takes a condition that passes only rows that surely match.
 
-use crate::filter::{Expr, PathSegment, Predicate};
-use atoll_proto::internal::index::{RowFilter, Signature};
+use crate::filter::{Bound, Comparison, Expr, PathSegment, Predicate, TimeField};
+use atoll_proto::internal::index::Condition;
+use atoll_proto::internal::index::attribute::{
+    Approximation, Field, SubstringTest, TermRange, ValueType, encode_instant, encode_number,
+};
 use serde_json::Value;
+use std::collections::BTreeSet;
 
-/// The most values that an `in` or `any` condition may have in a prefilter. More would be slow to
-/// test and would pass most rows by chance.
-const MAX_ALTERNATIVES: usize = 64;
+const STRING_TYPES: [ValueType; 2] = [ValueType::Text, ValueType::TimestampText];
+const NEVER: Condition = Condition::Any(Vec::new());
 
-/// The part of a filter that signatures can express.
+/// A filter in the form that agents evaluate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prefilter {
     /// Passes every row that matches the filter.
-    pub condition: RowFilter,
+    pub condition: Condition,
     /// True if the condition stands for the whole filter, so that nearly all candidates match.
     pub is_complete: bool,
 }
 
-/// Builds the prefilter for `filter`. Returns `None` if signatures cannot rule out any row.
-pub fn prefilter(filter: &Expr) -> Option<Prefilter> {
+/// Builds the prefilter for `filter`.
+pub fn prefilter(filter: &Expr) -> Prefilter {
+    let condition = Condition::Any(vec![is_present(Field::UNINDEXED), translate(filter, Approximation::Superset)]);
+
+    Prefilter { condition, is_complete: is_indexed(filter) }
+}
+
+/// Returns false if the filter searches inside the value, of which the index has only the start.
+fn is_indexed(filter: &Expr) -> bool {
     match filter {
-        Expr::All(parts) => {
-            let translated: Vec<Prefilter> = parts.iter().filter_map(prefilter).collect();
-            let is_complete = translated.len() == parts.len();
-            (!translated.is_empty()).then(|| combine(translated, is_complete, RowFilter::All))
-        }
-        Expr::Any(parts) => Some(combine(parts.iter().map(prefilter).collect::<Option<_>>()?, true, RowFilter::Any)),
-        Expr::Not(_) => None,
-        Expr::Predicate(predicate) => Some(Prefilter { condition: condition(predicate)?, is_complete: true }),
+        Expr::All(parts) | Expr::Any(parts) => parts.iter().all(is_indexed),
+        Expr::Not(part) => is_indexed(part),
+        Expr::Predicate(predicate) => !matches!(predicate, Predicate::ValueContains(_)),
     }
 }
 
-fn combine(mut parts: Vec<Prefilter>, is_complete: bool, join: fn(Vec<RowFilter>) -> RowFilter) -> Prefilter {
-    let is_complete = is_complete && parts.iter().all(|part| part.is_complete);
-    let condition = match parts.len() {
-        1 => parts.remove(0).condition,
-        _ => join(parts.into_iter().map(|part| part.condition).collect()),
-    };
-    Prefilter { condition, is_complete }
+fn translate(filter: &Expr, side: Approximation) -> Condition {
+    let translate_all = |parts: &[Expr]| parts.iter().map(|part| translate(part, side)).collect();
+
+    match filter {
+        Expr::All(parts) => Condition::All(translate_all(parts)),
+        Expr::Any(parts) => Condition::Any(translate_all(parts)),
+        Expr::Not(part) => Condition::Not(Box::new(translate(part, side.opposite()))),
+        Expr::Predicate(predicate) => translate_predicate(predicate, side),
+    }
 }
 
-fn condition(predicate: &Predicate) -> Option<RowFilter> {
+fn translate_predicate(predicate: &Predicate, side: Approximation) -> Condition {
+    let strings = |field: Field, texts: &[String]| terms(texts.iter().map(|text| field.string_term(text)));
+    let elements = |path: &[PathSegment]| Field::of_path(path).elements();
+
     match predicate {
-        Predicate::MetadataEq(path, value) => Some(RowFilter::Contains(metadata_term(path, value))),
-        Predicate::MetadataIn(path, values) | Predicate::MetadataAny(path, values) => {
-            any_of(values.iter().map(|value| metadata_term(path, value)))
+        Predicate::MetadataEq(path, value) => equals(&scalar_fields(path), std::slice::from_ref(value)),
+        Predicate::MetadataIn(path, values) => equals(&scalar_fields(path), values),
+        Predicate::MetadataAny(path, values) => equals(&[elements(path)], values),
+        Predicate::MetadataAll(path, values) => {
+            let distinct: BTreeSet<Vec<u8>> = values.iter().map(|value| scalar_term(elements(path), value)).collect();
+            Condition::All(distinct.into_iter().map(|term| Condition::Terms(vec![term])).collect())
         }
-        Predicate::MetadataAll(path, values) => all_of(values.iter().map(|value| metadata_term(path, value))),
-        Predicate::TagsAny(tags) => any_of(tags.iter().map(|tag| Signature::of_tag(tag))),
-        Predicate::TagsAll(tags) => all_of(tags.iter().map(|tag| Signature::of_tag(tag))),
-        Predicate::MetadataExists(_)
-        | Predicate::MetadataRange(..)
-        | Predicate::MetadataContains(..)
-        | Predicate::MetadataPrefix(..)
-        | Predicate::TagsExist
-        | Predicate::TagsPrefix(_)
-        | Predicate::TagsContains(_)
-        | Predicate::KeyIn(_)
-        | Predicate::Key(..)
-        | Predicate::KeyPrefix(_)
-        | Predicate::KeyContains(_)
-        | Predicate::Time(..)
-        | Predicate::TimeIn(..) => None,
+        Predicate::MetadataExists(path) => is_present(Field::of_path(path)),
+        Predicate::MetadataRange(path, bounds) => any_scalar(path, |field| metadata_range(field, bounds, side)),
+        Predicate::MetadataPrefix(path, text) => any_scalar(path, |field| has_prefix(field, text, side)),
+        Predicate::MetadataContains(path, text) => any_scalar(path, |field| has_substring(field, text, side)),
+
+        Predicate::TagsAny(tags) => strings(Field::TAGS, tags),
+        Predicate::TagsAll(tags) => Condition::All(tags.chunks(1).map(|tag| strings(Field::TAGS, tag)).collect()),
+        Predicate::TagsExist => is_present(Field::TAGS),
+        Predicate::TagsPrefix(text) => has_prefix(Field::TAGS, text, side),
+        Predicate::TagsContains(text) => has_substring(Field::TAGS, text, side),
+
+        Predicate::KeyIn(keys) => strings(Field::KEY, keys),
+        Predicate::Key(comparison, text) => {
+            any_string(|string_type| range(Field::KEY, string_type, &[(*comparison, text.clone().into())], side))
+        }
+        Predicate::KeyPrefix(text) => has_prefix(Field::KEY, text, side),
+        Predicate::KeyContains(text) => has_substring(Field::KEY, text, side),
+
+        Predicate::ValueExists => is_present(Field::VALUE),
+        Predicate::ValueIn(values) => {
+            let is_usable = |value: &&String| is_decided(Field::VALUE, value.as_bytes(), side);
+            terms(values.iter().filter(is_usable).map(|value| Field::VALUE.string_term(value)))
+        }
+        Predicate::ValuePrefix(text) => has_prefix(Field::VALUE, text, side),
+        Predicate::ValueContains(_) if side == Approximation::Superset => Condition::All(Vec::new()),
+        Predicate::ValueContains(_) => NEVER,
+
+        Predicate::Time(field, comparison, micros) => {
+            range(time_field(*field), ValueType::UnixTime, &[(*comparison, encode_micros(*micros))], side)
+        }
+        Predicate::TimeIn(field, times) => {
+            terms(times.iter().map(|micros| time_field(*field).term(ValueType::UnixTime, &encode_micros(*micros))))
+        }
     }
 }
 
-/// Skips each `[]`, because a signature records an array's elements under the array's own path.
-fn metadata_term(path: &[PathSegment], value: &Value) -> Signature {
-    let names = path.iter().filter_map(|segment| match segment {
-        PathSegment::Member(name) => Some(name.clone()),
-        PathSegment::AnyElement => None,
-    });
-    Signature::of_metadata(&names.collect::<Vec<_>>(), value)
+/// Returns the fields of the value at a path, and of its elements if it is an array.
+fn scalar_fields(path: &[PathSegment]) -> [Field; 2] {
+    let field = Field::of_path(path);
+
+    [field, field.elements()]
 }
 
-fn any_of(terms: impl ExactSizeIterator<Item = Signature>) -> Option<RowFilter> {
-    (terms.len() <= MAX_ALTERNATIVES).then(|| RowFilter::Any(terms.map(RowFilter::Contains).collect()))
+fn any_scalar(path: &[PathSegment], condition: impl Fn(Field) -> Condition) -> Condition {
+    Condition::Any(scalar_fields(path).map(condition).into())
 }
 
-fn all_of(terms: impl Iterator<Item = Signature>) -> Option<RowFilter> {
-    terms.reduce(Signature::union).map(RowFilter::Contains)
+fn any_string(condition: impl Fn(ValueType) -> Condition) -> Condition {
+    Condition::Any(STRING_TYPES.map(condition).into())
+}
+
+fn terms(terms: impl Iterator<Item = Vec<u8>>) -> Condition {
+    let mut sorted: Vec<Vec<u8>> = terms.collect();
+    sorted.sort_unstable();
+    sorted.dedup();
+
+    Condition::Terms(sorted)
+}
+
+fn is_present(field: Field) -> Condition {
+    Condition::Terms(vec![field.term(ValueType::Present, &[])])
+}
+
+fn equals(fields: &[Field], scalars: &[Value]) -> Condition {
+    terms(fields.iter().flat_map(|field| scalars.iter().map(|scalar| scalar_term(*field, scalar))))
+}
+
+fn scalar_term(field: Field, scalar: &Value) -> Vec<u8> {
+    match scalar {
+        Value::String(text) => field.string_term(text),
+        Value::Number(number) => field.term(ValueType::Number, &encode_number(&number.to_string())),
+        // A validated filter has no arrays or objects.
+        Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => {
+            field.term(ValueType::Literal, scalar.to_string().as_bytes())
+        }
+    }
+}
+
+/// Returns false if only the start of `value` can be compared, and that is not enough for `side`.
+fn is_decided(field: Field, value: &[u8], side: Approximation) -> bool {
+    side == Approximation::Superset || !field.is_abbreviated(value)
+}
+
+fn has_prefix(field: Field, prefix: &str, side: Approximation) -> Condition {
+    if !is_decided(field, prefix.as_bytes(), side) {
+        return NEVER;
+    }
+
+    any_string(|string_type| Condition::Range(field.values_with_prefix(string_type, prefix.as_bytes())))
+}
+
+fn has_substring(field: Field, text: &str, side: Approximation) -> Condition {
+    let test = SubstringTest { text: text.to_owned(), passes_abbreviated: side == Approximation::Superset };
+
+    any_string(|string_type| Condition::Substring(field.all_values(string_type), test.clone()))
+}
+
+/// Returns the condition that one scalar satisfies all `bounds`. A timestamp is compared with a
+/// timestamp as an instant, and with any other string as text.
+fn metadata_range(field: Field, bounds: &[(Comparison, Bound)], side: Approximation) -> Condition {
+    let mut numbers = Vec::new();
+    let mut all_texts = Vec::new();
+    let mut plain_texts = Vec::new();
+    let mut instants = Vec::new();
+    for (comparison, bound) in bounds {
+        match bound {
+            Bound::Number(literal) => numbers.push((*comparison, encode_number(literal))),
+            Bound::Text(text) => {
+                all_texts.push((*comparison, text.clone().into_bytes()));
+                plain_texts.push((*comparison, text.clone().into_bytes()));
+            }
+            Bound::Timestamp { text, nanos } => {
+                all_texts.push((*comparison, text.clone().into_bytes()));
+                instants.push((*comparison, encode_instant(*nanos).to_vec()));
+            }
+        }
+    }
+
+    if !numbers.is_empty() {
+        return if all_texts.is_empty() { range(field, ValueType::Number, &numbers, side) } else { NEVER };
+    }
+
+    let by_text = range(field, ValueType::TimestampText, &plain_texts, side);
+    let by_instant = range(field, ValueType::UnixTime, &instants, side);
+    let timestamps = match (plain_texts.is_empty(), instants.is_empty(), side) {
+        (true, _, _) => by_instant,
+        (false, true, _) => by_text,
+        // In an array, two different timestamps could each satisfy one kind of bound.
+        (false, false, Approximation::Superset) => Condition::All(vec![by_text, by_instant]),
+        (false, false, Approximation::Subset) => NEVER,
+    };
+    Condition::Any(vec![range(field, ValueType::Text, &all_texts, side), timestamps])
+}
+
+/// Returns the condition that one value of a type satisfies all comparisons with encoded values.
+fn range(field: Field, value_type: ValueType, bounds: &[(Comparison, Vec<u8>)], side: Approximation) -> Condition {
+    let mut range = field.all_values(value_type);
+
+    for (comparison, value) in bounds {
+        // `equal` has the terms that equal the bound, or that may.
+        let is_abbreviated = field.is_abbreviated(value);
+        let equal = match is_abbreviated {
+            true => field.values_with_prefix(value_type, value),
+            false => {
+                let term = field.term(value_type, value);
+                TermRange { end: [&term[..], &[0]].concat(), start: term }
+            }
+        };
+
+        let is_inclusive = matches!(comparison, Comparison::GreaterOrEqual | Comparison::LessOrEqual);
+        let includes_equal = if is_abbreviated { side == Approximation::Superset } else { is_inclusive };
+        match comparison {
+            Comparison::Greater | Comparison::GreaterOrEqual => {
+                range.start = range.start.max(if includes_equal { equal.start } else { equal.end });
+            }
+            Comparison::Less | Comparison::LessOrEqual => {
+                range.end = range.end.min(if includes_equal { equal.end } else { equal.start });
+            }
+        }
+    }
+
+    Condition::Range(range)
+}
+
+fn time_field(field: TimeField) -> Field {
+    match field {
+        TimeField::Created => Field::CREATED_AT,
+        TimeField::Updated => Field::UPDATED_AT,
+    }
+}
+
+fn encode_micros(micros: i64) -> Vec<u8> {
+    encode_instant(i128::from(micros) * 1_000).to_vec()
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::search::sample::{SampledRow, row_matches};
-    use proptest::prelude::*;
-    use serde_json::{Value, json};
-
-    fn scalar() -> impl Strategy<Value = Value> {
-        prop::sample::select(vec![json!(1), json!(1.0), json!(2), json!("1"), json!(true), json!(null)])
-    }
-
-    fn tags() -> impl Strategy<Value = Vec<String>> {
-        prop::collection::btree_set("[a-c]", 0..3).prop_map(Vec::from_iter)
-    }
-
-    fn filter() -> impl Strategy<Value = Expr> {
-        let [a, b, c] = ["a", "b", "c"].map(|name| PathSegment::Member(name.to_owned()));
-        let paths = vec![
-            vec![a.clone()],
-            vec![a, PathSegment::AnyElement],
-            vec![b.clone(), c.clone()],
-            vec![b, PathSegment::AnyElement, c],
-        ];
-        let path = || prop::sample::select(paths.clone());
-        let values = || prop::collection::vec(scalar(), 0..3);
-        let predicate = prop_oneof![
-            (path(), scalar()).prop_map(|(path, value)| Predicate::MetadataEq(path, value)),
-            (path(), values()).prop_map(|(path, values)| Predicate::MetadataIn(path, values)),
-            (path(), values()).prop_map(|(path, values)| Predicate::MetadataAny(path, values)),
-            (path(), values()).prop_map(|(path, values)| Predicate::MetadataAll(path, values)),
-            path().prop_map(Predicate::MetadataExists),
-            tags().prop_map(Predicate::TagsAny),
-            tags().prop_map(Predicate::TagsAll),
-        ];
-        predicate.prop_map(Expr::Predicate).prop_recursive(3, 12, 3, |inner| {
-            let parts = || prop::collection::vec(inner.clone(), 0..3);
-            prop_oneof![
-                parts().prop_map(Expr::All),
-                parts().prop_map(Expr::Any),
-                inner.clone().prop_map(|part| Expr::Not(part.into()))
-            ]
-        })
-    }
-
-    fn metadata_value() -> impl Strategy<Value = Value> {
-        prop_oneof![scalar(), prop::collection::vec(scalar(), 0..3).prop_map(Value::Array)]
-    }
-
-    proptest! {
-        #[test]
-        fn matching_row_always_passes_prefilter(
-            filter in filter(), a in metadata_value(), c in metadata_value(), tags in tags(), is_list in any::<bool>()
-        ) {
-            let b = if is_list { json!([{"c": c}, {"c": a}]) } else { json!({"c": c}) };
-            let metadata = json!({"a": a, "b": b});
-            let signature = Signature::of_row(&metadata.to_string(), tags.iter().map(String::as_str));
-            let metadata = metadata.as_object().cloned().unwrap_or_default();
-            let (namespace, key) = (String::new(), String::new());
-            let row = SampledRow { namespace, key, metadata, tags, created_micros: 0, updated_micros: 0 };
-            let passes = prefilter(&filter).is_none_or(|prefilter| prefilter.condition.passes(&signature));
-            prop_assert!(passes || !row_matches(&filter, &row));
-        }
-    }
-
-    #[test]
-    fn condition_without_signature_makes_prefilter_incomplete() {
-        let (tag, other) =
-            (Expr::Predicate(Predicate::TagsAll(vec!["a".to_owned()])), Expr::Predicate(Predicate::TagsExist));
-        let is_complete = |filter| prefilter(&filter).map(|prefilter| prefilter.is_complete);
-        assert_eq!(is_complete(Expr::All(vec![tag.clone()])), Some(true));
-        assert_eq!(is_complete(Expr::All(vec![tag.clone(), other.clone()])), Some(false));
-        assert_eq!(is_complete(Expr::Any(vec![tag, other])), None);
-    }
-}
+#[path = "prefilter_tests.rs"]
+mod tests;

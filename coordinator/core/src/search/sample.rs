@@ -20,6 +20,8 @@ const MAX_COMPARISONS: usize = 1_000_000;
 pub struct SampledRow {
     pub namespace: String,
     pub key: String,
+    /// The start of the value.
+    pub value: Option<String>,
     pub metadata: Map<String, Value>,
     pub tags: Vec<String>,
     /// The creation time, in microseconds since the Unix epoch.
@@ -55,7 +57,8 @@ impl TableSample {
     pub fn bytes(&self, cached_filters: usize) -> usize {
         let rows = self.rows.iter().map(|(_, row)| {
             let tags: usize = row.tags.iter().map(|tag| size_of::<String>() + tag.len()).sum();
-            size_of::<SampledRow>() + row.namespace.len() + row.key.len() + tags + map_bytes(&row.metadata)
+            let value = row.value.as_ref().map_or(0, String::len);
+            size_of::<SampledRow>() + row.namespace.len() + row.key.len() + value + tags + map_bytes(&row.metadata)
         });
         let namespace_bytes = size_of::<(String, u32)>() + cached_filters * size_of::<MatchCount>();
         rows.chain(self.namespaces.iter().map(|(name, _)| namespace_bytes + name.len())).sum()
@@ -129,6 +132,10 @@ fn max_comparisons(filter: &Expr, row: &SampledRow) -> usize {
             | Predicate::Key(..)
             | Predicate::KeyPrefix(_)
             | Predicate::KeyContains(_)
+            | Predicate::ValueExists
+            | Predicate::ValueIn(_)
+            | Predicate::ValuePrefix(_)
+            | Predicate::ValueContains(_)
             | Predicate::Time(..)
             | Predicate::TimeIn(..) => 1,
         },
@@ -189,6 +196,10 @@ fn predicate_matches(predicate: &Predicate, row: &SampledRow) -> bool {
         Predicate::Key(comparison, bound) => satisfies(Some(row.key.as_bytes().cmp(bound.as_bytes())), *comparison),
         Predicate::KeyPrefix(prefix) => row.key.starts_with(prefix.as_str()),
         Predicate::KeyContains(part) => row.key.contains(part.as_str()),
+        Predicate::ValueExists => row.value.is_some(),
+        Predicate::ValueIn(values) => row.value.as_ref().is_some_and(|value| values.binary_search(value).is_ok()),
+        Predicate::ValuePrefix(prefix) => row.value.as_ref().is_some_and(|value| value.starts_with(prefix.as_str())),
+        Predicate::ValueContains(part) => row.value.as_ref().is_some_and(|value| value.contains(part.as_str())),
         Predicate::Time(field, comparison, bound) => satisfies(Some(time(field).cmp(bound)), *comparison),
         Predicate::TimeIn(field, times) => times.binary_search(&time(field)).is_ok(),
     }

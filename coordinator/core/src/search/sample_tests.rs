@@ -9,6 +9,7 @@ fn filter(json: Value) -> Expr {
 
 fn row(namespace: &str, key: &str, metadata: Value, tags: &[&str]) -> SampledRow {
     SampledRow {
+        value: None,
         namespace: namespace.to_owned(),
         key: key.to_owned(),
         metadata: metadata.as_object().unwrap().clone(),

@@ -62,7 +62,8 @@ pub(super) struct StoreArguments {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SearchArguments {
-    /// A question or keywords. Required unless you pass `vector`.
+    /// A question or keywords. Required unless you pass `vector`. In a keyword search, words in
+    /// double quotes are a required phrase.
     pub(super) text: Option<String>,
     #[serde(default)]
     pub(super) collection: CollectionArgument,
@@ -73,8 +74,8 @@ pub(super) struct SearchArguments {
     /// The maximum number of memories to return. Defaults to 10.
     #[schemars(range(min = 1, max = 1000))]
     pub(super) k: Option<u32>,
-    /// Conditions on `tags`, `key`, `metadata.<path>`, `created_at` or `updated_at`, in the lists
-    /// `must`, `should` and `must_not`. The operators are `eq`, `ne`, `in`, `not_in`, `range`,
+    /// Conditions on `tags`, `key`, `value`, `metadata.<path>`, `created_at` or `updated_at`, in the
+    /// lists `must`, `should` and `must_not`. The operators are `eq`, `ne`, `in`, `not_in`, `range`,
     /// `exists`, `any`, `all`, `prefix` and `contains`. Example:
     /// `{"must":[{"field":"tags","eq":"work"},{"field":"metadata.year","range":{"gte":2020}}]}`
     pub(super) filter: Option<JsonObject>,

@@ -5,8 +5,8 @@ use crate::postgres::pool::statement::SqlBuilder;
 use atoll_core::filter::{Bound, Comparison, Expr, PathSegment, Predicate, TimeField};
 use atoll_core::search::plan::RowPath;
 use serde::Serialize;
-use serde_json::json;
 use serde_json::value::RawValue;
+use serde_json::{Value, json};
 use std::time::{Duration, SystemTime};
 use tokio_postgres::types::Json;
 
@@ -17,6 +17,10 @@ use tokio_postgres::types::Json;
 /// of 16 hours or more. The pattern therefore admits only real dates, and the year is shifted by one
 /// 400-year calendar cycle.
 pub(super) const INSTANT_NANOS: &str = include_str!("instant.sql");
+
+/// Without an index, a longer list is looked up in a hash table. Containment would test each row once
+/// for each value.
+const MAX_CONTAINMENT_VALUES: usize = 8;
 
 /// Appends the condition, in parentheses.
 pub(super) fn push_condition(sql: &mut SqlBuilder, expr: &Expr) {
@@ -75,6 +79,21 @@ fn push_test(sql: &mut SqlBuilder, test: &Predicate, may_use_index: bool) {
             sql.push("metadata @> ").bind(nest_json(path, value)).push("::jsonb or ");
             sql.push("metadata @> ").bind(nest_json(path, [value])).push("::jsonb");
         }
+        Predicate::MetadataIn(path, values) if !may_use_index && values.len() > MAX_CONTAINMENT_VALUES => {
+            let list = hashed_list(sql, values);
+            push_any_scalar(sql, path, |sql, scalar| {
+                sql.push(&format!("({scalar} in {list}) is true"));
+            });
+        }
+        Predicate::MetadataAny(path, values) if !may_use_index && values.len() > MAX_CONTAINMENT_VALUES => {
+            let list = hashed_list(sql, values);
+            push_any_value(sql, path, |sql, value| {
+                sql.push(&format!("case when jsonb_typeof({value}) = 'array' then exists (select "));
+                sql.push(&format!(
+                    "from jsonb_array_elements({value}) as elements(element) where (element in {list}) is true) end"
+                ));
+            });
+        }
         Predicate::MetadataIn(path, values) => {
             let documents: Vec<_> =
                 values.iter().flat_map(|value| [nest_json(path, value), nest_json(path, [value])]).collect();
@@ -131,6 +150,18 @@ fn push_test(sql: &mut SqlBuilder, test: &Predicate, may_use_index: bool) {
         Predicate::KeyContains(text) => {
             sql.push("strpos(key, ").bind(text.clone()).push("::text) > 0");
         }
+        Predicate::ValueExists => {
+            sql.push("value is not null");
+        }
+        Predicate::ValueIn(values) => {
+            sql.push("value = any(").bind(values.clone()).push("::text[])");
+        }
+        Predicate::ValuePrefix(text) => {
+            sql.push("starts_with(value, ").bind(text.clone()).push("::text)");
+        }
+        Predicate::ValueContains(text) => {
+            sql.push("strpos(value, ").bind(text.clone()).push("::text) > 0");
+        }
         Predicate::Time(field, comparison, micros) => {
             sql.push(column(*field)).push(" ").push(operator(*comparison)).push(" ");
             sql.bind(system_time(*micros)).push("::timestamptz");
@@ -140,6 +171,12 @@ fn push_test(sql: &mut SqlBuilder, test: &Predicate, may_use_index: bool) {
             sql.push(column(*field)).push(" = any(").bind(times).push("::timestamptz[])");
         }
     }
+}
+
+/// Returns a subquery of the scalars. PostgreSQL hashes it once per statement, provided that `is true`
+/// keeps it from becoming a join.
+fn hashed_list(sql: &mut SqlBuilder, scalars: &[Value]) -> String {
+    format!("(select jsonb_array_elements({}::jsonb))", sql.parameter(Value::from(scalars)))
 }
 
 /// Appends a comparison of the `jsonb` expression `scalar` with `bound`.

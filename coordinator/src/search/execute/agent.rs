@@ -11,10 +11,13 @@ use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::internal::index::{AgentIndexState, NamespaceScope, TableScope};
 use atoll_proto::{CollectionId, error_chain};
+use std::time::Duration;
 use tokio::time::Instant;
 
-/// An agent gets 1/3 of the remaining time. The rest is reserved for an exact scan.
-const AGENT_TIME_DIVISOR: u32 = 3;
+/// The share of the remaining time that an agent gets. The rest is reserved for an exact scan.
+const AGENT_TIME_SHARE: f64 = 1.0 / 3.0;
+/// Like `AGENT_TIME_SHARE`, if an exact scan could not finish in the rest anyway.
+const AGENT_TIME_SHARE_WITHOUT_FALLBACK: f64 = 0.9;
 
 /// The address and time limit of one request.
 pub(super) struct AgentCall<'a> {
@@ -47,7 +50,12 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
     };
     let span = batch.worker_span(WorkerService::Agent, operation, target);
     let _turn = target.pool.turn(TurnKind::AgentCall, context.deadline).await?;
-    let timeout = context.deadline.saturating_duration_since(Instant::now()) / AGENT_TIME_DIVISOR;
+
+    let remaining = context.deadline.saturating_duration_since(Instant::now());
+    let scan_time: Duration = batch.shards.iter().map(ShardSearch::expected_scan_time).sum();
+    let can_fall_back = scan_time < remaining.mul_f64(1.0 - AGENT_TIME_SHARE);
+    let timeout = remaining.mul_f64(if can_fall_back { AGENT_TIME_SHARE } else { AGENT_TIME_SHARE_WITHOUT_FALLBACK });
+
     let timeout_ms = u32::try_from((timeout * 4 / 5).as_millis()).unwrap_or(u32::MAX).max(1);
     let call = AgentCall { url: &member.agent_url, collection, timeout_ms, deadline: Instant::now() + timeout };
     let result = tokio::select! {
@@ -84,7 +92,6 @@ pub(super) fn table_scope(batch: &ShardBatch, shard: &ShardSearch, target: &Shar
 pub(super) fn fallback_reason(state: AgentIndexState) -> FallbackReason {
     match state {
         AgentIndexState::Building => FallbackReason::IndexBuilding,
-        AgentIndexState::OverBudget => FallbackReason::IndexOverBudget,
         AgentIndexState::Unavailable | AgentIndexState::Ready => FallbackReason::IndexUnavailable,
     }
 }

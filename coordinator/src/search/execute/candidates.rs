@@ -1,13 +1,13 @@
 //! The candidate phase: requests candidates from the agents, and keeps those that could be hits.
 //!
-//! Each worker's agent holds its indexes in memory. A candidate is a row that the agent proposes,
-//! with a lower and an upper bound on its distance.
+//! A candidate is a row that an agent's index proposes, with a lower and an upper bound on its
+//! distance.
 
 use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch, agent};
 use crate::fairness::MemorySize;
 use crate::fairness::memory::Reservation;
 use crate::postgres::pool::ShardError;
-use crate::postgres::sql::knn::Ranking;
+use crate::postgres::sql::knn::{KnnRow, Ranking};
 use crate::routing::scope::ShardTarget;
 use crate::traces;
 use atoll_core::search::bounds;
@@ -15,6 +15,7 @@ use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{Candidate, CandidateQuery, CandidateRequest, CandidateResponse, ScannedTable};
 use atoll_proto::{ShardId, WorkerId};
 use futures::future::join_all;
+use std::collections::HashMap;
 use std::sync::Arc;
 use tracing::Instrument;
 
@@ -84,7 +85,7 @@ pub(super) async fn request_candidates(
             confidence: plan.params.confidence(),
             max_candidates: bounds::max_candidates(plan.neighbours),
         },
-        Ranking::Keyword(keyword) => CandidateQuery::Keyword(keyword.clone()),
+        Ranking::Keyword(analyzer, query) => CandidateQuery::Keyword(analyzer.id(), query.clone()),
     };
     let response = agent::call(context, "candidates", batch, target, |call| async move {
         let request = CandidateRequest {
@@ -131,6 +132,23 @@ impl AgentCandidates {
     /// Returns the last candidate in the agent's order.
     pub(super) fn last(&self) -> Option<&Candidate> {
         self.response.as_ref().ok()?.candidates.last()
+    }
+
+    /// Like [`Self::omitted_bound`], but lower if the exact distances of the `fetched` rows show that the
+    /// agent's bounds are too tight.
+    pub(super) fn checked_bound(&self, fetched: &[KnnRow]) -> f64 {
+        let Ok(response) = &self.response else { return f64::INFINITY };
+        let candidates = response.candidates.iter();
+        let mut lower_bounds: HashMap<(&str, &str), f64> =
+            candidates.map(|candidate| ((&*candidate.namespace, &*candidate.key), candidate.lower_bound)).collect();
+
+        // A row in the tail has changed since it was indexed.
+        for row in fetched.iter().filter(|row| row.is_tail) {
+            lower_bounds.remove(&(&*row.namespace, &*row.key));
+        }
+
+        let violation = |row: &KnnRow| Some(lower_bounds.get(&(&*row.namespace, &*row.key))? - row.distance);
+        bounds::corrected_bound(response.omitted_bound, fetched.iter().filter_map(violation).collect())
     }
 
     /// Returns a lower bound of the distance of every indexed row that is not a candidate.

@@ -47,6 +47,14 @@ pub(crate) struct FetchResult {
     pub(crate) duration: Duration,
 }
 
+/// Exact scans that replace indexes, and are too costly to run without a permit.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LargeFallback {
+    pub(super) cause: FallbackReason,
+    /// Zero if unknown.
+    pub(super) expected_time: Duration,
+}
+
 /// Fetches all pending batches concurrently, and stores their results.
 pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan) {
     let pending = plan.batches.iter().filter(|batch| batch.is_pending);
@@ -138,7 +146,7 @@ async fn fetch_from_replica(
         };
         let span = batch.worker_span(WorkerService::Postgres, "fetch", target);
         let (output, sent_at) =
-            span.finish(limit_fallback(pool, large_fallback_cause(batch, &scans), deadline, nearest).await)?;
+            span.finish(limit_fallback(pool, large_fallback(batch, &scans), deadline, nearest).await)?;
         let Some(output) = output else {
             // The server has restarted since the agent built its indexes.
             candidates =
@@ -152,7 +160,7 @@ async fn fetch_from_replica(
             Ok(FetchResult {
                 bound: candidates
                     .as_deref()
-                    .map_or(f64::INFINITY, AgentCandidates::omitted_bound)
+                    .map_or(f64::INFINITY, |candidates| candidates.checked_bound(&nearest.rows))
                     .min(nearest.tail_bound),
                 last_candidate: candidates
                     .as_deref()
@@ -169,24 +177,25 @@ async fn fetch_from_replica(
     }
 }
 
-/// Runs `read`. If it is a large fallback with the given cause, it first waits for one of the
-/// worker's fallback permits, and a timeout is reported as an unavailable index.
+/// Runs `read`. A large fallback first waits for one of the worker's fallback permits, and its timeout is
+/// reported as an unavailable index. One that cannot finish in time fails at once, which leaves the
+/// worker's CPUs to the index.
 pub(super) async fn limit_fallback<T>(
     pool: &WorkerPool,
-    cause: Option<FallbackReason>,
+    fallback: Option<LargeFallback>,
     deadline: Instant,
     read: impl Future<Output = Result<T, ShardError>>,
 ) -> Result<T, ShardError> {
-    let index_unavailable = |cause| ShardError::IndexUnavailable { worker: pool.worker().to_owned(), cause };
-    let _permit = match cause {
-        Some(cause) => Some(pool.fallback_permit(deadline).await.ok_or_else(|| index_unavailable(cause))?),
-        None => None,
-    };
-    match (read.await, cause) {
-        (Err(ShardError::DeadlineExceeded { .. } | ShardError::StatementTimeout { .. }), Some(cause)) => {
-            Err(index_unavailable(cause))
-        }
-        (result, _) => result,
+    let Some(LargeFallback { cause, expected_time }) = fallback else { return read.await };
+    let index_unavailable = || ShardError::IndexUnavailable { worker: pool.worker().to_owned(), cause };
+    if Instant::now() + expected_time > deadline {
+        return Err(index_unavailable());
+    }
+
+    let _permit = pool.fallback_permit(deadline).await.ok_or_else(index_unavailable)?;
+    match read.await {
+        Err(ShardError::DeadlineExceeded { .. } | ShardError::StatementTimeout { .. }) => Err(index_unavailable()),
+        result => result,
     }
 }
 
@@ -234,19 +243,25 @@ pub(crate) fn build_knn_batch<'a>(
     (KnnBatch { query, tables, epoch, tail_cutoff, count_tails: search.explain }, scans)
 }
 
-/// Returns a cause if exact scans replace indexes and are together too costly to run without a permit.
-fn large_fallback_cause(
-    batch: &ShardBatch,
-    scans: &[Option<Result<ScannedTable, FallbackReason>>],
-) -> Option<FallbackReason> {
-    let (mut cause, mut cost_us) = (None, 0.0);
+/// Returns the exact scans that replace indexes, if together they are large.
+fn large_fallback(batch: &ShardBatch, scans: &[Option<Result<ScannedTable, FallbackReason>>]) -> Option<LargeFallback> {
+    let mut cause = None;
+    let mut cost_us = 0.0;
+    let mut expected_time = Duration::ZERO;
+
     for (shard, scan) in batch.shards.iter().zip(scans) {
         if let Some(reason) = shard.fallback.or(scan.as_ref().and_then(|scan| scan.as_ref().err().copied())) {
+            cause = Some(reason);
             // An agent that is down reports no row counts, so an unknown cost counts as large.
-            (cause, cost_us) = (Some(reason), cost_us + shard.plan.exact_cost_us.unwrap_or(f64::INFINITY));
+            cost_us += shard.plan.exact_cost_us.unwrap_or(f64::INFINITY);
+            // No retry would help a search whose filter has rejected the candidates, and its scan may be short.
+            if reason != FallbackReason::TooFewCandidates {
+                expected_time += shard.expected_scan_time();
+            }
         }
     }
-    cause.filter(|_| cost_us > MAX_UNLIMITED_FALLBACK_COST_US)
+
+    cause.filter(|_| cost_us > MAX_UNLIMITED_FALLBACK_COST_US).map(|cause| LargeFallback { cause, expected_time })
 }
 
 /// Returns true if a read ran out of time or was shed because of load.

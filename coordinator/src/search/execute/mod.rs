@@ -25,11 +25,10 @@ use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis;
 use crate::traces;
-use atoll_core::search::bm25;
+use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::Vector;
 use atoll_proto::api::explain::{PhaseExplain, SearchExplanation, SearchPhase};
 use atoll_proto::api::search::SearchResponse;
-use atoll_proto::api::text::TextLanguage;
 use std::time::SystemTime;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -51,12 +50,12 @@ pub(crate) struct SearchContext<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum SearchQuery<'a> {
     Vector(&'a Vector),
-    Keyword { text: &'a str, language: TextLanguage },
+    Keyword(&'a KeywordSearch),
 }
 
 impl SearchContext<'_> {
     pub(crate) fn is_keyword(&self) -> bool {
-        matches!(self.query, SearchQuery::Keyword { .. })
+        matches!(self.query, SearchQuery::Keyword(_))
     }
 }
 
@@ -88,10 +87,10 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
     plan::check_capacity(context, &plan)?;
     timer.end(SearchPhase::Plan);
     let mut statistics = None;
-    if let SearchQuery::Keyword { text, language } = context.query {
+    if let SearchQuery::Keyword(keyword) = context.query {
         // Boxed, so that the future of a vector search stays small.
-        let collecting = Box::pin(term_statistics::collect(context, &mut plan, text, language));
-        statistics = Some(collecting.instrument(traces::phase("statistics")).await?);
+        let collecting = Box::pin(term_statistics::collect(context, &mut plan, keyword));
+        statistics = Some((keyword, collecting.instrument(traces::phase("statistics")).await?));
         timer.end(SearchPhase::Statistics);
     }
     let ranking = loop {
@@ -115,7 +114,7 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
     let (mut response, expires_at) = respond::respond(context, &plan, &ranking, &timer.phases, &mut memory)?;
     let returned = ranking.hits.get(context.search.offset..).unwrap_or_default();
     response.explain = context.search.explain.then(|| SearchExplanation {
-        keyword: statistics.as_ref().map(bm25::explain),
+        keyword: statistics.map(|(keyword, statistics)| keyword.explain(&statistics)),
         ..explain::explain_plan(context, &plan, returned, timer.phases)
     });
     let groups = returned.iter().map(|hit| plan.row(*hit).group.clone()).collect();

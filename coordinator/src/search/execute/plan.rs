@@ -9,16 +9,16 @@ use crate::routing::error::RequestError;
 use crate::routing::layout::split_scope_by_shard;
 use crate::routing::scope::ShardTarget;
 use crate::search::samples::SelectivityEstimator;
-use atoll_core::search::bm25;
 use atoll_core::search::params::SearchParams;
 use atoll_core::search::plan::{
     FilterInput, ScopeKind, SearchStrategy, Selectivity, ShardInput, ShardPlan, UsableIndex, plan_shard,
 };
 use atoll_core::search::prefilter::{Prefilter, prefilter};
 use atoll_proto::api::explain::FallbackReason;
-use atoll_proto::internal::index::{KeywordQuery, TermStatistics};
+use atoll_proto::internal::index::KeywordQuery;
 use atoll_proto::{GroupId, IndexKind, WorkerId};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// A costlier exact scan gets its own connection, so that a worker's CPUs run such scans in parallel.
 const MAX_BATCHED_EXACT_COST_US: f64 = 1_000.0;
@@ -29,10 +29,9 @@ const MIN_SAMPLED_ROWS: u64 = 300;
 /// A search's plan and its progress.
 pub(crate) struct SearchPlan {
     pub(crate) params: SearchParams,
-    /// The part of the filter that agents can test on row signatures, which summarize a row's tags
-    /// and metadata. `None` if there is no such part.
+    /// The filter in the form that agents evaluate.
     pub(super) prefilter: Option<Prefilter>,
-    /// The weighted terms of a keyword search. The list is empty until the statistics phase.
+    /// The weighted terms of a keyword search. The weights are valid after the statistics phase.
     pub(super) keyword_query: Option<KeywordQuery>,
     /// The number of neighbours to request from the agents in the current round.
     pub(crate) neighbours: u32,
@@ -76,13 +75,13 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
         .collect();
     let params =
         search.params(reader.is_primary_only() && targets.iter().any(|(target, _)| target.pool.is_overloaded()));
-    let prefilter = search.filter.as_deref().and_then(prefilter);
+    let prefilter = search.filter.as_deref().map(prefilter);
     let estimator = searcher.samples.estimator(search.filter.as_deref(), scope.grant.namespaces());
     let is_covered = prefilter.as_ref().is_some_and(|prefilter| prefilter.is_complete);
 
     let keyword_query = match context.query {
         SearchQuery::Vector(_) => None,
-        SearchQuery::Keyword { language, .. } => Some(bm25::keyword_query(language, &TermStatistics::default())),
+        SearchQuery::Keyword(keyword) => Some(keyword.weighted(&keyword.empty_statistics())),
     };
     let mut plan = SearchPlan { params, prefilter, keyword_query, neighbours: 0, round: 1, batches: Vec::new() };
     let (shard_count, mut open_batches) = (targets.len(), BTreeMap::<GroupId, usize>::new());
@@ -125,13 +124,13 @@ pub(super) fn check_capacity(context: &SearchContext<'_>, plan: &SearchPlan) -> 
 }
 
 /// Collects the planner's input for one shard: usable index, row counts and filter selectivity.
-/// `is_covered_by_signatures` is true if the prefilter stands for the whole filter.
+/// `is_covered_by_attributes` is true if the prefilter stands for the whole filter.
 fn shard_input(
     context: &SearchContext<'_>,
     estimator: &SelectivityEstimator<'_>,
     target: &ShardTarget,
     search_scope: &SearchScope,
-    is_covered_by_signatures: bool,
+    is_covered_by_attributes: bool,
     shard_count: usize,
 ) -> ShardInput {
     let SearchContext { searcher, scope, search, .. } = context;
@@ -161,7 +160,8 @@ fn shard_input(
     // Agents do not count the rows of a prefix, so those also come from the sample.
     let is_partial_range = kind == ScopeKind::Range && !search.is_all_namespaces();
     let scans_whole_table = matches!(index, UsableIndex::Hnsw | UsableIndex::Vchordrq);
-    let needs_sample = search.filter.is_some() || (is_partial_range && scans_whole_table);
+    let agent_filters = matches!(index, UsableIndex::Quantized | UsableIndex::Text) && !search.exact;
+    let needs_sample = (search.filter.is_some() && !agent_filters) || (is_partial_range && scans_whole_table);
     let sample = rows
         .filter(|rows| needs_sample && *rows > MIN_SAMPLED_ROWS)
         .and_then(|_| estimator.estimate(scope, target, table_rows));
@@ -176,7 +176,7 @@ fn shard_input(
         let sample = sample.filter(|sample| sample.evaluated_rows() > 0);
         let selectivity = sample
             .map(|sample| Selectivity { matching: sample.matching_share(in_scope), indexed: sample.indexed_share() });
-        FilterInput { is_covered_by_signatures, selectivity }
+        FilterInput { is_covered_by_attributes, selectivity }
     });
     ShardInput { index, scope: kind, rows, table_rows, filter, shard_count }
 }
@@ -203,8 +203,9 @@ impl SearchPlan {
     pub(super) fn ranking<'a>(&'a self, context: &SearchContext<'a>) -> Ranking<'a> {
         match context.query {
             SearchQuery::Vector(vector) => Ranking::Vector(vector),
-            SearchQuery::Keyword { .. } => {
-                Ranking::Keyword(self.keyword_query.as_ref().expect("the plan of a keyword search has its query"))
+            SearchQuery::Keyword(keyword) => {
+                let query = self.keyword_query.as_ref().expect("the plan of a keyword search has its query");
+                Ranking::Keyword(&keyword.analyzer, query)
             }
         }
     }
@@ -267,6 +268,14 @@ impl ShardSearch {
     /// Returns the name of the next fetch's strategy.
     pub(crate) fn strategy_name(&self) -> &'static str {
         self.strategy().as_str(self.input.index)
+    }
+
+    /// Returns the time that an exact scan is expected to take, or zero if that is unknown. The rows of a
+    /// prefix are not counted.
+    pub(super) fn expected_scan_time(&self) -> Duration {
+        let cost_us = self.plan.exact_cost_us.filter(|_| !matches!(self.search_scope, SearchScope::Prefix(_)));
+
+        Duration::from_micros(cost_us.unwrap_or_default() as u64)
     }
 
     pub(super) fn uses_agent_index(&self) -> bool {

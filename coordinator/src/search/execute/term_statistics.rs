@@ -4,12 +4,13 @@
 //! The counts include all committed writes, however far an index lags. For each batch:
 //!
 //! 1. The agent reports the position of each text index.
-//! 2. PostgreSQL splits the query into terms, and counts the rows that changed since then.
+//! 2. PostgreSQL returns the rows that changed since then, and the coordinator counts them.
 //! 3. The agent counts its indexes without those rows.
 //!
 //! An index may advance between the steps. Each row is still counted once, in a version at least as
-//! new as step 2's snapshot. PostgreSQL counts all rows of a table that has no usable index.
+//! new as step 2's snapshot. The coordinator counts all rows of a table that has no usable index.
 
+use super::fetch::LargeFallback;
 use super::{SearchContext, SearchPlan, ShardBatch, agent, fetch, respond};
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::knn::{self, CountBatch, CountedRows, TableCount};
@@ -17,9 +18,8 @@ use crate::postgres::sql::{LsnTracking, ReadOutput};
 use crate::routing::error::RequestError;
 use crate::routing::scope::ShardTarget;
 use crate::traces::WorkerService;
-use atoll_core::search::bm25;
+use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::api::explain::FallbackReason;
-use atoll_proto::api::text::TextLanguage;
 use atoll_proto::internal::index::{
     Epoch, IndexPosition, RowId, StatisticsRequest, StatisticsResponse, TermStatistics,
 };
@@ -40,8 +40,7 @@ pub(super) struct BatchStatistics {
 struct BatchCounter<'a> {
     context: &'a SearchContext<'a>,
     batch: &'a ShardBatch,
-    text: &'a str,
-    language: TextLanguage,
+    keyword: &'a KeywordSearch,
 }
 
 /// The positions of a batch's text indexes at one replica.
@@ -59,14 +58,13 @@ struct IndexPositions {
 pub(super) async fn collect(
     context: &SearchContext<'_>,
     plan: &mut SearchPlan,
-    text: &str,
-    language: TextLanguage,
+    keyword: &KeywordSearch,
 ) -> Result<TermStatistics, RequestError> {
-    let mut totals = TermStatistics::default();
+    let mut totals = keyword.empty_statistics();
     let needs_count = |batch: &ShardBatch| batch.is_pending && !batch.is_counted;
     loop {
         let counts = plan.batches.iter().filter(|batch| needs_count(batch)).map(async |batch| {
-            let counter = &BatchCounter { context, batch, text, language };
+            let counter = &BatchCounter { context, batch, keyword };
             let count = |target, lsn_tracking, deadline| counter.count(target, lsn_tracking, deadline);
             Box::pin(fetch::read_batch(context, batch, count)).await.1
         });
@@ -74,7 +72,7 @@ pub(super) async fn collect(
         for (batch, result) in plan.batches.iter_mut().filter(|batch| needs_count(batch)).zip(results) {
             match result {
                 Ok(statistics) => {
-                    totals.add(statistics.totals);
+                    totals.add(&statistics.totals);
                     batch.is_counted = true;
                     // The later phases skip the agent, so that a hung agent delays a search once.
                     for (shard, fallback) in batch.shards.iter_mut().zip(statistics.fallbacks) {
@@ -89,7 +87,7 @@ pub(super) async fn collect(
         }
     }
     respond::check_coverage(context, plan)?;
-    plan.keyword_query = Some(bm25::keyword_query(language, &totals));
+    plan.keyword_query = Some(keyword.weighted(&totals));
     Ok(totals)
 }
 
@@ -113,7 +111,7 @@ impl BatchCounter<'_> {
                 continue;
             };
             return output.and_then(|CountedRows { mut totals, .. }| {
-                totals.add(indexed);
+                totals.add(&indexed);
                 Ok(BatchStatistics { totals, fallbacks: positions.tables.into_iter().map(Result::err).collect() })
             });
         }
@@ -139,7 +137,7 @@ impl BatchCounter<'_> {
         lsn_tracking: LsnTracking,
         deadline: Instant,
     ) -> Result<Option<ReadOutput<CountedRows>>, ShardError> {
-        let Self { context, batch, text, language } = *self;
+        let Self { context, batch, keyword } = *self;
         let shards = || batch.shards.iter().zip(&positions.tables);
         let tables = shards().map(|(shard, position)| TableCount {
             table: batch.table_at(shard, target),
@@ -147,11 +145,16 @@ impl BatchCounter<'_> {
             since: position.as_ref().ok(),
         });
         let (exclude, epoch) = (&context.search.exclude, positions.epoch);
-        let count_batch = CountBatch { text, language, exclude, tables: tables.collect(), epoch };
-        let large_fallback = shards().find_map(|(shard, position)| {
+        let count_batch = CountBatch { keyword, exclude, tables: tables.collect(), epoch };
+
+        let cause = shards().find_map(|(shard, position)| {
             let is_large = shard.input.rows.is_none_or(|rows| rows > MAX_UNLIMITED_FALLBACK_ROWS);
             position.as_ref().err().copied().filter(|_| is_large && !context.search.exact)
         });
+        let unindexed = shards().filter(|(_, position)| position.is_err());
+        let expected_time = unindexed.map(|(shard, _)| shard.expected_scan_time()).sum();
+        let large_fallback = cause.map(|cause| LargeFallback { cause, expected_time });
+
         let count = knn::count_terms(&target.pool, &count_batch, lsn_tracking, deadline);
         let span = batch.worker_span(WorkerService::Postgres, "statistics", target);
         span.finish(fetch::limit_fallback(&target.pool, large_fallback, deadline, count).await)
@@ -175,7 +178,7 @@ impl BatchCounter<'_> {
             // The request lists only the indexed tables.
             row.table = indexed.partition_point(|shard| *shard < row.table as usize) as u32;
         }
-        let terms = counted.totals.document_frequencies.keys().cloned().collect();
+        let terms = self.keyword.query.terms.clone();
         let response = self.request(target, &indexed, Some(terms), changed_rows).await?;
         Ok(response.filter(|response| response.tables.iter().all(Result::is_ok)).map(|response| response.totals))
     }
@@ -189,11 +192,11 @@ impl BatchCounter<'_> {
         terms: Option<Vec<String>>,
         changed_rows: Vec<RowId>,
     ) -> Result<Option<StatisticsResponse>, ShardError> {
-        let Self { context, batch, language, .. } = *self;
+        let Self { context, batch, keyword } = *self;
         let response = agent::call(context, "statistics", batch, target, |call| async move {
             let request = StatisticsRequest {
                 collection: call.collection,
-                language,
+                analyzer: keyword.analyzer.id(),
                 terms,
                 tables: shards.iter().map(|shard| agent::table_scope(batch, &batch.shards[*shard], target)).collect(),
                 exclude: context.search.exclude.iter().map(ToString::to_string).collect(),

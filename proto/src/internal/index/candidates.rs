@@ -3,7 +3,7 @@
 //! The bodies use postcard, because formatting and parsing a vector as JSON takes longer than a
 //! small scan. Errors are JSON problem documents.
 
-use super::{AgentIndexState, KeywordQuery, RowFilter};
+use super::{AgentIndexState, AnalyzerId, Condition, KeywordQuery};
 use crate::CollectionId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,9 +22,8 @@ pub struct CandidateRequest {
     pub tables: Vec<TableScope>,
     /// Namespaces to skip, in ascending order.
     pub exclude: Vec<String>,
-    /// Rows that fail this filter are skipped.
-    /// `None` keeps every row.
-    pub filter: Option<RowFilter>,
+    /// Rows that fail this condition are skipped. `None` keeps every row.
+    pub filter: Option<Condition>,
     /// The agent gives up after this time.
     pub timeout_ms: u32,
 }
@@ -45,7 +44,7 @@ pub enum CandidateQuery {
     ///
     /// The candidates are exactly the first `k` matching rows, ordered by distance, namespace and
     /// key. The omitted bound is the last one's distance, or infinite if fewer than `k` rows match.
-    Keyword(KeywordQuery),
+    Keyword(AnalyzerId, KeywordQuery),
 }
 
 /// The part of one table that a request covers.
@@ -86,7 +85,7 @@ pub struct CandidateResponse {
 pub struct ScannedTable {
     /// The scanned version of the index contains all writes that this cursor covers.
     pub cursor: Cursor,
-    /// Rows whose 1-bit code was scanned, or the query terms' postings within the scope.
+    /// The vectors in the scope, or the query terms' postings within the scope.
     pub scanned: u64,
     /// Rows whose 4-bit code was read, or whose BM25 score was computed.
     pub refined: u64,

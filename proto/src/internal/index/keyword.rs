@@ -1,13 +1,12 @@
 //! The keyword query, its BM25 formula, and the request for the statistics that weight its terms.
 //!
-//! A *term* is a lexeme of [`TextLanguage::tsvector_sql`]. A *document* is an unexpired row whose
-//! value has at least one term. Its *length* is the total number of positions in its `tsvector`.
+//! The crate `atoll-text` splits text into *terms*. A *document* is an unexpired row that has at least
+//! one term. Its *length* is its number of words.
 
 use super::{AgentIndexState, Cursor, Epoch, TableScope};
 use crate::CollectionId;
-use crate::api::text::TextLanguage;
+use crate::api::text::TextIndexSettings;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 /// The agent's endpoint. `POST` takes a [`StatisticsRequest`] and returns a [`StatisticsResponse`],
@@ -15,21 +14,35 @@ use std::time::SystemTime;
 pub const TERM_STATISTICS_PATH: &str = "/agent/v1/term-statistics";
 
 /// BM25's `k1`, which limits the effect of a repeated term. The value is Lucene's default.
-pub const BM25_K1: f64 = 1.2;
+const BM25_K1: f64 = 1.2;
 /// BM25's `b`, the strength of the length normalization. The value is Lucene's default.
-pub const BM25_B: f64 = 0.75;
+const BM25_B: f64 = 0.75;
+/// Adding and subtracting this number rounds a score to a multiple of 2⁻⁴⁰.
+const ROUNDING_OFFSET: f64 = 4_096.0;
+
+/// A hash of everything that determines the terms of a text. A search uses only an index that was
+/// built with its own analyzer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AnalyzerId(u64);
+
+impl AnalyzerId {
+    /// Returns the ID for a collection's settings and the version of the analyzer's code.
+    pub fn new(settings: &TextIndexSettings, version: u32) -> Self {
+        Self(xxhash_rust::xxh3::xxh3_64_with_seed(&super::encode(settings), version.into()))
+    }
+}
 
 /// A query that ranks documents by BM25 (Robertson and Zaragoza, "The Probabilistic Relevance
 /// Framework: BM25 and Beyond", 2009).
 ///
-/// A document matches if it contains any term. Its score is the sum of [`Self::term_score`] over
-/// the terms that it contains, added in the order of `terms`. Agents and PostgreSQL both follow
-/// this order, so their scores are equal to the last bit.
+/// A document matches if it contains any term and all required phrases. Its score is the sum of
+/// [`Self::term_score`] over the terms that it contains.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct KeywordQuery {
-    pub language: TextLanguage,
     /// The distinct terms, in ascending order.
     pub terms: Vec<WeightedTerm>,
+    /// Each required word or phrase, with one or two spellings. A document must have one of them.
+    pub required: Vec<Vec<Phrase>>,
     /// The average document length in the search's scope. Positive.
     pub average_length: f64,
 }
@@ -42,13 +55,35 @@ pub struct WeightedTerm {
     pub idf: f64,
 }
 
+/// One or more terms at consecutive positions.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Phrase(pub Vec<String>);
+
 impl KeywordQuery {
     /// Returns the contribution of a term that occurs `frequency` times in a document of `length`.
+    ///
+    /// The result is rounded so that sums below 8,192 are exact. A score then does not depend on the
+    /// order of its terms, and agents and coordinators agree on ties.
     #[inline]
     pub fn term_score(&self, idf: f64, frequency: u32, length: u32) -> f64 {
-        let (frequency, length) = (f64::from(frequency), f64::from(length));
-        let normalization = BM25_K1 * (1.0 - BM25_B + BM25_B * length / self.average_length);
-        idf * (frequency * (BM25_K1 + 1.0)) / (frequency + normalization)
+        let frequency = f64::from(frequency);
+        let normalization = BM25_K1 * (1.0 - BM25_B + BM25_B * f64::from(length) / self.average_length);
+        let score = idf * (frequency * (BM25_K1 + 1.0)) / (frequency + normalization);
+
+        (score + ROUNDING_OFFSET) - ROUNDING_OFFSET
+    }
+}
+
+impl WeightedTerm {
+    /// Returns an upper bound of the term's contribution to any score.
+    pub fn max_score(&self) -> f64 {
+        self.idf * (BM25_K1 + 1.0)
+    }
+}
+
+impl AsRef<str> for WeightedTerm {
+    fn as_ref(&self) -> &str {
+        &self.term
     }
 }
 
@@ -56,9 +91,9 @@ impl KeywordQuery {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StatisticsRequest {
     pub collection: CollectionId,
-    /// An index of another language counts as still building.
-    pub language: TextLanguage,
-    /// The terms to count. `None` requests only the tables' positions, and leaves the totals empty.
+    /// An index with another analyzer counts as still building.
+    pub analyzer: AnalyzerId,
+    /// The sorted terms to count. `None` requests only the tables' positions.
     pub terms: Option<Vec<String>>,
     pub tables: Vec<TableScope>,
     /// Namespaces to skip, in ascending order.
@@ -105,17 +140,23 @@ pub struct TermStatistics {
     pub documents: u64,
     /// The sum of the documents' lengths.
     pub total_length: u64,
-    /// For each term of the query, the number of documents that contain it.
-    pub document_frequencies: BTreeMap<String, u64>,
+    /// For each term of the query, in order, the number of documents that contain it.
+    pub document_frequencies: Vec<u64>,
 }
 
 impl TermStatistics {
-    /// Adds the counts of other rows.
-    pub fn add(&mut self, other: Self) {
+    /// Returns the counts of no rows, for a query with this many terms.
+    pub fn zero(terms: usize) -> Self {
+        Self { documents: 0, total_length: 0, document_frequencies: vec![0; terms] }
+    }
+
+    /// Adds the counts of other rows for the same query.
+    pub fn add(&mut self, other: &Self) {
         self.documents += other.documents;
         self.total_length += other.total_length;
-        for (term, documents) in other.document_frequencies {
-            *self.document_frequencies.entry(term).or_default() += documents;
+
+        for (sum, documents) in self.document_frequencies.iter_mut().zip(&other.document_frequencies) {
+            *sum += documents;
         }
     }
 }

@@ -1,19 +1,23 @@
-//! The coordinator-agent protocol of the indexes that an agent keeps in memory: the quantized index
-//! of vectors, and the text index. Both select a search's candidates. `docs/explanation/search.md`
-//! describes the protocol.
+//! The coordinator-agent protocol of the index that an agent keeps for each table. The index holds
+//! quantized vectors, text and attributes, and selects a search's candidates.
+//! `docs/explanation/search.md` describes the protocol.
 
+pub mod attribute;
 mod candidates;
+mod catch_up;
 mod keyword;
-mod signature;
+mod row_attributes;
 mod status;
 
+pub use attribute::Condition;
 pub use candidates::{
     CANDIDATES_PATH, Candidate, CandidateQuery, CandidateRequest, CandidateResponse, Cursor, Epoch, NamespaceScope,
     ScannedTable, TableScope, decode, encode,
 };
+pub use catch_up::{CATCH_UP_PATH, CatchUpRequest};
 pub use keyword::{
-    BM25_B, BM25_K1, IndexPosition, KeywordQuery, RowId, StatisticsRequest, StatisticsResponse, TERM_STATISTICS_PATH,
-    TermStatistics, WeightedTerm,
+    AnalyzerId, IndexPosition, KeywordQuery, Phrase, RowId, StatisticsRequest, StatisticsResponse,
+    TERM_STATISTICS_PATH, TermStatistics, WeightedTerm,
 };
-pub use signature::{RowFilter, Signature};
+pub use row_attributes::{Attributes, FilterableRow, INDEXED_METADATA_SQL};
 pub use status::{AgentIndexState, AgentIndexStatus};

@@ -1,4 +1,4 @@
-//! The state of an agent's in-memory indexes.
+//! The state of an agent's indexes.
 
 use crate::{CollectionName, ShardId};
 use serde::{Deserialize, Serialize};
@@ -13,13 +13,13 @@ pub struct AgentIndexStatus {
     pub state: AgentIndexState,
     /// The indexed rows. During the initial build, the rows indexed so far.
     pub rows: u64,
-    /// The memory that the index uses.
+    /// The size of the index's files, and of its newest rows, which are in memory.
     pub bytes: u64,
     /// How long the index has been waiting to apply changes. Zero if it is up to date.
     pub lag_seconds: f64,
 }
 
-/// Whether searches can use an in-memory index. In every state but `Ready` they scan the table.
+/// Whether searches can use an agent's index. In every state but `Ready` they scan the table or fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AgentIndexState {
@@ -27,9 +27,8 @@ pub enum AgentIndexState {
     Ready,
     /// The initial build is queued or in progress.
     Building,
-    /// The index does not fit into the agent's `index.memory_limit_mb`.
-    OverBudget,
-    /// The agent cannot read the table, or the table's change-tracking trigger is disabled.
+    /// The agent cannot read the table or write the index, or the table's change-tracking trigger
+    /// is disabled.
     Unavailable,
 }
 
@@ -39,7 +38,6 @@ impl AgentIndexState {
         match self {
             Self::Ready => "ready",
             Self::Building => "building",
-            Self::OverBudget => "over_budget",
             Self::Unavailable => "unavailable",
         }
     }

@@ -34,7 +34,8 @@ async fn patch_keeps_the_settings_that_it_omits() {
 
     let info = client.patch(NOTES, &json!({})).await.expect(200).json();
     let expected = json!({"dimensions": 2, "metric": "l2", "index": {"kind": "none", "profile": "speed"},
-                          "text_index": {"language": "english"}, "durability": "local", "ttl_seconds": null});
+                          "text_index": {"language": "english", "fields": ["value"], "fold_accents": true},
+                          "durability": "local", "ttl_seconds": null});
     for (name, value) in expected.as_object().unwrap() {
         assert_eq!(&info[name], value, "{name}");
     }

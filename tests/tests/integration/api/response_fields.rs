@@ -162,7 +162,7 @@ async fn check_searches(client: &TestClient, documented: &DocumentedResponses, f
         documented.assert_contains(if analyze { "explanation" } else { "plan" }, &explained);
     }
     // With the agents' index maintenance paused, the index of a new collection is never built.
-    std::fs::write(failpoint_dir.join("quantized-index-poll"), "").unwrap();
+    std::fs::write(failpoint_dir.join("index-poll"), "").unwrap();
     let warning = poll::until("a search to fall back", Duration::from_secs(30), async || {
         client.delete("/v1/collections/unindexed").await;
         client.put("/v1/collections/unindexed", &json!({"dimensions": 2})).await.expect(201);
@@ -171,7 +171,7 @@ async fn check_searches(client: &TestClient, documented: &DocumentedResponses, f
         warnings.find(|warning| warning["code"] == "fell_back").cloned().ok_or(response.to_string())
     })
     .await;
-    std::fs::remove_file(failpoint_dir.join("quantized-index-poll")).unwrap();
+    std::fs::remove_file(failpoint_dir.join("index-poll")).unwrap();
     client.delete("/v1/collections/unindexed").await.expect(200);
     documented.assert_contains("warning", &warning);
     for (invalid_field, pointer) in [("analyse", ""), ("k", "/k")] {

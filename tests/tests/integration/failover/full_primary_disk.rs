@@ -6,7 +6,7 @@
 
 use cluster_tests::api::client::TestRequest;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
-use cluster_tests::cluster::small_disk::{BALLAST_RELEASED_LOG, SmallDisk};
+use cluster_tests::cluster::small_disk::{BALLAST_RELEASED_LOG, INDEX_STORAGE_LOGS, SmallDisk};
 use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, assert_no_lost_writes, wait_until_healthy};
 use cluster_tests::cluster::{sql, standbys};
 use cluster_tests::support::poll;
@@ -77,7 +77,8 @@ async fn group_fails_over_when_the_primary_disk_is_full() {
     // A switchover may be requested before all standbys are reported as in sync.
     let full_disk_log_lines =
         ["No space left on device", r#""code":"not-enough-replicas""#, r#""code":"disk-full""#, BALLAST_RELEASED_LOG];
-    cluster.finish(&[&full_disk_log_lines[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
+    let expected_logs = [&full_disk_log_lines[..], &INDEX_STORAGE_LOGS, &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat();
+    cluster.finish(&expected_logs).await;
 }
 
 async fn switch_over_to(client: &TestClient, worker: &str) {

@@ -57,7 +57,7 @@ async fn stalled_disk_without_standbys_is_a_finding() {
     let worker = cluster.layout().workers.remove(0);
     let dsn = worker.owner_dsn();
 
-    // An idle server starts no transactions that write.
+    // An idle server commits only the indexes' marker, once a minute.
     let next_xid = async || sql::rows(&dsn, "select pg_snapshot_xmax(pg_current_snapshot())").await;
     poll::until("the server to stay idle", TIMEOUT, async || {
         let before = next_xid().await;

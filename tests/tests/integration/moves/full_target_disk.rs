@@ -5,7 +5,7 @@
 
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::moves::{shard_of, start, wait_for_cleanup, wait_until_finished};
-use cluster_tests::cluster::small_disk::{BALLAST_RELEASED_LOG, SmallDisk};
+use cluster_tests::cluster::small_disk::{BALLAST_RELEASED_LOG, INDEX_STORAGE_LOGS, SmallDisk};
 use cluster_tests::data::wordnet;
 use cluster_tests::data::wordnet::SampleEntry;
 use cluster_tests::support::poll;
@@ -81,6 +81,7 @@ async fn move_fails_cleanly_when_the_target_disk_is_full() {
         .finish(
             &[
                 &WORKER_LOSS_LOGS[..],
+                &INDEX_STORAGE_LOGS,
                 &["No space left on device", "below its disk reserve", "not registered", BALLAST_RELEASED_LOG],
             ]
             .concat(),

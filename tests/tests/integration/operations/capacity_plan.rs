@@ -35,7 +35,7 @@ const INLINE: Shape = Shape {
 
 const SHAPES: [Shape; 5] = [
     INLINE,
-    Shape { name: "toasted_value", entries: 3_000, dimensions: 768, ..INLINE },
+    Shape { name: "long_inline", entries: 3_000, dimensions: 768, ..INLINE },
     Shape { name: "toasted_vector", entries: 2_000, dimensions: 1_536, ..INLINE },
     // Every shard needs 1,000 rows to get an HNSW index.
     Shape { name: "hnsw", entries: 6_000, dimensions: 256, vector_type: "float16", index_kind: "hnsw", ..INLINE },
@@ -54,12 +54,18 @@ async fn estimates_match_a_loaded_cluster() {
         assert_eq!(plan["shards"], SHARDS, "{plan}");
         let info = load(&cluster, shape, &entries).await;
         let (index, index_bytes) = match (shape.text_index, shape.index_kind) {
-            (true, _) => ("index_memory_bytes", &info["text_index_status"]["bytes"]),
+            (true, _) => ("index_file_bytes", &info["text_index_status"]["bytes"]),
             (false, "hnsw") => ("hnsw_bytes", &info["index_status"]["bytes"]),
-            (false, _) => ("index_memory_bytes", &info["index_status"]["bytes"]),
+            (false, _) => ("index_file_bytes", &info["index_status"]["bytes"]),
         };
-        for (field, measured) in [("disk_bytes", &info["bytes"]), (index, index_bytes)] {
-            let (predicted, measured) = (plan["data"][field].as_f64().unwrap(), measured.as_f64().unwrap());
+
+        // A collection's `bytes` cover only PostgreSQL.
+        let planned = |field: &str| plan["data"][field].as_f64().unwrap();
+        let postgres_bytes = planned("disk_bytes") - planned("index_file_bytes");
+        let comparisons = [("postgres_bytes", postgres_bytes, &info["bytes"]), (index, planned(index), index_bytes)];
+
+        for (field, predicted, measured) in comparisons {
+            let measured = measured.as_f64().unwrap();
             let error = predicted / measured - 1.0;
             is_accurate &= error.abs() <= TOLERANCE;
             report +=
@@ -75,7 +81,7 @@ async fn estimates_match_a_loaded_cluster() {
 async fn plan_needs_no_cluster() {
     let atoll = CommandLine::new("http://127.0.0.1:1");
     let output = atoll.run(&["plan", "--entries", "100M", "--dimensions", "768"]).await.expect(0);
-    output.expect_stdout(&["34 shards on 6 groups", "index memory", "Assumptions:"]);
+    output.expect_stdout(&["34 shards on 1 group", "index files", "scan cache", "Assumptions:"]);
     let output = atoll.run(&["plan", "--entries", "1k", "--dimensions", "3000", "--index-kind", "hnsw"]).await;
     output.expect(2).expect_stderr(&["float16"]);
 }

@@ -17,7 +17,7 @@ const NAMESPACE: &str = "/v1/collections/notes/namespaces/ada";
 const ENTRY: &str = "/v1/collections/notes/namespaces/ada/entries/a";
 const EXPECTED_LOGS: [&str; 7] = [
     DRIFT_CORRECTED_LOG,
-    "failed to build a quantized index",
+    "failed to build an index",
     "denied access to a table",
     "recreated empty",
     "desired state not applied",

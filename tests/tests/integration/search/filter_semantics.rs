@@ -107,14 +107,14 @@ async fn examples_match(client: &TestClient) {
     client.post(&format!("{ENTRIES}/delete"), &vacuous).await.expect(422);
 }
 
-/// Writes tagged background entries, and returns random entries that are nearer to the query than
-/// all of them.
+/// Writes background entries, and returns random entries that are nearer to the query than all of
+/// them.
 async fn load(client: &TestClient) -> Vec<Value> {
     let (mut rng, dimensions) = (SeededRng::new(7), quantized::near().len());
     client.put("/v1/collections/c", &json!({"dimensions": dimensions})).await.expect(201);
     let background = (0..quantized::BACKGROUND_ENTRIES).map(|key| {
         let vector = rng.vector(dimensions);
-        format!("{}\n", json!({"namespace": "n", "key": format!("b{key}"), "vector": vector, "tags": ["background"]}))
+        format!("{}\n", json!({"namespace": "n", "key": format!("b{key}"), "vector": vector}))
     });
     assert_eq!(client.import("c", background.collect::<String>()).await["written"], quantized::BACKGROUND_ENTRIES);
     let entries: Vec<Value> = (0..RANDOM_ENTRIES).map(|number| random_entry(&mut rng, number)).collect();
@@ -127,16 +127,15 @@ fn matching_keys<'a>(filter: &Value, entries: &'a [Value]) -> Vec<&'a str> {
     entries.iter().filter(|entry| filter_matches(filter, entry)).map(|entry| entry["key"].as_str().unwrap()).collect()
 }
 
-/// Searches for values that each path has, with the operators that row signatures express.
+/// Searches for values that each path has, with the list operators, in the agent's index.
 async fn prefilter_passes_every_match(client: &TestClient, entries: &[Value]) {
     for field in PATH_HEADS.iter().flat_map(|head| PATH_TAILS.map(|tail| format!("metadata.{head}{tail}"))) {
         let stored = entries.iter().map(|entry| scalars_at(entry, &field)).filter(|scalars| !scalars.is_empty());
         for scalars in stored.take(3) {
             for operator in ["in", "any", "all"] {
                 let filter = json!({"must": [{"field": field, operator: scalars}]});
-                // The planner scans if few rows match, so let the background entries match too.
                 let mut search = quantized::request(&quantized::near());
-                search["filter"] = json!({"should": [{"filter": filter}, {"field": "tags", "eq": "background"}]});
+                search["filter"] = filter.clone();
                 (search["k"], search["include"]) = (json!(100), json!([]));
                 let response = poll::until("the quantized index to serve a search", INDEX_TIMEOUT, async || {
                     let response = client.post(quantized::SEARCH_PATH, &search).await.expect(200).json();

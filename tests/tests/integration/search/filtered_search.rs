@@ -108,7 +108,9 @@ async fn check_filtered_searches(name: &'static str, kind: &str) {
     run_grid(&client, &entries, &[10], &RECALL_TARGETS).await;
     wait_for_index(&client, &entries[0], kind).await;
     let strategies = run_grid(&client, &entries, &[1, 10, 100], &RECALL_TARGETS).await;
-    for strategy in ["exact", kind, "exact_fallback"] {
+
+    // The agent's index applies the filter itself, so only an HNSW scan must run out of matches.
+    for strategy in ["exact", kind].into_iter().chain((kind == "hnsw").then_some("exact_fallback")) {
         assert!(
             strategies.get(strategy).is_some_and(|shards| *shards > 0),
             "strategy {strategy} was never used: {strategies:?}"

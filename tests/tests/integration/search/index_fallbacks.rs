@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::api::indexes::random_entries;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::sql;
 use cluster_tests::data::seeded::SeededRng;
@@ -99,28 +100,20 @@ async fn search_falls_back_to_exact_scan_if_agent_hangs_or_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn table_over_the_memory_limit_is_scanned_until_it_fits() {
-    let options = ClusterOptions::new("index_over_budget").workers(1).env("ATOLL_AGENT__INDEX__MEMORY_LIMIT_MB", "1");
-    let cluster = Cluster::start(ClusterOptions { shards: 1, ..options }).await;
+async fn table_is_scanned_until_its_index_is_built() {
+    let cluster = Cluster::start(ClusterOptions::new("index_not_built").workers(1).shards(1)).await;
     let client = cluster.client();
     quantized::create(&client).await;
-    client.put("/v1/collections/wide", &json!({"dimensions": 1_024})).await.expect(201);
-    let mut random = SeededRng::new(3);
-    let query = random.vector(1_024);
-    let entry =
-        |key: usize| format!("{}\n", json!({"namespace": "n", "key": key.to_string(), "vector": random.vector(1_024)}));
-    assert_eq!(client.import("wide", (0..1_500).map(entry).collect::<String>()).await["written"], 1_500);
-    poll::until("the index to exceed its limit", TIMEOUT, async || {
-        let status = client.get("/v1/collections/wide").await.expect(200).json()["index_status"].take();
-        if status["state"] == "unavailable" { Ok(()) } else { Err(status.to_string()) }
-    })
-    .await;
-    assert_exact_fallback(&client, "wide", &query, "index_over_budget").await;
+
+    quantized::pause(&cluster).await;
+    client.put("/v1/collections/new", &json!({"dimensions": 16})).await.expect(201);
+    assert_eq!(client.import("new", random_entries("n", 1_500, 16)).await["written"], 1_500);
+
+    let query = SeededRng::new(3).vector(16);
+    assert_exact_fallback(&client, "new", &query, "index_building").await;
     assert!(quantized::is_fully_indexed(&quantized::search(&client).await), "the other collection keeps its index");
 
-    client.delete("/v1/collections/c").await.expect(200);
-    let dsn = cluster.layout().workers[0].owner_dsn();
-    sql::rows(&dsn, "delete from s0000_g1.wide where key::int >= 500; analyze s0000_g1.wide").await;
-    quantized::wait_until_indexed(&client, "wide", &query).await;
-    cluster.finish(&["failed to build a quantized index"]).await;
+    quantized::resume(&cluster);
+    quantized::wait_until_indexed(&client, "new", &query).await;
+    cluster.finish(&[]).await;
 }

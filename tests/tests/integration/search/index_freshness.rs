@@ -210,6 +210,12 @@ async fn index_is_not_used_after_a_crash_reuses_transaction_ids() {
     let writer_xid = async |key: &str| -> u64 {
         sql::rows(&dsn, &format!("select written from {table} where key = '{key}'")).await[0].parse().unwrap()
     };
+
+    // A checkpoint's marker would flush the WAL soon after each change of the index.
+    let checkpoint_failpoint = cluster.failpoint_dir().join("index-checkpoint");
+    std::fs::write(&checkpoint_failpoint, "").unwrap();
+    moves::wait_for_failpoint(&cluster, "index-checkpoint", TIMEOUT).await;
+
     // Any other commit flushes the WAL, such as the agent's or autovacuum's. The crash is repeated
     // until none has intervened.
     let mut crashes = 0..MAX_CRASHES;
@@ -250,6 +256,7 @@ async fn index_is_not_used_after_a_crash_reuses_transaction_ids() {
     );
     let response = keyword::assert_current(&client).await;
     assert_eq!(response["plan"]["strategies"]["text_index"], 0, "{response}");
+    std::fs::remove_file(&checkpoint_failpoint).unwrap();
     quantized::resume(&cluster);
     assert_indexed(&client, &["new"]).await;
     // PgBouncer rejects clients for a while after it has failed to connect during the crash recovery.
@@ -336,8 +343,8 @@ async fn moved_shard_has_a_warm_index_with_catch_up_writes() {
     std::fs::write(&failpoint, "").unwrap();
     let id = moves::start(&client, moves::shard_of(&client, "c", "n0").await.0, &target.group).await;
     moves::wait_for_failpoint(&cluster, "after-build_indexes", TIMEOUT).await;
-    // The collection has 2 indexes, and the default collection has 1.
-    assert_eq!(builds().await, builds_before + 3, "the copy must be indexed before the move continues");
+    // The collection and the default collection have one index each.
+    assert_eq!(builds().await, builds_before + 2, "the copy must be indexed before the move continues");
     quantized::put(&client, "replicated", &near()).await;
     client.delete("/v1/collections/c/namespaces/n0/entries/deleted").await.expect(200);
     std::fs::remove_file(&failpoint).unwrap();
@@ -347,6 +354,6 @@ async fn moved_shard_has_a_warm_index_with_catch_up_writes() {
     keyword::assert_current(&client).await;
     assert_indexed(&client, &["replicated"]).await;
     wait_for_scanned_rows(&client, BACKGROUND_ENTRIES + 1).await;
-    assert_eq!(builds().await, builds_before + 3, "the cutover keeps the index");
+    assert_eq!(builds().await, builds_before + 2, "the cutover keeps the index");
     cluster.finish(&[]).await;
 }

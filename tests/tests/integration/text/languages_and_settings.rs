@@ -9,7 +9,7 @@ use cluster_tests::fixtures::keyword::{self, with};
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use serde_json::{Value, json};
 
-/// PostgreSQL's parser keeps the path as one term, including its quote and its operators.
+/// The quote and the operators in the path have no special meaning.
 const URL: &str = "example.org/it's&a:b!(c)*";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,12 +77,13 @@ async fn check_online_changes(client: &TestClient) {
 async fn check_tokenization(client: &TestClient) {
     client.put("/v1/collections/words", &json!({"dimensions": null, "text_index": {}})).await.expect(201);
     assert!(find(client, "words", "cat").await.is_empty());
-    // These distinct words exceed the size limit of a `tsvector` unless the value is truncated.
+    // Only the start of a long value is indexed, which does not include the last word.
     let mut large: String = (0..200_000).map(|number| format!("w{number} ")).collect();
     large.truncate(MAX_VALUE_BYTES - " omega".len());
     large.push_str(" omega");
-    // A `tsvector` has at most 255 positions per term, and no term of over 2 KiB.
-    let repetitive = format!("{} {}", "echo ".repeat(20_000), "x".repeat(3_000));
+    // A term can have many positions, and a long word is cut in both values and queries.
+    let long_word = "x".repeat(3_000);
+    let repetitive = format!("{long_word} {}", "echo ".repeat(20_000));
     let values = [
         ("cat", "The cats were running"),
         ("dog", "A dog runs"),
@@ -97,13 +98,15 @@ async fn check_tokenization(client: &TestClient) {
     keyword::wait_until_indexed(client, "words", "cat").await;
     let longest: String = (0..3_000).map(|number| format!("q{number} ")).collect();
     let longest = format!("dog {}", &longest[..MAX_SEARCH_TEXT_BYTES - "dog ".len()]);
-    let cases: [(&str, &[&str]); 15] = [
+    let cases: [(&str, &[&str]); 18] = [
         ("CAT", &["cat"]),
         ("run", &["cat", "dog"]),
         ("cat unknown", &["cat"]),
         ("to be or not", &[]),
+        ("\"to be or not\"", &["stop"]),
         ("", &[]),
         ("ärzte", &["doctors"]),
+        ("arzte", &["doctors"]),
         ("γιατροί", &["doctors"]),
         ("cat & !dog", &["cat", "dog"]),
         ("ca:* | (\"dog\" <-> ", &["dog"]),
@@ -112,6 +115,7 @@ async fn check_tokenization(client: &TestClient) {
         ("w7", &["large"]),
         ("omega", &[]),
         ("echo", &["repetitive"]),
+        (long_word.as_str(), &["repetitive"]),
         (longest.as_str(), &["dog"]),
     ];
     for (text, keys) in cases {
@@ -137,10 +141,19 @@ async fn check_validation(client: &TestClient) {
     let unknown_language = json!({"dimensions": 2, "text_index": {"language": "klingon"}});
     let problem = client.put("/v1/collections/both", &unknown_language).await.expect_problem(422, "validation-failed");
     assert_eq!(problem["errors"][0]["pointer"], "/text_index/language", "{problem}");
+
+    let too_many: Vec<String> = (0..17).map(|number| format!("metadata.f{number}")).collect();
+    for fields in [json!([]), json!(["tags"]), json!(["metadata."]), json!(["value", "value"]), json!(too_many)] {
+        let settings = json!({"dimensions": 2, "text_index": {"fields": fields}});
+        let problem = client.put("/v1/collections/both", &settings).await.expect_problem(422, "validation-failed");
+        assert_eq!(problem["errors"][0]["pointer"], "/text_index/fields", "{fields}: {problem}");
+    }
+
     client.put("/v1/collections/both", &json!({"dimensions": 2, "text_index": {}})).await.expect(201);
     client.put("/v1/collections/vectors", &json!({"dimensions": 2})).await.expect(201);
     let keyword_search = json!({"mode": "keyword", "text": "cat", "all": true});
     let hybrid_search = with(&keyword_search, json!({"mode": "hybrid", "vector": [1, 0]}));
+    let vector_search = json!({"vector": [1, 0], "all": true});
     let like = json!({"namespace": "n", "key": "k"});
     let too_long = "a".repeat(MAX_SEARCH_TEXT_BYTES + 1);
     // An empty pointer accepts any, for errors that involve several members.
@@ -153,6 +166,8 @@ async fn check_validation(client: &TestClient) {
         ("both", &keyword_search, json!({"like": like}), "/like"),
         ("both", &keyword_search, json!({"fusion": {}}), "/fusion"),
         ("both", &keyword_search, json!({"mode": "vector"}), "/text"),
+        ("both", &keyword_search, json!({"match": "most"}), "/match"),
+        ("both", &vector_search, json!({"match": "all"}), "/match"),
         ("both", &hybrid_search, json!({"text": null}), "/text"),
         ("both", &hybrid_search, json!({"vector": null}), "/text"),
         ("both", &hybrid_search, json!({"vector": [1]}), "/vector"),

@@ -1,5 +1,8 @@
 //! Keyword and hybrid search. The tests in `search/` cover their freshness and their fallbacks.
 
+mod analysis;
+mod attribute_index;
 mod differential;
 mod languages_and_settings;
 mod scifact;
+mod value_filters;

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 const NAMESPACES: usize = 12;
 const CONCURRENT_SEARCHES: usize = 2;
-const MIN_KEYWORD_NDCG: f64 = 0.67;
+const MIN_KEYWORD_NDCG: f64 = 0.68;
 const MIN_HYBRID_NDCG: f64 = 0.70;
 const INDEX_TIMEOUT: Duration = Duration::from_secs(240);
 

@@ -7,7 +7,7 @@ use cluster_tests::api::entries::entry_path;
 use cluster_tests::api::findings;
 use cluster_tests::cluster::layout::WorkerLayout;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
-use cluster_tests::cluster::small_disk::{BALLAST_RELEASED_LOG, SmallDisk};
+use cluster_tests::cluster::small_disk::{BALLAST_RELEASED_LOG, INDEX_STORAGE_LOGS, SmallDisk};
 use cluster_tests::cluster::standbys::{self, PRIMARY_LOSS_LOGS};
 use cluster_tests::cluster::{moves, sql};
 use cluster_tests::support::poll;
@@ -63,7 +63,7 @@ async fn full_primary_rejects_writes_but_serves_reads_deletes_drops_and_moves() 
     let id = moves::start(&client, shard, &others[0].group).await;
     assert_eq!(moves::wait_until_finished(&client, id).await["phase"], "done");
     client.put(&entry_path("c", "n", "k"), &json!({})).await.expect(200);
-    cluster.finish(&[&WORKER_LOSS_LOGS[..], &FULL_DISK_LOGS].concat()).await;
+    cluster.finish(&[&WORKER_LOSS_LOGS[..], &FULL_DISK_LOGS, &INDEX_STORAGE_LOGS].concat()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,7 +88,7 @@ async fn full_standby_that_the_quorum_needs_rejects_writes_until_space_is_freed(
 
     std::fs::remove_file(filler).unwrap();
     wait_for_put_status(&client, 200).await;
-    cluster.finish(&[&WORKER_LOSS_LOGS[..], &PRIMARY_LOSS_LOGS, &FULL_DISK_LOGS].concat()).await;
+    cluster.finish(&[&WORKER_LOSS_LOGS[..], &PRIMARY_LOSS_LOGS, &FULL_DISK_LOGS, &INDEX_STORAGE_LOGS].concat()).await;
 }
 
 async fn restart_on(cluster: &mut Cluster, worker: &WorkerLayout, disk: &SmallDisk) {

@@ -118,7 +118,7 @@ async fn check_expiry(client: &TestClient, dsn: &str) {
     assert!(entries < 2 * EXPIRED_ROWS, "{entries} index entries were read");
     let count = client.post(&format!("{ENTRIES_PATH}/count"), &json!({})).await.expect(200).json();
     assert_eq!(count["count"], LIVE_ROWS + 2);
-    // Only the collection with an in-memory index needs tombstones.
+    // Only the collection with an index in the agent needs tombstones.
     assert_eq!(sql::rows(dsn, "select key from atoll.deleted_rows limit 5").await, ["indexed"]);
 }
 

@@ -9,8 +9,8 @@ use fearless_simd::{f32x8, u8x32};
 
 /// The 1-bit scan divides distances by this, so that the longest valid vectors do not overflow `f32`.
 const SCAN_UNIT: f64 = 16.0;
-/// Widens the error bound, relative to the term, to cover the rounding of a row's `term` to `f32`.
-const RELATIVE_SLACK: f64 = 1e-6;
+/// A bound on the relative error that rounding to `f32` gives a factor or a short calculation.
+const RELATIVE_SLACK: f64 = 3e-7;
 /// Widens the error bound to cover distances that underflow in `f32`.
 const ABSOLUTE_SLACK: f64 = 1e-35;
 
@@ -31,12 +31,18 @@ impl Estimate {
     }
 }
 
-/// A query that is prepared for one quantizer. The parent module defines the formula's parts.
+/// A query that is prepared for one quantizer. With the symbols of the parent module, a distance is
+///
+/// ```text
+/// base + square_weight * ((α - β)² + |r|²) + linear_weight * α - product_weight * <r, v / |v|>
+/// ```
 #[derive(Debug)]
 pub(crate) struct Estimator {
     base: f64,
-    term_weight: f64,
-    /// Includes the factor `|v|`, because `direction` has unit length.
+    /// The query's coordinate along the common direction: `β`.
+    along: f64,
+    square_weight: f64,
+    linear_weight: f64,
     product_weight: f64,
     confidence: f32,
     /// The rotated `v / |v|`.
@@ -53,26 +59,34 @@ impl Estimator {
         query: &[f64],
         confidence: f32,
     ) -> Result<Self, VectorError> {
-        quantizer.check_dimensions(query.len())?;
         if metric != quantizer.metric {
             return Err(VectorError::MetricMismatch);
         }
-        let along_center = dot(query, &quantizer.center_direction);
-        let v: Vec<f64> = match metric {
-            Metric::Cosine | Metric::L2 => query.iter().zip(&quantizer.center).map(|(q, c)| q - c).collect(),
-            Metric::Dot => query.iter().zip(&quantizer.center_direction).map(|(q, c)| q - along_center * c).collect(),
-        };
-        let squared_norm = dot(&v, &v);
+
+        let mut residual = query.to_vec();
+        let along = quantizer.remove_common_direction(&mut residual)?;
+        let squared_norm = dot(&residual, &residual);
         let norm = squared_norm.sqrt();
-        let (base, term_weight, product_weight) = match metric {
-            Metric::L2 => (squared_norm, 1.0, 2.0 * norm),
-            Metric::Cosine => (squared_norm / 2.0, 0.5, norm),
-            Metric::Dot => (-dot(query, &quantizer.center), -along_center, norm),
-        };
+
         let mut direction = Vec::new();
-        quantizer.rotation.rotate_unit(&v, norm, &mut direction);
-        let (direction_sum, tables) = (direction.iter().sum(), LookupTables::new(&direction));
-        Ok(Self { base, term_weight, product_weight, confidence, direction, direction_sum, tables })
+        quantizer.rotation.rotate_unit(&residual, norm, &mut direction);
+
+        let (square_weight, linear_weight, product_weight) = match metric {
+            Metric::L2 => (1.0, 0.0, 2.0 * norm),
+            Metric::Cosine => (0.5, 0.0, norm),
+            Metric::Dot => (0.0, -along, norm),
+        };
+        Ok(Self {
+            base: square_weight * squared_norm,
+            along,
+            square_weight,
+            linear_weight,
+            product_weight,
+            confidence,
+            direction_sum: direction.iter().sum(),
+            tables: LookupTables::new(&direction),
+            direction,
+        })
     }
 
     /// Returns a bit for each row of a block whose 1-bit lower bound is at most `threshold`.
@@ -85,15 +99,24 @@ impl Estimator {
         threshold: f64,
     ) -> u32 {
         let threshold = ((threshold - self.base) / SCAN_UNIT) as f32;
-        let (term_weight, product_weight) =
-            ((self.term_weight / SCAN_UNIT) as f32, (self.product_weight / SCAN_UNIT) as f32);
+        let square_weight = (self.square_weight * (1.0 - 2.0 * RELATIVE_SLACK) / SCAN_UNIT) as f32;
+        let linear_weight = (self.linear_weight / SCAN_UNIT) as f32;
+        let product_weight = (self.product_weight / SCAN_UNIT) as f32;
+        let gap_slack = (self.along.abs() * RELATIVE_SLACK) as f32;
+
+        let [alongs, squared_norms, scales, errors] = factors;
         let mut passed = 0;
         for (group, product) in self.tables.products(simd, signs).into_iter().enumerate() {
             let lanes = 8 * group..8 * group + 8;
-            let term = f32x8::from_slice(simd, &factors.term[lanes.clone()]);
-            let scale = f32x8::from_slice(simd, &factors.scale[lanes.clone()]);
-            let error = f32x8::from_slice(simd, &factors.error[lanes]);
-            let lower = term * term_weight - (product * scale + error * self.confidence) * product_weight;
+            let along = f32x8::from_slice(simd, &alongs[lanes.clone()]);
+            let squared_norm = f32x8::from_slice(simd, &squared_norms[lanes.clone()]);
+            let scale = f32x8::from_slice(simd, &scales[lanes.clone()]);
+            let error = f32x8::from_slice(simd, &errors[lanes]);
+
+            let gap = ((along - self.along as f32).abs() - gap_slack).max(0.0);
+            let linear = along * linear_weight;
+            let known = (gap * gap + squared_norm) * square_weight + linear - linear.abs() * RELATIVE_SLACK as f32;
+            let lower = known - (product * scale + error * self.confidence) * product_weight;
             passed |= (lower.simd_le(threshold).to_bitmask() as u32) << (8 * group);
         }
         passed
@@ -111,11 +134,19 @@ impl Estimator {
             accumulate(simd, &mut sums, bytes >> 4, high);
         }
         let product = (sums[0] + sums[1] + sums[2] + sums[3]).reduce_sum() - CODE_MIDPOINT * self.direction_sum;
-        let term = self.term_weight * f64::from(factors.term);
-        let error = self.product_weight * f64::from(self.confidence) * f64::from(factors.fine.error);
+
+        let along = f64::from(factors.along);
+        let gap = (along - self.along).abs();
+        let squared_norm = f64::from(factors.squared_norm);
+        let known = self.base + self.square_weight * (gap * gap + squared_norm) + self.linear_weight * along;
+
+        let along_slack = RELATIVE_SLACK * along.abs();
+        let squares_slack = along_slack * (2.0 * gap + along_slack) + RELATIVE_SLACK * squared_norm;
+        let slack = self.square_weight * squares_slack + self.linear_weight.abs() * along_slack + ABSOLUTE_SLACK;
+
         Estimate {
-            distance: self.base + term - self.product_weight * f64::from(factors.fine.scale) * f64::from(product),
-            error: error + RELATIVE_SLACK * term.abs() + ABSOLUTE_SLACK,
+            distance: known - self.product_weight * f64::from(factors.fine.scale) * f64::from(product),
+            error: self.product_weight * f64::from(self.confidence) * f64::from(factors.fine.error) + slack,
         }
     }
 }

@@ -3,7 +3,6 @@
 //! Four sign bits index a 16-entry table of precomputed partial sums. A byte shuffle (`vpshufb` on
 //! AVX2, `tbl` on NEON) performs that lookup for all rows of a block in one or two instructions.
 
-use super::quantizer::{Calibration, RowFactors};
 use fearless_simd::prelude::*;
 use fearless_simd::{f32x8, u8x16, u8x32, u16x16, u32x8};
 
@@ -18,29 +17,9 @@ const COLUMNS_PER_FLUSH: usize = 512;
 /// Eight dimensions of a block: byte `i` holds the sign bits of row `i`.
 pub(crate) type SignColumn = [u8; BLOCK_ROWS];
 
-/// The [`RowFactors`] that the 1-bit scan reads, transposed for SIMD.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct BlockFactors {
-    pub(super) term: [f32; BLOCK_ROWS],
-    pub(super) scale: [f32; BLOCK_ROWS],
-    pub(super) error: [f32; BLOCK_ROWS],
-}
-
-impl BlockFactors {
-    pub(crate) fn set(&mut self, lane: usize, factors: &RowFactors) {
-        (self.term[lane], self.scale[lane], self.error[lane]) =
-            (factors.term, factors.coarse.scale, factors.coarse.error);
-    }
-
-    /// Returns a row's factors, given the calibration of its 4-bit code.
-    pub(crate) fn get(&self, lane: usize, fine: Calibration) -> RowFactors {
-        RowFactors {
-            term: self.term[lane],
-            coarse: Calibration { scale: self.scale[lane], error: self.error[lane] },
-            fine,
-        }
-    }
-}
+/// The factors that the 1-bit scan reads, transposed for SIMD: `along`, `squared_norm`, and the scale
+/// and the error of the 1-bit code.
+pub(crate) type BlockFactors = [[f32; BLOCK_ROWS]; 4];
 
 /// Extracts the sign bits of a 4-bit code into the row `lane` of a block.
 pub(crate) fn pack_signs(code: &[u8], block: &mut [SignColumn], lane: usize) {

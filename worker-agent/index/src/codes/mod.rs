@@ -1,21 +1,17 @@
 //! RaBitQ codes: encodes rows, prepares queries, and estimates distances with error bounds.
 //!
-//! Let `c` be the index's centre and `r = x - c` a row's residual. Every metric's distance is
+//! An index has a *common direction* `c`, a unit vector. A row is `x = αc + r` and a query is
+//! `q = βc + v`, where the *residuals* `r` and `v` are orthogonal to `c`. The distances are:
 //!
-//! ```text
-//! base + term_weight * term - product_weight * <r, v>
-//! ```
+//! | metric | distance |
+//! | --- | --- |
+//! | L2 | `(α - β)² + \|r\|² + \|v\|² - 2<r, v>`, the squared Euclidean distance |
+//! | cosine | half of that, on unit vectors, which is `1 - cos` |
+//! | inner product | `-αβ - <r, v>` |
 //!
-//! where `term` depends only on the row, and the other values only on the query `q`:
-//!
-//! | metric | `term` | `v` | distance |
-//! | --- | --- | --- | --- |
-//! | L2 | `\|r\|²` | `q - c` | squared Euclidean distance |
-//! | cosine | as for L2, on unit vectors | as for L2 | half of that, which is `1 - cos` |
-//! | inner product | `<r, c / \|c\|>` | the part of `q` orthogonal to `c` | `-<x, q>` |
-//!
-//! Only `<r, v>` is estimated. The error is proportional to `|r| * |v|`, so an offset that all rows
-//! share costs no accuracy.
+//! Only `<r, v>` is estimated, with an error that is proportional to `|r| * |v|`. An offset that all
+//! rows share therefore costs no accuracy. Unlike subtracting the rows' mean, removing a direction
+//! never lengthens a vector, so no other row can widen a row's error beyond that of plain RaBitQ.
 
 mod estimator;
 mod fastscan;
@@ -26,6 +22,6 @@ mod vector;
 pub(crate) use estimator::{Estimate, Estimator};
 pub(crate) use fastscan::{BLOCK_ROWS, BlockFactors, SignColumn, pack_signs};
 pub use quantizer::Quantizer;
-pub(crate) use quantizer::{Calibration, RowFactors};
+pub(crate) use quantizer::{Calibration, EncodedVector, RowFactors, SavedQuantizer};
+pub(crate) use vector::prepare_vector;
 pub use vector::{MAX_DIMENSIONS, VectorError};
-pub(crate) use vector::{dot, prepare_vector};

@@ -1,30 +1,54 @@
 //! Encodes a row as a 4-bit RaBitQ code. The top bit of each 4-bit value is the 1-bit code.
 
+use super::fastscan::BlockFactors;
 use super::rotation::Rotation;
 use super::vector::{MAX_DIMENSIONS, VectorError, dot, prepare_vector};
 use atoll_proto::Metric;
+use serde::{Deserialize, Serialize};
 
 /// The step of the 16-level uniform quantizer that minimizes the squared error for a Gaussian, in
 /// standard deviations (Max, 1960). Rotated coordinates are close to Gaussian.
 const GAUSSIAN_STEP: f32 = 0.3352;
 /// A 4-bit value `u` stands for the coordinate `u - CODE_MIDPOINT`.
 pub(super) const CODE_MIDPOINT: f32 = 7.5;
+/// Retraining is due if it would shrink the squared residuals to this share. The error bounds would
+/// then narrow by a quarter.
+const RETRAINING_GAIN: f64 = 0.75;
+/// A smaller sample is too noisy to justify retraining.
+const MIN_ROWS_FOR_RETRAINING: usize = 32;
 
-/// The metric, centre and rotation that all rows of one index are encoded with.
+/// The metric, common direction and rotation that all rows of one index are encoded with.
 #[derive(Debug)]
 pub struct Quantizer {
     pub(crate) metric: Metric,
-    pub(super) center: Vec<f64>,
-    /// `center / |center|`, or the zero vector.
-    pub(super) center_direction: Vec<f64>,
+    /// A unit vector, or the zero vector.
+    common_direction: Vec<f64>,
     pub(super) rotation: Rotation,
 }
 
+/// The stored form of a [`Quantizer`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedQuantizer {
+    metric: Metric,
+    common_direction: Vec<f64>,
+    rotation_fingerprint: u64,
+}
+
+/// A vector's 4-bit code. Byte `i` of `n` holds coordinate `i` in its low half, and coordinate `i + n`
+/// in its high half.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct EncodedVector {
+    pub(crate) code: Vec<u8>,
+    pub(crate) factors: RowFactors,
+}
+
 /// The per-row values that turn a code into a distance estimate.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct RowFactors {
-    /// The row's exactly known part of the distance. The parent module defines it.
-    pub(crate) term: f32,
+    /// The row's coordinate along the common direction: `α` in the parent module.
+    pub(crate) along: f32,
+    /// The squared length of the row's residual.
+    pub(crate) squared_norm: f32,
     /// Calibrates the 1-bit code.
     pub(crate) coarse: Calibration,
     /// Calibrates the 4-bit code.
@@ -33,45 +57,73 @@ pub(crate) struct RowFactors {
 
 /// Relates a code vector `y` to its residual `r`. For a unit vector `v`, `scale * <y, v>` is an
 /// unbiased estimate of `<r, v>`, and its standard deviation is at most `error`.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Calibration {
     pub(crate) scale: f32,
     pub(crate) error: f32,
 }
 
 impl Quantizer {
-    /// Creates a quantizer whose centre is the mean of `sample`.
+    /// Creates a quantizer whose common direction is that of the mean of the normalized `sample`. A
+    /// long vector therefore counts no more than a short one. Invalid vectors are skipped.
     ///
-    /// About 1,000 random rows are enough. A poor or empty sample widens the error bounds and does
-    /// not invalidate them. `T` is `f32` or `half::f16`.
+    /// A few hundred random rows are enough. A poor or empty sample widens the error bounds and does
+    /// not invalidate them.
     ///
     /// # Errors
     ///
-    /// Fails if `dimensions` is not 1 to 16,000, or if a sample vector is invalid.
-    pub fn train<'a, T: Copy + Into<f32> + 'a>(
+    /// Fails if `dimensions` is not 1 to 16,000.
+    pub fn train<'a>(
         metric: Metric,
         dimensions: usize,
-        sample: impl IntoIterator<Item = &'a [T]>,
+        sample: impl IntoIterator<Item = &'a [f32]>,
     ) -> Result<Self, VectorError> {
         if !(1..=MAX_DIMENSIONS).contains(&dimensions) {
             return Err(VectorError::UnsupportedDimensions(dimensions));
         }
-        let rotation = Rotation::new(dimensions);
-        let mut quantizer = Self { metric, center: vec![0.0; dimensions], center_direction: Vec::new(), rotation };
-        let (mut sum, mut rows, mut residual) = (vec![0.0; dimensions], 0.0_f64, Vec::new());
-        for vector in sample {
-            quantizer.residual(vector, &mut residual)?;
-            sum.iter_mut().zip(&residual).for_each(|(sum, value)| *sum += value);
-            rows += 1.0;
+
+        let mut sum = vec![0.0; dimensions];
+        for unit in unit_vectors(dimensions, sample) {
+            sum.iter_mut().zip(unit).for_each(|(sum, value)| *sum += value);
         }
+
         let norm = dot(&sum, &sum).sqrt().max(f64::MIN_POSITIVE);
-        quantizer.center = sum.iter().map(|sum| sum / rows.max(1.0)).collect();
-        quantizer.center_direction = sum.iter().map(|sum| sum / norm).collect();
-        Ok(quantizer)
+        let common_direction = sum.iter().map(|sum| sum / norm).collect();
+        Ok(Self { metric, common_direction, rotation: Rotation::new(dimensions) })
     }
 
-    pub(crate) fn dimensions(&self) -> usize {
-        self.center.len()
+    pub fn metric(&self) -> Metric {
+        self.metric
+    }
+
+    /// Returns true if a quantizer that is trained on `sample` would return noticeably fewer
+    /// candidates. The error bounds hold either way.
+    pub fn needs_retraining(&self, sample: &[Vec<f32>]) -> bool {
+        let vectors = || sample.iter().map(Vec::as_slice);
+        let Ok(retrained) = Self::train(self.metric, self.dimensions(), vectors()) else { return false };
+
+        let squared_residuals = |quantizer: &Self| -> f64 {
+            let residuals = unit_vectors(self.dimensions(), vectors());
+            residuals.map(|unit| 1.0 - dot(&unit, &quantizer.common_direction).powi(2) + 1e-12).sum()
+        };
+        sample.len() >= MIN_ROWS_FOR_RETRAINING
+            && squared_residuals(&retrained) < RETRAINING_GAIN * squared_residuals(self)
+    }
+
+    pub(crate) fn to_saved(&self) -> SavedQuantizer {
+        SavedQuantizer {
+            metric: self.metric,
+            common_direction: self.common_direction.clone(),
+            rotation_fingerprint: self.rotation.fingerprint(),
+        }
+    }
+
+    /// Returns `None` if the saved quantizer had another rotation.
+    pub(crate) fn restore(saved: SavedQuantizer) -> Option<Self> {
+        let SavedQuantizer { metric, common_direction, rotation_fingerprint } = saved;
+        let rotation = Rotation::new(common_direction.len());
+
+        (rotation.fingerprint() == rotation_fingerprint).then_some(Self { metric, common_direction, rotation })
     }
 
     /// Returns the size of a row's 4-bit code, a multiple of 32 bytes.
@@ -79,47 +131,57 @@ impl Quantizer {
         self.rotation.padded_dimensions() / 2
     }
 
-    pub(super) fn check_dimensions(&self, actual: usize) -> Result<(), VectorError> {
-        let expected = self.dimensions();
-        if actual == expected { Ok(()) } else { Err(VectorError::DimensionMismatch { expected, actual }) }
-    }
+    pub(crate) fn encode(&self, vector: &[f32]) -> Result<EncodedVector, VectorError> {
+        let mut residual = Vec::new();
+        prepare_vector(self.metric, vector, &mut residual)?;
+        let along = self.remove_common_direction(&mut residual)?;
 
-    /// Replaces `output` with the vector's offset from the centre.
-    pub(crate) fn residual<T: Copy + Into<f32>>(&self, vector: &[T], output: &mut Vec<f64>) -> Result<(), VectorError> {
-        self.check_dimensions(vector.len())?;
-        prepare_vector(self.metric, vector, output)?;
-        output.iter_mut().zip(&self.center).for_each(|(value, center)| *value -= center);
-        Ok(())
-    }
-
-    /// Appends the residual's code to `codes`. `scratch` avoids an allocation per row.
-    ///
-    /// Byte `i` holds coordinate `i` in its low half, and coordinate `i + code_bytes` in its high half.
-    pub(crate) fn encode(&self, residual: &[f64], codes: &mut Vec<u8>, scratch: &mut Vec<f32>) -> RowFactors {
-        let squared_norm = dot(residual, residual);
+        let squared_norm = dot(&residual, &residual);
         let norm = squared_norm.sqrt();
-        self.rotation.rotate_unit(residual, norm, scratch);
-        let dimensions = scratch.len() as f32;
+        let mut rotated = Vec::new();
+        self.rotation.rotate_unit(&residual, norm, &mut rotated);
+
+        let dimensions = rotated.len() as f32;
         let levels_per_unit = dimensions.sqrt() / GAUSSIAN_STEP;
         let quantize = |value: f32| (value * levels_per_unit + 8.0).clamp(0.0, 15.0) as u8;
-        let (low, high) = scratch.split_at(self.code_bytes());
-        codes.extend(low.iter().zip(high).map(|(low, high)| quantize(*low) | quantize(*high) << 4));
+        let (low, high) = rotated.split_at(self.code_bytes());
+        let code = low.iter().zip(high).map(|(low, high)| quantize(*low) | quantize(*high) << 4).collect();
 
         let level = |value: f32| f32::from(quantize(value)) - CODE_MIDPOINT;
-        let term = match self.metric {
-            Metric::Cosine | Metric::L2 => squared_norm,
-            Metric::Dot => dot(residual, &self.center_direction),
+        let fine_product = sum(&rotated, |value| level(value) * value);
+        let factors = RowFactors {
+            along: along as f32,
+            squared_norm: squared_norm as f32,
+            coarse: Calibration::new(norm, sum(&rotated, f32::abs), dimensions, dimensions),
+            fine: Calibration::new(norm, fine_product, sum(&rotated, |value| level(value).powi(2)), dimensions),
         };
-        RowFactors {
-            term: term as f32,
-            coarse: Calibration::new(norm, sum(scratch, f32::abs), dimensions, dimensions),
-            fine: Calibration::new(
-                norm,
-                sum(scratch, |value| level(value) * value),
-                sum(scratch, |value| level(value).powi(2)),
-                dimensions,
-            ),
+        Ok(EncodedVector { code, factors })
+    }
+
+    /// Replaces a vector with its residual, and returns its coordinate along the common direction.
+    pub(super) fn remove_common_direction(&self, vector: &mut [f64]) -> Result<f64, VectorError> {
+        if vector.len() != self.dimensions() {
+            return Err(VectorError::DimensionMismatch { expected: self.dimensions(), actual: vector.len() });
         }
+
+        let along = dot(vector, &self.common_direction);
+        vector.iter_mut().zip(&self.common_direction).for_each(|(value, common)| *value -= along * common);
+        Ok(along)
+    }
+
+    fn dimensions(&self) -> usize {
+        self.common_direction.len()
+    }
+}
+
+impl RowFactors {
+    pub(crate) const BYTES: usize = size_of::<Self>();
+
+    /// Sets one row of a block's factors.
+    pub(crate) fn store_coarse(&self, block: &mut BlockFactors, lane: usize) {
+        let values = [self.along, self.squared_norm, self.coarse.scale, self.coarse.error];
+
+        block.iter_mut().zip(values).for_each(|(lanes, value)| lanes[lane] = value);
     }
 }
 
@@ -135,6 +197,14 @@ impl Calibration {
         let error = residual_norm * (squared_tangent / f64::from(dimensions - 1.0)).sqrt();
         Self { scale: (residual_norm / product) as f32, error: error as f32 }
     }
+}
+
+/// Iterates over the valid, non-zero vectors of a sample, scaled to unit length.
+fn unit_vectors<'a>(dimensions: usize, sample: impl IntoIterator<Item = &'a [f32]>) -> impl Iterator<Item = Vec<f64>> {
+    sample.into_iter().filter(move |vector| vector.len() == dimensions).filter_map(|vector| {
+        let mut unit = Vec::new();
+        prepare_vector(Metric::Cosine, vector, &mut unit).ok().map(|()| unit)
+    })
 }
 
 /// Sums `term` over values whose count is a multiple of 8.

@@ -12,7 +12,7 @@ const PADDING: usize = 64;
 /// The number of rounds. Three would leave sparse vectors unevenly spread when the length is not a
 /// power of two.
 const ROUNDS: usize = 4;
-/// Codes are never persisted, so the seed matters only for reproducible results.
+/// Saved codes depend on the seed and on the generator. `Rotation::fingerprint` detects a change.
 const SEED: u64 = 0x000a_7011;
 
 #[derive(Debug)]
@@ -32,6 +32,11 @@ impl Rotation {
     /// Returns the length of a rotated vector, a multiple of 64.
     pub(super) fn padded_dimensions(&self) -> usize {
         self.signs[0].len()
+    }
+
+    /// Returns a hash of the random signs.
+    pub(super) fn fingerprint(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(bytemuck::cast_slice(&self.signs.concat()))
     }
 
     /// Replaces `output` with the rotation of `vector / norm`. A zero `norm` gives the zero vector.

@@ -29,13 +29,9 @@ pub enum VectorError {
 }
 
 /// Replaces `output` with the vector, scaled to unit length if the metric is cosine.
-pub(crate) fn prepare_vector<T: Copy + Into<f32>>(
-    metric: Metric,
-    vector: &[T],
-    output: &mut Vec<f64>,
-) -> Result<(), VectorError> {
+pub(crate) fn prepare_vector(metric: Metric, vector: &[f32], output: &mut Vec<f64>) -> Result<(), VectorError> {
     output.clear();
-    output.extend(vector.iter().map(|value| f64::from((*value).into())));
+    output.extend(vector.iter().copied().map(f64::from));
     validate_and_normalize(metric, output)
 }
 

@@ -4,7 +4,7 @@
 //! row has `k` rows that are nearer, so it cannot be among the `k` nearest.
 
 use crate::codes::Estimate;
-use crate::storage::VectorSegment;
+use crate::storage::{RowId, Segment};
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
@@ -13,9 +13,15 @@ use std::collections::BinaryHeap;
 pub(super) struct Hit<'a> {
     /// The number of the `Search::scan` call that found the row, from 0.
     pub(super) scan: usize,
-    pub(super) segment: &'a VectorSegment,
-    pub(super) row: usize,
+    pub(super) location: Location<'a>,
     pub(super) estimate: Estimate,
+}
+
+/// The place of a row in an index.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Location<'a> {
+    Segment(&'a Segment, usize),
+    Buffer(&'a RowId),
 }
 
 #[derive(Debug)]

@@ -3,13 +3,16 @@
 mod collector;
 
 use crate::codes::{BLOCK_ROWS, Estimator, VectorError, prepare_vector};
-use crate::storage::{Index, Scope, VectorSegment};
+use crate::filter::{RowFilter, rows_of};
+use crate::selection::Selection;
+use crate::storage::{Codes, Segment, StorageError, TableIndex};
 use atoll_proto::Metric;
-use atoll_proto::internal::index::RowFilter;
-use collector::{Collector, Hit};
+use collector::{Collector, Hit, Location};
 use fearless_simd::{Level, Simd, dispatch};
 use std::ops::Range;
 
+/// If a filter leaves at most this many rows of a block, refining them costs less than scanning it.
+const MAX_ROWS_WITHOUT_SCAN: u32 = 1;
 /// Rows are refined in batches of about this size, so that their cache misses overlap.
 const REFINE_BATCH: usize = 6;
 
@@ -33,12 +36,12 @@ impl SearchParams {
 }
 
 /// A row that could be among the nearest. Distances are those of pgvector's operator for the metric.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Candidate<'a> {
+#[derive(Debug, Clone, PartialEq)]
+pub struct Candidate {
     /// The number of the [`Search::scan`] call that found the row, from 0.
     pub scan: usize,
-    pub namespace: &'a str,
-    pub key: &'a str,
+    pub namespace: String,
+    pub key: String,
     /// The estimated distance.
     pub distance: f64,
     /// The lower bound of the distance.
@@ -49,12 +52,12 @@ pub struct Candidate<'a> {
 
 /// The outcome of a search.
 #[derive(Debug, Clone, PartialEq)]
-pub struct SearchResult<'a> {
-    /// The candidates, by ascending estimated distance. There are at least `k`, if the scope has
-    /// `k` rows that are neither excluded nor filtered out.
-    pub candidates: Vec<Candidate<'a>>,
+pub struct SearchResult {
+    /// The candidates, by ascending estimated distance. There are at least `k`, if `k` rows are
+    /// selected.
+    pub candidates: Vec<Candidate>,
     /// A lower bound of the distance of every row that is not a candidate. It is infinite if all rows
-    /// are candidates.
+    /// in the scope are candidates, or if fewer than `k` are selected.
     ///
     /// If the `k`-th exact distance among the candidates is larger, a better row may be missing. That
     /// happens when candidates fail a filter, were deleted, or exceeded `max_candidates`.
@@ -65,10 +68,21 @@ pub struct SearchResult<'a> {
 /// Row counts of a search's stages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScanStats {
-    /// Rows whose 1-bit code was scanned, or the query terms' postings of live rows in the scope.
+    /// The vectors in the scope, or the query terms' postings of live rows in the scope.
     pub scanned: usize,
     /// Rows whose 4-bit code was read, or whose full BM25 score was computed.
     pub refined: usize,
+}
+
+/// A scan failed. The search must be discarded.
+#[derive(Debug, thiserror::Error)]
+pub enum SearchError {
+    /// The query does not fit the index.
+    #[error(transparent)]
+    Query(#[from] VectorError),
+    /// A segment is damaged.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
 }
 
 /// A search over one or more indexes. The indexes share one top-k threshold, so each scan prunes
@@ -78,11 +92,19 @@ pub struct Search<'a> {
     metric: Metric,
     query: Vec<f64>,
     confidence: f32,
-    excluded: &'a [&'a str],
-    filter: Option<&'a RowFilter>,
     collector: Collector<'a>,
     scans: usize,
     stats: ScanStats,
+    /// An upper bound of the number of selected rows so far.
+    selected_rows: usize,
+}
+
+/// The scan of one segment.
+struct SegmentScan<'a, 'b> {
+    segment: &'a Segment,
+    codes: Codes<'a>,
+    filter: RowFilter<'a>,
+    estimator: &'b Estimator,
 }
 
 impl<'a> Search<'a> {
@@ -95,18 +117,17 @@ impl<'a> Search<'a> {
     pub fn new(metric: Metric, query: &[f32], params: SearchParams) -> Result<Self, VectorError> {
         let mut prepared = Vec::new();
         prepare_vector(metric, query, &mut prepared)?;
-        let collector = Collector::new(params.k, params.max_candidates);
-        // `max` also replaces NaN, with which no row would pass.
-        let confidence = params.confidence.max(0.0);
-        let stats = ScanStats::default();
-        Ok(Self { metric, query: prepared, confidence, excluded: &[], filter: None, collector, scans: 0, stats })
-    }
 
-    /// Makes later scans skip the `excluded` namespaces, and the rows whose signature (a Bloom
-    /// filter of tags and metadata) fails `filter`.
-    #[must_use]
-    pub fn restricted(self, excluded: &'a [&'a str], filter: Option<&'a RowFilter>) -> Self {
-        Self { excluded, filter, ..self }
+        Ok(Self {
+            metric,
+            query: prepared,
+            // `max` also replaces NaN, with which no row would pass.
+            confidence: params.confidence.max(0.0),
+            collector: Collector::new(params.k, params.max_candidates),
+            scans: 0,
+            stats: ScanStats::default(),
+            selected_rows: 0,
+        })
     }
 
     /// Returns the work of the scans so far.
@@ -114,74 +135,130 @@ impl<'a> Search<'a> {
         self.stats
     }
 
-    /// Scans the rows of `index` that are in `scope`. The time is linear in their number.
+    /// Scans the selected rows of `index`. The time is at most linear in the rows of the selected
+    /// namespaces.
     ///
     /// # Errors
     ///
-    /// Fails if the index has another metric or number of dimensions than the query.
-    pub fn scan(&mut self, index: &'a Index, scope: Scope<'_>) -> Result<(), VectorError> {
-        let estimator = Estimator::new(&index.quantizer, self.metric, &self.query, self.confidence)?;
-        for segment in index.segments.iter() {
-            for rows in segment.ranges(scope, self.excluded) {
-                dispatch!(Level::new(), simd => self.scan_rows(simd, &estimator, segment, rows));
+    /// Fails if the index has no vectors, or another metric or number of dimensions than the query.
+    /// Also fails if a segment is damaged.
+    pub fn scan(&mut self, index: &'a TableIndex, selection: &Selection<'_>) -> Result<(), SearchError> {
+        let quantizer = index.quantizer().ok_or(VectorError::MetricMismatch)?;
+        let estimator = &Estimator::new(quantizer, self.metric, &self.query, self.confidence)?;
+
+        for segment in &index.segments {
+            let ranges = segment.ranges(selection)?;
+            if ranges.is_empty() {
+                continue;
+            }
+
+            let filter = RowFilter::new(&segment.contents.inverted, selection.filter, &ranges)?;
+            let scan = SegmentScan { segment, codes: segment.contents.codes(), filter, estimator };
+            for rows in ranges {
+                dispatch!(Level::new(), simd => self.scan_rows(simd, &scan, rows));
             }
         }
+        dispatch!(Level::new(), simd => self.scan_buffer(simd, estimator, index, selection));
+
         self.scans += 1;
         Ok(())
     }
 
     /// Returns the candidates of all scans.
-    pub fn finish(self) -> SearchResult<'a> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if a segment is damaged.
+    pub fn finish(self) -> Result<SearchResult, StorageError> {
         let operator_distance = |distance: f64| match self.metric {
             Metric::L2 => distance.max(0.0).sqrt(),
             Metric::Cosine | Metric::Dot => distance,
         };
+
         let (hits, threshold) = self.collector.finish();
-        let omitted_bound = if hits.len() < self.stats.scanned { operator_distance(threshold) } else { f64::INFINITY };
-        let candidates = hits.into_iter().map(|Hit { scan, segment, row, estimate }| {
-            let id = segment.id(row);
-            Candidate {
+        let omitted_bound = if hits.len() < self.selected_rows { operator_distance(threshold) } else { f64::INFINITY };
+
+        let mut candidates = Vec::with_capacity(hits.len());
+        for Hit { scan, location, estimate } in hits {
+            let (namespace, key) = match location {
+                Location::Segment(segment, row) => segment.contents.inverted.id(row)?.split(),
+                Location::Buffer(id) => id.split(),
+            };
+            candidates.push(Candidate {
                 scan,
-                namespace: id.namespace,
-                key: id.key,
+                namespace,
+                key,
                 distance: operator_distance(estimate.distance),
                 lower_bound: operator_distance(estimate.lower()),
                 upper_bound: operator_distance(estimate.upper()),
-            }
-        });
-        SearchResult { candidates: candidates.collect(), omitted_bound, stats: self.stats }
+            });
+        }
+
+        Ok(SearchResult { candidates, omitted_bound, stats: self.stats })
     }
 
     #[inline(always)]
-    fn scan_rows<S: Simd>(&mut self, simd: S, estimator: &Estimator, segment: &'a VectorSegment, rows: Range<usize>) {
+    fn scan_rows<S: Simd>(&mut self, simd: S, scan: &SegmentScan<'a, '_>, rows: Range<usize>) {
+        let SegmentScan { segment, codes, filter, estimator } = scan;
+        let vector_rows = segment.contents.vector_rows();
+
         let mut pending = Vec::with_capacity(REFINE_BATCH + BLOCK_ROWS);
-        for block in rows.start / BLOCK_ROWS..rows.end.div_ceil(BLOCK_ROWS) {
-            let (live, (signs, factors)) = (segment.live_mask(block, &rows), segment.block(block));
-            let mut passed = live & estimator.scan_block(simd, signs, factors, self.collector.threshold());
-            self.stats.scanned += live.count_ones() as usize;
-            while passed != 0 {
-                let row = block * BLOCK_ROWS + passed.trailing_zeros() as usize;
-                passed &= passed - 1;
-                if self.filter.is_none_or(|filter| filter.passes(segment.signature(row))) {
-                    pending.push(row);
-                }
+        let blocks = rows.start / BLOCK_ROWS..rows.end.div_ceil(BLOCK_ROWS);
+        for (block, has_vector) in blocks.clone().zip(&vector_rows[blocks]) {
+            let in_scope = segment.live_mask(block, &rows) & has_vector;
+            self.stats.scanned += in_scope.count_ones() as usize;
+
+            let mut selected = in_scope & filter.may_pass(block);
+            self.selected_rows += selected.count_ones() as usize;
+            if selected.count_ones() > MAX_ROWS_WITHOUT_SCAN {
+                let (signs, factors) = codes.block(block);
+                selected &= estimator.scan_block(simd, signs, factors, self.collector.threshold());
             }
+            if selected == 0 {
+                continue;
+            }
+
+            pending.extend(rows_of(block, filter.passing(block, selected)));
             if pending.len() >= REFINE_BATCH {
-                self.refine(simd, estimator, segment, &mut pending);
+                self.refine(simd, scan, &mut pending);
             }
         }
-        self.refine(simd, estimator, segment, &mut pending);
+
+        self.refine(simd, scan, &mut pending);
     }
 
     /// Offers the rows to the collector with their 4-bit estimates, and empties `rows`.
     #[inline(always)]
-    fn refine<S: Simd>(&mut self, simd: S, estimator: &Estimator, segment: &'a VectorSegment, rows: &mut Vec<usize>) {
+    fn refine<S: Simd>(&mut self, simd: S, scan: &SegmentScan<'a, '_>, rows: &mut Vec<usize>) {
         self.stats.refined += rows.len();
-        rows.iter().for_each(|row| segment.prefetch(*row));
+        rows.iter().for_each(|row| scan.codes.prefetch(*row));
+
         for row in rows.drain(..) {
-            let (code, factors) = segment.code(row);
-            let estimate = estimator.refine(simd, code, &factors);
-            self.collector.offer(Hit { scan: self.scans, segment, row, estimate });
+            let (code, factors) = scan.codes.code(row);
+            let estimate = scan.estimator.refine(simd, code, &factors);
+            self.collector.offer(Hit { scan: self.scans, location: Location::Segment(scan.segment, row), estimate });
+        }
+    }
+
+    #[inline(always)]
+    fn scan_buffer<S: Simd>(
+        &mut self,
+        simd: S,
+        estimator: &Estimator,
+        index: &'a TableIndex,
+        selection: &Selection<'_>,
+    ) {
+        for row in index.buffered_rows(selection) {
+            let Some(vector) = &row.vector else { continue };
+            self.stats.scanned += 1;
+            if selection.filter.is_some_and(|filter| !filter.matches(&row.attributes)) {
+                continue;
+            }
+
+            self.selected_rows += 1;
+            self.stats.refined += 1;
+            let estimate = estimator.refine(simd, &vector.code, &vector.factors);
+            self.collector.offer(Hit { scan: self.scans, location: Location::Buffer(&row.id), estimate });
         }
     }
 }

@@ -1,110 +1,175 @@
-//! The quantized index of one table.
+//! The index of one table.
 
-use super::center_drift::ResidualSums;
-use super::encoded_rows::EncodedRows;
-use super::ids::Scope;
-use super::segment_list::SegmentList;
-use super::writer::Writer;
+use super::{FileId, NewRow, Row, RowId, Segment, StorageError, Store};
 use crate::codes::Quantizer;
-use atoll_proto::Metric;
-use std::sync::Arc;
+use crate::selection::Selection;
+use std::convert::Infallible;
+use std::ops::Add;
+use std::sync::{Arc, Mutex};
 
-/// The drift (see `ResidualSums::drift`) above which retraining is due. Re-centring would then
-/// narrow the error bounds by about a quarter.
-const MAX_CENTER_DRIFT: f64 = 0.25;
-/// The drift estimate of a smaller index is too noisy to act on.
-const MIN_ROWS_FOR_RETRAINING: usize = 256;
+/// A segment costs milliseconds to write, however small it is. Searches test each buffered row, which
+/// costs microseconds.
+const MAX_BUFFERED_ROWS: usize = 256;
+const MAX_BUFFERED_BYTES: usize = 256 << 10;
 
-/// The quantized rows of one table.
+/// The rows of one table. Each ID has at most 1 live row.
 ///
 /// A clone is a snapshot that later writes do not affect. It copies no rows, so a writer can publish
-/// a clone after each commit, and readers can scan it without a lock.
+/// a clone after each batch, and readers can scan it without a lock.
+///
+/// Reading a mapped file that another process has truncated kills this process. Searches and merges check
+/// the files first. A writer must call [`Self::check_files`] before each batch.
 #[derive(Debug, Clone)]
-pub struct Index {
-    pub(crate) quantizer: Arc<Quantizer>,
-    pub(crate) segments: SegmentList<EncodedRows>,
-    pub(super) residuals: ResidualSums,
+pub struct TableIndex {
+    /// `None` if the index has no vectors.
+    pub(crate) quantizer: Option<Arc<Quantizer>>,
+    pub(crate) segments: Vec<Segment>,
+    /// The newest rows, in ID order.
+    pub(super) buffer: Vec<Arc<Row>>,
+    /// The file that holds this state of the index. The clones of the same state share it.
+    pub(super) saved_as: Arc<Mutex<Option<FileId>>>,
 }
 
-impl Index {
-    /// Creates an empty index.
-    pub fn new(quantizer: Quantizer) -> Self {
+/// The size of an index. The row counts omit deleted rows, and the byte counts include them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct IndexSize {
+    /// The rows that have a vector or text.
+    pub rows: u64,
+    pub vector_rows: u64,
+    pub text_rows: u64,
+    /// The size of the segment files and of the buffer.
+    pub bytes: u64,
+    /// The part of `bytes` that holds vectors.
+    pub vector_bytes: u64,
+}
+
+impl TableIndex {
+    /// Creates an empty index. Without a quantizer, it ignores vectors.
+    pub fn new(quantizer: Option<Quantizer>) -> Self {
+        Self { quantizer: quantizer.map(Arc::new), segments: Vec::new(), buffer: Vec::new(), saved_as: Arc::default() }
+    }
+
+    pub fn quantizer(&self) -> Option<&Quantizer> {
+        self.quantizer.as_deref()
+    }
+
+    /// Adds a row to the buffer, and deletes the previous row with its ID. A vector that the
+    /// quantizer rejects is not indexed, and a row with neither a vector nor text is only deleted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a segment is damaged.
+    pub fn upsert(&mut self, row: NewRow<'_>) -> Result<(), StorageError> {
+        let NewRow { namespace, key, vector, document, attributes } = row;
+        let id = RowId::new(namespace, key);
+        self.delete_id(&id)?;
+
+        let vector = self.quantizer.as_ref().zip(vector).and_then(|(quantizer, vector)| quantizer.encode(vector).ok());
+        if vector.is_some() || document.length() > 0 {
+            let position = self.buffer.partition_point(|row| row.id < id);
+            self.buffer.insert(position, Arc::new(Row { id, vector, document, attributes }));
+            self.saved_as = Arc::default();
+        }
+
+        Ok(())
+    }
+
+    /// Deletes the row with this ID, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a segment is damaged.
+    pub fn delete(&mut self, namespace: &str, key: &str) -> Result<(), StorageError> {
+        self.delete_id(&RowId::new(namespace, key))
+    }
+
+    /// Returns the memory that the buffer uses.
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffer.iter().map(|row| row.bytes()).sum()
+    }
+
+    /// Returns true if the buffer should be flushed before searches use the index.
+    pub fn is_buffer_full(&self) -> bool {
+        self.buffer.len() > MAX_BUFFERED_ROWS || self.buffered_bytes() > MAX_BUFFERED_BYTES
+    }
+
+    /// Writes the buffer as a new segment.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be written. The index is then unchanged.
+    pub fn flush(&mut self, store: &Store) -> Result<(), StorageError> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+
+        let code_bytes = self.quantizer().map_or(0, Quantizer::code_bytes);
+        self.segments.push(Segment::create(store, code_bytes, &self.buffer)?);
+
+        self.buffer = Vec::new();
+        self.saved_as = Arc::default();
+        Ok(())
+    }
+
+    /// Checks the size and the modification time of each segment's file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file was modified, or else if one is missing or inaccessible.
+    pub fn check_files(&self) -> Result<(), StorageError> {
+        self.segments.iter().try_for_each(Segment::check_readable)?;
+
+        self.segments.iter().try_for_each(|segment| segment.contents.file.check_unchanged())
+    }
+
+    /// Returns the size. This function does not read the files.
+    pub fn size(&self) -> IndexSize {
+        let buffered = self.buffer.iter().map(|row| IndexSize {
+            rows: 1,
+            vector_rows: u64::from(row.vector.is_some()),
+            text_rows: u64::from(row.document.length() > 0),
+            bytes: row.bytes() as u64,
+            vector_bytes: row.code_bytes() as u64,
+        });
+
+        self.segments.iter().map(|segment| segment.size).chain(buffered).fold(IndexSize::default(), Add::add)
+    }
+
+    /// Iterates over the buffered rows in the selected namespaces, whether or not they pass the filter.
+    pub(crate) fn buffered_rows<'a>(&'a self, selection: &Selection<'_>) -> impl Iterator<Item = &'a Row> + use<'a> {
+        let rows_before = |bound: &[u8]| Ok::<_, Infallible>(self.buffer.partition_point(|row| *row.id.0 < *bound));
+        let Ok(ranges) = selection.row_ranges(rows_before);
+
+        ranges.into_iter().flat_map(|rows| &self.buffer[rows]).map(|row| &**row)
+    }
+
+    fn delete_id(&mut self, id: &RowId) -> Result<(), StorageError> {
+        if let Ok(position) = self.buffer.binary_search_by(|row| row.id.cmp(id)) {
+            self.buffer.remove(position);
+            self.saved_as = Arc::default();
+            return Ok(());
+        }
+
+        for segment in &mut self.segments {
+            if segment.delete(id)? {
+                self.saved_as = Arc::default();
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Add for IndexSize {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
         Self {
-            residuals: ResidualSums::new(quantizer.dimensions()),
-            quantizer: Arc::new(quantizer),
-            segments: SegmentList::default(),
+            rows: self.rows + other.rows,
+            vector_rows: self.vector_rows + other.vector_rows,
+            text_rows: self.text_rows + other.text_rows,
+            bytes: self.bytes + other.bytes,
+            vector_bytes: self.vector_bytes + other.vector_bytes,
         }
-    }
-
-    /// Starts a batch of changes.
-    pub fn writer(&mut self) -> Writer<'_> {
-        Writer::new(self)
-    }
-
-    /// Returns the metric that searches of this index must use.
-    pub fn metric(&self) -> Metric {
-        self.quantizer.metric
-    }
-
-    /// Returns the number of rows.
-    pub fn len(&self) -> usize {
-        self.segments.live_rows()
-    }
-
-    /// Returns the number of rows that a scan of `scope` visits, including deleted rows that await
-    /// a merge.
-    pub fn rows_in(&self, scope: Scope<'_>) -> usize {
-        self.segments.rows_in(scope)
-    }
-
-    /// Returns true if the index has no rows.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Returns the heap bytes of the codes and IDs, including deleted rows that await a merge.
-    pub fn memory_bytes(&self) -> usize {
-        self.segments.memory_bytes()
-    }
-
-    /// Returns true if the rows have drifted so far from the quantizer's centre that a rebuild with a
-    /// new [`Quantizer`] would return noticeably fewer candidates. The error bounds hold either way.
-    pub fn needs_retraining(&self) -> bool {
-        self.len() >= MIN_ROWS_FOR_RETRAINING && self.residuals.drift() > MAX_CENTER_DRIFT
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-    use crate::storage::{MAX_SEGMENT_ROWS, Segment};
-    use atoll_proto::internal::index::Signature;
-
-    fn empty_index() -> Index {
-        Index::new(Quantizer::train::<f32>(Metric::L2, 1, []).unwrap())
-    }
-
-    #[test]
-    fn single_row_commits_leave_logarithmically_many_segments() {
-        let mut index = empty_index();
-        for row in 1..=2_000_usize {
-            let mut writer = index.writer();
-            writer.upsert("n", &row.to_string(), &[1.0_f32], Signature::FULL).unwrap();
-            writer.commit();
-            let segments = index.segments.iter().len();
-            assert!(segments <= row.ilog2() as usize + 1, "{row}: {segments}");
-        }
-    }
-
-    #[test]
-    fn large_batch_is_split_into_bounded_segments() {
-        let mut index = empty_index();
-        let mut writer = index.writer();
-        for row in 0..MAX_SEGMENT_ROWS + 5 {
-            writer.upsert("n", &row.to_string(), &[1.0_f32], Signature::FULL).unwrap();
-        }
-        writer.commit();
-        assert_eq!(index.segments.iter().map(Segment::live_rows).collect::<Vec<_>>(), [5, MAX_SEGMENT_ROWS]);
     }
 }

@@ -1,22 +1,30 @@
 //! Stores the rows of one table in immutable segments that are sorted by namespace and key.
 //!
-//! Sorting makes a namespace or a prefix one contiguous range per segment, so a namespace of 10 rows
-//! needs no block of its own. A write adds a segment and marks the old rows as deleted. Segments of
-//! similar size are merged, as in a log-structured merge tree. The quantized index and the text
-//! index differ only in the contents of a segment.
+//! Sorting makes a namespace or a prefix one contiguous range of rows per segment. A write marks the
+//! old row as deleted, and adds the new one to a buffer. A full buffer becomes a segment, and
+//! segments are merged, as in a log-structured merge tree.
+//!
+//! A segment is one file of named *sections*: the codes, and the files of a Tantivy index with one
+//! segment. Both are in ID order, so Tantivy's document number is the row number.
 
-mod center_drift;
-mod encoded_rows;
-mod ids;
+mod error;
 mod index;
+mod inverted;
+mod merge;
+mod row;
+mod saved;
+mod sections;
 mod segment;
-mod segment_list;
-mod writer;
+mod segment_file;
+mod store;
 
-pub(crate) use encoded_rows::VectorSegment;
-pub use ids::Scope;
-pub(crate) use ids::{RowId, SortedIds, Strings};
-pub use index::Index;
-pub(crate) use segment::{Segment, SegmentRows, SourceRow, live_rows_in_order};
-pub(crate) use segment_list::{Batch, MAX_SEGMENT_ROWS, SegmentList};
-pub use writer::Writer;
+pub use error::StorageError;
+pub use index::{IndexSize, TableIndex};
+pub(crate) use inverted::{InvertedIndex, PhraseCursor};
+pub use merge::{Activity, Merge, MergedSegment};
+pub use row::NewRow;
+pub(crate) use row::{Row, RowId};
+pub use saved::SavedIndex;
+pub(crate) use segment::Segment;
+pub(crate) use segment_file::Codes;
+pub use store::{FileId, Store};

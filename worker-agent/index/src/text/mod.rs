@@ -1,8 +1,7 @@
-//! An inverted index that ranks rows by BM25. The caller splits the text into terms.
+//! Ranks rows by BM25, with statistics that cover only the searched namespaces.
 
-mod index;
-mod postings;
 mod search;
+mod statistics;
 
-pub use index::{TextIndex, TextWriter};
 pub use search::{TextHit, TextSearch};
+pub use statistics::count_terms;

@@ -5,235 +5,289 @@
 //! they cannot reach the threshold, so a hit must contain one of the other, *essential* terms.
 //!
 //! Rows are scored one term at a time, in windows of consecutive rows. The cost is therefore linear
-//! in the postings, however many terms the query has.
+//! in the postings of the searched namespaces, however many terms the query has.
 
-use super::index::TextIndex;
-use super::postings::{InvertedRows, POSTINGS_PER_LOOKUP, Posting, TextSegment, find_row, take_rows};
+use super::statistics::LiveRows;
+use crate::codes::BLOCK_ROWS;
+use crate::filter::RowFilter;
 use crate::search::ScanStats;
-use crate::storage::{RowId, Scope};
-use atoll_proto::internal::index::{KeywordQuery, RowFilter};
+use crate::selection::Selection;
+use crate::storage::{PhraseCursor, RowId, Segment, StorageError, TableIndex};
+use atoll_proto::internal::index::{KeywordQuery, WeightedTerm};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Range;
+use tantivy::DocSet;
+use tantivy::postings::{Postings, SegmentPostings};
+use tantivy::schema::IndexRecordOption;
 
 /// The most rows in a window. The essential terms are chosen again for each window.
-const WINDOW_ROWS: usize = 1_024;
-/// Bounds are compared with this fraction of the threshold, because they add the terms in another
-/// order than scores do. The margin exceeds the rounding error of a sum of 1 million terms.
+const WINDOW_ROWS: usize = 2_048;
+/// Bounds are compared with this fraction of the threshold, because they are rounded differently.
 const ROUNDING_FACTOR: f64 = 1.0 - 1e-9;
 
-/// A row that contains at least 1 term of the query.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct TextHit<'a> {
+/// A row that matches the query.
+#[derive(Debug, Clone, PartialEq)]
+pub struct TextHit {
     /// The number of the [`TextSearch::scan`] call that found the row, from 0.
     pub scan: usize,
-    pub namespace: &'a str,
-    pub key: &'a str,
-    /// The sum of [`KeywordQuery::term_score`] in the order of the query's terms.
+    pub namespace: String,
+    pub key: String,
+    /// The sum of [`KeywordQuery::term_score`] over the row's terms.
     pub score: f64,
 }
 
-/// A search over one or more text indexes. The indexes share one threshold, so each scan prunes the
-/// next.
+/// A search over one or more indexes. The indexes share one threshold, so each scan prunes the next.
 #[derive(Debug)]
 pub struct TextSearch<'a> {
     query: &'a KeywordQuery,
     k: usize,
-    excluded: &'a [&'a str],
-    filter: Option<&'a RowFilter>,
     /// The best `k` rows so far, with the worst on top.
-    best: BinaryHeap<RankedRow<'a>>,
-    /// The score of each row in the current window.
-    scores: Vec<f64>,
-    /// The rows in the current window that may reach the threshold.
-    candidates: Vec<usize>,
+    best: BinaryHeap<RankedRow>,
     scans: usize,
     stats: ScanStats,
 }
 
 /// A scored row. A better row is less.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct RankedRow<'a> {
+struct RankedRow {
     /// Positive numbers have the same order as their bits.
     score_bits: Reverse<u64>,
-    id: RowId<'a>,
+    id: RowId,
     scan: usize,
 }
 
+/// Scores the windows of one segment, in ascending order.
+struct SegmentScorer<'a> {
+    query: &'a KeywordQuery,
+    segment: &'a Segment,
+    filter: RowFilter<'a>,
+    /// The terms that the segment has, weakest first.
+    terms: Vec<TermCursor>,
+    /// The spellings of each required phrase.
+    required: Vec<Vec<PhraseCursor>>,
+    /// The score of each row in the current window.
+    scores: Vec<f64>,
+    /// The rows in the current window that may reach the threshold, in ascending order.
+    candidates: Vec<usize>,
+}
+
 /// A query term's position in one segment.
-struct TermCursor<'a> {
+struct TermCursor {
     idf: f64,
     /// The highest score of a row that contains only this term and weaker ones.
     cumulative_bound: f64,
-    /// The postings in the current window.
-    window: &'a [Posting],
-    /// The postings after the current window.
-    remaining: &'a [Posting],
+    postings: SegmentPostings,
 }
 
 impl<'a> TextSearch<'a> {
-    /// Starts a search for the best `k` rows. Zero is treated as 1. The search skips the `excluded`
-    /// namespaces, and the rows whose signature fails `filter`.
-    pub fn new(query: &'a KeywordQuery, k: usize, excluded: &'a [&'a str], filter: Option<&'a RowFilter>) -> Self {
-        Self {
-            query,
-            k: k.max(1),
-            excluded,
-            filter,
-            best: BinaryHeap::new(),
-            scores: Vec::new(),
-            candidates: Vec::new(),
-            scans: 0,
-            stats: ScanStats::default(),
-        }
+    /// Starts a search for the best `k` rows. Zero is treated as 1.
+    pub fn new(query: &'a KeywordQuery, k: usize) -> Self {
+        Self { query, k: k.max(1), best: BinaryHeap::new(), scans: 0, stats: ScanStats::default() }
     }
 
     /// Returns the work of the scans so far. `scanned` depends only on the rows in the scope.
-    /// `refined` also depends on other rows, because the bounds cover whole segments.
+    /// `refined` also depends on how the rows are divided into segments.
     pub fn stats(&self) -> ScanStats {
         self.stats
     }
 
-    /// Scans the rows of `index` that are in `scope`.
-    pub fn scan(&mut self, index: &'a TextIndex, scope: Scope<'_>) {
-        // The largest segment comes first, because it raises the threshold the most.
-        for segment in index.segments.iter().rev() {
-            let ranges = segment.ranges(scope, self.excluded);
+    /// Scans the selected rows of `index`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a segment is damaged. The search must then be discarded.
+    pub fn scan(&mut self, index: &TableIndex, selection: &Selection<'_>) -> Result<(), StorageError> {
+        for segment in &index.segments {
+            let ranges = segment.ranges(selection)?;
             if !ranges.is_empty() {
-                self.scan_segment(segment, &ranges);
+                self.scan_segment(segment, selection, &ranges)?;
             }
         }
+
+        for row in index.buffered_rows(selection) {
+            let found_terms =
+                row.document.frequencies(&self.query.terms).into_iter().filter(|count| *count > 0).count();
+            self.stats.scanned += found_terms;
+
+            let is_candidate = found_terms > 0 && selection.filter.is_none_or(|filter| filter.matches(&row.attributes));
+            if let Some(score) = is_candidate.then(|| row.document.score(self.query)).flatten() {
+                self.stats.refined += 1;
+                self.offer(score, row.id.clone());
+            }
+        }
+
         self.scans += 1;
+        Ok(())
     }
 
     /// Returns the best `k` rows of all scans, by descending score, then by namespace and key.
-    pub fn finish(self) -> Vec<TextHit<'a>> {
-        let hits = self.best.into_sorted_vec().into_iter().map(|RankedRow { score_bits, id, scan }| TextHit {
-            scan,
-            namespace: id.namespace,
-            key: id.key,
-            score: f64::from_bits(score_bits.0),
+    pub fn finish(self) -> Vec<TextHit> {
+        let hits = self.best.into_sorted_vec().into_iter().map(|RankedRow { score_bits, id, scan }| {
+            let (namespace, key) = id.split();
+            TextHit { scan, namespace, key, score: f64::from_bits(score_bits.0) }
         });
+
         hits.collect()
     }
 
-    fn scan_segment(&mut self, segment: &'a TextSegment, ranges: &[Range<usize>]) {
-        let mut terms = open_cursors(self.query, &segment.rows);
-        self.stats.scanned += terms.iter().map(|term| segment.count_live(term.remaining, ranges)).sum::<usize>();
+    fn scan_segment(
+        &mut self,
+        segment: &Segment,
+        selection: &Selection<'_>,
+        ranges: &[Range<usize>],
+    ) -> Result<(), StorageError> {
+        let inverted = &segment.contents.inverted;
+        let terms = self.open_cursors(segment, ranges)?;
+        if terms.is_empty() {
+            return Ok(());
+        }
+
+        let mut required = Vec::new();
+        for spellings in &self.query.required {
+            let cursors = spellings.iter().map(|phrase| inverted.rows_with(phrase, ranges[0].start));
+            required.push(cursors.collect::<Result<_, _>>()?);
+        }
+
+        let mut scorer = SegmentScorer {
+            query: self.query,
+            segment,
+            filter: RowFilter::new(inverted, selection.filter, ranges)?,
+            terms,
+            required,
+            scores: Vec::new(),
+            candidates: Vec::new(),
+        };
+
         // IDs ascend within a segment, so a row cannot win with a score that has already lost.
         let mut losing_score = 0.0;
-        for rows in ranges {
-            let mut position = rows.start;
-            loop {
-                let min_score = self.threshold() * ROUNDING_FACTOR;
-                let essential = terms.iter().filter(|term| term.is_essential(min_score));
-                let next = essential.filter_map(|term| term.remaining.first()).map(|posting| posting.row()).min();
-                let Some(start) = next.map(|row| row.max(position)).filter(|row| *row < rows.end) else { break };
-                position = rows.end.min(start + WINDOW_ROWS);
-                self.score_window(segment, &mut terms, start..position, min_score);
-                for number in 0..self.candidates.len() {
-                    let row = self.candidates[number];
-                    let score = self.scores[row - start];
-                    if score > losing_score && !self.offer(score, segment.id(row)) {
+        for mut rows in ranges.iter().cloned() {
+            while let Some(window) = scorer.next_window(&mut rows, self.threshold() * ROUNDING_FACTOR) {
+                self.stats.refined += scorer.candidates.len();
+
+                for position in 0..scorer.candidates.len() {
+                    let row = scorer.candidates[position];
+                    let score = scorer.scores[row - window.start];
+                    let could_win = score > losing_score && score >= self.threshold();
+                    if could_win && scorer.accepts(row) && !self.offer(score, inverted.id(row)?) {
                         losing_score = score;
                     }
                 }
             }
         }
+        Ok(())
     }
 
-    /// Sets `candidates` to the rows that may reach `min_score`, in ascending order, and computes
-    /// their exact `scores`.
-    fn score_window(
-        &mut self,
-        segment: &TextSegment,
-        terms: &mut [TermCursor<'_>],
-        rows: Range<usize>,
-        min_score: f64,
-    ) {
-        let Self { query, filter, scores, candidates, stats, .. } = self;
-        let term_score =
-            |idf: f64, posting: Posting| query.term_score(idf, posting.frequency(), segment.rows.length(posting.row()));
-        candidates.clear();
-        scores.clear();
-        scores.resize(rows.len(), 0.0);
+    /// Returns a cursor for each of the query's terms that a selected row contains, weakest first.
+    fn open_cursors(&mut self, segment: &Segment, ranges: &[Range<usize>]) -> Result<Vec<TermCursor>, StorageError> {
+        let text = &segment.contents.inverted.text;
+        let live = LiveRows::new(segment, ranges);
 
-        let mut optional_bound = 0.0_f64;
-        for term in terms.iter_mut() {
-            term.window = take_rows(&mut term.remaining, &rows);
-            if !term.is_essential(min_score) {
-                optional_bound = optional_bound.max(term.cumulative_bound);
+        let mut terms: Vec<&WeightedTerm> = self.query.terms.iter().collect();
+        terms.sort_unstable_by(|a, b| a.idf.total_cmp(&b.idf));
+
+        let mut cursors = Vec::new();
+        let mut cumulative_bound = 0.0;
+        for term in terms {
+            let Some(info) = text.terms().get(&term.term)? else { continue };
+            let documents = live.count(&info)?;
+            if documents == 0 {
                 continue;
             }
-            for &posting in term.window {
-                let score = &mut scores[posting.row() - rows.start];
-                if *score == 0.0 {
-                    candidates.push(posting.row());
-                }
-                *score += term_score(term.idf, posting);
-            }
-        }
-        candidates.retain(|&row| {
-            scores[row - rows.start] + optional_bound >= min_score
-                && segment.is_live(row)
-                && filter.is_none_or(|filter| filter.passes(segment.rows.signature(row)))
-        });
-        candidates.sort_unstable();
-        stats.refined += candidates.len();
-        if optional_bound == 0.0 {
-            return;
+
+            self.stats.scanned += documents as usize;
+            cumulative_bound += term.max_score();
+            let postings = text.read_postings_from_terminfo(&info, IndexRecordOption::WithFreqs)?;
+            cursors.push(TermCursor { idf: term.idf, cumulative_bound, postings });
         }
 
-        // The sums start again, because an exact score adds all terms in the query's order.
-        candidates.iter().for_each(|row| scores[row - rows.start] = 0.0);
-        for term in terms.iter() {
-            let add = |posting: Posting| scores[posting.row() - rows.start] += term_score(term.idf, posting);
-            if term.window.len() <= candidates.len() * POSTINGS_PER_LOOKUP {
-                term.window.iter().copied().for_each(add);
-            } else {
-                candidates.iter().filter_map(|row| find_row(term.window, *row)).for_each(add);
-            }
-        }
+        Ok(cursors)
     }
 
     /// Returns the `k`-th best score, or 0 while there are fewer rows.
     fn threshold(&self) -> f64 {
         let worst = self.best.peek().filter(|_| self.best.len() == self.k);
+
         worst.map_or(0.0, |worst| f64::from_bits(worst.score_bits.0))
     }
 
     /// Keeps the row and returns true if it is among the best `k` so far.
-    fn offer(&mut self, score: f64, id: RowId<'a>) -> bool {
+    fn offer(&mut self, score: f64, id: RowId) -> bool {
         let row = RankedRow { score_bits: Reverse(score.to_bits()), id, scan: self.scans };
         if self.best.len() < self.k {
             self.best.push(row);
             return true;
         }
+
         let Some(mut worst) = self.best.peek_mut().filter(|worst| row < **worst) else { return false };
         *worst = row;
         true
     }
 }
 
-impl TermCursor<'_> {
-    fn is_essential(&self, min_score: f64) -> bool {
-        self.cumulative_bound >= min_score
+impl SegmentScorer<'_> {
+    /// Removes the next window from `rows`, and computes its candidates and their exact scores.
+    /// Returns `None` if no further row can reach `min_score`.
+    fn next_window(&mut self, rows: &mut Range<usize>, min_score: f64) -> Option<Range<usize>> {
+        let Self { query, segment, filter, terms, scores, candidates, .. } = self;
+        let optional_count = terms.partition_point(|term| term.cumulative_bound < min_score);
+        let (optional, essential) = terms.split_at_mut(optional_count);
+
+        let first_rows = essential.iter_mut().map(|term| advance_to(&mut term.postings, rows.start));
+        let start = first_rows.min().filter(|row| *row < rows.end)?;
+        let window = start..rows.end.min(start + WINDOW_ROWS);
+        rows.start = window.end;
+
+        let lengths = segment.contents.lengths();
+        let term_score =
+            |term: &TermCursor, row: usize| query.term_score(term.idf, term.postings.term_freq(), lengths[row]);
+        candidates.clear();
+        scores.clear();
+        scores.resize(window.len(), 0.0);
+
+        for term in essential {
+            let mut row = term.postings.doc() as usize;
+            while row < window.end {
+                if scores[row - start] == 0.0 {
+                    candidates.push(row);
+                }
+                scores[row - start] += term_score(term, row);
+                row = term.postings.advance() as usize;
+            }
+        }
+
+        let mut remaining_bound = optional.last().map_or(0.0, |term| term.cumulative_bound);
+        let may_pass = |row: usize| filter.may_pass(row / BLOCK_ROWS) >> (row % BLOCK_ROWS) & 1 == 1;
+        candidates
+            .retain(|&row| scores[row - start] + remaining_bound >= min_score && segment.is_live(row) && may_pass(row));
+        candidates.sort_unstable();
+        candidates.dedup();
+
+        for position in (0..optional.len()).rev() {
+            remaining_bound = position.checked_sub(1).map_or(0.0, |weaker| optional[weaker].cumulative_bound);
+            let term = &mut optional[position];
+            candidates.retain(|&row| {
+                if advance_to(&mut term.postings, row) == row {
+                    scores[row - start] += term_score(term, row);
+                }
+                scores[row - start] + remaining_bound >= min_score
+            });
+        }
+
+        Some(window)
+    }
+
+    /// Returns true if a row passes the filter and has all required phrases. Rows must ascend.
+    fn accepts(&mut self, row: usize) -> bool {
+        self.filter.passing(row / BLOCK_ROWS, 1 << (row % BLOCK_ROWS)) != 0
+            && self.required.iter_mut().all(|spellings| spellings.iter_mut().any(|cursor| cursor.contains(row)))
     }
 }
 
-/// Returns a cursor for each of the query's terms that the segment contains, in the query's order.
-fn open_cursors<'a>(query: &KeywordQuery, rows: &'a InvertedRows) -> Vec<TermCursor<'a>> {
-    let (mut cursors, mut bounds) = (Vec::new(), Vec::new());
-    for term in &query.terms {
-        let Some((summary, postings)) = rows.find(&term.term) else { continue };
-        bounds.push((query.term_score(term.idf, summary.max_frequency, summary.min_length), cursors.len()));
-        cursors.push(TermCursor { idf: term.idf, cumulative_bound: 0.0, window: &[], remaining: postings });
-    }
-    bounds.sort_unstable_by(|(a, _), (b, _)| a.total_cmp(b));
-    let mut sum = 0.0;
-    for (bound, position) in bounds {
-        sum += bound;
-        cursors[position].cumulative_bound = sum;
-    }
-    cursors
+/// Moves a cursor to its first row that is not before `row`, and returns that row.
+#[inline]
+fn advance_to(cursor: &mut SegmentPostings, row: usize) -> usize {
+    let current = cursor.doc() as usize;
+
+    if current >= row { current } else { cursor.seek(row as u32) as usize }
 }

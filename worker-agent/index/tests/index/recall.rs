@@ -1,9 +1,9 @@
 //! Recall and pruning with the default confidence, on distributions that defeat other indexes.
 
-use crate::brute_force::{METRICS, Rng, distance, gaussian};
-use atoll_index::{Index, Quantizer, Scope, Search, SearchParams};
-use atoll_proto::Metric;
-use atoll_proto::internal::index::Signature;
+use crate::brute_force::{exact_distances, search_vectors};
+use crate::random::{METRICS, Rng, gaussian};
+use crate::table::{Id, Layout, Subset, Table, TestStore, train, vector_rows};
+use atoll_index::{Candidate, SearchParams};
 use rand::{RngExt, SeedableRng};
 
 const ROWS: usize = 2_000;
@@ -12,48 +12,48 @@ const K: usize = 10;
 
 /// Averages over all queries.
 #[derive(Debug, Default)]
-struct Quality {
-    recall: f64,
-    candidates: f64,
-    refined: f64,
+pub(crate) struct Quality {
+    pub(crate) recall: f64,
+    pub(crate) candidates: f64,
+    pub(crate) refined: f64,
 }
 
-/// Indexes the rows with a quantizer that is trained on the first tenth, and runs the queries.
-fn measure(metric: Metric, rows: &[Vec<f32>], queries: &[Vec<f32>]) -> Quality {
-    let sample = rows[..rows.len() / 10].iter().map(Vec::as_slice);
-    let mut index = Index::new(Quantizer::train(metric, rows[0].len(), sample).unwrap());
-    let mut writer = index.writer();
-    rows.iter().enumerate().for_each(|(key, row)| writer.upsert("n", &key.to_string(), row, Signature::FULL).unwrap());
-    writer.commit();
-
+/// Runs the queries without a limit on their candidates.
+pub(crate) fn measure(table: &Table, queries: &[Vec<f32>], subset: Subset<'_>) -> Quality {
     let mut quality = Quality::default();
     for query in queries {
-        let mut search =
-            Search::new(metric, query, SearchParams { max_candidates: ROWS, ..SearchParams::new(K) }).unwrap();
-        search.scan(&index, Scope::All).unwrap();
-        let result = search.finish();
-        let exact: Vec<f64> = rows.iter().map(|row| distance(metric, query, row)).collect();
-        let mut sorted = exact.clone();
+        let exact = exact_distances(table, query, subset);
+        let mut sorted: Vec<f64> = exact.values().copied().collect();
         sorted.sort_by(f64::total_cmp);
+
+        let params = SearchParams { max_candidates: exact.len(), ..SearchParams::new(K) };
+        let result = search_vectors(table, query, subset, params);
+
         // Rows at the same distance are interchangeable.
-        let hits = result
-            .candidates
-            .iter()
-            .filter(|candidate| exact[candidate.key.parse::<usize>().unwrap()] <= sorted[K - 1]);
-        quality.recall += hits.count().min(K) as f64 / (K * queries.len()) as f64;
+        let distance = |found: &Candidate| *exact.get(&Id::new(&found.namespace, &found.key)).unwrap();
+        let hits = result.candidates.iter().filter(|candidate| distance(candidate) <= sorted[K - 1]).count();
+
+        quality.recall += hits.min(K) as f64 / (K * queries.len()) as f64;
         quality.candidates += result.candidates.len() as f64 / queries.len() as f64;
         quality.refined += result.stats.refined as f64 / queries.len() as f64;
     }
+
     quality
 }
 
 /// Asserts the recall for every metric, and returns the results. `generate` gets the row number, and
-/// the numbers from [`ROWS`] on are queries.
+/// the numbers from [`ROWS`] on are queries. The quantizer is trained on the first 10 % of the rows.
 fn assert_recall(name: &str, mut generate: impl FnMut(&mut Rng, usize) -> Vec<f32>) -> [Quality; 3] {
+    let disk = TestStore::new();
     let mut rng = Rng::seed_from_u64(7);
     let vectors: Vec<_> = (0..ROWS + QUERIES).map(|number| generate(&mut rng, number)).collect();
+    let rows = vector_rows("n", &vectors[..ROWS]);
+
     METRICS.map(|metric| {
-        let quality = measure(metric, &vectors[..ROWS], &vectors[ROWS..]);
+        let quantizer = train(metric, vectors[0].len(), &vectors[..ROWS / 10]);
+        let table = Table::build(Some(quantizer), &rows, Layout::Spread, &disk.store);
+
+        let quality = measure(&table, &vectors[ROWS..], Subset::all());
         println!("{name}, {metric:?}: {quality:.3?}");
         assert!(quality.recall >= 0.98, "{name}, {metric:?}: {quality:?}");
         quality
@@ -118,6 +118,6 @@ fn recall_holds_for_widely_varying_norms() {
 }
 
 #[test]
-fn recall_holds_when_rows_drift_from_the_centre() {
+fn recall_holds_when_rows_drift_from_the_sample() {
     assert_recall("drift", |rng, number| gaussian(rng, 128, number as f32 / 100.0, 1.0));
 }

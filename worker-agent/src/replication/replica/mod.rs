@@ -22,7 +22,7 @@ pub use resync::is_starting;
 pub use status::{ServerObservation, StandbyProgress};
 
 use crate::config::secret::{Secret, SecretError};
-use crate::indexes::memory::change_feed;
+use crate::indexes::segments::change_feed;
 use crate::postgres::connect::{ConnectOptions, PgError};
 use crate::postgres::move_slots;
 use crate::postgres::session::PgSession;
@@ -462,7 +462,7 @@ async fn checkpoint(options: &ConnectOptions) -> Result<(), PgError> {
 /// Terminates all other client backends and waits for them to exit. Their pending commits have an
 /// unknown outcome. Backends that connect later are not affected.
 ///
-/// The in-memory indexes' read-only connections are exempt, so that they survive a promotion.
+/// The indexes' connections are exempt, so that they survive a promotion. They never wait for standbys.
 async fn terminate_clients(session: &PgSession) -> Result<(), ReplicaError> {
     let statement = "select pid, pg_terminate_backend(pid) from pg_stat_activity
                       where backend_type = 'client backend' and pid <> pg_backend_pid()

@@ -1,7 +1,7 @@
 //! Deletes expired entries, idempotency records older than 24 hours, and old tombstones.
 //!
 //! A *tombstone* is a row in `atoll.deleted_rows` from which agents learn to remove a deleted entry
-//! from their in-memory indexes, and from the copies of a resharding job. Expiry writes no
+//! from their indexes, and from the copies of a resharding job. Expiry writes no
 //! tombstones if neither needs them.
 
 use crate::postgres::bigint::from_bigint;
@@ -24,6 +24,14 @@ const BATCHES_PER_ROUND: u64 = 100;
 const BEGIN_BATCH: &str = "begin isolation level read committed; \
     set local enable_seqscan = off; set local enable_sort = off; set local jit = off";
 
+const TOMBSTONE_TABLE: &str = "atoll.deleted_rows";
+/// Records how far each table's tombstones were purged, for an agent that was away. IDs that a restored
+/// dump brought from another server are ignored.
+const RECORD_PURGE: &str = ", recorded as (insert into atoll.purged_tombstones as purged \
+    select table_oid, max(written) from deleted \
+    where written < pg_snapshot_xmax(pg_current_snapshot()) group by table_oid \
+    on conflict (table_oid) do update set written = greatest(purged.written, excluded.written))";
+
 /// The timestamp of the last deleted row of each table, by quoted table name. A batch starts there,
 /// because an index keeps its dead entries until VACUUM, and each batch would otherwise scan them.
 ///
@@ -45,7 +53,7 @@ struct ExpiryRule {
 }
 
 /// Runs one expiry round over Atoll's tables in `schemas`, and returns the number of deleted rows.
-/// `unindexed` names the collections that have no in-memory index.
+/// `unindexed` names the collections that have no index in the agent.
 pub async fn delete_expired(
     session: &PgSession,
     schemas: &[String],
@@ -81,13 +89,17 @@ impl ExpiryRule {
         Self { table: qualified(schema, name), column, condition: condition.to_owned(), skips_tombstones }
     }
 
-    /// Agents read tombstones within seconds. A missed one only leaves a dead entry in an index.
+    /// Agents read tombstones within seconds. One that has missed some rebuilds the table's index. A
+    /// tombstone outlives all older transactions, so that a current cursor covers every purged one.
     ///
     /// A resharding job needs every tombstone that its first marker's snapshot does not see. That
     /// snapshot is taken after the marker table commits, so the check must be in the same statement.
     fn for_tombstones() -> Self {
-        let condition = format!("deleted_at < now() - interval '15 minutes' and not {IS_RESHARDING_SOURCE}");
-        Self { table: "atoll.deleted_rows".to_owned(), column: "deleted_at", condition, skips_tombstones: false }
+        let condition = format!(
+            "deleted_at < now() - interval '15 minutes' and not {IS_RESHARDING_SOURCE} \
+             and (written < pg_snapshot_xmin(pg_current_snapshot()) or written >= pg_snapshot_xmax(pg_current_snapshot()))"
+        );
+        Self { table: TOMBSTONE_TABLE.to_owned(), column: "deleted_at", condition, skips_tombstones: false }
     }
 
     async fn delete_in_batches(&self, session: &PgSession, cursors: &mut ExpiryCursors) -> Result<u64, PgError> {
@@ -132,11 +144,13 @@ impl ExpiryRule {
     /// of rows and their latest timestamp.
     fn delete_sql(&self) -> String {
         let Self { table, column, condition, .. } = self;
+        let (returned, record) = if table == TOMBSTONE_TABLE { ("*", RECORD_PURGE) } else { (*column, "") };
+
         // Locked rows are skipped, because the concurrent write may be extending their TTL.
         format!(
             "with deleted as (delete from {table} where ctid = any (array(\
              select ctid from {table} where {column} >= $1 and {condition} \
-             order by {column} limit {BATCH_ROWS} for update skip locked)) returning {column}) \
+             order by {column} limit {BATCH_ROWS} for update skip locked)) returning {returned}){record} \
              select count(*), max({column}) from deleted"
         )
     }

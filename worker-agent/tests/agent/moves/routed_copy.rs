@@ -55,7 +55,7 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     let schemas = ["s0001_g1".to_owned()];
     delete_expired(&job.owner, &schemas, &["memories"], &mut ExpiryCursors::default()).await.unwrap();
     let tombstones = "select count(*) from atoll.deleted_rows where key in ('10', '11', '998')";
-    assert_eq!(job.count(tombstones).await, 6, "the job needs all tombstones, even without an in-memory index");
+    assert_eq!(job.count(tombstones).await, 6, "the job needs all tombstones, even for an unindexed collection");
     job.agent.stop();
     let job = Job::start_agent(&fixture, job.spec).await;
     job.run(11, MoveOperation::WaitForCopy, None).await;

@@ -132,10 +132,17 @@ pub(crate) struct CreateArgs {
     /// to remove the schedule.
     #[arg(long, value_name = "CRON")]
     reindex_schedule: Option<String>,
-    /// Index the entries' values for keyword and hybrid search. LANGUAGE is a PostgreSQL text
-    /// search configuration, such as german or simple (default: the current one, or english).
+    /// Index the entries' values for keyword and hybrid search. LANGUAGE selects the stemmer and
+    /// the stop words, such as german or simple (default: the current one, or english).
     #[arg(long, value_name = "LANGUAGE", value_parser = parse_language)]
     text_index: Option<Option<TextLanguage>>,
+    /// The fields that keyword search covers, such as value,metadata.title (default: the current
+    /// ones, or value).
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', requires = "text_index")]
+    text_fields: Option<Vec<String>>,
+    /// Whether keyword search ignores accents (default: the current setting, or true).
+    #[arg(long, value_name = "BOOL", requires = "text_index")]
+    fold_accents: Option<bool>,
     /// Remove the text index.
     #[arg(long, conflicts_with = "text_index")]
     no_text_index: bool,
@@ -168,9 +175,15 @@ impl CreateArgs {
     fn merge_settings(&self, base: &CollectionSettings) -> CollectionSettings {
         let schedule = self.reindex_schedule.as_ref().or(base.index.reindex_schedule.as_ref());
         let text_index = match self.text_index {
-            Some(Some(language)) => Some(TextIndexSettings { language }),
-            Some(None) => Some(base.text_index.unwrap_or_default()),
-            None => base.text_index.filter(|_| !self.no_text_index),
+            Some(language) => {
+                let current = base.text_index.clone().unwrap_or_default();
+                Some(TextIndexSettings {
+                    language: language.unwrap_or(current.language),
+                    fields: self.text_fields.clone().unwrap_or(current.fields),
+                    fold_accents: self.fold_accents.unwrap_or(current.fold_accents),
+                })
+            }
+            None => base.text_index.clone().filter(|_| !self.no_text_index),
         };
         let base_quota = base.namespace_quota.unwrap_or_default();
         let quota = NamespaceQuota {
@@ -314,11 +327,14 @@ fn format_details(info: &CollectionInfo) -> String {
     if let Some(schedule) = &info.settings.index.reindex_schedule {
         text.push_str(&format!("\nreindex schedule  {schedule}"));
     }
-    if let Some(TextIndexSettings { language }) = info.settings.text_index {
+    if let Some(TextIndexSettings { language, fields, fold_accents }) = &info.settings.text_index {
         let status = info.text_index_status.unwrap_or_default();
         let (state, entries) = (wire_name(&status.state), or_dash(status.indexed_entries));
         let (language, size) = (language.name(), or_dash(status.bytes.map(format_bytes)));
         text.push_str(&format!("\ntext index        {language}, {state}, {entries} entries, {size}"));
+
+        let accents = if *fold_accents { "ignored" } else { "significant" };
+        text.push_str(&format!("\ntext fields       {} (accents are {accents})", fields.join(", ")));
     }
     if let Some(embedder) = &info.settings.embedder {
         text.push_str(&format!("\nembedder          {embedder}"));
@@ -398,7 +414,7 @@ mod tests {
                 profile: IndexProfile::Speed,
                 reindex_schedule: Some("0 3 * * 0".to_owned()),
             },
-            text_index: Some(TextIndexSettings { language: TextLanguage::German }),
+            text_index: Some(TextIndexSettings { language: TextLanguage::German, ..TextIndexSettings::default() }),
             embedder: Some("minilm".to_owned()),
             ttl_seconds: Some(60),
             namespace_quota: Some(NamespaceQuota { entries: NonZeroU64::new(5), bytes: None }),
@@ -419,7 +435,10 @@ mod tests {
         let removed = sent_settings(&["--no-text-index", "--no-embedder"], 200, &existing_json).await;
         assert_eq!(removed, CollectionSettings { text_index: None, embedder: None, ..settings.clone() });
         let replaced = sent_settings(&["--text-index", "simple", "--embedder", "e5"], 200, &existing_json).await;
-        assert_eq!(replaced.text_index, Some(TextIndexSettings { language: TextLanguage::Simple }));
+        assert_eq!(
+            replaced.text_index,
+            Some(TextIndexSettings { language: TextLanguage::Simple, ..TextIndexSettings::default() })
+        );
         assert_eq!(replaced.embedder.as_deref(), Some("e5"));
         let flags = ["--namespace-quota-entries", "0", "--namespace-quota-bytes", "9"];
         let quota = NamespaceQuota { entries: None, bytes: NonZeroU64::new(9) };

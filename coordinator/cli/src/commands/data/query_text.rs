@@ -5,15 +5,17 @@ use crate::output::error::CommandError;
 use crate::output::print_stderr;
 use atoll_client::Client;
 use atoll_proto::CollectionName;
-use atoll_proto::api::text::{Fusion, FusionMethod, SearchMode};
+use atoll_proto::api::text::{Fusion, FusionMethod, MatchMode, SearchMode};
 
 const MODES: &[&str] = &["vector", "keyword", "hybrid"];
+const MATCH_MODES: &[&str] = &["any", "all"];
 const FUSION_METHODS: &[&str] = &["rrf", "score"];
 
 /// The text of a search, and the options that rank by it.
 #[derive(Debug, clap::Args)]
 pub(super) struct QueryText {
-    /// Text to search for. Quote it if it has several words.
+    /// Text to search for. Quote it if it has several words. In a keyword search, words in double
+    /// quotes are a required phrase: '"new york" cafe'.
     pub(super) text: Option<String>,
     /// Rank by vector distance, by the BM25 score of the entries' values (keyword), or by both
     /// (hybrid).
@@ -22,6 +24,9 @@ pub(super) struct QueryText {
     /// otherwise. For TEXT with a query vector, --fusion or --vector-weight, it is hybrid.
     #[arg(long, value_parser = one_of::<SearchMode>(MODES))]
     pub(super) mode: Option<SearchMode>,
+    /// The words of TEXT that a keyword hit must have (default: any).
+    #[arg(long = "match", value_name = "WORDS", requires = "text", value_parser = one_of::<MatchMode>(MATCH_MODES))]
+    pub(super) match_mode: Option<MatchMode>,
     /// Combine the rankings of a hybrid search by reciprocal rank, or by scaled score (default:
     /// rrf).
     #[arg(long, value_name = "METHOD", requires = "text", value_parser = one_of::<FusionMethod>(FUSION_METHODS))]

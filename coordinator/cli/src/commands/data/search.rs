@@ -186,6 +186,7 @@ impl SearchArgs {
         let all_namespaces = self.namespace.is_empty() && self.prefix.is_none();
         Ok(SearchRequest {
             mode: self.query.mode.unwrap_or_default(),
+            match_mode: self.query.match_mode,
             fusion: self.query.fusion(),
             text: self.query.text,
             vector: self.vector.read(self.vector_row)?,

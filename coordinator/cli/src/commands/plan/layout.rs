@@ -19,6 +19,8 @@ pub(super) const HEADROOM_SHARDS: u64 = MAX_PARALLEL_MOVES as u64;
 pub(super) const WAL_BYTES: u64 = 6 << 30;
 /// `atoll doctor` warns if less of a disk is free.
 pub(super) const FREE_DISK_PERCENT: u64 = 10;
+/// The share of a server's memory that is assumed to cache vector indexes.
+pub(super) const CACHE_PERCENT: u64 = 50;
 
 /// The collection to plan for, and the size of each server.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -44,10 +46,12 @@ impl PlanInput {
 /// An amount of each resource that a server can run out of.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Footprint {
-    /// Tables and all indexes in PostgreSQL, including `hnsw_bytes`.
+    /// Tables and all indexes, including `index_file_bytes` and `hnsw_bytes`.
     pub(super) disk_bytes: u64,
-    /// The quantized and text indexes in the agents.
-    pub(super) index_memory_bytes: u64,
+    /// The files of the quantized and text indexes, including `scanned_bytes`.
+    pub(super) index_file_bytes: u64,
+    /// The 1-bit codes of the quantized indexes, whose scans are fast only while they are cached.
+    pub(super) scanned_bytes: u64,
     /// The HNSW indexes, which are fast only while they are cached.
     pub(super) hnsw_bytes: u64,
 }
@@ -84,22 +88,28 @@ impl CapacityPlan {
     fn with_shards(input: &PlanInput, table_bytes: f64, shards: u64) -> Option<Self> {
         let data = data_footprint(input, table_bytes, input.entries.div_ceil(shards));
         let shard = data.map(|bytes| bytes.div_ceil(shards).saturating_mul(100 + SLACK_PERCENT) / 100);
+
+        let cache_bytes = input.server_memory_bytes / 100 * CACHE_PERCENT;
         let server_limit = Footprint {
             disk_bytes: input.usable_disk_bytes(),
-            // The default of `index.memory_limit_mb`.
-            index_memory_bytes: input.server_memory_bytes / 4,
-            hnsw_bytes: input.server_memory_bytes / 2,
+            index_file_bytes: input.usable_disk_bytes(),
+            scanned_bytes: cache_bytes,
+            hnsw_bytes: cache_bytes,
         };
+
         let capacities = [
             ("disk", server_limit.disk_bytes.checked_div(shard.disk_bytes)),
-            ("index memory", server_limit.index_memory_bytes.checked_div(shard.index_memory_bytes)),
+            ("scan cache", server_limit.scanned_bytes.checked_div(shard.scanned_bytes)),
             ("HNSW cache", server_limit.hnsw_bytes.checked_div(shard.hnsw_bytes)),
         ];
         let used = capacities.into_iter().filter_map(|(resource, capacity)| Some((resource, capacity?)));
         let (limited_by, capacity) = used.min_by_key(|(_, capacity)| *capacity)?;
-        if shard.disk_bytes > MAX_SHARD_BYTES || capacity <= HEADROOM_SHARDS {
+
+        let postgres_bytes = shard.disk_bytes.saturating_sub(shard.index_file_bytes);
+        if postgres_bytes > MAX_SHARD_BYTES || capacity <= HEADROOM_SHARDS {
             return None;
         }
+
         let groups = shards.div_ceil(capacity - HEADROOM_SHARDS);
         let shards_per_group = shards.div_ceil(groups);
         Some(Self {
@@ -120,7 +130,8 @@ impl Footprint {
     fn map(self, change: impl Fn(u64) -> u64) -> Self {
         Self {
             disk_bytes: change(self.disk_bytes),
-            index_memory_bytes: change(self.index_memory_bytes),
+            index_file_bytes: change(self.index_file_bytes),
+            scanned_bytes: change(self.scanned_bytes),
             hnsw_bytes: change(self.hnsw_bytes),
         }
     }
@@ -128,18 +139,22 @@ impl Footprint {
 
 /// Returns the size of all entries. `table_bytes` is the size of one without its vector index.
 fn data_footprint(input: &PlanInput, table_bytes: f64, shard_rows: u64) -> Footprint {
-    let (quantized, hnsw) = match input.index_kind {
-        IndexKind::Quantized => (input.shape.quantized_bytes(), 0.0),
-        IndexKind::Hnsw => (0.0, input.shape.hnsw_bytes(shard_rows)),
-        // The command does not accept `vchordrq`.
-        IndexKind::None | IndexKind::Vchordrq => (0.0, 0.0),
-    };
-    let text = if input.text_index { input.shape.text_index_bytes(shard_rows) } else { 0.0 };
+    let shape = &input.shape;
     let total = |entry_bytes: f64| (entry_bytes * input.entries as f64) as u64;
+    let total_if = |is_present: bool, entry_bytes: f64| if is_present { total(entry_bytes) } else { 0 };
+
+    // The command does not accept `vchordrq`.
+    let is_quantized = input.index_kind == IndexKind::Quantized;
+    let hnsw_bytes = total_if(input.index_kind == IndexKind::Hnsw, shape.hnsw_bytes(shard_rows));
+    let index_file_bytes = total_if(is_quantized || input.text_index, shape.shared_index_bytes())
+        + total_if(is_quantized, shape.quantized_bytes())
+        + total_if(input.text_index, shape.text_index_bytes(shard_rows));
+
     Footprint {
-        disk_bytes: total(table_bytes + hnsw),
-        index_memory_bytes: total(quantized + text),
-        hnsw_bytes: total(hnsw),
+        disk_bytes: total(table_bytes) + hnsw_bytes + index_file_bytes,
+        index_file_bytes,
+        scanned_bytes: total_if(is_quantized, shape.scanned_bytes()),
+        hnsw_bytes,
     }
 }
 
@@ -170,11 +185,22 @@ mod tests {
 
     #[test]
     fn groups_keep_headroom_for_resharding() {
-        // A server has index memory for 8 shards of 1.9 GiB, of which 2 are headroom.
-        let plan = CapacityPlan::new(&input(100_000_000)).unwrap();
-        assert_eq!((plan.groups, plan.workers, plan.shards_per_group), (6, 18, 6));
-        assert_eq!(plan.limited_by, Some("index memory"));
+        // A server can cache the 1-bit codes of 10 shards, at 393 MiB each. 2 of them are headroom.
+        let plan = CapacityPlan::new(&PlanInput { server_memory_bytes: 8 << 30, ..input(100_000_000) }).unwrap();
+        assert_eq!((plan.groups, plan.workers, plan.shards_per_group), (5, 15, 7));
+        assert_eq!(plan.limited_by, Some("scan cache"));
         assert_eq!(CapacityPlan::new(&input(1)).unwrap().limited_by, None);
+    }
+
+    #[test]
+    fn index_files_count_as_disk() {
+        let data = |index_kind| CapacityPlan::new(&PlanInput { index_kind, ..input(1_000_000) }).unwrap().data;
+        let indexed = data(IndexKind::Quantized);
+        let unindexed = data(IndexKind::None);
+
+        assert_eq!(unindexed.index_file_bytes, 0);
+        assert!(indexed.index_file_bytes > indexed.scanned_bytes);
+        assert_eq!(indexed.disk_bytes, unindexed.disk_bytes + indexed.index_file_bytes);
     }
 
     #[test]

@@ -127,7 +127,8 @@ fn format_plan(plan: &CapacityPlan) -> String {
     };
     let rows = [
         row("disk", |footprint| footprint.disk_bytes),
-        row("index memory", |footprint| footprint.index_memory_bytes),
+        row("index files", |footprint| footprint.index_file_bytes),
+        row("scan cache", |footprint| footprint.scanned_bytes),
         row("HNSW cache", |footprint| footprint.hnsw_bytes),
     ];
     let header = ["RESOURCE", "ONE COPY>", "PER SERVER>", "WHILE RESHARDING>", "SERVER LIMIT>"];
@@ -158,15 +159,17 @@ fn assumptions(input: &PlanInput) -> Vec<String> {
         format!("Sizes per server include {} % for dead rows and uneven shards.", layout::SLACK_PERCENT),
         format!("Each server has headroom for {} more shards, for moves and resharding.", layout::HEADROOM_SHARDS),
         format!(
-            "A server has {} of disk. WAL takes {}, and {} % stays free.",
+            "A server has {} of disk, which includes the index files. WAL takes {}, and {} % stays free.",
             format_bytes(input.server_disk_bytes),
             format_bytes(layout::WAL_BYTES),
             layout::FREE_DISK_PERCENT
         ),
         format!(
-            "A server has {} of memory. In-memory indexes may use 25 %, and cached HNSW indexes 50 %.",
-            format_bytes(input.server_memory_bytes)
+            "A server has {} of memory, of which {} % caches the scanned 1-bit codes or the HNSW indexes.",
+            format_bytes(input.server_memory_bytes),
+            layout::CACHE_PERCENT
         ),
+        "Searches are fastest if all index files fit in the page cache. The plan does not require that.".to_owned(),
     ]
 }
 

@@ -19,6 +19,7 @@ const EMPTY_TAGS_BYTES: u64 = 13;
 const MAX_INLINE_EMBEDDING_BYTES: u64 = 6_000;
 
 /// PostgreSQL moves the largest columns of a longer row to the TOAST table (`TOAST_TUPLE_TARGET`).
+/// The agent raises a table's `toast_tuple_target` by the size of an inline embedding.
 const TOAST_TARGET_BYTES: u64 = 2_032;
 /// A column of at most this size stays in its row.
 const MAX_UNTOASTED_BYTES: u64 = 24;
@@ -39,15 +40,30 @@ const METADATA_FIELD_BYTES: f64 = 25.0;
 /// One GIN item takes about 2 bytes for a common value, and 30 for a unique one.
 const GIN_ITEM_BYTES: f64 = 16.0;
 
-/// English has about 6 bytes per word, and 40 % of the words are stop words or repetitions.
-const VALUE_BYTES_PER_TERM: f64 = 10.0;
-/// A term's text, its offset and its `TermSummary`.
-const DICTIONARY_TERM_BYTES: f64 = 32.0;
-/// A small shard has a few unmerged segments, whose dictionaries repeat terms. Fitted to a loaded
-/// cluster.
-const UNMERGED_DICTIONARY_FACTOR: f64 = 1.25;
-/// Segments stop merging between 131,072 and 262,144 rows.
-const LARGE_SEGMENT_ROWS: u64 = 196_608;
+/// The rotation pads a vector to a multiple of this many dimensions.
+const DIMENSION_ALIGNMENT: u64 = 64;
+/// A row's share of its block's `BlockFactors`.
+const BLOCK_FACTOR_BYTES: u64 = 16;
+/// The `RowFactors` that precede a 4-bit code.
+const ROW_FACTOR_BYTES: u64 = 24;
+/// The length of a row's text.
+const TEXT_LENGTH_BYTES: f64 = 4.0;
+
+// Tantivy compresses its part of a segment, so the following sizes are approximations.
+/// A row's namespace and key are in a term dictionary and in a column.
+const BYTES_PER_ID_BYTE: f64 = 2.0;
+/// The attributes that every row has: its key, the start of its value, and 2 timestamps.
+const FIXED_ATTRIBUTE_BYTES: f64 = 65.0;
+/// The attributes from metadata and tags, per byte of their JSON.
+const ATTRIBUTE_BYTES_PER_METADATA_BYTE: f64 = 0.75;
+/// English has about 6 bytes per word. Stop words are indexed too, for phrases.
+const VALUE_BYTES_PER_WORD: f64 = 6.0;
+/// A word's posting, frequency and position.
+const TEXT_BYTES_PER_WORD: f64 = 2.5;
+/// A term's entry in a segment's dictionary.
+const DICTIONARY_TERM_BYTES: f64 = 12.0;
+/// The rows of a typical segment of 128 MiB, the size at which merges stop.
+const LARGE_SEGMENT_ROWS: u64 = 100_000;
 
 /// The average entry of a collection.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -70,24 +86,35 @@ impl EntryShape {
         paged_bytes(&[row]) + paged_bytes(&chunks) + toast_index + self.secondary_index_bytes()
     }
 
-    /// Returns the bytes in the quantized index (`EncodedRows`).
-    pub(super) fn quantized_bytes(&self) -> f64 {
-        // A 1-bit and a 4-bit code for each dimension, padded to a multiple of 64.
-        let codes = self.dimensions.next_multiple_of(64) * 5 / 8;
-        // 5 `f32` factors, the filter signature, and the key's offset.
-        (codes + 20 + 32 + 8 + self.key_bytes) as f64
+    /// Returns the bytes that a search of the quantized index scans: the 1-bit code and its factors.
+    pub(super) fn scanned_bytes(&self) -> f64 {
+        (self.padded_dimensions() / 8 + BLOCK_FACTOR_BYTES) as f64
     }
 
-    /// Returns the bytes in the text index (`InvertedRows`) of a shard with `shard_rows` rows.
+    /// Returns the bytes that the quantized index adds to a segment: the 1-bit and the 4-bit code.
+    pub(super) fn quantized_bytes(&self) -> f64 {
+        self.scanned_bytes() + (self.padded_dimensions() / 2 + ROW_FACTOR_BYTES) as f64
+    }
+
+    /// Returns the bytes in a segment that the quantized and the text index share: the ID and the
+    /// attributes.
+    pub(super) fn shared_index_bytes(&self) -> f64 {
+        let id = BYTES_PER_ID_BYTE * (self.namespace_bytes + self.key_bytes) as f64;
+        let attributes = FIXED_ATTRIBUTE_BYTES + ATTRIBUTE_BYTES_PER_METADATA_BYTE * self.metadata_bytes as f64;
+
+        TEXT_LENGTH_BYTES + id + attributes
+    }
+
+    /// Returns the bytes that the text index adds to a segment of a shard with `shard_rows` rows.
     pub(super) fn text_index_bytes(&self, shard_rows: u64) -> f64 {
-        let terms = self.value_bytes as f64 / VALUE_BYTES_PER_TERM;
+        let words = self.value_bytes as f64 / VALUE_BYTES_PER_WORD;
+
         // Each segment has its own dictionary. Heaps' law gives its size, with the constants of
         // Manning et al., Introduction to Information Retrieval, section 5.1.1.
         let segment_rows = shard_rows.clamp(1, LARGE_SEGMENT_ROWS) as f64;
-        let repetition = if shard_rows < LARGE_SEGMENT_ROWS { UNMERGED_DICTIONARY_FACTOR } else { 1.0 };
-        let new_terms = (repetition * 44.0 * (terms * segment_rows).powf(0.49) / segment_rows).min(terms);
-        // The row's length, the filter signature and the key's offset, and 4 bytes per posting.
-        (8 + 32 + 8 + self.key_bytes) as f64 + 4.0 * terms + DICTIONARY_TERM_BYTES * new_terms
+        let new_terms = (44.0 * (words * segment_rows).powf(0.49) / segment_rows).min(words);
+
+        TEXT_BYTES_PER_WORD * words + DICTIONARY_TERM_BYTES * new_terms
     }
 
     /// Returns the bytes in the HNSW index of a shard with `shard_rows` rows, for the profile
@@ -108,6 +135,10 @@ impl EntryShape {
         if fits { paged_bytes(&[both]) } else { paged_bytes(&[element, neighbours]) }
     }
 
+    fn padded_dimensions(&self) -> u64 {
+        self.dimensions.next_multiple_of(DIMENSION_ALIGNMENT)
+    }
+
     /// Returns the size of a `vector` or `halfvec`, which has a header of 8 bytes.
     fn embedding_bytes(&self) -> u64 {
         8 + match self.vector_type {
@@ -121,15 +152,21 @@ impl EntryShape {
         // The offsets of `jsonb` take about as much space as the punctuation of JSON.
         let mut toastable = vec![self.namespace_bytes, self.key_bytes, self.value_bytes, self.metadata_bytes + 4];
         let mut row = ROW_HEADER_BYTES + FIXED_COLUMN_BYTES + EMPTY_TAGS_BYTES;
-        match self.embedding_bytes() {
-            bytes if bytes - 8 <= MAX_INLINE_EMBEDDING_BYTES => row += bytes,
-            bytes => toastable.push(bytes - 4),
+        let mut target = TOAST_TARGET_BYTES;
+
+        let embedding = self.embedding_bytes();
+        if embedding - 8 <= MAX_INLINE_EMBEDDING_BYTES {
+            row += embedding;
+            target += embedding - 8;
+        } else {
+            toastable.push(embedding - 4);
         }
         row += toastable.iter().copied().map(varlena_bytes).sum::<u64>();
         toastable.sort_unstable();
+
         let mut chunks = Vec::new();
         for data in toastable.into_iter().rev() {
-            if row <= TOAST_TARGET_BYTES || varlena_bytes(data) <= MAX_UNTOASTED_BYTES {
+            if row <= target || varlena_bytes(data) <= MAX_UNTOASTED_BYTES {
                 break;
             }
             row = row + TOAST_POINTER_BYTES - varlena_bytes(data);
@@ -196,14 +233,17 @@ pub(super) mod tests {
     #[test]
     fn columns_are_toasted_from_the_largest_until_the_row_is_short() {
         assert!(shape(384).stored_row().1.is_empty());
-        // An inline embedding keeps the row long, so the value moves out.
-        assert_eq!(shape(768).stored_row().1, [240]);
+        // An inline embedding does not count toward the row's length.
+        assert!(shape(768).stored_row().1.is_empty());
+        assert_eq!(EntryShape { value_bytes: 3_000, ..shape(768) }.stored_row().1, [2_032, 1_040]);
         assert_eq!(shape(1_536).stored_row().1, [2_032, 2_032, 2_032, 200]);
     }
 
     #[test]
-    fn quantized_size_matches_the_published_benchmark() {
-        assert_eq!(shape(384).quantized_bytes(), 311.0);
+    fn codes_take_5_bits_per_padded_dimension() {
+        assert_eq!(shape(384).scanned_bytes(), 64.0);
+        assert_eq!(shape(384).quantized_bytes(), 280.0);
+        assert_eq!(shape(321).quantized_bytes(), 280.0);
     }
 
     #[test]

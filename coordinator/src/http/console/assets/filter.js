@@ -8,7 +8,7 @@ const OPERATORS = {
   eq: '=', ne: '≠', gt: '>', gte: '≥', lt: '<', lte: '≤', prefix: 'starts with', contains: 'contains', exists: 'exists',
 };
 const RANGE_OPERATORS = ['gt', 'gte', 'lt', 'lte'];
-const FIELDS = ['key', 'tags', 'metadata.', 'created_at', 'updated_at'];
+const FIELDS = ['key', 'value', 'tags', 'metadata.', 'created_at', 'updated_at'];
 
 function parseOr(text, fallback) {
   try {

@@ -27,12 +27,12 @@ use crate::postgres::pool::session::WorkerSession;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::ShardTable;
 use atoll_core::filter::Expr;
-use atoll_core::search::distance::QueryVector;
 use atoll_core::search::grouping::GroupBy;
 use atoll_core::search::plan::RowPath;
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::internal::index::{Candidate, Cursor, Epoch, KeywordQuery};
 use atoll_proto::{Namespace, Vector};
+use atoll_text::Analyzer;
 use futures::future::join_all;
 use statements::PlannedStatement;
 use std::time::Duration;
@@ -60,8 +60,8 @@ pub enum SearchScope {
 pub enum Ranking<'a> {
     /// The distance between the row's vector and this one.
     Vector(&'a Vector),
-    /// The negated BM25 score of the row's value.
-    Keyword(&'a KeywordQuery),
+    /// The negated BM25 score of the row's text.
+    Keyword(&'a Analyzer, &'a KeywordQuery),
 }
 
 /// The parts of a search that all tables share.
@@ -157,7 +157,7 @@ impl KnnQuery<'_> {
     fn returns_embedding(&self, table: &ShardTable) -> bool {
         match self.ranking {
             Ranking::Vector(_) => true,
-            Ranking::Keyword(_) => table.has_vectors() && self.include.contains(&IncludeField::Vector),
+            Ranking::Keyword(..) => table.has_vectors() && self.include.contains(&IncludeField::Vector),
         }
     }
 }
@@ -193,20 +193,8 @@ pub async fn nearest(
         {
             return Ok(None);
         }
-        let settings = &batch.tables[0].table.settings;
-        let query = match batch.query.ranking {
-            Ranking::Vector(vector) => Some(QueryVector::new(settings.metric, vector.as_slice())),
-            Ranking::Keyword(_) => None,
-        };
-        let keeps_vectors = batch.query.include.contains(&IncludeField::Vector) && settings.dimensions.is_some();
         let decoder = |first_table| {
-            let mut decoder = row::KnnRowDecoder::new(
-                pool.worker(),
-                query.as_ref(),
-                settings.vector_type,
-                keeps_vectors,
-                first_table,
-            );
+            let mut decoder = row::KnnRowDecoder::new(pool.worker(), batch, first_table);
             move |row| decoder.decode(row)
         };
         let output = run_pipeline(session, &statements, tracking, decoder).await?;
@@ -266,11 +254,12 @@ impl KnnResult {
                     if row.is_tail {
                         (tail_rows, farthest) = (tail_rows + 1, farthest.max(row.distance));
                     }
-                    self.rows.push(row);
+                    self.rows.push(*row);
                 }
+                row::DecodedRow::Skipped => {}
             }
         }
-        // A keyword statement orders and groups its tail exactly, so its limit omits no hit.
+        // A keyword search orders and groups its tail exactly, so its limit omits no hit.
         if tail_rows >= query.limit && matches!(query.ranking, Ranking::Vector(_)) {
             self.tail_bound = self.tail_bound.min(farthest);
         }

@@ -1,11 +1,14 @@
 //! Decodes the rows of k-NN statements. A row keeps its embedding only if the client has requested it,
 //! because an exact search holds about k rows of every shard.
 
+use super::keyword::{self, KeywordScorer};
+use super::{KnnBatch, Ranking};
 use crate::fairness::MemorySize;
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::row;
 use atoll_core::search::distance::{QueryVector, score};
 use atoll_core::search::grouping::group_key;
+use atoll_proto::api::entry::IncludeField;
 use atoll_proto::api::search::Hit;
 use atoll_proto::{CollectionSettings, Vector, VectorType};
 use std::time::SystemTime;
@@ -42,7 +45,9 @@ struct RowPayload {
 
 /// A row of any statement in a batch.
 pub(super) enum DecodedRow {
-    Row(KnnRow),
+    Row(Box<KnnRow>),
+    /// A row of a keyword search that cannot be a hit.
+    Skipped,
     /// The result of counting one table's tail rows. Such a row has only 2 columns.
     TailSize {
         table: usize,
@@ -52,27 +57,33 @@ pub(super) enum DecodedRow {
 
 impl MemorySize for DecodedRow {
     fn memory_bytes(&self) -> usize {
-        let Self::Row(KnnRow { namespace, key, group, payload, .. }) = self else { return size_of::<Self>() };
+        let Self::Row(row) = self else { return size_of::<Self>() };
+        let KnnRow { namespace, key, group, payload, .. } = &**row;
         let RowPayload { value, metadata, tags, vector, .. } = payload;
 
         let text_bytes: usize = [group, value, metadata].into_iter().flatten().map(String::len).sum();
         let tag_bytes = tags.as_deref().map_or(0, <[String]>::memory_bytes);
         let vector_bytes = vector.as_ref().map_or(0, |vector| size_of_val(vector.as_slice()));
-        size_of::<Self>() + namespace.len() + key.len() + text_bytes + tag_bytes + vector_bytes
+        size_of::<KnnRow>() + namespace.len() + key.len() + text_bytes + tag_bytes + vector_bytes
     }
 }
 
 /// Decodes the rows of one statement.
 pub(super) struct KnnRowDecoder<'a> {
     worker: &'a str,
-    /// `None` in a keyword search, whose rows end with their distance.
-    query: Option<&'a QueryVector<'a>>,
+    scorer: Scorer<'a>,
     vector_type: VectorType,
     /// True if the hits have vectors.
     keeps_vectors: bool,
     first_table: usize,
     /// Reused for each row's vector.
     components: Vec<f32>,
+}
+
+/// The source of the rows' distances.
+enum Scorer<'a> {
+    Vector(QueryVector<'a>),
+    Keyword(KeywordScorer<'a>),
 }
 
 /// The positions of the columns that `statements::columns` selects.
@@ -122,14 +133,15 @@ impl KnnRow {
 
 impl<'a> KnnRowDecoder<'a> {
     /// `first_table` is the position in the batch of the statement's table 0.
-    pub(super) fn new(
-        worker: &'a str,
-        query: Option<&'a QueryVector<'a>>,
-        vector_type: VectorType,
-        keeps_vectors: bool,
-        first_table: usize,
-    ) -> Self {
-        Self { worker, query, vector_type, keeps_vectors, first_table, components: Vec::new() }
+    pub(super) fn new(worker: &'a str, batch: &KnnBatch<'a>, first_table: usize) -> Self {
+        let settings = &batch.tables[0].table.settings;
+        let scorer = match batch.query.ranking {
+            Ranking::Vector(vector) => Scorer::Vector(QueryVector::new(settings.metric, vector.as_slice())),
+            Ranking::Keyword(analyzer, query) => Scorer::Keyword(KeywordScorer::new(batch, analyzer, query)),
+        };
+        let keeps_vectors = batch.query.include.contains(&IncludeField::Vector) && settings.dimensions.is_some();
+
+        Self { worker, scorer, vector_type: settings.vector_type, keeps_vectors, first_table, components: Vec::new() }
     }
 
     pub(super) fn decode(&mut self, row: Row) -> Result<DecodedRow, ShardError> {
@@ -141,25 +153,33 @@ impl<'a> KnnRowDecoder<'a> {
                 rows: row.try_get::<_, i64>(1).map_err(classify)?.unsigned_abs(),
             });
         }
-        let (distance, shared_columns) = match self.query {
-            Some(query) => {
-                row::read_components(self.worker, self.vector_type, &row, column::EMBEDDING, &mut self.components)?;
-                (query.distance(&self.components), row.len())
-            }
-            None => (row.try_get(row.len() - 1).map_err(classify)?, row.len() - 1),
+
+        let namespace: &str = row.try_get(column::NAMESPACE).map_err(classify)?;
+        let key: &str = row.try_get(column::KEY).map_err(classify)?;
+        let extra_columns = if matches!(self.scorer, Scorer::Keyword(_)) { keyword::EXTRA_COLUMNS } else { 0 };
+        let group = match row.len() - extra_columns > column::GROUP {
+            true => row.try_get::<_, Option<&str>>(column::GROUP).map_err(classify)?.map(group_key),
+            false => None,
         };
-        Ok(DecodedRow::Row(KnnRow {
+
+        let distance = match &mut self.scorer {
+            Scorer::Vector(query) => {
+                row::read_components(self.worker, self.vector_type, &row, column::EMBEDDING, &mut self.components)?;
+                Some(query.distance(&self.components))
+            }
+            Scorer::Keyword(scorer) => scorer.distance(&row, (namespace, key), group.as_deref()).map_err(classify)?,
+        };
+        let Some(distance) = distance else { return Ok(DecodedRow::Skipped) };
+
+        Ok(DecodedRow::Row(Box::new(KnnRow {
             table,
             is_tail: row.try_get(column::IS_TAIL).map_err(classify)?,
-            namespace: row.try_get(column::NAMESPACE).map_err(classify)?,
-            key: row.try_get(column::KEY).map_err(classify)?,
+            namespace: namespace.to_owned(),
+            key: key.to_owned(),
             distance,
-            group: match shared_columns > column::GROUP {
-                true => row.try_get::<_, Option<&str>>(column::GROUP).map_err(classify)?.map(group_key),
-                false => None,
-            },
+            group,
             payload: self.decode_payload(&row)?,
-        }))
+        })))
     }
 
     fn decode_payload(&self, row: &Row) -> Result<RowPayload, ShardError> {

@@ -51,7 +51,7 @@ pub(super) fn for_batch(batch: &KnnBatch<'_>, major_version: u32, deadline: Inst
     let planned = reads.enumerate().map(|(first_table, reads)| {
         let TableRead { table, scope, access } = &reads[0];
         let sql = match (query.ranking, access) {
-            (Ranking::Keyword(keyword), _) => keyword::statement(batch, keyword, reads),
+            (Ranking::Keyword(analyzer, _), _) => keyword::statement(batch, analyzer, reads),
             (Ranking::Vector(vector), KnnAccess::Candidates(..)) => {
                 candidates_and_tail(batch, vector, reads, major_version)
             }
@@ -243,7 +243,7 @@ pub(super) fn columns(sql: &mut SqlBuilder, query: &KnnQuery<'_>, table: &ShardT
 
 /// Returns an expression for the value that a row shares with its group. It is null if the row is
 /// its own group.
-pub(super) fn group_value(sql: &mut SqlBuilder, group_by: &GroupBy) -> String {
+fn group_value(sql: &mut SqlBuilder, group_by: &GroupBy) -> String {
     match group_by {
         GroupBy::Namespace => "namespace".to_owned(),
         GroupBy::Metadata(path) => {
@@ -258,7 +258,8 @@ pub(super) fn group_value(sql: &mut SqlBuilder, group_by: &GroupBy) -> String {
 pub(super) fn push_conditions(sql: &mut SqlBuilder, query: &KnnQuery<'_>, scope: &SearchScope, path: RowPath) {
     sql.push(NOT_EXPIRED).push(match query.ranking {
         Ranking::Vector(_) => " and embedding is not null",
-        Ranking::Keyword(_) => " and value is not null",
+        Ranking::Keyword(analyzer, _) if analyzer.reads_metadata() => "",
+        Ranking::Keyword(..) => " and value is not null",
     });
     push_exclusion(sql, query.exclude);
     if let Some(id) = query.exclude_entry {

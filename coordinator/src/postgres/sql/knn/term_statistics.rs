@@ -1,6 +1,7 @@
-//! Splits a keyword query into terms, and counts them in the rows that an agent's text index does
-//! not reflect: the rows that were written, deleted or have expired since the index's position.
+//! Counts a keyword query's terms in the rows that an agent's text index does not reflect: the
+//! rows that were written, deleted or have expired since the index's position.
 
+use super::keyword::{NO_TEXT, analyze_row, text_columns};
 use super::statements::{PlannedStatement, exact_tail_condition, push_exclusion, push_scope};
 use super::{SearchScope, run_pipeline};
 use crate::fairness::memory::Reservation;
@@ -10,8 +11,8 @@ use crate::postgres::pool::statement::SqlBuilder;
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::read::NOT_EXPIRED;
 use crate::postgres::sql::{LsnTracking, ReadOutput, ShardTable};
+use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::Namespace;
-use atoll_proto::api::text::TextLanguage;
 use atoll_proto::internal::index::{Epoch, IndexPosition, RowId, TermStatistics};
 use postgres_protocol::escape::escape_literal;
 use std::sync::{Mutex, PoisonError};
@@ -24,8 +25,7 @@ const CHANGED_ROW_COPIES: usize = 3;
 /// The tables to count on one worker.
 #[derive(Debug)]
 pub struct CountBatch<'a> {
-    pub text: &'a str,
-    pub language: TextLanguage,
+    pub keyword: &'a KeywordSearch,
     /// Namespaces to leave out.
     pub exclude: &'a [Namespace],
     pub tables: Vec<TableCount<'a>>,
@@ -45,7 +45,7 @@ pub struct TableCount<'a> {
 /// The result of [`count_terms`].
 #[derive(Debug, Default)]
 pub struct CountedRows {
-    /// The statistics of the counted rows. Lists every term of the query, even with a count of 0.
+    /// The statistics of the counted rows.
     pub totals: TermStatistics,
     /// The rows that changed since a position. Each table is given by its index in the batch.
     pub changed_rows: Vec<RowId>,
@@ -74,13 +74,14 @@ pub async fn count_terms(
             return Ok(None);
         }
         // Rows are counted as they arrive, because a table without an index returns all of its rows.
-        let counted = Mutex::new(CountedRows::default());
+        let counted = Mutex::new(CountedRows { totals: batch.keyword.empty_statistics(), ..CountedRows::default() });
         let decoder = |first_table| {
             let counted = &counted;
             move |row| {
                 let mut counted = counted.lock().unwrap_or_else(PoisonError::into_inner);
-                let added_bytes =
-                    counted.add(first_table, &row).map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
+                let added_bytes = counted
+                    .add(batch.keyword, first_table, &row)
+                    .map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
                 counted.memory.grow(CHANGED_ROW_COPIES * added_bytes).map_err(ShardError::Memory)
             }
         };
@@ -107,65 +108,55 @@ fn statements(batch: &CountBatch<'_>, deadline: Instant) -> Vec<PlannedStatement
     planned.collect()
 }
 
-/// Returns a statement whose rows have a table number, a namespace, a key, a length and the query's
-/// terms that the row contains. One row has no table number, and lists all terms of the query.
+/// Returns a statement whose rows have a table number, the ID of a changed row, whether the row is live,
+/// and its text.
 fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
+    let text = text_columns(&batch.keyword.analyzer);
     let mut sql = SqlBuilder::new("");
-    let query = batch.language.tsvector_sql(&sql.parameter(batch.text.to_owned()));
     let in_scope = sql.fragment(|sql| {
         push_scope(sql, tables[0].scope);
         push_exclusion(sql, batch.exclude);
     });
-    let mut sources = Vec::new();
+
+    let mut selects = Vec::new();
     for (number, TableCount { table, since, .. }) in tables.iter().enumerate() {
         let name = table.quoted();
         let Some(position) = since else {
-            sources.push(format!(
-                "select {number}, null::text, null::text, value from {name} \
-                 where {in_scope} and {NOT_EXPIRED} and value is not null"
+            selects.push(format!(
+                "select {number}, null::text, null::text, true, {text} from {name} where {in_scope} and {NOT_EXPIRED}"
             ));
             continue;
         };
-        let (in_tail, time) = (exact_tail_condition(&mut sql, &position.cursor), sql.parameter(position.time));
-        sources.push(format!(
-            "select {number}, namespace, key, case when {NOT_EXPIRED} then value end from {name} \
+
+        let in_tail = exact_tail_condition(&mut sql, &position.cursor);
+        let time = sql.parameter(position.time);
+        selects.push(format!(
+            "select {number}, namespace, key, {NOT_EXPIRED}, {text} from {name} \
              where {in_tail} and ({in_scope}) is true \
-             union all select {number}, namespace, key, null from {name} \
+             union all select {number}, namespace, key, false, {NO_TEXT} from {name} \
              where expires_at > {time} and expires_at <= now() and ({in_scope}) is true \
-             union all select {number}, namespace, key, null from atoll.deleted_rows \
+             union all select {number}, namespace, key, false, {NO_TEXT} from atoll.deleted_rows \
              where table_oid = {}::regclass and {in_tail} and ({in_scope}) is true",
             escape_literal(&name)
         ));
     }
-    sql.push(&format!(
-        "with query as materialized (select tsvector_to_array({query}) as terms) \
-         select null::int4, null::text, null::text, null::int8, terms from query \
-         union all select number, namespace, key, length, found from ({}) as source (number, namespace, key, value), \
-         lateral (select sum(cardinality(positions)) as length, \
-         array_agg(lexeme) filter (where lexeme = any((select terms from query)::text[])) as found \
-         from unnest({})) as counts",
-        sources.join(" union all "),
-        batch.language.tsvector_sql("value"),
-    ));
+
+    sql.push(&selects.join(" union all "));
     sql
 }
 
 impl CountedRows {
     /// Counts a row, and returns the bytes that it adds to `changed_rows`.
-    fn add(&mut self, first_table: usize, row: &Row) -> Result<usize, tokio_postgres::Error> {
-        let number: Option<i32> = row.try_get(0)?;
-        for term in row.try_get::<_, Option<Vec<String>>>(4)?.into_iter().flatten() {
-            *self.totals.document_frequencies.entry(term).or_default() += u64::from(number.is_some());
+    fn add(&mut self, keyword: &KeywordSearch, first_table: usize, row: &Row) -> Result<usize, tokio_postgres::Error> {
+        let is_live: bool = row.try_get(3)?;
+        if is_live {
+            analyze_row(&keyword.analyzer, row, |document| document.count(&keyword.query.terms, &mut self.totals))?;
         }
-        if let Some(length) = row.try_get::<_, Option<i64>>(3)? {
-            self.totals.documents += 1;
-            self.totals.total_length += length.unsigned_abs();
-        }
-        let (Some(number), Some(namespace), Some(key)) = (number, row.try_get(1)?, row.try_get(2)?) else {
-            return Ok(0);
-        };
-        let id = RowId { table: first_table as u32 + number.unsigned_abs(), namespace, key };
+
+        let (Some(namespace), Some(key)) = (row.try_get(1)?, row.try_get(2)?) else { return Ok(0) };
+        let id = RowId { table: first_table as u32 + row.try_get::<_, i32>(0)?.unsigned_abs(), namespace, key };
         let bytes = size_of::<RowId>() + id.namespace.len() + id.key.len();
+
         self.changed_rows.push(id);
         Ok(bytes)
     }

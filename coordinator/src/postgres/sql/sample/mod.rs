@@ -46,12 +46,12 @@ pub async fn sample_table(
 }
 
 fn statement(table: &ShardTable, table_rows: u64) -> SqlBuilder {
-    let columns = "namespace, key, metadata, tags, created_at, updated_at";
+    let columns = "namespace, key, metadata, tags, created_at, updated_at, left(value, 200) as value";
     let random = random_rows(columns, table, table_rows, SAMPLE_ROWS, |_| {});
     // Measure the text, because the stored values may be compressed.
     let mut sql = SqlBuilder::new(
-        "select namespace, key, case when fits then metadata end, case when fits then tags end, created_at, updated_at \
-         from (select *, sum(octet_length(metadata::text) + octet_length(tags::text)) \
+        "select namespace, key, case when fits then metadata end, case when fits then tags end, created_at, updated_at, \
+         value from (select *, sum(octet_length(metadata::text) + octet_length(tags::text)) \
          over (rows unbounded preceding) <= ",
     );
     sql.values = random.values;
@@ -65,6 +65,7 @@ fn decode_row(row: &Row) -> Result<Option<SampledRow>, tokio_postgres::Error> {
     Ok(Some(SampledRow {
         namespace: row.try_get(0)?,
         key: row.try_get(1)?,
+        value: row.try_get(6)?,
         metadata,
         tags: row.try_get(3)?,
         created_micros: to_unix_micros(row.try_get(4)?),

@@ -1,0 +1,259 @@
+//! Applies a filter's condition to the rows of one segment, 32 rows at a time.
+//!
+//! A condition on few terms becomes a bitmap, the union of their postings. A range of many terms is
+//! tested row by row in the attribute column, and only on the rows that could be hits. The cost thus
+//! depends on the searched namespaces, and not on their neighbours in the segment.
+
+use crate::codes::BLOCK_ROWS;
+use crate::storage::{InvertedIndex, StorageError};
+use atoll_proto::internal::index::Condition;
+use atoll_proto::internal::index::attribute::{SubstringTest, TermRange};
+use std::ops::Range;
+use tantivy::postings::TermInfo;
+use tantivy::schema::IndexRecordOption;
+
+/// Opening the postings of one term costs about as much as testing the likely hits among this many
+/// rows in the column.
+const ROWS_PER_TERM: usize = 32;
+
+/// A condition that is prepared for the selected rows of a segment.
+pub(crate) struct RowFilter<'a> {
+    inverted: &'a InvertedIndex,
+    root: Test,
+}
+
+enum Test {
+    All(Vec<Test>),
+    Any(Vec<Test>),
+    Not(Box<Test>),
+    /// The row is in the set.
+    Rows(Bitmap),
+    /// The row has a term whose ordinal is in the range, and in the set if there is one.
+    Ordinals(Range<u64>, Option<Bitmap>),
+}
+
+/// A set of the rows or the ordinals in one range.
+struct Bitmap {
+    span: Range<usize>,
+    /// One word for each block that overlaps the span.
+    words: Vec<u32>,
+}
+
+/// Turns conditions into tests.
+struct TestBuilder<'a> {
+    inverted: &'a InvertedIndex,
+    ranges: &'a [Range<usize>],
+    scope_rows: usize,
+}
+
+impl<'a> RowFilter<'a> {
+    /// Prepares `condition` for the rows in one or more ascending `ranges`. `None` passes every row.
+    pub(crate) fn new(
+        inverted: &'a InvertedIndex,
+        condition: Option<&Condition>,
+        ranges: &[Range<usize>],
+    ) -> Result<Self, StorageError> {
+        let builder = TestBuilder { inverted, ranges, scope_rows: ranges.iter().map(Range::len).sum() };
+        let root = match condition {
+            Some(condition) => builder.build(condition)?,
+            None => Test::All(Vec::new()),
+        };
+
+        Ok(Self { inverted, root })
+    }
+
+    /// Returns a superset of the block's rows that pass. This reads only bitmaps.
+    #[inline]
+    pub(crate) fn may_pass(&self, block: usize) -> u32 {
+        self.root.bound(block, u32::MAX)
+    }
+
+    /// Returns those of a block's `rows` that pass.
+    #[inline]
+    pub(crate) fn passing(&self, block: usize, rows: u32) -> u32 {
+        self.root.passing(self.inverted, block, rows)
+    }
+}
+
+impl Test {
+    /// Evaluates a block as if each test of the column had the result `unknown`.
+    fn bound(&self, block: usize, unknown: u32) -> u32 {
+        match self {
+            Self::All(parts) => parts.iter().fold(u32::MAX, |rows, part| rows & part.bound(block, unknown)),
+            Self::Any(parts) => parts.iter().fold(0, |rows, part| rows | part.bound(block, unknown)),
+            Self::Not(part) => !part.bound(block, !unknown),
+            Self::Rows(set) => set.block(block),
+            Self::Ordinals(..) => unknown,
+        }
+    }
+
+    fn passing(&self, inverted: &InvertedIndex, block: usize, rows: u32) -> u32 {
+        match self {
+            _ if rows == 0 => 0,
+            Self::All(parts) => parts.iter().fold(rows, |rest, part| part.passing(inverted, block, rest)),
+            Self::Any(parts) => {
+                parts.iter().fold(0, |found, part| found | part.passing(inverted, block, rows & !found))
+            }
+            Self::Not(part) => rows & !part.passing(inverted, block, rows),
+            Self::Rows(set) => rows & set.block(block),
+            Self::Ordinals(range, set) => {
+                let is_in_set = |ordinal: u64| {
+                    range.contains(&ordinal) && set.as_ref().is_none_or(|set| set.contains(ordinal as usize))
+                };
+                let passes = |row: &usize| inverted.attribute_column.term_ords(*row as u32).any(is_in_set);
+
+                rows_of(block, rows).filter(passes).fold(0, |found, row| found | 1 << (row % BLOCK_ROWS))
+            }
+        }
+    }
+}
+
+impl TestBuilder<'_> {
+    fn build(&self, condition: &Condition) -> Result<Test, StorageError> {
+        match condition {
+            Condition::All(parts) => Ok(joined(self.build_parts(parts, |a, b| a & b)?, Test::All)),
+            Condition::Any(parts) => {
+                let mut tests = self.build_parts(parts, |a, b| a | b)?;
+                tests.retain(|test| !matches!(test, Test::Any(parts) if parts.is_empty()));
+                Ok(joined(tests, Test::Any))
+            }
+            Condition::Not(part) => Ok(Test::Not(Box::new(self.build(part)?))),
+            Condition::Terms(terms) => self.terms(terms),
+            Condition::Range(range) => self.range(range),
+            Condition::Substring(range, test) => self.substring(range, test),
+        }
+    }
+
+    /// Builds the parts of a conjunction or a disjunction. Their bitmaps are merged into one, which is tested first.
+    fn build_parts(&self, parts: &[Condition], merge: fn(u32, u32) -> u32) -> Result<Vec<Test>, StorageError> {
+        let mut merged: Option<Bitmap> = None;
+        let mut others = Vec::new();
+        for part in parts {
+            match (self.build(part)?, &mut merged) {
+                (Test::Rows(rows), None) => merged = Some(rows),
+                (Test::Rows(rows), Some(merged)) => {
+                    merged.words.iter_mut().zip(rows.words).for_each(|(word, other)| *word = merge(*word, other));
+                }
+                (other, _) => others.push(other),
+            }
+        }
+
+        Ok(merged.map(Test::Rows).into_iter().chain(others).collect())
+    }
+
+    fn terms(&self, terms: &[Vec<u8>]) -> Result<Test, StorageError> {
+        let mut found = Vec::new();
+        for term in terms {
+            found.extend(self.inverted.attributes.terms().get(term)?);
+        }
+
+        self.union(&found)
+    }
+
+    fn range(&self, range: &TermRange) -> Result<Test, StorageError> {
+        let ordinals = self.inverted.attribute_ordinals(range)?;
+        if ordinals.is_empty() {
+            return Ok(Test::Any(Vec::new()));
+        }
+        if (ordinals.end - ordinals.start) as usize * ROWS_PER_TERM > self.scope_rows {
+            return Ok(Test::Ordinals(ordinals, None));
+        }
+
+        let mut found = Vec::new();
+        let mut stream = self.inverted.attributes.terms().range().ge(&range.start).lt(&range.end).into_stream()?;
+        while stream.advance() {
+            found.push(stream.value().clone());
+        }
+
+        self.union(&found)
+    }
+
+    /// Tests each distinct string in the range, or only those of the selected rows if these are few.
+    fn substring(&self, range: &TermRange, test: &SubstringTest) -> Result<Test, StorageError> {
+        let column = &self.inverted.attribute_column;
+        let in_range = self.inverted.attribute_ordinals(range)?;
+
+        let mut ordinals: Vec<u64> = Vec::new();
+        if self.scope_rows < in_range.clone().count() {
+            let of_scope = self.ranges.iter().cloned().flatten().flat_map(|row| column.term_ords(row as u32));
+            ordinals.extend(of_scope.filter(|ordinal| in_range.contains(ordinal)));
+            ordinals.sort_unstable();
+            ordinals.dedup();
+        } else {
+            ordinals.extend(in_range);
+        }
+
+        if ordinals.is_empty() {
+            return Ok(Test::Any(Vec::new()));
+        }
+
+        let range = ordinals[0]..ordinals[ordinals.len() - 1] + 1;
+        let mut passing = Bitmap::new(range.start as usize..range.end as usize);
+        let mut visited = ordinals.iter();
+        column.dictionary().sorted_ords_to_term_cb(&ordinals, |term| {
+            if let Some(ordinal) = visited.next().filter(|_| test.passes(term)) {
+                passing.insert(*ordinal as usize);
+            }
+        })?;
+
+        Ok(Test::Ordinals(range, Some(passing)))
+    }
+
+    /// Returns the test for the selected rows that have one of the terms.
+    fn union(&self, terms: &[TermInfo]) -> Result<Test, StorageError> {
+        let Some(first) = terms.first() else { return Ok(Test::Any(Vec::new())) };
+        let index = &self.inverted.attributes;
+
+        let mut set = Bitmap::new(self.ranges[0].start..self.ranges[self.ranges.len() - 1].end);
+        let span = set.span.start as u32..set.span.end as u32;
+        let mut postings = index.read_block_postings_from_terminfo(first, IndexRecordOption::Basic)?;
+        for term in terms {
+            index.reset_block_postings_from_terminfo(term, &mut postings)?;
+            postings.seek(span.start);
+
+            while postings.docs().first().is_some_and(|row| *row < span.end) {
+                postings.docs().iter().filter(|row| span.contains(row)).for_each(|row| set.insert(*row as usize));
+                postings.advance();
+            }
+        }
+
+        Ok(Test::Rows(set))
+    }
+}
+
+impl Bitmap {
+    /// Creates an empty set for the numbers in `span`.
+    fn new(span: Range<usize>) -> Self {
+        let blocks = span.end.div_ceil(BLOCK_ROWS) - span.start / BLOCK_ROWS;
+
+        Self { span, words: vec![0; blocks] }
+    }
+
+    fn insert(&mut self, row: usize) {
+        self.words[row / BLOCK_ROWS - self.span.start / BLOCK_ROWS] |= 1 << (row % BLOCK_ROWS);
+    }
+
+    fn contains(&self, number: usize) -> bool {
+        self.block(number / BLOCK_ROWS) >> (number % BLOCK_ROWS) & 1 == 1
+    }
+
+    #[inline]
+    fn block(&self, block: usize) -> u32 {
+        self.words[block - self.span.start / BLOCK_ROWS]
+    }
+}
+
+fn joined(mut tests: Vec<Test>, join: fn(Vec<Test>) -> Test) -> Test {
+    if tests.len() == 1 { tests.remove(0) } else { join(tests) }
+}
+
+/// Iterates over the numbers of the rows whose bits are set in a block's `mask`.
+#[inline(always)]
+pub(crate) fn rows_of(block: usize, mut mask: u32) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let lane = (mask != 0).then(|| mask.trailing_zeros() as usize)?;
+        mask &= mask - 1;
+
+        Some(block * BLOCK_ROWS + lane)
+    })
+}

@@ -1,0 +1,23 @@
+-- Returns the rows that changed since the cursor ($1, $2) or expired since the time $3. $4 is the table's OID.
+-- The upper bound on `written` skips IDs that a restored dump brought from another server.
+select {columns}
+  from {table}
+ where written >= $1::int8::text::xid8 and written < pg_snapshot_xmax(pg_current_snapshot())
+    or written = any ($2::int8[]::text[]::xid8[])
+union all
+select namespace, key, false, {nulls}
+  from {table}
+ where expires_at > $3::timestamptz and expires_at <= now()
+union all
+-- A tombstone counts only while its key is absent, so the order of a delete and an insert does not matter.
+select namespace, key, false, {nulls}
+  from atoll.deleted_rows d
+ where (table_oid = $4::oid and written >= $1::int8::text::xid8 and written < pg_snapshot_xmax(pg_current_snapshot())
+        or table_oid = $4::oid and written = any ($2::int8[]::text[]::xid8[]))
+   and (select true from {table} t where t.namespace = d.namespace and t.key between d.key and d.key order by t.key limit 1) is null
+union all
+-- A row without an ID means that tombstones were purged which the cursor may not cover.
+select null, null, false, {nulls}
+  from atoll.purged_tombstones
+ where table_oid = $4::oid and written < pg_snapshot_xmax(pg_current_snapshot())
+   and written >= any (($2::int8[] || $1::int8)::text[]::xid8[])

@@ -1,0 +1,126 @@
+//! A connection that reads the rows of tables.
+
+use super::rows::{self, Embedding, RowStream};
+use super::{TableInfo, open_session, to_sql_parameters};
+use crate::postgres::Statement;
+use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::session::PgSession;
+use crate::postgres::types::ToSql;
+use crate::state::index_version::IndexDefinition;
+use atoll_proto::internal::index::{Epoch, IndexPosition};
+use lru::LruCache;
+use std::num::NonZeroUsize;
+use std::ops::Range;
+
+/// Limits the statement cache, because the server keeps a plan for each prepared statement.
+const MAX_PREPARED_STATEMENTS: NonZeroUsize = NonZeroUsize::new(256).expect("256 is not zero");
+/// The approximate number of table pages from which a quantizer's training sample is taken.
+const SAMPLE_PAGES: f32 = 200.0;
+const SAMPLE_ROWS: usize = 256;
+
+/// A connection to the run of the server that an epoch belongs to.
+#[derive(Debug)]
+pub(crate) struct TableReader {
+    session: PgSession,
+    /// By the table's OID and the text. A table that replaces another can have other column types.
+    statements: LruCache<(u32, String), Statement>,
+}
+
+/// A table's main file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TableFile {
+    /// Changes when the table is rewritten or truncated.
+    pub(crate) filenode: u32,
+    /// The size in pages.
+    pub(crate) pages: u32,
+}
+
+impl TableReader {
+    /// Connects, and fails unless the feed's connection still holds the epoch's lock.
+    pub(super) async fn connect(options: &ConnectOptions, Epoch(epoch): Epoch) -> Result<Self, PgError> {
+        let session = open_session(options).await?;
+        session.disable_access_statistics().await?;
+
+        let statement = "select from pg_locks where locktype = 'advisory' and objsubid = 1 and granted \
+                         and (classid::int8 << 32 | objid::int8) = $1";
+        match session.query_opt("check the index epoch", statement, &[&epoch]).await? {
+            Some(_) => Ok(Self { session, statements: LruCache::new(MAX_PREPARED_STATEMENTS) }),
+            None => Err(PgError::EpochEnded),
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.session.is_closed()
+    }
+
+    /// Returns a table's current file.
+    pub(crate) async fn file(&self, table: &TableInfo) -> Result<TableFile, PgError> {
+        let statement = "select pg_relation_filenode($1::regclass), \
+                         (pg_relation_size($1::regclass) / current_setting('block_size')::int8)::oid";
+        let row = self.session.query_one("read a table's size", statement, &[&table.quoted()]).await?;
+
+        // Both are null if the table was dropped just now.
+        Ok(TableFile { filenode: row.try_get(0).unwrap_or_default(), pages: row.try_get(1).unwrap_or_default() })
+    }
+
+    /// Returns up to `SAMPLE_ROWS` random vectors.
+    pub(crate) async fn sample(&self, table: &TableInfo, file: TableFile) -> Result<Vec<Vec<f32>>, PgError> {
+        let percent = (100.0 * SAMPLE_PAGES / file.pages.max(1) as f32).min(100.0);
+        let statement = format!(
+            "select embedding from {} tablesample system ({percent}) where embedding is not null \
+             order by random() limit {SAMPLE_ROWS}",
+            table.quoted()
+        );
+
+        let rows = self.session.query("sample a table", &statement, &[]).await?;
+        Ok(rows.iter().filter_map(|row| Some(row.try_get::<_, Embedding>(0).ok()?.0)).collect())
+    }
+
+    /// Reads the rows in a range of pages.
+    pub(crate) async fn pages(
+        &mut self,
+        table: &TableInfo,
+        index: IndexDefinition,
+        pages: Range<u32>,
+    ) -> Result<RowStream, PgError> {
+        let columns = rows::columns(index);
+        let text =
+            format!("select {columns} from {} where ctid >= $1::text::tid and ctid < $2::text::tid", table.quoted());
+
+        self.stream(table, text, &[&format!("({},0)", pages.start), &format!("({},0)", pages.end)]).await
+    }
+
+    /// Reads the rows that were written, deleted or have expired since a position.
+    pub(crate) async fn changes(
+        &mut self,
+        table: &TableInfo,
+        index: IndexDefinition,
+        since: &IndexPosition,
+    ) -> Result<RowStream, PgError> {
+        let text = include_str!("changes.sql").replace("{columns}", &rows::columns(index));
+        let text = text.replace("{nulls}", rows::NULL_CONTENTS).replace("{table}", &table.quoted());
+        let (xmax, in_progress) = to_sql_parameters(&since.cursor);
+
+        self.stream(table, text, &[&xmax, &in_progress, &since.time, &table.oid]).await
+    }
+
+    async fn stream(
+        &mut self,
+        table: &TableInfo,
+        text: String,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<RowStream, PgError> {
+        // A statement that fails is not cached again, because its column types may have changed.
+        let key = (table.oid, text);
+        let statement = match self.statements.pop(&key) {
+            Some(statement) => statement,
+            None => self.session.with_timeout("prepare a query", self.session.client().prepare(&key.1)).await?,
+        };
+
+        let query = self.session.client().query_raw(&statement, parameters.iter().copied());
+        let rows = self.session.with_timeout("read a table", query).await?;
+
+        self.statements.put(key, statement);
+        Ok(RowStream::new(rows))
+    }
+}
