@@ -8,7 +8,7 @@ use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
-use crate::routing::search_request::{self, ValidatedSearch};
+use crate::routing::search_request;
 use crate::routing::worker_span;
 use crate::telemetry::{millis, millis_since};
 use atoll_core::consistency::SessionToken;
@@ -76,22 +76,22 @@ async fn explain_hybrid(
     keyword: SearchQuery<'_>,
     request: &ExplainRequest,
 ) -> Result<(PlanSummary, SearchExplanation, Option<SearchResponse>), RequestError> {
-    let run = async |search: &ValidatedSearch| {
+    let mut fuser = hybrid::Fuser::default();
+
+    loop {
+        let search = &fuser.next_search(context.search);
         let by_vector = SearchContext { search, ..*context };
         let by_keyword = SearchContext { query: keyword, ..by_vector };
         let (vector, keyword) =
             try_join(explain_ranking(&by_vector, request), explain_ranking(&by_keyword, request)).await?;
-        Ok::<_, RequestError>((
-            hybrid::combine_plans(vector.plan, &keyword.plan),
-            hybrid::combine_explanations(vector.explanation, keyword.explanation),
-            vector.result.zip(keyword.result).map(|(vector, keyword)| hybrid::fuse(context, vector, keyword)),
-        ))
-    };
-    let (mut plan, mut explanation, mut fused) = run(&hybrid::ranking_search(context.search)).await?;
-    if fused.as_ref().is_some_and(|fused| fused.lacks_groups) {
-        (plan, explanation, fused) = run(&hybrid::grouped_ranking_search(context.search)).await?;
+
+        let plan = hybrid::combine_plans(vector.plan, &keyword.plan);
+        let explanation = hybrid::combine_explanations(vector.explanation, keyword.explanation);
+        let fused = vector.result.zip(keyword.result).map(|(vector, keyword)| fuser.fuse(context, vector, keyword));
+        if fused.as_ref().is_none_or(|fused| !fused.lacks_groups) {
+            return Ok((plan, explanation, fused.map(|fused| fused.response)));
+        }
     }
-    Ok((plan, explanation, fused.map(|fused| fused.response)))
 }
 
 /// The explanation of a vector ranking or a keyword ranking.

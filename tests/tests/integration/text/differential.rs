@@ -18,6 +18,8 @@ const SEARCHES_PER_PASS: usize = 80;
 /// Earlier words are more frequent.
 const WORDS: [&str; 12] = ["the", "fox", "owl", "ant", "yak", "bee", "elk", "cod", "ram", "hen", "gnu", "pig"];
 const VECTOR: [f32; 4] = [0.5, -0.25, 1.0, 0.0];
+/// The number of each ranking's hits that a hybrid search fuses.
+const FUSED_DEPTH: usize = 100;
 
 /// Members of a search request, and the equivalent test of a document.
 type Restriction = (Value, fn(&Document) -> bool);
@@ -92,8 +94,8 @@ fn scopes() -> [Restriction; 7] {
     ]
 }
 
-/// Returns no filter, 2 filters that row signatures express, and 3 that they do not.
-fn filters() -> [Restriction; 6] {
+/// Returns no filter, 5 filters that the attribute index evaluates, and 1 that it cannot.
+fn filters() -> [Restriction; 7] {
     fn percent(document: &Document) -> u64 {
         document.entry["metadata"]["percent"].as_u64().unwrap()
     }
@@ -105,6 +107,9 @@ fn filters() -> [Restriction; 6] {
         (must(json!({"field": "metadata.percent", "range": {"lt": 70}})), |document| percent(document) < 70),
         (must(json!({"field": "metadata.percent", "range": {"lt": 2}})), |document| percent(document) < 2),
         (must(json!({"field": "metadata.doc", "ne": 3})), |document| document.entry["metadata"]["doc"] != 3),
+        (must(json!({"field": "value", "contains": "owl"})), |document| {
+            document.entry["value"].as_str().unwrap().contains("owl")
+        }),
     ]
 }
 
@@ -200,12 +205,13 @@ async fn check_fusion(client: &TestClient) {
         (json!({"prefix": "a:", "filter": filter}), json!({"fusion": {"vector_weight": 0.2}, "offset": 5})),
         (json!({"namespaces": ["b:1"]}), json!({"fusion": {"method": "score", "vector_weight": 0.8}})),
         (json!({"all": true}), json!({"k": 50, "offset": 100})),
+        (json!({"all": true}), json!({"fusion": {"vector_weight": 0.7}, "k": 100, "offset": 200})),
         (json!({"all": true}), json!({"fusion": {"method": "score"}, "min_score": 0.437, "k": 100})),
         (json!({"all": true}), json!({"group_by": "metadata.doc"})),
     ] {
         let shared = with(&shared, json!({"target_recall": 1.0}));
         let (k, offset) = (fused["k"].as_u64().unwrap_or(10) as usize, fused["offset"].as_u64().unwrap_or(0) as usize);
-        let (text, single) = ("owl elk gnu", with(&shared, json!({"k": (offset + k).max(100)})));
+        let (text, single) = ("owl elk gnu", with(&shared, json!({"k": (offset + k).max(FUSED_DEPTH)})));
         let by_vector = keyword::search(client, "c", &with(&single, json!({"vector": VECTOR}))).await;
         let by_keyword = keyword::search(client, "c", &with(&single, json!({"mode": "keyword", "text": text}))).await;
         let mut expected = fuse(hits(&by_vector), hits(&by_keyword), &fused["fusion"]);
@@ -246,22 +252,39 @@ async fn check_fusion(client: &TestClient) {
 }
 
 /// Returns the hits of both rankings with their fused scores, best first. A hit keeps its distance
-/// from the vector ranking.
+/// from the vector ranking. A position beyond the fused depth adds nothing, but is a lower bound of
+/// the score, which is modelled only for reciprocal ranks.
 fn fuse(by_vector: &[Value], by_keyword: &[Value], fusion: &Value) -> Vec<Value> {
     let vector_weight = fusion["vector_weight"].as_f64().unwrap_or(0.5);
     let mut fused = BTreeMap::<(&str, &str), Value>::new();
-    for (ranking, weight) in [(by_vector, vector_weight), (by_keyword, 1.0 - vector_weight)] {
+    let rankings = [(by_vector, vector_weight), (by_keyword, 1.0 - vector_weight)];
+
+    for (ranking, weight) in rankings {
+        let ranking = &ranking[..ranking.len().min(FUSED_DEPTH)];
         let (best, worst) = (score(&ranking[0]), score(ranking.last().unwrap()));
         for (position, hit) in ranking.iter().enumerate() {
             let contribution = match fusion["method"] == "score" {
-                true => (score(hit) - worst) / (best - worst),
-                false => 1.0 / (61.0 + position as f64),
+                true => weight * ((score(hit) - worst) / (best - worst)),
+                false => weight / (61.0 + position as f64),
             };
             let id = (hit["namespace"].as_str().unwrap(), hit["key"].as_str().unwrap());
             let sum = fused.entry(id).or_insert_with(|| with(hit, json!({"score": 0.0})));
-            sum["score"] = json!(score(sum) + weight * contribution);
+            sum["score"] = json!(score(sum) + contribution);
         }
     }
+
+    for (ranking, weight) in rankings {
+        for (position, hit) in ranking.iter().enumerate().skip(FUSED_DEPTH) {
+            let id = (hit["namespace"].as_str().unwrap(), hit["key"].as_str().unwrap());
+            let best = fused.entry(id).or_insert_with(|| with(hit, json!({"score": 0.0})));
+            best["score"] = json!(score(best).max(weight / (61.0 + position as f64)));
+
+            if !hit["distance"].is_null() {
+                best["distance"] = hit["distance"].clone();
+            }
+        }
+    }
+
     // The sort is stable, so ties stay ordered by namespace and key.
     let mut fused: Vec<Value> = fused.into_values().collect();
     fused.sort_by(|a, b| score(b).total_cmp(&score(a)));
