@@ -10,7 +10,8 @@ use atoll_proto::internal::agent::{
 use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
 use atoll_proto::internal::catalog_copy::{CATALOG_PATH, CatalogCopy, CopyStatus, StoredCatalog};
 use atoll_proto::internal::index::{
-    CANDIDATES_PATH, CandidateRequest, CandidateResponse, StatisticsRequest, StatisticsResponse, TERM_STATISTICS_PATH,
+    CANDIDATES_PATH, CATCH_UP_PATH, CandidateRequest, CandidateResponse, CatchUpRequest, StatisticsRequest,
+    StatisticsResponse, TERM_STATISTICS_PATH,
 };
 use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse};
 use atoll_proto::internal::namespace_usage::{NAMESPACE_USAGE_PATH, UsageRequest, UsageResponse};
@@ -94,6 +95,16 @@ impl AgentClient {
         deadline: Instant,
     ) -> Result<StatisticsResponse, CallError> {
         self.client.post_binary(agent_url, TERM_STATISTICS_PATH, request, deadline).await
+    }
+
+    /// Waits until the index of one of the agent's tables has caught up.
+    pub async fn catch_up(
+        &self,
+        agent_url: &str,
+        request: &CatchUpRequest,
+        deadline: Instant,
+    ) -> Result<(), CallError> {
+        self.client.post_binary(agent_url, CATCH_UP_PATH, request, deadline).await
     }
 
     /// Makes the agent check for schema drift, and returns all known problems of its server. The

@@ -130,6 +130,7 @@ impl Writer {
             }
 
             self.check_quorum(&part.target)?;
+            Box::pin(self.throttle_batch(scope, &part.target, part.units.len(), options.deadline)).await;
             self.write_part(options, part, write).await
         };
         PartRouter::new(self, scope, WriteItems::Entries(ids))?.run(write_part).await

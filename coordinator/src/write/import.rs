@@ -3,7 +3,7 @@
 //! Invalid or unauthorized lines, and those for a full namespace, are counted and skipped. Valid rows
 //! are buffered per shard, and each full batch is written with `COPY` while reading continues. When
 //! too many batches are in flight or memory is scarce, reading pauses, which applies backpressure to
-//! the client.
+//! the client. A batch stays in flight until the shard's index has its rows.
 //!
 //! Only committed rows count as written, and an interrupted import can be resent in full.
 
@@ -59,6 +59,9 @@ const WORKER_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A batch is also full once its parsed size reaches this multiple of `batch_bytes`, however short
 /// its text is.
 const TYPICAL_PARSE_EXPANSION: usize = 4;
+/// A batch is also full at this size of text for the text index. Keyword searches analyze the text of
+/// all batches in flight.
+const MAX_BATCH_INDEXED_TEXT_BYTES: usize = 96 * 1024;
 /// The limit on the parsed size of all open batches, of which there is one per shard. Above it, the
 /// largest batch is flushed early. A single line that exceeds it is rejected.
 const MAX_BUFFERED_BYTES: usize = 64 * 1024 * 1024;
@@ -108,6 +111,8 @@ struct ImportBatch {
     ids: IdHashes,
     /// The size of the batch's NDJSON lines.
     text_bytes: usize,
+    /// The estimated size of the text that the text index reads.
+    indexed_text_bytes: usize,
     /// The estimated size of the parsed rows.
     memory: Reservation,
 }
@@ -267,10 +272,12 @@ impl Writer {
                 batch.entry_ids.push(EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() });
                 pipeline.add_entry_id(&mut batch.ids, &entry);
                 batch.text_bytes += line.len();
+                batch.indexed_text_bytes += indexed_text_bytes(settings, &entry, line);
                 batch.memory.absorb(line_memory);
                 open_batches.memory_bytes += memory_bytes;
                 batch.rows.push(WriteRow { created_at, restored, ..to_write_row(entry) });
                 let is_full = batch.rows.len() >= self.import_settings.batch_rows
+                    || batch.indexed_text_bytes >= MAX_BATCH_INDEXED_TEXT_BYTES
                     || batch.text_bytes.max(batch.memory.bytes() / TYPICAL_PARSE_EXPANSION)
                         >= self.import_settings.batch_bytes;
                 if open_batches.memory_bytes > MAX_BUFFERED_BYTES
@@ -376,7 +383,10 @@ impl Writer {
                 kind: WriteKind::Idempotent,
             };
             match write_with_retry(self, options, counters.clone(), &target, write).await {
-                Ok(()) => return Ok(PartOutcome::Finished(IdempotentOutcome::Executed(Vec::new()))),
+                Ok(()) => {
+                    self.throttle_import(scope, &target).await;
+                    return Ok(PartOutcome::Finished(IdempotentOutcome::Executed(Vec::new())));
+                }
                 // Under a new ID, rows that may have committed could overwrite later writes.
                 Err(error) if self.needs_rerouting(&target, &error) => {
                     return match in_doubt_error {
@@ -509,6 +519,19 @@ fn parse_system_fields(written: &EntrySystemFields) -> Result<RestoredFields, Bo
         updated_at: parse_time("/written/updated_at", &written.updated_at)?,
         expires_at: written.expires_at.as_deref().map(|text| parse_time("/written/expires_at", text)).transpose()?,
     })
+}
+
+/// Estimates the bytes that the text index reads of an entry.
+fn indexed_text_bytes(settings: &CollectionSettings, entry: &NewEntry, line: &[u8]) -> usize {
+    match &settings.text_index {
+        None => 0,
+        Some(text_index) if text_index.fields == ["value"] => entry.value.as_ref().map_or(0, String::len),
+        // The line includes the metadata, and also the vector, which takes about 4 bytes or more per dimension.
+        Some(_) => {
+            let has_vector = matches!(entry.vector, Some(Some(_)));
+            line.len().saturating_sub(if has_vector { vector_bytes(settings) } else { 0 })
+        }
+    }
 }
 
 fn record_failure(state: &mut ImportState, line: u64, problem: Problem) {

@@ -9,6 +9,7 @@
 //! *reference* collection has a full copy on every group. Its writes are serialized by the *writer
 //! lock*, a PostgreSQL advisory lock.
 
+mod backpressure;
 mod batch;
 mod capacity;
 mod commit_pipeline;
