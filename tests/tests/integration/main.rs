@@ -5,6 +5,7 @@ mod catalog;
 mod cli;
 mod ecosystem;
 mod failover;
+mod index_files;
 mod moves;
 mod operations;
 mod reshard;

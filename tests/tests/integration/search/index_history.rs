@@ -8,6 +8,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use crate::index_files::metrics::AgentMetrics;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::standbys::PRIMARY_LOSS_LOGS;
 use cluster_tests::cluster::{moves, sql, standbys};
@@ -98,13 +99,20 @@ async fn searches_reflect_every_acknowledged_write() {
         recorder.record_write(MANUAL, invoked, content, WriteOutcome::Acknowledged(versions));
         recorder.wait_for_searches("a manual update").await;
     }
+
+    let metrics = AgentMetrics::of(&cluster, &primary);
+    let builds = metrics.builds().await;
     manual.run(&format!("vacuum full {table}")).await;
     recorder.wait_for_searches("VACUUM FULL").await;
+    metrics.wait_for_build_after(builds).await;
 
+    // The restarts below reopen saved indexes. The sessions' writes keep the checkpoints frequent.
+    metrics.wait_until_saved(async || {}).await;
     cluster.kill(primary.agent_pid).await;
     cluster.start_member(&primary.name);
     recorder.wait_for_searches("an agent restart").await;
     standbys::wait_until_healthy(client).await;
+    assert_eq!(metrics.builds().await, 0, "the agent must reuse its saved indexes");
 
     let (primary, _) = quantized::table_of_n0(&cluster, client).await;
     cluster.kill_postgres(cluster.postmaster(&primary).unwrap()).await;

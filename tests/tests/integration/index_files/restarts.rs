@@ -1,0 +1,173 @@
+//! Verifies that an agent reuses its saved indexes after a restart, unless they no longer fit the
+//! server's history or the table.
+
+use super::fixture::{BEFORE_CHECKPOINT, Fixture};
+use super::metrics::AgentMetrics;
+use super::results;
+use cluster_tests::CommandLine;
+use cluster_tests::api::findings::DRIFT_CORRECTED_LOG;
+use cluster_tests::cluster::standbys;
+use cluster_tests::fixtures::keyword;
+use cluster_tests::fixtures::quantized::near;
+use cluster_tests::support::processes::{self, copy_tree, signal};
+use rustix::process::Signal;
+use serde_json::json;
+
+/// Gives each marker another `xmin`, as a logical dump and restore does.
+const COPY_MARKERS: &str =
+    "with copied as (delete from atoll.index_markers returning *) insert into atoll.index_markers select * from copied";
+/// Has the effect of TTL expiry on tombstones that are old enough.
+const PURGE_TOMBSTONES: &str = "with deleted as (delete from atoll.deleted_rows returning *) \
+    insert into atoll.purged_tombstones select table_oid, max(written) from deleted group by table_oid \
+    on conflict (table_oid) do update set written = excluded.written";
+const SYNCHRONOUS_INDEX_COMMITS: &str =
+    "select count(*) from pg_stat_activity where application_name = 'atoll-index' and wait_event = 'SyncRep'";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn saved_indexes_survive_restarts_but_not_another_history() {
+    let mut fixture = Fixture::start("index_files_restarts", 1).await;
+    let metrics = fixture.metrics();
+    fixture.wait_until_saved().await;
+
+    fixture.kill_agent().await;
+    fixture.replace_hit("while-away").await;
+    fixture.start_agent();
+    fixture.assert_indexed(&["while-away"]).await;
+    assert_eq!(metrics.builds().await, 0, "after the agent was killed");
+
+    // A graceful stop also stops PostgreSQL, so the data directory can be copied.
+    signal(fixture.worker.agent_pid, Signal::TERM);
+    fixture.cluster.wait_for_clean_exit(&fixture.worker.name).await;
+    let older_copy = fixture.cluster.scratch_dir().join("older-copy");
+    copy_tree(&fixture.worker.data_dir, &older_copy);
+    fixture.start_agent();
+    assert_reused(&fixture, "agent-restart").await;
+
+    fixture.terminate_index_connections().await;
+    assert_reused(&fixture, "terminated-connections").await;
+
+    let postmaster = fixture.cluster.postmaster(&fixture.worker).unwrap();
+    signal(postmaster, Signal::INT);
+    processes::wait_for_exit(&[postmaster]).await;
+    assert_reused(&fixture, "postgres-restart").await;
+
+    fixture.kill_postgres().await;
+    assert_reused(&fixture, "postgres-crash").await;
+    fixture.wait_until_saved().await;
+    assert_eq!(metrics.builds().await, 0, "an index was rebuilt in the background");
+
+    fixture.kill_agent().await;
+    fixture.sql(COPY_MARKERS).await;
+    fixture.start_agent();
+    fixture.assert_indexed(&["postgres-crash"]).await;
+    assert!(metrics.builds().await > 0, "a copied marker was accepted");
+    fixture.wait_until_saved().await;
+
+    fixture.kill_agent().await;
+    fixture.kill_postgres().await;
+    std::fs::remove_dir_all(&fixture.worker.data_dir).unwrap();
+    std::fs::rename(&older_copy, &fixture.worker.data_dir).unwrap();
+    fixture.start_agent();
+    fixture.assert_indexed(&["while-away"]).await;
+    assert!(metrics.builds().await > 0, "the indexes are newer than the restored data directory");
+
+    // The discarded indexes would consider this transaction's ID covered.
+    fixture.replace_hit("restored").await;
+    fixture.assert_indexed(&["restored"]).await;
+    fixture.finish(&[]).await;
+}
+
+/// Asserts that the indexes follow a write, and that the agent has built none since it started.
+async fn assert_reused(fixture: &Fixture, step: &str) {
+    fixture.replace_hit(step).await;
+    fixture.assert_indexed(&[step]).await;
+
+    assert_eq!(fixture.metrics().builds().await, 0, "after the step {step}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_that_an_absent_agent_cannot_replay_cause_a_rebuild() {
+    let mut fixture = Fixture::start("index_files_absent", 1).await;
+    let metrics = fixture.metrics();
+    let table = fixture.table.clone();
+    fixture.sql(&format!("update {table} set value = 'far running' where key = 't1'")).await;
+    fixture.wait_until_saved().await;
+
+    // The saved index serves until its replacement is built, and still counts the deleted row.
+    fixture.kill_agent().await;
+    fixture.replace_hit("purged").await;
+    fixture.sql(PURGE_TOMBSTONES).await;
+    fixture.start_agent();
+    metrics.wait_for_build_after(0).await;
+    fixture.assert_indexed(&["purged"]).await;
+    fixture.wait_until_saved().await;
+
+    // The trigger is enabled again before the agent returns.
+    fixture.kill_agent().await;
+    let bypass = format!(
+        "alter table {table} disable trigger atoll_written; \
+         update {table} set value = 'near', embedding = '{:?}' where key = 't0'; \
+         alter table {table} enable always trigger atoll_written",
+        near()
+    );
+    fixture.sql(&bypass).await;
+    fixture.start_agent();
+    fixture.assert_indexed(&["purged", "t0"]).await;
+    fixture.wait_until_saved().await;
+
+    fixture.kill_agent().await;
+    fixture.change_text_settings().await;
+    fixture.start_agent();
+    fixture.assert_indexed(&["purged", "t0"]).await;
+    let stemmed =
+        keyword::search(&fixture.client, "c", &keyword::with(&keyword::request(), json!({"text": "run"}))).await;
+    assert!(keyword::uses_index(&stemmed) && stemmed["hits"][0]["key"] == "t1", "{stemmed}");
+    fixture.wait_until_saved().await;
+
+    fixture.kill_agent().await;
+    fixture.sql(&format!("set session_replication_role = replica; truncate {table}")).await;
+    fixture.replace_hit("truncated").await;
+    fixture.start_agent();
+    metrics.wait_for_build_after(0).await;
+    fixture.assert_indexed(&["truncated"]).await;
+    fixture.finish(&[DRIFT_CORRECTED_LOG]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_reuses_its_indexes_after_a_crash_and_a_promotion() {
+    let mut fixture = Fixture::start("index_files_standby", 2).await;
+    let client = fixture.client.clone();
+    let standby =
+        fixture.cluster.layout().workers.into_iter().find(|worker| worker.name != fixture.worker.name).unwrap();
+    let standby_metrics = AgentMetrics::of(&fixture.cluster, &standby);
+    results::wait_on_standby(&client, "c", &["first"]).await;
+    standby_metrics.wait_until_saved(async || fixture.write_trickle().await).await;
+
+    // The primary's markers must not wait for its only synchronous standby.
+    fixture.cluster.kill_worker(&standby).await;
+    fixture.replace_hit("while-away").await;
+    let write_and_check = async || {
+        fixture.write_trickle().await;
+        assert_eq!(fixture.sql(SYNCHRONOUS_INDEX_COMMITS).await, ["0"]);
+    };
+    fixture.metrics().wait_until_saved(write_and_check).await;
+
+    // From here on, the standby has only the checkpoints that it saved before its crash.
+    fixture.enable_failpoint(BEFORE_CHECKPOINT);
+    fixture.cluster.start_member(&standby.name);
+    standbys::wait_until_healthy_with(&client, 2).await;
+    results::wait_on_standby(&client, "c", &["while-away"]).await;
+    assert_eq!(standby_metrics.builds().await, 0, "after the standby's crash");
+
+    CommandLine::new(client.base_url()).json(&["group", "failover", "g1", "--to", standby.name.as_str()]).await;
+    standbys::wait_for_primary(&client, "g1", &standby.name).await;
+    fixture.worker = standby;
+    assert_reused(&fixture, "promotion").await;
+
+    fixture.terminate_index_connections().await;
+    assert_reused(&fixture, "reopened").await;
+
+    fixture.resume(BEFORE_CHECKPOINT);
+    standbys::wait_until_healthy_with(&client, 2).await;
+    fixture.finish(&[r#""code":"not-enough-replicas""#]).await;
+}
