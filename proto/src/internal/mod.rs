@@ -6,7 +6,7 @@
 //! - [`restore`]: restoring a cluster from its archive.
 //! - [`join`]: adding a coordinator to the Raft cluster.
 //! - [`moves`]: the commands of a shard move.
-//! - [`index`]: requests to an agent's in-memory indexes.
+//! - [`index`]: requests to an agent's search indexes.
 //! - [`namespace_usage`]: the sizes of the namespaces that may have reached their quota.
 //! - [`replication`]: a group's replication state, and the failover rules for its members.
 //! - [`server_issue`]: problems that an agent found on its PostgreSQL server.

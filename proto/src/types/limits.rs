@@ -21,8 +21,8 @@ pub const MAX_BODY_BYTES: usize = 32 * 1024 * 1024;
 pub const MAX_BATCH_ENTRIES: usize = 1_000;
 /// Maximum length of an entry's text in UTF-8.
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
-/// Keyword search sees this many characters of a value. Any text of this length fits into
-/// PostgreSQL's limit of 1 MiB for a `tsvector`.
+/// Keyword search sees this many characters of a value. The limit bounds the time that the
+/// analysis of one value takes.
 pub const MAX_INDEXED_TEXT_CHARS: usize = 100_000;
 /// Maximum length of a search's `text` in UTF-8.
 pub const MAX_SEARCH_TEXT_BYTES: usize = 16 * 1024;

@@ -66,7 +66,7 @@ pub struct StatusStore {
     /// Starts a count ahead of schedule.
     pub recount: Notify,
     observed: RwLock<ObservedStatus>,
-    /// The rows that the in-memory indexes scanned since the last sample of the query load, by schema.
+    /// The rows that the search indexes scanned since the last sample of the query load, by schema.
     scanned_rows: Mutex<HashMap<String, u64>>,
     /// The start time of the last count.
     counted: watch::Sender<Option<Instant>>,
@@ -157,7 +157,7 @@ impl StatusStore {
             visible_lsn: observed.visible_lsn,
             moves: observed.moves.values().cloned().collect(),
             disk,
-            // The caller fills in these, and the 3 fields of in-memory indexes above.
+            // The caller fills in these, and the fields of the search indexes above.
             archive: None,
             member: None,
             stats_pending: false,
@@ -291,7 +291,7 @@ impl StatusStore {
         self.counted.send_replace(Some(started_at));
     }
 
-    /// Records that a search scanned `rows` of an in-memory index in `schema`.
+    /// Records that a search scanned `rows` of a search index in `schema`.
     pub fn add_scanned_rows(&self, schema: String, rows: u64) {
         *self.scanned_rows.lock().unwrap_or_else(PoisonError::into_inner).entry(schema).or_default() += rows;
     }

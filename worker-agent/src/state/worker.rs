@@ -28,7 +28,7 @@ pub struct WorkerContext {
     pub status: StatusStore,
     /// The worker's copy of the catalog.
     pub catalog: CatalogStore,
-    /// The in-memory indexes.
+    /// The search indexes.
     pub indexes: IndexRegistry,
     pub metrics: AgentMetrics,
     /// The group's stanza in the archive. It is set once this worker has registered as the primary.

@@ -12,7 +12,7 @@ use std::time::Instant;
 const DECAY_SECONDS: f64 = 300.0;
 /// Writing a row, with its WAL and index entries, counts as reading this many.
 const READS_PER_WRITE: u64 = 10;
-/// Scanning this many rows of an in-memory index counts as reading one row in PostgreSQL.
+/// Scanning this many rows of a search index counts as reading one row in PostgreSQL.
 const SCANNED_ROWS_PER_READ: f64 = 100.0;
 
 /// Turns cumulative counters into a rate for each shard schema.

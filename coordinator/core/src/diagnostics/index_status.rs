@@ -7,7 +7,7 @@ use atoll_proto::internal::agent::{AgentStatus, HNSW_MIN_ROWS, TableStats};
 use atoll_proto::internal::index::{AgentIndexState, AgentIndexStatus};
 use atoll_proto::{CollectionName, CollectionSettings, Distribution, IndexKind, ShardId, WorkerId};
 
-/// An in-memory index that lags by more than this counts as building.
+/// A search index that lags by more than this counts as building.
 const MAX_READY_LAG_SECONDS: f64 = 1.0;
 
 /// One table of a collection, and the primary that serves it.

@@ -199,7 +199,7 @@ fn column(name: &'static str, definition: &str) -> ColumnSpec {
 }
 
 /// Returns the column for the last writer's transaction ID. Together with the triggers, it tracks
-/// changes for the in-memory indexes and for resharding jobs.
+/// changes for the search indexes and for resharding jobs.
 fn written_column() -> ColumnSpec {
     ColumnSpec { default: Some("pg_current_xact_id()"), ..column("written", "xid8 not null") }
 }
