@@ -183,7 +183,7 @@ async fn write_quorum_serves_without_an_in_sync_replica_and_keeps_its_writes() {
         sql::rows(&primary.owner_dsn(), statement).await;
     }
     for _ in 0..3 {
-        sql::rows(&primary.owner_dsn(), "select pg_switch_wal()").await;
+        switch_wal_and_wait_for_standby(&primary.owner_dsn()).await;
         sql::rows(&primary.owner_dsn(), "checkpoint").await;
     }
 
@@ -250,6 +250,18 @@ async fn operator_resumes_a_group_whose_standby_is_down_after_a_restart() {
     assert_no_lost_writes(&client, "c", &acknowledged).await;
     let unavailable = [r#""code":"shard-unavailable""#];
     cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS, &unavailable].concat()).await;
+}
+
+/// Starts a new WAL segment, and waits until a standby has the old one, which the next checkpoint may remove.
+async fn switch_wal_and_wait_for_standby(primary_dsn: &str) {
+    sql::rows(primary_dsn, "select pg_switch_wal()").await;
+    let segment_end = sql::rows(primary_dsn, "select pg_current_wal_flush_lsn()").await.remove(0);
+
+    let query = format!("select pid from pg_stat_replication where flush_lsn >= '{segment_end}'");
+    poll::until("the standby to receive the segment", TIMEOUT, async || {
+        sql::rows(primary_dsn, &query).await.pop().ok_or_else(|| "the standby is behind".to_owned())
+    })
+    .await;
 }
 
 /// Waits until a serving coordinator finds its catalog outdated.
