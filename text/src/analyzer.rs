@@ -82,7 +82,7 @@ impl Analyzer {
         let end = text.char_indices().nth(MAX_INDEXED_TEXT_CHARS).map_or(text.len(), |(offset, _)| offset);
 
         document.push_gap();
-        self.tokenizer.tokenize(&text[..end], |kind, term| document.push(kind, term));
+        self.tokenizer.tokenize(&text[..end], |token| document.push(token));
     }
 }
 

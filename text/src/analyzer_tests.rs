@@ -48,6 +48,13 @@ fn every_word_that_a_reader_sees_is_found() {
         ("l’hôtel", "hotel"),
         ("earlier results¹² show", "results"),
         ("vitamin D", "d"),
+        ("timeout after 500ms", "500"),
+        ("a 10x speedup", "10"),
+        ("Mr Obrien", "O’Brien"),
+        ("made in the U.S.A.", "usa"),
+        ("/files/my%20caf%C3%A9%2Fmenu.pdf", "café"),
+        ("/files/my%20caf%C3%A9%2Fmenu.pdf", "menu"),
+        ("call the IT desk", "IT"),
         ("the café in Zürich", "cafe"),
         ("the cafe\u{301} in Zürich", "café"),
         ("the café in Zürich", "zurich"),
@@ -75,8 +82,17 @@ fn every_word_that_a_reader_sees_is_found() {
 fn different_words_are_not_found() {
     let english = analyzer(json!({}));
 
-    for (value, text) in [("北方的京剧", "北京"), ("pi is 3.14", "314"), ("it will rain", "wills"), ("the end", "the")]
-    {
+    for (value, text) in [
+        ("北方的京剧", "北京"),
+        ("pi is 3.14", "314"),
+        ("it will rain", "wills"),
+        ("the end", "the start"),
+        ("written in C", "C++"),
+        ("written in C#", "C"),
+        ("page 53", "p53"),
+        ("3 printers", "3D"),
+        ("what's new", "what's broken"),
+    ] {
         assert!(!finds(&english, value, text), "{text} in {value}");
     }
 }
@@ -88,7 +104,7 @@ fn whole_identifier_outranks_its_scattered_words() {
 
     assert!(score_of("bug in src/billing/invoice.py", "invoice.py") > score_of("py invoice", "invoice.py"));
     assert!(score_of("version 1.2.3", "1.2.3") > score_of("version 3.2.1", "1.2.3"));
-    assert!(score_of("written in C++", "c++") > score_of("written in C#", "c++"));
+    assert!(score_of("after 500ms", "500ms") > score_of("ms 500", "500ms"));
 }
 
 #[test]
@@ -129,12 +145,58 @@ fn quoted_words_are_a_required_phrase() {
 }
 
 #[test]
+fn joined_and_split_spellings_match_each_other() {
+    let spellings = [
+        ("e-mail", "email"),
+        ("hyphen-\nation", "hyphenation"),
+        ("500ms", "500 ms"),
+        ("iPhone15", "iPhone 15"),
+        ("getUserById", "get user by id"),
+        ("getUserById", "get_user_by_id"),
+        ("JavaScript", "javascript"),
+        ("O'Brien", "obrien"),
+        ("U.S.A.", "USA"),
+        ("U.S.", "US"),
+        ("1,000", "1000"),
+        ("results¹²", "results"),
+        ("aaBbCcDdEeFfGgHhIiJj", "aabbccddeeffgghhiijj"),
+    ];
+
+    for language in ["english", "simple"] {
+        let analyzer = analyzer(json!({"language": language}));
+        for (written, typed) in spellings.into_iter().flat_map(|(a, b)| [(a, b), (b, a)]) {
+            let document = analyzer.analyze_entry(Some(&format!("red {written} blue green")), None);
+            let is_found = |text: String, mode| score(&analyzer, &document, &text, mode).is_some();
+            let case = format!("{language}: {typed} in {written}");
+
+            assert!(is_found(format!("\"red {typed} blue\""), MatchMode::Any), "{case}");
+            assert!(is_found(format!("green {typed}"), MatchMode::All), "{case}");
+            assert!(!is_found(format!("\"red {typed} green\""), MatchMode::Any), "{case}");
+        }
+    }
+}
+
+#[test]
+fn phrase_matches_consecutive_parts_in_their_order() {
+    let analyzer = analyzer(json!({}));
+
+    assert!(finds(&analyzer, "at 2026-03-01T16:00:00Z", "\"2026-03-01\""));
+    assert!(finds(&analyzer, "a NullPointerException", "\"null pointer\""));
+    assert!(!finds(&analyzer, "at 2026-03-02T01:00:00Z", "\"2026-03-01\""));
+    assert!(!finds(&analyzer, "a NullPointerException", "\"pointer null\""));
+    assert!(!finds(&analyzer, "set max_rows", "\"set rows\""));
+    assert!(!finds(&analyzer, "very good", "\"very very good\""));
+}
+
+#[test]
 fn mode_all_requires_every_word_but_stop_words() {
     let analyzer = analyzer(json!({}));
     let document = analyzer.analyze_entry(Some("invoices in billing/main.py"), None);
 
     assert!(score(&analyzer, &document, "the invoice.py", MatchMode::All).is_some());
     assert!(score(&analyzer, &document, "invoice refund", MatchMode::All).is_none());
+    assert!(score(&analyzer, &document, "invoiceMain", MatchMode::All).is_none(), "parts must be adjacent");
+    assert!(score(&analyzer, &document, "in or", MatchMode::All).is_none(), "there are only stop words");
 }
 
 #[test]
@@ -164,14 +226,14 @@ fn output_is_linear_in_repetitive_input() {
 fn terms_are_those_of_the_analyzer_version() {
     let document = analyzer(json!({})).analyze_entry(Some("The generously caféd getUser.py 北京"), None);
 
-    assert_eq!(crate::ANALYZER_VERSION, 1);
-    assert_eq!(document.encoded(), "\n!the\ngenerous\ncafe cafed\ngetus get user\npy getuserpi\n北\n京 北京");
+    assert_eq!(crate::ANALYZER_VERSION, 2);
+    assert_eq!(document.encoded(), "\n!the\ngenerous\ncafe cafed\nget\nuser  getus\npy   getuserpi\n北\n京  北京");
 }
 
 proptest! {
     #[test]
     fn any_text_contains_itself_as_a_phrase(
-        text in prop_oneof![any::<String>(), "[a-cA-C0-9é北京ก\u{e31}\u{301}\u{ad} ._\n-]{0,40}"],
+        text in prop_oneof![any::<String>(), "[a-cA-C0-9é北京ก\u{e31}\u{301}\u{ad}² ._%+#'\n-]{0,40}"],
         language in prop::sample::select(LANGUAGES.split_whitespace().collect::<Vec<_>>()),
     ) {
         let language: TextLanguage = serde_json::from_value(json!(language)).unwrap();
@@ -181,6 +243,8 @@ proptest! {
         let document = analyzer.analyze_entry(Some(&text), None);
         let has_terms = Tokens::new(document.encoded()).next().is_some();
 
+        // Tantivy stores the differences between a term's positions.
+        prop_assert!(Tokens::new(document.encoded()).map(|(position, _)| position).is_sorted());
         prop_assert_eq!(document.length() > 0, has_terms);
         prop_assert_eq!(score(&analyzer, &document, &format!("\"{text}\""), MatchMode::All).is_some(), has_terms);
     }

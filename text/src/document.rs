@@ -1,12 +1,13 @@
 //! The terms of one entry, with their positions.
 
-use crate::tokenizer::TokenKind;
+use crate::phrase::{Occurrences, contains_phrase, pack_position};
+use crate::tokenizer::{Token, TokenKind};
 use atoll_proto::internal::index::{KeywordQuery, Phrase, TermStatistics};
 use serde::{Deserialize, Serialize};
 
 /// Precedes a term that has the next position. A repetition leaves a gap.
 const NEXT_POSITION: u8 = b'\n';
-/// Precedes a term that shares the previous term's position.
+/// Precedes a term that ends where the previous one does, once for each position that it covers.
 const SAME_POSITION: u8 = b' ';
 
 /// The analyzed text of one entry.
@@ -18,12 +19,17 @@ pub struct Document {
     words: u32,
 }
 
-/// Iterates over a document's terms, each with its position.
+/// Iterates over a document's terms, each with a number that encodes the positions that it covers. The
+/// numbers of one term do not decrease.
 #[derive(Debug, Clone)]
 pub struct Tokens<'a> {
     rest: &'a str,
-    position: u32,
+    /// The end of the last term.
+    end: u32,
 }
+
+/// The positions of each of a phrase's terms.
+struct TermPositions(Vec<Vec<u32>>);
 
 impl Document {
     /// Returns the length for BM25: the number of words without stop words. It is 0 only if there
@@ -64,16 +70,18 @@ impl Document {
         let found = query.terms.iter().zip(self.frequencies(&query.terms)).filter(|(_, frequency)| *frequency > 0);
         let score: f64 = found.map(|(term, frequency)| query.term_score(term.idf, frequency, self.length())).sum();
 
-        let has_spelling = |spellings: &Vec<Phrase>| spellings.iter().any(|phrase| self.contains(phrase));
-        (score > 0.0 && query.required.iter().all(has_spelling)).then_some(score)
+        (score > 0.0 && query.required.iter().all(|phrase| self.contains(phrase))).then_some(score)
     }
 
-    pub(crate) fn push(&mut self, kind: TokenKind, term: &str) {
-        let separator = if kind.takes_position() { NEXT_POSITION } else { SAME_POSITION };
-        self.encoded.push(char::from(separator));
-        self.encoded.push_str(term);
+    pub(crate) fn push(&mut self, token: Token<'_>) {
+        if token.is_at_next_position {
+            self.encoded.push(char::from(NEXT_POSITION));
+        } else {
+            self.encoded.extend(std::iter::repeat_n(char::from(SAME_POSITION), token.width as usize));
+        }
+        self.encoded.push_str(token.term);
 
-        self.words += u32::from(matches!(kind, TokenKind::Word | TokenKind::Character));
+        self.words += u32::from(matches!(token.kind, TokenKind::Word | TokenKind::Character));
     }
 
     /// Keeps phrases from spanning the terms so far and the next ones.
@@ -83,30 +91,34 @@ impl Document {
         }
     }
 
-    fn contains(&self, Phrase(terms): &Phrase) -> bool {
-        let positions_of = |wanted: &str| -> Vec<u32> {
-            Tokens::new(&self.encoded).filter(|(_, term)| *term == wanted).map(|(position, _)| position).collect()
-        };
-
-        let Some((first, others)) = terms.split_first() else { return true };
-        let mut starts = positions_of(first);
-        for (offset, term) in (1..).zip(others) {
-            if starts.is_empty() {
-                break;
+    fn contains(&self, phrase: &Phrase) -> bool {
+        let mut positions = vec![Vec::new(); phrase.0.len()];
+        for (position, term) in Tokens::new(&self.encoded) {
+            for (wanted, found) in phrase.0.iter().zip(&mut positions) {
+                if wanted.term == term {
+                    found.push(position);
+                }
             }
-
-            let positions = positions_of(term);
-            starts.retain(|start| positions.binary_search(&(start + offset)).is_ok());
         }
 
-        !starts.is_empty()
+        contains_phrase(phrase, &mut TermPositions(positions))
+    }
+}
+
+impl Occurrences for TermPositions {
+    fn has_term(&mut self, term: usize) -> bool {
+        !self.0[term].is_empty()
+    }
+
+    fn read_positions(&mut self, term: usize, positions: &mut Vec<u32>) {
+        positions.clone_from(&self.0[term]);
     }
 }
 
 impl<'a> Tokens<'a> {
     /// Reads the result of [`Document::encoded`].
     pub fn new(encoded: &'a str) -> Self {
-        Self { rest: encoded, position: 0 }
+        Self { rest: encoded, end: 0 }
     }
 }
 
@@ -114,15 +126,22 @@ impl<'a> Iterator for Tokens<'a> {
     type Item = (u32, &'a str);
 
     fn next(&mut self) -> Option<Self::Item> {
+        let mut width = 0;
+
         loop {
             let (separator, after) = self.rest.split_at_checked(1)?;
             let length = after.bytes().position(|byte| byte == NEXT_POSITION || byte == SAME_POSITION);
             let (term, rest) = after.split_at(length.unwrap_or(after.len()));
-
             self.rest = rest;
-            self.position += u32::from(separator.as_bytes() == [NEXT_POSITION]);
+
+            if separator.as_bytes() == [NEXT_POSITION] {
+                self.end += 1;
+            } else {
+                width += 1;
+            }
+
             if !term.is_empty() {
-                return Some((self.position, term));
+                return Some((pack_position(self.end, width.max(1)), term));
             }
         }
     }

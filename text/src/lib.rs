@@ -7,6 +7,9 @@
 //! 3. Identifiers also yield their parts, and words that punctuation joins also yield their pairs.
 //! 4. Scripts without spaces yield single characters and bigrams.
 //!
+//! Each term covers a range of positions, so texts and queries are token graphs, as in Lucene. A phrase
+//! thus matches whether its words are joined or split.
+//!
 //! The cost is linear in the length of the text. `docs/explanation/keyword-search.md` has examples.
 //!
 //! # Example
@@ -25,13 +28,15 @@
 mod analyzer;
 mod document;
 mod normalize;
+mod phrase;
 mod query;
 mod runs;
 mod tokenizer;
 
 pub use analyzer::Analyzer;
 pub use document::{Document, Tokens};
+pub use phrase::{Occurrences, contains_phrase};
 pub use query::ParsedQuery;
 
 /// Identifies the mapping from text to terms. An index with another version is rebuilt.
-pub const ANALYZER_VERSION: u32 = 1;
+pub const ANALYZER_VERSION: u32 = 2;

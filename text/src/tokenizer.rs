@@ -1,7 +1,7 @@
 //! Turns one text into a sequence of terms.
 
 use crate::normalize::{fold_accents, normalize};
-use crate::runs::{Run, SOFT_HYPHEN, Script, identifier_parts, runs};
+use crate::runs::{Run, SOFT_HYPHEN, Script, decode_percent_escapes, identifier_parts, runs, without_footnote};
 use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
 use frostem::Stemmer;
 use std::borrow::Cow;
@@ -11,11 +11,27 @@ use unicode_segmentation::UnicodeSegmentation;
 
 /// A longer word is cut to this length, which bounds the cost of normalizing and stemming it.
 const MAX_WORD_BYTES: usize = 128;
+/// The further parts of an identifier share the last of this many positions.
+const MAX_WORD_WIDTH: u32 = 8;
+/// The most positions that a token covers, which is a pair of identifiers.
+pub(crate) const MAX_TOKEN_WIDTH: u32 = 2 * MAX_WORD_WIDTH;
 /// Precedes the term of a stop word, which would otherwise equal the stem of another word: `will`
 /// and `wills`.
 const STOP_WORD_PREFIX: &str = "!";
 /// NLTK lists these as parts of contractions, but they also carry meaning, as in `vitamin D`.
 const ENGLISH_CONTENT_WORDS: [&str; 8] = ["d", "m", "o", "y", "ma", "re", "won", "haven"];
+
+/// A term, and the positions that it covers. A word has one position for each of its parts.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Token<'a> {
+    pub(crate) kind: TokenKind,
+    /// Not empty, and without whitespace.
+    pub(crate) term: &'a str,
+    /// True if the token covers only a new position. Otherwise it ends where the previous token does.
+    pub(crate) is_at_next_position: bool,
+    /// The number of positions, from 1 to [`MAX_TOKEN_WIDTH`].
+    pub(crate) width: u32,
+}
 
 /// The role of a term in its text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,10 +44,11 @@ pub(crate) enum TokenKind {
     Character,
     /// A [`Self::Character`] together with the preceding one.
     Bigram,
-    /// The stem of the preceding [`Self::Word`], if its accents lead to another stem.
-    AccentedStem,
-    /// Another form of the preceding word: one of its parts, or its pair with the word before it.
+    /// Another form of a word: one of its parts, its pair with the word before it, or the stem that its
+    /// accents lead to.
     Variant,
+    /// A variant that is a stop word or a single character. Only phrases use it.
+    MinorVariant,
 }
 
 /// The tokenizer of one language.
@@ -43,12 +60,30 @@ pub(crate) struct Tokenizer {
     folds_accents: bool,
 }
 
+/// The previous run of a text, and the number of its positions.
+#[derive(Clone, Copy)]
+struct PreviousRun<'a> {
+    run: Run<'a>,
+    width: u32,
+}
+
+impl<'a> Token<'a> {
+    fn at_next_position(kind: TokenKind, term: &'a str) -> Self {
+        Self { kind, term, is_at_next_position: true, width: 1 }
+    }
+
+    fn over_last_positions(kind: TokenKind, term: &'a str, width: u32) -> Self {
+        Self { kind, term, is_at_next_position: false, width }
+    }
+}
+
 impl TokenKind {
-    /// Returns true if the token has its own position. Other tokens share the previous position.
-    pub(crate) fn takes_position(self) -> bool {
+    /// Returns true if such a token of a query contributes to scores. A single character would match many
+    /// unrelated words.
+    pub(crate) fn is_scored(self) -> bool {
         match self {
-            Self::Word | Self::StopWord | Self::Character => true,
-            Self::Bigram | Self::AccentedStem | Self::Variant => false,
+            Self::Word | Self::Bigram | Self::Variant => true,
+            Self::StopWord | Self::Character | Self::MinorVariant => false,
         }
     }
 }
@@ -77,63 +112,94 @@ impl Tokenizer {
         Self { language, stemmer, stop_words, folds_accents: settings.fold_accents }
     }
 
-    /// Calls `emit` for each token of `text`. A term is not empty and has no whitespace.
-    pub(crate) fn tokenize(&self, text: &str, mut emit: impl FnMut(TokenKind, &str)) {
-        let mut emit = |kind, term: &str| {
-            if !term.is_empty() {
-                emit(kind, term);
-            }
+    /// Calls `emit` for each token of `text`, ordered by their end and then by their width.
+    pub(crate) fn tokenize(&self, text: &str, mut emit: impl FnMut(Token<'_>)) {
+        // Normalization can leave nothing of a word, which must still have a position.
+        let mut emit = |token: Token<'_>| match token.term {
+            "" => emit(Token { kind: TokenKind::MinorVariant, term: STOP_WORD_PREFIX, ..token }),
+            _ => emit(token),
         };
 
-        let mut previous: Option<Run<'_>> = None;
-        for run in runs(text) {
-            let neighbour = previous.filter(|previous| previous.script == run.script).map(|previous| previous.text);
-            match run.script {
+        let text = decode_percent_escapes(text);
+        let mut previous: Option<PreviousRun<'_>> = None;
+        for run in runs(&text) {
+            let neighbour = previous.filter(|previous| previous.run.script == run.script);
+            let width = match run.script {
                 Script::Spaced => self.tokenize_word(run, neighbour, &mut emit),
-                Script::Unspaced => tokenize_characters(run, neighbour, &mut emit),
-            }
-            previous = Some(run);
+                Script::Unspaced => {
+                    tokenize_characters(run, neighbour.map(|neighbour| neighbour.run.text), &mut emit);
+                    1
+                }
+            };
+
+            previous = Some(PreviousRun { run, width });
         }
     }
 
-    fn tokenize_word(&self, run: Run<'_>, previous: Option<&str>, emit: &mut impl FnMut(TokenKind, &str)) {
+    /// Emits a word's parts, the word, and its pair with the previous word. Returns the word's width.
+    fn tokenize_word(&self, run: Run<'_>, previous: Option<PreviousRun<'_>>, emit: &mut impl FnMut(Token<'_>)) -> u32 {
         let text = truncate(run.text);
-        let word = self.normalize(text);
+
+        let mut width = 0;
+        for part in identifier_parts(text) {
+            let is_single_character = part.chars().nth(1).is_none();
+            let kind = if is_single_character { TokenKind::MinorVariant } else { TokenKind::Variant };
+
+            self.emit_term(Token { kind, term: part, is_at_next_position: width < MAX_WORD_WIDTH, width: 1 }, emit);
+            width = MAX_WORD_WIDTH.min(width + 1);
+        }
+
+        let has_parts = width > 0;
+        let width = width.max(1);
+        self.emit_term(Token { kind: TokenKind::Word, term: text, is_at_next_position: !has_parts, width }, emit);
+
+        if let Some(word) = without_footnote(text) {
+            self.emit_term(Token::over_last_positions(TokenKind::Variant, word, width), emit);
+        }
+
+        if let Some(previous) = previous
+            && let Some(pair) = self.join(truncate(previous.run.text), run.gap, text)
+        {
+            self.emit_term(Token::over_last_positions(TokenKind::Variant, &pair, previous.width + width), emit);
+        }
+
+        width
+    }
+
+    /// Emits a token whose `term` is still the word as it was written.
+    ///
+    /// The term is the stem of the word without accents, which is the same however the word was typed.
+    /// A stemmer can need the accents to recognize an ending, so that stem follows if it differs.
+    fn emit_term(&self, token: Token<'_>, emit: &mut impl FnMut(Token<'_>)) {
+        let word = self.normalize(token.term);
+        let folded = self.fold(&word);
 
         if self.stop_words.contains(&*word) {
-            emit(TokenKind::StopWord, &[STOP_WORD_PREFIX, &self.fold(&word)].concat());
-        } else {
-            self.emit_stems(TokenKind::Word, &word, emit);
+            let kind = if token.kind == TokenKind::Word { TokenKind::StopWord } else { TokenKind::MinorVariant };
+            return emit(Token { kind, term: &[STOP_WORD_PREFIX, &folded].concat(), ..token });
         }
 
-        let pair = previous.and_then(|previous| join(truncate(previous), run.gap, text));
-        for variant in identifier_parts(text).into_iter().chain(pair.as_deref()) {
-            let variant = self.normalize(variant);
-            if !self.stop_words.contains(&*variant) {
-                self.emit_stems(TokenKind::Variant, &variant, emit);
+        let stem = self.stem(&folded);
+        emit(Token { term: &stem, ..token });
+
+        if folded != word {
+            let accented_stem = self.stem(&word);
+            let variant = self.fold(&accented_stem);
+            if variant != stem {
+                emit(Token::over_last_positions(TokenKind::Variant, &variant, token.width));
             }
-        }
-
-        // Without their symbols, `C++` and `C#` would both be `c`.
-        if let Some(suffix) = ["++", "#"].into_iter().find(|suffix| word.len() == 1 && run.rest.starts_with(suffix)) {
-            emit(TokenKind::Variant, &format!("{word}{suffix}"));
         }
     }
 
-    /// Emits the stem of the word without accents, which is the same however the word was typed.
-    /// A stemmer can need the accents to recognize an ending, so that stem follows if it differs.
-    fn emit_stems(&self, kind: TokenKind, word: &str, emit: &mut impl FnMut(TokenKind, &str)) {
-        let folded = self.fold(word);
-        let stem = self.stem(&folded);
-        emit(kind, &stem);
-
-        if folded != word {
-            let accented_stem = self.stem(word);
-            let variant = self.fold(&accented_stem);
-            if variant != stem {
-                emit(if kind == TokenKind::Word { TokenKind::AccentedStem } else { kind }, &variant);
-            }
+    /// Returns two words as one, if the text between them joins them: `e-mail`, `max_rows`, `O'Brien`.
+    fn join(&self, first: &str, gap: &str, second: &str) -> Option<String> {
+        if !matches!(gap, "'" | "’") {
+            return join_at_punctuation(first, gap, second);
         }
+
+        // Other apostrophes mark possessives, contractions, and articles as in `l'hôtel`.
+        let is_name = first.chars().count() == 1 && second.chars().count() > 2;
+        (is_name && !self.stop_words.contains(&*self.normalize(first))).then(|| [first, second].concat())
     }
 
     fn normalize<'a>(&self, word: &'a str) -> Cow<'a, str> {
@@ -141,10 +207,16 @@ impl Tokenizer {
             return word.into();
         }
 
-        match self.language == TextLanguage::Turkish {
-            true => normalize(&word.replace('I', "ı").replace('İ', "i")).into(),
-            false => normalize(word).into(),
+        let mut normalized = match self.language == TextLanguage::Turkish {
+            true => normalize(&word.replace('I', "ı").replace('İ', "i")),
+            false => normalize(word),
+        };
+
+        // `U.S.A` is `usa`, but the pair `3.14` keeps its point.
+        if normalized.contains('.') && !normalized.contains(char::is_numeric) {
+            normalized.retain(|character| character != '.');
         }
+        normalized.into()
     }
 
     fn fold<'a>(&self, word: &'a str) -> Cow<'a, str> {
@@ -165,7 +237,7 @@ impl fmt::Debug for Tokenizer {
 
 /// Emits each character and each pair of neighbours. A pair can span a line break, because such
 /// scripts break lines inside words.
-fn tokenize_characters(run: Run<'_>, previous_run: Option<&str>, emit: &mut impl FnMut(TokenKind, &str)) {
+fn tokenize_characters(run: Run<'_>, previous_run: Option<&str>, emit: &mut impl FnMut(Token<'_>)) {
     let continued = previous_run.filter(|_| matches!(run.gap, "\n" | "\r\n"));
     let mut previous = continued.and_then(|text| text.graphemes(true).next_back()).map(truncate).map(normalize);
 
@@ -173,16 +245,15 @@ fn tokenize_characters(run: Run<'_>, previous_run: Option<&str>, emit: &mut impl
     let kind = if is_alone { TokenKind::Word } else { TokenKind::Character };
 
     for character in run.text.graphemes(true).map(truncate).map(normalize) {
-        emit(kind, &character);
+        emit(Token::at_next_position(kind, &character));
         if let Some(previous) = &previous {
-            emit(TokenKind::Bigram, &format!("{previous}{character}"));
+            emit(Token::over_last_positions(TokenKind::Bigram, &format!("{previous}{character}"), 2));
         }
         previous = Some(character);
     }
 }
 
-/// Returns two words as one, if the text between them joins them: `e-mail`, `max_rows`, `a.pdf`.
-fn join(first: &str, gap: &str, second: &str) -> Option<String> {
+fn join_at_punctuation(first: &str, gap: &str, second: &str) -> Option<String> {
     if gap == " " {
         return None;
     }

@@ -13,6 +13,7 @@ use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::api::search::{CachePolicy, Consistency, PartialResultPolicy, SearchProfile, SearchRequest};
 use atoll_proto::api::text::{Fusion, SearchMode};
+use atoll_proto::internal::index::Phrase;
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionSettings, Durability, IndexKind, Metric, Namespace, Vector};
 use std::sync::Arc;
@@ -174,7 +175,7 @@ fn keyword_search(
     let Some((text_index, text)) = text_index.zip(request.text.as_deref()) else { return Ok(None) };
     let keyword = KeywordSearch::new(text_index, text, request.match_mode.unwrap_or_default());
 
-    let required_words: usize = keyword.query.required.iter().map(|spellings| spellings[0].0.len()).sum();
+    let required_words: usize = keyword.query.required.iter().map(Phrase::length).sum();
     if required_words > limits::MAX_REQUIRED_WORDS {
         let limit = limits::MAX_REQUIRED_WORDS;
         let detail = format!("at most {limit} words can be required; shorten the quoted phrases, or use the match any");

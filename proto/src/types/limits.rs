@@ -26,8 +26,8 @@ pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
 pub const MAX_INDEXED_TEXT_CHARS: usize = 100_000;
 /// Maximum length of a search's `text` in UTF-8.
 pub const MAX_SEARCH_TEXT_BYTES: usize = 16 * 1024;
-/// Maximum number of words that a keyword search requires, in phrases and by `"match": "all"`. Each
-/// costs a pass over a candidate's positions.
+/// Maximum number of words that a keyword search requires, in phrases and by `"match": "all"`. Each part
+/// of an identifier counts, because it costs a pass over a candidate's positions.
 pub const MAX_REQUIRED_WORDS: usize = 128;
 /// Maximum size of an entry's metadata as compact JSON.
 pub const MAX_METADATA_BYTES: usize = 64 * 1024;

@@ -180,7 +180,7 @@ fn format_bar(span: &TimeSpan, total_ms: f64, width: usize, glyphs: &ChartGlyphs
 fn format_terms(keyword: &KeywordExplain) -> String {
     let KeywordExplain { documents, average_length, terms } = keyword;
     if terms.is_empty() {
-        return "the text has no terms other than stop words".to_owned();
+        return "the text has no words".to_owned();
     }
     let rows = terms
         .iter()

@@ -41,8 +41,8 @@ impl AnalyzerId {
 pub struct KeywordQuery {
     /// The distinct terms, in ascending order.
     pub terms: Vec<WeightedTerm>,
-    /// Each required word or phrase, with one or two spellings. A document must have one of them.
-    pub required: Vec<Vec<Phrase>>,
+    /// The words and phrases that a document must have.
+    pub required: Vec<Phrase>,
     /// The average document length in the search's scope. Positive.
     pub average_length: f64,
 }
@@ -55,9 +55,27 @@ pub struct WeightedTerm {
     pub idf: f64,
 }
 
-/// One or more terms at consecutive positions.
+/// All spellings of a word or phrase, as a token graph. A document has the phrase if it has, without a
+/// gap, the terms on some path from position 0 to the last position.
+///
+/// The terms are sorted by their start. `"e-mail"` has `e` at 0..1, `email` at 0..2 and `mail` at 1..2.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Phrase(pub Vec<String>);
+pub struct Phrase(pub Vec<PhraseTerm>);
+
+/// A term that covers the positions `start..end` of its phrase.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PhraseTerm {
+    pub start: u16,
+    pub end: u16,
+    pub term: String,
+}
+
+impl Phrase {
+    /// Returns the number of positions: one for each word, or for each part of an identifier.
+    pub fn length(&self) -> usize {
+        self.0.iter().map(|term| usize::from(term.end)).max().unwrap_or_default()
+    }
+}
 
 impl KeywordQuery {
     /// Returns the contribution of a term that occurs `frequency` times in a document of `length`.

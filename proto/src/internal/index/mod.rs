@@ -16,7 +16,7 @@ pub use candidates::{
 };
 pub use catch_up::{CATCH_UP_PATH, CatchUpRequest};
 pub use keyword::{
-    AnalyzerId, IndexPosition, KeywordQuery, Phrase, RowId, StatisticsRequest, StatisticsResponse,
+    AnalyzerId, IndexPosition, KeywordQuery, Phrase, PhraseTerm, RowId, StatisticsRequest, StatisticsResponse,
     TERM_STATISTICS_PATH, TermStatistics, WeightedTerm,
 };
 pub use row_attributes::{Attributes, FilterableRow, INDEXED_METADATA_SQL};

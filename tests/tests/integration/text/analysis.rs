@@ -18,7 +18,7 @@ const LANGUAGES: [&str; 2] = ["english", "simple"];
 const ACCENTED: &str = "accented";
 
 /// Keys and values.
-const VALUES: [(&str, &str); 15] = [
+const VALUES: [(&str, &str); 17] = [
     ("path", "bug in src/billing/invoice.py"),
     ("scattered", "send one invoice per advanced py course"),
     ("file", "see report.pdf"),
@@ -34,10 +34,12 @@ const VALUES: [(&str, &str); 15] = [
     ("seoul", "서울에서 회의를 합니다"),
     ("york", "new cafe in York"),
     ("moved", "we moved to New York last spring"),
+    ("log", "2026-03-01T16:00:00Z timeout after 500ms in getUserById"),
+    ("mail", "write an e-mail today"),
 ];
 
 /// Queries and the sorted keys of their hits, in every language.
-const QUERIES: [(&str, &[&str]); 17] = [
+const QUERIES: [(&str, &[&str]); 23] = [
     ("invoice.py", &["path", "scattered"]),
     ("report", &["file"]),
     ("NullPointerException", &["class"]),
@@ -53,6 +55,12 @@ const QUERIES: [(&str, &[&str]); 17] = [
     ("New York", &["moved", "york"]),
     ("\"New York\"", &["moved"]),
     ("\"New York\" cafe", &["moved"]),
+    ("\"2026-03-01\"", &["log"]),
+    ("\"after 500 ms in get user\"", &["log"]),
+    ("\"ms 500\"", &[]),
+    ("\"an email today\"", &["mail"]),
+    ("\"an mail\"", &[]),
+    ("the", &["zurich"]),
     ("refund", &["titled"]),
     ("unindexed", &[]),
 ];

@@ -5,7 +5,6 @@
 
 use super::sections::Sections;
 use super::{Row, RowId, StorageError};
-use atoll_proto::internal::index::Phrase;
 use atoll_proto::internal::index::attribute::TermRange;
 use atoll_text::Tokens;
 use std::fmt;
@@ -16,12 +15,11 @@ use tantivy::columnar::{BytesColumn, TermOrdHit};
 use tantivy::directory::{OwnedBytes, RamDirectory};
 use tantivy::fastfield::{AliveBitSet, write_alive_bitset};
 use tantivy::indexer::merge_filtered_segments;
-use tantivy::query::{EnableScoring, PhraseQuery, Query, Scorer, TermQuery};
 use tantivy::schema::{BytesOptions, Field, IndexRecordOption, Schema, TextFieldIndexing, TextOptions};
 use tantivy::tokenizer::{Token, TokenStream, Tokenizer, TokenizerManager};
 use tantivy::{
-    BitSet, Directory, DocSet, Index, IndexSettings, IndexSortByField, InvertedIndexReader, Order, SeekDangerResult,
-    SegmentReader, TantivyDocument, Term,
+    BitSet, Directory, Index, IndexSettings, IndexSortByField, InvertedIndexReader, Order, SegmentReader,
+    TantivyDocument,
 };
 
 const ID: Field = Field::from_field_id(0);
@@ -43,14 +41,6 @@ pub(crate) struct InvertedIndex {
     pub(crate) attributes: Arc<InvertedIndexReader>,
     pub(crate) attribute_column: BytesColumn,
     pub(crate) text: Arc<InvertedIndexReader>,
-}
-
-/// Tests rows for a phrase.
-pub(crate) struct PhraseCursor {
-    scorer: Box<dyn Scorer>,
-    /// The last row that was tested, and its result.
-    row: u32,
-    result: SeekDangerResult,
 }
 
 /// The names and contents of a new Tantivy index's files.
@@ -165,35 +155,6 @@ impl InvertedIndex {
     /// Returns the ordinals that a range of attribute terms has in the attribute column.
     pub(crate) fn attribute_ordinals(&self, terms: &TermRange) -> Result<Range<u64>, StorageError> {
         Ok(terms_before(&self.attribute_column, &terms.start)?..terms_before(&self.attribute_column, &terms.end)?)
-    }
-
-    /// Returns a cursor over the rows from `first_row` on that contain a phrase.
-    pub(crate) fn rows_with(&self, Phrase(terms): &Phrase, first_row: usize) -> Result<PhraseCursor, StorageError> {
-        let mut terms: Vec<Term> = terms.iter().map(|term| Term::from_field_text(TEXT, term)).collect();
-        let query: Box<dyn Query> = match terms.len() {
-            0 => Box::new(tantivy::query::AllQuery),
-            1 => Box::new(TermQuery::new(terms.remove(0), IndexRecordOption::Basic)),
-            _ => Box::new(PhraseQuery::new(terms)),
-        };
-
-        let weight = query.weight(EnableScoring::disabled_from_schema(self.reader.schema()))?;
-        let (result, scorer) = weight.scorer_danger(&self.reader, first_row as u32, 1.0)?;
-        Ok(PhraseCursor { scorer, row: first_row as u32, result })
-    }
-}
-
-impl PhraseCursor {
-    /// Returns true if a row has the phrase. Rows must ascend.
-    pub(crate) fn contains(&mut self, row: usize) -> bool {
-        let row = row as u32;
-        let is_excluded = matches!(self.result, SeekDangerResult::SeekLowerBound(bound) if row < bound);
-
-        // An ordinary seek would continue to the next match, however many other tenants' rows precede it.
-        if row > self.row && !is_excluded {
-            self.result = self.scorer.seek_danger(row);
-            self.row = row;
-        }
-        self.result == SeekDangerResult::Found
     }
 }
 

@@ -20,7 +20,7 @@ mod store;
 
 pub use error::StorageError;
 pub use index::{IndexSize, TableIndex};
-pub(crate) use inverted::{InvertedIndex, PhraseCursor};
+pub(crate) use inverted::InvertedIndex;
 pub use merge::{Activity, Merge, MergedSegment};
 pub use row::NewRow;
 pub(crate) use row::{Row, RowId};

@@ -1,5 +1,6 @@
 //! Ranks rows by BM25, with statistics that cover only the searched namespaces.
 
+mod phrase;
 mod search;
 mod statistics;
 

@@ -7,12 +7,13 @@
 //! Rows are scored one term at a time, in windows of consecutive rows. The cost is therefore linear
 //! in the postings of the searched namespaces, however many terms the query has.
 
+use super::phrase::{PhraseCursor, advance_to};
 use super::statistics::LiveRows;
 use crate::codes::BLOCK_ROWS;
 use crate::filter::RowFilter;
 use crate::search::ScanStats;
 use crate::selection::Selection;
-use crate::storage::{PhraseCursor, RowId, Segment, StorageError, TableIndex};
+use crate::storage::{RowId, Segment, StorageError, TableIndex};
 use atoll_proto::internal::index::{KeywordQuery, WeightedTerm};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -64,8 +65,7 @@ struct SegmentScorer<'a> {
     filter: RowFilter<'a>,
     /// The terms that the segment has, weakest first.
     terms: Vec<TermCursor>,
-    /// The spellings of each required phrase.
-    required: Vec<Vec<PhraseCursor>>,
+    required: Vec<PhraseCursor<'a>>,
     /// The score of each row in the current window.
     scores: Vec<f64>,
     /// The rows in the current window that may reach the threshold, in ascending order.
@@ -143,18 +143,13 @@ impl<'a> TextSearch<'a> {
             return Ok(());
         }
 
-        let mut required = Vec::new();
-        for spellings in &self.query.required {
-            let cursors = spellings.iter().map(|phrase| inverted.rows_with(phrase, ranges[0].start));
-            required.push(cursors.collect::<Result<_, _>>()?);
-        }
-
+        let required = self.query.required.iter().map(|phrase| PhraseCursor::new(inverted, phrase));
         let mut scorer = SegmentScorer {
             query: self.query,
             segment,
             filter: RowFilter::new(inverted, selection.filter, ranges)?,
             terms,
-            required,
+            required: required.collect::<Result<_, _>>()?,
             scores: Vec::new(),
             candidates: Vec::new(),
         };
@@ -280,14 +275,6 @@ impl SegmentScorer<'_> {
     /// Returns true if a row passes the filter and has all required phrases. Rows must ascend.
     fn accepts(&mut self, row: usize) -> bool {
         self.filter.passing(row / BLOCK_ROWS, 1 << (row % BLOCK_ROWS)) != 0
-            && self.required.iter_mut().all(|spellings| spellings.iter_mut().any(|cursor| cursor.contains(row)))
+            && self.required.iter_mut().all(|phrase| phrase.contains(row))
     }
-}
-
-/// Moves a cursor to its first row that is not before `row`, and returns that row.
-#[inline]
-fn advance_to(cursor: &mut SegmentPostings, row: usize) -> usize {
-    let current = cursor.doc() as usize;
-
-    if current >= row { current } else { cursor.seek(row as u32) as usize }
 }

@@ -4,7 +4,9 @@ use crate::table::{Id, Row, Table, document, train};
 use atoll_index::{Quantizer, Scope};
 use atoll_proto::Metric;
 use atoll_proto::internal::index::attribute::{Field, SubstringTest, TermRange, ValueType, encode_number};
-use atoll_proto::internal::index::{Attributes, Condition, FilterableRow, KeywordQuery, Phrase, WeightedTerm};
+use atoll_proto::internal::index::{
+    Attributes, Condition, FilterableRow, KeywordQuery, Phrase, PhraseTerm, WeightedTerm,
+};
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 use serde_json::json;
@@ -113,19 +115,25 @@ impl Workload {
             words.insert(word(rng, self.vocabulary + 1));
         }
 
-        let mut required = Vec::new();
-        for _ in 0..pick(rng, &[0, 0, 0, 1, 1, 2]) {
-            let length = pick(rng, &[1, 2, 2, 3]);
-            let spellings =
-                (0..1 + length % 2).map(|_| Phrase((0..length).map(|_| word(rng, self.vocabulary)).collect()));
-            required.push(spellings.collect());
-        }
+        let required = (0..pick(rng, &[0, 0, 0, 1, 1, 2])).map(|_| self.phrase(rng)).collect();
 
         let terms = words.into_iter().map(|term| WeightedTerm { term, idf: pick(rng, &[0.01, 0.7, 0.7, 5.3]) });
         KeywordQuery { terms: terms.collect(), required, average_length: 3.3 }
     }
 
-    /// Returns up to 6 words. A hyphen adds a term that shares its position with a word.
+    /// Returns a phrase of up to 3 positions, with a second spelling of some of them.
+    fn phrase(&self, rng: &mut Rng) -> Phrase {
+        let length = pick(rng, &[1, 2, 2, 3]);
+        let mut term = |start, end| PhraseTerm { start, end, term: word(rng, self.vocabulary) };
+
+        let mut terms: Vec<PhraseTerm> = (0..length).map(|start| term(start, start + 1)).collect();
+        terms.push(term(0, length.min(2)));
+        terms.sort_unstable();
+
+        Phrase(terms)
+    }
+
+    /// Returns up to 6 words. A hyphen adds a term that covers two words.
     fn text(&self, rng: &mut Rng) -> String {
         let mut text = String::new();
         for _ in 0..rng.random_range(0..=6) {
