@@ -44,7 +44,13 @@ struct TestBuilder<'a> {
     inverted: &'a InvertedIndex,
     ranges: &'a [Range<usize>],
     scope_rows: usize,
+    /// The substring conditions that have not been built yet.
+    pending_substrings: Vec<Substring<'a>>,
+    /// The substring conditions that were built together with an earlier one.
+    built_substrings: Vec<(Substring<'a>, Test)>,
 }
+
+type Substring<'a> = (&'a TermRange, &'a SubstringTest);
 
 impl<'a> RowFilter<'a> {
     /// Prepares `condition` for the rows in one or more ascending `ranges`. `None` passes every row.
@@ -53,9 +59,8 @@ impl<'a> RowFilter<'a> {
         condition: Option<&Condition>,
         ranges: &[Range<usize>],
     ) -> Result<Self, StorageError> {
-        let builder = TestBuilder { inverted, ranges, scope_rows: ranges.iter().map(Range::len).sum() };
         let root = match condition {
-            Some(condition) => builder.build(condition)?,
+            Some(condition) => TestBuilder::new(inverted, condition, ranges).build(condition)?,
             None => Test::All(Vec::new()),
         };
 
@@ -108,8 +113,15 @@ impl Test {
     }
 }
 
-impl TestBuilder<'_> {
-    fn build(&self, condition: &Condition) -> Result<Test, StorageError> {
+impl<'a> TestBuilder<'a> {
+    fn new(inverted: &'a InvertedIndex, condition: &'a Condition, ranges: &'a [Range<usize>]) -> Self {
+        let scope_rows = ranges.iter().map(Range::len).sum();
+        let pending_substrings = substrings(condition);
+
+        Self { inverted, ranges, scope_rows, pending_substrings, built_substrings: Vec::new() }
+    }
+
+    fn build(&mut self, condition: &Condition) -> Result<Test, StorageError> {
         match condition {
             Condition::All(parts) => Ok(joined(self.build_parts(parts, |a, b| a & b)?, Test::All)),
             Condition::Any(parts) => {
@@ -125,7 +137,7 @@ impl TestBuilder<'_> {
     }
 
     /// Builds the parts of a conjunction or a disjunction. Their bitmaps are merged into one, which is tested first.
-    fn build_parts(&self, parts: &[Condition], merge: fn(u32, u32) -> u32) -> Result<Vec<Test>, StorageError> {
+    fn build_parts(&mut self, parts: &[Condition], merge: fn(u32, u32) -> u32) -> Result<Vec<Test>, StorageError> {
         let mut merged: Option<Bitmap> = None;
         let mut others = Vec::new();
         for part in parts {
@@ -168,8 +180,27 @@ impl TestBuilder<'_> {
         self.union(&found)
     }
 
-    /// Tests each distinct string in the range, or only those of the selected rows if these are few.
-    fn substring(&self, range: &TermRange, test: &SubstringTest) -> Result<Test, StorageError> {
+    /// Decoding a field's strings costs far more than searching them, so one pass serves all conditions
+    /// on the field.
+    fn substring(&mut self, range: &TermRange, test: &SubstringTest) -> Result<Test, StorageError> {
+        let on_field: Vec<Substring<'a>> = self.pending_substrings.extract_if(.., |other| other.0 == range).collect();
+        if !on_field.is_empty() {
+            let tests = self.search_strings(range, on_field.iter().map(|(_, test)| *test))?;
+            self.built_substrings.extend(on_field.into_iter().zip(tests));
+        }
+
+        let position = self.built_substrings.iter().position(|(built, _)| *built == (range, test));
+        let position = position.expect("the builder has listed every substring condition");
+        Ok(self.built_substrings.swap_remove(position).1)
+    }
+
+    /// Applies the tests to each distinct string in the range, or only to those of the selected rows if
+    /// these are few. Returns one result for each test.
+    fn search_strings(
+        &self,
+        range: &TermRange,
+        tests: impl Iterator<Item = &'a SubstringTest>,
+    ) -> Result<Vec<Test>, StorageError> {
         let column = &self.inverted.attribute_column;
         let in_range = self.inverted.attribute_ordinals(range)?;
 
@@ -183,20 +214,29 @@ impl TestBuilder<'_> {
             ordinals.extend(in_range);
         }
 
-        if ordinals.is_empty() {
-            return Ok(Test::Any(Vec::new()));
-        }
+        let (Some(&first), Some(&last)) = (ordinals.first(), ordinals.last()) else {
+            return Ok(tests.map(|_| Test::Any(Vec::new())).collect());
+        };
 
-        let range = ordinals[0]..ordinals[ordinals.len() - 1] + 1;
-        let mut passing = Bitmap::new(range.start as usize..range.end as usize);
+        let span = first as usize..last as usize + 1;
+        let mut searches: Vec<_> = tests.map(|test| (test.matcher(), Bitmap::new(span.clone()))).collect();
         let mut visited = ordinals.iter();
         column.dictionary().sorted_ords_to_term_cb(&ordinals, |term| {
-            if let Some(ordinal) = visited.next().filter(|_| test.passes(term)) {
+            let Some(ordinal) = visited.next() else { return };
+            for (_, passing) in searches.iter_mut().filter(|(passes, _)| passes(term)) {
                 passing.insert(*ordinal as usize);
             }
         })?;
 
-        Ok(Test::Ordinals(range, Some(passing)))
+        let test_for = |passing: Bitmap| match passing.is_empty() {
+            true => Test::Rows(self.no_rows()),
+            false => Test::Ordinals(first..last + 1, Some(passing)),
+        };
+        Ok(searches.into_iter().map(|(_, passing)| test_for(passing)).collect())
+    }
+
+    fn no_rows(&self) -> Bitmap {
+        Bitmap::new(self.ranges[0].start..self.ranges[self.ranges.len() - 1].end)
     }
 
     /// Returns the test for the selected rows that have one of the terms.
@@ -204,7 +244,7 @@ impl TestBuilder<'_> {
         let Some(first) = terms.first() else { return Ok(Test::Any(Vec::new())) };
         let index = &self.inverted.attributes;
 
-        let mut set = Bitmap::new(self.ranges[0].start..self.ranges[self.ranges.len() - 1].end);
+        let mut set = self.no_rows();
         let span = set.span.start as u32..set.span.end as u32;
         let mut postings = index.read_block_postings_from_terminfo(first, IndexRecordOption::Basic)?;
         for term in terms {
@@ -233,6 +273,10 @@ impl Bitmap {
         self.words[row / BLOCK_ROWS - self.span.start / BLOCK_ROWS] |= 1 << (row % BLOCK_ROWS);
     }
 
+    fn is_empty(&self) -> bool {
+        self.words.iter().all(|word| *word == 0)
+    }
+
     fn contains(&self, number: usize) -> bool {
         self.block(number / BLOCK_ROWS) >> (number % BLOCK_ROWS) & 1 == 1
     }
@@ -240,6 +284,16 @@ impl Bitmap {
     #[inline]
     fn block(&self, block: usize) -> u32 {
         self.words[block - self.span.start / BLOCK_ROWS]
+    }
+}
+
+/// Lists the substring conditions, with any repetitions.
+fn substrings(condition: &Condition) -> Vec<Substring<'_>> {
+    match condition {
+        Condition::All(parts) | Condition::Any(parts) => parts.iter().flat_map(substrings).collect(),
+        Condition::Not(part) => substrings(part),
+        Condition::Terms(_) | Condition::Range(_) => Vec::new(),
+        Condition::Substring(range, test) => vec![(range, test)],
     }
 }
 

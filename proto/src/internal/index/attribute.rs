@@ -181,7 +181,7 @@ impl Condition {
             Self::Not(part) => !part.matches(row),
             Self::Terms(terms) => row.terms().any(|term| terms.binary_search_by(|other| other[..].cmp(term)).is_ok()),
             Self::Range(range) => row.terms().any(|term| range.contains(term)),
-            Self::Substring(range, test) => row.terms().any(|term| range.contains(term) && test.passes(term)),
+            Self::Substring(range, test) => row.terms().filter(|term| range.contains(term)).any(test.matcher()),
         }
     }
 }
@@ -193,12 +193,16 @@ impl TermRange {
 }
 
 impl SubstringTest {
-    /// Tests the term of a string in any field but [`Field::VALUE`].
-    pub fn passes(&self, term: &[u8]) -> bool {
-        let value = term.get(HEADER_BYTES..).unwrap_or_default();
-        let (known, hash) = value.split_at(value.len().min(MAX_VALUE_BYTES));
+    /// Returns a function that tests the term of a string in any field but [`Field::VALUE`].
+    pub fn matcher(&self) -> impl Fn(&[u8]) -> bool + '_ {
+        let finder = memchr::memmem::Finder::new(&self.text);
 
-        (self.passes_abbreviated && !hash.is_empty()) || memchr::memmem::find(known, self.text.as_bytes()).is_some()
+        move |term| {
+            let value = term.get(HEADER_BYTES..).unwrap_or_default();
+            let (known, hash) = value.split_at(value.len().min(MAX_VALUE_BYTES));
+
+            (self.passes_abbreviated && !hash.is_empty()) || finder.find(known).is_some()
+        }
     }
 }
 
