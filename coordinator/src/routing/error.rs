@@ -5,6 +5,7 @@
 use crate::fairness::memory::MemoryError;
 use crate::postgres::pool::ShardError;
 use atoll_proto::CollectionName;
+use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::api::problem::{FieldError, Problem, ProblemCode, ShardFailure};
 use atoll_proto::types::quota::QuotaLimit;
 use std::fmt::Display;
@@ -311,6 +312,12 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
     } else if cause.is_connection_limit() {
         let reason = "a worker's PostgreSQL has no free connection (too_many_connections); see atoll doctor";
         Problem::new(ProblemCode::ShardUnavailable, format!("{summary}: {reason}"))
+    } else if let ShardError::IndexUnavailable { cause: FallbackReason::TooFewCandidates, .. } = cause {
+        let reason =
+            "too few of the index's candidates qualified, and an exact scan did not finish before the deadline";
+        let advice = "narrow the scope or the filter, replace `contains` on `value` with a quoted phrase, \
+                      or raise X-Timeout-Ms";
+        Problem::new(ProblemCode::DeadlineExceeded, format!("{reason}; {advice}"))
     } else if let ShardError::IndexUnavailable { .. } = cause {
         let advice = "retry, or raise X-Timeout-Ms; `atoll status` shows the state of the indexes";
         Problem::new(ProblemCode::ShardUnavailable, format!("{summary}: {cause}; {advice}"))
