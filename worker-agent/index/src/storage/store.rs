@@ -15,7 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 use tantivy::Directory;
 use tantivy::directory::{Advice, MmapDirectory, OwnedBytes};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
@@ -25,6 +25,10 @@ const FORMAT_VERSION: u32 = 1;
 const DATA_SUFFIX: &str = ".data";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
+/// An open segment's checksum is verified again at this interval, because a disk can corrupt it silently.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+/// One call of [`Store::scrub`] starts no further file after reading this much.
+const SCRUB_STEP_BYTES: u64 = 64 << 20;
 
 /// The directory of index files. One process at a time may use it.
 #[derive(Debug)]
@@ -58,6 +62,10 @@ pub(super) struct MappedFile {
     random: OwnedBytes,
     metadata: Metadata,
     is_synced: AtomicBool,
+    /// The time at which the file was opened or last scrubbed.
+    scrubbed_at: Mutex<Instant>,
+    /// True once a scrub has found a wrong checksum.
+    is_corrupt: AtomicBool,
 }
 
 /// Writes a file and computes its checksum.
@@ -120,6 +128,20 @@ impl Store {
         let names: HashSet<String> =
             retained.into_iter().chain(open_segments.keys().copied()).map(|id| id.to_string()).collect();
         self.remove_files(|name| name.ends_with(DATA_SUFFIX) && !names.contains(name));
+    }
+
+    /// Verifies some of the open segments whose checksums are a day old. An index with a corrupt segment
+    /// fails with [`StorageError::Damaged`] at its next use.
+    pub fn scrub(&self, now: Instant) {
+        let segments: Vec<Weak<SegmentFile>> = self.open_segments().values().cloned().collect();
+
+        let mut read_bytes = 0;
+        for segment in segments.iter().filter_map(Weak::upgrade) {
+            read_bytes += segment.file.scrub_if_due(now);
+            if read_bytes >= SCRUB_STEP_BYTES {
+                break;
+            }
+        }
     }
 
     /// Writes and opens a segment. The file is not durable until [`MappedFile::sync`].
@@ -212,7 +234,16 @@ impl MappedFile {
         let sequential = map(Advice::Normal).map_err(StorageError::at(&path))?;
         let random = map(Advice::Random).map_err(StorageError::at(&path))?;
 
-        Ok(Self { id, path, sequential, random, metadata, is_synced: AtomicBool::new(false) })
+        Ok(Self {
+            id,
+            path,
+            sequential,
+            random,
+            metadata,
+            is_synced: AtomicBool::new(false),
+            scrubbed_at: Mutex::new(Instant::now()),
+            is_corrupt: AtomicBool::new(false),
+        })
     }
 
     /// Returns the contents, without the checksum.
@@ -238,9 +269,25 @@ impl MappedFile {
         verify_checksum(&self.sequential, &self.path)
     }
 
-    /// Checks the file's size and modification time. The mapping shows what another process writes
-    /// to the file, and reading beyond the end of a truncated file kills this process.
+    /// Returns the number of bytes that it has read.
+    fn scrub_if_due(&self, now: Instant) -> u64 {
+        let mut scrubbed_at = self.scrubbed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if now < *scrubbed_at + SCRUB_INTERVAL || self.check_unchanged().is_err() {
+            return 0;
+        }
+
+        *scrubbed_at = now;
+        self.is_corrupt.store(self.verify().is_err(), Ordering::Relaxed);
+        self.bytes()
+    }
+
+    /// Checks the last scrub's result, and the file's size and modification time. The mapping shows what
+    /// another process writes to the file, and reading beyond the end of a truncated file kills this process.
     pub(super) fn check_unchanged(&self) -> Result<(), StorageError> {
+        if self.is_corrupt.load(Ordering::Relaxed) {
+            return Err(wrong_checksum(&self.path));
+        }
+
         let current = fs::metadata(&self.path).map_err(StorageError::at(&self.path))?;
         let state = |metadata: &Metadata| (metadata.len(), metadata.mtime(), metadata.mtime_nsec());
 
@@ -300,8 +347,12 @@ impl Drop for TemporaryFile {
 fn verify_checksum(bytes: &[u8], path: &Path) -> Result<(), StorageError> {
     match bytes.split_last_chunk() {
         Some((contents, checksum)) if xxh3_64(contents) == u64::from_le_bytes(*checksum) => Ok(()),
-        _ => Err(StorageError::Damaged(format!("{} has a wrong checksum", path.display()))),
+        _ => Err(wrong_checksum(path)),
     }
+}
+
+fn wrong_checksum(path: &Path) -> StorageError {
+    StorageError::Damaged(format!("{} has a wrong checksum", path.display()))
 }
 
 fn sync(path: &Path) -> Result<(), StorageError> {

@@ -13,7 +13,7 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 const WORKLOAD: Workload = Workload::DEFAULT;
 
@@ -184,6 +184,25 @@ fn merge_detects_damage_that_keeps_the_size_and_modification_time() {
 
     table.index.check_files().unwrap();
     assert_damaged(plan_merge(&table).run(&disk.store));
+}
+
+#[test]
+fn daily_scrub_detects_damage_that_keeps_the_size_and_modification_time() {
+    let day = Duration::from_secs(24 * 60 * 60);
+    let disk = TestStore::new();
+    let table = two_segments(&mut Rng::seed_from_u64(1), &disk.store);
+    let segment = disk.files().pop_first().unwrap();
+    let now = Instant::now();
+    disk.store.scrub(now + day);
+
+    flip_bit(&segment, file_length(&segment) / 2, Duration::ZERO);
+
+    disk.store.scrub(now + day + day / 2);
+    table.index.check_files().unwrap();
+
+    disk.store.scrub(now + 2 * day);
+    assert_damaged(table.index.check_files());
+    assert_damaged(count_terms(&table.index, &Subset::all().selection(), &[], &[]));
 }
 
 #[test]

@@ -128,7 +128,7 @@ impl<'a> Checkpointer<'a> {
             failpoint::pause_at(|| "index-checkpoint".to_owned()).await;
 
             if self.cleaned_at.elapsed() >= CLEANUP_INTERVAL {
-                self.remove_unused_files().await;
+                self.maintain_files().await;
             }
 
             let due = tables.borrow().as_deref().and_then(|tables| self.versions_if_due(tables));
@@ -220,19 +220,21 @@ impl<'a> Checkpointer<'a> {
         self.context.worker.status.issues.set(IssueSource::IndexFiles, issues);
         self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(BUSY_INTERVAL, IDLE_INTERVAL);
         self.attempted_at = Some(Instant::now());
-        self.remove_unused_files().await;
+        self.maintain_files().await;
     }
 
-    async fn remove_unused_files(&mut self) {
+    /// Removes the files that are no longer needed, and verifies some of the others.
+    async fn maintain_files(&mut self) {
         let store = Arc::clone(&self.context.store);
         let manifest = Arc::clone(&self.manifest);
         let guard = Arc::clone(&self.files_lock).lock_owned().await;
 
-        let removed = spawn_blocking(move || {
+        let cleaned = spawn_blocking(move || {
             let _guard = guard;
             manifest.remove_other_files(&store);
+            store.scrub(std::time::Instant::now());
         });
-        drop(removed.await);
+        drop(cleaned.await);
 
         self.cleaned_at = Instant::now();
     }
