@@ -10,14 +10,14 @@ use cluster_tests::support::processes::signal;
 use rustix::process::Signal;
 use serde_json::json;
 
-const MAX_CRASHES: usize = 10;
+pub(super) const MAX_CRASHES: usize = 10;
 /// Consumes transaction IDs without flushing the WAL.
 const BURN_TRANSACTION_IDS: &str =
     "do $$ begin for i in 1..3000 loop perform pg_current_xact_id(); commit; end loop; end $$";
 
 /// The state of the agent's checkpoints at the time of a crash.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CheckpointState {
+pub(super) enum CheckpointState {
     /// The lost row is newer than the last marker, and no checkpoint has started since.
     Idle,
     /// A checkpoint that contains the lost row waits for its marker.
@@ -62,7 +62,9 @@ async fn rows_that_a_crash_loses_leave_the_indexes() {
 /// commit, such as autovacuum's, has flushed the WAL.
 async fn lose_indexed_row(fixture: &Fixture, state: CheckpointState) {
     for _ in 0..MAX_CRASHES {
-        crash_after_unflushed_insert(fixture, state).await;
+        let insert = insert_sql(&fixture.table, "lost", &near());
+        crash_after_unflushed_write(fixture, state, &insert, async || fixture.assert_indexed(&["first", "lost"]).await)
+            .await;
 
         let survivors = fixture.sql(&format!("delete from {} where key = 'lost' returning key", fixture.table)).await;
         if survivors.is_empty() {
@@ -73,7 +75,13 @@ async fn lose_indexed_row(fixture: &Fixture, state: CheckpointState) {
     panic!("the row survived every crash");
 }
 
-async fn crash_after_unflushed_insert(fixture: &Fixture, state: CheckpointState) {
+/// Commits `statement` without flushing the WAL, and crashes the server after `wait_until_indexed`.
+pub(super) async fn crash_after_unflushed_write(
+    fixture: &Fixture,
+    state: CheckpointState,
+    statement: &str,
+    wait_until_indexed: impl AsyncFnOnce(),
+) {
     fixture.pause_at(BEFORE_CHECKPOINT).await;
     fixture.sql("checkpoint").await;
     let wal_writer = wait_for_wal_writer(fixture, None).await;
@@ -82,8 +90,8 @@ async fn crash_after_unflushed_insert(fixture: &Fixture, state: CheckpointState)
     let unflushed = sql::SqlSession::open(&fixture.worker.socket_dsn()).await;
     unflushed.run("set synchronous_commit = off").await;
     unflushed.run(BURN_TRANSACTION_IDS).await;
-    unflushed.run(&insert_sql(&fixture.table, "lost", &near())).await;
-    fixture.assert_indexed(&["first", "lost"]).await;
+    unflushed.run(statement).await;
+    wait_until_indexed().await;
 
     let mut failpoint = BEFORE_CHECKPOINT;
     if state == CheckpointState::Pending {

@@ -11,8 +11,10 @@ use cluster_tests::cluster::{moves, sql, standbys};
 use cluster_tests::fixtures::quantized::{insert_sql, near};
 use cluster_tests::fixtures::{keyword, quantized};
 use cluster_tests::support::poll;
+use cluster_tests::support::processes::{signal, wait_for_exit};
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
+use rustix::process::Signal;
 use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,7 +24,13 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const BEFORE_CHECKPOINT: &str = "index-checkpoint";
 /// The failpoint after that, and before the checkpoint's marker is written.
 pub(super) const BEFORE_MARKER: &str = "before-index-marker";
+/// The failpoint after the server was found to lack the marker of a saved checkpoint.
+pub(super) const MARKER_MISSING: &str = "index-marker-missing";
 
+/// Has the effect of TTL expiry on tombstones that are old enough.
+const PURGE_TOMBSTONES: &str = "with deleted as (delete from atoll.deleted_rows returning *) \
+    insert into atoll.purged_tombstones select table_oid, max(written) from deleted group by table_oid \
+    on conflict (table_oid) do update set written = excluded.written";
 const UNAVAILABLE_LOGS: [&str; 2] = [r#""code":"shard-unavailable""#, "could not use its index"];
 
 pub(super) struct Fixture {
@@ -85,6 +93,11 @@ impl Fixture {
         results::assert_indexed(&self.client, "c", keys).await;
     }
 
+    /// Waits until the primary's index of `c` has all writes.
+    pub(super) async fn wait_until_indexed(&self) {
+        quantized::wait_until_indexed(&self.client, "c", &near()).await;
+    }
+
     /// Returns the metrics of the primary's agent.
     pub(super) fn metrics(&self) -> AgentMetrics {
         AgentMetrics::of(&self.cluster, &self.worker)
@@ -102,6 +115,16 @@ impl Fixture {
     /// Kills the primary's agent. PostgreSQL keeps running.
     pub(super) async fn kill_agent(&mut self) {
         self.cluster.kill(self.worker.agent_pid).await;
+    }
+
+    /// Stops the primary's agent gracefully, and PostgreSQL with it.
+    pub(super) async fn stop_agent(&mut self) {
+        signal(self.worker.agent_pid, Signal::TERM);
+
+        match self.cluster.spawned_pid(&self.worker.name) {
+            Some(_) => self.cluster.wait_for_clean_exit(&self.worker.name).await,
+            None => wait_for_exit(&[self.worker.agent_pid]).await,
+        }
     }
 
     pub(super) fn start_agent(&mut self) {
@@ -123,10 +146,13 @@ impl Fixture {
         assert!(!self.sql(statement).await.is_empty(), "the indexes have no connection");
     }
 
-    /// Changes the language of the text index of `c` while the agent is down. The entries' terms stay the
-    /// same.
-    pub(super) async fn change_text_settings(&self) {
-        let settings = json!({"dimensions": near().len(), "text_index": {"language": "english"}});
+    pub(super) async fn purge_tombstones(&self) {
+        self.sql(PURGE_TOMBSTONES).await;
+    }
+
+    /// Changes the language of the text index of `c` while the agent is down.
+    pub(super) async fn change_language(&self, language: &str) {
+        let settings = json!({"dimensions": near().len(), "text_index": {"language": language}});
         let request = self.client.request(Method::PUT, "/v1/collections/c").header("X-Timeout-Ms", "3000");
 
         let problem = request.json(&settings).send().await.expect_problem(503, "shard-unavailable");

@@ -9,10 +9,10 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The metrics endpoint of one agent. Each method waits until the agent is listening.
-pub(crate) struct AgentMetrics(TestClient);
+pub(super) struct AgentMetrics(TestClient);
 
 impl AgentMetrics {
-    pub(crate) fn of(cluster: &Cluster, worker: &WorkerLayout) -> Self {
+    pub(super) fn of(cluster: &Cluster, worker: &WorkerLayout) -> Self {
         let config = std::fs::read_to_string(cluster.dev_dir().join(format!("config/{}.toml", worker.name))).unwrap();
         let listen = config.lines().find_map(|line| line.strip_prefix("listen = ")).unwrap().trim_matches('"');
 
@@ -20,12 +20,12 @@ impl AgentMetrics {
     }
 
     /// Returns the number of finished builds, of all tables.
-    pub(crate) async fn builds(&self) -> u64 {
+    pub(super) async fn builds(&self) -> u64 {
         self.counter("atoll_agent_index_builds_total").await
     }
 
     /// Waits until the agent has finished more than `previous` builds.
-    pub(crate) async fn wait_for_build_after(&self, previous: u64) {
+    pub(super) async fn wait_for_build_after(&self, previous: u64) {
         poll::until("an index to be built", TIMEOUT, async || {
             let builds = self.builds().await;
             if builds > previous { Ok(()) } else { Err(format!("{builds} builds")) }
@@ -37,7 +37,7 @@ impl AgentMetrics {
     /// may have started already.
     ///
     /// Checkpoints are frequent only while an index changes, so `write` is called repeatedly.
-    pub(crate) async fn wait_until_saved(&self, write: impl AsyncFn()) {
+    pub(super) async fn wait_until_saved(&self, write: impl AsyncFn()) {
         let name = "atoll_agent_index_checkpoints_total";
         let target = self.counter(name).await + 2;
 

@@ -5,8 +5,9 @@
 
 mod crashes;
 mod fixture;
+mod history;
 mod isolation;
-pub(crate) mod metrics;
+mod metrics;
 mod restarts;
 mod results;
 mod storage;

@@ -16,10 +16,6 @@ use serde_json::json;
 /// Gives each marker another `xmin`, as a logical dump and restore does.
 const COPY_MARKERS: &str =
     "with copied as (delete from atoll.index_markers returning *) insert into atoll.index_markers select * from copied";
-/// Has the effect of TTL expiry on tombstones that are old enough.
-const PURGE_TOMBSTONES: &str = "with deleted as (delete from atoll.deleted_rows returning *) \
-    insert into atoll.purged_tombstones select table_oid, max(written) from deleted group by table_oid \
-    on conflict (table_oid) do update set written = excluded.written";
 const SYNCHRONOUS_INDEX_COMMITS: &str =
     "select count(*) from pg_stat_activity where application_name = 'atoll-index' and wait_event = 'SyncRep'";
 
@@ -36,8 +32,7 @@ async fn saved_indexes_survive_restarts_but_not_another_history() {
     assert_eq!(metrics.builds().await, 0, "after the agent was killed");
 
     // A graceful stop also stops PostgreSQL, so the data directory can be copied.
-    signal(fixture.worker.agent_pid, Signal::TERM);
-    fixture.cluster.wait_for_clean_exit(&fixture.worker.name).await;
+    fixture.stop_agent().await;
     let older_copy = fixture.cluster.scratch_dir().join("older-copy");
     copy_tree(&fixture.worker.data_dir, &older_copy);
     fixture.start_agent();
@@ -96,7 +91,7 @@ async fn changes_that_an_absent_agent_cannot_replay_cause_a_rebuild() {
     // The saved index serves until its replacement is built, and still counts the deleted row.
     fixture.kill_agent().await;
     fixture.replace_hit("purged").await;
-    fixture.sql(PURGE_TOMBSTONES).await;
+    fixture.purge_tombstones().await;
     fixture.start_agent();
     metrics.wait_for_build_after(0).await;
     fixture.assert_indexed(&["purged"]).await;
@@ -116,7 +111,7 @@ async fn changes_that_an_absent_agent_cannot_replay_cause_a_rebuild() {
     fixture.wait_until_saved().await;
 
     fixture.kill_agent().await;
-    fixture.change_text_settings().await;
+    fixture.change_language("english").await;
     fixture.start_agent();
     fixture.assert_indexed(&["purged", "t0"]).await;
     let stemmed =

@@ -106,7 +106,7 @@ async fn saved_index_serves_on_a_full_disk_until_space_is_freed() {
     fixture.kill_agent().await;
     disk.move_directory(&fixture.index_directory());
     let filler = disk.fill();
-    fixture.change_text_settings().await;
+    fixture.change_language("english").await;
     fixture.replace_hit("while-away").await;
     fixture.start_agent();
 

@@ -10,7 +10,6 @@ mod grouping_and_offset;
 mod hnsw_index;
 mod index_fallbacks;
 mod index_freshness;
-mod index_history;
 mod index_recall;
 mod index_status;
 mod option_combinations;

@@ -269,6 +269,7 @@ async fn is_in_history(feed: &ChangeFeed, checkpoint: &Checkpoint) -> Result<boo
             Err(error) => return Err(error),
         }
 
+        failpoint::pause_at(|| "index-marker-missing".to_owned()).await;
         if wal.lsn > replayed_lsn {
             replayed_lsn = wal.lsn;
             advanced_at = Instant::now();
