@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::Tokens;
+use crate::{Occurrences, PhraseMatcher, Tokens};
 use atoll_proto::api::text::TextLanguage;
 use atoll_proto::internal::index::{KeywordQuery, WeightedTerm};
 use proptest::prelude::*;
@@ -50,6 +50,17 @@ fn every_word_that_a_reader_sees_is_found() {
         ("vitamin D", "d"),
         ("timeout after 500ms", "500"),
         ("a 10x speedup", "10"),
+        ("runs PostgreSQL16", "postgresql"),
+        ("an iPhone15Pro", "iphone"),
+        ("熟悉C#和Java", "c#"),
+        ("LIKE '%2024%'", "2024"),
+        ("my%20report%0Anext", "next"),
+        ("line\\nerror", "error"),
+        ("\u{1b}[1;32minfo", "info"),
+        ("1,100,200", "100"),
+        ("my to do list", "to-do"),
+        ("a 5 V supply", "\"5V\""),
+        ("upgrade to v1.2.3", "\"1.2.3\""),
         ("Mr Obrien", "O’Brien"),
         ("made in the U.S.A.", "usa"),
         ("/files/my%20caf%C3%A9%2Fmenu.pdf", "café"),
@@ -90,6 +101,9 @@ fn different_words_are_not_found() {
         ("written in C", "C++"),
         ("written in C#", "C"),
         ("page 53", "p53"),
+        ("12,50 euros", "1250"),
+        ("1,000,000", "1000"),
+        ("version 11 windows", "«Windows 11»"),
         ("3 printers", "3D"),
         ("what's new", "what's broken"),
     ] {
@@ -157,9 +171,10 @@ fn joined_and_split_spellings_match_each_other() {
         ("O'Brien", "obrien"),
         ("U.S.A.", "USA"),
         ("U.S.", "US"),
-        ("1,000", "1000"),
+        ("1,000,000", "1000000"),
+        ("iPhone15", "iphone 15"),
         ("results¹²", "results"),
-        ("aaBbCcDdEeFfGgHhIiJj", "aabbccddeeffgghhiijj"),
+        ("aaBbCcDdEeFfGgHhIiJjKkLlMmNnOoPpQqRr", "aabbccddeeffgghhiijjkkllmmnnooppqqrr"),
     ];
 
     for language in ["english", "simple"] {
@@ -230,15 +245,45 @@ fn terms_are_those_of_the_analyzer_version() {
     assert_eq!(document.encoded(), "\n!the\ngenerous\ncafe cafed\nget\nuser  getus\npy   getuserpi\n北\n京  北京");
 }
 
+/// Counts the reads of positions in the document `a a a …`.
+struct CountedReads(usize);
+
+impl Occurrences for CountedReads {
+    fn has_term(&mut self, _: usize) -> bool {
+        true
+    }
+
+    fn read_positions(&mut self, _: usize) -> Vec<u32> {
+        self.0 += 1;
+        (1..=50_000).map(|end| crate::phrase::pack_position(end, 1)).collect()
+    }
+}
+
+#[test]
+fn repeated_term_of_a_phrase_is_read_once() {
+    let query = analyzer(json!({})).parse_query(&format!("\"{}\"", "a ".repeat(128)), MatchMode::Any);
+    let mut reads = CountedReads(0);
+
+    assert!(PhraseMatcher::new(&query.required).matches(&mut reads));
+    assert_eq!(reads.0, 1);
+}
+
 proptest! {
     #[test]
+    fn phrase_of_plain_words_matches_like_a_substring(text in "([xy] ){0,200}", phrase in "([xy] ){1,9}") {
+        let analyzer = analyzer(json!({"language": "simple"}));
+
+        prop_assert_eq!(finds(&analyzer, &text, &format!("\"{phrase}\"")), text.contains(&phrase));
+    }
+
+    #[test]
     fn any_text_contains_itself_as_a_phrase(
-        text in prop_oneof![any::<String>(), "[a-cA-C0-9é北京ก\u{e31}\u{301}\u{ad}² ._%+#'\n-]{0,40}"],
+        text in prop_oneof![any::<String>(), "[a-cA-C0-9é北京ก\u{e31}\u{301}\u{ad}² ._%+#',\n-]{0,40}"],
         language in prop::sample::select(LANGUAGES.split_whitespace().collect::<Vec<_>>()),
     ) {
         let language: TextLanguage = serde_json::from_value(json!(language)).unwrap();
         let analyzer = Analyzer::new(&TextIndexSettings { language, ..TextIndexSettings::default() });
-        let text = text.replace(['"', '“', '”', '„'], " ");
+        let text = text.replace(['"', '“', '”', '„', '«', '»'], " ");
 
         let document = analyzer.analyze_entry(Some(&text), None);
         let has_terms = Tokens::new(document.encoded()).next().is_some();

@@ -1,6 +1,6 @@
 //! The terms of one entry, with their positions.
 
-use crate::phrase::{Occurrences, contains_phrase, pack_position};
+use crate::phrase::{Occurrences, PhraseMatcher, pack_position};
 use crate::tokenizer::{Token, TokenKind};
 use atoll_proto::internal::index::{KeywordQuery, Phrase, TermStatistics};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ pub struct Tokens<'a> {
     end: u32,
 }
 
-/// The positions of each of a phrase's terms.
+/// The positions of each of a [`PhraseMatcher`]'s terms.
 struct TermPositions(Vec<Vec<u32>>);
 
 impl Document {
@@ -70,7 +70,7 @@ impl Document {
         let found = query.terms.iter().zip(self.frequencies(&query.terms)).filter(|(_, frequency)| *frequency > 0);
         let score: f64 = found.map(|(term, frequency)| query.term_score(term.idf, frequency, self.length())).sum();
 
-        (score > 0.0 && query.required.iter().all(|phrase| self.contains(phrase))).then_some(score)
+        (score > 0.0 && self.contains_all(&query.required)).then_some(score)
     }
 
     pub(crate) fn push(&mut self, token: Token<'_>) {
@@ -91,17 +91,20 @@ impl Document {
         }
     }
 
-    fn contains(&self, phrase: &Phrase) -> bool {
-        let mut positions = vec![Vec::new(); phrase.0.len()];
+    fn contains_all(&self, phrases: &[Phrase]) -> bool {
+        if phrases.is_empty() {
+            return true;
+        }
+
+        let matcher = PhraseMatcher::new(phrases);
+        let mut positions = vec![Vec::new(); matcher.terms().len()];
         for (position, term) in Tokens::new(&self.encoded) {
-            for (wanted, found) in phrase.0.iter().zip(&mut positions) {
-                if wanted.term == term {
-                    found.push(position);
-                }
+            if let Ok(number) = matcher.terms().binary_search(&term) {
+                positions[number].push(position);
             }
         }
 
-        contains_phrase(phrase, &mut TermPositions(positions))
+        matcher.matches(&mut TermPositions(positions))
     }
 }
 
@@ -110,8 +113,8 @@ impl Occurrences for TermPositions {
         !self.0[term].is_empty()
     }
 
-    fn read_positions(&mut self, term: usize, positions: &mut Vec<u32>) {
-        positions.clone_from(&self.0[term]);
+    fn read_positions(&mut self, term: usize) -> Vec<u32> {
+        self.0[term].clone()
     }
 }
 

@@ -27,6 +27,7 @@
 
 mod analyzer;
 mod document;
+mod escapes;
 mod normalize;
 mod phrase;
 mod query;
@@ -35,7 +36,7 @@ mod tokenizer;
 
 pub use analyzer::Analyzer;
 pub use document::{Document, Tokens};
-pub use phrase::{Occurrences, contains_phrase};
+pub use phrase::{Occurrences, PhraseMatcher};
 pub use query::ParsedQuery;
 
 /// Identifies the mapping from text to terms. An index with another version is rebuilt.

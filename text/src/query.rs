@@ -5,8 +5,8 @@ use atoll_proto::api::text::MatchMode;
 use atoll_proto::internal::index::{Phrase, PhraseTerm};
 use std::ops::Range;
 
-/// Straight, English and German double quotes.
-const QUOTES: [char; 4] = ['"', '“', '”', '„'];
+/// Straight, English, German and French double quotes.
+const QUOTES: [char; 6] = ['"', '“', '”', '„', '«', '»'];
 
 /// The terms of a keyword search.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,9 +35,11 @@ impl ParsedQuery {
         }
         query.add_words(&tokenize(tokenizer, rest), mode);
 
-        // A query such as `IT` or `The Who` is ranked by its stop words.
-        if query.terms.is_empty() {
-            let mut tokens = tokenize(tokenizer, text);
+        // A query such as `IT` or `how-to` is ranked by its stop words.
+        let mut tokens = tokenize(tokenizer, text);
+        if query.required.is_empty()
+            && !tokens.iter().any(|token| matches!(token.kind, TokenKind::Word | TokenKind::Bigram))
+        {
             for token in tokens.iter_mut().filter(|token| token.kind == TokenKind::StopWord) {
                 token.kind = TokenKind::Word;
             }
@@ -64,8 +66,10 @@ impl ParsedQuery {
         let Some(last) = tokens.last() else { return };
         self.add_words(tokens, MatchMode::Any);
 
-        // A phrase such as "to be or not to be" is ranked by its stop words.
-        if !tokens.iter().any(|token| matches!(token.kind, TokenKind::Word | TokenKind::Bigram)) {
+        // A hit needs a score, even if it has only the minor terms of "to be or not to be" or "5V".
+        let is_major =
+            |token: &QueryToken| token.kind == TokenKind::Bigram || (token.kind.is_scored() && token.span.len() == 1);
+        if !tokens.iter().any(is_major) {
             self.terms.extend(tokens.iter().map(|token| token.term.clone()));
         }
 

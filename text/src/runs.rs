@@ -3,8 +3,7 @@
 //! Unicode's word boundaries (UAX #29) are not used, because they keep `report.pdf` and `max_rows`
 //! in one piece.
 
-use percent_encoding::percent_decode_str;
-use std::borrow::Cow;
+use std::ops::Range;
 use unicode_normalization::char::is_combining_mark;
 
 pub(crate) const SOFT_HYPHEN: char = '\u{ad}';
@@ -12,6 +11,8 @@ pub(crate) const SOFT_HYPHEN: char = '\u{ad}';
 const MIN_CHARS_AT_DIGIT_BOUNDARY: usize = 3;
 /// With fewer letters, as in `U.S.` or `x.y`, each letter is a word.
 const MIN_INITIALISM_LETTERS: usize = 3;
+/// A longer sequence is a list of numbers.
+const MAX_DIGIT_GROUPS: usize = 7;
 
 /// Consecutive letters and digits, with their combining marks. `U.S.A`, `C++` and `C#` are also runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +21,8 @@ pub(crate) struct Run<'a> {
     pub(crate) gap: &'a str,
     pub(crate) text: &'a str,
     pub(crate) script: Script,
+    /// The offset of the run's end in the whole text.
+    pub(crate) end: usize,
 }
 
 /// The way in which a script delimits words.
@@ -33,6 +36,8 @@ pub(crate) enum Script {
 
 /// Iterates over the runs of `text`.
 pub(crate) fn runs(mut text: &str) -> impl Iterator<Item = Run<'_>> {
+    let total_bytes = text.len();
+
     std::iter::from_fn(move || {
         let (start, script) = text.char_indices().find_map(|(offset, first)| Some((offset, script_of(first)?)))?;
         let (gap, from_run) = text.split_at(start);
@@ -42,55 +47,63 @@ pub(crate) fn runs(mut text: &str) -> impl Iterator<Item = Run<'_>> {
         let (run, rest) = from_run.split_at(if length == 1 { single_letter_run(from_run) } else { length });
 
         text = rest;
-        Some(Run { gap, text: run, script })
+        Some(Run { gap, text: run, script, end: total_bytes - rest.len() })
     })
 }
 
-/// Decodes the escapes in URLs, such as `%20` and `%C3%A9`. Other percent signs remain.
-pub(crate) fn decode_percent_escapes(text: &str) -> Cow<'_, str> {
-    if !text.contains('%') {
-        return text.into();
-    }
-
-    let mut decoded = String::with_capacity(text.len());
-    for chunk in text.split_inclusive(char::is_whitespace) {
-        let is_printable = |text: &Cow<'_, str>| !text.trim_end().contains(char::is_control);
-        let unescaped = percent_decode_str(chunk).decode_utf8().ok().filter(is_printable);
-
-        decoded.push_str(unescaped.as_deref().unwrap_or(chunk));
-    }
-
-    decoded.into()
-}
-
-/// Returns the parts of an identifier such as `HTTPServerError` or `500ms`. An ordinary word has none.
-pub(crate) fn identifier_parts(word: &str) -> Vec<&str> {
+/// Returns the byte ranges of the parts of an identifier such as `HTTPServerError` or `500ms`. An ordinary
+/// word has none.
+pub(crate) fn identifier_parts(word: &str) -> Vec<Range<usize>> {
     let starts_with_letter = word.starts_with(char::is_alphabetic);
     if starts_with_letter && word.bytes().skip(1).all(|byte| byte.is_ascii_lowercase()) {
         return Vec::new();
     }
 
-    let (offsets, chars): (Vec<usize>, Vec<char>) = word.char_indices().unzip();
-    let min_chars = if is_number_with_label(&chars) { 1 } else { MIN_CHARS_AT_DIGIT_BOUNDARY };
+    let chars: Vec<char> = word.chars().collect();
+    let case_boundaries = (1..chars.len()).filter(|position| changes_case(&chars, *position));
 
-    let mut parts = Vec::new();
+    let mut parts: Vec<Range<usize>> = Vec::new();
     let mut start = 0;
-    for position in (1..chars.len()).filter(|position| starts_part(&chars, *position, min_chars)) {
-        parts.push(&word[start..offsets[position]]);
-        start = offsets[position];
+    for end in case_boundaries.chain([chars.len()]) {
+        for part_bytes in split_at_numbers(&chars[start..end]) {
+            let offset = parts.last().map_or(0, |part| part.end);
+            parts.push(offset..offset + part_bytes);
+        }
+        start = end;
     }
 
-    if start > 0 {
-        parts.push(&word[start..]);
-    }
-    parts
+    if parts.len() > 1 { parts } else { Vec::new() }
 }
 
-/// Returns a word without the superscript digits at its end, which are usually a footnote mark.
-pub(crate) fn without_footnote(word: &str) -> Option<&str> {
-    let stripped = word.trim_end_matches(is_superscript_digit);
+/// Returns a word without the characters that may not belong to it: a footnote mark as in `results¹²`, or
+/// the letter of an escape as in `\nerror`.
+pub(crate) fn bare_word<'a>(gap: &str, word: &'a str) -> Option<&'a str> {
+    let unescaped = word.strip_prefix(['n', 'r', 't']).filter(|_| gap.ends_with('\\')).unwrap_or(word);
+    let bare = unescaped.trim_end_matches(is_superscript_digit);
 
-    (stripped.len() < word.len() && stripped.len() > 1).then_some(stripped)
+    (bare.len() < word.len() && bare.len() > 1).then_some(bare)
+}
+
+/// Returns the groups of a number such as `1,000,000`, if it ends at the offset `end` of `text`.
+pub(crate) fn digit_groups(text: &str, end: usize) -> Option<Vec<&str>> {
+    let (mut before, after) = text.split_at(end);
+    if after.strip_prefix(',').is_some_and(|next| next.bytes().take(4).take_while(u8::is_ascii_digit).count() == 3) {
+        return None;
+    }
+
+    let mut groups = Vec::new();
+    while groups.len() < MAX_DIGIT_GROUPS {
+        let digits = before.bytes().rev().take(4).take_while(u8::is_ascii_digit).count();
+        let (rest, group) = before.split_at(before.len() - digits);
+        groups.insert(0, group);
+
+        match rest.strip_suffix(',') {
+            Some(rest) if digits == 3 && rest.ends_with(|last: char| last.is_ascii_digit()) => before = rest,
+            _ => return (groups.len() > 1 && digits <= 3).then_some(groups),
+        }
+    }
+
+    None
 }
 
 /// Returns true for the invisible characters that can occur inside a word, such as joiners and
@@ -102,7 +115,7 @@ pub(crate) fn is_ignorable(character: char) -> bool {
 /// Returns the length of the run at the start of `text`, whose first character stands alone.
 fn single_letter_run(text: &str) -> usize {
     let bytes = text.as_bytes();
-    let is_word_at = |offset: usize| text[offset..].starts_with(char::is_alphanumeric);
+    let word_at = |offset: usize| text[offset..].chars().next().filter(|next| script_of(*next) == Some(Script::Spaced));
     if !bytes[0].is_ascii_alphabetic() {
         return 1;
     }
@@ -110,49 +123,51 @@ fn single_letter_run(text: &str) -> usize {
     if text[1..].starts_with("++") {
         return 3;
     }
-    if text[1..].starts_with('#') && !text[2..].starts_with(char::is_alphabetic) {
+    if text[1..].starts_with('#') && word_at(2).is_none_or(char::is_numeric) {
         return 2;
     }
 
     let mut length = 1;
-    while matches!(bytes[length..], [b'.', letter, ..] if letter.is_ascii_alphabetic()) && !is_word_at(length + 2) {
+    while matches!(bytes[length..], [b'.', letter, ..] if letter.is_ascii_alphabetic()) && word_at(length + 2).is_none()
+    {
         length += 2;
     }
 
     if length.div_ceil(2) >= MIN_INITIALISM_LETTERS { length } else { 1 }
 }
 
-/// Returns true for words such as `500ms`, `01T16`, `1920x1080` and `sha1`, but not `p53` or `k8s`.
-fn is_number_with_label(chars: &[char]) -> bool {
-    let lengths: Vec<usize> = chars.chunk_by(|a, b| is_digit(*a) == is_digit(*b)).map(<[char]>::len).collect();
+/// Returns true if a part of an identifier starts with a capital at `position`.
+fn changes_case(chars: &[char], position: usize) -> bool {
+    let previous = chars[position - 1];
+    let after = &chars[position..];
 
-    match lengths[..] {
-        [_, _] | [_, _, _] if is_digit(chars[0]) => true,
-        [letters, _] => letters > 1,
-        _ => false,
-    }
+    // The plural of an acronym, as in `URLs`, is not a new part.
+    let starts_word = after.len() > 2 && after[1].is_lowercase() && after[2].is_lowercase();
+    after[0].is_uppercase() && (previous.is_lowercase() || starts_word)
 }
 
-/// `min_chars` is the length that both sides need at a boundary between letters and digits.
-fn starts_part(chars: &[char], position: usize, min_chars: usize) -> bool {
-    let (before, after) = chars.split_at(position);
-    let previous = before[position - 1];
+/// Splits `500ms`, `01T16`, `sha1` and `v2` between their letters and digits. Other mixes, such as `p53` and
+/// hashes, are split only between long runs. Returns the length of each part in bytes.
+fn split_at_numbers(chars: &[char]) -> Vec<usize> {
+    let chunks: Vec<&[char]> = chars.chunk_by(|a, b| is_digit(*a) == is_digit(*b) || is_attached(*b)).collect();
+    let is_number_with_label = match chunks[..] {
+        [_, _] | [_, _, _] if is_digit(chars[0]) => true,
+        [letters, _] => letters.len() > 1 || letters == ['v'],
+        _ => false,
+    };
 
-    if after[0].is_uppercase() && previous != '.' {
-        // The plural of an acronym, as in `URLs`, is not a new part.
-        let starts_word = after.len() > 2 && after[1].is_lowercase() && after[2].is_lowercase();
-        if previous.is_lowercase() || starts_word {
-            return true;
+    let mut lengths = vec![0];
+    for (number, chunk) in chunks.iter().enumerate() {
+        let are_long = number > 0 && chunk.len().min(chunks[number - 1].len()) >= MIN_CHARS_AT_DIGIT_BOUNDARY;
+        let bytes = chunk.iter().map(|character| character.len_utf8()).sum();
+
+        match lengths.last_mut() {
+            Some(length) if number == 0 || !(is_number_with_label || are_long) => *length += bytes,
+            _ => lengths.push(bytes),
         }
     }
 
-    let is_long = |side: &mut dyn Iterator<Item = &char>, is_number: bool| {
-        side.take_while(|character| is_digit(**character) == is_number).count() >= min_chars
-    };
-    is_digit(previous) != is_digit(after[0])
-        && !is_attached(after[0])
-        && is_long(&mut before.iter().rev(), is_digit(previous))
-        && is_long(&mut after.iter(), is_digit(after[0]))
+    lengths
 }
 
 fn is_digit(character: char) -> bool {
@@ -174,6 +189,8 @@ fn script_of(character: char) -> Option<Script> {
         '\0'..='\u{7f}' => character.is_ascii_alphanumeric().then_some(Script::Spaced),
         // Text from PDFs often has Kangxi radicals, which are symbols, in place of Han characters.
         '\u{2f00}'..='\u{2fd5}' => Some(Script::Unspaced),
+        // These ligatures are symbols for whole sentences.
+        '\u{fdfa}' | '\u{fdfb}' => None,
         _ if !character.is_alphanumeric() => None,
         // Thai, Lao, Myanmar and Khmer.
         '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}' => Some(Script::Unspaced),
@@ -191,6 +208,10 @@ fn script_of(character: char) -> Option<Script> {
 mod tests {
     use super::*;
 
+    fn parts(word: &str) -> Vec<&str> {
+        identifier_parts(word).into_iter().map(|part| &word[part]).collect()
+    }
+
     #[test]
     fn runs_end_at_punctuation_and_at_a_change_of_script() {
         let texts: Vec<&str> = runs("a.b_c 我们用Docker部署, cafe\u{301}!").map(|run| run.text).collect();
@@ -206,19 +227,15 @@ mod tests {
     }
 
     #[test]
-    fn only_valid_percent_escapes_are_decoded() {
-        assert_eq!(decode_percent_escapes("my%20caf%C3%A9 is 100%de i%10\n5%"), "my café is 100%de i%10\n5%");
-    }
-
-    #[test]
     fn identifiers_are_split_at_changes_of_case_and_at_numbers() {
-        assert_eq!(identifier_parts("HTTPServerError"), ["HTTP", "Server", "Error"]);
-        assert_eq!(identifier_parts("getUserById"), ["get", "User", "By", "Id"]);
-        assert_eq!(identifier_parts("INV20417"), ["INV", "20417"]);
-        assert_eq!(identifier_parts("01T16"), ["01", "T", "16"]);
+        assert_eq!(parts("HTTPServerError"), ["HTTP", "Server", "Error"]);
+        assert_eq!(parts("getUserById"), ["get", "User", "By", "Id"]);
+        assert_eq!(parts("INV20417"), ["INV", "20417"]);
+        assert_eq!(parts("01T16"), ["01", "T", "16"]);
+        assert_eq!(parts("iPhone15Pro"), ["i", "Phone", "15", "Pro"]);
 
         for word in ["Report", "URLs", "p53", "k8s", "a3f9c2", "NASA", "U.S.A", "C++", "2026", "été"] {
-            assert_eq!(identifier_parts(word), [""; 0], "{word}");
+            assert_eq!(parts(word), [""; 0], "{word}");
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Turns one text into a sequence of terms.
 
+use crate::escapes::unescape;
 use crate::normalize::{fold_accents, normalize};
-use crate::runs::{Run, SOFT_HYPHEN, Script, decode_percent_escapes, identifier_parts, runs, without_footnote};
+use crate::runs::{Run, SOFT_HYPHEN, Script, bare_word, digit_groups, identifier_parts, runs};
 use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
 use frostem::Stemmer;
 use std::borrow::Cow;
@@ -12,7 +13,7 @@ use unicode_segmentation::UnicodeSegmentation;
 /// A longer word is cut to this length, which bounds the cost of normalizing and stemming it.
 const MAX_WORD_BYTES: usize = 128;
 /// The further parts of an identifier share the last of this many positions.
-const MAX_WORD_WIDTH: u32 = 8;
+const MAX_WORD_WIDTH: u32 = 16;
 /// The most positions that a token covers, which is a pair of identifiers.
 pub(crate) const MAX_TOKEN_WIDTH: u32 = 2 * MAX_WORD_WIDTH;
 /// Precedes the term of a stop word, which would otherwise equal the stem of another word: `will`
@@ -120,7 +121,7 @@ impl Tokenizer {
             _ => emit(token),
         };
 
-        let text = decode_percent_escapes(text);
+        let text = unescape(text);
         let mut previous: Option<PreviousRun<'_>> = None;
         for run in runs(&text) {
             let neighbour = previous.filter(|previous| previous.run.script == run.script);
@@ -132,6 +133,12 @@ impl Tokenizer {
                 }
             };
 
+            if run.gap == ","
+                && let Some(groups) = digit_groups(&text, run.end).filter(|groups| groups.last() == Some(&run.text))
+            {
+                emit(Token::over_last_positions(TokenKind::Variant, &groups.concat(), groups.len() as u32));
+            }
+
             previous = Some(PreviousRun { run, width });
         }
     }
@@ -140,20 +147,24 @@ impl Tokenizer {
     fn tokenize_word(&self, run: Run<'_>, previous: Option<PreviousRun<'_>>, emit: &mut impl FnMut(Token<'_>)) -> u32 {
         let text = truncate(run.text);
 
-        let mut width = 0;
-        for part in identifier_parts(text) {
-            let is_single_character = part.chars().nth(1).is_none();
-            let kind = if is_single_character { TokenKind::MinorVariant } else { TokenKind::Variant };
+        let parts = identifier_parts(text);
+        for (number, part) in (0..).zip(&parts) {
+            let term = &text[part.clone()];
+            let kind = if term.chars().nth(1).is_none() { TokenKind::MinorVariant } else { TokenKind::Variant };
+            let is_at_next_position = number < MAX_WORD_WIDTH;
+            self.emit_term(Token { kind, term, is_at_next_position, width: 1 }, emit);
 
-            self.emit_term(Token { kind, term: part, is_at_next_position: width < MAX_WORD_WIDTH, width: 1 }, emit);
-            width = MAX_WORD_WIDTH.min(width + 1);
+            // `PostgreSQL16` also has the word `PostgreSQL`.
+            if number > 0 && number + 1 < MAX_WORD_WIDTH && parts.len() > 2 {
+                let pair = &text[parts[number as usize - 1].start..part.end];
+                self.emit_term(Token::over_last_positions(TokenKind::Variant, pair, 2), emit);
+            }
         }
 
-        let has_parts = width > 0;
-        let width = width.max(1);
-        self.emit_term(Token { kind: TokenKind::Word, term: text, is_at_next_position: !has_parts, width }, emit);
+        let width = (parts.len() as u32).clamp(1, MAX_WORD_WIDTH);
+        self.emit_term(Token { kind: TokenKind::Word, term: text, is_at_next_position: parts.is_empty(), width }, emit);
 
-        if let Some(word) = without_footnote(text) {
+        if let Some(word) = bare_word(run.gap, text) {
             self.emit_term(Token::over_last_positions(TokenKind::Variant, word, width), emit);
         }
 
@@ -265,7 +276,6 @@ fn join_at_punctuation(first: &str, gap: &str, second: &str) -> Option<String> {
     match (connector, gap) {
         (Some("-" | "\u{2010}"), _) => Some(format!("{first}{second}")),
         (Some(""), _) if first.ends_with(SOFT_HYPHEN) => Some(format!("{first}{second}")),
-        (None, ",") if is_between_digits => Some(format!("{first}{second}")),
         (None, "." | "-" | "_" | "/" | "\\" | ":" | "::" | "@" | "\u{2010}" | "\u{2011}") => {
             // `3.14` must differ from `314`.
             let separator = if is_between_digits { "." } else { "" };

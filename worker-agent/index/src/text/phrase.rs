@@ -1,26 +1,25 @@
-//! Tests the rows of a segment for a phrase.
+//! Tests the rows of a segment for a query's phrases.
 
 use crate::storage::{InvertedIndex, StorageError};
-use atoll_proto::internal::index::Phrase;
-use atoll_text::{Occurrences, contains_phrase};
+use atoll_text::{Occurrences, PhraseMatcher};
 use tantivy::DocSet;
 use tantivy::postings::{Postings, SegmentPostings};
 use tantivy::schema::IndexRecordOption;
 
-/// The postings of a phrase's terms in one segment.
+/// The postings of the phrases' terms in one segment.
 pub(super) struct PhraseCursor<'a> {
-    phrase: &'a Phrase,
-    /// One cursor for each of the phrase's terms.
+    matcher: &'a PhraseMatcher<'a>,
+    /// One cursor for each of the matcher's terms.
     postings: Vec<SegmentPostings>,
     /// The row that is being tested.
     row: usize,
 }
 
 impl<'a> PhraseCursor<'a> {
-    pub(super) fn new(inverted: &InvertedIndex, phrase: &'a Phrase) -> Result<Self, StorageError> {
+    pub(super) fn new(inverted: &InvertedIndex, matcher: &'a PhraseMatcher<'a>) -> Result<Self, StorageError> {
         let mut postings = Vec::new();
-        for term in &phrase.0 {
-            postings.push(match inverted.text.terms().get(&term.term)? {
+        for term in matcher.terms() {
+            postings.push(match inverted.text.terms().get(term)? {
                 Some(info) => {
                     inverted.text.read_postings_from_terminfo(&info, IndexRecordOption::WithFreqsAndPositions)?
                 }
@@ -28,15 +27,15 @@ impl<'a> PhraseCursor<'a> {
             });
         }
 
-        Ok(Self { phrase, postings, row: 0 })
+        Ok(Self { matcher, postings, row: 0 })
     }
 
-    /// Returns true if a row has the phrase. Rows must ascend.
-    pub(super) fn contains(&mut self, row: usize) -> bool {
+    /// Returns true if a row has all phrases. Rows must ascend.
+    pub(super) fn matches(&mut self, row: usize) -> bool {
         debug_assert!(row >= self.row);
         self.row = row;
 
-        contains_phrase(self.phrase, self)
+        self.matcher.matches(self)
     }
 }
 
@@ -45,8 +44,11 @@ impl Occurrences for PhraseCursor<'_> {
         advance_to(&mut self.postings[term], self.row) == self.row
     }
 
-    fn read_positions(&mut self, term: usize, positions: &mut Vec<u32>) {
-        self.postings[term].positions(positions);
+    fn read_positions(&mut self, term: usize) -> Vec<u32> {
+        let mut positions = Vec::new();
+        self.postings[term].positions(&mut positions);
+
+        positions
     }
 }
 

@@ -15,6 +15,7 @@ use crate::search::ScanStats;
 use crate::selection::Selection;
 use crate::storage::{RowId, Segment, StorageError, TableIndex};
 use atoll_proto::internal::index::{KeywordQuery, WeightedTerm};
+use atoll_text::PhraseMatcher;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Range;
@@ -65,7 +66,7 @@ struct SegmentScorer<'a> {
     filter: RowFilter<'a>,
     /// The terms that the segment has, weakest first.
     terms: Vec<TermCursor>,
-    required: Vec<PhraseCursor<'a>>,
+    phrases: PhraseCursor<'a>,
     /// The score of each row in the current window.
     scores: Vec<f64>,
     /// The rows in the current window that may reach the threshold, in ascending order.
@@ -143,13 +144,13 @@ impl<'a> TextSearch<'a> {
             return Ok(());
         }
 
-        let required = self.query.required.iter().map(|phrase| PhraseCursor::new(inverted, phrase));
+        let matcher = PhraseMatcher::new(&self.query.required);
         let mut scorer = SegmentScorer {
             query: self.query,
             segment,
             filter: RowFilter::new(inverted, selection.filter, ranges)?,
             terms,
-            required: required.collect::<Result<_, _>>()?,
+            phrases: PhraseCursor::new(inverted, &matcher)?,
             scores: Vec::new(),
             candidates: Vec::new(),
         };
@@ -274,7 +275,6 @@ impl SegmentScorer<'_> {
 
     /// Returns true if a row passes the filter and has all required phrases. Rows must ascend.
     fn accepts(&mut self, row: usize) -> bool {
-        self.filter.passing(row / BLOCK_ROWS, 1 << (row % BLOCK_ROWS)) != 0
-            && self.required.iter_mut().all(|phrase| phrase.contains(row))
+        self.filter.passing(row / BLOCK_ROWS, 1 << (row % BLOCK_ROWS)) != 0 && self.phrases.matches(row)
     }
 }
