@@ -18,12 +18,16 @@ use futures::{Stream, TryStreamExt};
 use std::pin::pin;
 use std::slice;
 use std::sync::LazyLock;
+use std::time::Duration;
 use tokio::time::Instant;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row, SimpleQueryMessage, Statement};
 
 /// The initial capacity for a read's rows: the number of candidates in a typical search.
 const INITIAL_ROW_CAPACITY: usize = 18;
+/// A read yields at this interval. If decoding is slower than the server, its stream is always ready, and
+/// its deadline could otherwise never take effect.
+const MAX_DECODE_TIME: Duration = Duration::from_millis(10);
 
 /// After a lack of memory, a read discards up to this much of its remaining rows. Beyond that, opening
 /// a new connection is cheaper.
@@ -267,8 +271,14 @@ pub(crate) async fn read_prepared<T: MemorySize>(
         let mut stream = pin!(session.query_raw(prepared, params.iter().copied()).await?);
         let mut rows = Vec::with_capacity(INITIAL_ROW_CAPACITY);
         let mut memory = Reservation::default();
+        let mut yield_at = Instant::now() + MAX_DECODE_TIME;
 
         let error = loop {
+            if Instant::now() >= yield_at {
+                tokio::task::yield_now().await;
+                yield_at = Instant::now() + MAX_DECODE_TIME;
+            }
+
             let Some(row) = stream.try_next().await? else { return Ok(Ok(ReservedRows { rows, memory })) };
             let decoded = match decode(row) {
                 Ok(decoded) => decoded,
