@@ -6,6 +6,7 @@
 
 use crate::codes::BLOCK_ROWS;
 use crate::storage::{InvertedIndex, StorageError};
+use crate::substrings::StringBatch;
 use atoll_proto::internal::index::Condition;
 use atoll_proto::internal::index::attribute::{SubstringTest, TermRange};
 use std::ops::Range;
@@ -219,13 +220,21 @@ impl<'a> TestBuilder<'a> {
         };
 
         let span = first as usize..last as usize + 1;
-        let mut searches: Vec<_> = tests.map(|test| (test.matcher(), Bitmap::new(span.clone()))).collect();
-        let mut visited = ordinals.iter();
+        let mut searches: Vec<_> = tests.map(|test| (test, Bitmap::new(span.clone()))).collect();
+
+        let mut batch = StringBatch::default();
+        let mut remaining = &ordinals[..];
         column.dictionary().sorted_ords_to_term_cb(&ordinals, |term| {
-            let Some(ordinal) = visited.next() else { return };
-            for (_, passing) in searches.iter_mut().filter(|(passes, _)| passes(term)) {
-                passing.insert(*ordinal as usize);
+            batch.push(term);
+            if !batch.is_full() && batch.len() < remaining.len() {
+                return;
             }
+
+            for (test, passing) in &mut searches {
+                batch.search(test, |number| passing.insert(remaining[number] as usize));
+            }
+            remaining = &remaining[batch.len()..];
+            batch.clear();
         })?;
 
         let test_for = |passing: Bitmap| match passing.is_empty() {

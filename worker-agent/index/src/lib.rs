@@ -37,6 +37,7 @@ mod filter;
 mod search;
 mod selection;
 mod storage;
+mod substrings;
 mod text;
 
 pub use codes::{MAX_DIMENSIONS, Quantizer, VectorError};

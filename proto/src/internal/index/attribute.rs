@@ -75,6 +75,14 @@ pub struct SubstringTest {
     pub passes_abbreviated: bool,
 }
 
+/// The part of a string that its term holds.
+#[derive(Debug, Clone, Copy)]
+pub struct IndexedString<'a> {
+    /// The string's UTF-8, or its first bytes if it is abbreviated.
+    pub start: &'a [u8],
+    pub is_abbreviated: bool,
+}
+
 /// The side on which a condition errs where abbreviated values leave the result open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Approximation {
@@ -181,7 +189,7 @@ impl Condition {
             Self::Not(part) => !part.matches(row),
             Self::Terms(terms) => row.terms().any(|term| terms.binary_search_by(|other| other[..].cmp(term)).is_ok()),
             Self::Range(range) => row.terms().any(|term| range.contains(term)),
-            Self::Substring(range, test) => row.terms().filter(|term| range.contains(term)).any(test.matcher()),
+            Self::Substring(range, test) => row.terms().any(|term| range.contains(term) && test.passes(term)),
         }
     }
 }
@@ -193,16 +201,22 @@ impl TermRange {
 }
 
 impl SubstringTest {
-    /// Returns a function that tests the term of a string in any field but [`Field::VALUE`].
-    pub fn matcher(&self) -> impl Fn(&[u8]) -> bool + '_ {
-        let finder = memchr::memmem::Finder::new(&self.text);
+    /// Tests the term of a string in any field but [`Field::VALUE`].
+    pub fn passes(&self, term: &[u8]) -> bool {
+        let IndexedString { start, is_abbreviated } = IndexedString::of(term);
 
-        move |term| {
-            let value = term.get(HEADER_BYTES..).unwrap_or_default();
-            let (known, hash) = value.split_at(value.len().min(MAX_VALUE_BYTES));
+        (self.passes_abbreviated && is_abbreviated) || memchr::memmem::find(start, self.text.as_bytes()).is_some()
+    }
+}
 
-            (self.passes_abbreviated && !hash.is_empty()) || finder.find(known).is_some()
-        }
+impl<'a> IndexedString<'a> {
+    /// Reads the term of a string in any field but [`Field::VALUE`].
+    #[inline]
+    pub fn of(term: &'a [u8]) -> Self {
+        let value = term.get(HEADER_BYTES..).unwrap_or_default();
+        let (start, hash) = value.split_at(value.len().min(MAX_VALUE_BYTES));
+
+        Self { start, is_abbreviated: !hash.is_empty() }
     }
 }
 
