@@ -61,7 +61,7 @@ const WORKER_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const TYPICAL_PARSE_EXPANSION: usize = 4;
 /// A batch is also full at this size of text for the text index. Keyword searches analyze the text of
 /// all batches in flight.
-const MAX_BATCH_INDEXED_TEXT_BYTES: usize = 96 * 1024;
+const MAX_BATCH_INDEXED_TEXT_BYTES: usize = 32 * 1024;
 /// The limit on the parsed size of all open batches, of which there is one per shard. Above it, the
 /// largest batch is flushed early. A single line that exceeds it is rejected.
 const MAX_BUFFERED_BYTES: usize = 64 * 1024 * 1024;
