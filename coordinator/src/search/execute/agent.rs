@@ -18,6 +18,8 @@ use tokio::time::Instant;
 const AGENT_TIME_SHARE: f64 = 1.0 / 3.0;
 /// Like `AGENT_TIME_SHARE`, if an exact scan could not finish in the rest anyway.
 const AGENT_TIME_SHARE_WITHOUT_FALLBACK: f64 = 0.9;
+/// A scan's estimate assumes an idle server and cached rows, but a slow agent usually means a busy machine.
+const BUSY_SCAN_SLOWDOWN: u32 = 10;
 
 /// The address and time limit of one request.
 pub(super) struct AgentCall<'a> {
@@ -53,7 +55,7 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
 
     let remaining = context.deadline.saturating_duration_since(Instant::now());
     let scan_time: Duration = batch.shards.iter().map(ShardSearch::expected_scan_time).sum();
-    let can_fall_back = scan_time < remaining.mul_f64(1.0 - AGENT_TIME_SHARE);
+    let can_fall_back = scan_time * BUSY_SCAN_SLOWDOWN < remaining.mul_f64(1.0 - AGENT_TIME_SHARE);
     let timeout = remaining.mul_f64(if can_fall_back { AGENT_TIME_SHARE } else { AGENT_TIME_SHARE_WITHOUT_FALLBACK });
 
     let timeout_ms = u32::try_from((timeout * 4 / 5).as_millis()).unwrap_or(u32::MAX).max(1);
