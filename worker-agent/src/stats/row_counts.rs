@@ -26,9 +26,9 @@ const MAX_SMALL_TABLE_ROWS: u64 = 50_000;
 /// After this delay, any change triggers a recount. Less than 1 % of a table can be an entire large
 /// namespace, and no further writes may follow.
 const MAX_RECOUNT_DELAY: Duration = Duration::from_secs(5 * 60);
-/// A namespace below this fraction of its table has so few rows in ANALYZE's sample of 300,000 that
+/// A namespace below this fraction of its table has so few rows in ANALYZE's sample of 30,000 that
 /// its estimate is unreliable.
-const MIN_RELIABLE_FRACTION: f64 = 0.0001;
+const MIN_RELIABLE_FRACTION: f64 = 0.001;
 /// In an estimated table, counting a namespace stops at this many rows.
 const MAX_NAMESPACE_COUNT_ROWS: i64 = 100_000;
 /// The maximum number of large namespaces that are reported per table.
@@ -411,8 +411,8 @@ mod tests {
     #[test]
     fn estimate_from_few_sampled_rows_is_unreliable() {
         let table = 20_000_000.0;
-        assert!(!is_reliable(1_333, table), "20 rows in a sample of 300,000");
-        assert!(is_reliable(20_000, table));
+        assert!(!is_reliable(13_333, table), "20 rows in a sample of 30,000");
+        assert!(is_reliable(200_000, table));
     }
 
     #[test]

@@ -98,7 +98,9 @@ fn table_body(TableSpec { columns, primary_key, .. }: &TableSpec) -> String {
 
 /// Returns `CREATE TABLE` with the table's comment, column settings and triggers.
 ///
-/// `value` gets no statistics, because no index supports it and ANALYZE would read long values.
+/// `value` gets no statistics, because no index supports it and ANALYZE would read long values. The highest
+/// statistics target sets the sample size of all columns, and ANALYZE sorts the sample's metadata. With a
+/// target of 1,000, that took seconds and 1 GB of memory, so only event logs raise it.
 fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
     let DesiredCollection { id, name, settings, .. } = collection;
     let (table, spec) = (qualified(schema, name.as_str()), TableSpec::for_collection(collection));
@@ -107,7 +109,7 @@ fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
         "create {unlogged}table {table} {body} with (autovacuum_vacuum_scale_factor = 0.05, \
          autovacuum_analyze_scale_factor = 0.02);\n\
          comment on table {table} is {};\n\
-         alter table {table} alter column namespace set statistics 1000, alter column value set statistics 0;\n",
+         alter table {table} alter column value set statistics 0;\n",
         escape_literal(&comment(*id))
     );
     if let Some(dimensions) = settings.dimensions {
@@ -207,7 +209,7 @@ mod tests {
   constraint "_memories_pkey" primary key (namespace, key)
 ) with (autovacuum_vacuum_scale_factor = 0.05, autovacuum_analyze_scale_factor = 0.02);
 comment on table "s0003_g2"."memories" is 'atoll collection 7';
-alter table "s0003_g2"."memories" alter column namespace set statistics 1000, alter column value set statistics 0;
+alter table "s0003_g2"."memories" alter column value set statistics 0;
 alter table "s0003_g2"."memories" alter column embedding set storage plain;
 alter table "s0003_g2"."memories" set (toast_tuple_target = 3568);
 create or replace trigger atoll_no_truncate before truncate on "s0003_g2"."memories" for each statement execute function atoll.reject_truncate();
