@@ -62,8 +62,8 @@ pub(super) struct MappedFile {
     random: OwnedBytes,
     metadata: Metadata,
     is_synced: AtomicBool,
-    /// The time at which the file was opened or last scrubbed.
-    scrubbed_at: Mutex<Instant>,
+    /// The time of the next verification. `None` until the first scrub after the file was opened.
+    scrub_at: Mutex<Option<Instant>>,
     /// True once a scrub has found a wrong checksum.
     is_corrupt: AtomicBool,
 }
@@ -241,7 +241,7 @@ impl MappedFile {
             random,
             metadata,
             is_synced: AtomicBool::new(false),
-            scrubbed_at: Mutex::new(Instant::now()),
+            scrub_at: Mutex::default(),
             is_corrupt: AtomicBool::new(false),
         })
     }
@@ -271,12 +271,12 @@ impl MappedFile {
 
     /// Returns the number of bytes that it has read.
     fn scrub_if_due(&self, now: Instant) -> u64 {
-        let mut scrubbed_at = self.scrubbed_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if now < *scrubbed_at + SCRUB_INTERVAL || self.check_unchanged().is_err() {
+        let mut scrub_at = self.scrub_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if now < *scrub_at.get_or_insert(now + SCRUB_INTERVAL) || self.check_unchanged().is_err() {
             return 0;
         }
 
-        *scrubbed_at = now;
+        *scrub_at = Some(now + SCRUB_INTERVAL);
         self.is_corrupt.store(self.verify().is_err(), Ordering::Relaxed);
         self.bytes()
     }
