@@ -20,14 +20,23 @@ struct History {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn searches_forget_the_commits_that_the_server_has_lost() {
+async fn searches_forget_the_commits_that_a_crash_has_lost() {
     let mut history = History::start("index_history_lost").await;
 
     history.lose_commit_in_crash(CheckpointState::Idle).await;
     history.lose_commit_in_crash(CheckpointState::Pending).await;
+    history.empty_unlogged_table().await;
+
+    history.sessions.check().await;
+    history.fixture.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn searches_forget_the_commits_that_a_restore_has_lost() {
+    let mut history = History::start("index_history_restored").await;
+
     history.lose_commit_in_restore(Markers::Lost).await;
     history.lose_commit_in_restore(Markers::Copied).await;
-    history.empty_unlogged_table().await;
 
     history.sessions.check().await;
     history.fixture.finish(&[]).await;
