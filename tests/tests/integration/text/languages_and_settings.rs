@@ -102,7 +102,7 @@ async fn check_tokenization(client: &TestClient) {
         ("CAT", &["cat"]),
         ("run", &["cat", "dog"]),
         ("cat unknown", &["cat"]),
-        ("to be or not", &[]),
+        ("to be or not", &["stop"]),
         ("\"to be or not\"", &["stop"]),
         ("", &[]),
         ("ärzte", &["doctors"]),
