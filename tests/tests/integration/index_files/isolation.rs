@@ -13,8 +13,7 @@ use serde_json::{Value, json};
 const TENANT_DIMENSIONS: usize = 64;
 const QUERIES: usize = 20;
 const K: usize = 10;
-/// The index has a random rotation, and these limits leave room for the noise of 200 hits.
-const MIN_RECALLS: [(&str, f64); 2] = [("speed", 0.93), ("balanced", 0.97)];
+const MIN_RECALL: f64 = 0.97;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_imports_and_outliers_do_not_degrade_other_searches() {
@@ -80,7 +79,7 @@ async fn long_vectors_do_not_change_another_tenants_recall(fixture: &Fixture) {
     assert_recall(client, "after the outliers were deleted").await;
 }
 
-/// Asserts that the searches of the tenant `unit` use the index, and reach `MIN_RECALLS`.
+/// Asserts that the searches of the tenant `unit` use the index, and reach `MIN_RECALL`.
 async fn assert_recall(client: &TestClient, step: &str) {
     let mut rng = SeededRng::new(8);
     // A prefix always uses the index, even while the row counts are stale.
@@ -94,7 +93,7 @@ async fn assert_recall(client: &TestClient, step: &str) {
     })
     .await;
 
-    for (profile, min_recall) in MIN_RECALLS {
+    for profile in ["speed", "balanced"] {
         let mut found = 0;
         for request in &requests {
             let exact = keyword::search(client, "tenants", &keyword::with(request, json!({"exact": true}))).await;
@@ -107,7 +106,7 @@ async fn assert_recall(client: &TestClient, step: &str) {
         }
 
         let recall = found as f64 / (QUERIES * K) as f64;
-        assert!(recall >= min_recall, "{profile}, {step}: the recall is {recall}");
+        assert!(recall >= MIN_RECALL, "{profile}, {step}: the recall is {recall}");
     }
 }
 

@@ -81,12 +81,7 @@ impl SearchResults {
         if foreground_keys(&self.vector) != keys {
             return Err(format!("expected the keys {keys:?}: {}", self.vector));
         }
-
-        // The index's distance bounds are probabilistic, so it can rarely miss one of the background entries.
-        let hits = self.vector["hits"].as_array().unwrap();
-        let exact_hits = self.exact["hits"].as_array().unwrap();
-        let missed = exact_hits.iter().filter(|hit| !hits.contains(hit)).count();
-        if hits.len() != exact_hits.len() || missed > 1 {
+        if self.vector["hits"] != self.exact["hits"] {
             return Err(format!("expected the hits {}: {}", self.exact["hits"], self.vector));
         }
 
