@@ -14,6 +14,9 @@ pub(super) const CODE_MIDPOINT: f32 = 7.5;
 /// Retraining is due if it would shrink the squared residuals to this share. The error bounds would
 /// then narrow by a quarter.
 const RETRAINING_GAIN: f64 = 0.75;
+/// A sample has a common direction only if the mean cosine between its vectors exceeds this. A weaker one
+/// would narrow the error bounds by less than 2 %, and is mostly the noise of the sample.
+const MIN_MEAN_COSINE: f64 = 0.02;
 /// A smaller sample is too noisy to justify retraining.
 const MIN_ROWS_FOR_RETRAINING: usize = 32;
 
@@ -65,7 +68,8 @@ pub(crate) struct Calibration {
 
 impl Quantizer {
     /// Creates a quantizer whose common direction is that of the mean of the normalized `sample`. A
-    /// long vector therefore counts no more than a short one. Invalid vectors are skipped.
+    /// long vector therefore counts no more than a short one. Invalid vectors are skipped. Samples
+    /// without a common direction all give the same quantizer.
     ///
     /// A few hundred random rows are enough. A poor or empty sample widens the error bounds and does
     /// not invalidate them.
@@ -83,12 +87,21 @@ impl Quantizer {
         }
 
         let mut sum = vec![0.0; dimensions];
+        let mut count = 0.0;
         for unit in unit_vectors(dimensions, sample) {
             sum.iter_mut().zip(unit).for_each(|(sum, value)| *sum += value);
+            count += 1.0;
         }
 
-        let norm = dot(&sum, &sum).sqrt().max(f64::MIN_POSITIVE);
-        let common_direction = sum.iter().map(|sum| sum / norm).collect();
+        // The squared norm is the sum of the cosines of all ordered pairs, including each vector with itself.
+        let squared_norm = dot(&sum, &sum);
+        let has_direction = count > 1.0 && squared_norm - count > MIN_MEAN_COSINE * count * (count - 1.0);
+
+        let common_direction = if has_direction {
+            sum.iter().map(|sum| sum / squared_norm.sqrt()).collect()
+        } else {
+            vec![0.0; dimensions]
+        };
         Ok(Self { metric, common_direction, rotation: Rotation::new(dimensions) })
     }
 

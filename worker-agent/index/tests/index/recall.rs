@@ -4,6 +4,7 @@ use crate::brute_force::{exact_distances, search_vectors};
 use crate::random::{METRICS, Rng, gaussian};
 use crate::table::{Id, Layout, Subset, Table, TestStore, train, vector_rows};
 use atoll_index::{Candidate, SearchParams};
+use atoll_proto::Metric;
 use rand::{RngExt, SeedableRng};
 
 const ROWS: usize = 2_000;
@@ -20,13 +21,17 @@ pub(crate) struct Quality {
 
 /// Runs the queries without a limit on their candidates.
 pub(crate) fn measure(table: &Table, queries: &[Vec<f32>], subset: Subset<'_>) -> Quality {
+    measure_with(table, queries, subset, SearchParams::new(K))
+}
+
+fn measure_with(table: &Table, queries: &[Vec<f32>], subset: Subset<'_>, params: SearchParams) -> Quality {
     let mut quality = Quality::default();
     for query in queries {
         let exact = exact_distances(table, query, subset);
         let mut sorted: Vec<f64> = exact.values().copied().collect();
         sorted.sort_by(f64::total_cmp);
 
-        let params = SearchParams { max_candidates: exact.len(), ..SearchParams::new(K) };
+        let params = SearchParams { max_candidates: exact.len(), ..params };
         let result = search_vectors(table, query, subset, params);
 
         // Rows at the same distance are interchangeable.
@@ -65,6 +70,39 @@ fn assert_prunes(qualities: [Quality; 3]) {
     for quality in qualities {
         assert!(quality.candidates < 6.0 * K as f64 && quality.refined < 0.7 * ROWS as f64, "{quality:?}");
     }
+}
+
+/// The profile `speed` has a recall target of 0.95, and bounds of 1.2 standard deviations.
+#[test]
+fn narrowest_bounds_reach_their_recall_with_any_common_direction() {
+    let disk = TestStore::new();
+    let mut rng = Rng::seed_from_u64(7);
+    let vectors: Vec<_> = (0..ROWS + 100).map(|_| gaussian(&mut rng, 64, 0.0, 1.0)).collect();
+    let rows = vector_rows("n", &vectors[..ROWS]);
+    let params = SearchParams { confidence: 1.2, ..SearchParams::new(K) };
+
+    for _ in 0..20 {
+        let sample = vec![gaussian(&mut rng, 64, 0.0, 1.0); 2];
+        let table = Table::build(Some(train(Metric::Dot, 64, &sample)), &rows, Layout::Flushed, &disk.store);
+
+        let quality = measure_with(&table, &vectors[ROWS..], Subset::all(), params);
+        assert!(quality.recall >= 0.95, "{quality:?}");
+    }
+}
+
+#[test]
+fn samples_without_a_common_direction_give_the_same_candidates() {
+    let disk = TestStore::new();
+    let mut rng = Rng::seed_from_u64(7);
+    let vectors: Vec<_> = (0..ROWS).map(|_| gaussian(&mut rng, 32, 0.0, 1.0)).collect();
+    let rows = vector_rows("n", &vectors);
+
+    let results = [&vectors[..0], &vectors[..256], &vectors[256..512]].map(|sample| {
+        let table = Table::build(Some(train(Metric::Cosine, 32, sample)), &rows, Layout::Flushed, &disk.store);
+        search_vectors(&table, &vectors[0], Subset::all(), SearchParams::new(K))
+    });
+
+    assert!(results.iter().all(|result| *result == results[0]));
 }
 
 #[test]

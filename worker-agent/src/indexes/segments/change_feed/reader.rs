@@ -63,12 +63,13 @@ impl TableReader {
         Ok(TableFile { filenode: row.try_get(0).unwrap_or_default(), pages: row.try_get(1).unwrap_or_default() })
     }
 
-    /// Returns up to `SAMPLE_ROWS` random vectors.
+    /// Returns up to `SAMPLE_ROWS` pseudo-random vectors. The same table gives the same sample, so that a
+    /// rebuild or another replica gives the same search results.
     pub(crate) async fn sample(&self, table: &TableInfo, file: TableFile) -> Result<Vec<Vec<f32>>, PgError> {
         let percent = (100.0 * SAMPLE_PAGES / file.pages.max(1) as f32).min(100.0);
         let statement = format!(
-            "select embedding from {} tablesample system ({percent}) where embedding is not null \
-             order by random() limit {SAMPLE_ROWS}",
+            "select embedding from {} tablesample system ({percent}) repeatable (0) where embedding is not null \
+             order by hashtextextended(key, hashtextextended(namespace, 0)) limit {SAMPLE_ROWS}",
             table.quoted()
         );
 
