@@ -11,7 +11,8 @@ use cluster_tests::support::poll;
 use serde_json::{Value, json};
 
 const TENANT_DIMENSIONS: usize = 64;
-const QUERIES: usize = 20;
+/// With 1,000 hits, the standard error of the recall is about 0.003.
+const QUERIES: usize = 100;
 const K: usize = 10;
 const MIN_RECALL: f64 = 0.97;
 
