@@ -5,6 +5,7 @@
 //! depends on the searched namespaces, and not on their neighbours in the segment.
 
 use crate::codes::BLOCK_ROWS;
+use crate::storage::dictionary::{STEPS_PER_LOOKUP, find_terms, for_each_term, terms_before};
 use crate::storage::{InvertedIndex, StorageError};
 use crate::substrings::StringBatch;
 use atoll_proto::internal::index::Condition;
@@ -12,6 +13,7 @@ use atoll_proto::internal::index::attribute::{SubstringTest, TermRange};
 use std::ops::Range;
 use tantivy::postings::TermInfo;
 use tantivy::schema::IndexRecordOption;
+use tantivy::termdict::TermDictionary;
 
 /// Opening the postings of one term costs about as much as testing the likely hits among this many
 /// rows in the column.
@@ -30,7 +32,7 @@ enum Test {
     /// The row is in the set.
     Rows(Bitmap),
     /// The row has a term whose ordinal is in the range, and in the set if there is one.
-    Ordinals(Range<u64>, Option<Bitmap>),
+    Ordinals(Range<usize>, Option<Bitmap>),
 }
 
 /// A set of the rows or the ordinals in one range.
@@ -76,7 +78,7 @@ impl<'a> RowFilter<'a> {
 
     /// Returns those of a block's `rows` that pass.
     #[inline]
-    pub(crate) fn passing(&self, block: usize, rows: u32) -> u32 {
+    pub(crate) fn passing(&self, block: usize, rows: u32) -> Result<u32, StorageError> {
         self.root.passing(self.inverted, block, rows)
     }
 }
@@ -93,22 +95,23 @@ impl Test {
         }
     }
 
-    fn passing(&self, inverted: &InvertedIndex, block: usize, rows: u32) -> u32 {
+    fn passing(&self, inverted: &InvertedIndex, block: usize, rows: u32) -> Result<u32, StorageError> {
         match self {
-            _ if rows == 0 => 0,
-            Self::All(parts) => parts.iter().fold(rows, |rest, part| part.passing(inverted, block, rest)),
+            _ if rows == 0 => Ok(0),
+            Self::All(parts) => parts.iter().try_fold(rows, |rest, part| part.passing(inverted, block, rest)),
             Self::Any(parts) => {
-                parts.iter().fold(0, |found, part| found | part.passing(inverted, block, rows & !found))
+                parts.iter().try_fold(0, |found, part| Ok(found | part.passing(inverted, block, rows & !found)?))
             }
-            Self::Not(part) => rows & !part.passing(inverted, block, rows),
-            Self::Rows(set) => rows & set.block(block),
+            Self::Not(part) => Ok(rows & !part.passing(inverted, block, rows)?),
+            Self::Rows(set) => Ok(rows & set.block(block)),
             Self::Ordinals(range, set) => {
-                let is_in_set = |ordinal: u64| {
-                    range.contains(&ordinal) && set.as_ref().is_none_or(|set| set.contains(ordinal as usize))
-                };
-                let passes = |row: &usize| inverted.attribute_column.term_ords(*row as u32).any(is_in_set);
+                let is_in_set =
+                    |ordinal: usize| range.contains(&ordinal) && set.as_ref().is_none_or(|set| set.contains(ordinal));
 
-                rows_of(block, rows).filter(passes).fold(0, |found, row| found | 1 << (row % BLOCK_ROWS))
+                rows_of(block, rows).try_fold(0, |found, row| {
+                    let passes = inverted.attribute_ordinals(row)?.any(is_in_set);
+                    Ok(found | u32::from(passes) << (row % BLOCK_ROWS))
+                })
             }
         }
     }
@@ -131,7 +134,7 @@ impl<'a> TestBuilder<'a> {
                 Ok(joined(tests, Test::Any))
             }
             Condition::Not(part) => Ok(Test::Not(Box::new(self.build(part)?))),
-            Condition::Terms(terms) => self.terms(terms),
+            Condition::Terms(terms) => self.union(&find_terms(self.dictionary(), terms)?),
             Condition::Range(range) => self.range(range),
             Condition::Substring(range, test) => self.substring(range, test),
         }
@@ -154,29 +157,17 @@ impl<'a> TestBuilder<'a> {
         Ok(merged.map(Test::Rows).into_iter().chain(others).collect())
     }
 
-    fn terms(&self, terms: &[Vec<u8>]) -> Result<Test, StorageError> {
-        let mut found = Vec::new();
-        for term in terms {
-            found.extend(self.inverted.attributes.terms().get(term)?);
-        }
-
-        self.union(&found)
-    }
-
     fn range(&self, range: &TermRange) -> Result<Test, StorageError> {
-        let ordinals = self.inverted.attribute_ordinals(range)?;
+        let ordinals = self.ordinals(range)?;
         if ordinals.is_empty() {
             return Ok(Test::Any(Vec::new()));
         }
-        if (ordinals.end - ordinals.start) as usize * ROWS_PER_TERM > self.scope_rows {
+        if ordinals.len() * ROWS_PER_TERM > self.scope_rows {
             return Ok(Test::Ordinals(ordinals, None));
         }
 
         let mut found = Vec::new();
-        let mut stream = self.inverted.attributes.terms().range().ge(&range.start).lt(&range.end).into_stream()?;
-        while stream.advance() {
-            found.push(stream.value().clone());
-        }
+        for_each_term(self.dictionary(), &range.start[..]..&range.end[..], |_, info| found.push(info.clone()))?;
 
         self.union(&found)
     }
@@ -202,46 +193,70 @@ impl<'a> TestBuilder<'a> {
         range: &TermRange,
         tests: impl Iterator<Item = &'a SubstringTest>,
     ) -> Result<Vec<Test>, StorageError> {
-        let column = &self.inverted.attribute_column;
-        let in_range = self.inverted.attribute_ordinals(range)?;
-
-        let mut ordinals: Vec<u64> = Vec::new();
-        if self.scope_rows < in_range.clone().count() {
-            let of_scope = self.ranges.iter().cloned().flatten().flat_map(|row| column.term_ords(row as u32));
-            ordinals.extend(of_scope.filter(|ordinal| in_range.contains(ordinal)));
-            ordinals.sort_unstable();
-            ordinals.dedup();
-        } else {
-            ordinals.extend(in_range);
-        }
-
+        let in_range = self.ordinals(range)?;
+        let ordinals = self.ordinals_to_search(in_range.clone())?;
         let (Some(&first), Some(&last)) = (ordinals.first(), ordinals.last()) else {
             return Ok(tests.map(|_| Test::Any(Vec::new())).collect());
         };
 
-        let span = first as usize..last as usize + 1;
+        let span = first..last + 1;
         let mut searches: Vec<_> = tests.map(|test| (test, Bitmap::new(span.clone()))).collect();
 
         let mut batch = StringBatch::default();
         let mut remaining = &ordinals[..];
-        column.dictionary().sorted_ords_to_term_cb(&ordinals, |term| {
+        let mut search = |term: &[u8]| {
             batch.push(term);
             if !batch.is_full() && batch.len() < remaining.len() {
                 return;
             }
 
             for (test, passing) in &mut searches {
-                batch.search(test, |number| passing.insert(remaining[number] as usize));
+                batch.search(test, |number| passing.insert(remaining[number]));
             }
             remaining = &remaining[batch.len()..];
             batch.clear();
-        })?;
+        };
+
+        if ordinals.len() == in_range.len() {
+            for_each_term(self.dictionary(), &range.start[..]..&range.end[..], |term, _| search(term))?;
+        } else {
+            let mut term = Vec::new();
+            for ordinal in &ordinals {
+                self.dictionary().ord_to_term(*ordinal as u64, &mut term)?;
+                search(&term);
+            }
+        }
 
         let test_for = |passing: Bitmap| match passing.is_empty() {
             true => Test::Rows(self.no_rows()),
-            false => Test::Ordinals(first..last + 1, Some(passing)),
+            false => Test::Ordinals(span.clone(), Some(passing)),
         };
         Ok(searches.into_iter().map(|(_, passing)| test_for(passing)).collect())
+    }
+
+    /// Returns the sorted ordinals in a range that the selected rows have, or all of them if reading the whole
+    /// range costs less.
+    fn ordinals_to_search(&self, in_range: Range<usize>) -> Result<Vec<usize>, StorageError> {
+        if self.scope_rows * STEPS_PER_LOOKUP >= in_range.len() {
+            return Ok(in_range.collect());
+        }
+
+        let mut ordinals = Vec::new();
+        for row in self.ranges.iter().cloned().flatten() {
+            ordinals.extend(self.inverted.attribute_ordinals(row)?.filter(|ordinal| in_range.contains(ordinal)));
+        }
+
+        ordinals.sort_unstable();
+        ordinals.dedup();
+        Ok(ordinals)
+    }
+
+    fn ordinals(&self, terms: &TermRange) -> Result<Range<usize>, StorageError> {
+        Ok(terms_before(self.dictionary(), &terms.start)?..terms_before(self.dictionary(), &terms.end)?)
+    }
+
+    fn dictionary(&self) -> &'a TermDictionary {
+        self.inverted.attributes.terms()
     }
 
     fn no_rows(&self) -> Bitmap {

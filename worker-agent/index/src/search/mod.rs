@@ -5,7 +5,7 @@ mod collector;
 use crate::codes::{BLOCK_ROWS, Estimator, VectorError, prepare_vector};
 use crate::filter::{RowFilter, rows_of};
 use crate::selection::Selection;
-use crate::storage::{Codes, Segment, StorageError, TableIndex};
+use crate::storage::{Segment, StorageError, TableIndex};
 use atoll_proto::Metric;
 use collector::{Collector, Hit, Location};
 use fearless_simd::{Level, Simd, dispatch};
@@ -102,7 +102,6 @@ pub struct Search<'a> {
 /// The scan of one segment.
 struct SegmentScan<'a, 'b> {
     segment: &'a Segment,
-    codes: Codes<'a>,
     filter: RowFilter<'a>,
     estimator: &'b Estimator,
 }
@@ -153,9 +152,9 @@ impl<'a> Search<'a> {
             }
 
             let filter = RowFilter::new(&segment.contents.inverted, selection.filter, &ranges)?;
-            let scan = SegmentScan { segment, codes: segment.contents.codes(), filter, estimator };
+            let scan = SegmentScan { segment, filter, estimator };
             for rows in ranges {
-                dispatch!(Level::new(), simd => self.scan_rows(simd, &scan, rows));
+                dispatch!(Level::new(), simd => self.scan_rows(simd, &scan, rows))?;
             }
         }
         dispatch!(Level::new(), simd => self.scan_buffer(simd, estimator, index, selection));
@@ -181,7 +180,7 @@ impl<'a> Search<'a> {
         let mut candidates = Vec::with_capacity(hits.len());
         for Hit { scan, location, estimate } in hits {
             let (namespace, key) = match location {
-                Location::Segment(segment, row) => segment.contents.inverted.id(row)?.split(),
+                Location::Segment(segment, row) => segment.contents.id(row)?.split(),
                 Location::Buffer(id) => id.split(),
             };
             candidates.push(Candidate {
@@ -198,9 +197,14 @@ impl<'a> Search<'a> {
     }
 
     #[inline(always)]
-    fn scan_rows<S: Simd>(&mut self, simd: S, scan: &SegmentScan<'a, '_>, rows: Range<usize>) {
-        let SegmentScan { segment, codes, filter, estimator } = scan;
-        let vector_rows = segment.contents.vector_rows();
+    fn scan_rows<S: Simd>(
+        &mut self,
+        simd: S,
+        scan: &SegmentScan<'a, '_>,
+        rows: Range<usize>,
+    ) -> Result<(), StorageError> {
+        let SegmentScan { segment, filter, estimator } = scan;
+        let vector_rows = &segment.contents.vector_rows;
 
         let mut pending = Vec::with_capacity(REFINE_BATCH + BLOCK_ROWS);
         let blocks = rows.start / BLOCK_ROWS..rows.end.div_ceil(BLOCK_ROWS);
@@ -211,33 +215,40 @@ impl<'a> Search<'a> {
             let mut selected = in_scope & filter.may_pass(block);
             self.selected_rows += selected.count_ones() as usize;
             if selected.count_ones() > MAX_ROWS_WITHOUT_SCAN {
-                let (signs, factors) = codes.block(block);
+                let (signs, factors) = segment.contents.block(block)?;
                 selected &= estimator.scan_block(simd, signs, factors, self.collector.threshold());
             }
             if selected == 0 {
                 continue;
             }
 
-            pending.extend(rows_of(block, filter.passing(block, selected)));
+            pending.extend(rows_of(block, filter.passing(block, selected)?));
             if pending.len() >= REFINE_BATCH {
-                self.refine(simd, scan, &mut pending);
+                self.refine(simd, scan, &mut pending)?;
             }
         }
 
-        self.refine(simd, scan, &mut pending);
+        self.refine(simd, scan, &mut pending)
     }
 
     /// Offers the rows to the collector with their 4-bit estimates, and empties `rows`.
     #[inline(always)]
-    fn refine<S: Simd>(&mut self, simd: S, scan: &SegmentScan<'a, '_>, rows: &mut Vec<usize>) {
+    fn refine<S: Simd>(
+        &mut self,
+        simd: S,
+        scan: &SegmentScan<'a, '_>,
+        rows: &mut Vec<usize>,
+    ) -> Result<(), StorageError> {
         self.stats.refined += rows.len();
-        rows.iter().for_each(|row| scan.codes.prefetch(*row));
+        rows.iter().for_each(|row| scan.segment.contents.prefetch_code(*row));
 
         for row in rows.drain(..) {
-            let (code, factors) = scan.codes.code(row);
+            let (code, factors) = scan.segment.contents.code(row)?;
             let estimate = scan.estimator.refine(simd, code, &factors);
             self.collector.offer(Hit { scan: self.scans, location: Location::Segment(scan.segment, row), estimate });
         }
+
+        Ok(())
     }
 
     #[inline(always)]

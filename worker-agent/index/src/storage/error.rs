@@ -30,7 +30,7 @@ impl StorageError {
 /// Tantivy reads only from memory, so its I/O errors mean invalid contents.
 impl From<io::Error> for StorageError {
     fn from(error: io::Error) -> Self {
-        Self::Damaged(error.to_string())
+        error.downcast().unwrap_or_else(|error| Self::Damaged(error.to_string()))
     }
 }
 

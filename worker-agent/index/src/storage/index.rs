@@ -115,7 +115,7 @@ impl TableIndex {
     ///
     /// # Errors
     ///
-    /// Fails if a file was modified, or else if one is missing or inaccessible.
+    /// Fails if a file was modified or has failed a read, or else if one is missing or inaccessible.
     pub fn check_files(&self) -> Result<(), StorageError> {
         self.segments.iter().try_for_each(Segment::check_readable)?;
 

@@ -1,20 +1,20 @@
-//! The part of a segment that Tantivy stores: the IDs, the text and the attributes.
+//! The part of a segment that Tantivy stores: the text and the attributes.
 //!
 //! Each segment is a Tantivy index with exactly one segment, so there is no `IndexWriter` and no
 //! thread. The index is built in memory, and its files become sections of our file.
 
-use super::sections::Sections;
-use super::{Row, RowId, StorageError};
-use atoll_proto::internal::index::attribute::TermRange;
+use super::column::Column;
+use super::sections::{SectionWriter, Sections};
+use super::{Row, StorageError};
 use atoll_text::Tokens;
 use std::fmt;
-use std::ops::Range;
+use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
-use tantivy::columnar::{BytesColumn, TermOrdHit};
 use tantivy::directory::{OwnedBytes, RamDirectory};
 use tantivy::fastfield::{AliveBitSet, write_alive_bitset};
 use tantivy::indexer::merge_filtered_segments;
+use tantivy::postings::BlockSegmentPostings;
 use tantivy::schema::{BytesOptions, Field, IndexRecordOption, Schema, TextFieldIndexing, TextOptions};
 use tantivy::tokenizer::{Token, TokenStream, Tokenizer, TokenizerManager};
 use tantivy::{
@@ -22,29 +22,33 @@ use tantivy::{
     TantivyDocument,
 };
 
+/// Only merges read this field, to sort the rows.
 const ID: Field = Field::from_field_id(0);
 const ATTRIBUTES: Field = Field::from_field_id(1);
 const TEXT: Field = Field::from_field_id(2);
 const ID_NAME: &str = "id";
-const ATTRIBUTES_NAME: &str = "attributes";
 const TOKENIZER_NAME: &str = "analyzed";
+/// The column that has, for each row, the ordinals of its attribute terms as 32-bit numbers.
+const ATTRIBUTE_ORDINALS: &str = "attribute_ordinals";
 /// Only sizes the writer's initial hash table, which grows as needed.
 const WRITER_BUDGET_BYTES: usize = 2 << 20;
+/// The page size of Tantivy's files. Most postings lists are shorter.
+const PAGE_BYTES: usize = 1 << 10;
 
 /// The open Tantivy index of one segment.
 pub(crate) struct InvertedIndex {
     segment: tantivy::Segment,
-    reader: SegmentReader,
-    /// IDs are unique and sorted, so an ID's ordinal in either dictionary is its row number.
-    ids: Arc<InvertedIndexReader>,
-    id_column: BytesColumn,
     pub(crate) attributes: Arc<InvertedIndexReader>,
-    pub(crate) attribute_column: BytesColumn,
+    attribute_ordinals: Column,
     pub(crate) text: Arc<InvertedIndexReader>,
 }
 
-/// The names and contents of a new Tantivy index's files.
-pub(super) type InvertedFiles = Vec<(String, OwnedBytes)>;
+/// An index that has been built in memory.
+pub(super) struct NewInvertedIndex {
+    /// The names and contents of Tantivy's files.
+    files: Vec<(String, OwnedBytes)>,
+    attribute_ordinals: Vec<Vec<u32>>,
+}
 
 /// Passes the terms of an [`atoll_text::Document`] to Tantivy.
 #[derive(Clone)]
@@ -57,7 +61,7 @@ struct AnalyzedStream<'a> {
 
 impl InvertedIndex {
     /// Builds the index of rows in ID order.
-    pub(super) fn build(rows: &[Arc<Row>]) -> Result<InvertedFiles, StorageError> {
+    pub(super) fn build(rows: &[Arc<Row>]) -> Result<NewInvertedIndex, StorageError> {
         let tokenizers = TokenizerManager::default();
         tokenizers.register(TOKENIZER_NAME, AnalyzedTokenizer);
 
@@ -72,17 +76,17 @@ impl InvertedIndex {
             writer.add_document(document)?;
         }
 
-        files_of(&writer.finalize()?, &directory)
+        NewInvertedIndex::new(&writer.finalize()?, &directory)
     }
 
     /// Builds the index of the listed rows of several indexes, in ID order.
     pub(super) fn merge<'a>(
         parts: impl Iterator<Item = (&'a Self, impl Iterator<Item = usize>)>,
-    ) -> Result<InvertedFiles, StorageError> {
+    ) -> Result<NewInvertedIndex, StorageError> {
         let mut segments = Vec::new();
         let mut live_sets = Vec::new();
         for (part, live_rows) in parts {
-            let mut live = BitSet::with_max_value(part.reader.max_doc());
+            let mut live = BitSet::with_max_value(part.rows() as u32);
             for row in live_rows {
                 live.insert(row as u32);
             }
@@ -96,65 +100,60 @@ impl InvertedIndex {
         let directory = RamDirectory::create();
         let sort_by_field = Some(IndexSortByField { field: ID_NAME.to_owned(), order: Order::Asc });
         let settings = IndexSettings { sort_by_field, ..settings() };
-        files_of(&merge_filtered_segments(&segments, settings, live_sets, directory.clone())?, &directory)
+        NewInvertedIndex::new(&merge_filtered_segments(&segments, settings, live_sets, directory.clone())?, &directory)
     }
 
     pub(super) fn open(sections: Sections) -> Result<Self, StorageError> {
-        let segment = Index::open(sections)?.searchable_segments()?.pop();
-        let segment = segment.ok_or_else(|| StorageError::Damaged("the inverted index is empty".to_owned()))?;
+        let attribute_ordinals = Column::open(&sections, ATTRIBUTE_ORDINALS)?;
+        let segment = only_segment(&Index::open(sections)?)?;
         let reader = SegmentReader::open(&segment)?;
 
-        let column = |name| -> Result<BytesColumn, StorageError> {
-            Ok(reader.fast_fields().bytes(name)?.unwrap_or_else(|| BytesColumn::empty(reader.max_doc())))
-        };
-        let index = Self {
-            ids: reader.inverted_index(ID)?,
-            id_column: column(ID_NAME)?,
-            attributes: reader.inverted_index(ATTRIBUTES)?,
-            attribute_column: column(ATTRIBUTES_NAME)?,
-            text: reader.inverted_index(TEXT)?,
+        Ok(Self {
             segment,
-            reader,
-        };
-
-        if index.ids.terms().num_terms() != index.rows() || index.id_column.num_terms() != index.rows() {
-            return Err(StorageError::Damaged("the rows do not have one ID each".to_owned()));
-        }
-        Ok(index)
+            attributes: reader.inverted_index(ATTRIBUTES)?,
+            attribute_ordinals,
+            text: reader.inverted_index(TEXT)?,
+        })
     }
 
     pub(super) fn rows(&self) -> usize {
-        self.reader.max_doc() as usize
+        self.attribute_ordinals.rows()
     }
 
-    /// Returns the number of the row with this ID.
-    pub(crate) fn find(&self, id: &RowId) -> Result<Option<usize>, StorageError> {
-        Ok(self.ids.terms().term_ord(&id.0)?.map(|ordinal| ordinal as usize))
-    }
+    /// Iterates over the ordinals that a row's attribute terms have in their dictionary.
+    pub(crate) fn attribute_ordinals(&self, row: usize) -> Result<impl Iterator<Item = usize>, StorageError> {
+        let (ordinals, _) = self.attribute_ordinals.get(row)?.as_chunks();
 
-    pub(crate) fn id(&self, row: usize) -> Result<RowId, StorageError> {
-        let mut id = Vec::new();
-        match self.ids.terms().ord_to_term(row as u64, &mut id)? {
-            true => Ok(RowId(id)),
-            false => Err(StorageError::Damaged(format!("row {row} has no ID"))),
+        Ok(ordinals.iter().map(|ordinal| u32::from_ne_bytes(*ordinal) as usize))
+    }
+}
+
+impl NewInvertedIndex {
+    /// Collects an index that was written to `directory`.
+    fn new(index: &Index, directory: &RamDirectory) -> Result<Self, StorageError> {
+        let mut paths = index.directory().list_managed_files();
+        paths.insert(PathBuf::from("meta.json"));
+
+        let mut files = Vec::new();
+        for path in paths {
+            // The list includes temporary files that no longer exist.
+            if let Ok(file) = directory.open_read(&path) {
+                files.push((path.to_string_lossy().into_owned(), file.read_bytes()?));
+            }
         }
+
+        let reader = SegmentReader::open(&only_segment(index)?)?;
+        Ok(Self { files, attribute_ordinals: attribute_ordinals_by_row(&reader)? })
     }
 
-    /// Iterates over the IDs in row order.
-    pub(super) fn ids(&self) -> Result<impl Iterator<Item = RowId>, StorageError> {
-        let mut stream = self.ids.terms().stream()?;
+    pub(super) fn write(&self, sections: &mut SectionWriter<impl Write>) -> io::Result<()> {
+        for (name, bytes) in &self.files {
+            sections.begin(name, PAGE_BYTES)?;
+            sections.append(bytes)?;
+        }
 
-        Ok(std::iter::from_fn(move || stream.advance().then(|| RowId(stream.key().to_vec()))))
-    }
-
-    /// Returns the number of rows whose encoded ID is less than `bound`.
-    pub(super) fn rows_before(&self, bound: &[u8]) -> Result<usize, StorageError> {
-        Ok(terms_before(&self.id_column, bound)? as usize)
-    }
-
-    /// Returns the ordinals that a range of attribute terms has in the attribute column.
-    pub(crate) fn attribute_ordinals(&self, terms: &TermRange) -> Result<Range<u64>, StorageError> {
-        Ok(terms_before(&self.attribute_column, &terms.start)?..terms_before(&self.attribute_column, &terms.end)?)
+        let ordinals = self.attribute_ordinals.iter().map(|ordinals| bytemuck::cast_slice(ordinals));
+        Column::write(sections, ATTRIBUTE_ORDINALS, ordinals)
     }
 }
 
@@ -193,7 +192,6 @@ impl TokenStream for AnalyzedStream<'_> {
 /// All attributes share one field. Tantivy's JSON field would have a column for each path, and
 /// tenants choose the paths. The text has no field norms, because segments store exact lengths.
 fn schema() -> Schema {
-    let bytes = BytesOptions::default().set_indexed().set_fast();
     let indexing = TextFieldIndexing::default()
         .set_tokenizer(TOKENIZER_NAME)
         .set_fieldnorms(false)
@@ -201,8 +199,8 @@ fn schema() -> Schema {
 
     let mut schema = Schema::builder();
     let fields = [
-        schema.add_bytes_field(ID_NAME, bytes.clone()),
-        schema.add_bytes_field(ATTRIBUTES_NAME, bytes),
+        schema.add_bytes_field(ID_NAME, BytesOptions::default().set_fast()),
+        schema.add_bytes_field("attributes", BytesOptions::default().set_indexed()),
         schema.add_text_field("text", TextOptions::default().set_indexing_options(indexing)),
     ];
 
@@ -214,27 +212,27 @@ fn settings() -> IndexSettings {
     IndexSettings { docstore_compress_dedicated_thread: false, ..IndexSettings::default() }
 }
 
-/// Returns the files of an index that was written to `directory`.
-fn files_of(index: &Index, directory: &RamDirectory) -> Result<InvertedFiles, StorageError> {
-    let mut paths = index.directory().list_managed_files();
-    paths.insert(PathBuf::from("meta.json"));
+fn only_segment(index: &Index) -> Result<tantivy::Segment, StorageError> {
+    let segment = index.searchable_segments()?.pop();
 
-    let mut files = Vec::new();
-    for path in paths {
-        // The list includes temporary files that no longer exist.
-        if let Ok(file) = directory.open_read(&path) {
-            files.push((path.to_string_lossy().into_owned(), file.read_bytes()?));
+    segment.ok_or_else(|| StorageError::Damaged("the inverted index is empty".to_owned()))
+}
+
+/// Inverts the postings of the attribute terms.
+fn attribute_ordinals_by_row(reader: &SegmentReader) -> Result<Vec<Vec<u32>>, StorageError> {
+    let attributes = reader.inverted_index(ATTRIBUTES)?;
+    let mut by_row = vec![Vec::new(); reader.max_doc() as usize];
+
+    let mut postings = BlockSegmentPostings::empty();
+    let mut terms = attributes.terms().stream()?;
+    while terms.advance() {
+        attributes.reset_block_postings_from_terminfo(terms.value(), &mut postings)?;
+
+        while !postings.docs().is_empty() {
+            postings.docs().iter().for_each(|row| by_row[*row as usize].push(terms.term_ord() as u32));
+            postings.advance();
         }
     }
 
-    Ok(files)
-}
-
-fn terms_before(column: &BytesColumn, bound: &[u8]) -> Result<u64, StorageError> {
-    if column.num_terms() == 0 {
-        return Ok(0);
-    }
-
-    let (TermOrdHit::Exact(ordinal) | TermOrdHit::Next(ordinal)) = column.dictionary().term_ord_or_next(bound)?;
-    Ok(ordinal.min(column.num_terms() as u64))
+    Ok(by_row)
 }

@@ -1,7 +1,7 @@
 //! Chooses and merges segments. A merge runs on a snapshot, while the index takes further writes.
 
 use super::inverted::InvertedIndex;
-use super::segment_file::SegmentFile;
+use super::segment_file::{RowValues, SegmentFile};
 use super::{Segment, StorageError, Store, TableIndex};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -39,13 +39,6 @@ pub struct MergedSegment {
     merged: Option<Segment>,
 }
 
-/// A row of one of a merge's sources.
-#[derive(Debug, Clone, Copy)]
-struct SourceRow {
-    source: u32,
-    row: u32,
-}
-
 impl TableIndex {
     /// Returns the next merge, or `None` if none is worth its cost. This function does not read the
     /// files.
@@ -78,7 +71,7 @@ impl TableIndex {
 
             for row in current.deleted_rows(current.all_rows()).filter(|row| source.is_live(*row)) {
                 let merged = merged.as_mut().expect("a merge of live rows has a result");
-                merged.delete(&source.contents.inverted.id(row)?)?;
+                merged.delete(&source.contents.id(row)?)?;
             }
         }
 
@@ -101,7 +94,7 @@ impl Merge {
         let parts: Vec<&Segment> = self.sources.iter().filter(|source| source.size.rows > 0).collect();
         let Some(first) = parts.first() else { return Ok(MergedSegment { sources: self.sources, merged: None }) };
 
-        // The result would otherwise give damaged contents a valid checksum.
+        // This also reads a cold file sequentially, which is much faster than the random reads below.
         for part in &parts {
             part.check_readable()?;
             part.contents.file.verify()?;
@@ -111,9 +104,8 @@ impl Merge {
         let inverted =
             InvertedIndex::merge(parts.iter().map(|part| (&part.contents.inverted, live_rows(part).into_iter())))?;
 
-        let order = rows_in_id_order(&parts)?;
-        let rows = order.iter().map(|SourceRow { source, row }| parts[*source as usize].contents.row(*row as usize));
-        let merged = Segment::new(SegmentFile::create(store, first.contents.code_bytes, rows, inverted)?);
+        let rows = rows_in_id_order(&parts)?;
+        let merged = Segment::new(SegmentFile::create(store, first.contents.code_bytes(), &rows, &inverted)?);
 
         Ok(MergedSegment { sources: self.sources, merged: Some(merged) })
     }
@@ -151,16 +143,17 @@ fn live_bytes(segment: &Segment) -> u64 {
     segment.size.bytes * segment.size.rows / segment.all_rows().len() as u64
 }
 
-fn rows_in_id_order(parts: &[&Segment]) -> Result<Vec<SourceRow>, StorageError> {
+fn rows_in_id_order<'a>(parts: &[&'a Segment]) -> Result<Vec<RowValues<'a>>, StorageError> {
     let mut rows = Vec::new();
-    for (source, part) in (0..).zip(parts) {
-        let live = (0..).zip(part.contents.inverted.ids()?).filter(|(row, _)| part.is_live(*row as usize));
-        rows.extend(live.map(|(row, id)| (id, SourceRow { source, row })));
+    for part in parts {
+        for row in part.all_rows().filter(|row| part.is_live(*row)) {
+            rows.push(part.contents.row(row)?);
+        }
     }
 
     // The stable sort merges the sorted runs.
-    rows.sort_by(|(a, _), (b, _)| a.cmp(b));
-    Ok(rows.into_iter().map(|(_, row)| row).collect())
+    rows.sort_by_key(|row| row.id);
+    Ok(rows)
 }
 
 #[cfg(test)]

@@ -4,9 +4,12 @@
 //! old row as deleted, and adds the new one to a buffer. A full buffer becomes a segment, and
 //! segments are merged, as in a log-structured merge tree.
 //!
-//! A segment is one file of named *sections*: the codes, and the files of a Tantivy index with one
+//! A segment is one file of named *sections*: the IDs, the codes, and the files of a Tantivy index with one
 //! segment. Both are in ID order, so Tantivy's document number is the row number.
 
+mod column;
+pub(crate) mod dictionary;
+mod directory;
 mod error;
 mod index;
 mod inverted;
@@ -26,5 +29,4 @@ pub use row::NewRow;
 pub(crate) use row::{Row, RowId};
 pub use saved::SavedIndex;
 pub(crate) use segment::Segment;
-pub(crate) use segment_file::Codes;
 pub use store::{FileId, Store};

@@ -22,22 +22,23 @@ pub(crate) struct Segment {
 impl Segment {
     /// Writes a segment of one or more rows in ID order.
     pub(super) fn create(store: &Store, code_bytes: usize, rows: &[Arc<Row>]) -> Result<Self, StorageError> {
-        assert!(!rows.is_empty() && rows.is_sorted_by(|a, b| a.id < b.id));
-
         let values = rows.iter().map(|row| RowValues {
+            id: &row.id.0,
             vector: row.vector.as_ref().map(|vector| (&vector.code[..], vector.factors)),
             length: row.document.length(),
         });
-        Ok(Self::new(SegmentFile::create(store, code_bytes, values, InvertedIndex::build(rows)?)?))
+        let values: Vec<RowValues<'_>> = values.collect();
+
+        Ok(Self::new(SegmentFile::create(store, code_bytes, &values, &InvertedIndex::build(rows)?)?))
     }
 
     /// Returns a segment in which all rows are live.
     pub(super) fn new(contents: Arc<SegmentFile>) -> Self {
-        let rows = contents.inverted.rows();
+        let rows = contents.rows();
         let size = IndexSize {
             rows: rows as u64,
-            vector_rows: contents.vector_rows().iter().map(|word| u64::from(word.count_ones())).sum(),
-            text_rows: contents.lengths().iter().filter(|length| **length > 0).count() as u64,
+            vector_rows: contents.vector_rows.iter().map(|word| u64::from(word.count_ones())).sum(),
+            text_rows: contents.lengths.iter().filter(|length| **length > 0).count() as u64,
             bytes: contents.file.bytes(),
             vector_bytes: contents.vector_bytes(),
         };
@@ -47,7 +48,7 @@ impl Segment {
 
     /// Marks the row with this ID as deleted. Returns true if it was live.
     pub(crate) fn delete(&mut self, id: &RowId) -> Result<bool, StorageError> {
-        let row = self.contents.inverted.find(id)?.filter(|row| self.is_live(*row));
+        let row = self.contents.find(id)?.filter(|row| self.is_live(*row));
 
         Ok(row.inspect(|row| self.delete_row(*row)).is_some())
     }
@@ -58,12 +59,12 @@ impl Segment {
 
         self.size.rows -= 1;
         self.size.vector_rows -= u64::from(self.contents.has_vector(row));
-        self.size.text_rows -= u64::from(self.contents.lengths()[row] > 0);
+        self.size.text_rows -= u64::from(self.contents.lengths[row] > 0);
     }
 
     /// Returns the numbers of all rows, including deleted ones.
     pub(super) fn all_rows(&self) -> Range<usize> {
-        0..self.contents.inverted.rows()
+        0..self.contents.rows()
     }
 
     /// Returns the numbers of the rows in the selected namespaces, including deleted ones. Every
@@ -71,7 +72,7 @@ impl Segment {
     pub(crate) fn ranges(&self, selection: &Selection<'_>) -> Result<Vec<Range<usize>>, StorageError> {
         self.check_readable()?;
 
-        selection.row_ranges(|bound| self.contents.inverted.rows_before(bound))
+        selection.row_ranges(|bound| self.contents.rows_before(bound))
     }
 
     /// Fails if the file was modified. The mapping of a deleted file remains valid.

@@ -15,20 +15,16 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 use tantivy::Directory;
 use tantivy::directory::{Advice, MmapDirectory, OwnedBytes};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 /// Identifies the layout of all files, and the encoding of codes and attributes.
-const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 2;
 const DATA_SUFFIX: &str = ".data";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
-/// An open segment's checksum is verified again at this interval, because a disk can corrupt it silently.
-const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// One call of [`Store::scrub`] starts no further file after reading this much.
-const SCRUB_STEP_BYTES: u64 = 64 << 20;
 
 /// The directory of index files. One process at a time may use it.
 #[derive(Debug)]
@@ -62,9 +58,7 @@ pub(super) struct MappedFile {
     random: OwnedBytes,
     metadata: Metadata,
     is_synced: AtomicBool,
-    /// The time of the next verification. `None` until the first scrub after the file was opened.
-    scrub_at: Mutex<Option<Instant>>,
-    /// True once a scrub has found a wrong checksum.
+    /// True once a read has found a wrong checksum.
     is_corrupt: AtomicBool,
 }
 
@@ -128,20 +122,6 @@ impl Store {
         let names: HashSet<String> =
             retained.into_iter().chain(open_segments.keys().copied()).map(|id| id.to_string()).collect();
         self.remove_files(|name| name.ends_with(DATA_SUFFIX) && !names.contains(name));
-    }
-
-    /// Verifies some of the open segments whose checksums are a day old. An index with a corrupt segment
-    /// fails with [`StorageError::Damaged`] at its next use.
-    pub fn scrub(&self, now: Instant) {
-        let segments: Vec<Weak<SegmentFile>> = self.open_segments().values().cloned().collect();
-
-        let mut read_bytes = 0;
-        for segment in segments.iter().filter_map(Weak::upgrade) {
-            read_bytes += segment.file.scrub_if_due(now);
-            if read_bytes >= SCRUB_STEP_BYTES {
-                break;
-            }
-        }
     }
 
     /// Writes and opens a segment. The file is not durable until [`MappedFile::sync`].
@@ -241,19 +221,19 @@ impl MappedFile {
             random,
             metadata,
             is_synced: AtomicBool::new(false),
-            scrub_at: Mutex::default(),
             is_corrupt: AtomicBool::new(false),
         })
     }
 
     /// Returns the contents, without the checksum.
-    pub(super) fn contents(&self, access: Access) -> OwnedBytes {
+    #[inline]
+    pub(super) fn contents(&self, access: Access) -> &[u8] {
         let bytes = match access {
             Access::Sequential => &self.sequential,
             Access::Random => &self.random,
         };
 
-        bytes.slice(0..bytes.len().saturating_sub(size_of::<u64>()))
+        &bytes[..bytes.len().saturating_sub(size_of::<u64>())]
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -269,20 +249,16 @@ impl MappedFile {
         verify_checksum(&self.sequential, &self.path)
     }
 
-    /// Returns the number of bytes that it has read.
-    fn scrub_if_due(&self, now: Instant) -> u64 {
-        let mut scrub_at = self.scrub_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if now < *scrub_at.get_or_insert(now + SCRUB_INTERVAL) || self.check_unchanged().is_err() {
-            return 0;
-        }
+    /// Records that a read has found wrong contents, so that every later use of the file fails.
+    #[cold]
+    pub(super) fn mark_corrupt(&self) -> StorageError {
+        self.is_corrupt.store(true, Ordering::Relaxed);
 
-        *scrub_at = Some(now + SCRUB_INTERVAL);
-        self.is_corrupt.store(self.verify().is_err(), Ordering::Relaxed);
-        self.bytes()
+        wrong_checksum(&self.path)
     }
 
-    /// Checks the last scrub's result, and the file's size and modification time. The mapping shows what
-    /// another process writes to the file, and reading beyond the end of a truncated file kills this process.
+    /// Checks the file's size and modification time, and that no read has failed. Reading beyond the end
+    /// of a truncated file would kill this process.
     pub(super) fn check_unchanged(&self) -> Result<(), StorageError> {
         if self.is_corrupt.load(Ordering::Relaxed) {
             return Err(wrong_checksum(&self.path));

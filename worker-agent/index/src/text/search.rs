@@ -165,7 +165,7 @@ impl<'a> TextSearch<'a> {
                     let row = scorer.candidates[position];
                     let score = scorer.scores[row - window.start];
                     let could_win = score > losing_score && score >= self.threshold();
-                    if could_win && scorer.accepts(row) && !self.offer(score, inverted.id(row)?) {
+                    if could_win && scorer.accepts(row)? && !self.offer(score, segment.contents.id(row)?) {
                         losing_score = score;
                     }
                 }
@@ -234,7 +234,7 @@ impl SegmentScorer<'_> {
         let window = start..rows.end.min(start + WINDOW_ROWS);
         rows.start = window.end;
 
-        let lengths = segment.contents.lengths();
+        let lengths = &segment.contents.lengths;
         let term_score =
             |term: &TermCursor, row: usize| query.term_score(term.idf, term.postings.term_freq(), lengths[row]);
         candidates.clear();
@@ -274,7 +274,9 @@ impl SegmentScorer<'_> {
     }
 
     /// Returns true if a row passes the filter and has all required phrases. Rows must ascend.
-    fn accepts(&mut self, row: usize) -> bool {
-        self.filter.passing(row / BLOCK_ROWS, 1 << (row % BLOCK_ROWS)) != 0 && self.phrases.matches(row)
+    fn accepts(&mut self, row: usize) -> Result<bool, StorageError> {
+        let passes_filter = self.filter.passing(row / BLOCK_ROWS, 1 << (row % BLOCK_ROWS))? != 0;
+
+        Ok(passes_filter && self.phrases.matches(row))
     }
 }

@@ -54,7 +54,7 @@ pub fn count_terms(
 
 fn count_segment(segment: &Segment, ranges: &[Range<usize>], terms: &[String]) -> Result<TermStatistics, StorageError> {
     let live = LiveRows::new(segment, ranges);
-    let lengths = segment.contents.lengths();
+    let lengths = &segment.contents.lengths;
     let mut totals = TermStatistics::default();
 
     for lengths in ranges.iter().map(|rows| &lengths[rows.clone()]) {

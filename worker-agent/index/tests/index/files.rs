@@ -1,11 +1,11 @@
 //! Tests how an index treats its files, and how it fails when they are damaged or cannot be written.
 
 use crate::brute_force::verify_table;
-use crate::random::{Rng, Workload};
-use crate::table::{Layout, Subset, Table, TestStore};
+use crate::random::{Rng, Workload, condition};
+use crate::table::{Layout, Row, Subset, Table, TestStore};
 use atoll_index::{
-    Activity, Merge, SavedIndex, Search, SearchError, SearchParams, StorageError, Store, TableIndex, TextSearch,
-    count_terms,
+    Activity, Merge, SavedIndex, Scope, Search, SearchError, SearchParams, Selection, StorageError, Store, TableIndex,
+    TextSearch, count_terms,
 };
 use rand::SeedableRng;
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 const WORKLOAD: Workload = Workload::DEFAULT;
 
@@ -186,23 +186,74 @@ fn merge_detects_damage_that_keeps_the_size_and_modification_time() {
     assert_damaged(plan_merge(&table).run(&disk.store));
 }
 
+/// A disk can return wrong contents for a page that the kernel has evicted. That changes no metadata.
 #[test]
-fn daily_scrub_detects_damage_that_keeps_the_size_and_modification_time() {
-    let day = Duration::from_secs(24 * 60 * 60);
+fn silent_damage_of_an_open_segment_fails_each_read_or_leaves_its_result_unchanged() {
+    let mut rng = Rng::seed_from_u64(1);
     let disk = TestStore::new();
-    let table = two_segments(&mut Rng::seed_from_u64(1), &disk.store);
+    let rows = WORKLOAD.rows(&mut rng, 300);
+    let mut table = Table::new(WORKLOAD.quantizer(&mut rng));
+    table.upsert_all(&rows);
+    table.index.flush(&disk.store).unwrap();
+
     let segment = disk.files().pop_first().unwrap();
-    let now = Instant::now();
-    disk.store.scrub(now + day);
+    let saved = table.index.save(&disk.store).unwrap();
+    let load = || TableIndex::load(&disk.reopen(), &saved).unwrap().unwrap();
+    let expected = read_everything(&load(), &rows).unwrap();
 
-    flip_bit(&segment, file_length(&segment) / 2, Duration::ZERO);
+    let mut failures = 0;
+    let offsets = (0..file_length(&segment)).step_by(61);
+    for offset in offsets.clone() {
+        let index = load();
+        flip_bit(&segment, offset, Duration::ZERO);
 
-    disk.store.scrub(now + day + day / 2);
-    table.index.check_files().unwrap();
+        match read_everything(&index, &rows) {
+            Ok(results) => assert!(results == expected, "the damage at offset {offset} changed a result"),
+            Err(error) => {
+                assert_damaged::<()>(Err(error));
+                assert_damaged(index.check_files());
+                failures += 1;
+            }
+        }
 
-    disk.store.scrub(now + 2 * day);
-    assert_damaged(table.index.check_files());
-    assert_damaged(count_terms(&table.index, &Subset::all().selection(), &[], &[]));
+        flip_bit(&segment, offset, Duration::ZERO);
+    }
+
+    assert!(failures > offsets.count() / 2, "the searches read too little of the file: {failures} failures");
+}
+
+/// Runs the same searches and deletes each time, and describes their results.
+fn read_everything(index: &TableIndex, rows: &[Row]) -> Result<Vec<String>, StorageError> {
+    let mut rng = Rng::seed_from_u64(2);
+    let mut results = Vec::new();
+
+    for scope in [Scope::All, Scope::Prefix("a")].repeat(4) {
+        let filter = condition(&mut rng, 1);
+        let selection = Selection::new(scope, &[], (!results.is_empty()).then_some(&filter));
+
+        let mut search = Search::new(WORKLOAD.metric, &WORKLOAD.vector(&mut rng), SearchParams::new(300)).unwrap();
+        match search.scan(index, &selection) {
+            Err(SearchError::Storage(error)) => return Err(error),
+            scanned => scanned.unwrap(),
+        }
+        results.push(format!("{:?}", search.finish()?));
+
+        let query = WORKLOAD.keyword_query(&mut rng);
+        let mut search = TextSearch::new(&query, 300);
+        search.scan(index, &selection)?;
+        results.push(format!("{:?}", search.finish()));
+
+        let terms: Vec<String> = query.terms.iter().map(|term| term.term.clone()).collect();
+        results.push(format!("{:?}", count_terms(index, &selection, &terms, &[])?));
+    }
+
+    let mut emptied = index.clone();
+    for row in rows {
+        emptied.delete(&row.id.namespace, &row.id.key)?;
+    }
+    results.push(format!("{:?}", emptied.size()));
+
+    Ok(results)
 }
 
 #[test]

@@ -128,7 +128,7 @@ impl<'a> Checkpointer<'a> {
             failpoint::pause_at(|| "index-checkpoint".to_owned()).await;
 
             if self.cleaned_at.elapsed() >= CLEANUP_INTERVAL {
-                self.maintain_files().await;
+                self.remove_unused_files().await;
             }
 
             let due = tables.borrow().as_deref().and_then(|tables| self.versions_if_due(tables));
@@ -220,11 +220,11 @@ impl<'a> Checkpointer<'a> {
         self.context.worker.status.issues.set(IssueSource::IndexFiles, issues);
         self.pause = (started.elapsed() * PAUSE_FACTOR).clamp(BUSY_INTERVAL, IDLE_INTERVAL);
         self.attempted_at = Some(Instant::now());
-        self.maintain_files().await;
+        self.remove_unused_files().await;
     }
 
-    /// Removes the files that are no longer needed, and verifies some of the others.
-    async fn maintain_files(&mut self) {
+    /// Removes the files that are no longer needed.
+    async fn remove_unused_files(&mut self) {
         let store = Arc::clone(&self.context.store);
         let manifest = Arc::clone(&self.manifest);
         let guard = Arc::clone(&self.files_lock).lock_owned().await;
@@ -232,7 +232,6 @@ impl<'a> Checkpointer<'a> {
         let cleaned = spawn_blocking(move || {
             let _guard = guard;
             manifest.remove_other_files(&store);
-            store.scrub(std::time::Instant::now());
         });
         drop(cleaned.await);
 
