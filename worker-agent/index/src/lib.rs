@@ -44,6 +44,6 @@ pub use codes::{MAX_DIMENSIONS, Quantizer, VectorError};
 pub use search::{Candidate, ScanStats, Search, SearchError, SearchParams, SearchResult};
 pub use selection::{Scope, Selection};
 pub use storage::{
-    Activity, FileId, IndexSize, Merge, MergedSegment, NewRow, SavedIndex, StorageError, Store, TableIndex,
+    Activity, FileId, IdSet, IndexSize, Merge, MergedSegment, NewRow, SavedIndex, StorageError, Store, TableIndex,
 };
 pub use text::{TextHit, TextSearch, count_terms};

@@ -42,7 +42,8 @@ create table if not exists atoll.index_markers (
 comment on table atoll.index_markers is 'commits that prove which saved indexes fit this server; maintained by atoll-agent';
 create table if not exists atoll.purged_tombstones (
     table_oid oid primary key,
-    written xid8 not null
+    newest_deleter xid8 not null,
+    purged_by xid8 not null default pg_current_xact_id()
 );
 comment on table atoll.purged_tombstones is 'newest transaction whose rows were purged from deleted_rows, by table';
 create table if not exists atoll.deleted_rows (
@@ -74,6 +75,30 @@ begin
     return null;
 end $$;
 revoke all on function atoll.record_deletes() from public;
+
+-- Returns true if deleted_rows may lack a delete that an index has not applied. The index was built from
+-- the file node, and covers the transactions below cursor_xmax that are not in cursor_in_progress.
+create or replace function atoll.has_unrecorded_deletes(
+    relation oid, filenode oid, cursor_xmax xid8, cursor_in_progress xid8[]
+) returns boolean language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    return pg_relation_filenode(relation) <> filenode or exists (
+        select
+          from atoll.purged_tombstones
+         where table_oid = relation
+           -- An index has already dealt with a purge that its cursor covers.
+           and (purged_by >= cursor_xmax or purged_by = any (cursor_in_progress))
+           -- A restored dump can bring IDs from another server.
+           and purged_by < pg_snapshot_xmax(pg_current_snapshot())
+           -- A transaction that is still running has had no tombstone purged.
+           and (newest_deleter >= cursor_xmax or exists (
+               select
+                 from unnest(cursor_in_progress) as uncovered
+                where uncovered <= newest_deleter and pg_visible_in_snapshot(uncovered, pg_current_snapshot())
+           ))
+    );
+end $$;
+grant execute on function atoll.has_unrecorded_deletes to public;
 
 create or replace function atoll.reject_truncate() returns trigger language plpgsql as $$
 begin

@@ -46,7 +46,7 @@ pub(crate) struct Tracking {
     pub(crate) definition: IndexDefinition,
     /// The index contains all writes up to this position.
     pub(crate) position: IndexPosition,
-    /// The table's file node when the build started.
+    /// The table's file node when the index last read all IDs.
     pub(crate) filenode: u32,
     /// The version of the table's change-tracking trigger when the build started.
     pub(crate) trigger_version: String,

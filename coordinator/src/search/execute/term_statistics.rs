@@ -9,6 +9,7 @@
 //!
 //! An index may advance between the steps. Each row is still counted once, in a version at least as
 //! new as step 2's snapshot. The coordinator counts all rows of a table that has no usable index.
+//! That includes an index that has yet to notice a `TRUNCATE` or purged tombstones.
 
 use super::fetch::LargeFallback;
 use super::{SearchContext, SearchPlan, ShardBatch, agent, fetch, respond};
@@ -21,7 +22,7 @@ use crate::traces::WorkerService;
 use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{
-    Epoch, IndexPosition, RowId, StatisticsRequest, StatisticsResponse, TermStatistics,
+    Epoch, RowId, StatisticsRequest, StatisticsResponse, TablePosition, TermStatistics,
 };
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -47,7 +48,7 @@ struct BatchCounter<'a> {
 struct IndexPositions {
     epoch: Epoch,
     /// For each shard, its position or the reason why it has none.
-    tables: Vec<Result<IndexPosition, FallbackReason>>,
+    tables: Vec<Result<TablePosition, FallbackReason>>,
 }
 
 /// Counts all batches, and stores the weighted query in the plan. A batch that fails stays failed.
@@ -100,12 +101,20 @@ impl BatchCounter<'_> {
         deadline: Instant,
     ) -> Result<ReadOutput<BatchStatistics>, ShardError> {
         let mut positions = self.positions(&target).await?;
-        // A second pass uses no index, and so always returns.
+        // Each further pass uses fewer indexes, and a pass without any always returns.
         loop {
             let Some(mut output) = self.count_rows(&target, &positions, lsn_tracking, deadline).await? else {
                 positions = self.without_indexes(FallbackReason::IndexUnavailable);
                 continue;
             };
+
+            if !output.value.stale_tables.is_empty() {
+                for shard in &output.value.stale_tables {
+                    positions.tables[*shard] = Err(FallbackReason::IndexUnavailable);
+                }
+                continue;
+            }
+
             let Some(indexed) = self.count_indexes(&target, &positions, &mut output.value).await? else {
                 positions = self.without_indexes(FallbackReason::AgentUnavailable);
                 continue;

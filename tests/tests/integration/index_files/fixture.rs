@@ -30,7 +30,7 @@ pub(super) const MARKER_MISSING: &str = "index-marker-missing";
 /// Has the effect of TTL expiry on tombstones that are old enough.
 const PURGE_TOMBSTONES: &str = "with deleted as (delete from atoll.deleted_rows returning *) \
     insert into atoll.purged_tombstones select table_oid, max(written) from deleted group by table_oid \
-    on conflict (table_oid) do update set written = excluded.written";
+    on conflict (table_oid) do update set newest_deleter = excluded.newest_deleter, purged_by = excluded.purged_by";
 const UNAVAILABLE_LOGS: [&str; 2] = [r#""code":"shard-unavailable""#, "could not use its index"];
 
 pub(super) struct Fixture {

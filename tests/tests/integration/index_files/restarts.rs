@@ -6,9 +6,10 @@ use super::metrics::AgentMetrics;
 use super::results;
 use cluster_tests::CommandLine;
 use cluster_tests::api::findings::DRIFT_CORRECTED_LOG;
+use cluster_tests::cluster::sql::SqlSession;
 use cluster_tests::cluster::standbys;
-use cluster_tests::fixtures::keyword;
 use cluster_tests::fixtures::quantized::near;
+use cluster_tests::fixtures::{keyword, quantized};
 use cluster_tests::support::processes::{self, copy_tree, signal};
 use rustix::process::Signal;
 use serde_json::json;
@@ -88,14 +89,14 @@ async fn changes_that_an_absent_agent_cannot_replay_cause_a_rebuild() {
     fixture.sql(&format!("update {table} set value = 'far running' where key = 't1'")).await;
     fixture.wait_until_saved().await;
 
-    // The saved index serves until its replacement is built, and still counts the deleted row.
+    // Purged tombstones need only a comparison of the keys.
     fixture.kill_agent().await;
     fixture.replace_hit("purged").await;
     fixture.purge_tombstones().await;
     fixture.start_agent();
-    metrics.wait_for_build_after(0).await;
     fixture.assert_indexed(&["purged"]).await;
     fixture.wait_until_saved().await;
+    assert_eq!(metrics.builds().await, 0, "after tombstones were purged");
 
     // The trigger is enabled again before the agent returns.
     fixture.kill_agent().await;
@@ -123,9 +124,52 @@ async fn changes_that_an_absent_agent_cannot_replay_cause_a_rebuild() {
     fixture.sql(&format!("set session_replication_role = replica; truncate {table}")).await;
     fixture.replace_hit("truncated").await;
     fixture.start_agent();
-    metrics.wait_for_build_after(0).await;
     fixture.assert_indexed(&["truncated"]).await;
+    metrics.wait_for_build_after(0).await;
     fixture.finish(&[DRIFT_CORRECTED_LOG]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyword_scores_never_count_rows_that_were_deleted_without_a_tombstone() {
+    let fixture = Fixture::start("index_files_unrecorded", 1).await;
+    let Fixture { cluster, client, table, .. } = &fixture;
+    let builds = fixture.metrics().builds().await;
+
+    quantized::pause(cluster).await;
+    fixture.replace_hit("purged").await;
+    fixture.sql(&format!("delete from {table} where key = 't1'")).await;
+    fixture.purge_tombstones().await;
+    results::assert_correct(client, "c", &["purged"]).await;
+    quantized::resume(cluster);
+    fixture.assert_indexed(&["purged"]).await;
+
+    // A long transaction does not make an index stale at each later purge.
+    let long_writer = SqlSession::open(&fixture.worker.socket_dsn()).await;
+    long_writer.run("begin; select pg_current_xact_id()").await;
+    fixture.replace_hit("applied").await;
+    fixture.assert_indexed(&["applied"]).await;
+    quantized::pause(cluster).await;
+    fixture.purge_tombstones().await;
+    keyword::assert_current_with_index(client).await;
+
+    long_writer.run(&format!("delete from {table} where key = 't2'; commit")).await;
+    fixture.purge_tombstones().await;
+    results::assert_correct(client, "c", &["applied"]).await;
+    quantized::resume(cluster);
+    fixture.assert_indexed(&["applied"]).await;
+    assert_eq!(fixture.metrics().builds().await, builds);
+
+    quantized::pause(cluster).await;
+    let truncate = format!(
+        "set session_replication_role = replica; create temporary table rest as select * from {table} \
+         where key <> 't3'; truncate {table}; insert into {table} select * from rest"
+    );
+    fixture.sql(&truncate).await;
+    results::assert_correct(client, "c", &["applied"]).await;
+    quantized::resume(cluster);
+    fixture.assert_indexed(&["applied"]).await;
+
+    fixture.finish(&[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

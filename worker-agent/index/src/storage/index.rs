@@ -1,6 +1,6 @@
 //! The index of one table.
 
-use super::{FileId, NewRow, Row, RowId, Segment, StorageError, Store};
+use super::{FileId, IdSet, NewRow, Row, RowId, Segment, StorageError, Store};
 use crate::codes::Quantizer;
 use crate::selection::Selection;
 use std::convert::Infallible;
@@ -81,6 +81,28 @@ impl TableIndex {
     /// Fails if a segment is damaged.
     pub fn delete(&mut self, namespace: &str, key: &str) -> Result<(), StorageError> {
         self.delete_id(&RowId::new(namespace, key))
+    }
+
+    /// Deletes all rows whose IDs are not in `ids`. This reads the ID of every row.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a segment is damaged.
+    pub fn retain(&mut self, ids: &IdSet) -> Result<(), StorageError> {
+        self.saved_as = Arc::default();
+        self.buffer.retain(|row| ids.contains(&row.id));
+
+        for segment in &mut self.segments {
+            segment.check_readable()?;
+
+            for row in segment.all_rows() {
+                if segment.is_live(row) && !ids.contains(&segment.contents.id(row)?) {
+                    segment.delete_row(row);
+                }
+            }
+        }
+
+        Ok(())
     }
 
     /// Returns the memory that the buffer uses.

@@ -11,6 +11,7 @@ mod column;
 pub(crate) mod dictionary;
 mod directory;
 mod error;
+mod id_set;
 mod index;
 mod inverted;
 mod merge;
@@ -22,6 +23,7 @@ mod segment_file;
 mod store;
 
 pub use error::StorageError;
+pub use id_set::IdSet;
 pub use index::{IndexSize, TableIndex};
 pub(crate) use inverted::InvertedIndex;
 pub use merge::{Activity, Merge, MergedSegment};

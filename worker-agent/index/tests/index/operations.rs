@@ -20,6 +20,8 @@ enum Step {
     WriteAndFlush(usize),
     /// Deletes all rows in a random scope.
     DeleteScope,
+    /// Keeps a random 80 % of the rows.
+    Retain,
     /// The next merge, if one is due, with this many writes both before and after it runs.
     Merge(usize),
     /// Saves the index, and loads it from a new store.
@@ -68,6 +70,7 @@ impl Simulation {
                 assert_eq!(self.table.index.buffered_bytes(), 0);
             }
             Step::DeleteScope => self.table.delete_scope(pick(&mut self.rng, &SCOPES[..4])),
+            Step::Retain => self.table.retain(|_| self.rng.random_bool(0.8)),
             Step::Merge(writes) => self.merge(writes),
             Step::Restart => self.restart(),
         }
@@ -113,6 +116,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         3 => writes().prop_map(Step::Write),
         6 => writes().prop_map(Step::WriteAndFlush),
         1 => Just(Step::DeleteScope),
+        1 => Just(Step::Retain),
         4 => writes().prop_map(Step::Merge),
         2 => Just(Step::Restart),
     ]

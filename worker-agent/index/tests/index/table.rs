@@ -1,6 +1,6 @@
 //! An index together with a model of its rows, and a temporary directory for its files.
 
-use atoll_index::{Activity, NewRow, Quantizer, Scope, Selection, Store, TableIndex};
+use atoll_index::{Activity, IdSet, NewRow, Quantizer, Scope, Selection, Store, TableIndex};
 use atoll_proto::Metric;
 use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
 use atoll_proto::internal::index::{Attributes, Condition};
@@ -115,6 +115,15 @@ impl Table {
     pub(crate) fn delete(&mut self, id: &Id) {
         self.index.delete(&id.namespace, &id.key).unwrap();
         self.model.remove(id);
+    }
+
+    /// Deletes the rows that `is_retained` rejects, without naming them to the index.
+    pub(crate) fn retain(&mut self, mut is_retained: impl FnMut(&Id) -> bool) {
+        self.model.retain(|id, _| is_retained(id));
+
+        let mut ids = IdSet::default();
+        self.model.keys().for_each(|id| ids.insert(&id.namespace, &id.key));
+        self.index.retain(&ids).unwrap();
     }
 
     pub(crate) fn delete_scope(&mut self, scope: Scope<'_>) {

@@ -204,10 +204,9 @@ impl TableTask {
 
     fn start_build_step(&mut self) {
         let IndexedTable { info, definition, .. } = &self.table;
-        // A rewritten table may have been truncated, which leaves no record of the deleted rows.
         let is_current = self.state.version.as_ref().is_some_and(|serving| {
             let tracking = &serving.tracking;
-            !tracking.is_outdated && tracking.definition == *definition && tracking.filenode == info.filenode
+            !tracking.is_outdated && tracking.definition == *definition
         });
 
         if is_current || info.trigger_version.is_none() || info.is_retired() {
@@ -243,12 +242,6 @@ impl TableTask {
         if !build.is_complete() {
             self.build = Some(build);
             return;
-        }
-
-        // The listing may be older than the build, and must not start another one.
-        if build.partial.tracking.filenode != self.table.info.filenode {
-            self.context.worker.indexes.request_refresh();
-            self.next_build = Instant::now() + LONG_RETRY_DELAY;
         }
 
         self.discard_serving();

@@ -5,7 +5,7 @@ use super::change_feed::{Change, RowBatch, RowStream, TableReader};
 use super::context::{EpochContext, IndexedTable};
 use crate::postgres::connect::PgError;
 use crate::state::index_version::IndexVersion;
-use atoll_index::{Merge, MergedSegment, NewRow, StorageError, Store};
+use atoll_index::{IdSet, Merge, MergedSegment, NewRow, StorageError, Store};
 use atoll_proto::internal::index::IndexPosition;
 use atoll_text::Analyzer;
 use std::sync::Arc;
@@ -34,6 +34,8 @@ pub(super) struct Applied {
     pub(super) version: IndexVersion,
     /// The size of the rows as PostgreSQL sent them.
     pub(super) bytes: usize,
+    /// True if the version may have rows that were deleted without a tombstone.
+    has_missed_deletes: bool,
 }
 
 impl UpdateError {
@@ -91,35 +93,60 @@ pub(super) async fn catch_up(
     version: IndexVersion,
     position: IndexPosition,
 ) -> Result<Applied, UpdateError> {
-    let rows = reader.changes(&table.info, version.tracking.definition, &version.tracking.position).await?;
+    let rows = reader.changes(&table.info, &version.tracking).await?;
     let mut applied = apply(context, table, version, rows).await?;
+
+    if applied.has_missed_deletes {
+        applied.version = delete_absent_rows(reader, table, applied.version).await?;
+    }
 
     applied.version.tracking.position = position;
     Ok(applied)
+}
+
+/// Compares the index's IDs with the table's. Keyword statistics would otherwise count deleted rows.
+async fn delete_absent_rows(
+    reader: &mut TableReader,
+    table: &IndexedTable,
+    mut version: IndexVersion,
+) -> Result<IndexVersion, UpdateError> {
+    // The file node is read first, so that the next poll detects a `TRUNCATE` that follows the read of the IDs.
+    let filenode = reader.file(&table.info).await?.filenode;
+
+    let mut ids = IdSet::default();
+    let mut rows = reader.ids(&table.info).await?;
+    while let Some(batch) = rows.next_batch().await? {
+        batch.ids().for_each(|(namespace, key)| ids.insert(namespace, key));
+    }
+
+    // `ALTER TABLE` can rewrite values without firing a trigger.
+    version.tracking.is_outdated |= filenode != version.tracking.filenode;
+    version.tracking.filenode = filenode;
+
+    Ok(run_blocking(move || version.index.retain(&ids).map(|()| version)).await?)
 }
 
 /// Applies all rows of a statement, and leaves the buffer small enough for searches.
 pub(super) async fn apply(
     context: &EpochContext,
     table: &IndexedTable,
-    mut version: IndexVersion,
+    version: IndexVersion,
     mut rows: RowStream,
 ) -> Result<Applied, UpdateError> {
     let analyzer = table.analyzer.clone().filter(|_| version.tracking.definition.analyzer.is_some());
 
-    let mut bytes = 0;
+    let mut applied = Applied { version, bytes: 0, has_missed_deletes: false };
     while let Some(batch) = rows.next_batch().await? {
-        bytes += batch.bytes;
         let analyzer = analyzer.clone();
         let store = Arc::clone(&context.store);
-        version = run_blocking(move || apply_batch(version, &batch, analyzer.as_deref(), &store)).await?;
+        applied = run_blocking(move || apply_batch(applied, &batch, analyzer.as_deref(), &store)).await?;
     }
 
-    if bytes > 0 && version.index.is_buffer_full() {
+    if applied.bytes > 0 && applied.version.index.is_buffer_full() {
         let store = Arc::clone(&context.store);
-        version = run_blocking(move || version.index.flush(&store).map(|()| version)).await?;
+        applied = run_blocking(move || applied.version.index.flush(&store).map(|()| applied)).await?;
     }
-    Ok(Applied { version, bytes })
+    Ok(applied)
 }
 
 /// Runs a merge when it has its turn.
@@ -152,12 +179,12 @@ pub(super) async fn run_blocking<T: Send + 'static>(
 }
 
 fn apply_batch(
-    mut version: IndexVersion,
+    mut applied: Applied,
     batch: &RowBatch,
     analyzer: Option<&Analyzer>,
     store: &Store,
-) -> Result<IndexVersion, StorageError> {
-    let IndexVersion { index, tracking } = &mut version;
+) -> Result<Applied, StorageError> {
+    let IndexVersion { index, tracking } = &mut applied.version;
     if let Err(damage @ StorageError::Damaged(_)) = index.check_files() {
         return Err(damage);
     }
@@ -170,14 +197,16 @@ fn apply_batch(
                 index.upsert(NewRow { namespace, key, vector: vector.as_deref(), document, attributes })?;
             }
             Change::Delete { namespace, key } => index.delete(namespace, key)?,
-            Change::MissedDeletes => tracking.is_outdated = true,
+            Change::MissedDeletes => applied.has_missed_deletes = true,
         }
     }
 
     if index.buffered_bytes() >= MAX_BUFFERED_BYTES {
         index.flush(store)?;
     }
-    Ok(version)
+
+    applied.bytes += batch.bytes;
+    Ok(applied)
 }
 
 /// Marks the index as outdated if enough rows have changed, and a new quantizer would fit them better.

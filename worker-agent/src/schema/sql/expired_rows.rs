@@ -27,10 +27,11 @@ const BEGIN_BATCH: &str = "begin isolation level read committed; \
 const TOMBSTONE_TABLE: &str = "atoll.deleted_rows";
 /// Records how far each table's tombstones were purged, for an agent that was away. IDs that a restored
 /// dump brought from another server are ignored.
-const RECORD_PURGE: &str = ", recorded as (insert into atoll.purged_tombstones as purged \
+const RECORD_PURGE: &str = ", recorded as (insert into atoll.purged_tombstones as purged (table_oid, newest_deleter) \
     select table_oid, max(written) from deleted \
     where written < pg_snapshot_xmax(pg_current_snapshot()) group by table_oid \
-    on conflict (table_oid) do update set written = greatest(purged.written, excluded.written))";
+    on conflict (table_oid) do update set purged_by = excluded.purged_by, newest_deleter = greatest(excluded.newest_deleter, \
+    case when purged.newest_deleter < pg_snapshot_xmax(pg_current_snapshot()) then purged.newest_deleter end))";
 
 /// The timestamp of the last deleted row of each table, by quoted table name. A batch starts there,
 /// because an index keeps its dead entries until VACUUM, and each batch would otherwise scan them.

@@ -7,13 +7,13 @@ use super::{SearchScope, run_pipeline};
 use crate::fairness::memory::Reservation;
 use crate::postgres::pool::lock_wait::TableAccess;
 use crate::postgres::pool::session::{ReadSettings, WorkerSession};
-use crate::postgres::pool::statement::SqlBuilder;
+use crate::postgres::pool::statement::{SqlBuilder, Xid8};
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::read::NOT_EXPIRED;
 use crate::postgres::sql::{LsnTracking, ReadOutput, ShardTable};
 use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::Namespace;
-use atoll_proto::internal::index::{Epoch, IndexPosition, RowId, TermStatistics};
+use atoll_proto::internal::index::{Epoch, RowId, TablePosition, TermStatistics};
 use postgres_protocol::escape::escape_literal;
 use std::sync::{Mutex, PoisonError};
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ pub struct TableCount<'a> {
     pub table: &'a ShardTable,
     pub scope: &'a SearchScope,
     /// The position of the table's text index. `None` counts every row in the scope.
-    pub since: Option<&'a IndexPosition>,
+    pub since: Option<&'a TablePosition>,
 }
 
 /// The result of [`count_terms`].
@@ -49,6 +49,9 @@ pub struct CountedRows {
     pub totals: TermStatistics,
     /// The rows that changed since a position. Each table is given by its index in the batch.
     pub changed_rows: Vec<RowId>,
+    /// The tables whose indexes may have rows that were deleted without a tombstone. If there are any, the
+    /// counts cannot be used.
+    pub stale_tables: Vec<usize>,
     /// The reservation for `changed_rows`, and for the request that sends them to the agent.
     memory: Reservation,
 }
@@ -109,7 +112,7 @@ fn statements(batch: &CountBatch<'_>, deadline: Instant) -> Vec<PlannedStatement
 }
 
 /// Returns a statement whose rows have a table number, the ID of a changed row, whether the row is live,
-/// and its text.
+/// and its text. A row that has only its number marks a stale table.
 fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
     let text = text_columns(&batch.keyword.analyzer);
     let mut sql = SqlBuilder::new("");
@@ -121,7 +124,7 @@ fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
     let mut selects = Vec::new();
     for (number, TableCount { table, since, .. }) in tables.iter().enumerate() {
         let name = table.quoted();
-        let Some(position) = since else {
+        let Some(TablePosition { position, filenode }) = since else {
             selects.push(format!(
                 "select {number}, null::text, null::text, true, {text} from {name} where {in_scope} and {NOT_EXPIRED}"
             ));
@@ -130,14 +133,20 @@ fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
 
         let in_tail = exact_tail_condition(&mut sql, &position.cursor);
         let time = sql.parameter(position.time);
+        let filenode = sql.parameter(*filenode);
+        let xmax = sql.parameter(Xid8(position.cursor.xmax));
+        let in_progress = sql.parameter(position.cursor.in_progress.iter().copied().map(Xid8).collect::<Vec<_>>());
+        let oid = format!("{}::regclass", escape_literal(&name));
+
         selects.push(format!(
             "select {number}, namespace, key, {NOT_EXPIRED}, {text} from {name} \
              where {in_tail} and ({in_scope}) is true \
              union all select {number}, namespace, key, false, {NO_TEXT} from {name} \
              where expires_at > {time} and expires_at <= now() and ({in_scope}) is true \
              union all select {number}, namespace, key, false, {NO_TEXT} from atoll.deleted_rows \
-             where table_oid = {}::regclass and {in_tail} and ({in_scope}) is true",
-            escape_literal(&name)
+             where table_oid = {oid} and {in_tail} and ({in_scope}) is true \
+             union all select {number}, null, null, null, {NO_TEXT} \
+             where atoll.has_unrecorded_deletes({oid}, {filenode}, {xmax}, {in_progress})"
         ));
     }
 
@@ -148,13 +157,18 @@ fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
 impl CountedRows {
     /// Counts a row, and returns the bytes that it adds to `changed_rows`.
     fn add(&mut self, keyword: &KeywordSearch, first_table: usize, row: &Row) -> Result<usize, tokio_postgres::Error> {
-        let is_live: bool = row.try_get(3)?;
+        let table = first_table + row.try_get::<_, i32>(0)?.unsigned_abs() as usize;
+        let Some(is_live) = row.try_get(3)? else {
+            self.stale_tables.push(table);
+            return Ok(0);
+        };
+
         if is_live {
             analyze_row(&keyword.analyzer, row, |document| document.count(&keyword.query.terms, &mut self.totals))?;
         }
 
         let (Some(namespace), Some(key)) = (row.try_get(1)?, row.try_get(2)?) else { return Ok(0) };
-        let id = RowId { table: first_table as u32 + row.try_get::<_, i32>(0)?.unsigned_abs(), namespace, key };
+        let id = RowId { table: table as u32, namespace, key };
         let bytes = size_of::<RowId>() + id.namespace.len() + id.key.len();
 
         self.changed_rows.push(id);

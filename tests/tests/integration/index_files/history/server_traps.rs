@@ -8,6 +8,7 @@ use crate::index_files::crashes::{CheckpointState, MAX_CRASHES, crash_after_unfl
 use crate::index_files::fixture::{Fixture, MARKER_MISSING, TIMEOUT};
 use cluster_tests::api::findings::DRIFT_CORRECTED_LOG;
 use cluster_tests::cluster::moves;
+use cluster_tests::fixtures::keyword;
 use cluster_tests::fixtures::quantized::near;
 use cluster_tests::support::processes::copy_tree;
 use serde_json::json;
@@ -168,7 +169,12 @@ impl History {
         self.fixture.sql(&format!("delete from {} where key = 'first'", self.fixture.table)).await;
         self.fixture.purge_tombstones().await;
 
-        self.assert_rebuilt("purged tombstones").await;
+        self.fixture.start_agent();
+        self.sessions.wait_for_searches("purged tombstones").await;
+        self.fixture.wait_until_saved().await;
+
+        assert!(keyword::uses_index(&keyword::search(&self.fixture.client, "c", &keyword::request()).await));
+        assert_eq!(self.fixture.metrics().builds().await, 0, "comparing the keys is enough");
     }
 
     async fn bypass_trigger(&mut self) {

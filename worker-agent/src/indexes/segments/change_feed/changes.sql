@@ -1,4 +1,5 @@
--- Returns the rows that changed since the cursor ($1, $2) or expired since the time $3. $4 is the table's OID.
+-- Returns the rows that changed since the cursor ($1, $2) or expired since the time $3.
+-- $4 is the table's OID, and $5 is the file node that the index reflects.
 -- The upper bound on `written` skips IDs that a restored dump brought from another server.
 select {columns}
   from {table}
@@ -16,8 +17,6 @@ select namespace, key, false, {nulls}
         or table_oid = $4::oid and written = any ($2::int8[]::text[]::xid8[]))
    and (select true from {table} t where t.namespace = d.namespace and t.key between d.key and d.key order by t.key limit 1) is null
 union all
--- A row without an ID means that tombstones were purged which the cursor may not cover.
+-- A row without an ID means that rows may have been deleted without a tombstone.
 select null, null, false, {nulls}
-  from atoll.purged_tombstones
- where table_oid = $4::oid and written < pg_snapshot_xmax(pg_current_snapshot())
-   and written >= any (($2::int8[] || $1::int8)::text[]::xid8[])
+ where atoll.has_unrecorded_deletes($4::oid, $5::oid, $1::int8::text::xid8, $2::int8[]::text[]::xid8[])

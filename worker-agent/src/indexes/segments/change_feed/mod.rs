@@ -63,8 +63,6 @@ pub(super) struct TableInfo {
     /// The unqualified name.
     pub(super) name: String,
     pub(super) collection: CollectionId,
-    /// Changes when the table is rewritten or truncated.
-    pub(super) filenode: u32,
     /// False if a crash empties the table.
     pub(super) is_logged: bool,
     /// Changes if writes may have bypassed the trigger. `None` while changes cannot be read: the
@@ -127,7 +125,6 @@ impl ChangeFeed {
                 schema: row.get("schema"),
                 name: row.get("name"),
                 collection: parse_collection_id(row.get("comment"))?,
-                filenode: row.get("relfilenode"),
                 is_logged: row.get("is_logged"),
                 trigger_version: row.get("trigger_version"),
             })

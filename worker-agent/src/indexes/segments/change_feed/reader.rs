@@ -6,8 +6,8 @@ use crate::postgres::Statement;
 use crate::postgres::connect::{ConnectOptions, PgError};
 use crate::postgres::session::PgSession;
 use crate::postgres::types::ToSql;
-use crate::state::index_version::IndexDefinition;
-use atoll_proto::internal::index::{Epoch, IndexPosition};
+use crate::state::index_version::{IndexDefinition, Tracking};
+use atoll_proto::internal::index::Epoch;
 use lru::LruCache;
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -91,18 +91,18 @@ impl TableReader {
         self.stream(table, text, &[&format!("({},0)", pages.start), &format!("({},0)", pages.end)]).await
     }
 
-    /// Reads the rows that were written, deleted or have expired since a position.
-    pub(crate) async fn changes(
-        &mut self,
-        table: &TableInfo,
-        index: IndexDefinition,
-        since: &IndexPosition,
-    ) -> Result<RowStream, PgError> {
-        let text = include_str!("changes.sql").replace("{columns}", &rows::columns(index));
+    /// Reads the rows that were written, deleted or have expired since an index's position.
+    pub(crate) async fn changes(&mut self, table: &TableInfo, index: &Tracking) -> Result<RowStream, PgError> {
+        let text = include_str!("changes.sql").replace("{columns}", &rows::columns(index.definition));
         let text = text.replace("{nulls}", rows::NULL_CONTENTS).replace("{table}", &table.quoted());
-        let (xmax, in_progress) = to_sql_parameters(&since.cursor);
+        let (xmax, in_progress) = to_sql_parameters(&index.position.cursor);
 
-        self.stream(table, text, &[&xmax, &in_progress, &since.time, &table.oid]).await
+        self.stream(table, text, &[&xmax, &in_progress, &index.position.time, &table.oid, &index.filenode]).await
+    }
+
+    /// Reads the namespace and the key of every row.
+    pub(crate) async fn ids(&mut self, table: &TableInfo) -> Result<RowStream, PgError> {
+        self.stream(table, format!("select namespace, key from {}", table.quoted()), &[]).await
     }
 
     async fn stream(

@@ -61,7 +61,7 @@ pub(crate) enum Change<'a> {
     },
     /// The key was deleted or has expired.
     Delete { namespace: &'a str, key: &'a str },
-    /// The records of some deletes are gone.
+    /// Rows may have been deleted without a tombstone, or their tombstones were purged.
     MissedDeletes,
 }
 
@@ -118,6 +118,11 @@ impl RowBatch {
     /// ID has an unexpected type is skipped.
     pub(crate) fn changes<'a>(&'a self, analyzer: Option<&'a Analyzer>) -> impl Iterator<Item = Change<'a>> {
         self.rows.iter().filter_map(move |row| decode(row, analyzer))
+    }
+
+    /// Iterates over the namespaces and keys.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.rows.iter().filter_map(|row| row.try_get(column::NAMESPACE).ok().zip(row.try_get(column::KEY).ok()))
     }
 }
 
