@@ -13,7 +13,7 @@ use crate::control::reconcile::CollectionReconciler;
 use crate::control::recovery::CatalogMonitor;
 use crate::control::{failover, moves};
 use crate::embedding::Embedders;
-use crate::fairness::SharedQuota;
+use crate::fairness::{ImportThrottle, SharedQuota};
 use crate::http::{self, Admission, AppComponents, AppState, HttpListener, OriginPolicy, ServeTimeouts};
 use crate::postgres::pool::{PoolSettings, WorkerPools};
 use crate::raft::{CatalogNode, FirstStart, NodeStopReason, REJOIN_HINT, RaftSettings, RaftStartError};
@@ -323,7 +323,9 @@ fn pool_settings(config: &Config, credentials: &Credentials) -> Result<PoolSetti
 
 fn import_settings(config: &Config) -> ImportSettings {
     let ImportLimits { batch_rows, batch_bytes, parallel } = config.import;
-    ImportSettings { batch_rows, batch_bytes, parallel, max_line_bytes: limits::MAX_IMPORT_LINE_BYTES }
+    let throttle = Arc::new(ImportThrottle::new(parallel));
+
+    ImportSettings { batch_rows, batch_bytes, throttle, max_line_bytes: limits::MAX_IMPORT_LINE_BYTES }
 }
 
 fn raft_settings(config: &Config, options: &ServeOptions, credentials: &Credentials, restores: bool) -> RaftSettings {
@@ -431,6 +433,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
     let cipher = CacheCipher::new(&credentials.cluster.active(), node.cluster_id());
     let shared = redis.map(|server| SharedCache::start(server, cipher, metrics.clone()));
     let cache = ResultCache::new(&config.cache, shared.clone(), freshness.clone(), metrics.clone());
+    let import_settings = import_settings(config);
     let searcher = Searcher::new(SearcherDeps {
         routing_watch: routing_watch.clone(),
         workers: workers.clone(),
@@ -439,6 +442,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         metrics: metrics.clone(),
         cache,
         failover: read_waiter.clone(),
+        import_throttle: Arc::clone(&import_settings.throttle),
         embedders: embedders.clone(),
     });
     let recall = Arc::new(RecallMonitor::new(RecallMonitorDeps {
@@ -465,7 +469,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
             node.clone(),
             workers.clone(),
             freshness,
-            import_settings(config),
+            import_settings,
             status_cache.clone(),
             embedders.clone(),
             max_waiting_writes,

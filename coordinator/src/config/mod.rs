@@ -271,7 +271,7 @@ pub struct ImportLimits {
     pub batch_rows: usize,
     /// Maximum size of an import batch, in bytes of NDJSON.
     pub batch_bytes: usize,
-    /// Number of batches that one import writes concurrently.
+    /// Number of batches that one import writes concurrently. It writes fewer while searches are slow.
     pub parallel: usize,
 }
 

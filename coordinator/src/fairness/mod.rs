@@ -6,11 +6,13 @@
 //! - A [`FairSemaphore`] makes keys take turns: embedder calls, recall measurements, exports and
 //!   large exact scans.
 //! - [`WorkerShares`] keeps a key's backlog out of a worker's connection queue.
+//! - The [`ImportThrottle`] makes all keys' imports yield to searches.
 //!
 //! The middleware stores the request's [`Claimant`] in a task-local value, from which these types
 //! read it. A task that continues a request's work must be wrapped in [`inherit`].
 
 mod channel;
+mod import_throttle;
 pub mod memory;
 mod memory_size;
 mod queue;
@@ -19,6 +21,7 @@ mod rate_limit;
 mod worker;
 
 pub use channel::{STREAM_CHANNEL_BYTES, STREAM_CHANNEL_ITEMS, send_sized};
+pub use import_throttle::ImportThrottle;
 pub use memory_size::{MemorySize, chunk_ranges};
 pub use queue::{Backlog, FairPermit, FairSemaphore, KeyTurn};
 pub use quota::{QuotaPermit, SharedQuota};

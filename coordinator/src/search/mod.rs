@@ -19,6 +19,7 @@ pub use statistics::PlannerStatistics;
 use crate::agents::AgentClient;
 use crate::cache::results::ResultCache;
 use crate::embedding::Embedders;
+use crate::fairness::ImportThrottle;
 use crate::postgres::pool::WorkerPools;
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
@@ -56,6 +57,7 @@ pub struct Searcher {
     /// Limits the rate of hedged reads across all searches.
     hedge_budget: Arc<Mutex<HedgeBudget>>,
     failover: FailoverWaiter,
+    import_throttle: Arc<ImportThrottle>,
 }
 
 /// The components that a [`Searcher`] uses.
@@ -70,6 +72,8 @@ pub struct SearcherDeps {
     pub cache: ResultCache,
     /// Holds reads during a failover.
     pub failover: FailoverWaiter,
+    /// Receives the latency of each search.
+    pub import_throttle: Arc<ImportThrottle>,
 }
 
 /// The result of [`Searcher::search`].
@@ -88,9 +92,19 @@ pub(crate) struct ExecutedSearch {
 
 impl Searcher {
     pub fn new(deps: SearcherDeps) -> Self {
-        let SearcherDeps { routing_watch, workers, agents, embedders, statistics, metrics, cache, failover } = deps;
-        let (samples, cache, hedge_budget) = (TableSamples::new(), Arc::new(cache), Arc::default());
-        Self { routing_watch, workers, agents, embedders, statistics, samples, metrics, cache, hedge_budget, failover }
+        Self {
+            routing_watch: deps.routing_watch,
+            workers: deps.workers,
+            agents: deps.agents,
+            embedders: deps.embedders,
+            statistics: deps.statistics,
+            samples: TableSamples::new(),
+            metrics: deps.metrics,
+            cache: Arc::new(deps.cache),
+            hedge_budget: Arc::default(),
+            failover: deps.failover,
+            import_throttle: deps.import_throttle,
+        }
     }
 
     /// Runs a search, or returns a cached result that includes the session's writes.
@@ -114,6 +128,10 @@ impl Searcher {
         let search = search_request::validate(request, &scope)?;
         let reader = ReplicaReader::new(self, &search, scope.routing.version, session.clone());
         let vector = self.query_vector(&scope, &search, &reader, deadline).await?;
+
+        // The embedder's latency does not depend on imports, so the timer starts after it.
+        let _timer = self.import_throttle.time_search(deadline);
+
         let (query, second_query) = queries(&search, vector.as_ref());
         let context =
             SearchContext { searcher: self, scope: &scope, search: &search, reader: &reader, query, started, deadline };

@@ -5,6 +5,7 @@
 //! retried.
 
 use super::import::ImportState;
+use crate::fairness::ImportThrottle;
 use crate::fairness::memory::Reservation;
 use crate::routing::error::RequestError;
 use atoll_proto::api::entry::NewEntry;
@@ -18,7 +19,7 @@ use std::pin::Pin;
 pub(super) struct CommitPipeline<'a, P> {
     pub(super) state: &'a mut ImportState,
     on_progress: P,
-    max_in_flight: usize,
+    throttle: &'a ImportThrottle,
     in_flight: FuturesUnordered<CommitFuture<'a>>,
     in_flight_ids: HashSet<u64>,
     /// The memory of the batches in flight.
@@ -43,17 +44,9 @@ pub(super) type CommitOutcome = (u64, Result<(), RequestError>);
 pub(super) struct IdHashes(HashSet<u64>);
 
 impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
-    pub(super) fn new(max_in_flight: usize, state: &'a mut ImportState, on_progress: P) -> Self {
+    pub(super) fn new(throttle: &'a ImportThrottle, state: &'a mut ImportState, on_progress: P) -> Self {
         let (in_flight, ids, hasher) = (FuturesUnordered::new(), HashSet::new(), RandomState::new());
-        Self {
-            state,
-            on_progress,
-            max_in_flight: max_in_flight.max(1),
-            in_flight,
-            in_flight_ids: ids,
-            memory: Reservation::default(),
-            hasher,
-        }
+        Self { state, on_progress, throttle, in_flight, in_flight_ids: ids, memory: Reservation::default(), hasher }
     }
 
     /// Adds an entry's ID to its batch's `ids`.
@@ -68,7 +61,7 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
 
     /// Returns whether fewer than the maximum number of batches are in flight.
     pub(super) fn has_free_slot(&self) -> bool {
-        self.in_flight.len() < self.max_in_flight
+        self.in_flight.len() < self.throttle.batches()
     }
 
     /// Starts a batch once a slot is free and no batch in flight shares an ID with it. Fails if an
@@ -119,7 +112,9 @@ mod tests {
     use super::*;
     use futures::FutureExt;
     use serde_json::json;
+    use std::time::Duration;
     use tokio::sync::oneshot;
+    use tokio::time::{Instant, advance};
 
     fn entry(key: &str) -> NewEntry {
         serde_json::from_value(json!({"namespace": "n", "key": key})).unwrap()
@@ -128,7 +123,9 @@ mod tests {
     #[test]
     fn batches_run_concurrently_unless_they_share_an_id() {
         let (mut state, mut reported) = (ImportState::default(), Vec::new());
-        let mut pipeline = CommitPipeline::new(3, &mut state, |state: &ImportState| reported.push(state.written));
+        let throttle = ImportThrottle::new(3);
+        let mut pipeline =
+            CommitPipeline::new(&throttle, &mut state, |state: &ImportState| reported.push(state.written));
         let batch = |pipeline: &CommitPipeline<'_, _>, keys: [&str; 2]| {
             let mut ids = IdHashes::default();
             keys.iter().for_each(|key| pipeline.add_entry_id(&mut ids, &entry(key)));
@@ -164,7 +161,8 @@ mod tests {
     #[tokio::test]
     async fn rows_committed_after_a_failure_are_counted() {
         let mut state = ImportState::default();
-        let mut pipeline = CommitPipeline::new(3, &mut state, |_: &ImportState| {});
+        let throttle = ImportThrottle::new(3);
+        let mut pipeline = CommitPipeline::new(&throttle, &mut state, |_: &ImportState| {});
         let (finish, finished) = oneshot::channel::<u64>();
         pipeline
             .submit(IdHashes::default(), Reservation::default(), async { Err(RequestError::DeadlineExceeded) })
@@ -183,5 +181,22 @@ mod tests {
         finish.send(5).unwrap();
         assert!(draining.await.is_err(), "the first error must be returned");
         assert_eq!(state.written, 7, "rows must count even if their propagation failed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_search_takes_a_slot_away_for_a_while() {
+        let mut state = ImportState::default();
+        let throttle = ImportThrottle::new(2);
+        let mut pipeline = CommitPipeline::new(&throttle, &mut state, |_: &ImportState| {});
+        pipeline.submit(IdHashes::default(), Reservation::default(), std::future::pending()).await.unwrap();
+        assert!(pipeline.has_free_slot());
+
+        let search = throttle.time_search(Instant::now() + Duration::from_secs(2));
+        advance(Duration::from_secs(1)).await;
+        drop(search);
+        assert!(!pipeline.has_free_slot());
+
+        advance(Duration::from_secs(10)).await;
+        assert!(pipeline.has_free_slot());
     }
 }

@@ -16,6 +16,7 @@ use super::memory::{reserve_line, vector_bytes};
 use super::parts::{Part, PartOutcome, PartRouter, WriteItems, select};
 use super::validate::EntryFields;
 use super::{ShardWriteOptions, WriteSession, Writer, merge_errors, validate, write_with_retry};
+use crate::fairness::ImportThrottle;
 use crate::fairness::memory::{LARGE_REQUEST_BYTES, Reservation, outside_worker_thread};
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::copy;
@@ -40,6 +41,7 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
@@ -76,14 +78,14 @@ pub enum ImportFormat {
 }
 
 /// The size and concurrency limits of an import.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct ImportSettings {
     /// The number of rows at which a batch is full.
     pub batch_rows: usize,
     /// The NDJSON size at which a batch is full.
     pub batch_bytes: usize,
-    /// Maximum number of batches in flight.
-    pub parallel: usize,
+    /// Limits the number of batches in flight.
+    pub throttle: Arc<ImportThrottle>,
     pub max_line_bytes: usize,
 }
 
@@ -171,7 +173,7 @@ impl Writer {
         state: &mut ImportState,
         on_progress: &mut (impl FnMut(&ImportState) + Send),
     ) -> Result<(), RequestError> {
-        let mut pipeline = CommitPipeline::new(self.import_settings.parallel, state, on_progress);
+        let mut pipeline = CommitPipeline::new(&self.import_settings.throttle, state, on_progress);
         let read = self.read_lines(scope, session, format, body, &mut pipeline).await;
         let committed = pipeline.drain().await;
         read.and(committed)
@@ -547,7 +549,6 @@ mod tests {
     use super::*;
     use atoll_core::catalog::testing;
     use atoll_core::routing::RoutingTable;
-    use std::sync::Arc;
 
     #[test]
     fn restore_accepts_metadata_that_grew_in_storage() {

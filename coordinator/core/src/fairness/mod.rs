@@ -5,13 +5,16 @@
 //! - [`ShareLedger`] decides who may hold a resource for which requests do not wait.
 //! - [`RecentActivity`] detects that several keys use a worker.
 //! - [`ConnectionTable`] chooses the connection to close when a listener is full.
+//! - [`ImportWindow`] slows imports down while searches are slow.
 
 mod activity;
 mod claimant;
 mod connections;
+mod import_window;
 mod ledger;
 
 pub use activity::RecentActivity;
 pub use claimant::{Account, Claimant};
 pub use connections::ConnectionTable;
+pub use import_window::ImportWindow;
 pub use ledger::ShareLedger;
