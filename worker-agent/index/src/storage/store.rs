@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::fs::{self, DirBuilder, File, Metadata};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 const FORMAT_VERSION: u32 = 2;
 const DATA_SUFFIX: &str = ".data";
 const TEMPORARY_SUFFIX: &str = ".tmp";
-const WRITE_BUFFER_BYTES: usize = 256 << 10;
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// The directory of index files. One process at a time may use it.
 #[derive(Debug)]
@@ -62,9 +62,9 @@ pub(super) struct MappedFile {
     is_corrupt: AtomicBool,
 }
 
-/// Writes a file and computes its checksum.
-pub(super) struct ChecksumWriter {
-    file: File,
+/// Computes the checksum of the bytes that it writes.
+pub(super) struct ChecksumWriter<W = File> {
+    out: W,
     hasher: Xxh3Default,
 }
 
@@ -149,10 +149,10 @@ impl Store {
             return segment.file.check_unchanged().map(|()| segment);
         }
 
-        let file = MappedFile::open(id, self.path_of(id))?;
-        file.verify()?;
+        let path = self.path_of(id);
+        verify_file(&path)?;
 
-        let segment = Arc::new(SegmentFile::open(file)?);
+        let segment = Arc::new(SegmentFile::open(MappedFile::open(id, path)?)?);
         self.open_segments().insert(id, Arc::downgrade(&segment));
         Ok(segment)
     }
@@ -175,10 +175,10 @@ impl Store {
 
             let file = File::options().write(true).create_new(true).mode(0o600).open(&temporary.0)?;
             let mut out =
-                BufWriter::with_capacity(WRITE_BUFFER_BYTES, ChecksumWriter { file, hasher: Xxh3Default::new() });
+                BufWriter::with_capacity(BUFFER_BYTES, ChecksumWriter { out: file, hasher: Xxh3Default::new() });
             write(&mut out)?;
 
-            let ChecksumWriter { mut file, hasher } = out.into_inner()?;
+            let ChecksumWriter { out: mut file, hasher } = out.into_inner()?;
             file.write_all(&hasher.digest().to_le_bytes())
         };
 
@@ -244,9 +244,12 @@ impl MappedFile {
         self.metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// Reads the whole file, and compares it with its checksum.
+    /// Reads the whole file, and compares it with its checksum, unless the file was deleted.
     pub(super) fn verify(&self) -> Result<(), StorageError> {
-        verify_checksum(&self.sequential, &self.path)
+        match verify_file(&self.path) {
+            Err(StorageError::Missing { .. }) => Ok(()),
+            result => result,
+        }
     }
 
     /// Records that a read has found wrong contents, so that every later use of the file fails.
@@ -301,22 +304,42 @@ impl fmt::Display for FileId {
     }
 }
 
-impl Write for ChecksumWriter {
+impl<W: Write> Write for ChecksumWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.file.write(bytes)?;
+        let written = self.out.write(bytes)?;
         self.hasher.update(&bytes[..written]);
 
         Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
+        self.out.flush()
     }
 }
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Compares a file with its checksum. A bad sector fails a `read`, but would kill this process if it were
+/// read through a mapping, and would do so again after each restart.
+fn verify_file(path: &Path) -> Result<(), StorageError> {
+    let mut file = File::open(path).map_err(StorageError::at(path))?;
+    let length = file.metadata().map_err(StorageError::at(path))?.len();
+
+    let mut checksum = [0; size_of::<u64>()];
+    let mut hashing = ChecksumWriter { out: io::sink(), hasher: Xxh3Default::new() };
+    let contents = (&file).take(length.saturating_sub(checksum.len() as u64));
+
+    io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, contents), &mut hashing)
+        .and_then(|_| file.read_exact(&mut checksum))
+        .map_err(|error| StorageError::Damaged(format!("{} is unreadable: {error}", path.display())))?;
+
+    match hashing.hasher.digest() == u64::from_le_bytes(checksum) {
+        true => Ok(()),
+        false => Err(wrong_checksum(path)),
     }
 }
 

@@ -126,6 +126,21 @@ fn file_with_a_flipped_bit_fails_to_load() {
     }
 }
 
+/// Reading the start of `/proc/self/mem` fails with the error of a bad sector.
+#[test]
+#[cfg(target_os = "linux")]
+fn unreadable_segment_fails_to_load_as_damaged() {
+    let disk = TestStore::new();
+    let saved = save_index(&disk.store);
+    let segment = disk.store.directory().join(saved.files().next().unwrap().to_string());
+
+    fs::remove_file(&segment).unwrap();
+    std::os::unix::fs::symlink("/proc/self/mem", &segment).unwrap();
+
+    let error = TableIndex::load(&disk.reopen(), &saved).unwrap_err();
+    assert!(matches!(&error, StorageError::Damaged(reason) if reason.contains("Input/output error")), "{error:?}");
+}
+
 #[test]
 fn deleted_file_fails_to_load() {
     let disk = TestStore::new();
