@@ -76,13 +76,23 @@ begin
 end $$;
 revoke all on function atoll.record_deletes() from public;
 
--- Returns true if deleted_rows may lack a delete that an index has not applied. The index was built from
--- the file node, and covers the transactions below cursor_xmax that are not in cursor_in_progress.
-create or replace function atoll.has_unrecorded_deletes(
-    relation oid, filenode oid, cursor_xmax xid8, cursor_in_progress xid8[]
-) returns boolean language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $$
+-- A TRUNCATE counts as a delete whose tombstones are purged at once.
+create or replace function atoll.record_truncate() returns trigger language plpgsql
+    security definer set search_path = pg_catalog, pg_temp as $$
 begin
-    return pg_relation_filenode(relation) <> filenode or exists (
+    insert into atoll.purged_tombstones as purged (table_oid, newest_deleter) values (tg_relid, pg_current_xact_id())
+        on conflict (table_oid) do update
+        set purged_by = excluded.purged_by, newest_deleter = greatest(purged.newest_deleter, excluded.newest_deleter);
+    return null;
+end $$;
+revoke all on function atoll.record_truncate() from public;
+
+-- Returns true if deleted_rows may lack a delete that an index has not applied. The index covers the
+-- transactions below cursor_xmax that are not in cursor_in_progress.
+create or replace function atoll.has_unrecorded_deletes(relation oid, cursor_xmax xid8, cursor_in_progress xid8[])
+    returns boolean language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    return exists (
         select
           from atoll.purged_tombstones
          where table_oid = relation

@@ -22,7 +22,7 @@ use crate::traces::WorkerService;
 use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{
-    Epoch, RowId, StatisticsRequest, StatisticsResponse, TablePosition, TermStatistics,
+    Epoch, IndexPosition, RowId, StatisticsRequest, StatisticsResponse, TermStatistics,
 };
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ struct BatchCounter<'a> {
 struct IndexPositions {
     epoch: Epoch,
     /// For each shard, its position or the reason why it has none.
-    tables: Vec<Result<TablePosition, FallbackReason>>,
+    tables: Vec<Result<IndexPosition, FallbackReason>>,
 }
 
 /// Counts all batches, and stores the weighted query in the plan. A batch that fails stays failed.

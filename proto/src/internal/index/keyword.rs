@@ -138,16 +138,8 @@ pub struct StatisticsResponse {
     /// The server run that the cursors refer to.
     pub epoch: Epoch,
     /// For each requested table, its index's position, or why the table has no usable index.
-    pub tables: Vec<Result<TablePosition, AgentIndexState>>,
+    pub tables: Vec<Result<IndexPosition, AgentIndexState>>,
     pub totals: TermStatistics,
-}
-
-/// The state of a table that its index reflects.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TablePosition {
-    pub position: IndexPosition,
-    /// The table's file node. `TRUNCATE` changes it, and leaves no record of the deleted rows.
-    pub filenode: u32,
 }
 
 /// The point in a server's history that an index has reached.

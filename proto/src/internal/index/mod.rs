@@ -17,7 +17,7 @@ pub use candidates::{
 pub use catch_up::{CATCH_UP_PATH, CatchUpRequest};
 pub use keyword::{
     AnalyzerId, IndexPosition, KeywordQuery, Phrase, PhraseTerm, RowId, StatisticsRequest, StatisticsResponse,
-    TERM_STATISTICS_PATH, TablePosition, TermStatistics, WeightedTerm,
+    TERM_STATISTICS_PATH, TermStatistics, WeightedTerm,
 };
 pub use row_attributes::{Attributes, FilterableRow, INDEXED_METADATA_SQL};
 pub use status::{AgentIndexState, AgentIndexStatus};

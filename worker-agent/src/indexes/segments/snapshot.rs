@@ -9,8 +9,7 @@ use atoll_index::{
 use atoll_proto::CollectionId;
 use atoll_proto::internal::index::{
     AgentIndexState, AnalyzerId, Candidate, CandidateQuery, CandidateRequest, CandidateResponse, Condition, Epoch,
-    KeywordQuery, NamespaceScope, ScannedTable, StatisticsRequest, StatisticsResponse, TablePosition, TableScope,
-    TermStatistics,
+    KeywordQuery, NamespaceScope, ScannedTable, StatisticsRequest, StatisticsResponse, TableScope, TermStatistics,
 };
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
@@ -84,10 +83,7 @@ impl IndexSnapshot {
             None => TermStatistics::default(),
         };
 
-        let position = |table: &TableSnapshot| {
-            let tracking = &table.version.tracking;
-            TablePosition { position: tracking.position.clone(), filenode: tracking.filenode }
-        };
+        let position = |table: &TableSnapshot| table.version.tracking.position.clone();
         let tables = self.tables.iter().map(|table| table.as_ref().map(position).map_err(|state| *state));
         Ok(StatisticsResponse { epoch: self.epoch, tables: tables.collect(), totals })
     }

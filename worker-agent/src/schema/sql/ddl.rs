@@ -220,6 +220,8 @@ create or replace trigger atoll_deleted after delete on "s0003_g2"."memories" re
 alter table "s0003_g2"."memories" enable trigger atoll_deleted;
 create or replace trigger atoll_deleted_by_replication after delete on "s0003_g2"."memories" for each row execute function atoll.record_deletes();
 alter table "s0003_g2"."memories" enable replica trigger atoll_deleted_by_replication;
+create or replace trigger atoll_truncated after truncate on "s0003_g2"."memories" for each statement execute function atoll.record_truncate();
+alter table "s0003_g2"."memories" enable always trigger atoll_truncated;
 create index "_memories_created" on "s0003_g2"."memories" (namespace, created_at, key);
 create index "_memories_updated" on "s0003_g2"."memories" (namespace, updated_at, key);
 create index "_memories_tags" on "s0003_g2"."memories" using gin (tags);

@@ -58,7 +58,7 @@ const REJECT_TRUNCATE: TriggerSpec = TriggerSpec {
 /// The triggers of a collection's table. All but the first let agents find changed and deleted rows.
 /// Logical replication, which applies a move's changes, fires only row-level triggers in mode `always`
 /// or `replica`.
-const COLLECTION_TRIGGERS: [TriggerSpec; 4] = [
+const COLLECTION_TRIGGERS: [TriggerSpec; 5] = [
     REJECT_TRUNCATE,
     SET_WRITTEN,
     TriggerSpec {
@@ -72,6 +72,12 @@ const COLLECTION_TRIGGERS: [TriggerSpec; 4] = [
         events: "after delete",
         action: "for each row execute function atoll.record_deletes()",
         mode: "replica",
+    },
+    TriggerSpec {
+        name: "atoll_truncated",
+        events: "after truncate",
+        action: "for each statement execute function atoll.record_truncate()",
+        mode: "always",
     },
 ];
 

@@ -13,7 +13,7 @@ use crate::postgres::sql::read::NOT_EXPIRED;
 use crate::postgres::sql::{LsnTracking, ReadOutput, ShardTable};
 use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::Namespace;
-use atoll_proto::internal::index::{Epoch, RowId, TablePosition, TermStatistics};
+use atoll_proto::internal::index::{Epoch, IndexPosition, RowId, TermStatistics};
 use postgres_protocol::escape::escape_literal;
 use std::sync::{Mutex, PoisonError};
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ pub struct TableCount<'a> {
     pub table: &'a ShardTable,
     pub scope: &'a SearchScope,
     /// The position of the table's text index. `None` counts every row in the scope.
-    pub since: Option<&'a TablePosition>,
+    pub since: Option<&'a IndexPosition>,
 }
 
 /// The result of [`count_terms`].
@@ -124,7 +124,7 @@ fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
     let mut selects = Vec::new();
     for (number, TableCount { table, since, .. }) in tables.iter().enumerate() {
         let name = table.quoted();
-        let Some(TablePosition { position, filenode }) = since else {
+        let Some(position) = since else {
             selects.push(format!(
                 "select {number}, null::text, null::text, true, {text} from {name} where {in_scope} and {NOT_EXPIRED}"
             ));
@@ -133,7 +133,6 @@ fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
 
         let in_tail = exact_tail_condition(&mut sql, &position.cursor);
         let time = sql.parameter(position.time);
-        let filenode = sql.parameter(*filenode);
         let xmax = sql.parameter(Xid8(position.cursor.xmax));
         let in_progress = sql.parameter(position.cursor.in_progress.iter().copied().map(Xid8).collect::<Vec<_>>());
         let oid = format!("{}::regclass", escape_literal(&name));
@@ -146,7 +145,7 @@ fn statement(batch: &CountBatch<'_>, tables: &[TableCount<'_>]) -> SqlBuilder {
              union all select {number}, namespace, key, false, {NO_TEXT} from atoll.deleted_rows \
              where table_oid = {oid} and {in_tail} and ({in_scope}) is true \
              union all select {number}, null, null, null, {NO_TEXT} \
-             where atoll.has_unrecorded_deletes({oid}, {filenode}, {xmax}, {in_progress})"
+             where atoll.has_unrecorded_deletes({oid}, {xmax}, {in_progress})"
         ));
     }
 

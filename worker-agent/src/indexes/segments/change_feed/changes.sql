@@ -19,4 +19,5 @@ select namespace, key, false, {nulls}
 union all
 -- A row without an ID means that rows may have been deleted without a tombstone.
 select null, null, false, {nulls}
- where atoll.has_unrecorded_deletes($4::oid, $5::oid, $1::int8::text::xid8, $2::int8[]::text[]::xid8[])
+ where pg_relation_filenode($4::oid) <> $5::oid
+    or atoll.has_unrecorded_deletes($4::oid, $1::int8::text::xid8, $2::int8[]::text[]::xid8[])
