@@ -204,15 +204,20 @@ fn vector_json(vector: &Vector, base64: bool) -> Value {
 impl HttpClient<'_> {
     /// Sends one request and returns the unparsed response body, or a short error code.
     async fn send(&self, sequence: usize) -> Result<Bytes, String> {
-        let (method, path, body) = match self.requests {
-            Requests::Searches { path, bodies } => (Method::POST, path, &bodies[sequence % bodies.len()]),
+        let request = match self.requests {
+            Requests::Searches { path, bodies } => {
+                self.client.request(Method::POST, path).serialized_json(bodies[sequence % bodies.len()].clone())
+            }
             Requests::Upserts { paths, bodies } => {
                 let (id, payload) = upsert_indexes(sequence, bodies.len());
-                (Method::PUT, &paths[id], &bodies[payload])
+                let request = self.client.request(Method::PUT, &paths[id]).serialized_json(bodies[payload].clone());
+
+                // The Python client and `atoll put` send a key with every write.
+                request.header("idempotency-key", format!("{:032x}", rand::random::<u128>()))
             }
         };
+
         // The checked `send` would parse every response within the measured time.
-        let request = self.client.request(method, path).serialized_json(body.clone());
         let response = request.send_unchecked().await.map_err(error_code)?;
         if response.status.is_success() { Ok(response.body) } else { Err(error_code(response.into_error())) }
     }
@@ -258,6 +263,22 @@ mod tests {
         for code in ["overloaded", "status-500"] {
             assert_eq!(client.send(0).await.unwrap_err(), code);
         }
+    }
+
+    #[tokio::test]
+    async fn each_upsert_has_its_own_idempotency_key() {
+        let fake = FakeCoordinator::with_responses(vec![(200, "{}"), (200, "{}")]).await;
+        let requests = Requests::Upserts { paths: vec!["/v1/x".to_owned()], bodies: vec![Bytes::from("{}")] };
+        let client = HttpClient { client: fake.client(), requests: &requests };
+
+        client.send(0).await.unwrap();
+        client.send(0).await.unwrap();
+
+        let key =
+            |request: &str| request.lines().find(|line| line.starts_with("idempotency-key: ")).unwrap().to_owned();
+        let first = fake.next_request().await;
+        let second = fake.next_request().await;
+        assert_ne!(key(&first), key(&second));
     }
 
     #[tokio::test]
