@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 const TENANT_DIMENSIONS: usize = 64;
 /// With 1,000 hits, the standard error of the recall is about 0.003.
 const QUERIES: usize = 100;
+const UNIT_ROWS: u64 = 3_000;
 const K: usize = 10;
 const MIN_RECALL: f64 = 0.97;
 
@@ -62,8 +63,9 @@ async fn long_vectors_do_not_change_another_tenants_recall(fixture: &Fixture) {
     client.put("/v1/collections/tenants", &json!({"dimensions": TENANT_DIMENSIONS, "metric": "dot"})).await.expect(201);
 
     let mut rng = SeededRng::new(7);
-    let unit: String = (0..3_000).map(|key| import_line("unit", &key.to_string(), &unit_vector(&mut rng))).collect();
-    assert_eq!(client.import("tenants", unit).await["written"], 3_000);
+    let unit: String =
+        (0..UNIT_ROWS).map(|key| import_line("unit", &key.to_string(), &unit_vector(&mut rng))).collect();
+    assert_eq!(client.import("tenants", unit).await["written"], UNIT_ROWS);
 
     let outlier: Vec<f32> = rng.vector(TENANT_DIMENSIONS).into_iter().map(|component| component * 1e9).collect();
     let long: String = (0..1_100).map(|key| import_line("long", &key.to_string(), &outlier)).collect();
@@ -88,9 +90,12 @@ async fn assert_recall(client: &TestClient, step: &str) {
     let requests: Vec<Value> =
         (0..QUERIES).map(|_| keyword::with(&options, json!({"vector": unit_vector(&mut rng)}))).collect();
 
-    poll::until(&format!("the index to catch up {step}"), TIMEOUT, async || {
+    // A few queries need a second round, which is an exact scan while the planner takes the table for empty.
+    poll::until(&format!("the index and the row counts to catch up {step}"), TIMEOUT, async || {
         let response = keyword::search(client, "tenants", &requests[0]).await;
-        if quantized::is_fully_indexed(&response) { Ok(()) } else { Err(response["explain"].to_string()) }
+        let is_counted = quantized::shards(&response)[0]["rows"].as_u64() >= Some(UNIT_ROWS);
+
+        if is_counted && quantized::is_fully_indexed(&response) { Ok(()) } else { Err(response["explain"].to_string()) }
     })
     .await;
 
