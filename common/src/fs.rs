@@ -1,5 +1,7 @@
-//! Atomic, durable file writes: after a crash a file has either its old or its new contents.
+//! Atomic, durable file writes: after a crash a file has either its old or its new contents. Also the
+//! limit on open files.
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -109,6 +111,16 @@ pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
 
 fn parent(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Raises the soft limit on open files, which is often only 1,024, to the hard limit. Returns the
+/// limit in force.
+pub fn raise_open_file_limit() -> usize {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // After a failure, the previous limit stays in force.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+
+    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

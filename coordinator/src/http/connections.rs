@@ -3,9 +3,9 @@
 
 use super::middleware::admission::Rejection;
 use crate::telemetry::Metrics;
+use atoll_common::fs::raise_open_file_limit;
 use atoll_core::fairness::ConnectionTable;
 use atoll_proto::api::api_key::KeyId;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
@@ -79,13 +79,4 @@ impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.limit.table().close(self.id);
     }
-}
-
-/// Raises the soft limit on open files, which is often only 1,024, to the hard limit. Returns the
-/// limit in force.
-fn raise_open_file_limit() -> usize {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    // After a failure, the previous limit stays in force.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
 }

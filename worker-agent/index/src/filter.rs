@@ -6,7 +6,7 @@
 
 use crate::codes::BLOCK_ROWS;
 use crate::storage::dictionary::{STEPS_PER_LOOKUP, find_terms, for_each_term, terms_before};
-use crate::storage::{InvertedIndex, StorageError};
+use crate::storage::{InvertedIndex, OrdinalReader, StorageError};
 use crate::substrings::StringBatch;
 use atoll_proto::internal::index::Condition;
 use atoll_proto::internal::index::attribute::{SubstringTest, TermRange};
@@ -21,7 +21,7 @@ const ROWS_PER_TERM: usize = 32;
 
 /// A condition that is prepared for the selected rows of a segment.
 pub(crate) struct RowFilter<'a> {
-    inverted: &'a InvertedIndex,
+    ordinals: OrdinalReader<'a>,
     root: Test,
 }
 
@@ -67,7 +67,7 @@ impl<'a> RowFilter<'a> {
             None => Test::All(Vec::new()),
         };
 
-        Ok(Self { inverted, root })
+        Ok(Self { ordinals: inverted.ordinal_reader(), root })
     }
 
     /// Returns a superset of the block's rows that pass. This reads only bitmaps.
@@ -78,8 +78,8 @@ impl<'a> RowFilter<'a> {
 
     /// Returns those of a block's `rows` that pass.
     #[inline]
-    pub(crate) fn passing(&self, block: usize, rows: u32) -> Result<u32, StorageError> {
-        self.root.passing(self.inverted, block, rows)
+    pub(crate) fn passing(&mut self, block: usize, rows: u32) -> Result<u32, StorageError> {
+        self.root.passing(&mut self.ordinals, block, rows)
     }
 }
 
@@ -95,23 +95,20 @@ impl Test {
         }
     }
 
-    fn passing(&self, inverted: &InvertedIndex, block: usize, rows: u32) -> Result<u32, StorageError> {
+    fn passing(&self, ordinals: &mut OrdinalReader<'_>, block: usize, rows: u32) -> Result<u32, StorageError> {
         match self {
             _ if rows == 0 => Ok(0),
-            Self::All(parts) => parts.iter().try_fold(rows, |rest, part| part.passing(inverted, block, rest)),
+            Self::All(parts) => parts.iter().try_fold(rows, |rest, part| part.passing(ordinals, block, rest)),
             Self::Any(parts) => {
-                parts.iter().try_fold(0, |found, part| Ok(found | part.passing(inverted, block, rows & !found)?))
+                parts.iter().try_fold(0, |found, part| Ok(found | part.passing(ordinals, block, rows & !found)?))
             }
-            Self::Not(part) => Ok(rows & !part.passing(inverted, block, rows)?),
+            Self::Not(part) => Ok(rows & !part.passing(ordinals, block, rows)?),
             Self::Rows(set) => Ok(rows & set.block(block)),
             Self::Ordinals(range, set) => {
                 let is_in_set =
                     |ordinal: usize| range.contains(&ordinal) && set.as_ref().is_none_or(|set| set.contains(ordinal));
 
-                rows_of(block, rows).try_fold(0, |found, row| {
-                    let passes = inverted.attribute_ordinals(row)?.any(is_in_set);
-                    Ok(found | u32::from(passes) << (row % BLOCK_ROWS))
-                })
+                select_rows(block, rows, |rest| Ok(ordinals.first_of(rest)?.any(is_in_set)))
             }
         }
     }
@@ -242,8 +239,11 @@ impl<'a> TestBuilder<'a> {
         }
 
         let mut ordinals = Vec::new();
-        for row in self.ranges.iter().cloned().flatten() {
-            ordinals.extend(self.inverted.attribute_ordinals(row)?.filter(|ordinal| in_range.contains(ordinal)));
+        let mut reader = self.inverted.ordinal_reader();
+        for rows in self.ranges {
+            for row in rows.clone() {
+                ordinals.extend(reader.first_of(row..rows.end)?.filter(|ordinal| in_range.contains(ordinal)));
+            }
         }
 
         ordinals.sort_unstable();
@@ -323,6 +323,30 @@ fn substrings(condition: &Condition) -> Vec<Substring<'_>> {
 
 fn joined(mut tests: Vec<Test>, join: fn(Vec<Test>) -> Test) -> Test {
     if tests.len() == 1 { tests.remove(0) } else { join(tests) }
+}
+
+/// Returns those of a block's `rows` that pass a test. The test receives the range from its row to the last
+/// of `rows`, so that it can read ahead.
+#[inline]
+fn select_rows(
+    block: usize,
+    rows: u32,
+    mut passes: impl FnMut(Range<usize>) -> Result<bool, StorageError>,
+) -> Result<u32, StorageError> {
+    let end = end_of_rows(block, rows);
+
+    let mut selected = 0;
+    for row in rows_of(block, rows) {
+        selected |= u32::from(passes(row..end)?) << (row % BLOCK_ROWS);
+    }
+
+    Ok(selected)
+}
+
+/// Returns the number after that of the last row whose bit is set in a block's `mask`.
+#[inline(always)]
+pub(crate) fn end_of_rows(block: usize, mask: u32) -> usize {
+    (block + 1) * BLOCK_ROWS - mask.leading_zeros() as usize
 }
 
 /// Iterates over the numbers of the rows whose bits are set in a block's `mask`.

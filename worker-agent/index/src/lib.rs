@@ -13,7 +13,7 @@
 //!   that pass with 4-bit codes.
 //! - [`TextSearch`] ranks by BM25. Tantivy stores the text and the attributes.
 //!
-//! Segments are memory-mapped, so nearly every function can block on the disk.
+//! Segments are read through the page cache, so nearly every function can block on the disk.
 //!
 //! # Example
 //!

@@ -39,7 +39,7 @@ pub(crate) struct SavedQuantizer {
 
 /// A vector's 4-bit code. Byte `i` of `n` holds coordinate `i` in its low half, and coordinate `i + n`
 /// in its high half.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct EncodedVector {
     pub(crate) code: Vec<u8>,
     pub(crate) factors: RowFactors,

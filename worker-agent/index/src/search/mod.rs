@@ -3,9 +3,9 @@
 mod collector;
 
 use crate::codes::{BLOCK_ROWS, Estimator, VectorError, prepare_vector};
-use crate::filter::{RowFilter, rows_of};
+use crate::filter::{RowFilter, end_of_rows, rows_of};
 use crate::selection::Selection;
-use crate::storage::{Segment, StorageError, TableIndex};
+use crate::storage::{CodeReader, Segment, StorageError, TableIndex};
 use atoll_proto::Metric;
 use collector::{Collector, Hit, Location};
 use fearless_simd::{Level, Simd, dispatch};
@@ -13,8 +13,8 @@ use std::ops::Range;
 
 /// If a filter leaves at most this many rows of a block, refining them costs less than scanning it.
 const MAX_ROWS_WITHOUT_SCAN: u32 = 1;
-/// Rows are refined in batches of about this size, so that their cache misses overlap.
-const REFINE_BATCH: usize = 6;
+/// If at least this many rows of a block are refined, one read of all their codes costs less than one for each.
+const MIN_ROWS_FOR_ONE_READ: u32 = 6;
 
 /// The parameters of a search.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -103,6 +103,7 @@ pub struct Search<'a> {
 struct SegmentScan<'a, 'b> {
     segment: &'a Segment,
     filter: RowFilter<'a>,
+    codes: CodeReader<'a>,
     estimator: &'b Estimator,
 }
 
@@ -152,9 +153,9 @@ impl<'a> Search<'a> {
             }
 
             let filter = RowFilter::new(&segment.contents.inverted, selection.filter, &ranges)?;
-            let scan = SegmentScan { segment, filter, estimator };
+            let mut scan = SegmentScan { segment, filter, codes: segment.contents.code_reader(), estimator };
             for rows in ranges {
-                dispatch!(Level::new(), simd => self.scan_rows(simd, &scan, rows))?;
+                dispatch!(Level::new(), simd => self.scan_rows(simd, &mut scan, rows))?;
             }
         }
         dispatch!(Level::new(), simd => self.scan_buffer(simd, estimator, index, selection));
@@ -200,50 +201,50 @@ impl<'a> Search<'a> {
     fn scan_rows<S: Simd>(
         &mut self,
         simd: S,
-        scan: &SegmentScan<'a, '_>,
+        scan: &mut SegmentScan<'a, '_>,
         rows: Range<usize>,
     ) -> Result<(), StorageError> {
-        let SegmentScan { segment, filter, estimator } = scan;
-        let vector_rows = &segment.contents.vector_rows;
+        let segment = scan.segment;
+        let in_scope = |block: usize| segment.live_mask(block, &rows) & segment.contents.vector_rows[block];
+        let needs_scan = |selected: u32| selected.count_ones() > MAX_ROWS_WITHOUT_SCAN;
 
-        let mut pending = Vec::with_capacity(REFINE_BATCH + BLOCK_ROWS);
         let blocks = rows.start / BLOCK_ROWS..rows.end.div_ceil(BLOCK_ROWS);
-        for (block, has_vector) in blocks.clone().zip(&vector_rows[blocks]) {
-            let in_scope = segment.live_mask(block, &rows) & has_vector;
-            self.stats.scanned += in_scope.count_ones() as usize;
+        for block in blocks.clone() {
+            self.stats.scanned += in_scope(block).count_ones() as usize;
 
-            let mut selected = in_scope & filter.may_pass(block);
+            let may_pass = |block: usize| in_scope(block) & scan.filter.may_pass(block);
+            let mut selected = may_pass(block);
             self.selected_rows += selected.count_ones() as usize;
-            if selected.count_ones() > MAX_ROWS_WITHOUT_SCAN {
-                let (signs, factors) = segment.contents.block(block)?;
-                selected &= estimator.scan_block(simd, signs, factors, self.collector.threshold());
-            }
-            if selected == 0 {
-                continue;
+
+            if needs_scan(selected) {
+                let following = (block + 1..blocks.end).take_while(|next| needs_scan(may_pass(*next)));
+                let (signs, factors) = scan.codes.block(block, following)?;
+                selected &= scan.estimator.scan_block(simd, signs, &factors, self.collector.threshold());
             }
 
-            pending.extend(rows_of(block, filter.passing(block, selected)?));
-            if pending.len() >= REFINE_BATCH {
-                self.refine(simd, scan, &mut pending)?;
+            if selected != 0 {
+                let passing = scan.filter.passing(block, selected)?;
+                self.refine(simd, scan, block, passing)?;
             }
         }
 
-        self.refine(simd, scan, &mut pending)
+        Ok(())
     }
 
-    /// Offers the rows to the collector with their 4-bit estimates, and empties `rows`.
+    /// Offers some of a block's rows to the collector, with their 4-bit estimates.
     #[inline(always)]
     fn refine<S: Simd>(
         &mut self,
         simd: S,
-        scan: &SegmentScan<'a, '_>,
-        rows: &mut Vec<usize>,
+        scan: &mut SegmentScan<'a, '_>,
+        block: usize,
+        rows: u32,
     ) -> Result<(), StorageError> {
-        self.stats.refined += rows.len();
-        rows.iter().for_each(|row| scan.segment.contents.prefetch_code(*row));
+        self.stats.refined += rows.count_ones() as usize;
+        let read_ahead_end = if rows.count_ones() >= MIN_ROWS_FOR_ONE_READ { end_of_rows(block, rows) } else { 0 };
 
-        for row in rows.drain(..) {
-            let (code, factors) = scan.segment.contents.code(row)?;
+        for row in rows_of(block, rows) {
+            let (code, factors) = scan.codes.code(row, row + 1..read_ahead_end)?;
             let estimate = scan.estimator.refine(simd, code, &factors);
             self.collector.offer(Hit { scan: self.scans, location: Location::Segment(scan.segment, row), estimate });
         }

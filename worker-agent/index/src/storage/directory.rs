@@ -1,23 +1,47 @@
 //! Presents a segment's sections to Tantivy as a read-only directory.
 
 use super::sections::{Section, Sections};
-use super::store::Access;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tantivy::directory::error::{DeleteError, OpenReadError, OpenWriteError};
 use tantivy::directory::{FileHandle, OwnedBytes, WatchCallback, WatchHandle, WritePtr};
 use tantivy::{Directory, HasLen};
 
-/// A read of this size or more uses the kernel's read-ahead.
-const MIN_SEQUENTIAL_BYTES: usize = 32 << 10;
+/// The pages of a longer read are not retained, which bounds the memory of an open segment.
+const MAX_RETAINED_READ_BYTES: usize = 512;
 
-impl Directory for Sections {
+/// The directory of one segment.
+#[derive(Debug, Clone)]
+pub(super) struct SectionDirectory {
+    pub(super) sections: Sections,
+    /// Each read of the file covers at least this size.
+    pub(super) read_ahead_bytes: usize,
+}
+
+/// One of Tantivy's files. Merges and range filters read the short postings of consecutive terms, so the
+/// pages of the last read are retained.
+#[derive(Debug)]
+struct SectionFile {
+    section: Arc<Section>,
+    read_ahead_bytes: usize,
+    last_read: Mutex<Option<Pages>>,
+}
+
+/// Verified bytes of a section.
+#[derive(Debug)]
+struct Pages {
+    offsets: Range<usize>,
+    bytes: OwnedBytes,
+}
+
+impl Directory for SectionDirectory {
     fn get_file_handle(&self, path: &Path) -> Result<Arc<dyn FileHandle>, OpenReadError> {
-        let section = path.to_str().and_then(|name| self.get(name).ok());
+        let section = path.to_str().and_then(|name| self.sections.get(name).ok());
+        let section = section.ok_or_else(|| OpenReadError::FileDoesNotExist(path.to_owned()))?;
 
-        Ok(section.ok_or_else(|| OpenReadError::FileDoesNotExist(path.to_owned()))?)
+        Ok(Arc::new(SectionFile { section, read_ahead_bytes: self.read_ahead_bytes, last_read: Mutex::default() }))
     }
 
     fn exists(&self, path: &Path) -> Result<bool, OpenReadError> {
@@ -51,19 +75,44 @@ impl Directory for Sections {
     }
 }
 
-impl FileHandle for Section {
-    /// Returns a copy, because Tantivy holds some of its reads for as long as the segment is open.
+impl FileHandle for SectionFile {
     fn read_bytes(&self, range: Range<usize>) -> io::Result<OwnedBytes> {
-        let access = if range.len() >= MIN_SEQUENTIAL_BYTES { Access::Sequential } else { Access::Random };
-        let bytes = self.read(range, access).map_err(io::Error::other)?;
+        if let Some(bytes) = self.last_read().as_ref().and_then(|pages| pages.get(&range)) {
+            return Ok(bytes);
+        }
 
-        Ok(OwnedBytes::new(bytes.to_vec()))
+        let end = (range.start + self.read_ahead_bytes).min(self.len()).max(range.end);
+        let mut buffer = Vec::new();
+        let offsets = self.section.read_pages(range.start..end, &mut buffer)?;
+
+        let pages = Pages { offsets, bytes: OwnedBytes::new(buffer) };
+        let bytes = pages.get(&range).expect("the pages cover the range");
+        if range.len() <= MAX_RETAINED_READ_BYTES {
+            *self.last_read() = Some(pages);
+        }
+
+        Ok(bytes)
     }
 }
 
-impl HasLen for Section {
+impl HasLen for SectionFile {
     fn len(&self) -> usize {
-        Section::len(self)
+        self.section.len()
+    }
+}
+
+impl SectionFile {
+    fn last_read(&self) -> MutexGuard<'_, Option<Pages>> {
+        self.last_read.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Pages {
+    /// Returns the bytes at a range of offsets in the section, if the pages cover it.
+    fn get(&self, range: &Range<usize>) -> Option<OwnedBytes> {
+        let Range { start, end } = self.offsets;
+
+        (start <= range.start && range.end <= end).then(|| self.bytes.slice(range.start - start..range.end - start))
     }
 }
 

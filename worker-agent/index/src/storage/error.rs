@@ -27,10 +27,16 @@ impl StorageError {
     }
 }
 
-/// Tantivy reads only from memory, so its I/O errors mean invalid contents.
+/// Tantivy returns a failed read of a section unchanged. Its own I/O errors mean invalid contents.
 impl From<io::Error> for StorageError {
     fn from(error: io::Error) -> Self {
         error.downcast().unwrap_or_else(|error| Self::Damaged(error.to_string()))
+    }
+}
+
+impl From<StorageError> for io::Error {
+    fn from(error: StorageError) -> Self {
+        Self::other(error)
     }
 }
 

@@ -16,9 +16,6 @@ const MAX_BUFFERED_BYTES: usize = 256 << 10;
 ///
 /// A clone is a snapshot that later writes do not affect. It copies no rows, so a writer can publish
 /// a clone after each batch, and readers can scan it without a lock.
-///
-/// Reading a mapped file that another process has truncated kills this process. Searches and merges check
-/// the files first. A writer must call [`Self::check_files`] before each batch.
 #[derive(Debug, Clone)]
 pub struct TableIndex {
     /// `None` if the index has no vectors.
@@ -95,8 +92,10 @@ impl TableIndex {
         for segment in &mut self.segments {
             segment.check_readable()?;
 
+            let contents = Arc::clone(&segment.contents);
+            let mut reader = contents.id_reader();
             for row in segment.all_rows() {
-                if segment.is_live(row) && !ids.contains(&segment.contents.id(row)?) {
+                if segment.is_live(row) && !ids.contains(&RowId(reader.first_of(row..contents.rows())?.to_vec())) {
                     segment.delete_row(row);
                 }
             }

@@ -3,12 +3,14 @@
 //! Each segment is a Tantivy index with exactly one segment, so there is no `IndexWriter` and no
 //! thread. The index is built in memory, and its files become sections of our file.
 
-use super::column::Column;
-use super::sections::{SectionWriter, Sections};
+use super::column::{Column, ColumnReader, SHORT_VALUE_PAGE_BYTES};
+use super::directory::SectionDirectory;
+use super::sections::{MAX_READ_AHEAD_BYTES, SectionWriter, Sections};
 use super::{Row, StorageError};
 use atoll_text::Tokens;
 use std::fmt;
 use std::io::{self, Write};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tantivy::directory::{OwnedBytes, RamDirectory};
@@ -37,11 +39,14 @@ const PAGE_BYTES: usize = 1 << 10;
 
 /// The open Tantivy index of one segment.
 pub(crate) struct InvertedIndex {
-    segment: tantivy::Segment,
+    sections: Sections,
     pub(crate) attributes: Arc<InvertedIndexReader>,
     attribute_ordinals: Column,
     pub(crate) text: Arc<InvertedIndexReader>,
 }
+
+/// Reads the ordinals that the rows' attribute terms have in their dictionary.
+pub(crate) struct OrdinalReader<'a>(ColumnReader<'a>);
 
 /// An index that has been built in memory.
 pub(super) struct NewInvertedIndex {
@@ -94,7 +99,7 @@ impl InvertedIndex {
             let mut serialized = Vec::new();
             write_alive_bitset(&live, &mut serialized)?;
             live_sets.push(Some(AliveBitSet::open(OwnedBytes::new(serialized))));
-            segments.push(part.segment.clone());
+            segments.push(open_segment(&part.sections, MAX_READ_AHEAD_BYTES)?);
         }
 
         let directory = RamDirectory::create();
@@ -105,11 +110,10 @@ impl InvertedIndex {
 
     pub(super) fn open(sections: Sections) -> Result<Self, StorageError> {
         let attribute_ordinals = Column::open(&sections, ATTRIBUTE_ORDINALS)?;
-        let segment = only_segment(&Index::open(sections)?)?;
-        let reader = SegmentReader::open(&segment)?;
+        let reader = SegmentReader::open(&open_segment(&sections, 0)?)?;
 
         Ok(Self {
-            segment,
+            sections,
             attributes: reader.inverted_index(ATTRIBUTES)?,
             attribute_ordinals,
             text: reader.inverted_index(TEXT)?,
@@ -120,9 +124,16 @@ impl InvertedIndex {
         self.attribute_ordinals.rows()
     }
 
-    /// Iterates over the ordinals that a row's attribute terms have in their dictionary.
-    pub(crate) fn attribute_ordinals(&self, row: usize) -> Result<impl Iterator<Item = usize>, StorageError> {
-        let (ordinals, _) = self.attribute_ordinals.get(row)?.as_chunks();
+    pub(crate) fn ordinal_reader(&self) -> OrdinalReader<'_> {
+        OrdinalReader(self.attribute_ordinals.reader())
+    }
+}
+
+impl OrdinalReader<'_> {
+    /// Iterates over the ordinals of the first of `rows`, and reads ahead for the others.
+    #[inline]
+    pub(crate) fn first_of(&mut self, rows: Range<usize>) -> Result<impl Iterator<Item = usize>, StorageError> {
+        let (ordinals, _) = self.0.first_of(rows)?.as_chunks();
 
         Ok(ordinals.iter().map(|ordinal| u32::from_ne_bytes(*ordinal) as usize))
     }
@@ -148,12 +159,12 @@ impl NewInvertedIndex {
 
     pub(super) fn write(&self, sections: &mut SectionWriter<impl Write>) -> io::Result<()> {
         for (name, bytes) in &self.files {
-            sections.begin(name, PAGE_BYTES)?;
+            sections.begin(name, PAGE_BYTES);
             sections.append(bytes)?;
         }
 
-        let ordinals = self.attribute_ordinals.iter().map(|ordinals| bytemuck::cast_slice(ordinals));
-        Column::write(sections, ATTRIBUTE_ORDINALS, ordinals)
+        let ordinals = self.attribute_ordinals.iter().map(|ordinals| Ok(bytemuck::cast_slice::<u32, u8>(ordinals)));
+        Column::write(sections, ATTRIBUTE_ORDINALS, SHORT_VALUE_PAGE_BYTES, ordinals)
     }
 }
 
@@ -210,6 +221,10 @@ fn schema() -> Schema {
 
 fn settings() -> IndexSettings {
     IndexSettings { docstore_compress_dedicated_thread: false, ..IndexSettings::default() }
+}
+
+fn open_segment(sections: &Sections, read_ahead_bytes: usize) -> Result<tantivy::Segment, StorageError> {
+    only_segment(&Index::open(SectionDirectory { sections: sections.clone(), read_ahead_bytes })?)
 }
 
 fn only_segment(index: &Index) -> Result<tantivy::Segment, StorageError> {

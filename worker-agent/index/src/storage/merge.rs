@@ -1,8 +1,8 @@
 //! Chooses and merges segments. A merge runs on a snapshot, while the index takes further writes.
 
 use super::inverted::InvertedIndex;
-use super::segment_file::{RowValues, SegmentFile};
-use super::{Segment, StorageError, Store, TableIndex};
+use super::segment_file::{SegmentFile, SourceRow};
+use super::{RowId, Segment, StorageError, Store, TableIndex};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -143,16 +143,20 @@ fn live_bytes(segment: &Segment) -> u64 {
     segment.size.bytes * segment.size.rows / segment.all_rows().len() as u64
 }
 
-fn rows_in_id_order<'a>(parts: &[&'a Segment]) -> Result<Vec<RowValues<'a>>, StorageError> {
+fn rows_in_id_order<'a>(parts: &[&'a Segment]) -> Result<Vec<SourceRow<'a>>, StorageError> {
     let mut rows = Vec::new();
     for part in parts {
+        let segment = &*part.contents;
+        let mut ids = segment.id_reader();
+
         for row in part.all_rows().filter(|row| part.is_live(*row)) {
-            rows.push(part.contents.row(row)?);
+            let id = RowId(ids.first_of(row..segment.rows())?.to_vec());
+            rows.push(SourceRow::Stored { segment, row, id });
         }
     }
 
     // The stable sort merges the sorted runs.
-    rows.sort_by_key(|row| row.id);
+    rows.sort_by(|a, b| a.id().cmp(b.id()));
     Ok(rows)
 }
 

@@ -1,21 +1,21 @@
 //! A file of named sections, followed by their table of contents and its length.
 //!
 //! A section is divided into *pages*, and each page has a CRC-32. Every read verifies the pages that
-//! it covers, because the kernel can evict a mapped page at any time, and a disk can then return other
+//! it covers, because the kernel can evict a cached page at any time, and a disk can then return other
 //! contents without an error. The table of contents holds the checksums, and stays in memory.
 //!
 //! A reader ignores the sections that it does not know, so a segment can gain new ones.
 
 use super::StorageError;
-use super::store::{Access, MappedFile};
+use super::store::OpenFile;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Sections start at multiples of a cache line.
-const ALIGNMENT: usize = 64;
+/// A reader reads ahead by at most this size, which stays in the CPU's cache.
+pub(super) const MAX_READ_AHEAD_BYTES: usize = 64 << 10;
 /// The page size of a section that is only read as a whole.
 const LARGE_PAGE_BYTES: usize = 64 << 10;
 
@@ -26,15 +26,24 @@ pub(super) struct SectionWriter<W> {
     contents: Vec<(String, Layout)>,
 }
 
-/// The sections of a mapped file, by name.
+/// The sections of a file, by name.
 #[derive(Debug, Clone)]
 pub(super) struct Sections(BTreeMap<String, Arc<Section>>);
 
-/// One section of a mapped file.
+/// One section of a file.
 #[derive(Debug)]
 pub(super) struct Section {
-    file: Arc<MappedFile>,
+    file: Arc<OpenFile>,
     layout: Layout,
+}
+
+/// Reads a section through a buffer, so that one system call can serve neighbouring reads.
+#[derive(Debug)]
+pub(super) struct SectionReader<'a> {
+    section: &'a Section,
+    buffer: Vec<u8>,
+    /// The offsets in the section of the verified bytes at the start of `buffer`.
+    buffered: Range<usize>,
 }
 
 /// A section's entry in the table of contents.
@@ -53,15 +62,11 @@ impl<W: Write> SectionWriter<W> {
     }
 
     /// Ends the current section, and begins the next. `page_bytes` should be the size of a typical read.
-    pub(super) fn begin(&mut self, name: &str, page_bytes: usize) -> io::Result<()> {
+    pub(super) fn begin(&mut self, name: &str, page_bytes: usize) {
         assert!(page_bytes > 0);
 
-        let start = self.offset.next_multiple_of(ALIGNMENT);
-        self.out.write_all(&[0; ALIGNMENT][..start - self.offset])?;
-
-        self.offset = start;
-        self.contents.push((name.to_owned(), Layout { bytes: start..start, page_bytes, checksums: Vec::new() }));
-        Ok(())
+        let bytes = self.offset..self.offset;
+        self.contents.push((name.to_owned(), Layout { bytes, page_bytes, checksums: Vec::new() }));
     }
 
     /// Appends to the current section.
@@ -75,7 +80,7 @@ impl<W: Write> SectionWriter<W> {
 
     /// Writes a section that [`Sections::words`] reads.
     pub(super) fn write_words(&mut self, name: &str, words: &[u32]) -> io::Result<()> {
-        self.begin(name, LARGE_PAGE_BYTES)?;
+        self.begin(name, LARGE_PAGE_BYTES);
 
         self.append(bytemuck::cast_slice(words))
     }
@@ -104,23 +109,29 @@ impl Layout {
         }
     }
 
-    fn fits(&self, file: &[u8]) -> bool {
-        file.get(self.bytes.clone()).is_some()
+    fn fits(&self, file_bytes: usize) -> bool {
+        self.bytes.start <= self.bytes.end
+            && self.bytes.end <= file_bytes
             && self.page_bytes > 0
             && self.checksums.len() == self.bytes.len().div_ceil(self.page_bytes)
     }
 }
 
 impl Sections {
-    pub(super) fn parse(file: &Arc<MappedFile>) -> Result<Self, StorageError> {
-        let bytes = file.contents(Access::Sequential);
+    pub(super) fn parse(file: &Arc<OpenFile>) -> Result<Self, StorageError> {
         let invalid = || StorageError::Damaged("the table of contents is invalid".to_owned());
-        let (before_length, length) = bytes.split_last_chunk().ok_or_else(invalid)?;
-        let start = before_length.len().checked_sub(u32::from_le_bytes(*length) as usize).ok_or_else(invalid)?;
+
+        let mut length = [0; size_of::<u32>()];
+        let end = file.content_bytes().checked_sub(length.len()).ok_or_else(invalid)?;
+        file.read_at(&mut length, end)?;
+
+        let start = end.checked_sub(u32::from_le_bytes(length) as usize).ok_or_else(invalid)?;
+        let mut contents = vec![0; end - start];
+        file.read_at(&mut contents, start)?;
 
         let mut sections = BTreeMap::new();
-        for (name, layout) in postcard::from_bytes::<Vec<(String, Layout)>>(&before_length[start..])? {
-            if !layout.fits(bytes) {
+        for (name, layout) in postcard::from_bytes::<Vec<(String, Layout)>>(&contents)? {
+            if !layout.fits(start) {
                 return Err(invalid());
             }
             sections.insert(name, Arc::new(Section { file: Arc::clone(file), layout }));
@@ -136,7 +147,8 @@ impl Sections {
     /// Copies a section of 32-bit numbers into memory.
     pub(super) fn words(&self, name: &str) -> Result<Vec<u32>, StorageError> {
         let section = self.get(name)?;
-        let bytes = section.read(0..section.len(), Access::Sequential)?;
+        let mut bytes = Vec::new();
+        section.read_pages(0..section.len(), &mut bytes)?;
 
         Ok(bytes.as_chunks().0.iter().copied().map(u32::from_ne_bytes).collect())
     }
@@ -151,44 +163,62 @@ impl Section {
         self.layout.page_bytes
     }
 
-    /// Returns the verified bytes in a range. The caller must use or copy them at once.
-    pub(super) fn read(&self, range: Range<usize>, access: Access) -> Result<&[u8], StorageError> {
-        for number in range.start / self.page_bytes()..range.end.div_ceil(self.page_bytes()) {
-            self.page(number, access)?;
+    pub(super) fn reader(&self) -> SectionReader<'_> {
+        SectionReader { section: self, buffer: Vec::new(), buffered: 0..0 }
+    }
+
+    /// Reads the pages that cover `range` to the start of `buffer`, and verifies them. Returns their offsets
+    /// in the section.
+    pub(super) fn read_pages(&self, range: Range<usize>, buffer: &mut Vec<u8>) -> Result<Range<usize>, StorageError> {
+        if range.start > range.end || range.end > self.len() {
+            return Err(self.file.mark_damaged("has an invalid offset"));
         }
 
-        self.unverified(access).get(range).ok_or_else(|| self.file.mark_corrupt())
-    }
+        let first_page = range.start / self.page_bytes();
+        let covered = first_page * self.page_bytes()..range.end.next_multiple_of(self.page_bytes()).min(self.len());
+        buffer.resize(buffer.len().max(covered.len()), 0);
 
-    /// Like [`Self::read`], for one page.
-    #[inline]
-    pub(super) fn page(&self, number: usize, access: Access) -> Result<&[u8], StorageError> {
-        let page = self.unverified_page(number, access);
+        let bytes = &mut buffer[..covered.len()];
+        self.file.read_at(bytes, self.layout.bytes.start + covered.start)?;
 
-        match self.layout.checksums.get(number) == Some(&crc32fast::hash(page)) {
-            true => Ok(page),
-            false => Err(self.file.mark_corrupt()),
+        let mut pages = bytes.chunks(self.page_bytes()).zip(&self.layout.checksums[first_page..]);
+        match pages.all(|(page, checksum)| crc32fast::hash(page) == *checksum) {
+            true => Ok(covered),
+            false => Err(self.file.mark_damaged("has a wrong checksum")),
         }
     }
+}
 
-    /// Brings a page into the CPU's cache. It uses plain loads, because prefetch instructions are `unsafe`.
+impl SectionReader<'_> {
+    /// Returns the verified bytes in a range. If they are not buffered, the reader also reads ahead to the
+    /// offset that `read_ahead_end` returns.
     #[inline]
-    pub(super) fn prefetch(&self, number: usize) {
-        let page = self.unverified_page(number, Access::Random);
-        let cache_lines = page.iter().step_by(ALIGNMENT).chain(page.last());
+    pub(super) fn read(
+        &mut self,
+        range: Range<usize>,
+        read_ahead_end: impl FnOnce() -> usize,
+    ) -> Result<&[u8], StorageError> {
+        if range.is_empty() {
+            return Ok(&[]);
+        }
 
-        std::hint::black_box(cache_lines.fold(0, |sum, byte| sum | byte));
+        if range.start < self.buffered.start || range.end > self.buffered.end {
+            let end = read_ahead_end().min(range.start + MAX_READ_AHEAD_BYTES).max(range.end);
+            // A failed read leaves unverified bytes in the buffer.
+            self.buffered = 0..0;
+            self.buffered = self.section.read_pages(range.start..end, &mut self.buffer)?;
+        }
+
+        Ok(&self.buffer[range.start - self.buffered.start..][..range.len()])
     }
 
+    /// Returns a full page. `following` has an item for each of the next pages that the caller will read.
     #[inline]
-    fn unverified_page(&self, number: usize, access: Access) -> &[u8] {
-        let rest = self.unverified(access).get(number * self.page_bytes()..).unwrap_or_default();
+    pub(super) fn page(&mut self, number: usize, following: impl Iterator) -> Result<&[u8], StorageError> {
+        let page_bytes = self.section.page_bytes();
+        let range = number * page_bytes..(number + 1) * page_bytes;
+        let max_following = (MAX_READ_AHEAD_BYTES / page_bytes).saturating_sub(1);
 
-        &rest[..rest.len().min(self.page_bytes())]
-    }
-
-    #[inline]
-    fn unverified(&self, access: Access) -> &[u8] {
-        &self.file.contents(access)[self.layout.bytes.clone()]
+        self.read(range.clone(), || range.end + following.take(max_following).count() * page_bytes)
     }
 }

@@ -1,7 +1,7 @@
 //! A segment: an immutable file, and a copy-on-write bitmap of the rows that are still live.
 
 use super::inverted::InvertedIndex;
-use super::segment_file::{RowValues, SegmentFile};
+use super::segment_file::{SegmentFile, SourceRow};
 use super::{IndexSize, Row, RowId, StorageError, Store};
 use crate::codes::BLOCK_ROWS;
 use crate::filter::rows_of;
@@ -22,14 +22,12 @@ pub(crate) struct Segment {
 impl Segment {
     /// Writes a segment of one or more rows in ID order.
     pub(super) fn create(store: &Store, code_bytes: usize, rows: &[Arc<Row>]) -> Result<Self, StorageError> {
-        let values = rows.iter().map(|row| RowValues {
-            id: &row.id.0,
-            vector: row.vector.as_ref().map(|vector| (&vector.code[..], vector.factors)),
-            length: row.document.length(),
-        });
-        let values: Vec<RowValues<'_>> = values.collect();
+        store.check_open_segments()?;
 
-        Ok(Self::new(SegmentFile::create(store, code_bytes, &values, &InvertedIndex::build(rows)?)?))
+        let sources: Vec<SourceRow<'_>> = rows.iter().map(|row| SourceRow::Buffered(row)).collect();
+        let inverted = InvertedIndex::build(rows)?;
+
+        Ok(Self::new(SegmentFile::create(store, code_bytes, &sources, &inverted)?))
     }
 
     /// Returns a segment in which all rows are live.
@@ -75,7 +73,7 @@ impl Segment {
         selection.row_ranges(|bound| self.contents.rows_before(bound))
     }
 
-    /// Fails if the file was modified. The mapping of a deleted file remains valid.
+    /// Fails if the file was modified. A deleted file remains readable.
     pub(super) fn check_readable(&self) -> Result<(), StorageError> {
         match self.contents.file.check_unchanged() {
             Ok(()) | Err(StorageError::Missing { .. } | StorageError::Io { .. }) => Ok(()),

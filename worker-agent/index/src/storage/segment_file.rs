@@ -4,12 +4,12 @@
 //! rows and the 4-bit codes of few, so the two are in separate sections. Numbers have the machine's
 //! byte order.
 
-use super::column::Column;
+use super::column::{ColumnReader, SortedColumn};
 use super::inverted::{InvertedIndex, NewInvertedIndex};
-use super::sections::{Section, SectionWriter, Sections};
-use super::store::{Access, MappedFile, Store};
-use super::{RowId, StorageError};
-use crate::codes::{BLOCK_ROWS, BlockFactors, Calibration, RowFactors, SignColumn, pack_signs};
+use super::sections::{Section, SectionReader, SectionWriter, Sections};
+use super::store::{OpenFile, Store};
+use super::{Row, RowId, StorageError};
+use crate::codes::{BLOCK_ROWS, BlockFactors, Calibration, EncodedVector, RowFactors, SignColumn, pack_signs};
 use bytemuck::cast_slice;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -28,25 +28,29 @@ const IDS: &str = "ids";
 /// An open segment file.
 #[derive(Debug)]
 pub(crate) struct SegmentFile {
-    pub(super) file: Arc<MappedFile>,
+    pub(super) file: Arc<OpenFile>,
     pub(crate) inverted: InvertedIndex,
     /// A word for each block, with a bit for each row that has a vector.
     pub(crate) vector_rows: Vec<u32>,
     /// The length of each row's text, which is 0 if the row has no terms.
     pub(crate) lengths: Vec<u32>,
-    ids: Column,
+    ids: SortedColumn,
     blocks: Arc<Section>,
     codes: Arc<Section>,
 }
 
-/// The values of one row that are not in the inverted index.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RowValues<'a> {
-    /// The encoded ID.
-    pub(super) id: &'a [u8],
-    /// The 4-bit code and its factors.
-    pub(super) vector: Option<(&'a [u8], RowFactors)>,
-    pub(super) length: u32,
+/// Reads the codes of a segment.
+#[derive(Debug)]
+pub(crate) struct CodeReader<'a> {
+    blocks: SectionReader<'a>,
+    codes: SectionReader<'a>,
+}
+
+/// A row of a new segment. A merge reads each large value only when it writes it.
+#[derive(Debug)]
+pub(super) enum SourceRow<'a> {
+    Buffered(&'a Row),
+    Stored { segment: &'a SegmentFile, row: usize, id: RowId },
 }
 
 impl SegmentFile {
@@ -55,17 +59,17 @@ impl SegmentFile {
     pub(super) fn create(
         store: &Store,
         code_bytes: usize,
-        rows: &[RowValues<'_>],
+        rows: &[SourceRow<'_>],
         inverted: &NewInvertedIndex,
     ) -> Result<Arc<Self>, StorageError> {
-        assert!(!rows.is_empty() && rows.is_sorted_by(|a, b| a.id < b.id));
+        assert!(!rows.is_empty());
 
         store.create_segment(|out| {
             let mut sections = SectionWriter::new(out);
             inverted.write(&mut sections)?;
 
-            Column::write(&mut sections, IDS, rows.iter().map(|row| row.id))?;
-            sections.write_words(LENGTHS, &rows.iter().map(|row| row.length).collect::<Vec<_>>())?;
+            SortedColumn::write(&mut sections, IDS, &rows.iter().map(SourceRow::id).collect::<Vec<_>>())?;
+            sections.write_words(LENGTHS, &rows.iter().map(SourceRow::length).collect::<Vec<_>>())?;
 
             write_blocks(&mut sections, code_bytes, rows)?;
             write_codes(&mut sections, code_bytes, rows)?;
@@ -73,7 +77,7 @@ impl SegmentFile {
         })
     }
 
-    pub(super) fn open(file: MappedFile) -> Result<Self, StorageError> {
+    pub(super) fn open(file: OpenFile) -> Result<Self, StorageError> {
         let file = Arc::new(file);
         let sections = Sections::parse(&file)?;
 
@@ -81,7 +85,7 @@ impl SegmentFile {
             file,
             vector_rows: sections.words(VECTOR_ROWS)?,
             lengths: sections.words(LENGTHS)?,
-            ids: Column::open(&sections, IDS)?,
+            ids: SortedColumn::open(&sections, IDS)?,
             blocks: sections.get(BLOCKS)?,
             codes: sections.get(CODES)?,
             inverted: InvertedIndex::open(sections)?,
@@ -94,47 +98,32 @@ impl SegmentFile {
     }
 
     pub(super) fn rows(&self) -> usize {
-        self.ids.rows()
+        self.ids.values.rows()
     }
 
     pub(crate) fn id(&self, row: usize) -> Result<RowId, StorageError> {
-        Ok(RowId(self.ids.get(row)?.to_vec()))
+        self.ids.values.get(row).map(RowId)
+    }
+
+    /// Returns a reader of the encoded IDs.
+    pub(super) fn id_reader(&self) -> ColumnReader<'_> {
+        self.ids.values.reader()
     }
 
     /// Returns the number of the row with this ID.
     pub(super) fn find(&self, id: &RowId) -> Result<Option<usize>, StorageError> {
-        let row = self.rows_before(&id.0)?;
-
-        Ok((row < self.rows() && self.ids.get(row)? == id.0).then_some(row))
+        Ok(self.ids.search(&id.0)?.ok())
     }
 
     /// Returns the number of rows whose encoded ID is less than `bound`.
     pub(super) fn rows_before(&self, bound: &[u8]) -> Result<usize, StorageError> {
-        self.ids.rows_before(bound)
+        let (Ok(rows) | Err(rows)) = self.ids.search(bound)?;
+
+        Ok(rows)
     }
 
-    /// Returns a block's 1-bit codes and factors.
-    #[inline(always)]
-    pub(crate) fn block(&self, block: usize) -> Result<(&[SignColumn], &BlockFactors), StorageError> {
-        let (factors, signs) = self.blocks.page(block, Access::Sequential)?.split_at(size_of::<BlockFactors>());
-
-        Ok((signs.as_chunks().0, bytemuck::from_bytes(factors)))
-    }
-
-    /// Returns a row's 4-bit code and factors.
-    #[inline(always)]
-    pub(crate) fn code(&self, row: usize) -> Result<(&[u8], RowFactors), StorageError> {
-        let (factors, code) = self.codes.page(row, Access::Random)?.split_at(RowFactors::BYTES);
-        let [along, squared_norm, coarse_scale, coarse_error, scale, error] = bytemuck::pod_read_unaligned(factors);
-
-        let coarse = Calibration { scale: coarse_scale, error: coarse_error };
-        Ok((code, RowFactors { along, squared_norm, coarse, fine: Calibration { scale, error } }))
-    }
-
-    /// Prefetches the data that [`Self::code`] reads.
-    #[inline(always)]
-    pub(crate) fn prefetch_code(&self, row: usize) {
-        self.codes.prefetch(row);
+    pub(crate) fn code_reader(&self) -> CodeReader<'_> {
+        CodeReader { blocks: self.blocks.reader(), codes: self.codes.reader() }
     }
 
     /// Returns the size of a 4-bit code, which is 0 if the index has no vectors.
@@ -146,32 +135,81 @@ impl SegmentFile {
         self.vector_rows[row / BLOCK_ROWS] >> (row % BLOCK_ROWS) & 1 == 1
     }
 
-    pub(super) fn row(&self, row: usize) -> Result<RowValues<'_>, StorageError> {
-        let vector = self.has_vector(row).then(|| self.code(row)).transpose()?;
-
-        Ok(RowValues { id: self.ids.get(row)?, vector, length: self.lengths[row] })
-    }
-
     /// Returns the size of the sections that only vector searches read.
     pub(super) fn vector_bytes(&self) -> u64 {
         (self.blocks.len() + self.codes.len()) as u64
     }
 }
 
+impl CodeReader<'_> {
+    /// Returns a block's 1-bit codes and factors. `following` has an item for each of the next blocks that the
+    /// caller will read.
+    #[inline(always)]
+    pub(crate) fn block(
+        &mut self,
+        block: usize,
+        following: impl Iterator,
+    ) -> Result<(&[SignColumn], BlockFactors), StorageError> {
+        let (factors, signs) = self.blocks.page(block, following)?.split_at(size_of::<BlockFactors>());
+
+        Ok((signs.as_chunks().0, bytemuck::pod_read_unaligned(factors)))
+    }
+
+    /// Returns a row's 4-bit code and factors. `following` has an item for each of the next rows to read ahead.
+    #[inline(always)]
+    pub(crate) fn code(&mut self, row: usize, following: impl Iterator) -> Result<(&[u8], RowFactors), StorageError> {
+        let (factors, code) = self.codes.page(row, following)?.split_at(RowFactors::BYTES);
+        let [along, squared_norm, coarse_scale, coarse_error, scale, error] = bytemuck::pod_read_unaligned(factors);
+
+        let coarse = Calibration { scale: coarse_scale, error: coarse_error };
+        Ok((code, RowFactors { along, squared_norm, coarse, fine: Calibration { scale, error } }))
+    }
+}
+
+impl SourceRow<'_> {
+    /// Returns the encoded ID.
+    pub(super) fn id(&self) -> &[u8] {
+        match self {
+            Self::Buffered(row) => &row.id.0,
+            Self::Stored { id, .. } => &id.0,
+        }
+    }
+
+    fn length(&self) -> u32 {
+        match self {
+            Self::Buffered(row) => row.document.length(),
+            Self::Stored { segment, row, .. } => segment.lengths[*row],
+        }
+    }
+
+    fn vector(&self) -> Result<Option<EncodedVector>, StorageError> {
+        match self {
+            Self::Buffered(row) => Ok(row.vector.clone()),
+            Self::Stored { segment, row, .. } if !segment.has_vector(*row) => Ok(None),
+            Self::Stored { segment, row, .. } => {
+                let mut reader = segment.code_reader();
+                let (code, factors) = reader.code(*row, 0..0)?;
+
+                Ok(Some(EncodedVector { code: code.to_vec(), factors }))
+            }
+        }
+    }
+}
+
 /// Writes the sections `BLOCKS` and `VECTOR_ROWS`.
-fn write_blocks(sections: &mut SectionWriter<impl Write>, code_bytes: usize, rows: &[RowValues<'_>]) -> io::Result<()> {
+fn write_blocks(sections: &mut SectionWriter<impl Write>, code_bytes: usize, rows: &[SourceRow<'_>]) -> io::Result<()> {
     let columns = code_bytes / 4;
     let mut vector_rows = Vec::new();
 
-    sections.begin(BLOCKS, size_of::<BlockFactors>() + columns * size_of::<SignColumn>())?;
+    sections.begin(BLOCKS, size_of::<BlockFactors>() + columns * size_of::<SignColumn>());
     for block in rows.chunks(BLOCK_ROWS) {
         let mut signs = vec![[0; BLOCK_ROWS]; columns];
         let mut factors = BlockFactors::default();
         let mut present = 0;
         for (lane, row) in block.iter().enumerate() {
-            let Some((code, row_factors)) = row.vector else { continue };
-            pack_signs(code, &mut signs, lane);
-            row_factors.store_coarse(&mut factors, lane);
+            let Some(vector) = row.vector()? else { continue };
+            pack_signs(&vector.code, &mut signs, lane);
+            vector.factors.store_coarse(&mut factors, lane);
             present |= 1 << lane;
         }
 
@@ -185,16 +223,16 @@ fn write_blocks(sections: &mut SectionWriter<impl Write>, code_bytes: usize, row
     sections.write_words(VECTOR_ROWS, &vector_rows)
 }
 
-fn write_codes(sections: &mut SectionWriter<impl Write>, code_bytes: usize, rows: &[RowValues<'_>]) -> io::Result<()> {
-    let empty_code = vec![0; code_bytes];
+fn write_codes(sections: &mut SectionWriter<impl Write>, code_bytes: usize, rows: &[SourceRow<'_>]) -> io::Result<()> {
+    let empty = || EncodedVector { code: vec![0; code_bytes], factors: RowFactors::default() };
 
-    sections.begin(CODES, RowFactors::BYTES + code_bytes)?;
+    sections.begin(CODES, RowFactors::BYTES + code_bytes);
     for row in rows.iter().filter(|_| code_bytes > 0) {
-        let (code, factors) = row.vector.unwrap_or((&empty_code, RowFactors::default()));
+        let EncodedVector { code, factors } = row.vector()?.unwrap_or_else(empty);
         let RowFactors { along, squared_norm, coarse, fine } = factors;
 
         sections.append(cast_slice(&[along, squared_norm, coarse.scale, coarse.error, fine.scale, fine.error]))?;
-        sections.append(code)?;
+        sections.append(&code)?;
     }
 
     Ok(())

@@ -2,6 +2,8 @@
 //!
 //! A file is immutable, appears by an atomic rename, and ends with a checksum. The directory is a
 //! cache: deleting any of its files loses no data.
+//!
+//! Files are read with `pread`. With a mapping, a bad sector or a truncation would kill the process.
 
 use super::StorageError;
 use super::segment_file::SegmentFile;
@@ -10,21 +12,20 @@ use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::fs::{self, DirBuilder, File, Metadata};
-use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::SystemTime;
-use tantivy::Directory;
-use tantivy::directory::{Advice, MmapDirectory, OwnedBytes};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 /// Identifies the layout of all files, and the encoding of codes and attributes.
-const FORMAT_VERSION: u32 = 2;
+const FORMAT_VERSION: u32 = 3;
 const DATA_SUFFIX: &str = ".data";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 const BUFFER_BYTES: usize = 256 << 10;
+const CHECKSUM_BYTES: usize = size_of::<u64>();
 
 /// The directory of index files. One process at a time may use it.
 #[derive(Debug)]
@@ -34,37 +35,29 @@ pub struct Store {
     has_space: fn(&Path) -> bool,
     /// The segments that some index uses. Their files are not removed.
     open_segments: Mutex<HashMap<FileId, Weak<SegmentFile>>>,
+    /// Each open segment takes a file descriptor.
+    max_open_segments: usize,
 }
 
 /// The random name of a segment or of a saved index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileId(u128);
 
-/// The order in which a part of a file is read. Reading ahead makes a cold scan fast, but around each
-/// random access it would fill the page cache with unused rows.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Access {
-    Sequential,
-    Random,
-}
-
-/// A file that is mapped once for each kind of [`Access`].
+/// An open file. It remains readable if it is deleted.
 #[derive(Debug)]
-pub(super) struct MappedFile {
+pub(super) struct OpenFile {
     pub(super) id: FileId,
     path: PathBuf,
-    /// The contents, with the checksum.
-    sequential: OwnedBytes,
-    random: OwnedBytes,
+    file: File,
     metadata: Metadata,
     is_synced: AtomicBool,
-    /// True once a read has found a wrong checksum.
-    is_corrupt: AtomicBool,
+    /// The error of the first read that failed.
+    damage: OnceLock<String>,
 }
 
 /// Computes the checksum of the bytes that it writes.
-pub(super) struct ChecksumWriter<W = File> {
-    out: W,
+pub(super) struct ChecksumWriter {
+    out: File,
     hasher: Xxh3Default,
 }
 
@@ -75,10 +68,17 @@ impl Store {
     /// Uses `directory`, which is created with the first file. Removes the files that an earlier
     /// process left unfinished. No file is created while `has_space` returns false for the directory.
     pub fn open(directory: PathBuf, has_space: fn(&Path) -> bool) -> Self {
-        let store = Self { directory, has_space, open_segments: Mutex::default() };
+        let store = Self { directory, has_space, open_segments: Mutex::default(), max_open_segments: usize::MAX };
         store.remove_files(|name| name.ends_with(TEMPORARY_SUFFIX));
 
         store
+    }
+
+    /// Makes flushes and loads fail while this many segments are open, so that the process keeps file
+    /// descriptors for its connections. Merges still run, because they close segments.
+    #[must_use]
+    pub fn with_max_open_segments(self, max_open_segments: usize) -> Self {
+        Self { max_open_segments, ..self }
     }
 
     pub fn directory(&self) -> &Path {
@@ -124,7 +124,7 @@ impl Store {
         self.remove_files(|name| name.ends_with(DATA_SUFFIX) && !names.contains(name));
     }
 
-    /// Writes and opens a segment. The file is not durable until [`MappedFile::sync`].
+    /// Writes and opens a segment. The file is not durable until [`OpenFile::sync`].
     pub(super) fn create_segment(
         &self,
         write: impl FnOnce(&mut BufWriter<ChecksumWriter>) -> io::Result<()>,
@@ -136,7 +136,7 @@ impl Store {
         // The lock keeps `remove_unused` from seeing the file before it is registered.
         let mut open_segments = self.open_segments();
         fs::rename(&temporary.0, &path).map_err(StorageError::at(&path))?;
-        let segment = Arc::new(SegmentFile::open(MappedFile::open(id, path)?)?);
+        let segment = Arc::new(SegmentFile::open(OpenFile::open(id, path)?)?);
         open_segments.insert(id, Arc::downgrade(&segment));
 
         Ok(segment)
@@ -149,12 +149,27 @@ impl Store {
             return segment.file.check_unchanged().map(|()| segment);
         }
 
-        let path = self.path_of(id);
-        verify_file(&path)?;
+        self.check_open_segments()?;
+        let file = OpenFile::open(id, self.path_of(id))?;
+        file.verify()?;
 
-        let segment = Arc::new(SegmentFile::open(MappedFile::open(id, path)?)?);
+        let segment = Arc::new(SegmentFile::open(file)?);
         self.open_segments().insert(id, Arc::downgrade(&segment));
         Ok(segment)
+    }
+
+    /// Fails if no further segment may be opened.
+    pub(super) fn check_open_segments(&self) -> Result<(), StorageError> {
+        let mut open_segments = self.open_segments();
+        if open_segments.len() >= self.max_open_segments {
+            open_segments.retain(|_, segment| segment.strong_count() > 0);
+        }
+        if open_segments.len() < self.max_open_segments {
+            return Ok(());
+        }
+
+        let message = format!("{} index files are open: raise the agent's limit on open files", open_segments.len());
+        Err(StorageError::Io { path: self.directory.clone(), source: io::Error::other(message) })
     }
 
     pub(super) fn path_of(&self, id: FileId) -> PathBuf {
@@ -182,7 +197,9 @@ impl Store {
             file.write_all(&hasher.digest().to_le_bytes())
         };
 
-        write_file().map_err(|source| StorageError::Io { path: self.directory.clone(), source })?;
+        // `write` can also fail to read another file.
+        let write_error = |source| StorageError::Io { path: self.directory.clone(), source };
+        write_file().map_err(|error| error.downcast().unwrap_or_else(write_error))?;
         Ok(temporary)
     }
 
@@ -202,38 +219,27 @@ impl Store {
     }
 }
 
-impl MappedFile {
+impl OpenFile {
     fn open(id: FileId, path: PathBuf) -> Result<Self, StorageError> {
-        let metadata = fs::metadata(&path).map_err(StorageError::at(&path))?;
+        let file = File::open(&path).map_err(StorageError::at(&path))?;
+        let metadata = file.metadata().map_err(StorageError::at(&path))?;
 
-        let map = |advice| {
-            let directory =
-                MmapDirectory::open_with_madvice(path.parent().unwrap_or(&path), advice).map_err(io::Error::other)?;
-            directory.open_read(Path::new(&id.to_string())).map_err(io::Error::other)?.read_bytes()
-        };
-        let sequential = map(Advice::Normal).map_err(StorageError::at(&path))?;
-        let random = map(Advice::Random).map_err(StorageError::at(&path))?;
+        Ok(Self { id, path, file, metadata, is_synced: AtomicBool::new(false), damage: OnceLock::new() })
+    }
 
-        Ok(Self {
-            id,
-            path,
-            sequential,
-            random,
-            metadata,
-            is_synced: AtomicBool::new(false),
-            is_corrupt: AtomicBool::new(false),
+    /// Fills `buffer` with unverified contents.
+    pub(super) fn read_at(&self, buffer: &mut [u8], offset: usize) -> Result<(), StorageError> {
+        let result = self.file.read_exact_at(buffer, offset as u64);
+
+        result.map_err(|error| match error.kind() == io::ErrorKind::UnexpectedEof {
+            true => self.mark_damaged("is truncated"),
+            false => self.mark_damaged(&format!("is unreadable: {error}")),
         })
     }
 
-    /// Returns the contents, without the checksum.
-    #[inline]
-    pub(super) fn contents(&self, access: Access) -> &[u8] {
-        let bytes = match access {
-            Access::Sequential => &self.sequential,
-            Access::Random => &self.random,
-        };
-
-        &bytes[..bytes.len().saturating_sub(size_of::<u64>())]
+    /// Returns the size without the checksum.
+    pub(super) fn content_bytes(&self) -> usize {
+        (self.bytes() as usize).saturating_sub(CHECKSUM_BYTES)
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -244,27 +250,39 @@ impl MappedFile {
         self.metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// Reads the whole file, and compares it with its checksum, unless the file was deleted.
+    /// Reads the whole file, and compares it with its checksum.
     pub(super) fn verify(&self) -> Result<(), StorageError> {
-        match verify_file(&self.path) {
-            Err(StorageError::Missing { .. }) => Ok(()),
-            result => result,
+        let length = self.content_bytes();
+        let mut hasher = Xxh3Default::new();
+        let mut buffer = vec![0; BUFFER_BYTES.min(length)];
+        for offset in (0..length).step_by(BUFFER_BYTES) {
+            let part = &mut buffer[..BUFFER_BYTES.min(length - offset)];
+            self.read_at(part, offset)?;
+            hasher.update(part);
+        }
+
+        let mut checksum = [0; CHECKSUM_BYTES];
+        self.read_at(&mut checksum, length)?;
+
+        match hasher.digest() == u64::from_le_bytes(checksum) {
+            true => Ok(()),
+            false => Err(self.mark_damaged("has a wrong checksum")),
         }
     }
 
-    /// Records that a read has found wrong contents, so that every later use of the file fails.
+    /// Records that a read has failed, so that every later use of the file fails. `problem` follows the
+    /// file's path in the message.
     #[cold]
-    pub(super) fn mark_corrupt(&self) -> StorageError {
-        self.is_corrupt.store(true, Ordering::Relaxed);
+    pub(super) fn mark_damaged(&self, problem: &str) -> StorageError {
+        let damage = self.damage.get_or_init(|| format!("{} {problem}", self.path.display()));
 
-        wrong_checksum(&self.path)
+        StorageError::Damaged(damage.clone())
     }
 
-    /// Checks the file's size and modification time, and that no read has failed. Reading beyond the end
-    /// of a truncated file would kill this process.
+    /// Checks the file's size and modification time, and that no read has failed.
     pub(super) fn check_unchanged(&self) -> Result<(), StorageError> {
-        if self.is_corrupt.load(Ordering::Relaxed) {
-            return Err(wrong_checksum(&self.path));
+        if let Some(damage) = self.damage.get() {
+            return Err(StorageError::Damaged(damage.clone()));
         }
 
         let current = fs::metadata(&self.path).map_err(StorageError::at(&self.path))?;
@@ -304,7 +322,7 @@ impl fmt::Display for FileId {
     }
 }
 
-impl<W: Write> Write for ChecksumWriter<W> {
+impl Write for ChecksumWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.hasher.update(&bytes[..written]);
@@ -323,35 +341,11 @@ impl Drop for TemporaryFile {
     }
 }
 
-/// Compares a file with its checksum. A bad sector fails a `read`, but would kill this process if it were
-/// read through a mapping, and would do so again after each restart.
-fn verify_file(path: &Path) -> Result<(), StorageError> {
-    let mut file = File::open(path).map_err(StorageError::at(path))?;
-    let length = file.metadata().map_err(StorageError::at(path))?.len();
-
-    let mut checksum = [0; size_of::<u64>()];
-    let mut hashing = ChecksumWriter { out: io::sink(), hasher: Xxh3Default::new() };
-    let contents = (&file).take(length.saturating_sub(checksum.len() as u64));
-
-    io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, contents), &mut hashing)
-        .and_then(|_| file.read_exact(&mut checksum))
-        .map_err(|error| StorageError::Damaged(format!("{} is unreadable: {error}", path.display())))?;
-
-    match hashing.hasher.digest() == u64::from_le_bytes(checksum) {
-        true => Ok(()),
-        false => Err(wrong_checksum(path)),
-    }
-}
-
 fn verify_checksum(bytes: &[u8], path: &Path) -> Result<(), StorageError> {
     match bytes.split_last_chunk() {
         Some((contents, checksum)) if xxh3_64(contents) == u64::from_le_bytes(*checksum) => Ok(()),
-        _ => Err(wrong_checksum(path)),
+        _ => Err(StorageError::Damaged(format!("{} has a wrong checksum", path.display()))),
     }
-}
-
-fn wrong_checksum(path: &Path) -> StorageError {
-    StorageError::Damaged(format!("{} has a wrong checksum", path.display()))
 }
 
 fn sync(path: &Path) -> Result<(), StorageError> {

@@ -156,7 +156,6 @@ fn deleted_file_fails_to_load() {
     }
 }
 
-/// Reading the mapping of the truncated file would kill the process.
 #[test]
 fn segment_that_is_modified_while_open_fails_searches_merges_and_saves() {
     let modifications: [fn(&Path); 2] = [|path| flip_bit(path, 0, Duration::from_secs(1)), |path| truncate(path, 0)];
@@ -187,6 +186,40 @@ fn segment_that_is_modified_while_open_fails_searches_merges_and_saves() {
         assert_damaged(table.index.save(&disk.store));
         assert_damaged(TableIndex::load(&disk.store, &saved));
     }
+}
+
+/// The truncation follows the check at the start of a scan, so only a read can detect it.
+#[test]
+fn segment_that_is_truncated_during_a_search_fails_the_search() {
+    let mut rng = Rng::seed_from_u64(1);
+    let disk = TestStore::new();
+    let table = two_segments(&mut rng, &disk.store);
+
+    let mut search = Search::new(WORKLOAD.metric, &WORKLOAD.vector(&mut rng), SearchParams::new(100)).unwrap();
+    search.scan(&table.index, &Subset::all().selection()).unwrap();
+    disk.files().iter().for_each(|segment| truncate(segment, 0));
+
+    let error = search.finish().unwrap_err();
+    assert!(matches!(&error, StorageError::Damaged(reason) if reason.ends_with("is truncated")), "{error:?}");
+}
+
+#[test]
+fn limit_on_open_segments_fails_flushes_and_loads_until_a_merge() {
+    let mut rng = Rng::seed_from_u64(1);
+    let disk = TestStore::new();
+    let store = disk.reopen().with_max_open_segments(2);
+    let mut table = two_segments(&mut rng, &store);
+    let saved = table.index.save(&store).unwrap();
+    WORKLOAD.write(&mut rng, &mut table, 30);
+
+    let flushed = table.index.flush(&store);
+    let loaded = TableIndex::load(&disk.reopen().with_max_open_segments(1), &saved);
+    assert!(matches!(flushed, Err(StorageError::Io { .. })), "{flushed:?}");
+    assert!(matches!(loaded, Err(StorageError::Io { .. })), "{loaded:?}");
+
+    assert!(table.merge(&store, SystemTime::now()));
+    table.index.flush(&store).unwrap();
+    verify_table(&mut rng, &table, &WORKLOAD);
 }
 
 #[test]

@@ -15,6 +15,7 @@ use crate::state::index_registry::{PublishedIndexes, TableHandle};
 use crate::state::index_version::IndexDefinition;
 use crate::state::worker::{ServerState, WorkerContext};
 use atoll_common::failpoint;
+use atoll_common::fs::raise_open_file_limit;
 use atoll_index::Store;
 use atoll_proto::internal::index::Cursor;
 use atoll_proto::{CollectionId, error_chain};
@@ -58,7 +59,10 @@ pub async fn maintain(
     socket: Option<ConnectOptions>,
     stop: CancellationToken,
 ) {
-    let Ok(store) = spawn_blocking(move || Arc::new(Store::open(directory, has_space))).await else { return };
+    // The other half of the file descriptors is left for connections.
+    let max_open_segments = raise_open_file_limit() / 2;
+    let open_store = move || Store::open(directory, has_space).with_max_open_segments(max_open_segments);
+    let Ok(store) = spawn_blocking(open_store).await.map(Arc::new) else { return };
     let files_lock = Arc::default();
 
     loop {

@@ -18,7 +18,7 @@ const MAX_REQUESTS: usize = 1_024;
 /// A scan of a cold namespace waits for the disk, and must not leave a CPU idle meanwhile.
 const THREADS_PER_CORE: usize = 2;
 
-/// Runs scans. They read mapped files and use the blocking pool, so they cannot occupy the threads
+/// Runs scans. They read files and use the blocking pool, so they cannot occupy the threads
 /// that serve heartbeats and failover.
 #[derive(Debug)]
 pub struct Scanner {
