@@ -1,15 +1,16 @@
 //! Applies a filter's condition to the rows of one segment, 32 rows at a time.
 //!
 //! A condition on few terms becomes a bitmap, the union of their postings. A range of many terms is
-//! tested row by row in the attribute column, and only on the rows that could be hits. The cost thus
-//! depends on the searched namespaces, and not on their neighbours in the segment.
+//! tested row by row in the attribute column, and only on the rows that could be hits. So are the stored
+//! strings. The cost thus depends on the searched namespaces, and not on their neighbours in the segment.
 
 use crate::codes::BLOCK_ROWS;
 use crate::storage::dictionary::{STEPS_PER_LOOKUP, find_terms, for_each_term, terms_before};
-use crate::storage::{InvertedIndex, OrdinalReader, StorageError};
+use crate::storage::{ColumnReader, InvertedIndex, OrdinalReader, SegmentFile, StorageError};
 use crate::substrings::StringBatch;
 use atoll_proto::internal::index::Condition;
-use atoll_proto::internal::index::attribute::{SubstringTest, TermRange};
+use atoll_proto::internal::index::attribute::{Field, TermRange, stored_strings};
+use memchr::memmem::Finder;
 use std::ops::Range;
 use tantivy::postings::TermInfo;
 use tantivy::schema::IndexRecordOption;
@@ -21,8 +22,14 @@ const ROWS_PER_TERM: usize = 32;
 
 /// A condition that is prepared for the selected rows of a segment.
 pub(crate) struct RowFilter<'a> {
-    ordinals: OrdinalReader<'a>,
+    columns: Columns<'a>,
     root: Test,
+}
+
+/// All tests share these readers, so a block is usually read once.
+struct Columns<'a> {
+    ordinals: OrdinalReader<'a>,
+    strings: ColumnReader<'a>,
 }
 
 enum Test {
@@ -33,6 +40,10 @@ enum Test {
     Rows(Bitmap),
     /// The row has a term whose ordinal is in the range, and in the set if there is one.
     Ordinals(Range<usize>, Option<Bitmap>),
+    /// A stored string of the field contains the text.
+    StoredSubstring(Field, Box<Finder<'static>>),
+    /// A stored string of the field starts with the text.
+    StoredPrefix(Field, String),
 }
 
 /// A set of the rows or the ordinals in one range.
@@ -53,21 +64,22 @@ struct TestBuilder<'a> {
     built_substrings: Vec<(Substring<'a>, Test)>,
 }
 
-type Substring<'a> = (&'a TermRange, &'a SubstringTest);
+type Substring<'a> = (&'a TermRange, &'a str);
 
 impl<'a> RowFilter<'a> {
     /// Prepares `condition` for the rows in one or more ascending `ranges`. `None` passes every row.
     pub(crate) fn new(
-        inverted: &'a InvertedIndex,
+        segment: &'a SegmentFile,
         condition: Option<&Condition>,
         ranges: &[Range<usize>],
     ) -> Result<Self, StorageError> {
         let root = match condition {
-            Some(condition) => TestBuilder::new(inverted, condition, ranges).build(condition)?,
+            Some(condition) => TestBuilder::new(&segment.inverted, condition, ranges).build(condition)?,
             None => Test::All(Vec::new()),
         };
 
-        Ok(Self { ordinals: inverted.ordinal_reader(), root })
+        let columns = Columns { ordinals: segment.inverted.ordinal_reader(), strings: segment.string_reader() };
+        Ok(Self { columns, root })
     }
 
     /// Returns a superset of the block's rows that pass. This reads only bitmaps.
@@ -79,37 +91,44 @@ impl<'a> RowFilter<'a> {
     /// Returns those of a block's `rows` that pass.
     #[inline]
     pub(crate) fn passing(&mut self, block: usize, rows: u32) -> Result<u32, StorageError> {
-        self.root.passing(&mut self.ordinals, block, rows)
+        self.root.passing(&mut self.columns, block, rows)
     }
 }
 
 impl Test {
-    /// Evaluates a block as if each test of the column had the result `unknown`.
+    /// Evaluates a block as if each test of a column had the result `unknown`.
     fn bound(&self, block: usize, unknown: u32) -> u32 {
         match self {
             Self::All(parts) => parts.iter().fold(u32::MAX, |rows, part| rows & part.bound(block, unknown)),
             Self::Any(parts) => parts.iter().fold(0, |rows, part| rows | part.bound(block, unknown)),
             Self::Not(part) => !part.bound(block, !unknown),
             Self::Rows(set) => set.block(block),
-            Self::Ordinals(..) => unknown,
+            Self::Ordinals(..) | Self::StoredSubstring(..) | Self::StoredPrefix(..) => unknown,
         }
     }
 
-    fn passing(&self, ordinals: &mut OrdinalReader<'_>, block: usize, rows: u32) -> Result<u32, StorageError> {
+    fn passing(&self, columns: &mut Columns<'_>, block: usize, rows: u32) -> Result<u32, StorageError> {
         match self {
             _ if rows == 0 => Ok(0),
-            Self::All(parts) => parts.iter().try_fold(rows, |rest, part| part.passing(ordinals, block, rest)),
+            Self::All(parts) => parts.iter().try_fold(rows, |rest, part| part.passing(columns, block, rest)),
             Self::Any(parts) => {
-                parts.iter().try_fold(0, |found, part| Ok(found | part.passing(ordinals, block, rows & !found)?))
+                parts.iter().try_fold(0, |found, part| Ok(found | part.passing(columns, block, rows & !found)?))
             }
-            Self::Not(part) => Ok(rows & !part.passing(ordinals, block, rows)?),
+            Self::Not(part) => Ok(rows & !part.passing(columns, block, rows)?),
             Self::Rows(set) => Ok(rows & set.block(block)),
             Self::Ordinals(range, set) => {
                 let is_in_set =
                     |ordinal: usize| range.contains(&ordinal) && set.as_ref().is_none_or(|set| set.contains(ordinal));
 
-                select_rows(block, rows, |rest| Ok(ordinals.first_of(rest)?.any(is_in_set)))
+                select_rows(block, rows, |rest| Ok(columns.ordinals.first_of(rest)?.any(is_in_set)))
             }
+            Self::StoredSubstring(field, finder) => select_rows(block, rows, |rest| {
+                Ok(stored_strings(columns.strings.first_of(rest)?, *field).any(|string| finder.find(string).is_some()))
+            }),
+            Self::StoredPrefix(field, prefix) => select_rows(block, rows, |rest| {
+                let mut strings = stored_strings(columns.strings.first_of(rest)?, *field);
+                Ok(strings.any(|string| string.starts_with(prefix.as_bytes())))
+            }),
         }
     }
 }
@@ -133,7 +152,11 @@ impl<'a> TestBuilder<'a> {
             Condition::Not(part) => Ok(Test::Not(Box::new(self.build(part)?))),
             Condition::Terms(terms) => self.union(&find_terms(self.dictionary(), terms)?),
             Condition::Range(range) => self.range(range),
-            Condition::Substring(range, test) => self.substring(range, test),
+            Condition::Substring(range, text) => self.substring(range, text),
+            Condition::StoredSubstring(field, text) => {
+                Ok(Test::StoredSubstring(*field, Box::new(Finder::new(text).into_owned())))
+            }
+            Condition::StoredPrefix(field, text) => Ok(Test::StoredPrefix(*field, text.clone())),
         }
     }
 
@@ -171,33 +194,33 @@ impl<'a> TestBuilder<'a> {
 
     /// Decoding a field's strings costs far more than searching them, so one pass serves all conditions
     /// on the field.
-    fn substring(&mut self, range: &TermRange, test: &SubstringTest) -> Result<Test, StorageError> {
+    fn substring(&mut self, range: &TermRange, text: &str) -> Result<Test, StorageError> {
         let on_field: Vec<Substring<'a>> = self.pending_substrings.extract_if(.., |other| other.0 == range).collect();
         if !on_field.is_empty() {
-            let tests = self.search_strings(range, on_field.iter().map(|(_, test)| *test))?;
+            let tests = self.search_strings(range, on_field.iter().map(|(_, text)| *text))?;
             self.built_substrings.extend(on_field.into_iter().zip(tests));
         }
 
-        let position = self.built_substrings.iter().position(|(built, _)| *built == (range, test));
+        let position = self.built_substrings.iter().position(|(built, _)| *built == (range, text));
         let position = position.expect("the builder has listed every substring condition");
         Ok(self.built_substrings.swap_remove(position).1)
     }
 
-    /// Applies the tests to each distinct string in the range, or only to those of the selected rows if
-    /// these are few. Returns one result for each test.
+    /// Searches each distinct string in the range, or only those of the selected rows if
+    /// these are few. Returns one test for each text.
     fn search_strings(
         &self,
         range: &TermRange,
-        tests: impl Iterator<Item = &'a SubstringTest>,
+        texts: impl Iterator<Item = &'a str>,
     ) -> Result<Vec<Test>, StorageError> {
         let in_range = self.ordinals(range)?;
         let ordinals = self.ordinals_to_search(in_range.clone())?;
         let (Some(&first), Some(&last)) = (ordinals.first(), ordinals.last()) else {
-            return Ok(tests.map(|_| Test::Any(Vec::new())).collect());
+            return Ok(texts.map(|_| Test::Any(Vec::new())).collect());
         };
 
         let span = first..last + 1;
-        let mut searches: Vec<_> = tests.map(|test| (test, Bitmap::new(span.clone()))).collect();
+        let mut searches: Vec<_> = texts.map(|text| (text, Bitmap::new(span.clone()))).collect();
 
         let mut batch = StringBatch::default();
         let mut remaining = &ordinals[..];
@@ -207,8 +230,8 @@ impl<'a> TestBuilder<'a> {
                 return;
             }
 
-            for (test, passing) in &mut searches {
-                batch.search(test, |number| passing.insert(remaining[number]));
+            for (text, passing) in &mut searches {
+                batch.search(text, |number| passing.insert(remaining[number]));
             }
             remaining = &remaining[batch.len()..];
             batch.clear();
@@ -316,8 +339,10 @@ fn substrings(condition: &Condition) -> Vec<Substring<'_>> {
     match condition {
         Condition::All(parts) | Condition::Any(parts) => parts.iter().flat_map(substrings).collect(),
         Condition::Not(part) => substrings(part),
-        Condition::Terms(_) | Condition::Range(_) => Vec::new(),
-        Condition::Substring(range, test) => vec![(range, test)],
+        Condition::Substring(range, text) => vec![(range, text)],
+        Condition::Terms(_) | Condition::Range(_) | Condition::StoredSubstring(..) | Condition::StoredPrefix(..) => {
+            Vec::new()
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Searches many short strings for substrings. SIMD needs long input, so the strings are joined.
 
-use atoll_proto::internal::index::attribute::{IndexedString, SubstringTest};
+use atoll_proto::internal::index::attribute::string_of_term;
 use memchr::memmem::Finder;
 
 /// No UTF-8 contains this byte, so no match spans two strings.
@@ -14,18 +14,11 @@ pub(crate) struct StringBatch {
     joined: Vec<u8>,
     /// The offset after each string's separator.
     ends: Vec<usize>,
-    /// The numbers of the abbreviated strings.
-    abbreviated: Vec<usize>,
 }
 
 impl StringBatch {
     pub(crate) fn push(&mut self, term: &[u8]) {
-        let string = IndexedString::of(term);
-        if string.is_abbreviated {
-            self.abbreviated.push(self.ends.len());
-        }
-
-        self.joined.extend_from_slice(string.start);
+        self.joined.extend_from_slice(string_of_term(term));
         self.joined.push(SEPARATOR);
         self.ends.push(self.joined.len());
     }
@@ -41,16 +34,12 @@ impl StringBatch {
     pub(crate) fn clear(&mut self) {
         self.joined.clear();
         self.ends.clear();
-        self.abbreviated.clear();
     }
 
-    /// Calls `found` at least once with the number of each string that passes the test.
-    pub(crate) fn search(&self, test: &SubstringTest, mut found: impl FnMut(usize)) {
-        if test.passes_abbreviated {
-            self.abbreviated.iter().copied().for_each(&mut found);
-        }
+    /// Calls `found` with the number of each string that contains `text`.
+    pub(crate) fn search(&self, text: &str, mut found: impl FnMut(usize)) {
+        let finder = Finder::new(text);
 
-        let finder = Finder::new(&test.text);
         let mut start = 0;
         while start < self.joined.len()
             && let Some(offset) = finder.find(&self.joined[start..])

@@ -93,8 +93,6 @@ pub enum ScopeKind {
 /// The planner's input about a filter.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct FilterInput {
-    /// True if the agent's attribute index can evaluate the whole filter.
-    pub is_covered_by_attributes: bool,
     /// `None` until the table has been sampled, and if the plan needs no sample.
     pub selectivity: Option<Selectivity>,
 }
@@ -256,16 +254,12 @@ fn tokenizing_cost(input: &ShardInput) -> f64 {
 
 /// Returns the strategy and cost of using the agent's index, or the reason why it cannot be used.
 fn agent_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrategy, f64), &'static str> {
-    let is_covered = input.filter.is_none_or(|filter| filter.is_covered_by_attributes);
-    let mut pass_rate = if is_covered { 1.0 } else { UNKNOWN_PASS_RATE };
-
     // A few namespaces rarely fill `k` hits, and only a full scan of their vectors can prove that.
     if params.groups_by_namespace && input.scope != ScopeKind::Range && input.index == UsableIndex::Quantized {
         return Err("hits are limited per namespace");
     }
-    pass_rate *= group_pass_rate(params);
     // One extra neighbour makes up for a deleted row, or for the entry that `like` refers to.
-    let neighbours = rows_needed(params.k, pass_rate) + 1;
+    let neighbours = rows_needed(params.k, group_pass_rate(params)) + 1;
     if neighbours > MAX_NEIGHBOURS {
         return Err("too few candidates would pass the filter");
     }

@@ -19,7 +19,7 @@ fn strategy(input: ShardInput) -> SearchStrategy {
 /// supported by GIN indexes.
 fn filtered(matching: f64, is_equality: bool) -> ShardInput {
     let selectivity = Some(Selectivity { matching, indexed: is_equality.then_some(matching) });
-    ShardInput { filter: Some(FilterInput { is_covered_by_attributes: true, selectivity }), ..LARGE }
+    ShardInput { filter: Some(FilterInput { selectivity }), ..LARGE }
 }
 
 #[test]
@@ -44,8 +44,8 @@ fn agent_index_serves_a_filter_of_any_selectivity() {
         assert_eq!(strategy(input), SearchStrategy::AgentIndex { neighbours: 11 });
     }
 
-    let uncovered = Some(FilterInput { is_covered_by_attributes: false, selectivity: None });
-    assert_eq!(strategy(ShardInput { filter: uncovered, ..LARGE }), SearchStrategy::AgentIndex { neighbours: 33 });
+    let unsampled = Some(FilterInput { selectivity: None });
+    assert_eq!(strategy(ShardInput { filter: unsampled, ..LARGE }), SearchStrategy::AgentIndex { neighbours: 11 });
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! Translates a filter into a condition on the agents' attribute indexes.
 //!
-//! The condition passes every row that matches the filter. It is exact except for long strings, so
-//! PostgreSQL still applies the full filter. The complement of a superset is not a superset, so a
-//! negation takes a condition that passes only rows that surely match.
+//! The condition passes every row that matches the filter. It is exact except for some ranges, such as
+//! those with a long bound, so PostgreSQL still applies the full filter. The complement of a superset is
+//! not a superset, so a negation takes a condition that passes only rows that surely match.
 
 use crate::filter::{Bound, Comparison, Expr, PathSegment, Predicate, TimeField};
 use atoll_proto::internal::index::Condition;
 use atoll_proto::internal::index::attribute::{
-    Approximation, Field, SubstringTest, TermRange, ValueType, encode_instant, encode_number,
+    Approximation, Field, TermRange, ValueType, encode_instant, encode_number,
 };
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -15,29 +15,9 @@ use std::collections::BTreeSet;
 const STRING_TYPES: [ValueType; 2] = [ValueType::Text, ValueType::TimestampText];
 const NEVER: Condition = Condition::Any(Vec::new());
 
-/// A filter in the form that agents evaluate.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Prefilter {
-    /// Passes every row that matches the filter.
-    pub condition: Condition,
-    /// True if the condition stands for the whole filter, so that nearly all candidates match.
-    pub is_complete: bool,
-}
-
-/// Builds the prefilter for `filter`.
-pub fn prefilter(filter: &Expr) -> Prefilter {
-    let condition = Condition::Any(vec![is_present(Field::UNINDEXED), translate(filter, Approximation::Superset)]);
-
-    Prefilter { condition, is_complete: is_indexed(filter) }
-}
-
-/// Returns false if the filter searches inside the value, of which the index has only the start.
-fn is_indexed(filter: &Expr) -> bool {
-    match filter {
-        Expr::All(parts) | Expr::Any(parts) => parts.iter().all(is_indexed),
-        Expr::Not(part) => is_indexed(part),
-        Expr::Predicate(predicate) => !matches!(predicate, Predicate::ValueContains(_)),
-    }
+/// Returns a condition that passes every row that matches `filter`, and nearly no other.
+pub fn prefilter(filter: &Expr) -> Condition {
+    Condition::Any(vec![is_present(Field::UNINDEXED), translate(filter, Approximation::Superset)])
 }
 
 fn translate(filter: &Expr, side: Approximation) -> Condition {
@@ -65,30 +45,26 @@ fn translate_predicate(predicate: &Predicate, side: Approximation) -> Condition 
         }
         Predicate::MetadataExists(path) => is_present(Field::of_path(path)),
         Predicate::MetadataRange(path, bounds) => any_scalar(path, |field| metadata_range(field, bounds, side)),
-        Predicate::MetadataPrefix(path, text) => any_scalar(path, |field| has_prefix(field, text, side)),
-        Predicate::MetadataContains(path, text) => any_scalar(path, |field| has_substring(field, text, side)),
+        Predicate::MetadataPrefix(path, text) => any_scalar(path, |field| has_prefix(field, text)),
+        Predicate::MetadataContains(path, text) => any_scalar(path, |field| has_substring(field, text)),
 
         Predicate::TagsAny(tags) => strings(Field::TAGS, tags),
         Predicate::TagsAll(tags) => Condition::All(tags.chunks(1).map(|tag| strings(Field::TAGS, tag)).collect()),
         Predicate::TagsExist => is_present(Field::TAGS),
-        Predicate::TagsPrefix(text) => has_prefix(Field::TAGS, text, side),
-        Predicate::TagsContains(text) => has_substring(Field::TAGS, text, side),
+        Predicate::TagsPrefix(text) => has_prefix(Field::TAGS, text),
+        Predicate::TagsContains(text) => has_substring(Field::TAGS, text),
 
         Predicate::KeyIn(keys) => strings(Field::KEY, keys),
         Predicate::Key(comparison, text) => {
             any_string(|string_type| range(Field::KEY, string_type, &[(*comparison, text.clone().into())], side))
         }
-        Predicate::KeyPrefix(text) => has_prefix(Field::KEY, text, side),
-        Predicate::KeyContains(text) => has_substring(Field::KEY, text, side),
+        Predicate::KeyPrefix(text) => has_prefix(Field::KEY, text),
+        Predicate::KeyContains(text) => has_substring(Field::KEY, text),
 
         Predicate::ValueExists => is_present(Field::VALUE),
-        Predicate::ValueIn(values) => {
-            let is_usable = |value: &&String| is_decided(Field::VALUE, value.as_bytes(), side);
-            terms(values.iter().filter(is_usable).map(|value| Field::VALUE.string_term(value)))
-        }
-        Predicate::ValuePrefix(text) => has_prefix(Field::VALUE, text, side),
-        Predicate::ValueContains(_) if side == Approximation::Superset => Condition::All(Vec::new()),
-        Predicate::ValueContains(_) => NEVER,
+        Predicate::ValueIn(values) => strings(Field::VALUE, values),
+        Predicate::ValuePrefix(text) => has_prefix(Field::VALUE, text),
+        Predicate::ValueContains(text) => Condition::StoredSubstring(Field::VALUE, text.clone()),
 
         Predicate::Time(field, comparison, micros) => {
             range(time_field(*field), ValueType::UnixTime, &[(*comparison, encode_micros(*micros))], side)
@@ -141,23 +117,23 @@ fn scalar_term(field: Field, scalar: &Value) -> Vec<u8> {
     }
 }
 
-/// Returns false if only the start of `value` can be compared, and that is not enough for `side`.
-fn is_decided(field: Field, value: &[u8], side: Approximation) -> bool {
-    side == Approximation::Superset || !field.is_abbreviated(value)
-}
+fn has_prefix(field: Field, prefix: &str) -> Condition {
+    let in_terms = any_string(|string_type| Condition::Range(field.values_with_prefix(string_type, prefix.as_bytes())));
 
-fn has_prefix(field: Field, prefix: &str, side: Approximation) -> Condition {
-    if !is_decided(field, prefix.as_bytes(), side) {
-        return NEVER;
+    match field.is_abbreviated(prefix.as_bytes()) {
+        true => Condition::All(vec![in_terms, Condition::StoredPrefix(field, prefix.to_owned())]),
+        false => in_terms,
     }
-
-    any_string(|string_type| Condition::Range(field.values_with_prefix(string_type, prefix.as_bytes())))
 }
 
-fn has_substring(field: Field, text: &str, side: Approximation) -> Condition {
-    let test = SubstringTest { text: text.to_owned(), passes_abbreviated: side == Approximation::Superset };
+fn has_substring(field: Field, text: &str) -> Condition {
+    let in_terms = any_string(|string_type| Condition::Substring(field.all_values(string_type), text.to_owned()));
 
-    any_string(|string_type| Condition::Substring(field.all_values(string_type), test.clone()))
+    // The term spares reading the stored strings of most rows.
+    let is_abbreviated = Condition::Terms(vec![field.term(ValueType::Abbreviated, &[])]);
+    let in_stored = Condition::All(vec![is_abbreviated, Condition::StoredSubstring(field, text.to_owned())]);
+
+    Condition::Any(vec![in_terms, in_stored])
 }
 
 /// Returns the condition that one scalar satisfies all `bounds`. A timestamp is compared with a

@@ -6,6 +6,7 @@ use super::*;
 use crate::filter::check;
 use crate::search::sample::{SampledRow, row_matches};
 use atoll_proto::internal::index::{Attributes, FilterableRow};
+use atoll_proto::types::limits::MAX_VALUE_BYTES;
 use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::json;
@@ -108,12 +109,20 @@ fn has_mixed_range(filter: &Expr) -> bool {
     }
 }
 
+fn has_range(filter: &Expr) -> bool {
+    match filter {
+        Expr::All(parts) | Expr::Any(parts) => parts.iter().any(has_range),
+        Expr::Not(part) => has_range(part),
+        Expr::Predicate(predicate) => matches!(predicate, Predicate::MetadataRange(..) | Predicate::Key(..)),
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
     fn matching_row_always_passes(filter in filter(true), rows in prop::collection::vec(row(true), 8)) {
-        let condition = prefilter(&filter).condition;
+        let condition = prefilter(&filter);
 
         for row in rows.iter().filter(|row| row_matches(&filter, row)) {
             prop_assert!(condition.matches(&attributes(row)), "{row:?}");
@@ -122,9 +131,21 @@ proptest! {
 
     #[test]
     fn prefilter_is_exact_for_short_strings(filter in filter(false), rows in prop::collection::vec(row(false), 8)) {
-        let Prefilter { condition, is_complete } = prefilter(&filter);
+        let condition = prefilter(&filter);
 
-        for row in rows.iter().filter(|_| is_complete && !has_mixed_range(&filter)) {
+        for row in rows.iter().filter(|_| !has_mixed_range(&filter)) {
+            prop_assert_eq!(condition.matches(&attributes(row)), row_matches(&filter, row), "{:?}", row);
+        }
+    }
+
+    #[test]
+    fn prefilter_without_a_range_is_exact_for_long_strings(
+        filter in filter(true),
+        rows in prop::collection::vec(row(true), 8),
+    ) {
+        let condition = prefilter(&filter);
+
+        for row in rows.iter().filter(|_| !has_range(&filter)) {
             prop_assert_eq!(condition.matches(&attributes(row)), row_matches(&filter, row), "{:?}", row);
         }
     }
@@ -136,6 +157,18 @@ fn row_with_unreadable_metadata_passes_every_filter() {
 
     for metadata in [None, Some(too_deep.as_str())] {
         let attributes = Attributes::of_row(&FilterableRow { metadata, tags: Some(&[]), ..FilterableRow::default() });
-        assert!(prefilter(&Expr::Any(Vec::new())).condition.matches(&attributes));
+        assert!(prefilter(&Expr::Any(Vec::new())).matches(&attributes));
     }
+}
+
+#[test]
+fn row_with_an_oversized_value_passes_every_filter() {
+    let passes = |length: usize| {
+        let value = "a".repeat(length);
+        let row = FilterableRow { value: Some(&value), metadata: Some("{}"), tags: Some(&[]), ..Default::default() };
+
+        prefilter(&Expr::Any(Vec::new())).matches(&Attributes::of_row(&row))
+    };
+
+    assert_eq!([MAX_VALUE_BYTES, MAX_VALUE_BYTES + 1].map(passes), [false, true]);
 }

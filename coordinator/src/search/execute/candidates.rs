@@ -94,7 +94,7 @@ pub(super) async fn request_candidates(
             k: plan.neighbours,
             tables: shards().map(|shard| agent::table_scope(batch, shard, target)).collect(),
             exclude: context.search.exclude.iter().map(ToString::to_string).collect(),
-            filter: plan.prefilter.as_ref().map(|prefilter| prefilter.condition.clone()),
+            filter: plan.prefilter.clone(),
             timeout_ms: call.timeout_ms,
         };
         context.searcher.agents.candidates(call.url, &request, call.deadline).await

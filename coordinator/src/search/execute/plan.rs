@@ -13,9 +13,9 @@ use atoll_core::search::params::SearchParams;
 use atoll_core::search::plan::{
     FilterInput, ScopeKind, SearchStrategy, Selectivity, ShardInput, ShardPlan, UsableIndex, plan_shard,
 };
-use atoll_core::search::prefilter::{Prefilter, prefilter};
+use atoll_core::search::prefilter::prefilter;
 use atoll_proto::api::explain::FallbackReason;
-use atoll_proto::internal::index::KeywordQuery;
+use atoll_proto::internal::index::{Condition, KeywordQuery};
 use atoll_proto::{GroupId, IndexKind, WorkerId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +30,7 @@ const MIN_SAMPLED_ROWS: u64 = 300;
 pub(crate) struct SearchPlan {
     pub(crate) params: SearchParams,
     /// The filter in the form that agents evaluate.
-    pub(super) prefilter: Option<Prefilter>,
+    pub(super) prefilter: Option<Condition>,
     /// The weighted terms of a keyword search. The weights are valid after the statistics phase.
     pub(super) keyword_query: Option<KeywordQuery>,
     /// The number of neighbours to request from the agents in the current round.
@@ -77,7 +77,6 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
         search.params(reader.is_primary_only() && targets.iter().any(|(target, _)| target.pool.is_overloaded()));
     let prefilter = search.filter.as_deref().map(prefilter);
     let estimator = searcher.samples.estimator(search.filter.as_deref(), scope.grant.namespaces());
-    let is_covered = prefilter.as_ref().is_some_and(|prefilter| prefilter.is_complete);
 
     let keyword_query = match context.query {
         SearchQuery::Vector(_) => None,
@@ -86,7 +85,7 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
     let mut plan = SearchPlan { params, prefilter, keyword_query, neighbours: 0, round: 1, batches: Vec::new() };
     let (shard_count, mut open_batches) = (targets.len(), BTreeMap::<GroupId, usize>::new());
     for (target, search_scope) in targets {
-        let input = shard_input(context, &estimator, &target, &search_scope, is_covered, shard_count);
+        let input = shard_input(context, &estimator, &target, &search_scope, shard_count);
         let shard_plan = plan_shard(&params, &input);
         if let SearchStrategy::AgentIndex { neighbours } = shard_plan.strategy {
             plan.neighbours = plan.neighbours.max(neighbours);
@@ -124,13 +123,11 @@ pub(super) fn check_capacity(context: &SearchContext<'_>, plan: &SearchPlan) -> 
 }
 
 /// Collects the planner's input for one shard: usable index, row counts and filter selectivity.
-/// `is_covered_by_attributes` is true if the prefilter stands for the whole filter.
 fn shard_input(
     context: &SearchContext<'_>,
     estimator: &SelectivityEstimator<'_>,
     target: &ShardTarget,
     search_scope: &SearchScope,
-    is_covered_by_attributes: bool,
     shard_count: usize,
 ) -> ShardInput {
     let SearchContext { searcher, scope, search, .. } = context;
@@ -176,7 +173,7 @@ fn shard_input(
         let sample = sample.filter(|sample| sample.evaluated_rows() > 0);
         let selectivity = sample
             .map(|sample| Selectivity { matching: sample.matching_share(in_scope), indexed: sample.indexed_share() });
-        FilterInput { is_covered_by_attributes, selectivity }
+        FilterInput { selectivity }
     });
     ShardInput { index, scope: kind, rows, table_rows, filter, shard_count }
 }

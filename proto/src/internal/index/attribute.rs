@@ -5,8 +5,10 @@
 //! range or a prefix is a contiguous run of terms.
 //!
 //! A long value is *abbreviated* to its first bytes and its hash. Its term still decides equality,
-//! and comparisons with bounds that are not long themselves. The field `value` has no hash, so that
-//! agents need to read only its start.
+//! and comparisons with bounds that are not long themselves.
+//!
+//! A *stored string* is the full text of a row's `value`, or of another string that is abbreviated. It
+//! decides the substrings and prefixes that a term cannot.
 
 use crate::types::instant::parse_instant;
 use crate::types::metadata_path::PathSegment;
@@ -18,12 +20,12 @@ const HEADER_BYTES: usize = size_of::<u64>() + 1;
 /// A longer value is abbreviated.
 const MAX_VALUE_BYTES: usize = 160;
 /// Like `MAX_VALUE_BYTES`, for the field `value`, which is nearly always long.
-pub const MAX_ENTRY_VALUE_BYTES: usize = 32;
+const MAX_ENTRY_VALUE_BYTES: usize = 32;
 /// Greater than the first byte of any encoded value, and than any byte of UTF-8.
 const AFTER_ALL: u8 = 0xff;
 
 /// A field of a row, identified by a hash.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Field(u64);
 
 /// The type of a term's value. Values of different types are never equal, and have no order.
@@ -41,9 +43,11 @@ pub enum ValueType {
     TimestampText,
     /// The result of [`encode_instant`].
     UnixTime,
+    /// The field has an abbreviated string. The value is empty.
+    Abbreviated,
 }
 
-/// A condition on the set of a row's terms.
+/// A condition on a row's terms and stored strings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// All conditions hold. True if empty.
@@ -56,8 +60,12 @@ pub enum Condition {
     Terms(Vec<Vec<u8>>),
     /// The row has a term in the range.
     Range(TermRange),
-    /// The row has a term in the range that passes the test.
-    Substring(TermRange, SubstringTest),
+    /// The row has a term in the range whose [`string_of_term`] contains the text.
+    Substring(TermRange, String),
+    /// A stored string of the field contains the text.
+    StoredSubstring(Field, String),
+    /// A stored string of the field starts with the text.
+    StoredPrefix(Field, String),
 }
 
 /// The terms from `start` up to, but without, `end`.
@@ -65,22 +73,6 @@ pub enum Condition {
 pub struct TermRange {
     pub start: Vec<u8>,
     pub end: Vec<u8>,
-}
-
-/// Tests whether the string of a term contains a text.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubstringTest {
-    pub text: String,
-    /// The result for an abbreviated string whose first bytes do not contain the text.
-    pub passes_abbreviated: bool,
-}
-
-/// The part of a string that its term holds.
-#[derive(Debug, Clone, Copy)]
-pub struct IndexedString<'a> {
-    /// The string's UTF-8, or its first bytes if it is abbreviated.
-    pub start: &'a [u8],
-    pub is_abbreviated: bool,
 }
 
 /// The side on which a condition errs where abbreviated values leave the result open.
@@ -126,10 +118,8 @@ impl Field {
     /// Returns the term of a value.
     pub fn term(self, value_type: ValueType, value: &[u8]) -> Vec<u8> {
         let mut term = self.prefix(value_type, value);
-        match self {
-            _ if !self.is_abbreviated(value) => {}
-            Self::VALUE => term.push(0),
-            _ => term.extend(xxh3_128(value).to_be_bytes()),
+        if self.is_abbreviated(value) {
+            term.extend(xxh3_128(value).to_be_bytes());
         }
 
         term
@@ -137,11 +127,7 @@ impl Field {
 
     /// Returns the term of a string.
     pub fn string_term(self, text: &str) -> Vec<u8> {
-        let value_type = if self != Self::VALUE && parse_instant(text).is_some() {
-            ValueType::TimestampText
-        } else {
-            ValueType::Text
-        };
+        let value_type = if parse_instant(text).is_some() { ValueType::TimestampText } else { ValueType::Text };
 
         self.term(value_type, text.as_bytes())
     }
@@ -181,15 +167,22 @@ impl Field {
 }
 
 impl Condition {
-    /// Evaluates the condition on one row's terms.
+    /// Evaluates the condition on one row.
     pub fn matches(&self, row: &super::Attributes) -> bool {
+        let contains = |string: &[u8], text: &str| memchr::memmem::find(string, text.as_bytes()).is_some();
+        let stored = |field: &Field| stored_strings(row.stored_strings(), *field);
+
         match self {
             Self::All(parts) => parts.iter().all(|part| part.matches(row)),
             Self::Any(parts) => parts.iter().any(|part| part.matches(row)),
             Self::Not(part) => !part.matches(row),
             Self::Terms(terms) => row.terms().any(|term| terms.binary_search_by(|other| other[..].cmp(term)).is_ok()),
             Self::Range(range) => row.terms().any(|term| range.contains(term)),
-            Self::Substring(range, test) => row.terms().any(|term| range.contains(term) && test.passes(term)),
+            Self::Substring(range, text) => {
+                row.terms().any(|term| range.contains(term) && contains(string_of_term(term), text))
+            }
+            Self::StoredSubstring(field, text) => stored(field).any(|string| contains(string, text)),
+            Self::StoredPrefix(field, text) => stored(field).any(|string| string.starts_with(text.as_bytes())),
         }
     }
 }
@@ -197,26 +190,6 @@ impl Condition {
 impl TermRange {
     fn contains(&self, term: &[u8]) -> bool {
         *self.start <= *term && *term < *self.end
-    }
-}
-
-impl SubstringTest {
-    /// Tests the term of a string in any field but [`Field::VALUE`].
-    pub fn passes(&self, term: &[u8]) -> bool {
-        let IndexedString { start, is_abbreviated } = IndexedString::of(term);
-
-        (self.passes_abbreviated && is_abbreviated) || memchr::memmem::find(start, self.text.as_bytes()).is_some()
-    }
-}
-
-impl<'a> IndexedString<'a> {
-    /// Reads the term of a string in any field but [`Field::VALUE`].
-    #[inline]
-    pub fn of(term: &'a [u8]) -> Self {
-        let value = term.get(HEADER_BYTES..).unwrap_or_default();
-        let (start, hash) = value.split_at(value.len().min(MAX_VALUE_BYTES));
-
-        Self { start, is_abbreviated: !hash.is_empty() }
     }
 }
 
@@ -229,6 +202,28 @@ impl Approximation {
             Self::Subset => Self::Superset,
         }
     }
+}
+
+/// Returns the UTF-8 in the term of a string, which is only its first bytes if it is abbreviated. The field
+/// must not be [`Field::VALUE`].
+#[inline]
+pub fn string_of_term(term: &[u8]) -> &[u8] {
+    let value = term.get(HEADER_BYTES..).unwrap_or_default();
+
+    &value[..value.len().min(MAX_VALUE_BYTES)]
+}
+
+/// Iterates over the UTF-8 of one field's strings in a row's [`super::Attributes::stored_strings`].
+#[inline]
+pub fn stored_strings(mut encoded: &[u8], field: Field) -> impl Iterator<Item = &[u8]> {
+    let all_strings = std::iter::from_fn(move || {
+        let (string, rest) = postcard::take_from_bytes::<(Field, &[u8])>(encoded).ok()?;
+        encoded = rest;
+
+        Some(string)
+    });
+
+    all_strings.filter(move |(owner, _)| *owner == field).map(|(_, string)| string)
 }
 
 /// Encodes nanoseconds since the Unix epoch.

@@ -1,8 +1,8 @@
-//! Flattens the columns that a filter can test into attribute terms.
+//! Flattens the columns that a filter can test into attribute terms and stored strings.
 
 use super::attribute::{Field, ValueType, encode_instant, encode_number};
 use crate::types::instant::parse_instant;
-use crate::types::limits::MAX_METADATA_DEPTH;
+use crate::types::limits::{MAX_METADATA_DEPTH, MAX_VALUE_BYTES};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ pub const INDEXED_METADATA_SQL: &str = "case when pg_column_size(metadata) <= 10
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FilterableRow<'a> {
     pub key: &'a str,
-    /// The value, or more than its first `MAX_ENTRY_VALUE_BYTES` bytes.
+    /// The value. If manual SQL has stored a longer one than the API allows, any start that is too long as well.
     pub value: Option<&'a str>,
     /// JSON text. `None` if the metadata was too large to read.
     pub metadata: Option<&'a str>,
@@ -26,43 +26,56 @@ pub struct FilterableRow<'a> {
     pub updated_micros: i64,
 }
 
-/// The distinct attribute terms of one row. Each is stored after a byte that holds its length.
+/// The attributes of one row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attributes(Vec<u8>);
+pub struct Attributes {
+    /// The distinct terms, each after a byte that holds its length.
+    terms: Vec<u8>,
+    /// Consecutive pairs of a field and a string, each encoded with postcard.
+    stored_strings: Vec<u8>,
+}
+
+/// Collects the attributes of one row.
+#[derive(Default)]
+struct AttributeBuilder {
+    terms: Vec<Vec<u8>>,
+    stored_strings: Vec<u8>,
+}
 
 impl Attributes {
-    /// Returns a row's terms. If some of its values cannot be read, the terms include
+    /// Returns a row's attributes. If some of its values cannot be read, the terms include
     /// [`Field::UNINDEXED`].
     pub fn of_row(row: &FilterableRow<'_>) -> Self {
-        let mut terms = vec![Field::KEY.string_term(row.key)];
+        let mut builder = AttributeBuilder::default();
+        builder.add_string(Field::KEY, row.key);
+
         if let Some(value) = row.value {
-            terms.push(Field::VALUE.term(ValueType::Present, &[]));
-            terms.push(Field::VALUE.string_term(value));
+            builder.add(Field::VALUE, ValueType::Present, &[]);
+            builder.terms.push(Field::VALUE.string_term(value));
+            builder.store(Field::VALUE, value);
         }
 
         for (field, micros) in [(Field::CREATED_AT, row.created_micros), (Field::UPDATED_AT, row.updated_micros)] {
-            terms.push(field.term(ValueType::UnixTime, &encode_instant(i128::from(micros) * 1_000)));
+            builder.add(field, ValueType::UnixTime, &encode_instant(i128::from(micros) * 1_000));
         }
 
         for tag in row.tags.unwrap_or_default() {
-            terms.push(Field::TAGS.term(ValueType::Present, &[]));
-            terms.push(Field::TAGS.string_term(tag));
+            builder.add(Field::TAGS, ValueType::Present, &[]);
+            builder.add_string(Field::TAGS, tag);
         }
 
-        let has_metadata =
-            row.metadata.and_then(|json| add_json(Field::METADATA, json.trim(), 0, &mut terms)).is_some();
-        if !has_metadata || row.tags.is_none() {
-            terms.push(Field::UNINDEXED.term(ValueType::Present, &[]));
+        let has_metadata = row.metadata.and_then(|json| builder.add_json(Field::METADATA, json.trim(), 0)).is_some();
+        let has_full_value = row.value.is_none_or(|value| value.len() <= MAX_VALUE_BYTES);
+        if !has_metadata || !has_full_value || row.tags.is_none() {
+            builder.add(Field::UNINDEXED, ValueType::Present, &[]);
         }
 
-        terms.sort_unstable();
-        terms.dedup();
-        Self::pack(&terms)
+        builder.finish()
     }
 
     /// Iterates over the terms in ascending order.
     pub fn terms(&self) -> impl Iterator<Item = &[u8]> {
-        let mut rest = self.0.as_slice();
+        let mut rest = self.terms.as_slice();
 
         std::iter::from_fn(move || {
             let length = rest.split_off_first()?;
@@ -70,49 +83,82 @@ impl Attributes {
         })
     }
 
-    /// Returns the size of the terms.
-    pub fn bytes(&self) -> usize {
-        self.0.len()
+    /// Returns the stored strings, in the encoding that [`super::attribute::stored_strings`] reads.
+    pub fn stored_strings(&self) -> &[u8] {
+        &self.stored_strings
     }
 
-    fn pack(terms: &[Vec<u8>]) -> Self {
-        let mut packed = Vec::with_capacity(terms.iter().map(|term| term.len() + 1).sum());
-        for term in terms {
-            packed.push(u8::try_from(term.len()).expect("long values are abbreviated"));
-            packed.extend_from_slice(term);
-        }
-
-        Self(packed)
+    /// Returns the size of the terms and the stored strings.
+    pub fn bytes(&self) -> usize {
+        self.terms.len() + self.stored_strings.len()
     }
 }
 
-/// Adds the terms of a JSON value. Returns `None` if it is invalid or nested too deeply. Values are
-/// read as text, because parsing a number would round it.
-fn add_json(field: Field, json: &str, depth: usize, terms: &mut Vec<Vec<u8>>) -> Option<()> {
-    if depth > MAX_METADATA_DEPTH {
-        return None;
-    }
-    terms.extend((depth > 0).then(|| field.term(ValueType::Present, &[])));
+impl AttributeBuilder {
+    /// Adds a JSON value. Returns `None` if it is invalid or nested too deeply. Values are read as text,
+    /// because parsing a number would round it.
+    fn add_json(&mut self, field: Field, json: &str, depth: usize) -> Option<()> {
+        if depth > MAX_METADATA_DEPTH {
+            return None;
+        }
+        if depth > 0 {
+            self.add(field, ValueType::Present, &[]);
+        }
 
-    match json.as_bytes().first()? {
-        b'{' => {
-            for (name, member) in serde_json::from_str::<BTreeMap<String, &RawValue>>(json).ok()? {
-                add_json(field.member(&name), member.get(), depth + 1, terms)?;
+        match json.as_bytes().first()? {
+            b'{' => {
+                for (name, member) in serde_json::from_str::<BTreeMap<String, &RawValue>>(json).ok()? {
+                    self.add_json(field.member(&name), member.get(), depth + 1)?;
+                }
             }
-        }
-        b'[' => {
-            for element in serde_json::from_str::<Vec<&RawValue>>(json).ok()? {
-                add_json(field.elements(), element.get(), depth + 1, terms)?;
+            b'[' => {
+                for element in serde_json::from_str::<Vec<&RawValue>>(json).ok()? {
+                    self.add_json(field.elements(), element.get(), depth + 1)?;
+                }
             }
+            b'"' => {
+                let text: String = serde_json::from_str(json).ok()?;
+                self.add_string(field, &text);
+                if let Some(nanos) = parse_instant(&text) {
+                    self.add(field, ValueType::UnixTime, &encode_instant(nanos));
+                }
+            }
+            b'n' | b't' | b'f' => self.add(field, ValueType::Literal, json.as_bytes()),
+            _ => self.add(field, ValueType::Number, &encode_number(json)),
         }
-        b'"' => {
-            let text: String = serde_json::from_str(json).ok()?;
-            terms.push(field.string_term(&text));
-            terms.extend(parse_instant(&text).map(|nanos| field.term(ValueType::UnixTime, &encode_instant(nanos))));
-        }
-        b'n' | b't' | b'f' => terms.push(field.term(ValueType::Literal, json.as_bytes())),
-        _ => terms.push(field.term(ValueType::Number, &encode_number(json))),
+
+        Some(())
     }
 
-    Some(())
+    fn add_string(&mut self, field: Field, text: &str) {
+        self.terms.push(field.string_term(text));
+
+        if field.is_abbreviated(text.as_bytes()) {
+            self.add(field, ValueType::Abbreviated, &[]);
+            self.store(field, text);
+        }
+    }
+
+    fn add(&mut self, field: Field, value_type: ValueType, value: &[u8]) {
+        self.terms.push(field.term(value_type, value));
+    }
+
+    fn store(&mut self, field: Field, text: &str) {
+        let appended = postcard::to_extend(&(field, text), std::mem::take(&mut self.stored_strings));
+
+        self.stored_strings = appended.expect("postcard supports numbers and strings");
+    }
+
+    fn finish(mut self) -> Attributes {
+        self.terms.sort_unstable();
+        self.terms.dedup();
+
+        let mut terms = Vec::with_capacity(self.terms.iter().map(|term| term.len() + 1).sum());
+        for term in &self.terms {
+            terms.push(u8::try_from(term.len()).expect("long values are abbreviated"));
+            terms.extend_from_slice(term);
+        }
+
+        Attributes { terms, stored_strings: self.stored_strings }
+    }
 }

@@ -42,6 +42,49 @@ async fn filters_match_the_documented_entries() {
     cluster.finish(&[]).await;
 }
 
+/// All strings differ only at their end, which their terms do not hold. The matching entries are the farthest,
+/// so a search finds them in its first round only if the agent has evaluated the filter.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rare_condition_on_long_strings_needs_no_exact_scan() {
+    let cluster = Cluster::start(ClusterOptions::new("filter_long_strings").workers(1).shards(1)).await;
+    let client = cluster.client();
+    let long = |end: &str| format!("{}{end}", "é".repeat(100));
+
+    let mut rng = SeededRng::new(3);
+    let entry = |key: String, end: &str, vector: Vec<f32>| {
+        let text = long(end);
+        let metadata = json!({"summary": text, "parts": ["short", text]});
+        json!({"namespace": "n", "key": key, "value": text, "metadata": metadata, "tags": [text], "vector": vector})
+    };
+    let mut entries = vec![entry("rare".to_owned(), "E-1042", quantized::far())];
+    entries.extend((0..3_000).map(|key| entry(format!("b{key}"), "common", rng.vector(quantized::near().len()))));
+
+    client.put("/v1/collections/c", &json!({"dimensions": quantized::near().len()})).await.expect(201);
+    let summary = client.import("c", entries.iter().map(|entry| format!("{entry}\n")).collect::<String>()).await;
+    assert_eq!(summary["written"], entries.len(), "{summary}");
+    quantized::wait_until_indexed(&client, "c", &quantized::near()).await;
+
+    for field in ["value", "metadata.summary", "metadata.parts", "tags"] {
+        for filter in [
+            json!({"must": [{"field": field, "contains": "E-1042"}]}),
+            json!({"must": [{"field": field, "prefix": long("E-")}]}),
+            json!({"must": [{"field": field, "eq": long("E-1042")}]}),
+            json!({"must_not": [{"field": field, "contains": "common"}]}),
+        ] {
+            let mut search = quantized::request(&quantized::near());
+            search["filter"] = filter.clone();
+            let response = client.post(quantized::SEARCH_PATH, &search).await.expect(200).json();
+
+            assert_eq!(response["hits"].as_array().unwrap().len(), 1, "{filter}");
+            assert_eq!(quantized::foreground_keys(&response), ["rare"], "{filter}");
+            assert!(quantized::is_fully_indexed(&response), "{filter}: {}", response["explain"]);
+            assert_eq!(quantized::shards(&response)[0]["run"]["refined"], 1, "{filter}: {}", response["explain"]);
+        }
+    }
+
+    cluster.finish(&[]).await;
+}
+
 /// Checks the inputs with which users of other vector stores got wrong results.
 async fn reported_problems_are_solved(client: &TestClient) {
     let path = "/v1/collections/cases";

@@ -152,7 +152,7 @@ impl<'a> Search<'a> {
                 continue;
             }
 
-            let filter = RowFilter::new(&segment.contents.inverted, selection.filter, &ranges)?;
+            let filter = RowFilter::new(&segment.contents, selection.filter, &ranges)?;
             let mut scan = SegmentScan { segment, filter, codes: segment.contents.code_reader(), estimator };
             for rows in ranges {
                 dispatch!(Level::new(), simd => self.scan_rows(simd, &mut scan, rows))?;

@@ -4,8 +4,8 @@
 //! old row as deleted, and adds the new one to a buffer. A full buffer becomes a segment, and
 //! segments are merged, as in a log-structured merge tree.
 //!
-//! A segment is one file of named *sections*: the IDs, the codes, and the files of a Tantivy index with one
-//! segment. Both are in ID order, so Tantivy's document number is the row number.
+//! A segment is one file of named *sections*: the IDs, the codes, the stored strings, and the files of a
+//! Tantivy index with one segment. All are in ID order, so Tantivy's document number is the row number.
 
 mod column;
 pub(crate) mod dictionary;
@@ -22,6 +22,7 @@ mod segment;
 mod segment_file;
 mod store;
 
+pub(crate) use column::ColumnReader;
 pub use error::StorageError;
 pub use id_set::IdSet;
 pub use index::{IndexSize, TableIndex};
@@ -31,5 +32,5 @@ pub use row::NewRow;
 pub(crate) use row::{Row, RowId};
 pub use saved::SavedIndex;
 pub(crate) use segment::Segment;
-pub(crate) use segment_file::CodeReader;
+pub(crate) use segment_file::{CodeReader, SegmentFile};
 pub use store::{FileId, Store};

@@ -4,7 +4,7 @@
 //! rows and the 4-bit codes of few, so the two are in separate sections. Numbers have the machine's
 //! byte order.
 
-use super::column::{ColumnReader, SortedColumn};
+use super::column::{Column, ColumnReader, SortedColumn};
 use super::inverted::{InvertedIndex, NewInvertedIndex};
 use super::sections::{Section, SectionReader, SectionWriter, Sections};
 use super::store::{OpenFile, Store};
@@ -24,6 +24,10 @@ const VECTOR_ROWS: &str = "vector_rows";
 const LENGTHS: &str = "lengths";
 /// For each row, its encoded ID.
 const IDS: &str = "ids";
+/// For each row, the strings that filters search in full.
+const STORED_STRINGS: &str = "stored_strings";
+/// A keyword search reads the strings of single rows. Smaller pages would need more memory for checksums.
+const STRING_PAGE_BYTES: usize = 1 << 10;
 
 /// An open segment file.
 #[derive(Debug)]
@@ -35,6 +39,7 @@ pub(crate) struct SegmentFile {
     /// The length of each row's text, which is 0 if the row has no terms.
     pub(crate) lengths: Vec<u32>,
     ids: SortedColumn,
+    stored_strings: Column,
     blocks: Arc<Section>,
     codes: Arc<Section>,
 }
@@ -73,6 +78,9 @@ impl SegmentFile {
 
             write_blocks(&mut sections, code_bytes, rows)?;
             write_codes(&mut sections, code_bytes, rows)?;
+
+            let strings = rows.iter().map(SourceRow::stored_strings);
+            Column::write(&mut sections, STORED_STRINGS, STRING_PAGE_BYTES, strings)?;
             sections.finish()
         })
     }
@@ -86,12 +94,14 @@ impl SegmentFile {
             vector_rows: sections.words(VECTOR_ROWS)?,
             lengths: sections.words(LENGTHS)?,
             ids: SortedColumn::open(&sections, IDS)?,
+            stored_strings: Column::open(&sections, STORED_STRINGS)?,
             blocks: sections.get(BLOCKS)?,
             codes: sections.get(CODES)?,
             inverted: InvertedIndex::open(sections)?,
         };
 
-        if segment.lengths.len() != segment.rows() || segment.inverted.rows() != segment.rows() {
+        let row_counts = [segment.lengths.len(), segment.stored_strings.rows(), segment.inverted.rows()];
+        if row_counts != [segment.rows(); 3] {
             return Err(StorageError::Damaged("the sections have different numbers of rows".to_owned()));
         }
         Ok(segment)
@@ -120,6 +130,10 @@ impl SegmentFile {
         let (Ok(rows) | Err(rows)) = self.ids.search(bound)?;
 
         Ok(rows)
+    }
+
+    pub(crate) fn string_reader(&self) -> ColumnReader<'_> {
+        self.stored_strings.reader()
     }
 
     pub(crate) fn code_reader(&self) -> CodeReader<'_> {
@@ -179,6 +193,13 @@ impl SourceRow<'_> {
         match self {
             Self::Buffered(row) => row.document.length(),
             Self::Stored { segment, row, .. } => segment.lengths[*row],
+        }
+    }
+
+    fn stored_strings(&self) -> Result<Vec<u8>, StorageError> {
+        match self {
+            Self::Buffered(row) => Ok(row.attributes.stored_strings().to_vec()),
+            Self::Stored { segment, row, .. } => segment.stored_strings.get(*row),
         }
     }
 

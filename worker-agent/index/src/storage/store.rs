@@ -21,7 +21,7 @@ use std::time::SystemTime;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 /// Identifies the layout of all files, and the encoding of codes and attributes.
-const FORMAT_VERSION: u32 = 3;
+const FORMAT_VERSION: u32 = 4;
 const DATA_SUFFIX: &str = ".data";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 const BUFFER_BYTES: usize = 256 << 10;
@@ -176,7 +176,7 @@ impl Store {
         self.directory.join(id.to_string())
     }
 
-    /// Files hold tenants' words and metadata, so only the owner may read them.
+    /// Files hold tenants' values and metadata, so only the owner may read them.
     fn write_temporary(
         &self,
         write: impl FnOnce(&mut BufWriter<ChecksumWriter>) -> io::Result<()>,

@@ -148,7 +148,7 @@ impl<'a> TextSearch<'a> {
         let mut scorer = SegmentScorer {
             query: self.query,
             segment,
-            filter: RowFilter::new(inverted, selection.filter, ranges)?,
+            filter: RowFilter::new(&segment.contents, selection.filter, ranges)?,
             terms,
             phrases: PhraseCursor::new(inverted, &matcher)?,
             scores: Vec::new(),

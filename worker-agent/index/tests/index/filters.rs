@@ -7,6 +7,7 @@ use crate::brute_force::{certain_params, search_vectors};
 use crate::random::{Rng, Workload, condition, name_contains, number_range};
 use crate::table::{Id, Layout, Row, Subset, Table, TestStore, document};
 use atoll_index::{Scope, TextSearch};
+use atoll_proto::internal::index::attribute::Field;
 use atoll_proto::internal::index::{Condition, KeywordQuery, WeightedTerm};
 use rand::SeedableRng;
 
@@ -91,11 +92,12 @@ fn postings_and_column_tests_combine_under_negation() {
     let not = |condition: &Condition| Condition::Not(Box::new(condition.clone()));
     let few_terms = number_range(100, 5);
     let many_terms = number_range(102, 200);
-    let substring = name_contains("42", true);
+    let substring = name_contains("42");
+    let stored = Condition::StoredSubstring(Field::VALUE, "4".to_owned());
 
     let both = Condition::All(vec![few_terms.clone(), not(&many_terms)]);
     let either = Condition::Any(vec![few_terms.clone(), substring.clone(), many_terms.clone()]);
-    let mut conditions = vec![few_terms, many_terms, substring, name_contains("42", false), both, either];
+    let mut conditions = vec![few_terms, many_terms, substring, stored, both, either];
     conditions.extend(conditions.iter().map(not).collect::<Vec<_>>());
 
     let selective_conditions = verify_conditions(&mut Rng::seed_from_u64(2), &conditions);

@@ -3,7 +3,7 @@
 use crate::table::{Id, Row, Table, document, train};
 use atoll_index::{Quantizer, Scope};
 use atoll_proto::Metric;
-use atoll_proto::internal::index::attribute::{Field, SubstringTest, TermRange, ValueType, encode_number};
+use atoll_proto::internal::index::attribute::{Field, TermRange, ValueType, encode_number};
 use atoll_proto::internal::index::{
     Attributes, Condition, FilterableRow, KeywordQuery, Phrase, PhraseTerm, WeightedTerm,
 };
@@ -166,11 +166,9 @@ pub(crate) fn number_range(start: i32, width: i32) -> Condition {
     Condition::Range(TermRange { start: number_term(start), end: number_term(start + width) })
 }
 
-/// Returns the condition that the field `name` contains `text`.
-pub(crate) fn name_contains(text: &str, passes_abbreviated: bool) -> Condition {
-    let names = Field::METADATA.member("name").all_values(ValueType::Text);
-
-    Condition::Substring(names, SubstringTest { text: text.to_owned(), passes_abbreviated })
+/// Returns the condition that the term of the field `name` contains `text`.
+pub(crate) fn name_contains(text: &str) -> Condition {
+    Condition::Substring(Field::METADATA.member("name").all_values(ValueType::Text), text.to_owned())
 }
 
 /// Returns a vector of approximately Gaussian components.
@@ -192,7 +190,7 @@ fn word(rng: &mut Rng, vocabulary: u32) -> String {
 }
 
 /// A row has few different tags, one of many numbers, and a nearly unique name. Some names are long
-/// enough to be abbreviated, and some rows have no metadata.
+/// enough to be abbreviated, and some rows have no metadata or no value.
 fn attributes(rng: &mut Rng, key: &str) -> Attributes {
     let padding = if rng.random_bool(0.1) { "x".repeat(200) } else { String::new() };
     let name = format!("n{}{padding}{}", rng.random_range(0..1_000), rng.random_range(0..100));
@@ -202,13 +200,16 @@ fn attributes(rng: &mut Rng, key: &str) -> Attributes {
     let tags: Vec<&str> = (0..rng.random_range(0..3)).map(|_| pick(rng, &TAGS)).collect();
     let metadata = rng.random_bool(0.9).then_some(metadata.as_str());
 
-    Attributes::of_row(&FilterableRow { key, metadata, tags: Some(tags.as_slice()), ..FilterableRow::default() })
+    let value = format!("v{}", rng.random_range(0..100));
+    let value = rng.random_bool(0.5).then_some(value.as_str());
+
+    Attributes::of_row(&FilterableRow { key, value, metadata, tags: Some(tags.as_slice()), ..FilterableRow::default() })
 }
 
 fn leaf_condition(rng: &mut Rng) -> Condition {
     let name = Field::METADATA.member("name");
 
-    match rng.random_range(0..10) {
+    match rng.random_range(0..13) {
         0..=2 => {
             let terms: BTreeSet<_> = (0..pick(rng, &[0, 1, 1, 2, 8])).map(|_| attribute_term(rng)).collect();
             Condition::Terms(terms.into_iter().collect())
@@ -216,7 +217,11 @@ fn leaf_condition(rng: &mut Rng) -> Condition {
         3..=5 => number_range(rng.random_range(-5..NUMBERS), pick(rng, &[-5, 0, 1, 4, 30, 200, NUMBERS])),
         6 => Condition::Range(name.values_with_prefix(ValueType::Text, pick(rng, &["n1", "n25", "z"]).as_bytes())),
         7 => Condition::Range(pick(rng, &[Field::TAGS, Field::VALUE, name]).all_values(ValueType::Text)),
-        _ => name_contains(pick(rng, &["", "1", "42", "x7", "z"]), rng.random_bool(0.5)),
+        8..=9 => name_contains(pick(rng, &["", "1", "42", "x7", "z"])),
+        10..=11 => {
+            Condition::StoredSubstring(pick(rng, &[Field::VALUE, name]), pick(rng, &["", "1", "x7", "z"]).to_owned())
+        }
+        _ => Condition::StoredPrefix(pick(rng, &[Field::VALUE, name]), pick(rng, &["v1", "n1", "1"]).to_owned()),
     }
 }
 

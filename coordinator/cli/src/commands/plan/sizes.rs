@@ -52,8 +52,8 @@ const TEXT_LENGTH_BYTES: f64 = 4.0;
 // Tantivy compresses its part of a segment, so the following sizes are approximations.
 /// A row's namespace and key are in a term dictionary and in a column.
 const BYTES_PER_ID_BYTE: f64 = 2.0;
-/// The attributes that every row has: its key, the start of its value, and 2 timestamps.
-const FIXED_ATTRIBUTE_BYTES: f64 = 65.0;
+/// The attributes that every row has: its key, the start and hash of its value, and 2 timestamps.
+const FIXED_ATTRIBUTE_BYTES: f64 = 88.0;
 /// The attributes from metadata and tags, per byte of their JSON.
 const ATTRIBUTE_BYTES_PER_METADATA_BYTE: f64 = 0.75;
 /// English has about 6 bytes per word. Stop words are indexed too, for phrases.
@@ -96,13 +96,13 @@ impl EntryShape {
         self.scanned_bytes() + (self.padded_dimensions() / 2 + ROW_FACTOR_BYTES) as f64
     }
 
-    /// Returns the bytes in a segment that the quantized and the text index share: the ID and the
-    /// attributes.
+    /// Returns the bytes in a segment that the quantized and the text index share: the ID, the
+    /// attributes and the value.
     pub(super) fn shared_index_bytes(&self) -> f64 {
         let id = BYTES_PER_ID_BYTE * (self.namespace_bytes + self.key_bytes) as f64;
         let attributes = FIXED_ATTRIBUTE_BYTES + ATTRIBUTE_BYTES_PER_METADATA_BYTE * self.metadata_bytes as f64;
 
-        TEXT_LENGTH_BYTES + id + attributes
+        TEXT_LENGTH_BYTES + id + attributes + self.value_bytes as f64
     }
 
     /// Returns the bytes that the text index adds to a segment of a shard with `shard_rows` rows.

@@ -5,9 +5,8 @@ use crate::postgres::Row;
 use crate::postgres::connect::PgError;
 use crate::postgres::types::{FromSql, Type};
 use crate::state::index_version::IndexDefinition;
-use atoll_proto::internal::index::attribute::MAX_ENTRY_VALUE_BYTES;
 use atoll_proto::internal::index::{Attributes, FilterableRow, INDEXED_METADATA_SQL};
-use atoll_proto::types::limits::MAX_INDEXED_TEXT_CHARS;
+use atoll_proto::types::limits::MAX_VALUE_BYTES;
 use atoll_text::{Analyzer, Document};
 use futures::TryStreamExt;
 use half::f16;
@@ -71,14 +70,16 @@ pub(super) struct Embedding(pub(super) Vec<f32>);
 /// A `timestamptz`, in microseconds since the Unix epoch.
 struct UnixMicros(i64);
 
-/// Returns the select list that [`RowBatch::changes`] decodes. Without a text index, only the start of
-/// a value is read, for filters.
+/// Returns the select list that [`RowBatch::changes`] decodes. A value that is longer than the API
+/// allows is cut, but remains too long.
 pub(super) fn columns(index: IndexDefinition) -> String {
     let embedding = if index.vectors.is_some() { "embedding" } else { "null::text" };
-    let value_chars = if index.analyzer.is_some() { MAX_INDEXED_TEXT_CHARS } else { MAX_ENTRY_VALUE_BYTES + 1 };
+    let value = format!(
+        "case when octet_length(value) <= {MAX_VALUE_BYTES} then value else left(value, {MAX_VALUE_BYTES} + 1) end"
+    );
 
     format!(
-        "namespace, key, expires_at is null or expires_at > now(), {embedding}, left(value, {value_chars}), \
+        "namespace, key, expires_at is null or expires_at > now(), {embedding}, {value}, \
          {INDEXED_METADATA_SQL}, tags, created_at, updated_at, expires_at is not null"
     )
 }
