@@ -59,7 +59,8 @@ pub(crate) struct PublishedTable {
     pub(crate) built: IndexSize,
     /// True if no build can succeed at present.
     pub(crate) is_unavailable: bool,
-    /// The index has all writes that committed before this time. `None` if it does not advance.
+    /// The index has all writes that committed before this time. Until its first poll, this is the start
+    /// of its task. `None` if it does not advance.
     pub(crate) current_as_of: Option<Instant>,
     /// The time since which the table has changes that are not applied.
     pub(crate) pending_since: Option<Instant>,

@@ -9,7 +9,9 @@
 //!
 //! An index may advance between the steps. Each row is still counted once, in a version at least as
 //! new as step 2's snapshot. The coordinator counts all rows of a table that has no usable index.
-//! That includes an index that has yet to notice a `TRUNCATE` or purged tombstones.
+//!
+//! An index is *stale* until it notices a `TRUNCATE` or purged tombstones. A search waits for it once,
+//! and after that treats it as unusable.
 
 use super::fetch::LargeFallback;
 use super::{SearchContext, SearchPlan, ShardBatch, agent, fetch, respond};
@@ -22,9 +24,9 @@ use crate::traces::WorkerService;
 use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{
-    Epoch, IndexPosition, RowId, StatisticsRequest, StatisticsResponse, TermStatistics,
+    CatchUpRequest, Epoch, IndexPosition, RowId, StatisticsRequest, StatisticsResponse, TermStatistics,
 };
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
 /// Tokenizing more rows than this in place of an index needs one of the worker's fallback permits.
@@ -101,15 +103,25 @@ impl BatchCounter<'_> {
         deadline: Instant,
     ) -> Result<ReadOutput<BatchStatistics>, ShardError> {
         let mut positions = self.positions(&target).await?;
-        // Each further pass uses fewer indexes, and a pass without any always returns.
+        let mut has_waited = false;
+
+        // Except after the wait, each further pass uses fewer indexes. A pass without any always returns.
         loop {
             let Some(mut output) = self.count_rows(&target, &positions, lsn_tracking, deadline).await? else {
                 positions = self.without_indexes(FallbackReason::IndexUnavailable);
                 continue;
             };
 
-            if !output.value.stale_tables.is_empty() {
-                for shard in &output.value.stale_tables {
+            let stale_tables = &output.value.stale_tables;
+            if !stale_tables.is_empty() && !has_waited {
+                has_waited = true;
+                Box::pin(self.wait_for_indexes(&target, stale_tables)).await?;
+                positions = self.positions(&target).await?;
+                continue;
+            }
+
+            if !stale_tables.is_empty() {
+                for shard in stale_tables {
                     positions.tables[*shard] = Err(FallbackReason::IndexUnavailable);
                 }
                 continue;
@@ -135,6 +147,27 @@ impl BatchCounter<'_> {
         let Some(response) = response else { return Ok(self.without_indexes(FallbackReason::AgentUnavailable)) };
         let tables = response.tables.into_iter().map(|table| table.map_err(agent::fallback_reason));
         Ok(IndexPositions { epoch: response.epoch, tables: tables.collect() })
+    }
+
+    /// Waits until the indexes of the batch's shards at the given positions have caught up, or the agent's
+    /// share of the time is over.
+    async fn wait_for_indexes(&self, target: &ShardTarget, shards: &[usize]) -> Result<(), ShardError> {
+        let Self { context, batch, .. } = *self;
+
+        let waits = agent::call(context, "catch-up", batch, target, |call| async move {
+            let wait = async |shard: &usize| {
+                let request = CatchUpRequest {
+                    collection: call.collection,
+                    schema: batch.table_at(&batch.shards[*shard], target).schema().to_owned(),
+                    max_lag_ms: 0,
+                    timeout_ms: call.timeout_ms,
+                };
+                context.searcher.agents.catch_up(call.url, &request, call.deadline).await
+            };
+            try_join_all(shards.iter().map(wait).collect::<Vec<_>>()).await
+        });
+
+        waits.await.map(drop)
     }
 
     /// Counts the rows that the indexes do not reflect. Returns `None` if the server has restarted

@@ -1,5 +1,5 @@
 //! The request with which a bulk write waits for an index, so that searches do not have to read
-//! many rows that the index lacks.
+//! many rows that the index lacks. A keyword search also waits with it for an index that has missed deletes.
 
 use crate::CollectionId;
 use serde::{Deserialize, Serialize};

@@ -20,6 +20,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+/// The failpoint before an index reads its table's changes.
+pub(super) const BEFORE_POLL: &str = "index-poll";
+/// The failpoint before the agent serves a request to wait for an index.
+pub(super) const BEFORE_CATCH_UP: &str = "index-catch-up";
 /// The failpoint before a checkpoint takes the indexes' versions.
 pub(super) const BEFORE_CHECKPOINT: &str = "index-checkpoint";
 /// The failpoint after that, and before the checkpoint's marker is written.

@@ -1,7 +1,7 @@
 //! Verifies that an agent reuses its saved indexes after a restart, unless they no longer fit the
 //! server's history or the table.
 
-use super::fixture::{BEFORE_CHECKPOINT, Fixture};
+use super::fixture::{BEFORE_CATCH_UP, BEFORE_CHECKPOINT, BEFORE_POLL, Fixture, TIMEOUT};
 use super::metrics::AgentMetrics;
 use super::results;
 use cluster_tests::CommandLine;
@@ -10,6 +10,7 @@ use cluster_tests::cluster::sql::SqlSession;
 use cluster_tests::cluster::standbys;
 use cluster_tests::fixtures::quantized::near;
 use cluster_tests::fixtures::{keyword, quantized};
+use cluster_tests::support::poll;
 use cluster_tests::support::processes::{self, copy_tree, signal};
 use rustix::process::Signal;
 use serde_json::json;
@@ -19,6 +20,9 @@ const COPY_MARKERS: &str =
     "with copied as (delete from atoll.index_markers returning *) insert into atoll.index_markers select * from copied";
 const SYNCHRONOUS_INDEX_COMMITS: &str =
     "select count(*) from pg_stat_activity where application_name = 'atoll-index' and wait_event = 'SyncRep'";
+const BEGIN_LONG_TRANSACTION: &str = "begin; set local idle_in_transaction_session_timeout = 0";
+const IS_INDEX_READ_BLOCKED: &str =
+    "select count(*) > 0 from pg_stat_activity where application_name = 'atoll-index' and wait_event_type = 'Lock'";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saved_indexes_survive_restarts_but_not_another_history() {
@@ -170,6 +174,69 @@ async fn keyword_scores_never_count_rows_that_were_deleted_without_a_tombstone()
     fixture.assert_indexed(&["applied"]).await;
 
     fixture.finish(&[]).await;
+}
+
+/// On a large table, a scan in place of the index would miss the deadline.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyword_search_waits_for_a_restarted_agent_to_compare_keys() {
+    let mut fixture = Fixture::start("index_files_wait", 1).await;
+    fixture.wait_until_saved().await;
+
+    fixture.kill_agent().await;
+    fixture.sql(&format!("delete from {} where key = 't1'", fixture.table)).await;
+    fixture.purge_tombstones().await;
+
+    let blocker = SqlSession::open(&fixture.worker.socket_dsn()).await;
+    blocker.run(&format!("{BEGIN_LONG_TRANSACTION}; lock table atoll.purged_tombstones")).await;
+    fixture.start_agent();
+
+    assert_search_waits_for_blocked_poll(&fixture, &blocker).await;
+    assert_eq!(fixture.metrics().builds().await, 0);
+    fixture.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyword_search_waits_for_a_poll_that_a_truncate_has_blocked() {
+    let fixture = Fixture::start("index_files_blocked", 1).await;
+    let table = &fixture.table;
+
+    let writer = SqlSession::open(&fixture.worker.socket_dsn()).await;
+    let truncate = format!(
+        "{BEGIN_LONG_TRANSACTION}; set local session_replication_role = replica; \
+         create temporary table rest as select * from {table} where key <> 't3'; \
+         truncate {table}; insert into {table} select * from rest"
+    );
+    writer.run(&truncate).await;
+    fixture.write_trickle().await;
+
+    assert_search_waits_for_blocked_poll(&fixture, &writer).await;
+    fixture.finish(&[]).await;
+}
+
+/// Pauses the polls after one has failed on a lock of `blocker`, and commits its transaction. Asserts that a
+/// keyword search then uses the index, although the polls resume only after it has begun to wait.
+async fn assert_search_waits_for_blocked_poll(fixture: &Fixture, blocker: &SqlSession) {
+    let wait_until_blocked_is = async |expected: &str| {
+        poll::until("a poll to begin or end its wait for a lock", TIMEOUT, async || {
+            let is_blocked = fixture.sql(IS_INDEX_READ_BLOCKED).await;
+            if is_blocked == [expected] { Ok(()) } else { Err(format!("{is_blocked:?}")) }
+        })
+        .await;
+    };
+
+    wait_until_blocked_is("t").await;
+    fixture.pause_at(BEFORE_POLL).await;
+    wait_until_blocked_is("f").await;
+    blocker.run("commit").await;
+
+    let resume_polls = async {
+        fixture.pause_at(BEFORE_CATCH_UP).await;
+        fixture.resume(BEFORE_CATCH_UP);
+        fixture.resume(BEFORE_POLL);
+    };
+
+    fixture.enable_failpoint(BEFORE_CATCH_UP);
+    tokio::join!(keyword::assert_current_with_index(&fixture.client), resume_polls);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,6 +4,7 @@
 
 use super::snapshot::IndexSnapshot;
 use crate::state::worker::WorkerContext;
+use atoll_common::failpoint;
 use atoll_index::VectorError;
 use atoll_proto::internal::index::{
     CandidateQuery, CandidateRequest, CandidateResponse, CatchUpRequest, StatisticsRequest, StatisticsResponse,
@@ -109,6 +110,8 @@ impl Scanner {
     pub async fn catch_up(&self, request: CatchUpRequest) {
         let deadline = deadline_after(request.timeout_ms);
         let Some(target) = Instant::now().checked_sub(Duration::from_millis(request.max_lag_ms.into())) else { return };
+
+        failpoint::pause_at(|| "index-catch-up".to_owned()).await;
 
         let indexes = &self.worker.indexes;
         let handle = {

@@ -129,7 +129,12 @@ impl TableTask {
         drop(turn);
 
         match loaded {
-            Ok(index) => self.state.version = index.map(|index| Arc::new(IndexVersion { index, tracking })),
+            Ok(Some(index)) => {
+                self.state.version = Some(Arc::new(IndexVersion { index, tracking }));
+                // Requests to catch up then wait for the first poll.
+                self.state.current_as_of = Some(self.started_at);
+            }
+            Ok(None) => {}
             Err(error) => self.serving_failed(error),
         }
 
@@ -191,7 +196,12 @@ impl TableTask {
     }
 
     fn poll_failed(&mut self, error: UpdateError) {
-        self.state.current_as_of = None;
+        // After a lock or a cancelled statement, the retry usually succeeds, so requests keep waiting for it.
+        let will_advance =
+            matches!(&error, UpdateError::Postgres(error) if error.is_lock_timeout() || error.is_cancelled());
+        if !will_advance {
+            self.state.current_as_of = None;
+        }
         self.next_poll = Instant::now() + self.retry_delay(&error);
 
         match error {
