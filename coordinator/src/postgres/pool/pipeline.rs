@@ -170,6 +170,30 @@ impl TransactionSpec {
         session.opening_sql(&self.begin).into_owned()
     }
 
+    /// Begins the transaction and runs its first statement, in one round trip.
+    ///
+    /// The statement is autocommitted if `begin` fails, so it must be harmless on its own.
+    pub(crate) async fn begin_with(&self, session: &WorkerSession, first: &BoundStatement<'_>) -> Result<Row, Error> {
+        let prepared = session.prepare_for_transaction(first.text).await?;
+        let begin = self.opening_sql(session);
+
+        let (begun, row) = join(session.batch_execute(&begin), session.query_one(&prepared, &first.params)).await;
+        begun.and(row)
+    }
+
+    /// Runs the last statement and commits, in one round trip. After a failed statement, the server treats
+    /// the commit as a rollback.
+    pub(crate) async fn commit_after(
+        &self,
+        session: &WorkerSession,
+        last: &BoundStatement<'_>,
+    ) -> Result<Option<Lsn>, Error> {
+        let prepared = session.prepare_cached(last.text).await?;
+
+        let (executed, committed) = join(session.execute(&prepared, &last.params), self.commit(session)).await;
+        executed.and(committed)
+    }
+
     /// Commits and returns the LSN after the commit, if this kind of transaction reports one.
     pub(crate) async fn commit(&self, session: &WorkerSession) -> Result<Option<Lsn>, Error> {
         match self.commit {

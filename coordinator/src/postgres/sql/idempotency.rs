@@ -13,6 +13,7 @@ use crate::postgres::pool::pipeline::{BoundStatement, PlanMode, TransactionSpec,
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
 use crate::postgres::sql::ShardTable;
 use atoll_core::routing::outcome_record::{OutcomeRecord, Replay, Unit};
+use atoll_proto::Lsn;
 use atoll_proto::api::problem::FieldError;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -106,8 +107,8 @@ pub(crate) async fn is_recorded(
 
 /// Runs write statements in one transaction, and derives the outcome from their rows.
 ///
-/// Without an idempotency key, the transaction is a single pipeline. With a key, it takes several
-/// round trips and executes at most once.
+/// Without an idempotency key, the transaction is a single pipeline. With a key, it executes at most
+/// once, and takes 2 more round trips: one locks the record, and one stores the outcome and commits.
 pub(crate) async fn run_write<T: UnitOutcome + DeserializeOwned + Send>(
     pool: &WorkerPool,
     table: &ShardTable,
@@ -146,15 +147,21 @@ pub(super) async fn begin_or_replay<T: DeserializeOwned + Debug + Send + Sync>(
     table: &ShardTable,
     idempotency: Option<IdempotentPart<'_>>,
 ) -> Result<Option<WriteOutput<IdempotentOutcome<T>>>, Error> {
-    session.batch_execute(&transaction.opening_sql(session)).await?;
-    let Some(IdempotentPart { request, units, .. }) = idempotency else { return Ok(None) };
+    let Some(IdempotentPart { request, units, .. }) = idempotency else {
+        session.batch_execute(&transaction.opening_sql(session)).await?;
+        return Ok(None);
+    };
+
+    // A record without an outcome covers no unit, so this statement is harmless on its own.
     let lock = format!(
         "insert into {} as i (key, request_hash) values ({OUTCOME_KEY}, $3) \
          on conflict (key) do update set key = i.key returning request_hash, outcome",
         table.idempotency_table()
     );
-    let lock = session.prepare_cached(&lock).await?;
-    let row = session.query_one(&lock, &[&request.key, &table.quoted(), &request.fingerprint]).await?;
+    let name = table.quoted();
+    let lock = BoundStatement { text: &lock, params: vec![&request.key, &name, &request.fingerprint] };
+    let row = transaction.begin_with(session, &lock).await?;
+
     let stored_fingerprint: Vec<u8> = row.try_get(0)?;
     if stored_fingerprint != request.fingerprint {
         transaction.roll_back(session).await?;
@@ -176,48 +183,47 @@ pub(super) async fn record_and_commit<T: UnitOutcome>(
     idempotency: Option<IdempotentPart<'_>>,
     values: Vec<T>,
 ) -> Result<WriteOutput<IdempotentOutcome<T>>, Error> {
-    match idempotency {
+    let lsn = match idempotency {
         Some(part) if part.is_disk_full && values.iter().all(T::has_no_effect) => {
-            discard_empty_record(session, table, part.request).await?;
+            commit_without_record(session, transaction, table, part.request).await?
         }
-        Some(part) => record(session, table, part, &values).await?,
-        None => {}
-    }
+        Some(part) => commit_with_record(session, transaction, table, part, &values).await?,
+        None => transaction.commit(session).await?,
+    };
 
-    let lsn = transaction.commit(session).await?;
     Ok(WriteOutput { value: IdempotentOutcome::Executed(values), lsn })
 }
 
-async fn record<T: UnitOutcome>(
+async fn commit_with_record<T: UnitOutcome>(
     session: &WorkerSession,
+    transaction: &TransactionSpec,
     table: &ShardTable,
     IdempotentPart { request, units, .. }: IdempotentPart<'_>,
     values: &[T],
-) -> Result<(), Error> {
+) -> Result<Option<Lsn>, Error> {
     let store = format!(
         "update {} set outcome = coalesce(outcome, '{{}}') || $3::jsonb where key = {OUTCOME_KEY}",
         table.idempotency_table()
     );
-    let store = session.prepare_cached(&store).await?;
 
     let is_final = |index: &usize| values.get(*index).is_none_or(T::is_final);
     let final_units: Vec<Unit> = (0..units.len()).filter(is_final).map(|index| units[index]).collect();
     let final_values = values.iter().filter(|value| value.is_final()).cloned().collect();
     let part = Json(OutcomeRecord::of_part(&final_units, final_values));
 
-    session.execute(&store, &[&request.key, &table.quoted(), &part]).await?;
-    Ok(())
+    let name = table.quoted();
+    transaction.commit_after(session, &BoundStatement { text: &store, params: vec![&request.key, &name, &part] }).await
 }
 
-/// Deletes the record that [`begin_or_replay`] has inserted, unless it holds another part's outcome.
-async fn discard_empty_record(
+/// Deletes the record that [`begin_or_replay`] has inserted, unless it holds another part's outcome, and commits.
+async fn commit_without_record(
     session: &WorkerSession,
+    transaction: &TransactionSpec,
     table: &ShardTable,
     request: &IdempotentRequest,
-) -> Result<(), Error> {
+) -> Result<Option<Lsn>, Error> {
     let delete = format!("delete from {} where key = {OUTCOME_KEY} and outcome is null", table.idempotency_table());
-    let delete = session.prepare_cached(&delete).await?;
+    let name = table.quoted();
 
-    session.execute(&delete, &[&request.key, &table.quoted()]).await?;
-    Ok(())
+    transaction.commit_after(session, &BoundStatement { text: &delete, params: vec![&request.key, &name] }).await
 }

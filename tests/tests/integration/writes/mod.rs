@@ -8,6 +8,7 @@ mod entries;
 mod entry_fields;
 mod event_log;
 mod group_independence;
+mod idempotency_record;
 mod import_into_dropped_collection;
 mod namespace_quota;
 mod quorum_durability;
