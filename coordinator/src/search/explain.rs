@@ -229,6 +229,7 @@ fn shard_run_stats(
         hits: hit_rows.iter().filter(|row| nearest.rows[**row].table == table).count() as u32,
         fallback: shard.fallback,
         fallback_timed_out: shard.fallback_timed_out,
+        stale_statistics: shard.has_stale_statistics,
     })
 }
 

@@ -130,6 +130,8 @@ pub struct ShardRunStats {
     pub fallback: Option<FallbackReason>,
     /// True if the exact scan after an HNSW scan ran out of time, so that nearer rows may be missing.
     pub fallback_timed_out: bool,
+    /// True if a keyword search's term statistics may count rows that were deleted from this shard.
+    pub stale_statistics: bool,
 }
 
 /// The reason why an exact scan replaced an index.

@@ -201,7 +201,7 @@ impl PartialResultPolicy {
 pub struct SearchResponse {
     /// The hits, best first. Ties are ordered by namespace, then by key.
     pub hits: Vec<Hit>,
-    /// Whether every queried shard returned complete results.
+    /// False if a shard is missing, or ran out of time and returned an approximate result.
     pub complete: bool,
     /// The reason why there are fewer than `k` hits. Null if there are `k`.
     pub short_reason: Option<ShortReason>,

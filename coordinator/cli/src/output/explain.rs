@@ -129,6 +129,9 @@ fn shard_details(shard: &ShardExplain, executed: bool) -> Vec<String> {
                 let outcome = if run.fallback_timed_out { " and ran out of time" } else { "" };
                 details.push(format!("an exact scan replaced the index ({}){outcome}", cause.as_str()));
             }
+            if run.stale_statistics {
+                details.push("the scores are approximate, because the index still counts deleted rows".to_owned());
+            }
             if run.queued_ms >= QUEUE_WAIT_THRESHOLD_MS {
                 details.push(format!("waited {:.1} ms for a connection", run.queued_ms));
             }
@@ -214,7 +217,7 @@ mod tests {
                 "shard": 3, "group": "g1", "worker": "w1", "role": "primary", "generation": 1, "strategy": "quantized",
                 "why": "cheapest", "candidates_wanted": 11, "rows": 9000, "exact_cost_us": 6750.0, "index_cost_us": 400.0,
                 "run": {"started_ms": 1.0, "queued_ms": 0.0, "ms": 1.0, "scanned": 9000, "refined": 80, "tail_rows": 2,
-                        "fetched": 14, "hits": 10, "fallback_timed_out": false}
+                        "fetched": 14, "hits": 10, "fallback_timed_out": false, "stale_statistics": false}
             }],
             "phases": [{"phase": "candidates", "started_ms": 0.0, "ms": 1.0},
                        {"phase": "fetch", "started_ms": 1.0, "ms": 1.0}],

@@ -47,7 +47,7 @@ pub(super) struct SearchResult {
     /// The best match comes first.
     #[serde(alias = "hits")]
     memories: Vec<Memory>,
-    /// False if the search ran out of time, so that matches may be missing.
+    /// False if the search ran out of time, so that better matches may be missing.
     complete: bool,
 }
 

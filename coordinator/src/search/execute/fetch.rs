@@ -265,7 +265,7 @@ fn large_fallback(batch: &ShardBatch, scans: &[Option<Result<ScannedTable, Fallb
 }
 
 /// Returns true if a read ran out of time or was shed because of load.
-fn is_timeout(error: &ShardError) -> bool {
+pub(super) fn is_timeout(error: &ShardError) -> bool {
     let is_checkout_timeout = matches!(error, ShardError::Unreachable { source, .. } if source.is::<Elapsed>());
     let is_shed = matches!(error.reason(), "deadline" | "overloaded" | "index_unavailable");
     is_checkout_timeout || (is_shed && !matches!(error, ShardError::Memory(_)))

@@ -64,6 +64,8 @@ pub(crate) struct ShardSearch {
     pub(crate) fallback: Option<FallbackReason>,
     /// True if the fallback scan timed out, in which case the HNSW scan's result is used.
     pub(crate) fallback_timed_out: bool,
+    /// True if the term statistics may count rows that were deleted from this shard.
+    pub(crate) has_stale_statistics: bool,
 }
 
 /// Plans a search. Does no I/O.
@@ -90,8 +92,15 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
         if let SearchStrategy::AgentIndex { neighbours } = shard_plan.strategy {
             plan.neighbours = plan.neighbours.max(neighbours);
         }
-        let shard =
-            ShardSearch { target, search_scope, input, plan: shard_plan, fallback: None, fallback_timed_out: false };
+        let shard = ShardSearch {
+            target,
+            search_scope,
+            input,
+            plan: shard_plan,
+            fallback: None,
+            fallback_timed_out: false,
+            has_stale_statistics: false,
+        };
         let (group, is_batched) = (shard.target.route.group, can_share_round_trip(context, &shard));
         match open_batches.get(&group).map(|position| &mut plan.batches[*position]) {
             Some(batch) if is_batched && batch.shards.len() < MAX_BATCH_TABLES => batch.shards.push(shard),

@@ -64,8 +64,9 @@ pub(super) fn respond(
     record_metrics(context, plan);
 
     let (failures, total) = (shard_failures(plan), plan.shards().count() as u32);
-    let complete = failures.is_empty() && !plan.shards().any(|shard| shard.fallback_timed_out);
-    let short_reason = short_reason(hits.len(), search.k, complete, ranking.cut_by_score);
+    let has_all_matches = failures.is_empty() && !plan.shards().any(|shard| shard.fallback_timed_out);
+    let complete = has_all_matches && !plan.shards().any(|shard| shard.has_stale_statistics);
+    let short_reason = short_reason(hits.len(), search.k, has_all_matches, ranking.cut_by_score);
     let failed = failures.len() as u32;
     let total_ms_of = |selected: &[SearchPhase]| {
         phases.iter().filter(|timing| selected.contains(&timing.phase)).map(|timing| timing.ms).sum()

@@ -11,7 +11,8 @@
 //! new as step 2's snapshot. The coordinator counts all rows of a table that has no usable index.
 //!
 //! An index is *stale* until it notices a `TRUNCATE` or purged tombstones. A search waits for it once,
-//! and after that treats it as unusable.
+//! and then tries to count the table's rows. If that takes too long as well, the search uses the stale
+//! counts, and its response is not complete.
 
 use super::fetch::LargeFallback;
 use super::{SearchContext, SearchPlan, ShardBatch, agent, fetch, respond};
@@ -27,16 +28,21 @@ use atoll_proto::internal::index::{
     CatchUpRequest, Epoch, IndexPosition, RowId, StatisticsRequest, StatisticsResponse, TermStatistics,
 };
 use futures::future::{join_all, try_join_all};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Tokenizing more rows than this in place of an index needs one of the worker's fallback permits.
 const MAX_UNLIMITED_FALLBACK_ROWS: u64 = 100;
+/// The share of the remaining time for the wait for stale indexes, and again for the scan that replaces them.
+const STALE_INDEX_TIME_SHARE: f64 = 1.0 / 3.0;
 
 /// The counts of one batch.
 pub(super) struct BatchStatistics {
     totals: TermStatistics,
     /// For each shard, the reason why its index was not used, if any.
     fallbacks: Vec<Option<FallbackReason>>,
+    /// The positions in the batch of the shards that were counted by a stale index.
+    stale_shards: Vec<usize>,
 }
 
 /// Counts one batch.
@@ -47,6 +53,7 @@ struct BatchCounter<'a> {
 }
 
 /// The positions of a batch's text indexes at one replica.
+#[derive(Clone)]
 struct IndexPositions {
     epoch: Epoch,
     /// For each shard, its position or the reason why it has none.
@@ -80,6 +87,9 @@ pub(super) async fn collect(
                     // The later phases skip the agent, so that a hung agent delays a search once.
                     for (shard, fallback) in batch.shards.iter_mut().zip(statistics.fallbacks) {
                         shard.fallback = fallback.filter(|_| shard.uses_agent_index());
+                    }
+                    for shard in statistics.stale_shards {
+                        batch.shards[shard].has_stale_statistics = true;
                     }
                 }
                 Err(error) => (batch.result, batch.is_pending) = (Some(Err(error)), false),
@@ -115,25 +125,38 @@ impl BatchCounter<'_> {
             let stale_tables = &output.value.stale_tables;
             if !stale_tables.is_empty() && !has_waited {
                 has_waited = true;
-                Box::pin(self.wait_for_indexes(&target, stale_tables)).await?;
+                Box::pin(self.wait_for_indexes(&target, stale_tables, stale_index_time(deadline))).await?;
                 positions = self.positions(&target).await?;
                 continue;
             }
 
             if !stale_tables.is_empty() {
-                for shard in stale_tables {
-                    positions.tables[*shard] = Err(FallbackReason::IndexUnavailable);
+                let current_positions = positions.without(stale_tables);
+                let scan_deadline = Instant::now() + stale_index_time(deadline);
+                let scan = self.count_rows(&target, &current_positions, lsn_tracking, scan_deadline);
+
+                match Box::pin(scan).await {
+                    Ok(Some(scanned)) => {
+                        positions = current_positions;
+                        output = scanned;
+                    }
+                    Ok(None) => {
+                        positions = self.without_indexes(FallbackReason::IndexUnavailable);
+                        continue;
+                    }
+                    Err(error) if fetch::is_timeout(&error) => {}
+                    Err(error) => return Err(error),
                 }
-                continue;
             }
 
             let Some(indexed) = self.count_indexes(&target, &positions, &mut output.value).await? else {
                 positions = self.without_indexes(FallbackReason::AgentUnavailable);
                 continue;
             };
-            return output.and_then(|CountedRows { mut totals, .. }| {
+            return output.and_then(|CountedRows { mut totals, stale_tables, .. }| {
                 totals.add(&indexed);
-                Ok(BatchStatistics { totals, fallbacks: positions.tables.into_iter().map(Result::err).collect() })
+                let fallbacks = positions.tables.into_iter().map(Result::err).collect();
+                Ok(BatchStatistics { totals, fallbacks, stale_shards: stale_tables })
             });
         }
     }
@@ -149,10 +172,16 @@ impl BatchCounter<'_> {
         Ok(IndexPositions { epoch: response.epoch, tables: tables.collect() })
     }
 
-    /// Waits until the indexes of the batch's shards at the given positions have caught up, or the agent's
-    /// share of the time is over.
-    async fn wait_for_indexes(&self, target: &ShardTarget, shards: &[usize]) -> Result<(), ShardError> {
+    /// Waits until the indexes of the batch's shards at the given positions have caught up, for at most
+    /// `timeout`.
+    async fn wait_for_indexes(
+        &self,
+        target: &ShardTarget,
+        shards: &[usize],
+        timeout: Duration,
+    ) -> Result<(), ShardError> {
         let Self { context, batch, .. } = *self;
+        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
 
         let waits = agent::call(context, "catch-up", batch, target, |call| async move {
             let wait = async |shard: &usize| {
@@ -160,7 +189,7 @@ impl BatchCounter<'_> {
                     collection: call.collection,
                     schema: batch.table_at(&batch.shards[*shard], target).schema().to_owned(),
                     max_lag_ms: 0,
-                    timeout_ms: call.timeout_ms,
+                    timeout_ms: call.timeout_ms.min(timeout_ms),
                 };
                 context.searcher.agents.catch_up(call.url, &request, call.deadline).await
             };
@@ -253,4 +282,21 @@ impl BatchCounter<'_> {
     fn without_indexes(&self, cause: FallbackReason) -> IndexPositions {
         IndexPositions { epoch: Epoch::default(), tables: vec![Err(cause); self.batch.shards.len()] }
     }
+}
+
+impl IndexPositions {
+    /// Returns a copy in which the batch's shards at the given positions have no index.
+    fn without(&self, shards: &[usize]) -> Self {
+        let mut positions = self.clone();
+        for shard in shards {
+            positions.tables[*shard] = Err(FallbackReason::IndexUnavailable);
+        }
+
+        positions
+    }
+}
+
+/// Returns the time limit for one attempt to avoid a stale index's counts.
+fn stale_index_time(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now()).mul_f64(STALE_INDEX_TIME_SHARE)
 }

@@ -12,6 +12,7 @@ use cluster_tests::fixtures::quantized::near;
 use cluster_tests::fixtures::{keyword, quantized};
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::{self, copy_tree, signal};
+use http::Method;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -172,6 +173,46 @@ async fn keyword_scores_never_count_rows_that_were_deleted_without_a_tombstone()
     results::assert_correct(client, "c", &["applied"]).await;
     quantized::resume(cluster);
     fixture.assert_indexed(&["applied"]).await;
+
+    fixture.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyword_search_of_a_large_table_succeeds_before_the_keys_are_compared() {
+    const TIMEOUT_MS: f64 = 15_000.0;
+
+    let fixture = Fixture::start("index_files_large_stale", 1).await;
+    let Fixture { cluster, client, table, .. } = &fixture;
+    let request = keyword::request();
+
+    let insert_rows = format!(
+        "insert into {table} (namespace, key, value, version, created_at, updated_at) \
+         select 'n0', 'b-' || number, 'filler', 1, now(), now() from generate_series(1, 120000) as number"
+    );
+    fixture.sql(&insert_rows).await;
+    keyword::wait_until_indexed(client, "c", "far").await;
+    poll::until("a scan to cost a third of the deadline", TIMEOUT, async || {
+        let response = keyword::search(client, "c", &request).await;
+        let cost_ms = quantized::shards(&response)[0]["exact_cost_us"].as_f64().unwrap_or_default() / 1e3;
+        if cost_ms > TIMEOUT_MS / 3.0 { Ok(()) } else { Err(response["explain"].to_string()) }
+    })
+    .await;
+
+    quantized::pause(cluster).await;
+    fixture.replace_hit("purged").await;
+    fixture.sql(&format!("delete from {table} where key = 't1'")).await;
+    fixture.purge_tombstones().await;
+
+    let search = client.request(Method::POST, quantized::SEARCH_PATH).header("X-Timeout-Ms", TIMEOUT_MS.to_string());
+    let stale = search.json(&request).send().await.expect(200).json();
+    assert_eq!(stale["complete"], false, "{stale}");
+    assert_eq!(quantized::shards(&stale)[0]["run"]["stale_statistics"], true, "{stale}");
+
+    quantized::resume(cluster);
+    let current = keyword::search(client, "c", &request).await;
+    assert_eq!(quantized::shards(&current)[0]["run"]["stale_statistics"], false, "{current}");
+    assert_eq!(quantized::foreground_keys(&stale), quantized::foreground_keys(&current));
+    assert_eq!(stale["short_reason"], current["short_reason"]);
 
     fixture.finish(&[]).await;
 }

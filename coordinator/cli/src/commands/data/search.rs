@@ -367,7 +367,7 @@ pub(crate) fn format_summary(response: &SearchResponse) -> String {
         Some(ShortReason::FewerMatches) => parts.push("no more matches".to_owned()),
         Some(ShortReason::MinScore) => parts.push("other matches are below the minimum score".to_owned()),
         Some(ShortReason::Deadline) => parts.push("more may match, but the deadline passed".to_owned()),
-        None if !response.complete => parts.push("nearer entries may be missing".to_owned()),
+        None if !response.complete => parts.push("better matches may be missing".to_owned()),
         None => {}
     }
     parts.push(format!("{} of {} responded", shards.ok, pluralize(shards.total, "shard")));

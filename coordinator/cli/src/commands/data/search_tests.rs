@@ -138,7 +138,7 @@ fn hits_table_fits_the_terminal_width() {
         "2 hits, no more matches, 12 of 12 shards responded, exact on 11, hnsw on 1, 11.8 ms"
     );
     let incomplete = SearchResponse { complete: false, short_reason: None, ..sample_response() };
-    assert!(format_summary(&incomplete).starts_with("2 hits, nearer entries may be missing, "));
+    assert!(format_summary(&incomplete).starts_with("2 hits, better matches may be missing, "));
     let cached = SearchResponse { cache: "hit".to_owned(), ..response };
     assert!(format_summary(&cached).ends_with(", from the cache, 11.8 ms"));
 }

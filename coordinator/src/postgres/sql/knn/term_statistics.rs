@@ -49,8 +49,8 @@ pub struct CountedRows {
     pub totals: TermStatistics,
     /// The rows that changed since a position. Each table is given by its index in the batch.
     pub changed_rows: Vec<RowId>,
-    /// The tables whose indexes may have rows that were deleted without a tombstone. If there are any, the
-    /// counts cannot be used.
+    /// The tables whose indexes may have rows that were deleted without a tombstone. The indexes' counts
+    /// include such rows.
     pub stale_tables: Vec<usize>,
     /// The reservation for `changed_rows`, and for the request that sends them to the agent.
     memory: Reservation,
