@@ -26,6 +26,7 @@ COPY coordinator/core/benches /coordinator/core/benches
 COPY worker-agent/Cargo.toml /worker-agent/
 COPY worker-agent/index/Cargo.toml /worker-agent/index/
 COPY worker-agent/index/benches /worker-agent/index/benches
+COPY bench/Cargo.toml /bench/
 COPY tests/Cargo.toml /tests/
 
 FROM scratch AS sources
@@ -44,7 +45,7 @@ WORKDIR /src
 # Build the dependencies against stub crates first, so that a source change does not recompile them.
 COPY --from=manifests / .
 RUN for crate in proto common text clients/rust coordinator coordinator/cli coordinator/core \
-        worker-agent worker-agent/index tests; do \
+        worker-agent worker-agent/index bench tests; do \
         mkdir -p "$crate/src" \
             && echo '//! Stub.' > "$crate/src/lib.rs" \
             && printf '//! Stub.\nfn main() {}\n' > "$crate/src/main.rs" || exit 1; \

@@ -24,7 +24,8 @@ class DataSet:
 
     def __init__(self, directory, rows, namespaces, dimensions):
         self.rows, self.namespaces, self.dimensions = rows, namespaces, dimensions
-        self.entries, self.vectors = directory / "entries.jsonl", directory / "entries.f16bin"
+        self.directory = directory
+        self.entries, self.vectors = directory / "base.jsonl", directory / "base.f16bin"
         self.queries, self.query_vectors = directory / "queries.jsonl", directory / "queries.f16bin"
         self.write(self.entries, self.vectors, rows, seed=1)
         self.write(self.queries, self.query_vectors, QUERIES, seed=2)
@@ -43,6 +44,11 @@ class DataSet:
                 block = bytearray(generator.randbytes(min(10_000, rows - start) * self.dimensions * 2))
                 block[1::2] = block[1::2].translate(HIGH_BYTES)
                 file.write(block)
+
+    def measured_load(self):
+        """Returns the load figures of the last `Cluster.bench_command` that ran."""
+        report = json.loads((self.directory / f"results/{self.directory.name}.json").read_text())
+        return {"clients": report["parameters"]["clients"], **report["results"][0]["load"]}
 
     def plan_arguments(self):
         """Returns the arguments that describe the data set to `atoll plan`."""
@@ -98,12 +104,13 @@ class Cluster:
             raise RuntimeError("VACUUM failed; see the output of psql above")
 
     def bench_command(self, data, scenario, clients, seconds, warm_up):
-        """Returns an `atoll bench` command that prints one measurement as JSON."""
-        return self.command(
-            "bench", scenario, "--collection", COLLECTION, "--queries", data.queries, "--vectors", data.query_vectors,
-            "--query-limit", QUERIES, "--clients", clients, "--rounds", 1, "--seconds", seconds, "--warm-up", warm_up,
-            "--recall-queries", 0, "--upsert-namespaces", 1_024, "--base64", "--timeout-ms", TIMEOUT_MS, "--json",
-        )
+        """Returns an `atoll-bench` command for one measurement. `DataSet.measured_load` reads its result."""
+        command = [
+            self.binary.with_name("atoll-bench"), data.directory, scenario, "--work-dir", data.directory,
+            "--atoll", self.url, "--collection", COLLECTION, "--no-pgvector", "--idle-timeout", 0,
+            "--clients", clients, "--rounds", 1, "--seconds", seconds, "--warm-up", warm_up,
+        ]
+        return [str(part) for part in command]
 
 
 @contextmanager

@@ -2,9 +2,9 @@
 
 use crate::commands::connection::ConnectionArgs;
 use crate::commands::{admin, data, plan, server, sql};
+use crate::dev;
 use crate::output::CliOutput;
 use crate::output::error::CommandError;
-use crate::{bench, dev};
 use atoll_client::Client;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::aot::{Shell, generate};
@@ -19,7 +19,6 @@ Examples:
   atoll search \"a wild cat with a short tail\"         Search by text
   atoll search --like noun.animal:n-01901828 -k 5     Find the 5 entries nearest to a stored entry
   atoll import notes.jsonl.gz --vectors notes.f16bin  Import entries in bulk
-  atoll bench --baseline postgres://user@host/db      Benchmark against pgvector or Citus
   atoll doctor                                        Diagnose problems and suggest fixes
 
 Terms:
@@ -122,8 +121,6 @@ pub(crate) enum Command {
     /// Plan, apply and schedule shard moves that balance the groups.
     #[command(subcommand)]
     Rebalance(admin::rebalance::RebalanceCommand),
-    /// Measure throughput, latency and recall, optionally against pgvector or Citus.
-    Bench(Box<bench::BenchArgs>),
     /// Diagnose cluster problems and suggest fixes.
     ///
     /// Exits with status 1 if there is any warning or error.
@@ -192,7 +189,6 @@ impl Command {
                 with_client(connection, async move |client| command.run(client, connection, output).await)
             }
             Self::Rebalance(command) => with_client(connection, async move |client| command.run(client, output).await),
-            Self::Bench(args) => with_client(connection, async move |client| bench::run(*args, client, output).await),
             Self::Doctor => with_client(connection, async move |client| admin::doctor::run(client, output).await),
             Self::Openapi => Box::pin(async move { server::print_openapi(output) }),
             Self::Completions { shell } => Box::pin(async move { output.print_line(completion_script(shell)) }),

@@ -4,12 +4,10 @@
 //! Each module imports only the modules below it:
 //!
 //! - `cli`: the top-level command line and its dispatch.
-//! - `bench`: `atoll bench`, which measures throughput, latency and recall.
 //! - `dev`: `atoll dev` and the sample data.
 //! - `commands`: all other subcommands, and the shared options.
 //! - `output`: tables, progress estimates and error reports.
 
-mod bench;
 mod cli;
 mod commands;
 mod dev;

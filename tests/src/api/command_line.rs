@@ -96,13 +96,7 @@ impl CommandLine {
         let output = output.unwrap_or_else(|_| panic!("{command_line}: timed out"));
         let output = output.unwrap_or_else(|error| panic!("{command_line}: {error}"));
         stdin_writer.abort();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        CommandOutput {
-            code: output.status.code().unwrap_or(-1),
-            stdout: text(&output.stdout),
-            stderr: text(&output.stderr),
-            command_line,
-        }
+        CommandOutput::new(command_line, &output)
     }
 
     /// Runs a command with `--json`, asserts that it succeeds, and returns the parsed output.
@@ -113,6 +107,18 @@ impl CommandLine {
 }
 
 impl CommandOutput {
+    /// Wraps the output of any command. `command_line` names it in assertion messages.
+    pub fn new(command_line: String, output: &std::process::Output) -> Self {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+
+        Self {
+            code: output.status.code().unwrap_or(-1),
+            stdout: text(&output.stdout),
+            stderr: text(&output.stderr),
+            command_line,
+        }
+    }
+
     /// Asserts that the command exited with this code.
     #[track_caller]
     pub fn expect(self, code: i32) -> Self {

@@ -79,7 +79,7 @@ fn libraries_are_used_only_by_their_modules() {
     assert_confined(COORDINATOR, &["opentelemetry", "tracing_opentelemetry"], &["traces/"]);
     assert_confined(COORDINATOR, POSTGRES_DRIVER, &["postgres/"]);
     assert_confined(CLI, &["axum::", "axum_", "redis::", "openraft::"], &[]);
-    assert_confined(CLI, POSTGRES_DRIVER, &["bench/baseline/", "commands/data/import/postgres.rs"]);
+    assert_confined(CLI, POSTGRES_DRIVER, &["commands/data/import/postgres.rs"]);
     assert_confined(AGENT, &["axum"], &["http/"]);
     assert_confined(AGENT, POSTGRES_DRIVER, &["postgres/"]);
 }
@@ -87,7 +87,7 @@ fn libraries_are_used_only_by_their_modules() {
 #[test]
 fn sql_is_written_only_in_database_modules() {
     assert_confined(COORDINATOR, SQL_STATEMENTS, &["postgres/"]);
-    assert_confined(CLI, SQL_STATEMENTS, &["bench/baseline/", "commands/data/import/postgres.rs"]);
+    assert_confined(CLI, SQL_STATEMENTS, &["commands/data/import/postgres.rs"]);
     assert_confined(
         AGENT,
         SQL_STATEMENTS,

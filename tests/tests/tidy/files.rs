@@ -8,8 +8,8 @@ const MAX_LINES_PER_FILE: usize = 500;
 const MAX_FILES_PER_DIRECTORY: usize = 20;
 
 /// The top-level directories that contain crates.
-const CRATE_DIRECTORIES: [&str; 7] =
-    ["proto", "text", "common", "clients/rust", "coordinator", "worker-agent", "tests"];
+const CRATE_DIRECTORIES: [&str; 8] =
+    ["proto", "text", "common", "clients/rust", "coordinator", "worker-agent", "bench", "tests"];
 
 /// The test binaries whose `mod` declarations are checked. Each has a `main.rs` and modules.
 const TEST_BINARIES: [&str; 3] = ["tests/tests/integration", "tests/tests/tidy", "worker-agent/tests/agent"];

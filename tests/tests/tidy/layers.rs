@@ -14,6 +14,7 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("coordinator/cli", &["atoll-client", "atoll-common", "atoll-coordinator", "atoll-proto"]),
     ("worker-agent/index", &["atoll-proto", "atoll-text"]),
     ("worker-agent", &["atoll-common", "atoll-index", "atoll-proto", "atoll-text"]),
+    ("bench", &["atoll-client", "atoll-common", "atoll-proto"]),
     ("tests", &["atoll-client", "atoll-common", "atoll-proto"]),
 ];
 
@@ -52,7 +53,11 @@ const MODULE_LAYERS: &[(&str, Layers)] = &[
             &["config", "telemetry"],
         ],
     ),
-    ("coordinator/cli/src", &[&["cli"], &["bench"], &["dev"], &["commands"], &["output"]]),
+    ("coordinator/cli/src", &[&["cli"], &["dev"], &["commands"], &["output"]]),
+    (
+        "bench/src",
+        &[&["run"], &["args"], &["measure"], &["report"], &["systems", "servers"], &["workload"], &["corpus"]],
+    ),
     (
         "worker-agent/src",
         &[

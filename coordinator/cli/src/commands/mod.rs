@@ -1,4 +1,4 @@
-//! The subcommands other than `dev` and `bench`, and shared options and helpers.
+//! The subcommands other than `dev`, and shared options and helpers.
 
 pub(crate) mod admin;
 pub(crate) mod confirm;

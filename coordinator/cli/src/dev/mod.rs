@@ -17,7 +17,7 @@ mod startup;
 mod supervisor;
 mod topology;
 
-pub(crate) use sample::{rows as sample_rows, run as run_sample};
+pub(crate) use sample::run as run_sample;
 
 use crate::commands::signals::ShutdownSignals;
 use crate::output::error::CommandError;

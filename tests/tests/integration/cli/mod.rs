@@ -1,6 +1,6 @@
 //! The `atoll` command line.
 
-mod bench;
+mod benchmark;
 mod commands;
 mod dev_offline;
 mod dev_restart;

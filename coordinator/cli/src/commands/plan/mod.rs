@@ -15,7 +15,7 @@ use serde_json::json;
 use sizes::EntryShape;
 
 const AFTER_HELP: &str = "\
-The command needs no cluster. It sizes storage and memory, but not CPU: use `atoll bench` for that.
+The command needs no cluster. It sizes storage and memory, but not CPU: use `atoll-bench` for that.
 
 Examples:
   atoll plan --entries 100M --dimensions 768

@@ -1,5 +1,5 @@
 //! The sample data set: 5,000 WordNet synsets with embeddings, compiled into the binary. It is used
-//! by `atoll sample`, `atoll dev --sample` and `atoll bench`. See `README.md` in this directory.
+//! by `atoll sample` and `atoll dev --sample`. See `README.md` in this directory.
 
 mod question;
 
@@ -157,7 +157,7 @@ async fn missing_entries(client: &Client) -> Result<Vec<Vec<u8>>, CommandError> 
 }
 
 /// Returns the sample as import rows, with vectors and a part-of-speech tag.
-pub(crate) fn rows() -> Result<ImportReader, CommandError> {
+fn rows() -> Result<ImportReader, CommandError> {
     let vectors = VectorReader::from_f16bin(Box::new(Cursor::new(VECTORS)), VECTORS.len() as u64)
         .map_err(corrupt_sample_error)?;
     let rows = ImportReader::new(Cursor::new(ENTRIES)).map_err(corrupt_sample_error)?;

@@ -3,7 +3,7 @@
 //! `source` opens the input and returns import lines. JSON Lines with an entry's fields pass through
 //! `reader`. Every other input is a `table`, whose columns `mapping` assigns to fields. `transfer`
 //! sends the lines with `upload` and saves a `checkpoint`, and `report` counts them.
-//! `atoll restore` and `atoll bench` reuse `reader` and `upload`.
+//! `atoll restore` and `atoll sample` reuse `reader` and `upload`.
 
 mod checkpoint;
 mod csv_file;

@@ -4,17 +4,17 @@ use serde::Serialize;
 
 /// Hardware and operating system. Fields that the system does not expose are `None`.
 #[derive(Debug, Serialize)]
-pub(super) struct Machine {
+pub(crate) struct Machine {
     os: String,
     architecture: &'static str,
     cpu: Option<String>,
     cores: usize,
-    memory_bytes: Option<u64>,
+    pub(crate) memory_bytes: Option<u64>,
 }
 
 impl Machine {
     /// Inspects the local machine.
-    pub(super) fn detect() -> Self {
+    pub(crate) fn detect() -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let kib = field(&read("/proc/meminfo"), "MemTotal", ':').and_then(|size| size.split(' ').next()?.parse().ok());
         Self {
@@ -24,6 +24,15 @@ impl Machine {
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             memory_bytes: kib.map(|kib: u64| kib * 1024),
         }
+    }
+}
+
+impl std::fmt::Display for Machine {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let cpu = self.cpu.as_deref().unwrap_or(self.architecture);
+        let memory_gib = self.memory_bytes.unwrap_or_default() as f64 / f64::from(1 << 30);
+
+        write!(formatter, "{} cores ({cpu}) and {memory_gib:.0} GiB", self.cores)
     }
 }
 

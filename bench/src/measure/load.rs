@@ -1,5 +1,6 @@
 //! Load generation: closed-loop clients and fixed-rate background writers, all on one thread.
 
+use crate::systems::LoadClient;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hdrhistogram::Histogram;
@@ -11,13 +12,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Pause after a failed operation, so that a client does not spin when requests fail immediately.
 const ERROR_RETRY_DELAY: Duration = Duration::from_millis(10);
-
-/// One connection to a system under test.
-pub(super) trait LoadClient {
-    /// Executes operation number `sequence` without decoding its result. The error is a code or
-    /// message by which failures are counted.
-    async fn execute(&mut self, sequence: usize) -> Result<(), String>;
-}
 
 /// Numbers the operations of a workload. It outlives a round, so rounds run different operations.
 #[derive(Debug, Default)]
@@ -57,18 +51,20 @@ pub(super) fn histogram() -> Histogram<u64> {
 ///
 /// Without `rate_per_second` each client sends continuously. With it the clients share a fixed
 /// schedule, and catch up after a delay.
-pub(super) async fn run<C: LoadClient>(
-    clients: &mut [C],
+pub(super) async fn run(
+    clients: &mut [Box<dyn LoadClient + '_>],
     sequence: &Sequence,
     duration: Duration,
     rate_per_second: Option<u32>,
 ) -> Sample {
-    let (started, cpu_before) = (Instant::now(), cpu_time());
+    let started = Instant::now();
+    let cpu_before = cpu_time();
     let deadline = started + duration;
+
     let latencies_us = RefCell::new(histogram());
     let errors = RefCell::new(BTreeMap::new());
     let slots = Sequence::default();
-    let run_client = async |client: &mut C| {
+    let run_client = async |client: &mut dyn LoadClient| {
         while Instant::now() < deadline {
             if let Some(rate) = rate_per_second {
                 let due = started + Duration::from_secs_f64(slots.next() as f64 / f64::from(rate));
@@ -77,9 +73,10 @@ pub(super) async fn run<C: LoadClient>(
                     return;
                 }
             }
+
             let sent = Instant::now();
             match client.execute(sequence.next()).await {
-                Ok(()) => *latencies_us.borrow_mut() += sent.elapsed().as_micros() as u64,
+                Ok(_) => *latencies_us.borrow_mut() += sent.elapsed().as_micros() as u64,
                 Err(code) => {
                     *errors.borrow_mut().entry(code).or_default() += 1;
                     sleep(ERROR_RETRY_DELAY).await;
@@ -87,7 +84,8 @@ pub(super) async fn run<C: LoadClient>(
             }
         }
     };
-    clients.iter_mut().map(&run_client).collect::<FuturesUnordered<_>>().count().await;
+    clients.iter_mut().map(|client| run_client(client.as_mut())).collect::<FuturesUnordered<_>>().count().await;
+
     Sample {
         latencies_us: latencies_us.into_inner(),
         errors: errors.into_inner(),
@@ -107,16 +105,19 @@ mod tests {
     /// Takes 10 ms per operation and fails the first.
     struct SlowClient;
 
+    #[async_trait::async_trait(?Send)]
     impl LoadClient for SlowClient {
-        async fn execute(&mut self, sequence: usize) -> Result<(), String> {
+        async fn execute(&mut self, sequence: usize) -> Result<Vec<String>, String> {
             sleep(Duration::from_millis(10)).await;
-            if sequence == 0 { Err("overloaded".to_owned()) } else { Ok(()) }
+            if sequence == 0 { Err("overloaded".to_owned()) } else { Ok(Vec::new()) }
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn closed_loop_counts_only_successes() {
-        let sample = run(&mut [SlowClient, SlowClient], &Sequence::default(), Duration::from_secs(1), None).await;
+        let sample =
+            run(&mut [Box::new(SlowClient), Box::new(SlowClient)], &Sequence::default(), Duration::from_secs(1), None)
+                .await;
         // Of 2 × 100 slots of 10 ms, the failure takes one and its retry delay another.
         assert_eq!((sample.latencies_us.len(), sample.errors["overloaded"]), (198, 1));
         assert_eq!(sample.throughput(), 198.0);
@@ -124,7 +125,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn fixed_rate_is_shared_by_all_clients() {
-        let sample = run(&mut [SlowClient, SlowClient], &Sequence::default(), Duration::from_secs(1), Some(50)).await;
+        let sample = run(
+            &mut [Box::new(SlowClient), Box::new(SlowClient)],
+            &Sequence::default(),
+            Duration::from_secs(1),
+            Some(50),
+        )
+        .await;
         assert_eq!(sample.latencies_us.len() + sample.errors["overloaded"], 50);
     }
 }
