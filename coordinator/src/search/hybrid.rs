@@ -16,7 +16,7 @@ use atoll_core::search::merge::{MergeCandidate, merge};
 use atoll_proto::Metric;
 use atoll_proto::api::explain::SearchExplanation;
 use atoll_proto::api::search::{
-    Hit, PlanSummary, SearchCoverage, SearchResponse, SearchTimings, ShardCoverage, StrategyCounts,
+    Hit, PlanSummary, SearchCoverage, SearchResponse, SearchTimings, ShardCoverage, ShortReason, StrategyCounts,
 };
 use atoll_proto::api::text::{Fusion, FusionMethod};
 use futures::future::try_join;
@@ -116,8 +116,12 @@ impl Fuser {
         self.is_second_pass = true;
 
         let complete = vector.complete && keyword.complete;
+        let has_all_matches = [&vector, &keyword].into_iter().all(|ranking| {
+            ranking.complete || matches!(ranking.short_reason, Some(ShortReason::FewerMatches | ShortReason::MinScore))
+        });
+
         let response = SearchResponse {
-            short_reason: execute::short_reason(hits.len(), search.k, complete, merged.cut_by_score),
+            short_reason: execute::short_reason(hits.len(), search.k, has_all_matches, merged.cut_by_score),
             hits,
             complete,
             coverage: combine_coverage(vector.coverage, keyword.coverage),

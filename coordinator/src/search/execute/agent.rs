@@ -19,7 +19,7 @@ const AGENT_TIME_SHARE: f64 = 1.0 / 3.0;
 /// Like `AGENT_TIME_SHARE`, if an exact scan could not finish in the rest anyway.
 const AGENT_TIME_SHARE_WITHOUT_FALLBACK: f64 = 0.9;
 /// A scan's estimate assumes an idle server and cached rows, but a slow agent usually means a busy machine.
-const BUSY_SCAN_SLOWDOWN: u32 = 10;
+pub(super) const BUSY_SCAN_SLOWDOWN: u32 = 10;
 
 /// The address and time limit of one request.
 pub(super) struct AgentCall<'a> {

@@ -67,9 +67,9 @@ pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan) {
     let results = join_all(fetches.collect::<Vec<_>>()).instrument(traces::phase("fetch")).await;
     for (batch, (target, result)) in plan.batches.iter_mut().filter(|batch| batch.is_pending).zip(results) {
         (batch.is_pending, batch.candidates) = (false, None);
-        // If the exact scan after an HNSW scan runs out of time, the response is marked as incomplete.
-        if batch.follows_index_scan() && result.as_ref().is_err_and(is_timeout) {
-            batch.shards[0].fallback_timed_out = true;
+        // The search keeps the earlier round's rows, and its response is marked as incomplete.
+        if batch.has_approximate_result() && result.as_ref().is_err_and(is_timeout) {
+            batch.shards.iter_mut().for_each(|shard| shard.fallback_timed_out = true);
             continue;
         }
         for (shard, scan) in batch.shards.iter_mut().zip(result.iter().flat_map(|fetched| &fetched.scans)) {
@@ -98,7 +98,7 @@ pub(super) async fn read_batch<T, F: Future<Output = Result<ReadOutput<T>, Shard
     let deadline = match context.search.partial.allow {
         // This leaves time to read the tables one by one if one of them is locked.
         true if is_multi_shard => now + remaining / 2,
-        false if !batch.follows_index_scan() => context.deadline,
+        false if !batch.has_approximate_result() => context.deadline,
         // This leaves time to respond without the result.
         true | false => now + remaining * 3 / 4,
     };
@@ -255,7 +255,8 @@ fn large_fallback(batch: &ShardBatch, scans: &[Option<Result<ScannedTable, Fallb
             // An agent that is down reports no row counts, so an unknown cost counts as large.
             cost_us += shard.plan.exact_cost_us.unwrap_or(f64::INFINITY);
             // No retry would help a search whose filter has rejected the candidates, and its scan may be short.
-            if reason != FallbackReason::TooFewCandidates {
+            // A stale index proposes deleted rows instead.
+            if reason != FallbackReason::TooFewCandidates || shard.has_stale_statistics {
                 expected_time += shard.expected_scan_time();
             }
         }
@@ -288,9 +289,12 @@ impl ShardBatch {
         worker_span::for_shards(service, operation, target, self.shards.iter().map(|shard| shard.target.route.shard))
     }
 
-    /// Returns true if an earlier round fetched this batch by an `hnsw` or `vchordrq` scan, so that
-    /// the current fetch is its fallback.
-    fn follows_index_scan(&self) -> bool {
-        self.fetched().is_some() && self.shards[0].plan.strategy.scans_postgres_index()
+    /// Returns true if an earlier round fetched this batch by an `hnsw` or `vchordrq` scan, or from a stale
+    /// text index. That result is used if the current fetch runs out of time.
+    fn has_approximate_result(&self) -> bool {
+        let is_approximate =
+            |shard: &ShardSearch| shard.plan.strategy.scans_postgres_index() || shard.has_stale_statistics;
+
+        self.fetched().is_some() && self.shards.iter().any(is_approximate)
     }
 }

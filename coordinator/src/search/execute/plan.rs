@@ -62,7 +62,7 @@ pub(crate) struct ShardSearch {
     pub(crate) plan: ShardPlan,
     /// Set once an exact scan has replaced the planned index.
     pub(crate) fallback: Option<FallbackReason>,
-    /// True if the fallback scan timed out, in which case the HNSW scan's result is used.
+    /// True if the fallback scan timed out, in which case the earlier round's result is used.
     pub(crate) fallback_timed_out: bool,
     /// True if the term statistics may count rows that were deleted from this shard.
     pub(crate) has_stale_statistics: bool,

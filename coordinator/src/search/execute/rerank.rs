@@ -46,6 +46,7 @@ pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Opti
     // An `hnsw` or `vchordrq` scan never shares a batch, so the first shard's strategy is enough.
     let is_incomplete = |batch: &ShardBatch| match (batch.fetched(), batch.shards[0].strategy()) {
         (None, _) => false,
+        (Some(_), _) if batch.shards[0].fallback_timed_out => false,
         // These scans have no bound. If one yields fewer than `k` matches, others may lie beyond the
         // rows that it examined.
         (Some(fetched), SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq) => {

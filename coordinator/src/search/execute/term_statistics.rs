@@ -130,10 +130,10 @@ impl BatchCounter<'_> {
                 continue;
             }
 
-            if !stale_tables.is_empty() {
+            let scan_timeout = stale_index_time(deadline);
+            if !stale_tables.is_empty() && self.busy_scan_time(stale_tables) < scan_timeout {
                 let current_positions = positions.without(stale_tables);
-                let scan_deadline = Instant::now() + stale_index_time(deadline);
-                let scan = self.count_rows(&target, &current_positions, lsn_tracking, scan_deadline);
+                let scan = self.count_rows(&target, &current_positions, lsn_tracking, Instant::now() + scan_timeout);
 
                 match Box::pin(scan).await {
                     Ok(Some(scanned)) => {
@@ -277,6 +277,14 @@ impl BatchCounter<'_> {
             context.searcher.agents.term_statistics(call.url, &request, call.deadline).await
         });
         Ok(response.await?.filter(|response| response.tables.len() == shards.len()))
+    }
+
+    /// Returns the time that a busy server needs to scan the batch's shards at the given positions. A prefix
+    /// counts as its whole table, and a table whose rows were not counted as empty.
+    fn busy_scan_time(&self, shards: &[usize]) -> Duration {
+        let cost_us: f64 = shards.iter().filter_map(|shard| self.batch.shards[*shard].plan.exact_cost_us).sum();
+
+        Duration::from_micros(cost_us as u64) * agent::BUSY_SCAN_SLOWDOWN
     }
 
     fn without_indexes(&self, cause: FallbackReason) -> IndexPositions {

@@ -14,7 +14,7 @@ use cluster_tests::support::poll;
 use cluster_tests::support::processes::{self, copy_tree, signal};
 use http::Method;
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Gives each marker another `xmin`, as a logical dump and restore does.
 const COPY_MARKERS: &str =
@@ -179,7 +179,7 @@ async fn keyword_scores_never_count_rows_that_were_deleted_without_a_tombstone()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyword_search_of_a_large_table_succeeds_before_the_keys_are_compared() {
-    const TIMEOUT_MS: f64 = 15_000.0;
+    const TIMEOUT_MS: f64 = 12_000.0;
 
     let fixture = Fixture::start("index_files_large_stale", 1).await;
     let Fixture { cluster, client, table, .. } = &fixture;
@@ -190,23 +190,39 @@ async fn keyword_search_of_a_large_table_succeeds_before_the_keys_are_compared()
          select 'n0', 'b-' || number, 'filler', 1, now(), now() from generate_series(1, 120000) as number"
     );
     fixture.sql(&insert_rows).await;
+    let insert_best_matches =
+        insert_rows.replace("'b-'", "'b-best-'").replace("filler", "best").replace("120000", "30000");
+    fixture.sql(&insert_best_matches).await;
     keyword::wait_until_indexed(client, "c", "far").await;
-    poll::until("a scan to cost a third of the deadline", TIMEOUT, async || {
+    poll::until("a scan to cost half of the deadline", TIMEOUT, async || {
         let response = keyword::search(client, "c", &request).await;
         let cost_ms = quantized::shards(&response)[0]["exact_cost_us"].as_f64().unwrap_or_default() / 1e3;
-        if cost_ms > TIMEOUT_MS / 3.0 { Ok(()) } else { Err(response["explain"].to_string()) }
+        if cost_ms > TIMEOUT_MS / 2.0 { Ok(()) } else { Err(response["explain"].to_string()) }
     })
     .await;
 
     quantized::pause(cluster).await;
     fixture.replace_hit("purged").await;
-    fixture.sql(&format!("delete from {table} where key = 't1'")).await;
+    fixture.sql(&format!("delete from {table} where key = 't1' or value = 'best'")).await;
     fixture.purge_tombstones().await;
 
-    let search = client.request(Method::POST, quantized::SEARCH_PATH).header("X-Timeout-Ms", TIMEOUT_MS.to_string());
-    let stale = search.json(&request).send().await.expect(200).json();
-    assert_eq!(stale["complete"], false, "{stale}");
+    let search_stale_index = async |request: Value| {
+        let search =
+            client.request(Method::POST, quantized::SEARCH_PATH).header("X-Timeout-Ms", TIMEOUT_MS.to_string());
+        let response = search.json(&request).send().await.expect(200).json();
+        assert_eq!(response["complete"], false, "{response}");
+        response
+    };
+
+    let only_t2 = json!({"must": [{"field": "key", "eq": "t2"}]});
+    let (stale, hidden_by_deleted_rows, hybrid) = tokio::join!(
+        search_stale_index(request.clone()),
+        search_stale_index(keyword::with(&request, json!({"text": "best filler"}))),
+        search_stale_index(keyword::with(&request, json!({"mode": "hybrid", "vector": near(), "filter": only_t2}))),
+    );
     assert_eq!(quantized::shards(&stale)[0]["run"]["stale_statistics"], true, "{stale}");
+    assert_eq!(hidden_by_deleted_rows["short_reason"], "deadline", "{hidden_by_deleted_rows}");
+    assert_eq!(hybrid["short_reason"], "fewer_matches", "{hybrid}");
 
     quantized::resume(cluster);
     let current = keyword::search(client, "c", &request).await;
