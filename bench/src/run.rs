@@ -27,8 +27,8 @@ struct LocalServers {
     cluster: Option<LocalCluster>,
 }
 
-/// SIGINT and SIGTERM.
-struct StopSignals([Signal; 2]);
+/// SIGINT, SIGTERM and SIGHUP.
+struct StopSignals([Signal; 3]);
 
 pub(crate) async fn run(mut args: Args) -> Result<()> {
     let scenarios = Scenario::select(&args.scenarios)?;
@@ -47,7 +47,7 @@ pub(crate) async fn run(mut args: Args) -> Result<()> {
     let systems = signals.interrupt(connect(&args.systems, &servers, &corpus, &scenarios)).await?;
     let summaries = signals.interrupt(import(&systems, &servers, &corpus, args.idle_timeout)).await?;
 
-    // The prefix is unique, so that concurrent runs do not delete each other's rows.
+    // The prefix is unique, so that it matches none of a user's namespaces.
     let scratch_prefix = format!("bench-{:08x}:", rand::random::<u32>());
     let benchmark = Benchmark { options: &args.measure, corpus: &corpus, systems: &systems, scratch_prefix };
 
@@ -120,19 +120,20 @@ async fn connect(
         client = client.ca_file(file);
     }
 
-    let atoll = Atoll::new(client, options.collection.clone(), corpus, scenarios)?;
+    let has_text = scenarios.iter().any(|scenario| scenario.uses_text());
+    let atoll = Atoll::new(client, options.collection.clone(), corpus, has_text)?;
     let mut systems: Vec<Box<dyn System>> = vec![Box::new(atoll)];
 
     if let Some(url) = options.pgvector.as_ref().or(servers.postgres.as_ref().map(|server| &server.url)) {
-        let server = Postgres::connect(url, None, &options.postgres, corpus).await;
+        let server = Postgres::connect(url, None, &options.postgres, corpus, has_text).await;
         systems.push(Box::new(server.context("failed to connect to the pgvector server")?));
     }
     if let Some(url) = &options.citus {
-        let server = Postgres::connect(url, Some(options.shards), &options.postgres, corpus).await;
+        let server = Postgres::connect(url, Some(options.shards), &options.postgres, corpus, has_text).await;
         systems.push(Box::new(server.context("failed to connect to Citus")?));
     }
     if let Some(url) = &options.qdrant {
-        let server = Qdrant::connect(url, corpus, scenarios).await;
+        let server = Qdrant::connect(url, corpus, has_text).await;
         systems.push(Box::new(server.context("failed to connect to Qdrant")?));
     }
 
@@ -200,17 +201,18 @@ fn create_directory(path: PathBuf) -> Result<PathBuf> {
 
 impl StopSignals {
     fn listen() -> Result<Self> {
-        Ok(Self([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?]))
+        Ok(Self([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?]))
     }
 
     /// Runs `work`, and fails if a signal arrives first.
     async fn interrupt<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let [interrupt, terminate] = &mut self.0;
+        let [interrupt, terminate, hangup] = &mut self.0;
 
         tokio::select! {
             result = Box::pin(work) => return result,
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
         }
         bail!("the benchmark was interrupted")
     }

@@ -94,7 +94,7 @@ impl Report {
     /// Writes `NAME.json`, `NAME.md` and, after a sweep, `NAME.svg`. Returns the Markdown.
     pub(crate) fn write(&self, directory: &Path) -> Result<String> {
         let write = |extension: &str, contents: &str| {
-            let path = directory.join(format!("{}.{extension}", self.corpus.name));
+            let path = directory.join(format!("{}.{extension}", self.file_stem()));
             std::fs::write(&path, contents).with_context(|| format!("failed to write {}", path.display()))
         };
 
@@ -107,6 +107,11 @@ impl Report {
             write("svg", &svg)?;
         }
         Ok(markdown)
+    }
+
+    /// A run that did not finish must not overwrite the results of one that did.
+    fn file_stem(&self) -> String {
+        if self.complete { self.corpus.name.clone() } else { format!("{}-incomplete", self.corpus.name) }
     }
 
     /// Returns each scenario's measurements.

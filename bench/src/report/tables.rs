@@ -29,7 +29,7 @@ fn introduction(report: &Report) -> String {
         corpus.namespaces,
         parameters["rounds"],
         parameters["clients"],
-        name = corpus.name,
+        name = report.file_stem(),
     )
 }
 
@@ -39,11 +39,12 @@ fn comparison(report: &Report) -> String {
         header.extend([peer.name.to_owned(), format!("Atoll ÷ {}", peer.name)]);
     }
 
+    let target_recall = report.parameters["recall"].as_f64().unwrap_or_default();
     let rows = report.scenarios().map(|results| {
         let mut row = vec![format!("`{}`", results[0].scenario)];
         for (position, result) in results.iter().filter(|result| result.is_compared).enumerate() {
             let is_peer = position > 0;
-            row.push(throughput_cell(result, is_peer));
+            row.push(throughput_cell(result, is_peer, target_recall));
             row.extend(is_peer.then(|| ratio_cell(result)));
         }
         row
@@ -51,9 +52,9 @@ fn comparison(report: &Report) -> String {
 
     format!(
         "## Operations per second\n\n\
-         The recall is in parentheses. Atoll has its default setting. Each other system has the fastest setting\n\
-         that reaches a recall of {}. A ratio above 1 means that Atoll is faster.\n\n{}",
-        report.parameters["recall"],
+         The recall is in parentheses. Atoll has its default setting. If a search has a recall, each other system\n\
+         has the fastest setting that reaches {target_recall}, and a lower recall is bold. A ratio above 1 means that\n\
+         Atoll is faster.\n\n{}",
         table(&header, rows)
     )
 }
@@ -77,7 +78,7 @@ fn sweeps(report: &Report) -> String {
 
     format!(
         "## Recall against throughput\n\n![Recall against throughput]({}.svg)\n\n{}",
-        report.corpus.name,
+        report.file_stem(),
         table(&header.map(str::to_owned), rows)
     )
 }
@@ -98,11 +99,14 @@ fn imports(report: &Report) -> String {
     format!("## Import\n\n{}", table(&header.map(str::to_owned), rows))
 }
 
-fn throughput_cell(result: &Measurement, shows_setting: bool) -> String {
+fn throughput_cell(result: &Measurement, shows_setting: bool, target_recall: f64) -> String {
     let failures: u64 = result.load.errors.values().sum();
 
     let mut notes = Vec::new();
-    notes.extend(result.recall().map(|recall| format!("{recall:.3}")));
+    notes.extend(result.recall().map(|recall| match recall < target_recall {
+        true => format!("**{recall:.3}**"),
+        false => format!("{recall:.3}"),
+    }));
     notes.extend((shows_setting && result.setting != "default").then(|| result.setting.clone()));
     notes.extend(result.background_writes.as_ref().map(|writes| format!("{} writes", rate(writes.throughput))));
     notes.extend((failures > 0).then(|| format!("**{failures} failed**")));

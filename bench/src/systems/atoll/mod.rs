@@ -30,7 +30,7 @@ pub(crate) struct Atoll {
     collection: CollectionName,
     /// False for a user's collection, which is never created, dropped or changed in its settings.
     owns_collection: bool,
-    needs_text_index: bool,
+    has_text_index: bool,
 }
 
 impl Atoll {
@@ -39,13 +39,13 @@ impl Atoll {
         client: ClientBuilder,
         collection: Option<CollectionName>,
         corpus: &Corpus,
-        scenarios: &[Scenario],
+        has_text_index: bool,
     ) -> Result<Self> {
         Ok(Self {
             client: client.timeout(OPERATION_TIMEOUT).build()?,
             owns_collection: collection.is_none(),
             collection: collection.unwrap_or(CollectionName::parse(&corpus.table_name())?),
-            needs_text_index: scenarios.iter().any(|scenario| scenario.uses_text()),
+            has_text_index,
         })
     }
 
@@ -70,7 +70,7 @@ impl Atoll {
 
     /// Creates the collection, or adds or removes its text index.
     async fn configure_collection(&self, corpus: &Corpus) -> Result<()> {
-        let text_index = self.needs_text_index.then(|| json!({"language": "english"}));
+        let text_index = self.has_text_index.then(|| json!({"language": "english"}));
         let settings = json!({"dimensions": corpus.vectors.dimensions, "text_index": text_index});
 
         self.client.put(&self.path(""), &settings).await?;

@@ -27,6 +27,8 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::{Client, Config};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// pgvector's default.
+const DEFAULT_EF: usize = 40;
 const CITUS_POOL_SIZE: &str = "citus.max_adaptive_executor_pool_size";
 
 /// Without iterative scans, a search with a WHERE clause returns too few rows. `work_mem` limits them.
@@ -55,6 +57,7 @@ pub(crate) struct PostgresOptions {
 pub(crate) struct Postgres {
     /// Needs no quoting.
     table: String,
+    has_text_index: bool,
     config: Config,
     tls: PostgresTls,
     /// `None` unless the table is distributed by Citus.
@@ -72,6 +75,7 @@ impl Postgres {
         shard_count: Option<u32>,
         options: &PostgresOptions,
         corpus: &Corpus,
+        has_text_index: bool,
     ) -> Result<Self> {
         // The parser's message is omitted, because it can quote a part of the password.
         let mut config: Config = url.parse().map_err(|_| anyhow!("expected postgres://user@host:port/database"))?;
@@ -91,8 +95,10 @@ impl Postgres {
         let defaults = defaults.map(|(name, value)| (name.to_string(), value.to_string()));
         let settings = defaults.chain(options.settings.iter().cloned()).collect();
 
-        let table = corpus.table_name() + &shard_count.map(|shards| format!("_{shards}")).unwrap_or_default();
-        let server = Self { table, config, tls, shard_count, settings, sessions: RefCell::default() };
+        let shard_suffix = shard_count.map(|shards| format!("_{shards}")).unwrap_or_default();
+        let text_suffix = if has_text_index { "_text" } else { "" };
+        let table = format!("{}{shard_suffix}{text_suffix}", corpus.table_name());
+        let server = Self { table, has_text_index, config, tls, shard_count, settings, sessions: RefCell::default() };
 
         server.execute("create extension if not exists vector").await?;
         let has_citus = server.versions().await?.contains_key("citus");
@@ -173,10 +179,10 @@ impl Postgres {
 
     /// Prepares a statement in `count` sessions, and applies the setting to them.
     async fn prepare_sessions(&self, statement: &str, setting: Setting, count: usize) -> Result<Vec<PreparedSession>> {
+        let ef = if let Setting::Ef(ef) = setting { ef } else { DEFAULT_EF };
+
         let mut settings = self.settings.clone();
-        if let Setting::Ef(ef) = setting {
-            settings.insert("hnsw.ef_search".to_owned(), ef.to_string());
-        }
+        settings.insert("hnsw.ef_search".to_owned(), ef.to_string());
         settings.retain(|name, _| !name.starts_with("citus."));
 
         let set_config = |(name, value): (&String, &String)| {
@@ -227,7 +233,7 @@ impl System for Postgres {
         }
 
         self.execute(&format!("drop table if exists {table}")).await?;
-        self.execute(&statements::create_table(table, corpus.vectors.dimensions)).await?;
+        self.execute(&statements::create_table(table, corpus.vectors.dimensions, self.has_text_index)).await?;
         if let Some(shards) = self.shard_count {
             self.execute(&format!("select create_distributed_table('{table}', 'namespace', shard_count => {shards})"))
                 .await?;

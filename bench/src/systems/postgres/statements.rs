@@ -23,15 +23,16 @@ const GROUP_OVERFETCH: usize = 4;
 pub(super) type Parameters = Vec<Box<dyn ToSql + Sync>>;
 
 /// Creates the table without indexes. Each attribute has a typed column, which gives the planner statistics.
-pub(super) fn create_table(table: &str, dimensions: usize) -> String {
+pub(super) fn create_table(table: &str, dimensions: usize, has_text_index: bool) -> String {
     let storage = if dimensions * size_of::<f32>() <= MAX_INLINE_VECTOR_BYTES { "plain" } else { "external" };
+    let words =
+        if has_text_index { ", words tsvector generated always as (to_tsvector('english', value)) stored" } else { "" };
 
     format!(
         "create table {table} (
              namespace text collate \"C\" not null, key text collate \"C\" not null, value text not null,
              doc int, tier int, topic int, price int, published timestamptz, path text collate \"C\",
-             readers text[], archived bool, embedding vector({dimensions}),
-             words tsvector generated always as (to_tsvector('english', value)) stored
+             readers text[], archived bool, embedding vector({dimensions}){words}
          ) with (toast_tuple_target = 8160);
          alter table {table} alter column embedding set storage {storage}"
     )

@@ -7,7 +7,7 @@ use super::{
     Clients, EF_STEPS, HYBRID_DEPTH, ImportTime, OPERATION_TIMEOUT, Setting, Settings, System, import_batches,
 };
 use crate::corpus::{Corpus, Entry};
-use crate::workload::{Ranking, Scenario, Scope, SearchKind, Searches, Upserts};
+use crate::workload::{Ranking, Scenario, Scope, Search, SearchKind, Searches, Upserts};
 use anyhow::{Result, ensure};
 use async_trait::async_trait;
 use atoll_client::{Client, Method};
@@ -38,13 +38,12 @@ pub(crate) struct Qdrant {
 
 impl Qdrant {
     /// Checks that the server responds. The API key may be in `QDRANT_API_KEY`.
-    pub(crate) async fn connect(url: &str, corpus: &Corpus, scenarios: &[Scenario]) -> Result<Self> {
+    pub(crate) async fn connect(url: &str, corpus: &Corpus, has_text_index: bool) -> Result<Self> {
         let mut client = Client::builder(url).timeout(OPERATION_TIMEOUT);
         if let Ok(key) = std::env::var("QDRANT_API_KEY") {
             client = client.api_key(key);
         }
 
-        let has_text_index = scenarios.iter().any(|scenario| scenario.uses_text());
         let suffix = if has_text_index { "_text" } else { "" };
         let collection_path = format!("/collections/{}{suffix}", corpus.table_name());
 
@@ -179,6 +178,11 @@ impl System for Qdrant {
     }
 
     async fn searchers<'a>(&self, searches: &'a Searches<'a>, setting: Setting, count: usize) -> Result<Clients<'a>> {
+        // A point stores its prefix, so a prefix must not match the start of another.
+        let is_ambiguous =
+            |search: &Search<'_>| matches!(search.scope, Scope::Prefix(prefix) if !prefix.ends_with([':', '.']));
+        ensure!(!searches.searches.iter().any(is_ambiguous), "the scope `prefix` needs a `:` or `.` in each namespace");
+
         let encode = |search| Bytes::from(search_body(search, searches.kind, setting).to_string());
         let bodies: Rc<[Bytes]> = searches.searches.iter().map(encode).collect();
 

@@ -140,7 +140,8 @@ async fn wrong_hits_fail_the_run(fixture: &Fixture, table: &str) {
     sql::rows(&fixture.pgvector, &format!("update {table} set tier = 3 where tier = 4")).await;
 
     fixture.run("all/equality-5%").await.expect(1).expect_stderr(&["pgvector", "returned rows that it must not"]);
-    assert_eq!(read_report(&fixture.work_dir)["complete"], false);
+    assert!(fixture.work_dir.join("results/sample-incomplete.json").is_file());
+    assert_eq!(read_report(&fixture.work_dir)["complete"], true, "the earlier results were overwritten");
 }
 
 async fn password_is_not_printed(fixture: &Fixture) {
