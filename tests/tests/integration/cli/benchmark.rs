@@ -115,7 +115,7 @@ async fn import_is_timed_on_both_systems(fixture: &Fixture) -> String {
 }
 
 async fn background_writes_are_paced_and_deleted(fixture: &Fixture, table: &str) {
-    let report = fixture.report("all/keyword --background-writes 50").await;
+    let report = fixture.report("all --background-writes 50").await;
 
     for system in 0..2 {
         assert_eq!(report["systems"][system]["import"], Value::Null, "{report}");
