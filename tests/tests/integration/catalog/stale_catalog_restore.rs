@@ -5,6 +5,7 @@
 
 use cluster_tests::api::{findings, keys};
 use cluster_tests::cluster::coordinators::{self, OUTDATED_CATALOG_LOGS};
+use cluster_tests::cluster::layout::WorkerLayout;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::moves::{shard_of, start, wait_for_cleanup, wait_for_phase, wait_until_finished};
 use cluster_tests::cluster::sql;
@@ -14,7 +15,7 @@ use cluster_tests::cluster::standbys::{
 use cluster_tests::faults::injectors::{Failpoint, coordinator_name, coordinator_pid};
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -173,6 +174,7 @@ async fn write_quorum_serves_without_an_in_sync_replica_and_keeps_its_writes() {
     let mut workers = cluster.layout().workers;
     workers.sort_by_key(|worker| worker.name != primary_name);
     let [primary, promoted, lagging] = &workers[..] else { panic!("expected 3 workers") };
+    wait_until_standbys_have_registered_again(primary).await;
     cluster.kill_worker(lagging).await;
     standbys::wait_for_in_sync_count(&client, "g1", 2).await;
     let mut acknowledged = BTreeSet::new();
@@ -213,6 +215,22 @@ async fn write_quorum_serves_without_an_in_sync_replica_and_keeps_its_writes() {
     assert_no_lost_writes(&client, "c", &acknowledged).await;
     let unavailable = [r#""code":"shard-unavailable""#, r#""code":"not-enough-replicas""#];
     cluster.finish(&[&OUTDATED_CATALOG_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS, &unavailable].concat()).await;
+}
+
+/// A standby's first heartbeat after its base backup records its new system identifier. If that change followed
+/// a backup of the catalog, the primary's copy would be newer than the backup.
+async fn wait_until_standbys_have_registered_again(primary: &WorkerLayout) {
+    poll::until("all workers to have the same system identifier", TIMEOUT, async || {
+        let file = std::fs::read(primary.data_dir.with_extension("identity.catalog")).unwrap();
+        let file: Value = serde_json::from_slice(&file).unwrap();
+        let catalog: Value = serde_json::from_str(file["copy"]["json"].as_str().unwrap()).unwrap();
+
+        let workers = catalog["workers"].as_object().unwrap().values();
+        let identifiers: BTreeSet<&str> =
+            workers.map(|worker| worker["server_info"]["system_identifier"].as_str().unwrap()).collect();
+        if identifiers.len() == 1 { Ok(()) } else { Err(format!("{identifiers:?}")) }
+    })
+    .await;
 }
 
 /// The coordinator cannot tell this restart from a restore.
