@@ -322,7 +322,13 @@ async fn standby_reuses_its_indexes_after_a_crash_and_a_promotion() {
     results::wait_on_standby(&client, "c", &["while-away"]).await;
     assert_eq!(standby_metrics.builds().await, 0, "after the standby's crash");
 
-    CommandLine::new(client.base_url()).json(&["group", "failover", "g1", "--to", standby.name.as_str()]).await;
+    // The group is healthy once the primary reports the stream. A switchover also needs the standby's report.
+    let atoll = CommandLine::new(client.base_url());
+    poll::until("the standby to report its stream", TIMEOUT, async || {
+        let output = atoll.run(&["group", "failover", "g1", "--to", standby.name.as_str()]).await;
+        if output.stderr.contains("is not streaming from") { Err(output.stderr) } else { Ok(output.expect(0)) }
+    })
+    .await;
     standbys::wait_for_primary(&client, "g1", &standby.name).await;
     fixture.worker = standby;
     assert_reused(&fixture, "promotion").await;
