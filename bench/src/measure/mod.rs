@@ -102,6 +102,10 @@ impl Benchmark<'_> {
             }
         }
 
+        for contenders in contenders.chunk_by_mut(|first, second| first.system == second.system).skip(1) {
+            compare_fastest(contenders, self.options.recall);
+        }
+
         if writer_count > 0 {
             self.delete_written_rows().await?;
         }
@@ -222,6 +226,20 @@ impl Contender {
         let sequence = Sequence::default();
 
         Self { system, setting, is_compared, quality, sequence, samples: Vec::new(), background_samples: Vec::new() }
+    }
+}
+
+/// Of one system's settings that reach the recall, marks the one that was fastest under load. That is more
+/// reliable than the single trial that tuning has.
+fn compare_fastest(contenders: &mut [Contender], recall: f64) {
+    let throughput = |contender: &Contender| median(contender.samples.iter().map(Sample::throughput).collect());
+    let is_sufficient = |contender: &&Contender| contender.quality.and_then(|quality| quality.recall) >= Some(recall);
+
+    let fastest = contenders.iter().filter(is_sufficient).max_by(|a, b| throughput(a).total_cmp(&throughput(b)));
+    let Some(setting) = fastest.map(|contender| contender.setting) else { return };
+
+    for contender in contenders {
+        contender.is_compared = contender.setting == setting;
     }
 }
 

@@ -58,7 +58,7 @@ fn draw_panel(panel: &DrawingArea<SVGBackend<'_>, Shift>, title: &str, results: 
 
     let mut mesh = chart.configure_mesh();
     mesh.x_desc("recall@10").x_labels(7).x_label_formatter(&|recall| format!("{recall:.3}"));
-    mesh.y_desc("searches per second").y_labels(30).y_label_formatter(&|throughput| format!("{throughput:.0}"));
+    mesh.y_desc("searches per second").y_labels(30).y_label_formatter(&throughput_label);
     mesh.label_style(("sans-serif", 14)).max_light_lines(0).bold_line_style(BLACK.mix(0.1)).draw()?;
 
     for (results, color) in results.chunk_by(|first, second| first.system == second.system).zip(COLORS) {
@@ -70,6 +70,13 @@ fn draw_panel(panel: &DrawingArea<SVGBackend<'_>, Shift>, title: &str, results: 
     let mut legend = chart.configure_series_labels();
     legend.position(SeriesLabelPosition::LowerLeft).label_font(("sans-serif", 14)).background_style(WHITE).draw()?;
     Ok(())
+}
+
+/// Labels only the lines at 1, 2 and 5 times a power of 10, because the others would overlap.
+fn throughput_label(throughput: &f64) -> String {
+    let label = format!("{throughput:.0}");
+
+    if label.starts_with(['1', '2', '5']) { label } else { String::new() }
 }
 
 /// Returns the recall and the throughput. The throughput is positive, for a logarithmic axis.
