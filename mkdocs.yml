@@ -113,6 +113,7 @@ nav:
       - reference/limits.md
       - reference/glossary.md
       - reference/benchmarks.md
+      - reference/benchmarks/wordnet.md
   - Explanation:
       - explanation/architecture.md
       - explanation/search.md
