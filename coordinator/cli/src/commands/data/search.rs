@@ -22,7 +22,7 @@ use std::num::ParseFloatError;
 /// Values of `--profile`.
 pub(crate) const PROFILES: &[&str] = &["accuracy", "balanced", "speed", "auto"];
 /// Values of `--consistency`. `session` is omitted, because the CLI does not store session tokens.
-pub(crate) const CONSISTENCIES: &[&str] = &["primary", "eventual"];
+const CONSISTENCIES: &[&str] = &["primary", "eventual"];
 /// Values of `--include`.
 pub(crate) const INCLUDES: &[&str] = &["value", "metadata", "tags", "vector"];
 
@@ -157,7 +157,7 @@ fn parse_finite(text: &str) -> Result<f64, String> {
     if number.is_finite() { Ok(number) } else { Err("expected a finite number".to_owned()) }
 }
 
-pub(crate) fn parse_filter(text: &str) -> Result<Filter, String> {
+fn parse_filter(text: &str) -> Result<Filter, String> {
     serde_json::from_str(text).map_err(|error| error.to_string())
 }
 
