@@ -128,7 +128,7 @@ pub struct ShardRunStats {
     pub hits: u32,
     /// The reason why an exact scan replaced the index, if it did.
     pub fallback: Option<FallbackReason>,
-    /// True if the exact scan after an HNSW scan ran out of time, so that nearer rows may be missing.
+    /// True if a round after an HNSW scan or a stale text index ran out of time, so that matches may be missing.
     pub fallback_timed_out: bool,
     /// True if a keyword search's term statistics may count rows that were deleted from this shard.
     pub stale_statistics: bool,
