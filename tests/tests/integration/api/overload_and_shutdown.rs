@@ -5,6 +5,7 @@
 use super::metrics::{MetricsSnapshot, SEARCH_PATH, create_points};
 use cluster_tests::cluster::REQUEST_DEADLINE;
 use cluster_tests::cluster::sql;
+use cluster_tests::fixtures::quantized;
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::{signal, wait_for_exit};
 use cluster_tests::workload::slow_import::SlowImport;
@@ -33,6 +34,8 @@ async fn start_cluster(name: &'static str, setting: &'static str, value: impl To
 async fn excess_requests_are_rejected_immediately() {
     let cluster = start_cluster("excess_requests", "ATOLL__LIMITS__CONCURRENCY", MAX_CONCURRENCY).await;
     let client = &cluster.client();
+    // Without an index, the searches would queue for the permit of an exact scan, and not for the table.
+    quantized::wait_until_indexed(client, "points", &[1.0, 1.0]).await;
 
     let status_429 = r#"status="429""#;
     let before = MetricsSnapshot::scrape(client).await.sum("atoll_http_requests_total", &[status_429]);
