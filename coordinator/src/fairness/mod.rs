@@ -46,7 +46,7 @@ pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
 }
 
 /// Returns the claimant of the current request, or the default for background work.
-fn current() -> Claimant {
+pub(crate) fn current() -> Claimant {
     CLAIMANT.try_with(|claimant| *claimant).unwrap_or_default()
 }
 

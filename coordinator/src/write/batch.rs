@@ -2,13 +2,13 @@
 //! transaction.
 
 use super::capacity::have_committed;
+use super::combine::PendingWrite;
 use super::embed::VectorSlot;
 use super::memory::entry_bytes;
-use super::parts::{Part, PartResult, PartRouter, WriteItems, select};
+use super::parts::{Part, PartResult, PartRouter, WriteItems};
 use super::validate::EntryFields;
 use super::{WriteOptions, Writer, merge_errors, validate};
 use crate::fairness::memory::{self, Reservation};
-use crate::postgres::sql::write;
 use crate::postgres::sql::write::{RowOutcome, WriteRow, WriteRule};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
@@ -63,7 +63,7 @@ impl Writer {
             let reached_limit = self.reached_limit(&scope, &entry.namespace);
             WriteRow { reached_limit, ..to_write_row(entry) }
         };
-        let rows: Vec<WriteRow> = batch.entries.into_iter().map(to_row).collect();
+        let rows: Arc<[WriteRow]> = batch.entries.into_iter().map(to_row).collect();
         let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
         let parts = self.write_rows(&scope, &ids, &rows, rule, options).await?;
         let shard_count = parts.len();
@@ -114,13 +114,12 @@ impl Writer {
         &self,
         scope: &CollectionScope,
         ids: &[EntryId],
-        rows: &[WriteRow],
+        rows: &Arc<[WriteRow]>,
         rule: WriteRule,
         options: &WriteOptions,
     ) -> Result<Vec<PartResult<RowOutcome>>, RequestError> {
-        let write = &|target: ShardTarget, units: Arc<[Unit]>| async move {
-            let (rows, idempotency) = (select(rows, &units), options.idempotent_part(&units));
-            write::write(&target.pool, &target.table, &rows, rule, idempotency, options.deadline).await
+        let write = &|target: ShardTarget, units: Arc<[Unit]>| {
+            self.combiner.write(target, PendingWrite::new(rows, units, rule, options))
         };
         let write_part = |part: Part| async move {
             if let Err(rejection) = self.check_disk_space(scope, &part.target.route)

@@ -3,7 +3,7 @@
 //! Each shard's part of a write is one transaction on its primary. Shards are written concurrently,
 //! and there is no atomicity across them. This module holds the step that all writes share:
 //! retrying across shard moves and failovers. `parts` routes a write to its shards, and routes it
-//! again after resharding.
+//! again after resharding. `combine` lets small writes that wait for a connection share a transaction.
 //!
 //! A *cutover* is the end of a move, during which the shard rejects writes (it is *fenced*). A
 //! *reference* collection has a full copy on every group. Its writes are serialized by the *writer
@@ -12,6 +12,7 @@
 mod backpressure;
 mod batch;
 mod capacity;
+mod combine;
 mod commit_pipeline;
 mod delete;
 mod embed;
@@ -81,6 +82,7 @@ pub struct Writer {
     /// Limits the number of writes that wait for a cutover or a failover.
     wait_permits: SharedQuota,
     failover: FailoverWaiter,
+    combiner: combine::WriteCombiner,
 }
 
 impl Writer {
@@ -115,6 +117,7 @@ impl Writer {
             copy_failures,
             wait_permits,
             failover,
+            combiner: combine::WriteCombiner::default(),
         }
     }
 

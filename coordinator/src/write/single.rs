@@ -1,5 +1,6 @@
 //! Single-entry writes: put, patch and delete, each with an optional HTTP precondition.
 
+use super::combine::PendingWrite;
 use super::embed::VectorSlot;
 use super::memory::entry_bytes;
 use super::parts::WriteItems;
@@ -11,7 +12,7 @@ use crate::postgres::sql::delete::DeleteOutcome;
 use crate::postgres::sql::idempotency::IdempotentOutcome;
 use crate::postgres::sql::patch::StoredFields;
 use crate::postgres::sql::write::{RowOutcome, WriteRow, WriteRule};
-use crate::postgres::sql::{delete, patch, write};
+use crate::postgres::sql::{delete, patch};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::routing::outcome_record::Unit;
@@ -89,10 +90,10 @@ impl Writer {
             Precondition::Exists => WriteRule::UpdateOnly,
             Precondition::Absent => WriteRule::InsertOnly,
         };
-        let (rows, options) = (&[&row], &*options);
-        let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
-            let idempotency = options.idempotent_part(&units);
-            write::write(&target.pool, &target.table, rows, rule, idempotency, options.deadline).await
+        let rows: Arc<[WriteRow]> = Arc::new([row]);
+        let options = &*options;
+        let write = |target: ShardTarget, units: Arc<[Unit]>| {
+            self.combiner.write(target, PendingWrite::new(&rows, units, rule, options))
         };
         match self.write_one(&mut scope, id, options, write).await?.unwrap_or(RowOutcome::Missing) {
             RowOutcome::Created(etag) => Ok((WriteStatus::Created, etag)),

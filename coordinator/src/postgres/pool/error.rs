@@ -3,6 +3,7 @@
 use super::manager::ConnectError;
 use crate::fairness::memory::MemoryError;
 use atoll_proto::api::explain::FallbackReason;
+use std::sync::Arc;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
 /// A failed operation on a shard, classified by how the caller can react.
@@ -23,7 +24,7 @@ pub enum ShardError {
     ConnectionLost {
         worker: String,
         #[source]
-        source: tokio_postgres::Error,
+        source: Arc<tokio_postgres::Error>,
     },
     /// No response arrived before the deadline. The outcome is unknown.
     #[error("worker {worker} did not respond before the deadline")]
@@ -98,17 +99,17 @@ impl ShardError {
             let is_decode_error = error.to_string().starts_with("error deserializing");
             return match is_decode_error {
                 true => Self::MalformedRow { worker, source: Box::new(error) },
-                false => Self::ConnectionLost { worker, source: error },
+                false => Self::ConnectionLost { worker, source: error.into() },
             };
         };
         if error.as_db_error().and_then(DbError::parsed_severity) == Some(Severity::Panic) {
             // After a PANIC, such as a failed WAL flush, crash recovery may still replay the
             // commit.
-            return Self::ConnectionLost { worker, source: error };
+            return Self::ConnectionLost { worker, source: error.into() };
         }
         // A pooler reports a lost server connection with this code, and without a source location.
         if *state == SqlState::PROTOCOL_VIOLATION && error.as_db_error().and_then(DbError::routine).is_none() {
-            return Self::ConnectionLost { worker, source: error };
+            return Self::ConnectionLost { worker, source: error.into() };
         }
         // These codes imply a rollback, because PostgreSQL does not abort a commit that has
         // started.
@@ -137,7 +138,7 @@ impl ShardError {
         }
         if [SqlState::ADMIN_SHUTDOWN, SqlState::CRASH_SHUTDOWN].contains(state) {
             // The server may have committed before it shut down.
-            return Self::ConnectionLost { worker, source: error };
+            return Self::ConnectionLost { worker, source: error.into() };
         }
         if *state == SqlState::INSUFFICIENT_PRIVILEGE {
             return Self::PermissionDenied { worker, source: error };
@@ -174,11 +175,18 @@ impl ShardError {
 
     /// Returns true if a write may have taken effect despite this error.
     pub fn outcome_unknown(&self) -> bool {
+        self.clone_if_outcome_unknown().is_some()
+    }
+
+    /// Returns a copy of an error that leaves a write's outcome unknown, for each request that shared the write.
+    pub(crate) fn clone_if_outcome_unknown(&self) -> Option<Self> {
         match self {
-            Self::ConnectionLost { .. }
-            | Self::DeadlineExceeded { .. }
-            | Self::InDoubt { .. }
-            | Self::Superseded { .. } => true,
+            Self::ConnectionLost { worker, source } => {
+                Some(Self::ConnectionLost { worker: worker.clone(), source: Arc::clone(source) })
+            }
+            Self::DeadlineExceeded { worker } => Some(Self::DeadlineExceeded { worker: worker.clone() }),
+            Self::InDoubt { worker } => Some(Self::InDoubt { worker: worker.clone() }),
+            Self::Superseded { worker } => Some(Self::Superseded { worker: worker.clone() }),
             Self::Unreachable { .. }
             | Self::StatementTimeout { .. }
             | Self::Overloaded { .. }
@@ -190,7 +198,7 @@ impl ShardError {
             | Self::Conflict { .. }
             | Self::PermissionDenied { .. }
             | Self::Rejected { .. }
-            | Self::MalformedRow { .. } => false,
+            | Self::MalformedRow { .. } => None,
         }
     }
 }

@@ -4,8 +4,8 @@
 use super::lock_wait::{LockTurn, LockWaits, TableAccess, TableQueue, probe_sql};
 use super::session::WorkerSession;
 use super::worker_pool::time_reserve;
-use crate::fairness::TurnKind;
-use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::fairness::{KeyTurn, TurnKind};
+use crate::postgres::pool::{PooledConnection, ShardError, WorkerPool};
 use std::future::poll_fn;
 use std::mem;
 use std::pin::{Pin, pin};
@@ -14,6 +14,12 @@ use tokio::sync::futures::Notified;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
+
+/// A connection, with the API key's turn to use it.
+pub(crate) struct Checkout {
+    connection: PooledConnection,
+    key_turn: Option<KeyTurn>,
+}
 
 /// The result of running a request's statements once.
 enum Attempt<T> {
@@ -45,7 +51,35 @@ impl WorkerPool {
         work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error>,
     ) -> Result<T, ShardError> {
         let (superseded, access) = (pin!(self.superseded.notified()), TableAccess::default());
-        match self.attempt(&access, &LockTurn::default(), deadline, superseded, work).await? {
+        match self.attempt(None, &access, &LockTurn::default(), deadline, superseded, work).await? {
+            Attempt::Done(value) => Ok(value),
+            Attempt::Blocked(_) => Err(self.lock_wait_error()),
+        }
+    }
+
+    /// Waits for the API key's turn and for a connection, as the other methods do first. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no connection is available, or the server is superseded.
+    pub(crate) async fn checkout(&self, deadline: Instant) -> Result<Box<Checkout>, ShardError> {
+        let superseded = pin!(self.superseded.notified());
+
+        // The box keeps the futures that pass the checkout on small.
+        self.checkout_for(&LockTurn::default(), deadline, superseded).await.map(Box::new)
+    }
+
+    /// Like [`Self::run`], but uses `checkout`. Fails at once if a table in `access` is known to be locked.
+    pub(crate) async fn run_once<T>(
+        &self,
+        checkout: Box<Checkout>,
+        access: TableAccess,
+        deadline: Instant,
+        work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error>,
+    ) -> Result<T, ShardError> {
+        let superseded = pin!(self.superseded.notified());
+
+        match self.attempt(Some(checkout), &access, &LockTurn::default(), deadline, superseded, work).await? {
             Attempt::Done(value) => Ok(value),
             Attempt::Blocked(_) => Err(self.lock_wait_error()),
         }
@@ -56,6 +90,17 @@ impl WorkerPool {
     /// most once, at its end.
     pub(crate) async fn run_on<T>(
         &self,
+        access: TableAccess,
+        deadline: Instant,
+        work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error> + Clone,
+    ) -> Result<T, ShardError> {
+        self.run_from(None, access, deadline, work).await
+    }
+
+    /// Like [`Self::run_on`], but the first attempt uses `checkout` if there is one.
+    pub(crate) async fn run_from<T>(
+        &self,
+        mut checkout: Option<Box<Checkout>>,
         access: TableAccess,
         deadline: Instant,
         work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error> + Clone,
@@ -74,7 +119,10 @@ impl WorkerPool {
                         Attempt::Blocked(queue) => queue,
                     }
                 }
-                None => match self.attempt(&access, &turn, deadline, superseded.as_mut(), work.clone()).await? {
+                None => match self
+                    .attempt(checkout.take(), &access, &turn, deadline, superseded.as_mut(), work.clone())
+                    .await?
+                {
                     Attempt::Done(value) => return Ok(value),
                     Attempt::Blocked(queue) => queue,
                 },
@@ -114,7 +162,7 @@ impl WorkerPool {
         superseded: Pin<&mut Notified<'_>>,
     ) -> Result<Attempt<()>, ShardError> {
         let probe = async move |session: &WorkerSession| session.batch_execute(&session.opening_sql(&sql)).await;
-        let result = self.attempt(access, &turn, deadline, superseded, probe).await;
+        let result = self.attempt(None, access, &turn, deadline, superseded, probe).await;
         // A move's cutover ends its lock by renaming the table.
         if matches!(result, Ok(Attempt::Done(())) | Err(ShardError::Stale { .. })) {
             self.lock_waits.release_queue(access, turn);
@@ -122,23 +170,37 @@ impl WorkerPool {
         result
     }
 
-    /// Runs `work` once.
+    async fn checkout_for(
+        &self,
+        turn: &LockTurn<'_>,
+        deadline: Instant,
+        superseded: Pin<&mut Notified<'_>>,
+    ) -> Result<Checkout, ShardError> {
+        let checkout = async {
+            let key_turn = if turn.needs_key_turn() { self.turn(TurnKind::Statement, deadline).await? } else { None };
+            self.connection(deadline).await.map(|connection| Checkout { connection, key_turn })
+        };
+
+        tokio::select! {
+            biased;
+            checkout = checkout => checkout,
+            () = superseded => Err(self.primary_replaced_error()),
+        }
+    }
+
+    /// Runs `work` once, on `checkout` or else on the next free connection.
     async fn attempt<T>(
         &self,
+        checkout: Option<Box<Checkout>>,
         access: &TableAccess,
         turn: &LockTurn<'_>,
         deadline: Instant,
         mut superseded: Pin<&mut Notified<'_>>,
         work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error>,
     ) -> Result<Attempt<T>, ShardError> {
-        let checkout = async {
-            let key_turn = if turn.needs_key_turn() { self.turn(TurnKind::Statement, deadline).await? } else { None };
-            self.connection(deadline).await.map(|connection| (key_turn, connection))
-        };
-        let (_key_turn, mut connection) = tokio::select! {
-            biased;
-            checkout = checkout => checkout?,
-            () = &mut superseded => return Err(self.primary_replaced_error()),
+        let Checkout { key_turn: _key_turn, mut connection } = match checkout {
+            Some(checkout) => *checkout,
+            None => self.checkout_for(turn, deadline, superseded.as_mut()).await?,
         };
         // This follows the checkout, because a lock may be discovered during the wait for it.
         if turn.lock_timeout_ms.is_none()

@@ -357,7 +357,7 @@ pub async fn unless_superseded<T>(
 }
 
 /// Returns the time before `deadline` at which a waiting request gives up.
-pub(super) fn time_reserve(deadline: Instant) -> Duration {
+pub(crate) fn time_reserve(deadline: Instant) -> Duration {
     (deadline.saturating_duration_since(Instant::now()) / TIME_RESERVE_DIVISOR).min(MAX_TIME_RESERVE)
 }
 

@@ -22,12 +22,26 @@ use tokio::time::Instant;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Error, Row};
 
-/// The SQL expression for an outcome's key. `$1` is [`IdempotentRequest::key`], and `$2` is the
-/// name of the collection's table in this shard.
+/// The SQL expression for an outcome's key. `$2` is the name of the collection's table in this shard, and the
+/// argument is an expression for [`IdempotentRequest::key`].
 ///
 /// The table's comment contains the collection ID, so a recreated collection does not inherit
 /// outcomes. The schema name is left out, because it changes when the shard and its outcomes move.
-const OUTCOME_KEY: &str = "format('done:%s:%s', obj_description($2::text::regclass, 'pg_class'), $1::text)";
+macro_rules! outcome_key {
+    ($request_key:literal) => {
+        concat!(
+            "format('done:%s:%s', (select description from pg_description where objoid = $2::text::regclass \
+             and classoid = 'pg_class'::regclass and objsubid = 0), ",
+            $request_key,
+            ")"
+        )
+    };
+}
+
+/// The key of the request `$1`.
+const OUTCOME_KEY: &str = outcome_key!("$1::text");
+/// The key of the request in the column `name`.
+const NAMED_OUTCOME_KEY: &str = outcome_key!("name");
 
 /// Identifies a request across retries.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,24 +132,34 @@ pub(crate) async fn run_write<T: UnitOutcome + DeserializeOwned + Send>(
     idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<T>>, ShardError> {
-    let Some(idempotency) = idempotency else {
-        let result = pool.run_on(table.write_access(), deadline, async |session| {
-            let transaction =
-                pipeline::write_transaction(table.settings.durability, deadline).with_plan_mode(plan_mode);
-            let WriteOutput { value: rows, lsn } = pipeline::run_transaction(session, &transaction, statements).await?;
-            Ok(WriteOutput { value: IdempotentOutcome::Executed(decode_outcome(rows)?), lsn })
-        });
-        return result.await;
-    };
-    pool.run_on(table.write_access(), deadline, async |session| {
+    let write = async |session: &WorkerSession| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline).with_plan_mode(plan_mode);
-        if let Some(replay) = begin_or_replay(session, &transaction, table, Some(idempotency)).await? {
-            return Ok(replay);
-        }
-        let value = decode_outcome(pipeline::run_sequentially(session, statements).await?)?;
-        record_and_commit(session, &transaction, table, Some(idempotency), value).await
-    })
-    .await
+        write_on_session(session, &transaction, table, statements, &decode_outcome, idempotency).await
+    };
+
+    pool.run_on(table.write_access(), deadline, write).await
+}
+
+/// Like [`run_write`], but on a connection that the caller has checked out.
+pub(super) async fn write_on_session<T: UnitOutcome + DeserializeOwned + Send>(
+    session: &WorkerSession,
+    transaction: &TransactionSpec,
+    table: &ShardTable,
+    statements: &[BoundStatement<'_>],
+    decode_outcome: impl Fn(Vec<Vec<Row>>) -> Result<Vec<T>, Error> + Send + Sync,
+    idempotency: Option<IdempotentPart<'_>>,
+) -> Result<WriteOutput<IdempotentOutcome<T>>, Error> {
+    if idempotency.is_none() {
+        let WriteOutput { value: rows, lsn } = pipeline::run_transaction(session, transaction, statements).await?;
+        return Ok(WriteOutput { value: IdempotentOutcome::Executed(decode_outcome(rows)?), lsn });
+    }
+
+    if let Some(replay) = begin_or_replay(session, transaction, table, idempotency).await? {
+        return Ok(replay);
+    }
+
+    let value = decode_outcome(pipeline::run_sequentially(session, statements).await?)?;
+    record_and_commit(session, transaction, table, idempotency, value).await
 }
 
 /// Begins the transaction and, if there is an idempotency key, inserts or locks the request's record.
@@ -206,13 +230,20 @@ async fn commit_with_record<T: UnitOutcome>(
         table.idempotency_table()
     );
 
+    let record = final_record(units, values);
+    let name = table.quoted();
+
+    let store = BoundStatement { text: &store, params: vec![&request.key, &name, &record] };
+    transaction.commit_after(session, &store).await
+}
+
+/// Returns the record of the units that a retry must not execute again.
+fn final_record<T: UnitOutcome>(units: &[Unit], values: &[T]) -> Json<OutcomeRecord<T>> {
     let is_final = |index: &usize| values.get(*index).is_none_or(T::is_final);
     let final_units: Vec<Unit> = (0..units.len()).filter(is_final).map(|index| units[index]).collect();
     let final_values = values.iter().filter(|value| value.is_final()).cloned().collect();
-    let part = Json(OutcomeRecord::of_part(&final_units, final_values));
 
-    let name = table.quoted();
-    transaction.commit_after(session, &BoundStatement { text: &store, params: vec![&request.key, &name, &part] }).await
+    Json(OutcomeRecord::of_part(&final_units, final_values))
 }
 
 /// Deletes the record that [`begin_or_replay`] has inserted, unless it holds another part's outcome, and commits.
@@ -226,4 +257,52 @@ async fn commit_without_record(
     let name = table.quoted();
 
     transaction.commit_after(session, &BoundStatement { text: &delete, params: vec![&request.key, &name] }).await
+}
+
+/// Begins the transaction, and inserts the records of several requests with distinct keys. Returns the keys that
+/// already had a record, whose requests the caller must not execute.
+pub(super) async fn begin_with_new_records(
+    session: &WorkerSession,
+    transaction: &TransactionSpec,
+    table: &ShardTable,
+    requests: &[&IdempotentRequest],
+) -> Result<Vec<String>, Error> {
+    // A record without an outcome covers no unit, so this statement is harmless on its own.
+    let insert = format!(
+        "with request as (select name, {NAMED_OUTCOME_KEY} as key, request_hash \
+         from unnest($1::text[], $3::bytea[]) as r (name, request_hash)), \
+         inserted as (insert into {} (key, request_hash) select key, request_hash from request \
+         on conflict (key) do nothing returning key) \
+         select array(select name from request where key not in (select key from inserted))",
+        table.idempotency_table()
+    );
+
+    let keys: Vec<&str> = requests.iter().map(|request| request.key.as_str()).collect();
+    let fingerprints: Vec<&[u8]> = requests.iter().map(|request| request.fingerprint.as_slice()).collect();
+    let name = table.quoted();
+
+    let insert = BoundStatement { text: &insert, params: vec![&keys, &name, &fingerprints] };
+    transaction.begin_with(session, &insert).await?.try_get(0)
+}
+
+/// Stores the outcomes in the records that [`begin_with_new_records`] has inserted, and commits.
+pub(super) async fn commit_with_new_records<T: UnitOutcome>(
+    session: &WorkerSession,
+    transaction: &TransactionSpec,
+    table: &ShardTable,
+    outcomes: &[(IdempotentPart<'_>, &[T])],
+) -> Result<Option<Lsn>, Error> {
+    // Every row conflicts. Unlike the join of an update, this cannot get a cached plan that reads all records.
+    let store = format!(
+        "insert into {} (key, request_hash, outcome) select {NAMED_OUTCOME_KEY}, '', outcome \
+         from unnest($1::text[], $3::jsonb[]) as r (name, outcome) \
+         on conflict (key) do update set outcome = excluded.outcome",
+        table.idempotency_table()
+    );
+
+    let keys: Vec<&str> = outcomes.iter().map(|(part, _)| part.request.key.as_str()).collect();
+    let records: Vec<_> = outcomes.iter().map(|(part, values)| final_record(part.units, values)).collect();
+    let name = table.quoted();
+
+    transaction.commit_after(session, &BoundStatement { text: &store, params: vec![&keys, &name, &records] }).await
 }

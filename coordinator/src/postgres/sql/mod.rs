@@ -3,6 +3,7 @@
 //! Most functions take a worker's pool, a [`ShardTable`] and a deadline. They fail with a
 //! `ShardError` and leave retries to the caller.
 
+pub(crate) mod combined_write;
 pub mod copy;
 pub mod delete;
 pub mod export;

@@ -5,12 +5,12 @@
 //! set a vector locks its existing rows before it inserts any. It can deadlock with a batch that
 //! creates the same entry, in which case the aborted write is retried.
 
-use super::idempotency::{IdempotentOutcome, IdempotentPart, UnitOutcome, run_write};
+use super::idempotency::{IdempotentOutcome, IdempotentPart, UnitOutcome, write_on_session};
 use super::read::{NOT_EXPIRED, by_id_sql};
 use super::row::{encode_ttl, etag, has_etag};
-use crate::postgres::pool::pipeline::{BoundStatement, PlanMode, WriteOutput};
+use crate::postgres::pool::pipeline::{self, BoundStatement, PlanMode, TransactionSpec, WriteOutput};
 use crate::postgres::pool::statement::EncodedVector;
-use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::postgres::pool::{Checkout, ShardError, WorkerPool, WorkerSession};
 use crate::postgres::sql::ShardTable;
 use atoll_proto::ETag;
 use atoll_proto::api::entry::Metadata;
@@ -24,7 +24,7 @@ use tokio_postgres::{Error, Row};
 
 /// Inserts of up to this many rows use a cached generic plan. That plan assumes about 10 rows, and
 /// may join the input to the outcomes with a nested loop.
-const MAX_GENERIC_PLAN_ROWS: usize = 32;
+pub(crate) const MAX_GENERIC_PLAN_ROWS: usize = 32;
 
 /// The condition under which a row may be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,18 +102,32 @@ impl UnitOutcome for RowOutcome {
     }
 }
 
-/// Atomically writes rows of one shard. Returns one outcome per row, in input order.
-pub async fn write(
+/// One request's rows for one shard.
+#[derive(Debug)]
+pub(crate) struct RowWrite<'a> {
+    pub(crate) rows: Vec<&'a WriteRow>,
+    pub(crate) rule: WriteRule,
+    pub(crate) idempotency: Option<IdempotentPart<'a>>,
+}
+
+/// Atomically writes rows of one shard, on the connection in `checkout` if there is one. Returns one outcome per
+/// row, in input order.
+pub(crate) async fn write(
     pool: &WorkerPool,
+    checkout: Option<Box<Checkout>>,
     table: &ShardTable,
-    rows: &[&WriteRow],
-    rule: WriteRule,
-    idempotency: Option<IdempotentPart<'_>>,
+    RowWrite { rows, rule, idempotency }: RowWrite<'_>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<RowOutcome>>, ShardError> {
-    let plan = WritePlan::new(table, rows.iter().copied(), rule);
+    let plan = WritePlan::new(table, rows, rule);
+    let statements = plan.statements();
     let outcomes = |results: Vec<Vec<Row>>| plan.outcomes(&results);
-    run_write(pool, table, &plan.statements(), plan.plan_mode, outcomes, idempotency, deadline).await
+
+    let write = async |session: &WorkerSession| {
+        let transaction = plan.transaction(table, deadline);
+        write_on_session(session, &transaction, table, &statements, &outcomes, idempotency).await
+    };
+    pool.run_from(checkout, table.write_access(), deadline, write).await
 }
 
 /// The statements that write a batch: an insert, an update, or both.
@@ -188,6 +202,11 @@ impl WritePlan {
             lock: (steps.len() > 1).then(|| lock_statement(table)),
             steps,
         }
+    }
+
+    /// Returns the transaction in which to run the statements.
+    pub(super) fn transaction(&self, table: &ShardTable, deadline: Instant) -> TransactionSpec {
+        pipeline::write_transaction(table.settings.durability, deadline).with_plan_mode(self.plan_mode)
     }
 
     pub(crate) fn statements<'a>(&'a self) -> Vec<BoundStatement<'a>> {

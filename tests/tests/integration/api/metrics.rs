@@ -77,13 +77,13 @@ pub(super) async fn create_points(client: &TestClient) {
 }
 
 /// A parsed scrape of `/metrics`, in the Prometheus text format.
-pub(super) struct MetricsSnapshot {
+pub(crate) struct MetricsSnapshot {
     text: String,
     values: BTreeMap<String, f64>,
 }
 
 impl MetricsSnapshot {
-    pub(super) async fn scrape(client: &TestClient) -> Self {
+    pub(crate) async fn scrape(client: &TestClient) -> Self {
         let response = client.get("/metrics").await.expect(200);
         assert!(response.header("content-type").starts_with("text/plain"), "{:?}", response.headers);
         let text = response.text();
@@ -114,7 +114,7 @@ impl MetricsSnapshot {
         self.values.iter().filter(move |(series, _)| matches(series)).map(|(_, value)| *value)
     }
 
-    pub(super) fn sum(&self, name: &str, labels: &[&str]) -> f64 {
+    pub(crate) fn sum(&self, name: &str, labels: &[&str]) -> f64 {
         self.matching_values(name, labels).sum()
     }
 

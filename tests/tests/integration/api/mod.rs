@@ -6,7 +6,7 @@ mod collection_patch;
 mod input_validation;
 mod list_across_namespaces;
 mod list_and_export;
-mod metrics;
+pub(crate) mod metrics;
 mod nesting;
 mod openapi;
 mod overload_and_shutdown;
