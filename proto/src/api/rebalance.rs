@@ -298,9 +298,9 @@ pub struct MoveCost {
 pub struct ApplyPlanRequest {
     /// The ID of a plan that this coordinator created.
     pub plan_id: String,
-    /// The maximum number of concurrent moves: 1 (default) or 2.
+    /// The maximum number of concurrent moves: 1 (default) to 100. At most 2 involve one group.
     #[serde(default = "ApplyPlanRequest::default_parallel_moves")]
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 2))]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 100))]
     pub max_parallel_moves: u32,
 }
 
@@ -327,8 +327,8 @@ pub struct RebalancePolicy {
     /// A five-field cron schedule in UTC: minute, hour, day of month, month and day of week.
     #[cfg_attr(feature = "openapi", schema(example = "0 2 * * 0"))]
     pub schedule: String,
-    /// The maximum number of concurrent moves: 1 or 2.
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 2))]
+    /// The maximum number of concurrent moves: 1 to 100. At most 2 involve one group.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 100))]
     pub max_parallel_moves: u32,
     /// The minutes after each scheduled time during which moves may start. Remaining moves wait for
     /// the next scheduled time. Null for no limit.

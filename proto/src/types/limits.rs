@@ -96,8 +96,10 @@ pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 pub const MAX_IMPORT_LINE_BYTES: usize = 8 * 1024 * 1024;
 /// Valid rebalance thresholds: the tolerated deviation from the mean load, as a fraction.
 pub const REBALANCE_THRESHOLD_RANGE: std::ops::RangeInclusive<f64> = 0.01..=1.0;
-/// Maximum number of concurrent shard moves in the cluster. Further moves are queued.
-pub const MAX_PARALLEL_MOVES: u32 = 2;
+/// Maximum number of concurrent shard moves and resharding jobs that involve one group. Further ones are queued.
+pub const MAX_MOVES_PER_GROUP: usize = 2;
+/// Maximum number of concurrent moves that a rebalance may request.
+pub const MAX_PARALLEL_MOVES: u32 = 100;
 /// Valid lengths of the window in which a scheduled rebalance may start moves: up to 1 week.
 pub const REBALANCE_WINDOW_MINUTES_RANGE: std::ops::RangeInclusive<u32> = 1..=10_080;
 /// Maximum number of shards in a cluster.

@@ -2,11 +2,12 @@
 
 use super::{Catalog, Collection, Group, Worker};
 use crate::moves::{MoveJob, MoveSide};
+use crate::rebalance::ShardMove;
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::internal::agent::{DesiredCollection, DesiredShard, DesiredState, WorkerRegistration};
 use atoll_proto::internal::moves::{MoveSpec, MoveTransport};
-use atoll_proto::types::limits::MAX_PARALLEL_MOVES;
+use atoll_proto::types::limits::MAX_MOVES_PER_GROUP;
 use atoll_proto::{CollectionId, CollectionName, Distribution, GroupId, MoveId, WorkerId, WorkerName};
 
 impl Catalog {
@@ -149,23 +150,34 @@ impl Catalog {
 
     /// Returns a human-readable reason that a planned move has to wait, or `None` if it can start.
     pub fn move_wait_reason(&self, id: MoveId) -> Option<String> {
-        // Moves that are only cleaning up do not count, because they may be waiting for a lost
-        // server.
-        let ahead = self.moves.range(..id).filter(|(_, job)| job.phase.is_cancellable()).count();
-        if ahead >= MAX_PARALLEL_MOVES as usize {
-            return Some(format!(
-                "{ahead} earlier moves must finish first; at most {MAX_PARALLEL_MOVES} run at a time"
-            ));
-        }
-        Some(format!(
-            "collection {} is being created or changed on all servers",
-            self.collection_blocking_moves()?.name
-        ))
+        let job = self.moves.get(&id)?;
+
+        self.wait_reason(id, |group| job.involves_group(group))
     }
 
-    /// Returns the reason that a move requested now would have to wait, if any.
-    pub fn next_move_wait_reason(&self) -> Option<String> {
-        self.move_wait_reason(MoveId(u64::MAX))
+    /// Returns the reason that a move would have to wait if it were requested now, if any.
+    pub fn next_move_wait_reason(&self, next: ShardMove) -> Option<String> {
+        self.wait_reason(MoveId(u64::MAX), |group| next.involves_group(group))
+    }
+
+    /// A job waits for the earlier jobs of each of its groups, even if those are waiting too. It therefore
+    /// cannot be overtaken, and a job that has started never has to wait again.
+    fn wait_reason(&self, id: MoveId, involves_group: impl Fn(GroupId) -> bool) -> Option<String> {
+        // Moves that are only cleaning up do not count, because they may be waiting for a lost
+        // server.
+        let earlier = || self.moves.range(..id).map(|(_, job)| job).filter(|job| job.is_pending());
+
+        for (group_id, Group { name, .. }) in self.groups.iter().filter(|(id, _)| involves_group(**id)) {
+            let ahead = earlier().filter(|job| job.involves_group(*group_id)).count();
+            if ahead >= MAX_MOVES_PER_GROUP {
+                return Some(format!(
+                    "{ahead} earlier moves of group {name} must finish first; at most {MAX_MOVES_PER_GROUP} run at a time"
+                ));
+            }
+        }
+
+        let collection = self.collection_blocking_moves()?;
+        Some(format!("collection {} is being created or changed on all servers", collection.name))
     }
 
     /// Returns an unconverged collection that moves must wait for. An agent does not rename a

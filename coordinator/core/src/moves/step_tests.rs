@@ -407,7 +407,7 @@ fn planned_move_reports_its_wait_reason() {
     let mut catalog = catalog();
     (10..13).zip(0..).for_each(|(index, shard)| drop(start(&mut catalog, index, shard)));
     assert_eq!(catalog.move_wait_reason(MoveId(11)), None);
-    let queued = "2 earlier moves must finish first; at most 2 run at a time";
+    let queued = "2 earlier moves of group w1 must finish first; at most 2 run at a time";
     assert_eq!(catalog.move_wait_reason(MoveId(12)).unwrap(), queued);
     catalog.apply(13, CatalogCommand::CancelMove { id: MoveId(10) });
     assert_eq!(catalog.move_wait_reason(MoveId(12)), None, "a move that is only cleaning up does not count");
@@ -417,6 +417,34 @@ fn planned_move_reports_its_wait_reason() {
     assert_eq!(catalog.move_wait_reason(MoveId(11)).unwrap(), converging);
     catalog.apply(15, CatalogCommand::DropCollection { id: atoll_proto::CollectionId(14) });
     assert_eq!(catalog.move_wait_reason(MoveId(11)), None, "a drop delays no move");
+}
+
+#[test]
+fn move_waits_only_for_the_moves_of_its_own_groups() {
+    let mut catalog = Catalog::default();
+    catalog.apply(2, init(12, 4));
+    for index in 3..7 {
+        catalog.apply(index, CatalogCommand::RegisterWorker(worker(&format!("w{index}"))));
+    }
+    catalog.apply(7, CatalogCommand::MarkCollectionConverged { id: CollectionId(2), changed_at: CatalogVersion(2) });
+
+    let mut is_queued = Vec::new();
+    for (index, (from, to)) in (10..).zip([(3, 4), (3, 4), (5, 6), (5, 6), (6, 3)]) {
+        let is_free = |shard: &ShardId| !catalog.moves.values().any(|job| job.involves_shard(*shard));
+        let owned = catalog.placements.iter().filter(|(_, placement)| placement.group == GroupId(from));
+        let shard = owned.map(|(shard, _)| *shard).find(is_free).unwrap();
+
+        let command =
+            CatalogCommand::StartMove { token: index.to_string(), shard, to: GroupId(to), max_write_pause_ms: 500 };
+        assert_eq!(catalog.apply(index, command), CommandOutcome::MoveStarted { id: MoveId(index) });
+        is_queued.push(catalog.move_wait_reason(MoveId(index)).is_some());
+    }
+    assert_eq!(is_queued, [false, false, false, false, true]);
+
+    catalog.apply(15, CatalogCommand::CancelMove { id: MoveId(10) });
+    assert!(catalog.move_wait_reason(MoveId(14)).is_some_and(|reason| reason.contains("group w6")));
+    catalog.apply(16, CatalogCommand::CancelMove { id: MoveId(12) });
+    assert_eq!(catalog.move_wait_reason(MoveId(14)), None);
 }
 
 #[test]

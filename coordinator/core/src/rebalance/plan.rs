@@ -45,6 +45,13 @@ pub struct ShardMove {
     pub to: GroupId,
 }
 
+impl ShardMove {
+    /// Returns true if the group is the source or the target.
+    pub fn involves_group(self, group: GroupId) -> bool {
+        self.from == group || self.to == group
+    }
+}
+
 /// A planned move with its load and reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PlanStep {

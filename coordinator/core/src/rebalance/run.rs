@@ -7,8 +7,10 @@
 
 use super::ShardMove;
 use atoll_proto::api::rebalance::{MoveSkipReason, RebalanceRunState};
-use atoll_proto::{CatalogVersion, MoveId, ShardId};
+use atoll_proto::types::limits::MAX_MOVES_PER_GROUP;
+use atoll_proto::{CatalogVersion, GroupId, MoveId, ShardId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The number of failed moves, since the run started or resumed, at which the run pauses.
 pub const MAX_RUN_FAILURES: u32 = 3;
@@ -98,7 +100,8 @@ impl RunMoveStatus {
 }
 
 impl RebalanceRun {
-    /// Returns the index of the move to start now, or `None` if none may start.
+    /// Returns the index of the move to start now, or `None` if none may start. Moves of other groups overtake
+    /// those of a group whose limit this run has reached.
     pub fn next_move(&self) -> Option<usize> {
         if self.requested_state != RequestedRunState::Run || self.moves_in_progress().count() >= self.parallel as usize
         {
@@ -106,8 +109,26 @@ impl RebalanceRun {
         }
         // A plan can move a shard twice. The second move waits for the first to finish.
         let is_moving = |shard: ShardId| self.moves_in_progress().any(|(_, other)| other == shard);
-        let is_ready = |entry: &RunMove| entry.status == RunMoveStatus::Waiting && !is_moving(entry.planned.shard);
+        let busy_groups = self.busy_groups();
+        let is_ready = |RunMove { planned, status }: &RunMove| {
+            *status == RunMoveStatus::Waiting
+                && !busy_groups.iter().any(|group| planned.involves_group(*group))
+                && !is_moving(planned.shard)
+        };
+
         self.moves.iter().position(is_ready)
+    }
+
+    /// Returns the groups whose limit on concurrent moves this run has reached.
+    fn busy_groups(&self) -> Vec<GroupId> {
+        let mut counts: BTreeMap<GroupId, usize> = BTreeMap::new();
+        for entry in self.moves.iter().filter(|entry| matches!(entry.status, RunMoveStatus::InProgress(_))) {
+            *counts.entry(entry.planned.from).or_default() += 1;
+            *counts.entry(entry.planned.to).or_default() += 1;
+        }
+
+        counts.retain(|_, count| *count >= MAX_MOVES_PER_GROUP);
+        counts.into_keys().collect()
     }
 
     /// Returns true if the move at `index` depends on an earlier move that did not happen.

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
-use atoll_proto::GroupId;
 use proptest::prelude::*;
 
 /// Returns a run that moves each of `shards` from group 1 to group 2.
@@ -34,6 +33,25 @@ fn moves_start_in_order_up_to_the_parallel_limit() {
     assert_eq!(run.next_move(), Some(3), "shard 5 is still moving");
     run.record_move_end(MoveId(10), RunMoveStatus::Moved(MoveId(10)));
     assert_eq!(run.next_move(), Some(2));
+}
+
+#[test]
+fn moves_of_other_groups_overtake_those_of_a_busy_group() {
+    let mut run = make_run(&[0, 1, 2, 3, 4, 5, 6], 10);
+    let groups = [(1, 2), (1, 2), (1, 3), (4, 2), (4, 3), (4, 3), (5, 3)];
+    for (entry, (from, to)) in run.moves.iter_mut().zip(groups) {
+        entry.planned = ShardMove { from: GroupId(from), to: GroupId(to), ..entry.planned };
+    }
+
+    let mut started = Vec::new();
+    while let Some(index) = run.next_move() {
+        run.moves[index].status = RunMoveStatus::InProgress(MoveId(index as u64));
+        started.push(index);
+    }
+    assert_eq!(started, [0, 1, 4, 5]);
+
+    run.record_move_end(MoveId(4), RunMoveStatus::Moved(MoveId(4)));
+    assert_eq!(run.next_move(), Some(6), "groups 1 and 2 are still busy");
 }
 
 #[test]

@@ -69,7 +69,7 @@ async fn rebalance_fills_new_worker_without_failed_requests() {
 }
 
 async fn invalid_apply_requests_are_rejected(client: &TestClient, plan_id: &Value) {
-    let body = json!({"plan_id": plan_id, "max_parallel_moves": 3});
+    let body = json!({"plan_id": plan_id, "max_parallel_moves": 101});
     let problem = client.post("/v1/admin/rebalance/apply", &body).await.expect_problem(422, "validation-failed");
     assert_eq!(problem["errors"][0]["pointer"], "/max_parallel_moves", "{problem}");
     apply(client, &json!("unknown")).await.expect_problem(404, "operation-not-found");

@@ -85,7 +85,7 @@ pub(crate) struct DrainArgs {
     /// Only mark the group as draining. Run `atoll rebalance apply` later to move its shards.
     #[arg(long)]
     no_apply: bool,
-    /// Maximum number of concurrent moves: 1 or 2.
+    /// Maximum number of concurrent moves, up to 100. At most 2 involve one group.
     #[arg(
         long,
         value_name = "N",

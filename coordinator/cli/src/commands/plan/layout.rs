@@ -2,7 +2,7 @@
 
 use super::sizes::EntryShape;
 use atoll_proto::IndexKind;
-use atoll_proto::types::limits::{MAX_PARALLEL_MOVES, MAX_SHARDS};
+use atoll_proto::types::limits::{MAX_MOVES_PER_GROUP, MAX_SHARDS};
 use serde::Serialize;
 
 /// With fewer shards, a new server would need a split before it could take any load.
@@ -14,7 +14,7 @@ pub(super) const MAX_SHARD_BYTES: u64 = 50 << 30;
 /// The allowance for dead rows and uneven shards.
 pub(super) const SLACK_PERCENT: u64 = 25;
 /// Each concurrent move or resharding job can put one more shard on a server.
-pub(super) const HEADROOM_SHARDS: u64 = MAX_PARALLEL_MOVES as u64;
+pub(super) const HEADROOM_SHARDS: u64 = MAX_MOVES_PER_GROUP as u64;
 /// A managed server's `max_wal_size` plus its `max_slot_wal_keep_size`.
 pub(super) const WAL_BYTES: u64 = 6 << 30;
 /// `atoll doctor` warns if less of a disk is free.

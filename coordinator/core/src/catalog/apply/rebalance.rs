@@ -22,7 +22,7 @@ impl Catalog {
         if run.moves_in_progress().count() >= self.max_parallel_moves(run) as usize {
             return None;
         }
-        let ShardMove { shard, from, to } = run.moves[move_index].planned;
+        let planned @ ShardMove { shard, from, to } = run.moves[move_index].planned;
         let (source, target) = (self.groups.get(&from), self.groups.get(&to));
         // Moves off a draining group proceed even if they make the balance worse.
         let is_draining = source.is_some_and(|group| group.state == GroupState::Draining);
@@ -46,7 +46,7 @@ impl Catalog {
             [source, target].into_iter().flatten().all(|group| group.has_stable_primary() && can_acknowledge(group));
         // Start only a move that can run at once. A queued move would start copying later on its
         // own, even after the run was paused or its window ended.
-        (may_begin && self.next_move_wait_reason().is_none()).then_some(begin)
+        (may_begin && self.next_move_wait_reason(planned).is_none()).then_some(begin)
     }
 
     /// Returns the run's limit on concurrent moves. A scheduled run also obeys the current policy,

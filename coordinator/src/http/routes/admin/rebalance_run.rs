@@ -135,7 +135,7 @@ fn wait_reason(app: &AppState, catalog: &Catalog, next: ShardMove) -> Option<Str
     let Some(group) =
         groups.find(|group| !group.has_stable_primary() || !can_acknowledge_writes(&app.status_cache, group))
     else {
-        return catalog.next_move_wait_reason().map(|reason| format!("the next move is waiting: {reason}"));
+        return catalog.next_move_wait_reason(next).map(|reason| format!("the next move is waiting: {reason}"));
     };
     Some(match group.has_stable_primary() {
         true => format!("the next move is waiting until enough workers of group {} are in sync", group.name),

@@ -49,7 +49,7 @@ pub(crate) struct PolicyArgs {
     /// means 20 %.
     #[arg(long, value_name = "FRACTION", value_parser = parse_threshold)]
     threshold: Option<f64>,
-    /// Maximum number of concurrent moves: 1 or 2. Initially 1.
+    /// Maximum number of concurrent moves, up to 100. At most 2 involve one group. Initially 1.
     #[arg(
         long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_PARALLEL_MOVES))
     )]

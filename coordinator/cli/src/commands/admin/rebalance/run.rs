@@ -49,7 +49,7 @@ pub(crate) struct ApplyArgs {
     plan: PlanArgs,
     #[command(flatten)]
     confirmation: Confirmation,
-    /// Maximum number of concurrent moves: 1 or 2.
+    /// Maximum number of concurrent moves, up to 100. At most 2 involve one group.
     #[arg(
         long,
         value_name = "N",
@@ -277,14 +277,12 @@ struct RebalanceProgressBars {
 impl RebalanceProgressBars {
     fn new() -> Self {
         let display = MultiProgress::new();
+        Self { overall: Self::add_bar(&display), per_move: Vec::new(), time_left: EtaEstimator::default(), display }
+    }
+
+    fn add_bar(display: &MultiProgress) -> ProgressBar {
         let style = ProgressStyle::with_template("{bar:30} {msg}").expect("the template is well-formed");
-        let bar = || display.add(ProgressBar::new(1).with_style(style.clone()));
-        Self {
-            overall: bar(),
-            per_move: (0..limits::MAX_PARALLEL_MOVES).map(|_| bar()).collect(),
-            time_left: EtaEstimator::default(),
-            display: display.clone(),
-        }
+        display.add(ProgressBar::new(1).with_style(style))
     }
 
     fn update(&mut self, status: &RebalanceStatus) {
@@ -293,6 +291,10 @@ impl RebalanceProgressBars {
         self.overall.set_position(u64::from(total - waiting - in_progress));
         let note = status.note.as_ref().map(|note| format!("; {note}")).unwrap_or_default();
         self.overall.set_message(summary_line(status) + &note);
+
+        while self.per_move.len() < in_progress as usize {
+            self.per_move.push(Self::add_bar(&self.display));
+        }
         let mut moving = status.moves.iter().filter_map(|info| info.progress.as_ref());
         for bar in &self.per_move {
             let Some(info) = moving.next() else {

@@ -15,7 +15,7 @@ use atoll_client::Client;
 use atoll_proto::ShardId;
 use atoll_proto::api::admin::{ShardInfo, ShardList};
 use atoll_proto::api::moves::{DEFAULT_MAX_WRITE_PAUSE_MS, MoveInfo, MoveKind, MovePhase, NewShardRequest};
-use atoll_proto::types::limits::MAX_PARALLEL_MOVES;
+use atoll_proto::types::limits::MAX_MOVES_PER_GROUP;
 use indicatif::{ProgressBar, ProgressStyle};
 use plan::{SharedShard, apply_job, plan_rounds};
 use serde_json::json;
@@ -105,7 +105,8 @@ impl ResizeArgs {
             bar.set_position(shards.len() as u64);
             let rounds = if shards.len() < self.shards { self.plan(&shards)? } else { Vec::new() };
             let next_splits = rounds.first().into_iter().flatten().filter_map(|split| split.shard);
-            let batch: Vec<ShardId> = next_splits.take(MAX_PARALLEL_MOVES as usize).collect();
+            // The new shards may all go to one group. A queued split would start even after an interrupt.
+            let batch: Vec<ShardId> = next_splits.take(MAX_MOVES_PER_GROUP).collect();
             // Another resharding job changes the plan, and a shard that is moving cannot be split.
             jobs.retain(|job| job.kind != MoveKind::Move || batch.contains(&job.shard));
             if !jobs.is_empty() {
