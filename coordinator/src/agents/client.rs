@@ -5,7 +5,7 @@ use atoll_core::catalog::Worker;
 use atoll_proto::WorkerId;
 use atoll_proto::api::archive::ArchiveStatus;
 use atoll_proto::internal::agent::{
-    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
+    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, KNOWN_TABLES_QUERY, STATUS_PATH,
 };
 use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
 use atoll_proto::internal::catalog_copy::{CATALOG_PATH, CatalogCopy, CopyStatus, StoredCatalog};
@@ -38,18 +38,39 @@ impl AgentClient {
         self.client.get(agent_url, STATUS_PATH, deadline).await
     }
 
+    /// Like [`Self::status`], but the table statistics are sent only if they differ from those of `previous`.
+    async fn status_since(
+        &self,
+        agent_url: &str,
+        previous: Option<&AgentStatus>,
+        deadline: Instant,
+    ) -> Result<AgentStatus, CallError> {
+        let Some(AgentStatus { tables_id: Some(known_id), tables: known_tables, .. }) = previous else {
+            return self.status(agent_url, deadline).await;
+        };
+
+        let path = format!("{STATUS_PATH}?{KNOWN_TABLES_QUERY}{known_id}");
+        let mut status: AgentStatus = self.client.get(agent_url, &path, deadline).await?;
+        if status.tables_id == Some(*known_id) {
+            status.tables.clone_from(known_tables);
+        }
+
+        Ok(status)
+    }
+
     /// Like [`Self::status`], but verifies that the agent belongs to the worker `id`. If it does not,
     /// the next request resolves the address and connects again.
     ///
     /// An agent with the worker's name is no error, because it may be a replacement that has not been
-    /// admitted yet.
+    /// admitted yet. Unchanged table statistics are taken from `previous`, an earlier result of this method.
     pub async fn worker_status(
         &self,
         id: WorkerId,
         worker: &Worker,
+        previous: Option<&AgentStatus>,
         deadline: Instant,
     ) -> Result<AgentStatus, CallError> {
-        let status = self.status(&worker.agent_url, deadline).await?;
+        let status = self.status_since(&worker.agent_url, previous, deadline).await?;
         if status.worker == Some(id) {
             return Ok(status);
         }

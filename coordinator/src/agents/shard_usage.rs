@@ -19,8 +19,8 @@ pub fn largest_tenant(cache: &AgentStatusCache, catalog: &Catalog, shard: ShardI
     let collections = catalog.collections.values().filter(|found| found.settings.durability != Durability::Ephemeral);
     for table in collections.filter_map(|collection| cache.table(Some(shard), &collection.name)) {
         let bytes_per_row = table.bytes / table.rows.max(1);
-        for large in table.large_namespaces {
-            let size = sizes.entry(large.namespace).or_default();
+        for large in table.large_namespaces.iter() {
+            let size = sizes.entry(large.namespace.clone()).or_default();
             size.rows += large.rows;
             size.bytes += large.rows.min(table.rows) * bytes_per_row;
         }

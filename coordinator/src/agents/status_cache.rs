@@ -326,7 +326,8 @@ async fn poll_agents(
 ) -> BTreeMap<WorkerId, AgentStatusEntry> {
     let deadline = Instant::now() + POLL_TIMEOUT;
     let requests = routing.catalog.workers.iter().map(async |(id, worker)| {
-        let response = client.worker_status(*id, worker, deadline).await;
+        let previous = previous_round.agents.get(id).and_then(|entry| entry.status.as_deref());
+        let response = client.worker_status(*id, worker, previous, deadline).await;
         (*id, worker.name.to_string(), response)
     });
     let mut responses: FuturesUnordered<_> = requests.collect();

@@ -39,7 +39,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         bytes: 1,
         vector_index_bytes: 0,
         hnsw_ready: false,
-        large_namespaces: vec![NamespaceRows { namespace: "large".to_owned(), rows }],
+        large_namespaces: vec![NamespaceRows { namespace: "large".to_owned(), rows }].into(),
     });
     let status = AgentStatus {
         name: "w".parse().unwrap(),
@@ -59,6 +59,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         apply_error: None,
         bytes: 0,
         tables: tables.collect(),
+        tables_id: None,
         stats_age_seconds,
         query_loads: BTreeMap::new(),
         quantized_indexes: Vec::new(),
@@ -151,7 +152,8 @@ async fn small_namespaces_are_bounded_by_remaining_rows() {
         large_namespaces: vec![
             NamespaceRows { namespace: "large".to_owned(), rows: 5_000 },
             NamespaceRows { namespace: "below".to_owned(), rows: LARGE_NAMESPACE_ROWS - 1 },
-        ],
+        ]
+        .into(),
     };
     let names = |names: &[&str]| names.iter().map(|name| name.parse().unwrap()).collect::<Vec<Namespace>>();
     let fifty: Vec<Namespace> = (0..50).map(|i| format!("small-{i}").parse().unwrap()).collect();

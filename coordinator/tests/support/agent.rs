@@ -81,6 +81,7 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
         text_indexes: Vec::new(),
         builds: Vec::new(),
         stats_pending: false,
+        tables_id: None,
         visible_lsn: None,
         moves: Vec::new(),
         member: None,

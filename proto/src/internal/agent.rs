@@ -26,10 +26,14 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Agent endpoint: `GET` returns [`AgentStatus`].
 pub const STATUS_PATH: &str = "/agent/v1/status";
+/// The query string of [`STATUS_PATH`], followed by an [`AgentStatus::tables_id`]. If that ID is still current, the
+/// response has no tables.
+pub const KNOWN_TABLES_QUERY: &str = "known_tables=";
 /// Agent endpoint: `GET` recounts the changed tables, replans the HNSW indexes and returns
 /// [`AgentStatus`]. After [`FRESH_STATUS_TIMEOUT`] it returns the previous figures.
 pub const FRESH_STATUS_PATH: &str = "/agent/v1/status/fresh";
@@ -314,7 +318,11 @@ pub struct AgentStatus {
     pub emptied_schemas: Vec<String>,
     /// The size of the database.
     pub bytes: u64,
+    /// Empty if the request named `tables_id` as known. See [`KNOWN_TABLES_QUERY`].
     pub tables: Vec<TableStats>,
+    /// A random number that changes whenever `tables` does. `None` until the agent has counted a table.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tables_id: Option<u64>,
     /// The age of the oldest figures in `tables`. `None` before the first count.
     pub stats_age_seconds: Option<u64>,
     /// The query load of each shard schema on this server, in weighted rows per second. Omits the
@@ -393,7 +401,7 @@ pub struct TableStats {
     /// Up to 1,000 namespaces with at least [`LARGE_NAMESPACE_ROWS`] rows, largest first. For a
     /// table above 1,000,000 rows the list comes from PostgreSQL's statistics and can miss a large
     /// namespace.
-    pub large_namespaces: Vec<NamespaceRows>,
+    pub large_namespaces: Arc<[NamespaceRows]>,
     /// Whether the collection's index kind is `hnsw` or `vchordrq`, and the table has a valid index.
     pub hnsw_ready: bool,
 }

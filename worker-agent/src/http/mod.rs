@@ -25,7 +25,7 @@ use atoll_proto::api::archive::ArchiveStatus;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{
-    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, STATUS_PATH,
+    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, KNOWN_TABLES_QUERY, STATUS_PATH,
 };
 use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
 use atoll_proto::internal::catalog_copy::{CATALOG_PATH, CatalogCopy, CopyStatus, StoredCatalog};
@@ -135,26 +135,37 @@ impl Listener for AgentTlsListener {
     }
 }
 
-async fn get_status(State(state): State<AgentApiState>) -> Json<AgentStatus> {
+/// Returns the status, without the table statistics if the caller already has them.
+async fn get_status(State(state): State<AgentApiState>, uri: Uri) -> Json<AgentStatus> {
+    let known_id = uri.query().and_then(|query| query.strip_prefix(KNOWN_TABLES_QUERY)?.parse().ok());
+
+    let mut status = full_status(&state);
+    if known_id.is_some() && known_id == status.tables_id {
+        status.tables.clear();
+    }
+
+    Json(status)
+}
+
+fn full_status(state: &AgentApiState) -> AgentStatus {
     let WorkerContext { status, config, .. } = &*state.worker;
     let member = state.member.as_ref().and_then(|member| member.status());
     let indexes = &state.worker.indexes;
     let is_primary = state.worker.server.check_ready().is_ok();
-    Json(AgentStatus {
+    AgentStatus {
         member,
         archive: state.archiver.as_ref().map(|archiver| archiver.status()),
         quantized_indexes: indexes.status(IndexPart::Quantized, is_primary),
         text_indexes: indexes.status(IndexPart::Text, is_primary),
         ..status.report(config)
-    })
+    }
 }
 
 /// Returns the status after recounting the tables' rows. Sets `stats_pending` if the recount did
 /// not finish and a burst of writes is still uncounted.
 async fn get_fresh_status(State(state): State<AgentApiState>) -> Json<AgentStatus> {
     let stats_pending = !stats::refresh(&state.worker).await && state.worker.status.has_uncounted_burst();
-    let Json(status) = get_status(State(state)).await;
-    Json(AgentStatus { stats_pending, ..status })
+    Json(AgentStatus { stats_pending, ..full_status(&state) })
 }
 
 async fn post_usage_request(

@@ -91,6 +91,8 @@ struct ObservedStatus {
     bytes: u64,
     released_ballast_bytes: u64,
     tables: Vec<TableStats>,
+    /// Identifies `tables` together with `hnsw.ready`.
+    tables_id: Option<u64>,
     query_loads: BTreeMap<String, u64>,
     namespace_usage: Vec<Arc<TableUsage>>,
     hnsw: HnswStatus,
@@ -144,6 +146,7 @@ impl StatusStore {
             emptied_schemas: observed.emptied_schemas.clone(),
             bytes: observed.bytes,
             tables: observed.tables.iter().map(|table| observed.with_hnsw_state(table)).collect(),
+            tables_id: observed.tables_id,
             stats_age_seconds: observed
                 .counted_at
                 .iter()
@@ -283,6 +286,10 @@ impl StatusStore {
         let StatsSnapshot { started_at, lsn, database_bytes, tables, failing_since, unplaced_schemas, emptied_schemas } =
             stats;
         self.write(|observed| {
+            if observed.tables != tables {
+                observed.tables_id = Some(rand::random());
+            }
+
             (observed.counted_at, observed.counted_lsn, observed.stats_failing_since) =
                 (Some(started_at), lsn, failing_since);
             (observed.bytes, observed.tables, observed.unplaced_schemas, observed.emptied_schemas) =
@@ -327,7 +334,13 @@ impl StatusStore {
     /// Publishes the state of the HNSW indexes, as planned from the count that started at
     /// `counted_at`.
     pub fn set_hnsw(&self, hnsw: HnswStatus, counted_at: Option<Instant>) {
-        self.write(|observed| observed.hnsw = hnsw);
+        self.write(|observed| {
+            if observed.hnsw.ready != hnsw.ready {
+                observed.tables_id = Some(rand::random());
+            }
+
+            observed.hnsw = hnsw;
+        });
         self.hnsw_planned.send_replace(counted_at);
     }
 

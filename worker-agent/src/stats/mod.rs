@@ -160,7 +160,7 @@ fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
                 rows,
                 bytes,
                 vector_index_bytes,
-                large_namespaces,
+                large_namespaces: large_namespaces.into(),
                 // The status store fills this in when it builds a report.
                 hnsw_ready: false,
             });

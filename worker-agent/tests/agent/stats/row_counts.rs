@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{WorkerFixture, collection, desired_state};
-use atoll_proto::internal::agent::AgentStatus;
+use atoll_proto::internal::agent::{AgentStatus, KNOWN_TABLES_QUERY};
 use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -59,6 +59,26 @@ async fn locked_table_does_not_block_the_count_of_others() {
     fixture
         .wait_for_status(&agent, "fresh statistics", |status| (status.stats_age_seconds < Some(5)).then_some(()))
         .await;
+    agent.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_omits_the_tables_until_they_change() {
+    let fixture = WorkerFixture::new("known-tables").await;
+    fixture.coordinator.set_desired(desired_state(5, vec![collection(5, "memories")], Vec::new()));
+    let agent = fixture.start_agent();
+    let known_id = fixture.wait_for_status(&agent, "the first count", |status| status.tables_id).await;
+
+    let query = format!("?{KNOWN_TABLES_QUERY}{known_id}");
+    let unchanged = agent.status_with_query(&query).await.unwrap();
+    assert_eq!((unchanged.tables_id, unchanged.tables), (Some(known_id), Vec::new()));
+
+    insert_rows(&fixture.connect_as_coordinator().await, "s0001_g1", "n", 300).await;
+    let is_counted = |status: &AgentStatus| status.tables.iter().any(|table| table.rows == 300).then_some(());
+    fixture.wait_for_status(&agent, "the new rows", is_counted).await;
+
+    let changed = agent.status_with_query(&query).await.unwrap();
+    assert!(changed.tables_id != Some(known_id) && is_counted(&changed).is_some(), "{changed:?}");
     agent.stop();
 }
 

@@ -245,7 +245,13 @@ pub(crate) struct RunningAgent {
 
 impl RunningAgent {
     pub(crate) async fn status(&self) -> Option<AgentStatus> {
-        let (code, body) = request::send("GET", &format!("{}{STATUS_PATH}", self.url), Some(SECRET), None).await?;
+        self.status_with_query("").await
+    }
+
+    /// Appends `query` to the URL of the request.
+    pub(crate) async fn status_with_query(&self, query: &str) -> Option<AgentStatus> {
+        let url = format!("{}{STATUS_PATH}{query}", self.url);
+        let (code, body) = request::send("GET", &url, Some(SECRET), None).await?;
         (code == 200).then(|| serde_json::from_slice(&body).unwrap())
     }
 
