@@ -64,7 +64,8 @@ impl EntryReader {
     /// error, so a backup is never silently partial.
     ///
     /// # Errors
-    /// Fails if `grant` does not cover all namespaces, or if a snapshot cannot be taken.
+    /// Fails if `grant` does not cover all namespaces, if a snapshot cannot be taken, or if a shard was
+    /// recreated empty.
     pub async fn backup(
         &self,
         grant: &NamespaceGrant,
@@ -80,6 +81,13 @@ impl EntryReader {
                 Err((target, error)) => return Err(target.read_error(error)),
             }
         };
+
+        let emptied: Vec<String> =
+            snapshots.snapshots.values().flat_map(|snapshot| snapshot.emptied_schemas.clone()).collect();
+        if !emptied.is_empty() {
+            return Err(RequestError::ShardsEmptied(emptied));
+        }
+
         let catalog = self.routing_watch.borrow().catalog.clone();
         let header = BackupHeader {
             format: BACKUP_FORMAT_VERSION,

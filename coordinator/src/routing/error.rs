@@ -22,6 +22,9 @@ pub enum RequestError {
     /// A collection was dropped while a backup that includes it was running.
     #[error("collection {0} was dropped during the backup")]
     DroppedDuringBackup(CollectionName),
+    /// A backup would lack the entries of these schemas, and could expire the last backup that has them.
+    #[error("tables in {} were recreated empty", .0.join(", "))]
+    ShardsEmptied(Vec<String>),
     /// Some of the collection's tables have not been created yet.
     #[error("collection {0} is being created")]
     CollectionNotReady(CollectionName),
@@ -171,6 +174,13 @@ impl RequestError {
             RequestError::DroppedDuringBackup(name) => Problem::new(
                 ProblemCode::CollectionNotFound,
                 format!("collection {name} was dropped during the backup; start a new backup"),
+            ),
+            RequestError::ShardsEmptied(_) => Problem::new(
+                ProblemCode::ShardUnavailable,
+                format!(
+                    "the backup would be incomplete, because {self}: restore their entries, or accept the loss by \
+                     clearing the finding `shard-emptied` (see `atoll doctor`)"
+                ),
             ),
             RequestError::CollectionNotReady(name) => Problem::new(
                 ProblemCode::ShardUnavailable,

@@ -435,6 +435,8 @@ pub fn shard_schema(shard: ShardId, generation: Generation) -> String {
 pub const REFERENCE_SCHEMA: &str = "atoll_reference";
 /// The table in each shard's schema that stores the outcomes of requests with an `Idempotency-Key`.
 pub const IDEMPOTENCY_TABLE: &str = "_idempotency";
+/// The comment on a shard's schema whose tables were recreated empty. It stays until an operator removes it.
+pub const EMPTIED_COMMENT: &str = "atoll: recreated empty, without the previous entries of its shard";
 /// The predicate of the index on `created_at` that a collection without vectors has. It holds for
 /// every row, so only statements that repeat it can use the index. The planner would otherwise scan
 /// all namespaces in time order to find the rows of one that has stopped writing.

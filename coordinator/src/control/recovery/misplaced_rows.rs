@@ -1,4 +1,4 @@
-//! Checks that keep an operation from making a known loss of rows permanent.
+//! Keeps the removal of a group from making a known loss of rows permanent.
 
 use crate::agents::{AgentClient, AgentStatusCache};
 use crate::raft::CatalogNode;
@@ -6,7 +6,6 @@ use atoll_core::catalog::{Catalog, Group};
 use atoll_proto::GroupId;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::agent::{AgentStatus, FRESH_STATUS_TIMEOUT};
-use futures::future::join_all;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -33,32 +32,6 @@ pub async fn check_no_orphaned_rows(
         status.unplaced_schemas.join(", ")
     );
     Err(Problem::new(ProblemCode::GroupInUse, detail).into())
-}
-
-/// Checks that no shard was recreated empty. A backup would lack its entries, and could expire the
-/// last backup that has them.
-///
-/// # Errors
-///
-/// Returns `shard-unavailable` with the names of the schemas.
-pub async fn check_no_emptied_shards(node: &CatalogNode, status_cache: &AgentStatusCache) -> Result<(), Box<Problem>> {
-    let catalog = node.routing_table().catalog.clone();
-    let requests: Vec<_> =
-        catalog.groups.values().map(|group| primary_status(node, status_cache, &catalog, group)).collect();
-    let statuses = join_all(requests).await;
-
-    let emptied: Vec<&str> =
-        statuses.iter().flatten().flat_map(|status| &status.emptied_schemas).map(String::as_str).collect();
-    if emptied.is_empty() {
-        return Ok(());
-    }
-
-    let detail = format!(
-        "the backup would be incomplete, because tables in {} were recreated empty: restore their entries, or \
-         accept the loss by clearing the finding `shard-emptied` (see `atoll doctor`)",
-        emptied.join(", ")
-    );
-    Err(Problem::new(ProblemCode::ShardUnavailable, detail).into())
 }
 
 /// Returns the primary's status after a new check of its schemas, or else its last status.

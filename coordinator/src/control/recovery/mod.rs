@@ -11,6 +11,6 @@ mod monitor;
 mod rebuild;
 mod sender;
 
-pub use misplaced_rows::{check_no_emptied_shards, check_no_orphaned_rows};
+pub use misplaced_rows::check_no_orphaned_rows;
 pub use monitor::CatalogMonitor;
 pub use rebuild::{RecoverCatalogError, recover_catalog};

@@ -13,6 +13,7 @@ use crate::postgres::pool::unless_superseded;
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
 use crate::postgres::sql::ShardTable;
 use atoll_proto::api::entry::Entry;
+use atoll_proto::internal::agent::EMPTIED_COMMENT;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -28,6 +29,8 @@ pub struct BackupSnapshot {
     pool: Arc<WorkerPool>,
     /// Each table with its OID.
     tables: Vec<(ShardTable, u32)>,
+    /// The schemas of those tables that an agent has recreated empty, as of the snapshot.
+    pub emptied_schemas: Vec<String>,
     connection: PooledConnection,
     _permit: FairPermit,
 }
@@ -47,13 +50,15 @@ impl BackupSnapshot {
         let opened = timeout_at(open_deadline, async {
             session.batch_execute(&session.opening_sql(&begin_snapshot_sql(TABLE_READ_TIMEOUT, &tables))).await?;
             let names: Vec<String> = tables.iter().map(ShardTable::quoted).collect();
-            let oid_query = "select array(select name::regclass::oid from unnest($1::text[]) \
-                with ordinality as t(name, place) order by place)";
-            session.query_one(&session.prepare_cached(oid_query).await?, &[&names]).await?.try_get(0)
+
+            let statement = session.prepare_cached(include_str!("snapshot_tables.sql")).await?;
+            let row = session.query_one(&statement, &[&names, &EMPTIED_COMMENT]).await?;
+            Ok((row.try_get(0)?, row.try_get(1)?))
         });
-        let oids: Vec<u32> =
+
+        let (oids, emptied_schemas): (Vec<u32>, _) =
             opened.await.map_err(|_| deadline_error(&pool))?.map_err(|error| pool.handle_error(error))?;
-        Ok(Self { pool, tables: tables.into_iter().zip(oids).collect(), connection, _permit: permit })
+        Ok(Self { pool, tables: tables.into_iter().zip(oids).collect(), emptied_schemas, connection, _permit: permit })
     }
 
     /// Sends every unexpired entry of one table, with backpressure. `table_index` is the table's

@@ -36,11 +36,12 @@ async fn emptied_shard_is_reported_until_operator_clears_it() {
     sql::rows(&target.owner_dsn(), &format!("drop schema s{shard:04}_g2 cascade")).await;
     // Any catalog change makes the agent reconcile its schemas.
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
-    wait_for_finding(true).await;
 
-    // A backup without the shard's entries could expire the last one that has them.
+    // A backup without the shard's entries could expire the last one that has them. The backup must
+    // fail even before the agent has reported the loss.
     let backup = client.get("/v1/admin/backup").await.expect_problem(503, "shard-unavailable");
     assert!(backup["detail"].as_str().unwrap().contains(&format!("s{shard:04}_g2")), "{backup}");
+    wait_for_finding(true).await;
 
     sql::rows(&target.owner_dsn(), &clear_sql).await;
     wait_for_finding(false).await;

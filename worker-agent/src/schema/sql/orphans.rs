@@ -9,11 +9,8 @@ use crate::postgres::bigint::from_bigint;
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::MoveId;
-use atoll_proto::internal::agent::{DesiredState, IDEMPOTENCY_TABLE};
+use atoll_proto::internal::agent::{DesiredState, EMPTIED_COMMENT, IDEMPOTENCY_TABLE};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-
-/// The comment on a schema that was recreated empty. It stays until an operator removes it.
-const EMPTIED_COMMENT: &str = "atoll: recreated empty, without the previous entries of its shard";
 
 /// Returns the non-empty shard schemas that are neither placed here nor copies of moves that may
 /// still be in progress.

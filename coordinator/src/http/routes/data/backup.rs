@@ -1,7 +1,6 @@
 //! Handlers for backup and restore, which stream NDJSON of any size.
 
 use super::import_export::{ExportedEntry, idle_timeout, start_import, stream_items, to_exported};
-use crate::control::recovery::check_no_emptied_shards;
 use crate::http::extract::request_options::{caller, default_timeout};
 use crate::http::extract::uri::{PathParams, QueryParams};
 use crate::http::ndjson::ndjson_channel;
@@ -48,7 +47,6 @@ pub(crate) async fn backup(
     let permit = app.admission.stream_permit()?;
     // A stale catalog could silently omit a recently created collection.
     app.node.catch_up(Instant::now() + default_timeout(&app)).await?;
-    check_no_emptied_shards(&app.node, &app.status_cache).await?;
 
     let stream = app.reader.backup(&caller.grant, query.credentials).await?;
     // A backup must complete however much memory the tenants hold.
