@@ -9,9 +9,10 @@ select json_build_object(
                              where option_name = 'autovacuum_enabled'), true),
     'row_security', c.relrowsecurity,
     'default_replica_identity', c.relreplident = 'd',
-    'accessible', has_schema_privilege($2, n.oid, 'usage')
-                  and has_table_privilege($2, c.oid, 'select') and has_table_privilege($2, c.oid, 'insert')
-                  and has_table_privilege($2, c.oid, 'update') and has_table_privilege($2, c.oid, 'delete'),
+    -- These functions return null for a table that was dropped after the snapshot. It needs no grant.
+    'accessible', (has_schema_privilege($2, n.oid, 'usage')
+                   and has_table_privilege($2, c.oid, 'select') and has_table_privilege($2, c.oid, 'insert')
+                   and has_table_privilege($2, c.oid, 'update') and has_table_privilege($2, c.oid, 'delete')) is not false,
     'columns', (
         select coalesce(json_object_agg(a.attname, json_build_object(
                    'definition', concat(replace(format_type(a.atttypid, a.atttypmod), 'timestamp with time zone', 'timestamptz'),

@@ -4,10 +4,31 @@
 
 use crate::support::{WorkerFixture, collection, desired_state};
 use atoll_agent::postgres::applied_version::wait_for_standbys;
+use atoll_agent::schema::sql::definitions::read_tables;
 use atoll_proto::internal::agent::{AgentStatus, TableStats};
 use atoll_proto::{CatalogVersion, ShardId};
 
 const WAIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drift_check_tolerates_a_table_that_is_dropped_after_its_snapshot() {
+    let fixture = WorkerFixture::new("dropped-in-check").await;
+    let notes = collection(5, "notes");
+    fixture.coordinator.set_desired(desired_state(2, vec![notes.clone()], Vec::new()));
+    let agent = fixture.start_agent();
+    fixture.wait_until_applied(&agent, 2).await;
+
+    let checker = fixture.owner_options().connect(WAIT_TIMEOUT).await.unwrap();
+    checker.run("disable the idle timeout", "set idle_in_transaction_session_timeout = 0").await.unwrap();
+    checker.run("take a snapshot", "begin isolation level repeatable read; select 1").await.unwrap();
+    fixture.coordinator.set_desired(desired_state(3, Vec::new(), vec![notes]));
+    fixture.wait_until_applied(&agent, 3).await;
+
+    let tables = read_tables(&checker, &["s0000_g1".to_owned()]).await.unwrap();
+    let dropped = tables.iter().find(|table| table.name == "notes").unwrap();
+    assert!(dropped.accessible, "a dropped table must not get a repair");
+    agent.stop();
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drop_terminates_readers_and_blocked_drop_delays_nothing_else() {
