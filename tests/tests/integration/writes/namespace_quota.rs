@@ -5,6 +5,7 @@
 use cluster_tests::api::command_line::path_arg;
 use cluster_tests::api::entries::{entry_path, statuses};
 use cluster_tests::cluster::reshard::{self, ReshardRequest};
+use cluster_tests::cluster::sql;
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient, TestResponse};
 use http::Method;
@@ -33,6 +34,22 @@ async fn full_namespace_rejects_only_writes_that_add_to_it() {
     byte_limit_rejects_all_but_deletes(&client).await;
     spread_namespace_has_one_quota(&cluster, &client).await;
     backup_keeps_the_quota_and_all_entries(&cluster, &client).await;
+    cluster.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn truncated_namespace_has_room_again() {
+    let cluster = Cluster::start(ClusterOptions::new("quota_truncated").shards(1)).await;
+    let client = cluster.client();
+    let settings = json!({"dimensions": 1, "namespace_quota": {"entries": QUOTA_ENTRIES}});
+    client.put("/v1/collections/c", &settings).await.expect(201);
+    fill(&client, "c", "full").await;
+    wait_for_room(&client, "c", "full", false).await;
+
+    let dsn = cluster.layout().workers[0].owner_dsn();
+    sql::rows(&dsn, "set session_replication_role = replica; truncate s0000_g1.c").await;
+
+    wait_for_room(&client, "c", "full", true).await;
     cluster.finish(&[]).await;
 }
 

@@ -82,6 +82,12 @@ impl UsageLedger {
         has_changed
     }
 
+    /// Forgets all counts.
+    pub(super) fn clear(&mut self) {
+        self.upper_bounds.clear();
+        self.reported.clear();
+    }
+
     /// Returns the namespaces that have reached the quota or are spread.
     pub(super) fn report(&self) -> HashMap<String, NamespaceUsage> {
         self.reported.iter().map(|(namespace, count)| (namespace.clone(), count.usage)).collect()

@@ -71,7 +71,12 @@ async fn track(worker: &WorkerContext, desired: &mut DesiredWatch) -> Result<(),
         let (cursor, now) = sql::cursor(&session).await?;
         trackers = select_trackers(&state, trackers, &cursor);
 
-        for tracker in trackers.values_mut() {
+        let filenodes = sql::filenodes(&session, trackers.values().map(|tracker| &tracker.table)).await?;
+        for (tracker, filenode) in trackers.values_mut().zip(filenodes) {
+            if filenode != tracker.filenode {
+                tracker.restart_scan(filenode);
+            }
+
             match tracker.poll(&session, &cursor, now).await {
                 Ok(()) => tracker.failures.reset(),
                 Err(error) if error.is_connection_unusable() => return Err(error),
@@ -122,6 +127,8 @@ struct TableTracker {
     table: QuotaTable,
     quota: NamespaceQuota,
     ledger: UsageLedger,
+    /// The table's file that the ledger describes.
+    filenode: Option<u32>,
     /// The ledger includes the changes of the transactions that had finished at this cursor.
     cursor: Cursor,
     /// The first scan continues after this namespace. `None` once the scan is complete.
@@ -146,12 +153,22 @@ impl TableTracker {
             table: QuotaTable::new(schema, collection),
             quota,
             ledger: UsageLedger::new(quota, spread),
+            filenode: None,
             cursor: cursor.clone(),
             scan_after: Some(String::new()),
             polled_at: Instant::now(),
             report: Arc::new(report),
             failures: FailureStreak::default(),
         }
+    }
+
+    /// Starts again with another file of the table. The previous file's rows left no tombstones.
+    fn restart_scan(&mut self, filenode: Option<u32>) {
+        self.filenode = filenode;
+        self.scan_after = Some(String::new());
+
+        self.ledger.clear();
+        self.update_report();
     }
 
     /// Applies the changes up to `cursor`, and then one page of the first scan. After an error, the

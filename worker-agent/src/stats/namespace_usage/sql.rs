@@ -37,6 +37,19 @@ pub(super) async fn cursor(session: &PgSession) -> Result<(Cursor, SystemTime), 
     Ok((Cursor { xmax: row.get(0), in_progress: row.get(1) }, row.get(2)))
 }
 
+/// Returns each table's file node, which a `TRUNCATE` or a recreation changes. `None` if the table is missing.
+pub(super) async fn filenodes(
+    session: &PgSession,
+    tables: impl Iterator<Item = &QuotaTable>,
+) -> Result<Vec<Option<u32>>, PgError> {
+    let names: Vec<&str> = tables.map(|table| table.name.as_str()).collect();
+    let statement = "select pg_relation_filenode(to_regclass(name))
+                       from unnest($1) with ordinality as tables (name, place) order by place";
+
+    let rows = session.query("read the tables' file nodes", statement, &[&names]).await?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
 /// A collection's table in one schema.
 #[derive(Debug)]
 pub(super) struct QuotaTable {
