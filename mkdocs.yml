@@ -119,6 +119,7 @@ nav:
       - explanation/search.md
       - explanation/keyword-search.md
       - explanation/indexes.md
+      - explanation/inverted-lists.md
       - explanation/saved-indexes.md
       - explanation/consistency.md
       - explanation/moves.md

@@ -198,7 +198,8 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     tasks.spawn(postgres_metrics::run(Arc::clone(&worker), stop.clone()));
     tasks.spawn(hnsw::run(Arc::clone(&worker), applier.current(), stop.clone()));
     let socket = member.as_ref().and_then(|member| member.replica.owner_options().ok());
-    tasks.spawn(segments::maintain(Arc::clone(&worker), index_directory, socket.clone(), stop.clone()));
+    let memory_bytes = MachineResources::detect().shared_by(worker.config.postgres.servers_on_machine).memory_bytes;
+    tasks.spawn(segments::maintain(Arc::clone(&worker), index_directory, socket.clone(), memory_bytes, stop.clone()));
     tasks.spawn({
         let (worker, socket, stop) = (Arc::clone(&worker), socket.clone(), stop.clone());
         let timing = member.as_ref().map(|member| member.replica.timing.clone()).unwrap_or_default().subscribe();

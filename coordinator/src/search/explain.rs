@@ -163,12 +163,18 @@ pub(super) fn explain_plan(
 
 /// Removes the figures that depend on rows outside the scope, for an API key that is limited to
 /// some namespaces. The planner's estimates derive from the whole table, and so do the tail (rows too
-/// new for the index) and the score bounds with which the text index skips rows.
+/// new for the index) and the score bounds with which the text index skips rows. The inverted lists
+/// hold the rows of all namespaces.
 fn hide_other_namespaces(explained: &mut ShardExplain) {
     (explained.rows, explained.exact_cost_us, explained.index_cost_us) = (None, None, None);
     if let Some(run) = &mut explained.run {
         run.tail_rows = None;
         run.refined = run.refined.filter(|_| explained.mode == SearchMode::Vector);
+
+        if run.probed_lists.take().is_some() {
+            run.scanned = None;
+            run.refined = None;
+        }
     }
 }
 
@@ -224,6 +230,7 @@ fn shard_run_stats(
         ms: millis(fetched.duration),
         scanned: scan.map(|scan| scan.scanned),
         refined: scan.map(|scan| scan.refined),
+        probed_lists: scan.map(|scan| scan.probed_lists).filter(|lists| *lists > 0),
         tail_rows: tail_size.map(|(_, rows)| *rows),
         fetched: nearest.rows.iter().filter(|row| row.table == table).count() as u32,
         hits: hit_rows.iter().filter(|row| nearest.rows[**row].table == table).count() as u32,

@@ -113,12 +113,14 @@ pub struct ShardRunStats {
     pub queued_ms: f64,
     /// The duration of the fetch including that wait, in milliseconds.
     pub ms: f64,
-    /// With `quantized`, the rows whose coarse code (1 bit per dimension) the agent scanned. With
+    /// With `quantized`, the coarse codes (1 bit per dimension) that the agent scanned. With
     /// `text_index`, the postings of the query's terms in the scope. Otherwise null.
     pub scanned: Option<u64>,
     /// With `quantized`, the rows whose finer 4-bit code the agent read. With `text_index`, the rows
     /// that it scored. Otherwise null.
     pub refined: Option<u64>,
+    /// The inverted lists that the agent scanned, which the shards of a worker share. Null if it used none.
+    pub probed_lists: Option<u32>,
     /// Rows that were written too recently to be in the index; null unless the strategy is
     /// `quantized` or `text_index`, and the API key may access all namespaces.
     pub tail_rows: Option<u64>,

@@ -94,7 +94,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             elapsed += started.elapsed();
             let found = result.candidates.iter().filter_map(|candidate| rows.get(candidate.key.parse::<usize>().ok()?));
             hits += found.filter(|row| similarity(query, row) >= *kth).count().min(K);
-            refined += result.stats.refined;
+            refined += result.total_stats().refined;
             candidates += result.candidates.len();
         }
         let mean = |total: usize| total as f64 / queries.len() as f64;

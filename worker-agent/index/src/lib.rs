@@ -11,6 +11,8 @@
 //!   arXiv 2405.12497; the multi-bit form is arXiv 2409.09913).
 //! - [`Search`] scans 1-bit codes with FastScan (André et al., VLDB 2015), and refines the rows
 //!   that pass with 4-bit codes.
+//! - [`InvertedLists`] let a search of many rows skip most of them. They cover the segments of several
+//!   tables, and a [`ListBuilder`] trains and updates them.
 //! - [`TextSearch`] ranks by BM25. Tantivy stores the text and the attributes.
 //!
 //! Segments are read through the page cache, so nearly every function can block on the disk.
@@ -34,6 +36,8 @@
 
 mod codes;
 mod filter;
+mod list_builder;
+mod lists;
 mod search;
 mod selection;
 mod storage;
@@ -41,6 +45,8 @@ mod substrings;
 mod text;
 
 pub use codes::{MAX_DIMENSIONS, Quantizer, VectorError};
+pub use list_builder::{BuildError, ListBuilder};
+pub use lists::{InvertedLists, ListBacklog, SavedLists};
 pub use search::{Candidate, ScanStats, Search, SearchError, SearchParams, SearchResult};
 pub use selection::{Scope, Selection};
 pub use storage::{

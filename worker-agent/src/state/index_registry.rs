@@ -1,6 +1,7 @@
 //! The published state of the tables' indexes, which searches, moves and status reports read.
 
 use super::index_version::{IndexDefinition, IndexPart, IndexVersion};
+use super::list_registry::ListRegistry;
 use atoll_index::{IndexSize, StorageError};
 use atoll_proto::internal::agent::{DesiredCollection, DesiredState, REFERENCE_SCHEMA, shard_schema};
 use atoll_proto::internal::index::{AgentIndexState, AgentIndexStatus, Epoch};
@@ -24,10 +25,13 @@ pub struct IndexRegistry {
     refresh_requested: AtomicBool,
     /// Makes the maintainer take a new position now.
     pub(crate) wake: Notify,
+    pub(crate) lists: ListRegistry,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct PublishedIndexes {
+    /// False until the maintainer has listed the tables for the first time.
+    pub(crate) is_listed: bool,
     /// Identifies the maintainer's connection, to which all of these indexes belong.
     pub(crate) epoch: Epoch,
     /// True after that connection has ended. The indexes no longer advance, and a coordinator uses

@@ -5,6 +5,7 @@ pub mod identity;
 pub mod index_registry;
 pub mod index_version;
 pub mod issues;
+pub(crate) mod list_registry;
 pub(crate) mod lock_file;
 pub mod server_info;
 pub mod status;

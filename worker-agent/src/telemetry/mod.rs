@@ -23,6 +23,10 @@ pub mod names {
     pub const INDEX_ROWS: &str = "atoll_agent_index_rows";
     /// Size of the quantized and text indexes.
     pub const INDEX_BYTES: &str = "atoll_agent_index_bytes";
+    /// Size of the index files' parts that are cached in memory.
+    pub const INDEX_CACHE_BYTES: &str = "atoll_agent_index_cache_bytes";
+    /// Rows in the inverted lists of a collection.
+    pub const INDEX_LIST_ROWS: &str = "atoll_agent_index_list_rows";
     /// Time that changes have been waiting for a quantized or text index.
     pub const INDEX_LAG_SECONDS: &str = "atoll_agent_index_lag_seconds";
     /// Quantized and text indexes of tables, by state.
@@ -189,6 +193,10 @@ pub struct AgentMetrics {
     pub index_rows: IntGaugeVec,
     /// [`names::INDEX_BYTES`] by `collection`.
     pub index_bytes: IntGaugeVec,
+    /// [`names::INDEX_CACHE_BYTES`].
+    pub index_cache_bytes: IntGauge,
+    /// [`names::INDEX_LIST_ROWS`] by `collection`.
+    pub index_list_rows: IntGaugeVec,
     /// [`names::INDEX_LAG_SECONDS`] by `collection`.
     pub index_lag_seconds: GaugeVec,
     /// [`names::INDEX_TABLES`] by `state`.
@@ -244,6 +252,8 @@ impl AgentMetrics {
             index_builds: plain_counter(names::INDEX_BUILDS, "Finished builds of quantized and text indexes."),
             index_rows: gauge(names::INDEX_ROWS, "Rows in quantized and text indexes.", &["collection"]),
             index_bytes: gauge(names::INDEX_BYTES, "Size of the quantized and text indexes.", &["collection"]),
+            index_cache_bytes: plain_gauge(names::INDEX_CACHE_BYTES, "Index data that is cached in memory."),
+            index_list_rows: gauge(names::INDEX_LIST_ROWS, "Live rows in the inverted lists.", &["collection"]),
             index_lag_seconds: real_gauge(
                 names::INDEX_LAG_SECONDS,
                 "Longest time that a table's changes have been waiting.",

@@ -121,7 +121,8 @@ fn shard_details(shard: &ShardExplain, executed: bool) -> Vec<String> {
                 details.push(match shard.mode {
                     SearchMode::Keyword => format!("postings {scanned}, scored {refined}, tail {tail}"),
                     SearchMode::Vector | SearchMode::Hybrid => {
-                        format!("scanned {scanned}, refined {refined}, tail {tail}")
+                        let lists = run.probed_lists.map(|lists| format!(" in {lists} lists")).unwrap_or_default();
+                        format!("scanned {scanned}{lists}, refined {refined}, tail {tail}")
                     }
                 });
             }

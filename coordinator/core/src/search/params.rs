@@ -63,6 +63,17 @@ impl SearchParams {
         }
     }
 
+    /// Returns the recall that the quantized index's inverted lists should reach, or 1 if the scan must not
+    /// use them. It exceeds the search's target, because the error bounds lose some neighbours too.
+    pub fn list_recall(&self) -> f32 {
+        match self.recall() {
+            ..=0.9 => 0.94,
+            ..=0.95 => 0.97,
+            ..=0.98 => 0.991,
+            _ => 1.0,
+        }
+    }
+
     /// Returns `hnsw.ef_search` for a scan in which every row matches.
     pub fn base_ef(&self) -> u32 {
         let for_recall = match self.recall() {

@@ -5,6 +5,7 @@ use crate::fairness::TurnKind;
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::scope::ShardTarget;
+use crate::routing::worker_span;
 use crate::traces::WorkerService;
 use atoll_common::http::client::CallError;
 use atoll_proto::api::explain::FallbackReason;
@@ -40,7 +41,7 @@ pub(super) struct AgentCall<'a> {
 pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
     context: &SearchContext<'_>,
     operation: &'static str,
-    batch: &ShardBatch,
+    batches: &[&ShardBatch],
     target: &'a ShardTarget,
     send: impl FnOnce(AgentCall<'a>) -> F,
 ) -> Result<Option<T>, ShardError> {
@@ -50,11 +51,13 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
     else {
         return Ok(None);
     };
-    let span = batch.worker_span(WorkerService::Agent, operation, target);
+    let shards = || batches.iter().flat_map(|batch| &batch.shards);
+    let shard_ids = || shards().map(|shard| shard.target.route.shard);
+    let span = worker_span::for_shards(WorkerService::Agent, operation, target, shard_ids());
     let _turn = target.pool.turn(TurnKind::AgentCall, context.deadline).await?;
 
     let remaining = context.deadline.saturating_duration_since(Instant::now());
-    let scan_time: Duration = batch.shards.iter().map(ShardSearch::expected_scan_time).sum();
+    let scan_time: Duration = shards().map(ShardSearch::expected_scan_time).sum();
     let can_fall_back = scan_time * BUSY_SCAN_SLOWDOWN < remaining.mul_f64(1.0 - AGENT_TIME_SHARE);
     let timeout = remaining.mul_f64(if can_fall_back { AGENT_TIME_SHARE } else { AGENT_TIME_SHARE_WITHOUT_FALLBACK });
 

@@ -15,11 +15,11 @@ use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{Candidate, CandidateQuery, CandidateRequest, CandidateResponse, ScannedTable};
 use atoll_proto::{ShardId, WorkerId};
 use futures::future::join_all;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tracing::Instrument;
 
-/// One agent's candidates for those shards of a batch that use its index.
+/// One agent's candidates for the shards that use its index. Several batches can share them.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentCandidates {
     /// The worker whose agent was queried.
@@ -39,17 +39,18 @@ pub(crate) struct AgentCandidates {
 /// If a search may read standbys, the fetch phase requests the candidates from whichever replica it
 /// tries, so that a hedged request also covers a slow agent.
 pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut SearchPlan) -> bool {
-    let needs_candidates =
-        |batch: &ShardBatch| batch.is_pending && batch.shards.iter().any(ShardSearch::uses_agent_index);
-    if !context.reader.is_primary_only() || !plan.batches.iter().any(needs_candidates) {
+    let by_request = if context.reader.is_primary_only() { batches_per_request(context, plan) } else { Vec::new() };
+    if by_request.is_empty() {
         return false;
     }
-    let requests = plan
-        .batches
-        .iter()
-        .filter(|batch| needs_candidates(batch))
-        .map(|batch| request_candidates(context, plan, batch, batch.lead_target()));
+
+    let requests = by_request.iter().map(|positions| {
+        let plan = &*plan;
+        let batches: Vec<&ShardBatch> = positions.iter().map(|position| &plan.batches[*position]).collect();
+        async move { request_candidates(context, plan, &batches, batches[0].lead_target()).await }
+    });
     let mut results = join_all(requests.collect::<Vec<_>>()).instrument(traces::phase("candidates")).await;
+
     let responses = results.iter().flatten().filter_map(|candidates| candidates.response.as_ref().ok());
     // A partial result must not depend on the candidates of a worker that may still fail.
     let threshold =
@@ -57,16 +58,49 @@ pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut Searc
     for response in results.iter_mut().flatten().filter_map(|candidates| candidates.response.as_mut().ok()) {
         bounds::prune(response, threshold);
     }
-    for (batch, result) in plan.batches.iter_mut().filter(|batch| needs_candidates(batch)).zip(results) {
-        match result {
-            Ok(candidates) => batch.candidates = Some(candidates),
-            Err(error) => (batch.result, batch.is_pending) = (Some(Err(error)), false),
+
+    for (positions, result) in by_request.iter().zip(results) {
+        let (last, others) = positions.split_last().expect("a request has a batch");
+        for position in others {
+            let copy = result.as_ref().cloned().map_err(|error| copy_error(error, &plan.batches[*position]));
+            plan.batches[*position].set_candidates(copy);
         }
+        plan.batches[*last].set_candidates(result);
     }
     true
 }
 
-/// Requests a batch's candidates from the agent of the replica at `target`.
+/// Returns the positions of the batches that need candidates, in one list per request.
+///
+/// All tables of a worker share their inverted lists, so a search that may use those sends each worker one
+/// request. Otherwise each batch has its own, and the agent scans them in parallel. A batch of one shard
+/// always has its own, because it may have been split off to isolate a failure.
+fn batches_per_request(context: &SearchContext<'_>, plan: &SearchPlan) -> Vec<Vec<usize>> {
+    let may_use_lists = !context.is_keyword() && plan.params.list_recall() < 1.0;
+
+    let mut by_request = BTreeMap::<_, Vec<usize>>::new();
+    for (position, batch) in plan.batches.iter().enumerate() {
+        if batch.is_pending && batch.shards.iter().any(ShardSearch::uses_agent_index) {
+            let is_separate = !may_use_lists || batch.shards.len() == 1;
+            let key = (batch.lead_target().pool.worker_id(), is_separate.then_some(position));
+            by_request.entry(key).or_default().push(position);
+        }
+    }
+
+    by_request.into_values().collect()
+}
+
+/// Returns an error of [`request_candidates`] for another batch of the same request.
+fn copy_error(error: &ShardError, batch: &ShardBatch) -> ShardError {
+    if let ShardError::Memory(error) = error {
+        return ShardError::Memory(*error);
+    }
+
+    ShardError::Overloaded { worker: batch.lead_target().pool.worker().to_owned() }
+}
+
+/// Requests the candidates of one batch from the agent of the replica at `target`. Several batches must all
+/// be planned for that replica, and have more than one shard.
 ///
 /// # Errors
 ///
@@ -75,24 +109,33 @@ pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut Searc
 pub(super) async fn request_candidates(
     context: &SearchContext<'_>,
     plan: &SearchPlan,
-    batch: &ShardBatch,
+    batches: &[&ShardBatch],
     target: &ShardTarget,
 ) -> Result<AgentCandidates, ShardError> {
-    let shards = || batch.shards.iter().filter(|shard| shard.uses_agent_index());
+    let mut shards = Vec::new();
+    let mut tables = Vec::new();
+    for batch in batches {
+        for shard in batch.shards.iter().filter(|shard| shard.uses_agent_index()) {
+            shards.push(shard.target.route.shard);
+            tables.push(agent::table_scope(batch, shard, target));
+        }
+    }
+
     let query = match plan.ranking(context) {
         Ranking::Vector(vector) => CandidateQuery::Vector {
             vector: vector.as_slice().to_vec(),
             confidence: plan.params.confidence(),
+            list_recall: plan.params.list_recall(),
             max_candidates: bounds::max_candidates(plan.neighbours),
         },
         Ranking::Keyword(analyzer, query) => CandidateQuery::Keyword(analyzer.id(), query.clone()),
     };
-    let response = agent::call(context, "candidates", batch, target, |call| async move {
+    let response = agent::call(context, "candidates", batches, target, |call| async move {
         let request = CandidateRequest {
             collection: call.collection,
             query,
             k: plan.neighbours,
-            tables: shards().map(|shard| agent::table_scope(batch, shard, target)).collect(),
+            tables,
             exclude: context.search.exclude.iter().map(ToString::to_string).collect(),
             filter: plan.prefilter.clone(),
             timeout_ms: call.timeout_ms,
@@ -100,14 +143,26 @@ pub(super) async fn request_candidates(
         context.searcher.agents.candidates(call.url, &request, call.deadline).await
     });
     let worker = target.pool.worker_id();
-    Ok(match response.await?.filter(|response| response.tables.len() == shards().count()) {
+    Ok(match response.await?.filter(|response| response.tables.len() == shards.len()) {
         Some(response) => {
-            let shards = shards().map(|shard| shard.target.route.shard).collect();
-            let memory = Arc::new(Reservation::new(response.candidates.memory_bytes())?);
+            // Each batch gets a copy.
+            let memory = Arc::new(Reservation::new(response.candidates.memory_bytes() * batches.len())?);
             AgentCandidates { worker, shards, response: Ok(response), _memory: Some(memory) }
         }
         None => AgentCandidates::fallback(worker, FallbackReason::AgentUnavailable),
     })
+}
+
+impl ShardBatch {
+    fn set_candidates(&mut self, result: Result<AgentCandidates, ShardError>) {
+        match result {
+            Ok(candidates) => self.candidates = Some(candidates),
+            Err(error) => {
+                self.result = Some(Err(error));
+                self.is_pending = false;
+            }
+        }
+    }
 }
 
 impl AgentCandidates {

@@ -136,7 +136,7 @@ async fn fetch_from_replica(
         {
             Some(Cow::Borrowed(prefetched))
         }
-        _ => Some(Cow::Owned(Box::pin(candidates::request_candidates(context, plan, batch, target)).await?)),
+        _ => Some(Cow::Owned(Box::pin(candidates::request_candidates(context, plan, &[batch], target)).await?)),
     };
     loop {
         let (knn_batch, scans) = build_knn_batch(context, plan, batch, target, candidates.as_deref());
@@ -144,7 +144,7 @@ async fn fetch_from_replica(
             let sent_at = Instant::now();
             Ok((knn::nearest(pool, &knn_batch, lsn_tracking, deadline).await?, sent_at))
         };
-        let span = batch.worker_span(WorkerService::Postgres, "fetch", target);
+        let span = batch.sql_span("fetch", target);
         let (output, sent_at) =
             span.finish(limit_fallback(pool, large_fallback(batch, &scans), deadline, nearest).await)?;
         let Some(output) = output else {
@@ -156,10 +156,14 @@ async fn fetch_from_replica(
         if !context.search.is_background {
             pool.record_search(sent_at.elapsed().saturating_sub(output.value.queue_time));
         }
+
+        // The response's bound may stem from the tables of another batch.
+        let uses_candidates = scans.iter().flatten().any(Result::is_ok);
         return output.and_then(|nearest| {
             Ok(FetchResult {
                 bound: candidates
                     .as_deref()
+                    .filter(|_| uses_candidates)
                     .map_or(f64::INFINITY, |candidates| candidates.checked_bound(&nearest.rows))
                     .min(nearest.tail_bound),
                 last_candidate: candidates
@@ -279,14 +283,11 @@ impl ShardBatch {
         if self.shards.len() == 1 { &target.table } else { &shard.target.table }
     }
 
-    /// Starts the trace span of a call about this batch to the replica `target`.
-    pub(super) fn worker_span(
-        &self,
-        service: WorkerService,
-        operation: &'static str,
-        target: &ShardTarget,
-    ) -> WorkerSpan {
-        worker_span::for_shards(service, operation, target, self.shards.iter().map(|shard| shard.target.route.shard))
+    /// Starts the trace span of this batch's statements on the replica `target`.
+    pub(super) fn sql_span(&self, operation: &'static str, target: &ShardTarget) -> WorkerSpan {
+        let shards = self.shards.iter().map(|shard| shard.target.route.shard);
+
+        worker_span::for_shards(WorkerService::Postgres, operation, target, shards)
     }
 
     /// Returns true if an earlier round fetched this batch by an `hnsw` or `vchordrq` scan, or from a stale

@@ -40,7 +40,7 @@ pub(crate) struct SearchPlan {
     pub(crate) batches: Vec<ShardBatch>,
 }
 
-/// Shards of one group that share a request to the agent and a round trip to PostgreSQL.
+/// Shards of one group that share a round trip to PostgreSQL, and are in one request to the agent.
 pub(crate) struct ShardBatch {
     /// At least one shard.
     pub(crate) shards: Vec<ShardSearch>,

@@ -21,7 +21,6 @@ use crate::postgres::sql::knn::{self, CountBatch, CountedRows, TableCount};
 use crate::postgres::sql::{LsnTracking, ReadOutput};
 use crate::routing::error::RequestError;
 use crate::routing::scope::ShardTarget;
-use crate::traces::WorkerService;
 use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{
@@ -183,7 +182,8 @@ impl BatchCounter<'_> {
         let Self { context, batch, .. } = *self;
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
 
-        let waits = agent::call(context, "catch-up", batch, target, |call| async move {
+        let batches = [batch];
+        let waits = agent::call(context, "catch-up", &batches, target, |call| async move {
             let wait = async |shard: &usize| {
                 let request = CatchUpRequest {
                     collection: call.collection,
@@ -227,7 +227,7 @@ impl BatchCounter<'_> {
         let large_fallback = cause.map(|cause| LargeFallback { cause, expected_time });
 
         let count = knn::count_terms(&target.pool, &count_batch, lsn_tracking, deadline);
-        let span = batch.worker_span(WorkerService::Postgres, "statistics", target);
+        let span = batch.sql_span("statistics", target);
         span.finish(fetch::limit_fallback(&target.pool, large_fallback, deadline, count).await)
     }
 
@@ -264,7 +264,8 @@ impl BatchCounter<'_> {
         changed_rows: Vec<RowId>,
     ) -> Result<Option<StatisticsResponse>, ShardError> {
         let Self { context, batch, keyword } = *self;
-        let response = agent::call(context, "statistics", batch, target, |call| async move {
+        let batches = [batch];
+        let response = agent::call(context, "statistics", &batches, target, |call| async move {
             let request = StatisticsRequest {
                 collection: call.collection,
                 analyzer: keyword.analyzer.id(),

@@ -36,6 +36,9 @@ pub enum CandidateQuery {
         vector: Vec<f32>,
         /// The width of the error bounds in standard deviations.
         confidence: f32,
+        /// The share of the nearest rows that a search of the inverted lists should find. With 1, the
+        /// agent scans every row in the scope.
+        list_recall: f32,
         /// The most candidates to return.
         max_candidates: u32,
     },
@@ -85,10 +88,13 @@ pub struct CandidateResponse {
 pub struct ScannedTable {
     /// The scanned version of the index contains all writes that this cursor covers.
     pub cursor: Cursor,
-    /// The vectors in the scope, or the query terms' postings within the scope.
+    /// The 1-bit codes that the scan covered, or the query terms' postings within the scope. The codes of
+    /// the inverted lists are divided among the tables by their rows.
     pub scanned: u64,
     /// Rows whose 4-bit code was read, or whose BM25 score was computed.
     pub refined: u64,
+    /// The inverted lists that the scan read. The tables of a request share their lists.
+    pub probed_lists: u32,
 }
 
 /// A row that could be among the nearest.

@@ -7,6 +7,7 @@ mod crashes;
 mod fixture;
 mod history;
 mod isolation;
+mod lists;
 mod metrics;
 mod restarts;
 mod results;

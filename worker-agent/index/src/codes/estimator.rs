@@ -1,6 +1,6 @@
 //! Estimates the distances from one query to the rows of one index.
 
-use super::fastscan::{BlockFactors, LookupTables, SignColumn};
+use super::fastscan::{LookupTables, StoredBlock};
 use super::quantizer::{CODE_MIDPOINT, Quantizer, RowFactors};
 use super::vector::{VectorError, dot};
 use atoll_proto::Metric;
@@ -89,24 +89,26 @@ impl Estimator {
         })
     }
 
+    /// Returns the divisor that makes distances comparable between queries. An inner product grows with the
+    /// query's norm, although the order of the rows does not change.
+    pub(crate) fn distance_unit(&self) -> f64 {
+        let is_inner_product = self.square_weight == 0.0;
+
+        if is_inner_product { self.along.hypot(self.product_weight).max(f64::MIN_POSITIVE) } else { 1.0 }
+    }
+
     /// Returns a bit for each row of a block whose 1-bit lower bound is at most `threshold`.
     #[inline(always)]
-    pub(crate) fn scan_block<S: Simd>(
-        &self,
-        simd: S,
-        signs: &[SignColumn],
-        factors: &BlockFactors,
-        threshold: f64,
-    ) -> u32 {
+    pub(crate) fn scan_block<S: Simd>(&self, simd: S, block: &StoredBlock<'_>, threshold: f64) -> u32 {
         let threshold = ((threshold - self.base) / SCAN_UNIT) as f32;
         let square_weight = (self.square_weight * (1.0 - 2.0 * RELATIVE_SLACK) / SCAN_UNIT) as f32;
         let linear_weight = (self.linear_weight / SCAN_UNIT) as f32;
         let product_weight = (self.product_weight / SCAN_UNIT) as f32;
         let gap_slack = (self.along.abs() * RELATIVE_SLACK) as f32;
 
-        let [alongs, squared_norms, scales, errors] = factors;
+        let [alongs, squared_norms, scales, errors] = &block.factors;
         let mut passed = 0;
-        for (group, product) in self.tables.products(simd, signs).into_iter().enumerate() {
+        for (group, product) in self.tables.products(simd, block.signs).into_iter().enumerate() {
             let lanes = 8 * group..8 * group + 8;
             let along = f32x8::from_slice(simd, &alongs[lanes.clone()]);
             let squared_norm = f32x8::from_slice(simd, &squared_norms[lanes.clone()]);

@@ -3,6 +3,7 @@
 //! Four sign bits index a 16-entry table of precomputed partial sums. A byte shuffle (`vpshufb` on
 //! AVX2, `tbl` on NEON) performs that lookup for all rows of a block in one or two instructions.
 
+use super::quantizer::{EncodedVector, RowFactors};
 use fearless_simd::prelude::*;
 use fearless_simd::{f32x8, u8x16, u8x32, u16x16, u32x8};
 
@@ -15,14 +16,69 @@ const MAX_ENTRY: f32 = 63.0;
 const COLUMNS_PER_FLUSH: usize = 512;
 
 /// Eight dimensions of a block: byte `i` holds the sign bits of row `i`.
-pub(crate) type SignColumn = [u8; BLOCK_ROWS];
+pub(super) type SignColumn = [u8; BLOCK_ROWS];
 
 /// The factors that the 1-bit scan reads, transposed for SIMD: `along`, `squared_norm`, and the scale
 /// and the error of the 1-bit code.
-pub(crate) type BlockFactors = [[f32; BLOCK_ROWS]; 4];
+type BlockFactors = [[f32; BLOCK_ROWS]; 4];
+
+/// The 1-bit codes of up to 32 rows. A row's position is its *lane*.
+#[derive(Debug)]
+pub(crate) struct Block {
+    factors: BlockFactors,
+    signs: Vec<SignColumn>,
+}
+
+/// A [`Block`] in a page of a file.
+#[derive(Debug)]
+pub(crate) struct StoredBlock<'a> {
+    pub(super) factors: BlockFactors,
+    pub(super) signs: &'a [SignColumn],
+}
+
+impl Block {
+    /// Creates an empty block for 4-bit codes of this size.
+    pub(crate) fn new(code_bytes: usize) -> Self {
+        Self { factors: BlockFactors::default(), signs: vec![[0; BLOCK_ROWS]; code_bytes / 4] }
+    }
+
+    /// Returns the total size of [`Self::as_bytes`].
+    pub(crate) fn stored_bytes(code_bytes: usize) -> usize {
+        size_of::<BlockFactors>() + code_bytes / 4 * size_of::<SignColumn>()
+    }
+
+    pub(crate) fn set(&mut self, lane: usize, vector: &EncodedVector) {
+        let RowFactors { along, squared_norm, coarse, .. } = vector.factors;
+        for (lanes, value) in self.factors.iter_mut().zip([along, squared_norm, coarse.scale, coarse.error]) {
+            lanes[lane] = value;
+        }
+
+        pack_signs(&vector.code, &mut self.signs, lane);
+    }
+
+    /// Copies a row from another block.
+    pub(crate) fn copy(&mut self, lane: usize, source: &StoredBlock<'_>, source_lane: usize) {
+        self.factors.iter_mut().zip(&source.factors).for_each(|(to, from)| to[lane] = from[source_lane]);
+        self.signs.iter_mut().zip(source.signs).for_each(|(to, from)| to[lane] = from[source_lane]);
+    }
+
+    /// Returns the parts of the stored form.
+    pub(crate) fn as_bytes(&self) -> [&[u8]; 2] {
+        [bytemuck::bytes_of(&self.factors), self.signs.as_flattened()]
+    }
+}
+
+impl<'a> StoredBlock<'a> {
+    #[inline(always)]
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
+        let (factors, signs) = bytes.split_at(size_of::<BlockFactors>());
+
+        Self { factors: bytemuck::pod_read_unaligned(factors), signs: signs.as_chunks().0 }
+    }
+}
 
 /// Extracts the sign bits of a 4-bit code into the row `lane` of a block.
-pub(crate) fn pack_signs(code: &[u8], block: &mut [SignColumn], lane: usize) {
+fn pack_signs(code: &[u8], block: &mut [SignColumn], lane: usize) {
     // The multiplication gathers the lowest bit of each byte in the top byte.
     let gather = |word: u64| ((word & 0x0101_0101_0101_0101).wrapping_mul(0x0102_0408_1020_4080) >> 56) as u8;
     let (low, high) = block.split_at_mut(block.len() / 2);

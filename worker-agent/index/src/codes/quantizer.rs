@@ -1,6 +1,5 @@
 //! Encodes a row as a 4-bit RaBitQ code. The top bit of each 4-bit value is the 1-bit code.
 
-use super::fastscan::BlockFactors;
 use super::rotation::Rotation;
 use super::vector::{MAX_DIMENSIONS, VectorError, dot, prepare_vector};
 use atoll_proto::Metric;
@@ -30,7 +29,7 @@ pub struct Quantizer {
 }
 
 /// The stored form of a [`Quantizer`].
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SavedQuantizer {
     metric: Metric,
     common_direction: Vec<f64>,
@@ -123,6 +122,11 @@ impl Quantizer {
             && squared_residuals(&retrained) < RETRAINING_GAIN * squared_residuals(self)
     }
 
+    /// Returns true if both quantizers have the same metric and dimensions.
+    pub(crate) fn has_space_of(&self, other: &Self) -> bool {
+        self.metric == other.metric && self.dimensions() == other.dimensions()
+    }
+
     pub(crate) fn to_saved(&self) -> SavedQuantizer {
         SavedQuantizer {
             metric: self.metric,
@@ -171,6 +175,24 @@ impl Quantizer {
         Ok(EncodedVector { code, factors })
     }
 
+    /// Writes the vector that a code stands for, which is normalized if the metric is cosine. Its error is
+    /// about a tenth of the residual's length.
+    pub(crate) fn decode(&self, code: &[u8], factors: &RowFactors, vector: &mut [f32]) {
+        let levels = code.iter().map(|byte| byte & 15).chain(code.iter().map(|byte| byte >> 4));
+        let mut direction: Vec<f32> = levels.map(|level| f32::from(level) - CODE_MIDPOINT).collect();
+        let norm = factors.fine.residual_norm(sum(&direction, |level| level * level), direction.len() as f32);
+
+        self.rotation.rotate_back(&mut direction);
+        let mut residual: Vec<f64> = direction[..self.dimensions()].iter().copied().map(f64::from).collect();
+        self.remove_common_direction(&mut residual).expect("the residual has the quantizer's dimensions");
+
+        let length = dot(&residual, &residual).sqrt();
+        let scale = if length > 0.0 { norm / length } else { 0.0 };
+        for ((value, residual), common) in vector.iter_mut().zip(residual).zip(&self.common_direction) {
+            *value = (f64::from(factors.along) * common + scale * residual) as f32;
+        }
+    }
+
     /// Replaces a vector with its residual, and returns its coordinate along the common direction.
     pub(super) fn remove_common_direction(&self, vector: &mut [f64]) -> Result<f64, VectorError> {
         if vector.len() != self.dimensions() {
@@ -182,20 +204,20 @@ impl Quantizer {
         Ok(along)
     }
 
-    fn dimensions(&self) -> usize {
+    pub(crate) fn dimensions(&self) -> usize {
         self.common_direction.len()
+    }
+}
+
+impl EncodedVector {
+    /// Returns a placeholder for a missing vector.
+    pub(crate) fn zero(code_bytes: usize) -> Self {
+        Self { code: vec![0; code_bytes], factors: RowFactors::default() }
     }
 }
 
 impl RowFactors {
     pub(crate) const BYTES: usize = size_of::<Self>();
-
-    /// Sets one row of a block's factors.
-    pub(crate) fn store_coarse(&self, block: &mut BlockFactors, lane: usize) {
-        let values = [self.along, self.squared_norm, self.coarse.scale, self.coarse.error];
-
-        block.iter_mut().zip(values).for_each(|(lanes, value)| lanes[lane] = value);
-    }
 }
 
 impl Calibration {
@@ -209,6 +231,14 @@ impl Calibration {
         let squared_tangent = (f64::from(code_squared_norm) / (product * product) - 1.0).max(0.0);
         let error = residual_norm * (squared_tangent / f64::from(dimensions - 1.0)).sqrt();
         Self { scale: (residual_norm / product) as f32, error: error as f32 }
+    }
+
+    /// Recovers the argument of [`Self::new`]. Unlike the stored square, it does not underflow.
+    fn residual_norm(self, code_squared_norm: f32, dimensions: f32) -> f64 {
+        let scaled_code = f64::from(self.scale).powi(2) * f64::from(code_squared_norm);
+        let code_error = f64::from(self.error).powi(2) * f64::from(dimensions - 1.0);
+
+        (scaled_code - code_error).max(0.0).sqrt()
     }
 }
 

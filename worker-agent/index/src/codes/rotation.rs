@@ -58,6 +58,23 @@ impl Rotation {
             }
         }
     }
+
+    /// Undoes the rotation. Each of its steps is its own inverse.
+    pub(super) fn rotate_back(&self, vector: &mut [f32]) {
+        let length = self.padded_dimensions();
+        let block = 1 << length.ilog2();
+
+        for (round, signs) in self.signs.iter().enumerate().rev() {
+            if block < length {
+                let (low, high) = vector.split_at_mut(length / 2);
+                butterfly(low, high, FRAC_1_SQRT_2);
+            }
+
+            let start = if round % 2 == 0 { 0 } else { length - block };
+            hadamard(&mut vector[start..start + block]);
+            vector.iter_mut().zip(signs).for_each(|(value, sign)| *value *= sign);
+        }
+    }
 }
 
 /// Applies the orthonormal Walsh-Hadamard transform. The length is a power of two, at least 8.
@@ -108,6 +125,18 @@ mod tests {
                     assert!((product - f32::from(i == j)).abs() < 1e-5, "{dimensions}: axes {i} and {j}: {product}");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn rotating_back_restores_the_vector() {
+        for dimensions in [1, 64, 100, 384] {
+            let rotation = Rotation::new(dimensions);
+            let mut vector = rotated_axis(&rotation, dimensions, dimensions / 2);
+
+            rotation.rotate_back(&mut vector);
+            vector[dimensions / 2] -= 1.0;
+            assert!(vector.iter().all(|value| value.abs() < 1e-5), "{dimensions}: {vector:?}");
         }
     }
 

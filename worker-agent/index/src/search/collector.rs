@@ -15,6 +15,8 @@ pub(super) struct Hit<'a> {
     pub(super) scan: usize,
     pub(super) location: Location<'a>,
     pub(super) estimate: Estimate,
+    /// The number of inverted lists that were probed to find the row. 0 if a scan found it.
+    pub(super) probe: usize,
 }
 
 /// The place of a row in an index.
@@ -48,6 +50,10 @@ impl<'a> Collector<'a> {
         }
     }
 
+    pub(super) fn k(&self) -> usize {
+        self.k
+    }
+
     /// Returns the pruning threshold. A row whose lower bound exceeds it is skipped.
     #[inline(always)]
     pub(super) fn threshold(&self) -> f64 {
@@ -61,11 +67,23 @@ impl<'a> Collector<'a> {
         }
     }
 
+    /// Returns [`Hit::probe`] for the `k` nearest hits in order, or `None` if there are fewer.
+    pub(super) fn probes_of_best(&mut self) -> Option<Vec<usize>> {
+        self.sort();
+
+        Some(self.hits.get(..self.k)?.iter().map(|hit| hit.probe).collect())
+    }
+
     /// Returns the hits by ascending estimate, and the final threshold.
     pub(super) fn finish(mut self) -> (Vec<Hit<'a>>, f64) {
+        self.sort();
+
+        (self.hits, self.threshold)
+    }
+
+    fn sort(&mut self) {
         self.prune();
         self.hits.sort_by_key(|hit| Distance(hit.estimate.distance));
-        (self.hits, self.threshold)
     }
 
     fn add(&mut self, hit: Hit<'a>) {

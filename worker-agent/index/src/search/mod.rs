@@ -1,20 +1,24 @@
 //! Finds the rows that could be among a query's `k` nearest neighbours.
 
 mod collector;
+mod probe;
+mod segment_scan;
 
-use crate::codes::{BLOCK_ROWS, Estimator, VectorError, prepare_vector};
-use crate::filter::{RowFilter, end_of_rows, rows_of};
-use crate::selection::Selection;
-use crate::storage::{CodeReader, Segment, StorageError, TableIndex};
+use crate::codes::{Estimator, VectorError, prepare_vector};
+use crate::lists::{DEEP_NEIGHBOURS, InvertedLists, Observation};
+use crate::selection::{Scope, Selection};
+use crate::storage::{StorageError, TableIndex};
 use atoll_proto::Metric;
 use collector::{Collector, Hit, Location};
 use fearless_simd::{Level, Simd, dispatch};
-use std::ops::Range;
+use probe::Prober;
+use segment_scan::SegmentScan;
+use std::collections::VecDeque;
+use std::ops::AddAssign;
+use std::rc::Rc;
 
-/// If a filter leaves at most this many rows of a block, refining them costs less than scanning it.
-const MAX_ROWS_WITHOUT_SCAN: u32 = 1;
-/// If at least this many rows of a block are refined, one read of all their codes costs less than one for each.
-const MIN_ROWS_FOR_ONE_READ: u32 = 6;
+/// The width of the error bounds in an observation. Wider ones would cost much more, and hardly change it.
+const OBSERVATION_CONFIDENCE: f32 = 1.2;
 
 /// The parameters of a search.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -60,18 +64,24 @@ pub struct SearchResult {
     /// in the scope are candidates, or if fewer than `k` are selected.
     ///
     /// If the `k`-th exact distance among the candidates is larger, a better row may be missing. That
-    /// happens when candidates fail a filter, were deleted, or exceeded `max_candidates`.
+    /// happens when candidates fail a filter, were deleted, or exceeded `max_candidates`. The bound does
+    /// not cover the rows of inverted lists that the search skipped.
     pub omitted_bound: f64,
-    pub stats: ScanStats,
+    /// The work of each [`Search::scan`] call.
+    pub stats: Vec<ScanStats>,
+    /// The segments' rows in the scope, including deleted ones.
+    pub scope_rows: usize,
 }
 
 /// Row counts of a search's stages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScanStats {
-    /// The vectors in the scope, or the query terms' postings of live rows in the scope.
+    /// The 1-bit codes that were covered, or the query terms' postings of live rows in the scope. The codes of the
+    /// inverted lists are divided among the scans by their rows.
     pub scanned: usize,
     /// Rows whose 4-bit code was read, or whose full BM25 score was computed.
     pub refined: usize,
+    pub probed_lists: usize,
 }
 
 /// A scan failed. The search must be discarded.
@@ -93,18 +103,15 @@ pub struct Search<'a> {
     query: Vec<f64>,
     confidence: f32,
     collector: Collector<'a>,
-    scans: usize,
-    stats: ScanStats,
+    /// The lists with their recall, until they have been probed.
+    lists: Option<(&'a InvertedLists, f32)>,
+    /// The segments that the lists have. They are scanned only if probing does not pay.
+    deferred: VecDeque<SegmentScan<'a>>,
+    /// The work of each `scan` call.
+    stats: Vec<ScanStats>,
+    scope_rows: usize,
     /// An upper bound of the number of selected rows so far.
     selected_rows: usize,
-}
-
-/// The scan of one segment.
-struct SegmentScan<'a, 'b> {
-    segment: &'a Segment,
-    filter: RowFilter<'a>,
-    codes: CodeReader<'a>,
-    estimator: &'b Estimator,
 }
 
 impl<'a> Search<'a> {
@@ -124,19 +131,24 @@ impl<'a> Search<'a> {
             // `max` also replaces NaN, with which no row would pass.
             confidence: params.confidence.max(0.0),
             collector: Collector::new(params.k, params.max_candidates),
-            scans: 0,
-            stats: ScanStats::default(),
+            lists: None,
+            deferred: VecDeque::new(),
+            stats: Vec::new(),
+            scope_rows: 0,
             selected_rows: 0,
         })
     }
 
-    /// Returns the work of the scans so far.
-    pub fn stats(&self) -> ScanStats {
-        self.stats
+    /// Lets the search probe `lists` if that costs less than a scan. It then finds about the share `recall` of
+    /// the rows that a scan would. With a recall of 1, it always scans. Call this before [`Self::scan`].
+    pub fn use_lists(&mut self, lists: &'a InvertedLists, recall: f32) {
+        assert!(self.stats.is_empty());
+
+        self.lists = (recall < 1.0).then_some((lists, recall));
     }
 
-    /// Scans the selected rows of `index`. The time is at most linear in the rows of the selected
-    /// namespaces.
+    /// Scans the selected rows of `index`, except that it defers those in the lists. The time is at most
+    /// linear in the rows of the selected namespaces.
     ///
     /// # Errors
     ///
@@ -144,32 +156,50 @@ impl<'a> Search<'a> {
     /// Also fails if a segment is damaged.
     pub fn scan(&mut self, index: &'a TableIndex, selection: &Selection<'_>) -> Result<(), SearchError> {
         let quantizer = index.quantizer().ok_or(VectorError::MetricMismatch)?;
-        let estimator = &Estimator::new(quantizer, self.metric, &self.query, self.confidence)?;
+        let estimator = Rc::new(Estimator::new(quantizer, self.metric, &self.query, self.confidence)?);
+
+        let number = self.stats.len();
+        self.stats.push(ScanStats::default());
 
         for segment in &index.segments {
-            let ranges = segment.ranges(selection)?;
-            if ranges.is_empty() {
-                continue;
-            }
+            let Some(scan) = SegmentScan::new(number, segment, selection, Rc::clone(&estimator))? else { continue };
+            self.scope_rows += scan.scope_rows();
 
-            let filter = RowFilter::new(&segment.contents, selection.filter, &ranges)?;
-            let mut scan = SegmentScan { segment, filter, codes: segment.contents.code_reader(), estimator };
-            for rows in ranges {
-                dispatch!(Level::new(), simd => self.scan_rows(simd, &mut scan, rows))?;
+            match self.lists.and_then(|(lists, _)| lists.position(segment)) {
+                Some(_) => self.deferred.push_back(scan),
+                None => self.scan_segment(scan)?,
             }
         }
-        dispatch!(Level::new(), simd => self.scan_buffer(simd, estimator, index, selection));
 
-        self.scans += 1;
+        dispatch!(Level::new(), simd => self.scan_buffer(simd, number, &estimator, index, selection));
         Ok(())
     }
 
-    /// Returns the candidates of all scans.
+    /// Does a part of the deferred work, after the last [`Self::scan`]. Returns false if none was left. A
+    /// caller can check its deadline between the parts.
     ///
     /// # Errors
     ///
     /// Fails if a segment is damaged.
-    pub fn finish(self) -> Result<SearchResult, StorageError> {
+    pub fn step(&mut self) -> Result<bool, StorageError> {
+        if let Some((lists, recall)) = self.lists.take().filter(|_| !self.deferred.is_empty()) {
+            self.probe(lists, recall)?;
+            return Ok(true);
+        }
+
+        let Some(scan) = self.deferred.pop_front() else { return Ok(false) };
+        self.scan_segment(scan)?;
+        Ok(true)
+    }
+
+    /// Does the remaining deferred work, and returns the candidates of all scans.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a segment is damaged.
+    pub fn finish(mut self) -> Result<SearchResult, StorageError> {
+        while self.step()? {}
+
         let operator_distance = |distance: f64| match self.metric {
             Metric::L2 => distance.max(0.0).sqrt(),
             Metric::Cosine | Metric::Dot => distance,
@@ -179,7 +209,7 @@ impl<'a> Search<'a> {
         let omitted_bound = if hits.len() < self.selected_rows { operator_distance(threshold) } else { f64::INFINITY };
 
         let mut candidates = Vec::with_capacity(hits.len());
-        for Hit { scan, location, estimate } in hits {
+        for Hit { scan, location, estimate, .. } in hits {
             let (namespace, key) = match location {
                 Location::Segment(segment, row) => segment.contents.id(row)?.split(),
                 Location::Buffer(id) => id.split(),
@@ -194,60 +224,62 @@ impl<'a> Search<'a> {
             });
         }
 
-        Ok(SearchResult { candidates, omitted_bound, stats: self.stats })
+        Ok(SearchResult { candidates, omitted_bound, stats: self.stats, scope_rows: self.scope_rows })
     }
 
-    #[inline(always)]
-    fn scan_rows<S: Simd>(
-        &mut self,
-        simd: S,
-        scan: &mut SegmentScan<'a, '_>,
-        rows: Range<usize>,
-    ) -> Result<(), StorageError> {
-        let segment = scan.segment;
-        let in_scope = |block: usize| segment.live_mask(block, &rows) & segment.contents.vector_rows[block];
-        let needs_scan = |selected: u32| selected.count_ones() > MAX_ROWS_WITHOUT_SCAN;
+    /// Probes all lists, and records how early each of the query's neighbours is found. `skipped` nearest rows
+    /// do not count. Returns `None` if the tables have too few rows, or the lists are damaged.
+    pub(crate) fn observe(
+        lists: &'a InvertedLists,
+        tables: &'a [TableIndex],
+        query: &[f32],
+        skipped: usize,
+    ) -> Result<Option<Observation>, SearchError> {
+        let params =
+            SearchParams { confidence: OBSERVATION_CONFIDENCE, ..SearchParams::new(skipped + DEEP_NEIGHBOURS) };
+        let mut search = Self::new(lists.quantizer.metric(), query, params)?;
+        search.use_lists(lists, 0.0);
+        tables.iter().try_for_each(|table| search.scan(table, &Selection::of(Scope::All)))?;
 
-        let blocks = rows.start / BLOCK_ROWS..rows.end.div_ceil(BLOCK_ROWS);
-        for block in blocks.clone() {
-            self.stats.scanned += in_scope(block).count_ones() as usize;
+        let estimator = lists.estimator(search.metric, &search.query, search.confidence)?;
+        let fit = Prober::new(lists, &estimator, &mut search.collector, search.deferred.iter_mut()).probe_all()?;
+        let Some((fit, probes)) = fit.zip(search.collector.probes_of_best()) else { return Ok(None) };
 
-            let may_pass = |block: usize| in_scope(block) & scan.filter.may_pass(block);
-            let mut selected = may_pass(block);
-            self.selected_rows += selected.count_ones() as usize;
+        let probes = probes[skipped..].iter().map(|probe| u16::try_from(*probe).unwrap_or(u16::MAX));
+        Ok(Some(Observation { fit, probes: probes.collect() }))
+    }
 
-            if needs_scan(selected) {
-                let following = (block + 1..blocks.end).take_while(|next| needs_scan(may_pass(*next)));
-                let (signs, factors) = scan.codes.block(block, following)?;
-                selected &= scan.estimator.scan_block(simd, signs, &factors, self.collector.threshold());
-            }
+    /// Probes the lists. If that succeeds, no deferred segment remains.
+    fn probe(&mut self, lists: &'a InvertedLists, recall: f32) -> Result<(), StorageError> {
+        let estimator = lists.estimator(self.metric, &self.query, self.confidence);
+        let estimator = estimator.expect("the query fits a table whose segment is in the lists");
 
-            if selected != 0 {
-                let passing = scan.filter.passing(block, selected)?;
-                self.refine(simd, scan, block, passing)?;
-            }
+        let mut prober = Prober::new(lists, &estimator, &mut self.collector, self.deferred.iter_mut());
+        let is_done = prober.probe_until_done(recall)?;
+        let Prober { probed_lists, scanned_entries, .. } = prober;
+        drop(prober);
+
+        let mut rows: usize = self.deferred.iter().map(SegmentScan::scope_rows).sum();
+        let mut entries = scanned_entries;
+        for scan in &self.deferred {
+            let share = entries * scan.scope_rows() / rows;
+            self.stats[scan.scan].scanned += share;
+            self.stats[scan.scan].probed_lists = probed_lists;
+
+            entries -= share;
+            rows -= scan.scope_rows();
         }
 
+        if is_done {
+            self.deferred.drain(..).for_each(|scan| self.stats[scan.scan] += scan.stats);
+            self.selected_rows = usize::MAX;
+        }
         Ok(())
     }
 
-    /// Offers some of a block's rows to the collector, with their 4-bit estimates.
-    #[inline(always)]
-    fn refine<S: Simd>(
-        &mut self,
-        simd: S,
-        scan: &mut SegmentScan<'a, '_>,
-        block: usize,
-        rows: u32,
-    ) -> Result<(), StorageError> {
-        self.stats.refined += rows.count_ones() as usize;
-        let read_ahead_end = if rows.count_ones() >= MIN_ROWS_FOR_ONE_READ { end_of_rows(block, rows) } else { 0 };
-
-        for row in rows_of(block, rows) {
-            let (code, factors) = scan.codes.code(row, row + 1..read_ahead_end)?;
-            let estimate = scan.estimator.refine(simd, code, &factors);
-            self.collector.offer(Hit { scan: self.scans, location: Location::Segment(scan.segment, row), estimate });
-        }
+    fn scan_segment(&mut self, mut scan: SegmentScan<'a>) -> Result<(), StorageError> {
+        self.selected_rows += scan.scan_all(&mut self.collector)?;
+        self.stats[scan.scan] += scan.stats;
 
         Ok(())
     }
@@ -256,21 +288,41 @@ impl<'a> Search<'a> {
     fn scan_buffer<S: Simd>(
         &mut self,
         simd: S,
+        scan: usize,
         estimator: &Estimator,
         index: &'a TableIndex,
         selection: &Selection<'_>,
     ) {
         for row in index.buffered_rows(selection) {
             let Some(vector) = &row.vector else { continue };
-            self.stats.scanned += 1;
+            self.stats[scan].scanned += 1;
             if selection.filter.is_some_and(|filter| !filter.matches(&row.attributes)) {
                 continue;
             }
 
             self.selected_rows += 1;
-            self.stats.refined += 1;
+            self.stats[scan].refined += 1;
             let estimate = estimator.refine(simd, &vector.code, &vector.factors);
-            self.collector.offer(Hit { scan: self.scans, location: Location::Buffer(&row.id), estimate });
+            self.collector.offer(Hit { scan, location: Location::Buffer(&row.id), estimate, probe: 0 });
         }
+    }
+}
+
+impl SearchResult {
+    /// Returns the work of all scans together.
+    pub fn total_stats(&self) -> ScanStats {
+        let mut total = ScanStats::default();
+        self.stats.iter().for_each(|stats| total += *stats);
+
+        total
+    }
+}
+
+/// The scans of a search share their lists, so those are counted once.
+impl AddAssign for ScanStats {
+    fn add_assign(&mut self, other: Self) {
+        self.scanned += other.scanned;
+        self.refined += other.refined;
+        self.probed_lists = self.probed_lists.max(other.probed_lists);
     }
 }

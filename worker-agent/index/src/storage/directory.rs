@@ -1,5 +1,6 @@
 //! Presents a segment's sections to Tantivy as a read-only directory.
 
+use super::cache::SYSTEM_CALL_BYTES;
 use super::sections::{Section, Sections};
 use std::io;
 use std::ops::Range;
@@ -79,6 +80,11 @@ impl FileHandle for SectionFile {
     fn read_bytes(&self, range: Range<usize>) -> io::Result<OwnedBytes> {
         if let Some(bytes) = self.last_read().as_ref().and_then(|pages| pages.get(&range)) {
             return Ok(bytes);
+        }
+
+        self.section.record_reads(range.len() + SYSTEM_CALL_BYTES);
+        if let Some(cached) = self.section.slot.get().filter(|cached| cached.get(range.clone()).is_some()) {
+            return Ok(cached.slice(range));
         }
 
         let end = (range.start + self.read_ahead_bytes).min(self.len()).max(range.end);

@@ -7,6 +7,7 @@
 //! A segment is one file of named *sections*: the IDs, the codes, the stored strings, and the files of a
 //! Tantivy index with one segment. All are in ID order, so Tantivy's document number is the row number.
 
+mod cache;
 mod column;
 pub(crate) mod dictionary;
 mod directory;
@@ -14,6 +15,7 @@ mod error;
 mod id_set;
 mod index;
 mod inverted;
+mod list_file;
 mod merge;
 mod row;
 mod saved;
@@ -27,6 +29,7 @@ pub use error::StorageError;
 pub use id_set::IdSet;
 pub use index::{IndexSize, TableIndex};
 pub(crate) use inverted::{InvertedIndex, OrdinalReader};
+pub(crate) use list_file::{ListFile, ListReader, ListWriter};
 pub use merge::{Activity, Merge, MergedSegment};
 pub use row::NewRow;
 pub(crate) use row::{Row, RowId};

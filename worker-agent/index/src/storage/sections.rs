@@ -1,18 +1,20 @@
 //! A file of named sections, followed by their table of contents and its length.
 //!
 //! A section is divided into *pages*, and each page has a CRC-32. Every read verifies the pages that
-//! it covers, because the kernel can evict a cached page at any time, and a disk can then return other
+//! it covers in the file, because the kernel can evict a cached page at any time, and a disk can then return other
 //! contents without an error. The table of contents holds the checksums, and stays in memory.
 //!
 //! A reader ignores the sections that it does not know, so a segment can gain new ones.
 
 use super::StorageError;
+use super::cache::{CacheSlot, SYSTEM_CALL_BYTES};
 use super::store::OpenFile;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::Range;
 use std::sync::Arc;
+use tantivy::directory::OwnedBytes;
 
 /// A reader reads ahead by at most this size, which stays in the CPU's cache.
 pub(super) const MAX_READ_AHEAD_BYTES: usize = 64 << 10;
@@ -35,15 +37,21 @@ pub(super) struct Sections(BTreeMap<String, Arc<Section>>);
 pub(super) struct Section {
     file: Arc<OpenFile>,
     layout: Layout,
+    pub(super) slot: CacheSlot,
 }
 
 /// Reads a section through a buffer, so that one system call can serve neighbouring reads.
 #[derive(Debug)]
 pub(super) struct SectionReader<'a> {
-    section: &'a Section,
+    section: &'a Arc<Section>,
+    /// The whole section, if it is cached. The buffer is then unused.
+    cached: Option<OwnedBytes>,
     buffer: Vec<u8>,
     /// The offsets in the section of the verified bytes at the start of `buffer`.
     buffered: Range<usize>,
+    /// The end of the last read, and the cost that all reads would have without the cache.
+    position: usize,
+    cost_bytes: usize,
 }
 
 /// A section's entry in the table of contents.
@@ -78,11 +86,16 @@ impl<W: Write> SectionWriter<W> {
         Ok(())
     }
 
-    /// Writes a section that [`Sections::words`] reads.
-    pub(super) fn write_words(&mut self, name: &str, words: &[u32]) -> io::Result<()> {
+    /// Writes a section that [`Sections::bytes`] reads.
+    pub(super) fn write_bytes(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.begin(name, LARGE_PAGE_BYTES);
 
-        self.append(bytemuck::cast_slice(words))
+        self.append(bytes)
+    }
+
+    /// Writes a section that [`Sections::words`] reads.
+    pub(super) fn write_words(&mut self, name: &str, words: &[u32]) -> io::Result<()> {
+        self.write_bytes(name, bytemuck::cast_slice(words))
     }
 
     pub(super) fn finish(mut self) -> io::Result<()> {
@@ -134,7 +147,7 @@ impl Sections {
             if !layout.fits(start) {
                 return Err(invalid());
             }
-            sections.insert(name, Arc::new(Section { file: Arc::clone(file), layout }));
+            sections.insert(name, Arc::new(Section { file: Arc::clone(file), layout, slot: CacheSlot::default() }));
         }
 
         Ok(Self(sections))
@@ -144,13 +157,14 @@ impl Sections {
         self.0.get(name).cloned().ok_or_else(|| StorageError::Damaged(format!("the section {name} is missing")))
     }
 
+    /// Copies a section into memory.
+    pub(super) fn bytes(&self, name: &str) -> Result<Vec<u8>, StorageError> {
+        self.get(name)?.read_all()
+    }
+
     /// Copies a section of 32-bit numbers into memory.
     pub(super) fn words(&self, name: &str) -> Result<Vec<u32>, StorageError> {
-        let section = self.get(name)?;
-        let mut bytes = Vec::new();
-        section.read_pages(0..section.len(), &mut bytes)?;
-
-        Ok(bytes.as_chunks().0.iter().copied().map(u32::from_ne_bytes).collect())
+        Ok(self.bytes(name)?.as_chunks().0.iter().copied().map(u32::from_ne_bytes).collect())
     }
 }
 
@@ -163,8 +177,23 @@ impl Section {
         self.layout.page_bytes
     }
 
-    pub(super) fn reader(&self) -> SectionReader<'_> {
-        SectionReader { section: self, buffer: Vec::new(), buffered: 0..0 }
+    pub(super) fn reader(self: &Arc<Self>) -> SectionReader<'_> {
+        let cached = self.slot.get();
+
+        SectionReader { section: self, cached, buffer: Vec::new(), buffered: 0..0, position: usize::MAX, cost_bytes: 0 }
+    }
+
+    /// Reports reads to the cache, with the cost that they would have without it.
+    pub(super) fn record_reads(self: &Arc<Self>, cost_bytes: usize) {
+        self.file.cache.record(self, cost_bytes);
+    }
+
+    /// Reads the whole section from the file, and verifies it.
+    pub(super) fn read_all(&self) -> Result<Vec<u8>, StorageError> {
+        let mut bytes = vec![0; self.len()];
+        self.read_pages(0..self.len(), &mut bytes)?;
+
+        Ok(bytes)
     }
 
     /// Reads the pages that cover `range` to the start of `buffer`, and verifies them. Returns their offsets
@@ -202,6 +231,12 @@ impl SectionReader<'_> {
             return Ok(&[]);
         }
 
+        self.cost_bytes += range.len() + if range.start == self.position { 0 } else { SYSTEM_CALL_BYTES };
+        self.position = range.end;
+        if let Some(cached) = &self.cached {
+            return cached.get(range).ok_or_else(|| self.section.file.mark_damaged("has an invalid offset"));
+        }
+
         if range.start < self.buffered.start || range.end > self.buffered.end {
             let end = read_ahead_end().min(range.start + MAX_READ_AHEAD_BYTES).max(range.end);
             // A failed read leaves unverified bytes in the buffer.
@@ -220,5 +255,11 @@ impl SectionReader<'_> {
         let max_following = (MAX_READ_AHEAD_BYTES / page_bytes).saturating_sub(1);
 
         self.read(range.clone(), || range.end + following.take(max_following).count() * page_bytes)
+    }
+}
+
+impl Drop for SectionReader<'_> {
+    fn drop(&mut self) {
+        self.section.record_reads(self.cost_bytes);
     }
 }

@@ -16,7 +16,7 @@ pub(crate) struct Segment {
     /// One word per block of 32 rows. A row's bit is cleared when the row is deleted.
     live: Arc<Vec<u32>>,
     /// The counts of the live rows.
-    pub(super) size: IndexSize,
+    pub(crate) size: IndexSize,
 }
 
 impl Segment {
@@ -74,11 +74,25 @@ impl Segment {
     }
 
     /// Fails if the file was modified. A deleted file remains readable.
-    pub(super) fn check_readable(&self) -> Result<(), StorageError> {
-        match self.contents.file.check_unchanged() {
-            Ok(()) | Err(StorageError::Missing { .. } | StorageError::Io { .. }) => Ok(()),
-            Err(error @ StorageError::Damaged(_)) => Err(error),
-        }
+    pub(crate) fn check_readable(&self) -> Result<(), StorageError> {
+        self.contents.file.check_readable()
+    }
+
+    /// Returns each block that has deleted rows, with a bit for each of them.
+    pub(crate) fn deleted_masks(&self) -> Vec<(u32, u32)> {
+        (0..).zip(self.live.iter()).map(|(block, live)| (block, !live)).filter(|(_, deleted)| *deleted != 0).collect()
+    }
+
+    /// Returns true if all rows in a result of [`Self::deleted_masks`] are deleted here too.
+    pub(crate) fn has_deleted(&self, masks: &[(u32, u32)]) -> bool {
+        masks.iter().all(|(block, deleted)| self.live[*block as usize] & deleted == 0)
+    }
+
+    /// Iterates over the live rows that have a vector.
+    pub(crate) fn live_vector_rows(&self) -> impl Iterator<Item = usize> {
+        let masks = self.live.iter().zip(&self.contents.vector_rows).map(|(live, has_vector)| live & has_vector);
+
+        masks.enumerate().flat_map(|(block, mask)| rows_of(block, mask))
     }
 
     #[inline(always)]

@@ -7,14 +7,14 @@
 use super::column::{Column, ColumnReader, SortedColumn};
 use super::inverted::{InvertedIndex, NewInvertedIndex};
 use super::sections::{Section, SectionReader, SectionWriter, Sections};
-use super::store::{OpenFile, Store};
+use super::store::{FileId, OpenFile, Store};
 use super::{Row, RowId, StorageError};
-use crate::codes::{BLOCK_ROWS, BlockFactors, Calibration, EncodedVector, RowFactors, SignColumn, pack_signs};
+use crate::codes::{BLOCK_ROWS, Block, Calibration, EncodedVector, RowFactors, StoredBlock};
 use bytemuck::cast_slice;
 use std::io::{self, Write};
 use std::sync::Arc;
 
-/// A page for each block: its [`BlockFactors`] and then its 1-bit codes.
+/// A page for each [`Block`].
 const BLOCKS: &str = "blocks";
 /// A page for each row: its [`RowFactors`] and then its 4-bit code.
 const CODES: &str = "codes";
@@ -107,7 +107,11 @@ impl SegmentFile {
         Ok(segment)
     }
 
-    pub(super) fn rows(&self) -> usize {
+    pub(crate) fn file_id(&self) -> FileId {
+        self.file.id
+    }
+
+    pub(crate) fn rows(&self) -> usize {
         self.ids.values.rows()
     }
 
@@ -159,14 +163,8 @@ impl CodeReader<'_> {
     /// Returns a block's 1-bit codes and factors. `following` has an item for each of the next blocks that the
     /// caller will read.
     #[inline(always)]
-    pub(crate) fn block(
-        &mut self,
-        block: usize,
-        following: impl Iterator,
-    ) -> Result<(&[SignColumn], BlockFactors), StorageError> {
-        let (factors, signs) = self.blocks.page(block, following)?.split_at(size_of::<BlockFactors>());
-
-        Ok((signs.as_chunks().0, bytemuck::pod_read_unaligned(factors)))
+    pub(crate) fn block(&mut self, block: usize, following: impl Iterator) -> Result<StoredBlock<'_>, StorageError> {
+        self.blocks.page(block, following).map(StoredBlock::new)
     }
 
     /// Returns a row's 4-bit code and factors. `following` has an item for each of the next rows to read ahead.
@@ -219,25 +217,21 @@ impl SourceRow<'_> {
 
 /// Writes the sections `BLOCKS` and `VECTOR_ROWS`.
 fn write_blocks(sections: &mut SectionWriter<impl Write>, code_bytes: usize, rows: &[SourceRow<'_>]) -> io::Result<()> {
-    let columns = code_bytes / 4;
     let mut vector_rows = Vec::new();
 
-    sections.begin(BLOCKS, size_of::<BlockFactors>() + columns * size_of::<SignColumn>());
+    sections.begin(BLOCKS, Block::stored_bytes(code_bytes));
     for block in rows.chunks(BLOCK_ROWS) {
-        let mut signs = vec![[0; BLOCK_ROWS]; columns];
-        let mut factors = BlockFactors::default();
+        let mut codes = Block::new(code_bytes);
         let mut present = 0;
         for (lane, row) in block.iter().enumerate() {
             let Some(vector) = row.vector()? else { continue };
-            pack_signs(&vector.code, &mut signs, lane);
-            vector.factors.store_coarse(&mut factors, lane);
+            codes.set(lane, &vector);
             present |= 1 << lane;
         }
 
         vector_rows.push(present);
         if code_bytes > 0 {
-            sections.append(bytemuck::bytes_of(&factors))?;
-            sections.append(signs.as_flattened())?;
+            codes.as_bytes().into_iter().try_for_each(|part| sections.append(part))?;
         }
     }
 
@@ -245,11 +239,9 @@ fn write_blocks(sections: &mut SectionWriter<impl Write>, code_bytes: usize, row
 }
 
 fn write_codes(sections: &mut SectionWriter<impl Write>, code_bytes: usize, rows: &[SourceRow<'_>]) -> io::Result<()> {
-    let empty = || EncodedVector { code: vec![0; code_bytes], factors: RowFactors::default() };
-
     sections.begin(CODES, RowFactors::BYTES + code_bytes);
     for row in rows.iter().filter(|_| code_bytes > 0) {
-        let EncodedVector { code, factors } = row.vector()?.unwrap_or_else(empty);
+        let EncodedVector { code, factors } = row.vector()?.unwrap_or_else(|| EncodedVector::zero(code_bytes));
         let RowFactors { along, squared_norm, coarse, fine } = factors;
 
         sections.append(cast_slice(&[along, squared_norm, coarse.scale, coarse.error, fine.scale, fine.error]))?;

@@ -6,6 +6,7 @@
 //! Files are read with `pread`. With a mapping, a bad sector or a truncation would kill the process.
 
 use super::StorageError;
+use super::cache::SectionCache;
 use super::segment_file::SegmentFile;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,7 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 /// Identifies the layout of all files, and the encoding of codes and attributes.
 const FORMAT_VERSION: u32 = 4;
 const DATA_SUFFIX: &str = ".data";
+const LISTS_SUFFIX: &str = ".lists";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 const BUFFER_BYTES: usize = 256 << 10;
 const CHECKSUM_BYTES: usize = size_of::<u64>();
@@ -37,9 +39,10 @@ pub struct Store {
     open_segments: Mutex<HashMap<FileId, Weak<SegmentFile>>>,
     /// Each open segment takes a file descriptor.
     max_open_segments: usize,
+    cache: Arc<SectionCache>,
 }
 
-/// The random name of a segment or of a saved index.
+/// The random name of a segment, of a saved index or of inverted lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileId(u128);
 
@@ -53,6 +56,7 @@ pub(super) struct OpenFile {
     is_synced: AtomicBool,
     /// The error of the first read that failed.
     damage: OnceLock<String>,
+    pub(super) cache: Arc<SectionCache>,
 }
 
 /// Computes the checksum of the bytes that it writes.
@@ -68,7 +72,13 @@ impl Store {
     /// Uses `directory`, which is created with the first file. Removes the files that an earlier
     /// process left unfinished. No file is created while `has_space` returns false for the directory.
     pub fn open(directory: PathBuf, has_space: fn(&Path) -> bool) -> Self {
-        let store = Self { directory, has_space, open_segments: Mutex::default(), max_open_segments: usize::MAX };
+        let store = Self {
+            directory,
+            has_space,
+            open_segments: Mutex::default(),
+            max_open_segments: usize::MAX,
+            cache: Arc::default(),
+        };
         store.remove_files(|name| name.ends_with(TEMPORARY_SUFFIX));
 
         store
@@ -83,6 +93,12 @@ impl Store {
 
     pub fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// Keeps copies of the files' most frequently read parts in memory, and returns their size, which is at
+    /// most `budget_bytes`. Call this at a fixed interval. A read counts half as much after 22 calls.
+    pub fn refresh_cache(&self, budget_bytes: u64) -> u64 {
+        self.cache.refresh(budget_bytes)
     }
 
     /// Durably replaces the file `name` with `value`.
@@ -124,6 +140,40 @@ impl Store {
         self.remove_files(|name| name.ends_with(DATA_SUFFIX) && !names.contains(name));
     }
 
+    /// Removes the file `name`, if it exists and can be removed.
+    pub fn remove(&self, name: &str) {
+        let _ = fs::remove_file(self.directory.join(name));
+    }
+
+    /// Removes the files of all inverted lists but `retained`. No lists may be built meanwhile.
+    pub fn remove_unused_lists(&self, retained: impl IntoIterator<Item = FileId>) {
+        let names: HashSet<String> = retained.into_iter().map(FileId::lists_name).collect();
+
+        self.remove_files(|name| name.ends_with(LISTS_SUFFIX) && !names.contains(name));
+    }
+
+    /// Durably writes a file of inverted lists, and opens it.
+    pub(super) fn create_lists(
+        &self,
+        write: impl FnOnce(&mut BufWriter<ChecksumWriter>) -> io::Result<()>,
+    ) -> Result<OpenFile, StorageError> {
+        let temporary = self.write_temporary(write)?;
+        sync(&temporary.0)?;
+
+        let id = FileId::random();
+        let path = self.directory.join(id.lists_name());
+        fs::rename(&temporary.0, &path).map_err(StorageError::at(&path))?;
+
+        self.open_file(id, path)
+    }
+
+    /// Opens a file of inverted lists, and verifies its checksum.
+    pub(super) fn open_lists(&self, id: FileId) -> Result<OpenFile, StorageError> {
+        let file = self.open_file(id, self.directory.join(id.lists_name()))?;
+
+        file.verify().map(|()| file)
+    }
+
     /// Writes and opens a segment. The file is not durable until [`OpenFile::sync`].
     pub(super) fn create_segment(
         &self,
@@ -136,7 +186,7 @@ impl Store {
         // The lock keeps `remove_unused` from seeing the file before it is registered.
         let mut open_segments = self.open_segments();
         fs::rename(&temporary.0, &path).map_err(StorageError::at(&path))?;
-        let segment = Arc::new(SegmentFile::open(OpenFile::open(id, path)?)?);
+        let segment = Arc::new(SegmentFile::open(self.open_file(id, path)?)?);
         open_segments.insert(id, Arc::downgrade(&segment));
 
         Ok(segment)
@@ -150,7 +200,7 @@ impl Store {
         }
 
         self.check_open_segments()?;
-        let file = OpenFile::open(id, self.path_of(id))?;
+        let file = self.open_file(id, self.path_of(id))?;
         file.verify()?;
 
         let segment = Arc::new(SegmentFile::open(file)?);
@@ -174,6 +224,14 @@ impl Store {
 
     pub(super) fn path_of(&self, id: FileId) -> PathBuf {
         self.directory.join(id.to_string())
+    }
+
+    fn open_file(&self, id: FileId, path: PathBuf) -> Result<OpenFile, StorageError> {
+        let file = File::open(&path).map_err(StorageError::at(&path))?;
+        let metadata = file.metadata().map_err(StorageError::at(&path))?;
+
+        let cache = Arc::clone(&self.cache);
+        Ok(OpenFile { id, path, file, metadata, is_synced: AtomicBool::new(false), damage: OnceLock::new(), cache })
     }
 
     /// Files hold tenants' values and metadata, so only the owner may read them.
@@ -220,13 +278,6 @@ impl Store {
 }
 
 impl OpenFile {
-    fn open(id: FileId, path: PathBuf) -> Result<Self, StorageError> {
-        let file = File::open(&path).map_err(StorageError::at(&path))?;
-        let metadata = file.metadata().map_err(StorageError::at(&path))?;
-
-        Ok(Self { id, path, file, metadata, is_synced: AtomicBool::new(false), damage: OnceLock::new() })
-    }
-
     /// Fills `buffer` with unverified contents.
     pub(super) fn read_at(&self, buffer: &mut [u8], offset: usize) -> Result<(), StorageError> {
         let result = self.file.read_exact_at(buffer, offset as u64);
@@ -294,6 +345,14 @@ impl OpenFile {
         }
     }
 
+    /// Like [`Self::check_unchanged`], but accepts a deleted file, which remains readable.
+    pub(super) fn check_readable(&self) -> Result<(), StorageError> {
+        match self.check_unchanged() {
+            Ok(()) | Err(StorageError::Missing { .. } | StorageError::Io { .. }) => Ok(()),
+            Err(error @ StorageError::Damaged(_)) => Err(error),
+        }
+    }
+
     /// Makes the contents durable. Most segments are merged before they need this.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         if !self.is_synced.load(Ordering::Relaxed) {
@@ -308,6 +367,10 @@ impl OpenFile {
 impl FileId {
     pub(super) fn random() -> Self {
         Self(rand::random())
+    }
+
+    fn lists_name(self) -> String {
+        format!("{:032x}{LISTS_SUFFIX}", self.0)
     }
 
     fn is_valid_stem(stem: &str) -> bool {

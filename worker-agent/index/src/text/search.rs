@@ -47,6 +47,7 @@ pub struct TextSearch<'a> {
     /// The best `k` rows so far, with the worst on top.
     best: BinaryHeap<RankedRow>,
     scans: usize,
+    /// The work of the current scan.
     stats: ScanStats,
 }
 
@@ -87,18 +88,13 @@ impl<'a> TextSearch<'a> {
         Self { query, k: k.max(1), best: BinaryHeap::new(), scans: 0, stats: ScanStats::default() }
     }
 
-    /// Returns the work of the scans so far. `scanned` depends only on the rows in the scope.
-    /// `refined` also depends on how the rows are divided into segments.
-    pub fn stats(&self) -> ScanStats {
-        self.stats
-    }
-
-    /// Scans the selected rows of `index`.
+    /// Scans the selected rows of `index`, and returns the work of this call. `scanned` depends only on the
+    /// rows in the scope. `refined` also depends on how the rows are divided into segments.
     ///
     /// # Errors
     ///
     /// Fails if a segment is damaged. The search must then be discarded.
-    pub fn scan(&mut self, index: &TableIndex, selection: &Selection<'_>) -> Result<(), StorageError> {
+    pub fn scan(&mut self, index: &TableIndex, selection: &Selection<'_>) -> Result<ScanStats, StorageError> {
         for segment in &index.segments {
             let ranges = segment.ranges(selection)?;
             if !ranges.is_empty() {
@@ -119,7 +115,7 @@ impl<'a> TextSearch<'a> {
         }
 
         self.scans += 1;
-        Ok(())
+        Ok(std::mem::take(&mut self.stats))
     }
 
     /// Returns the best `k` rows of all scans, by descending score, then by namespace and key.

@@ -47,7 +47,7 @@ pub(crate) fn verify_vector_search(
     let mut omitted = exact_distances(table, query, subset);
     let tolerance = 1e-9 * omitted.values().fold(1e-3, |largest, value| value.abs().max(largest));
 
-    assert_eq!(result.stats.scanned, table.rows_in(subset).filter(|row| row.vector.is_some()).count());
+    assert_eq!(result.total_stats().scanned, table.rows_in(subset).filter(|row| row.vector.is_some()).count());
     assert!((params.k.min(omitted.len())..=params.max_candidates).contains(&result.candidates.len()));
     assert!(result.candidates.is_sorted_by(|a, b| a.distance <= b.distance));
 
@@ -76,24 +76,24 @@ pub(crate) fn verify_vector_search(
 pub(crate) fn verify_keyword_search(tables: &[&Table], query: &KeywordQuery, subset: Subset<'_>, k: usize) {
     let mut search = TextSearch::new(query, k);
     let mut expected = Vec::new();
-    let mut postings = 0;
 
     for (scan, table) in tables.iter().enumerate() {
-        search.scan(&table.index, &subset.selection()).unwrap();
+        let stats = search.scan(&table.index, &subset.selection()).unwrap();
 
+        let mut postings = 0;
         for row in table.rows_in(subset) {
             postings += row.document.frequencies(&query.terms).into_iter().filter(|count| *count > 0).count();
             if let Some(score) = row.document.score(query).filter(|_| subset.passes_filter(row)) {
                 expected.push(TextHit { scan, namespace: row.id.namespace.clone(), key: row.id.key.clone(), score });
             }
         }
+        assert_eq!(stats.scanned, postings, "{query:?}, {subset:?}");
     }
 
     // The sort is stable, so a row that is in several tables is ordered by its scan.
     expected.sort_by(|a, b| b.score.total_cmp(&a.score).then((&a.namespace, &a.key).cmp(&(&b.namespace, &b.key))));
     expected.truncate(k);
 
-    assert_eq!(search.stats().scanned, postings, "{query:?}, {subset:?}");
     assert_eq!(search.finish(), expected, "{query:?}, {subset:?}");
 }
 

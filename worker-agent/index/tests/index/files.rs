@@ -48,7 +48,7 @@ fn paths(store: &Store, saved: &SavedIndex) -> BTreeSet<PathBuf> {
 
 /// Inverts one bit in place, and moves the modification time forward by `delay`. The file system's
 /// clock is too coarse to do that reliably.
-fn flip_bit(path: &Path, offset: u64, delay: Duration) {
+pub(crate) fn flip_bit(path: &Path, offset: u64, delay: Duration) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let modified = file.metadata().unwrap().modified().unwrap();
 
@@ -59,7 +59,7 @@ fn flip_bit(path: &Path, offset: u64, delay: Duration) {
     file.set_modified(modified + delay).unwrap();
 }
 
-fn truncate(path: &Path, length: u64) {
+pub(crate) fn truncate(path: &Path, length: u64) {
     File::options().write(true).open(path).unwrap().set_len(length).unwrap();
 }
 
@@ -271,7 +271,7 @@ fn silent_damage_of_an_open_segment_fails_each_read_or_leaves_its_result_unchang
 }
 
 /// Runs the same searches and deletes each time, and describes their results.
-fn read_everything(index: &TableIndex, rows: &[Row]) -> Result<Vec<String>, StorageError> {
+pub(crate) fn read_everything(index: &TableIndex, rows: &[Row]) -> Result<Vec<String>, StorageError> {
     let mut rng = Rng::seed_from_u64(2);
     let mut results = Vec::new();
 

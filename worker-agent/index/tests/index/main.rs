@@ -3,9 +3,11 @@
 #![allow(clippy::unwrap_used)]
 
 mod brute_force;
+mod cache;
 mod files;
 mod filters;
 mod isolation;
+mod lists;
 mod merges;
 mod operations;
 mod random;

@@ -1,53 +1,77 @@
 //! Recall and pruning with the default confidence, on distributions that defeat other indexes.
 
 use crate::brute_force::{exact_distances, search_vectors};
+use crate::lists::{LIST_RECALL, train_lists};
 use crate::random::{METRICS, Rng, gaussian};
 use crate::table::{Id, Layout, Subset, Table, TestStore, train, vector_rows};
-use atoll_index::{Candidate, SearchParams};
+use atoll_index::{Candidate, InvertedLists, Search, SearchParams};
 use atoll_proto::Metric;
 use rand::{RngExt, SeedableRng};
 
 const ROWS: usize = 2_000;
 const QUERIES: usize = 30;
-const K: usize = 10;
+pub(crate) const K: usize = 10;
 
 /// Averages over all queries.
 #[derive(Debug, Default)]
 pub(crate) struct Quality {
     pub(crate) recall: f64,
     pub(crate) candidates: f64,
+    pub(crate) scanned: f64,
     pub(crate) refined: f64,
+    pub(crate) probed_lists: f64,
 }
 
 /// Runs the queries without a limit on their candidates.
 pub(crate) fn measure(table: &Table, queries: &[Vec<f32>], subset: Subset<'_>) -> Quality {
-    measure_with(table, queries, subset, SearchParams::new(K))
+    measure_with(table, None, queries, subset, SearchParams::new(K))
 }
 
-fn measure_with(table: &Table, queries: &[Vec<f32>], subset: Subset<'_>, params: SearchParams) -> Quality {
+/// Also asserts that each search returns enough candidates, and only live and selected ones.
+pub(crate) fn measure_with(
+    table: &Table,
+    lists: Option<&InvertedLists>,
+    queries: &[Vec<f32>],
+    subset: Subset<'_>,
+    params: SearchParams,
+) -> Quality {
+    let share = |count: usize| count as f64 / queries.len() as f64;
+
     let mut quality = Quality::default();
     for query in queries {
-        let exact = exact_distances(table, query, subset);
+        let mut exact = exact_distances(table, query, subset);
         let mut sorted: Vec<f64> = exact.values().copied().collect();
         sorted.sort_by(f64::total_cmp);
+        sorted.truncate(K);
 
         let params = SearchParams { max_candidates: exact.len(), ..params };
-        let result = search_vectors(table, query, subset, params);
+        let mut search = Search::new(table.metric(), query, params).unwrap();
+        lists.into_iter().for_each(|lists| search.use_lists(lists, LIST_RECALL));
+        search.scan(&table.index, &subset.selection()).unwrap();
+
+        let result = search.finish().unwrap();
+        assert!(result.candidates.len() >= sorted.len(), "{result:?}");
 
         // Rows at the same distance are interchangeable.
-        let distance = |found: &Candidate| *exact.get(&Id::new(&found.namespace, &found.key)).unwrap();
-        let hits = result.candidates.iter().filter(|candidate| distance(candidate) <= sorted[K - 1]).count();
+        let mut distance = |found: &Candidate| exact.remove(&Id::new(&found.namespace, &found.key)).unwrap();
+        let hits = result.candidates.iter().filter(|candidate| distance(candidate) <= sorted[sorted.len() - 1]).count();
+        let misses = sorted.len().saturating_sub(hits);
+        assert!(exact.is_empty() || result.omitted_bound.is_finite(), "{result:?}");
 
-        quality.recall += hits.min(K) as f64 / (K * queries.len()) as f64;
-        quality.candidates += result.candidates.len() as f64 / queries.len() as f64;
-        quality.refined += result.stats.refined as f64 / queries.len() as f64;
+        let stats = result.total_stats();
+        quality.recall += share(K - misses) / K as f64;
+        quality.candidates += share(result.candidates.len());
+        quality.scanned += share(stats.scanned);
+        quality.refined += share(stats.refined);
+        quality.probed_lists += share(stats.probed_lists);
     }
 
     quality
 }
 
-/// Asserts the recall for every metric, and returns the results. `generate` gets the row number, and
-/// the numbers from [`ROWS`] on are queries. The quantizer is trained on the first 10 % of the rows.
+/// Asserts the recall for every metric, with and without inverted lists, and returns the latter results.
+/// `generate` gets the row number, and the numbers from [`ROWS`] on are queries. The quantizer
+/// is trained on the first 10 % of the rows.
 fn assert_recall(name: &str, mut generate: impl FnMut(&mut Rng, usize) -> Vec<f32>) -> [Quality; 3] {
     let disk = TestStore::new();
     let mut rng = Rng::seed_from_u64(7);
@@ -57,6 +81,10 @@ fn assert_recall(name: &str, mut generate: impl FnMut(&mut Rng, usize) -> Vec<f3
     METRICS.map(|metric| {
         let quantizer = train(metric, vectors[0].len(), &vectors[..ROWS / 10]);
         let table = Table::build(Some(quantizer), &rows, Layout::Spread, &disk.store);
+
+        let lists = train_lists(&disk.store, &[&table]);
+        let with_lists = measure_with(&table, Some(&lists), &vectors[ROWS..], Subset::all(), SearchParams::new(K));
+        assert!(with_lists.recall >= 0.97, "{name}, {metric:?}, with lists: {with_lists:?}");
 
         let quality = measure(&table, &vectors[ROWS..], Subset::all());
         println!("{name}, {metric:?}: {quality:.3?}");
@@ -85,7 +113,7 @@ fn narrowest_bounds_reach_their_recall_with_any_common_direction() {
         let sample = vec![gaussian(&mut rng, 64, 0.0, 1.0); 2];
         let table = Table::build(Some(train(Metric::Dot, 64, &sample)), &rows, Layout::Flushed, &disk.store);
 
-        let quality = measure_with(&table, &vectors[ROWS..], Subset::all(), params);
+        let quality = measure_with(&table, None, &vectors[ROWS..], Subset::all(), params);
         assert!(quality.recall >= 0.95, "{quality:?}");
     }
 }

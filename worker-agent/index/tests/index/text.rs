@@ -19,10 +19,10 @@ fn rows_with_only_a_weak_term_are_not_scored() {
     let terms = [("common", 0.1), ("rare", 4.6)].map(|(term, idf)| WeightedTerm { term: term.to_owned(), idf });
     let query = KeywordQuery { terms: terms.into(), required: Vec::new(), average_length: 2.0 };
     let mut search = TextSearch::new(&query, 3);
-    search.scan(&table.index, &Subset::all().selection()).unwrap();
+    let stats = search.scan(&table.index, &Subset::all().selection()).unwrap();
 
     // The first window of 2,048 rows is scored in full, because there is no threshold yet.
-    assert!(search.stats().refined < 2_500, "{:?}", search.stats());
+    assert!(stats.refined < 2_500, "{stats:?}");
     assert_eq!(search.finish().into_iter().map(|hit| hit.key).collect::<Vec<_>>(), ["00000", "00100", "00200"]);
 }
 

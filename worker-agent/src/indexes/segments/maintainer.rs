@@ -9,6 +9,7 @@ use super::checkpoint::{Checkpointer, LoggedTables};
 use super::context::{EpochContext, IndexedTable, Tick};
 use super::manifest::{Manifest, SavedTable};
 use super::table::TableTask;
+use super::{cache, lists};
 use crate::config::machine::disk_space;
 use crate::postgres::connect::{ConnectOptions, PgError};
 use crate::state::index_registry::{PublishedIndexes, TableHandle};
@@ -52,28 +53,38 @@ const MIN_FREE_BYTES: u64 = 48 << 20;
 /// Maintains the indexes in `directory` until `stop` is cancelled.
 ///
 /// `socket` is a managed server's Unix socket. It is preferred because a standby has its primary's
-/// passwords, which this agent does not have.
+/// passwords, which this agent does not have. `memory_bytes` is the worker's share of its machine.
 pub async fn maintain(
     worker: Arc<WorkerContext>,
     directory: PathBuf,
     socket: Option<ConnectOptions>,
+    memory_bytes: Option<u64>,
     stop: CancellationToken,
 ) {
     // The other half of the file descriptors is left for connections.
     let max_open_segments = raise_open_file_limit() / 2;
     let open_store = move || Store::open(directory, has_space).with_max_open_segments(max_open_segments);
     let Ok(store) = spawn_blocking(open_store).await.map(Arc::new) else { return };
+
+    tokio::select! {
+        _ = run_epochs(&worker, &store, socket.as_ref()) => {}
+        _ = lists::maintain(&worker, &store) => {}
+        _ = cache::refresh(&worker, &store, memory_bytes) => {}
+        () = stop.cancelled() => {}
+    }
+}
+
+async fn run_epochs(worker: &Arc<WorkerContext>, store: &Arc<Store>, socket: Option<&ConnectOptions>) -> Infallible {
     let files_lock = Arc::default();
 
     loop {
         let mut connect_options = worker.watch_connect_options();
         tokio::select! {
-            Err(error) = run_epoch(&worker, &store, &files_lock, socket.as_ref()) => {
+            Err(error) = run_epoch(worker, store, &files_lock, socket) => {
                 tracing::debug!(error = error_chain(&error), "the indexes lost their connection");
             }
             // An external server's endpoint has changed.
             _ = connect_options.changed() => {}
-            () = stop.cancelled() => return,
         }
 
         worker.indexes.write().disconnected = true;
@@ -222,7 +233,8 @@ impl Maintainer<'_> {
         let mut previous = std::mem::take(&mut self.tables);
         let mut saved = std::mem::take(&mut self.saved);
 
-        let mut published = PublishedIndexes { epoch: self.feed.epoch(), ..PublishedIndexes::default() };
+        let mut published =
+            PublishedIndexes { is_listed: true, epoch: self.feed.epoch(), ..PublishedIndexes::default() };
         let mut logged_tables = Vec::new();
         for info in listed {
             let Some((definition, analyzer)) = definitions.get(&info.collection).cloned() else { continue };

@@ -6,12 +6,14 @@
 //! checkpoints. A table's task builds its index, applies its changes and merges its segments, so a
 //! slow or broken table delays no other. The tasks publish immutable versions in the
 //! [`IndexRegistry`](crate::state::index_registry::IndexRegistry), which the [`Scanner`] reads for
-//! searches.
+//! searches. One more task keeps the inverted lists that a collection's tables share.
 
 mod build;
+mod cache;
 pub mod change_feed;
 mod checkpoint;
 mod context;
+mod lists;
 mod maintainer;
 mod manifest;
 mod metrics;

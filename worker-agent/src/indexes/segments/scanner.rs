@@ -73,7 +73,7 @@ impl Scanner {
             IndexSnapshot::take(&self.worker.indexes, request.collection, analyzer, &request.tables, deadline).await;
         let worker = Arc::clone(&self.worker);
         let scan = move || {
-            let response = snapshot.candidates(&request)?;
+            let response = snapshot.candidates(&request, &worker.indexes.lists)?;
             for (scope, table) in request.tables.into_iter().zip(&response.tables) {
                 if let Ok(table) = table {
                     worker.status.add_scanned_rows(scope.schema, table.scanned);

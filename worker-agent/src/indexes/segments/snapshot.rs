@@ -1,10 +1,13 @@
 //! Answers a request from the versions that its tables' indexes had when it arrived.
 
+use super::lists;
 use super::scanner::ScanError;
 use crate::state::index_registry::{IndexRegistry, TableHandle};
 use crate::state::index_version::IndexVersion;
+use crate::state::list_registry::ListRegistry;
 use atoll_index::{
-    ScanStats, Scope, Search, SearchError, SearchParams, Selection, StorageError, TableIndex, TextSearch, count_terms,
+    ScanStats, Scope, Search, SearchError, SearchParams, SearchResult, Selection, StorageError, TableIndex, TextSearch,
+    count_terms,
 };
 use atoll_proto::CollectionId;
 use atoll_proto::internal::index::{
@@ -63,18 +66,43 @@ impl IndexSnapshot {
         Self { epoch, tables, deadline }
     }
 
-    pub(super) fn candidates(&self, request: &CandidateRequest) -> Result<CandidateResponse, ScanError> {
-        match &request.query {
-            CandidateQuery::Vector { vector, confidence, max_candidates } => {
-                let max_candidates = *max_candidates as usize;
-                self.nearest(
-                    request,
-                    vector,
-                    SearchParams { k: request.k as usize, confidence: *confidence, max_candidates },
-                )
+    pub(super) fn candidates(
+        &self,
+        request: &CandidateRequest,
+        lists: &ListRegistry,
+    ) -> Result<CandidateResponse, ScanError> {
+        let (vector, confidence, list_recall, max_candidates) = match &request.query {
+            CandidateQuery::Vector { vector, confidence, list_recall, max_candidates } => {
+                (vector, *confidence, *list_recall, *max_candidates as usize)
             }
-            CandidateQuery::Keyword(_, query) => self.best_matches(request, query),
+            CandidateQuery::Keyword(_, query) => return self.best_matches(request, query),
+        };
+        let Some(quantizer) = self.tables.iter().flatten().find_map(|table| table.version.index.quantizer()) else {
+            return Ok(self.response(&[]));
+        };
+
+        let collection_lists = lists.get(request.collection);
+        let params = SearchParams { k: request.k as usize, confidence, max_candidates };
+        let mut search = Search::new(quantizer.metric(), vector, params)?;
+        if let Some(collection_lists) = &collection_lists {
+            search.use_lists(collection_lists, list_recall);
         }
+
+        let result = self.run_search(request, search)?;
+        if list_recall < 1.0 && result.scope_rows as u64 >= lists::MIN_ROWS {
+            lists.record_search(request.collection, vector);
+        }
+
+        let positions = self.scanned_positions();
+        let candidates = result.candidates.into_iter().map(|candidate| Candidate {
+            table: positions[candidate.scan],
+            namespace: candidate.namespace,
+            key: candidate.key,
+            lower_bound: candidate.lower_bound,
+            upper_bound: candidate.upper_bound,
+        });
+        let omitted_bound = result.omitted_bound;
+        Ok(CandidateResponse { candidates: candidates.collect(), omitted_bound, ..self.response(&result.stats) })
     }
 
     pub(super) fn statistics(&self, request: &StatisticsRequest) -> Result<StatisticsResponse, ScanError> {
@@ -108,91 +136,89 @@ impl IndexSnapshot {
         Ok(totals)
     }
 
-    fn nearest(
-        &self,
-        request: &CandidateRequest,
-        vector: &[f32],
-        params: SearchParams,
-    ) -> Result<CandidateResponse, ScanError> {
-        let Some(quantizer) = self.tables.iter().flatten().find_map(|table| table.version.index.quantizer()) else {
-            return self.scan_tables(request, |_, _| Ok(ScanStats::default()));
-        };
+    fn run_search<'a>(&'a self, request: &CandidateRequest, mut search: Search<'a>) -> Result<SearchResult, ScanError> {
+        self.scan_tables(request, |index, selection| search.scan(index, selection))?;
 
-        let mut search = Search::new(quantizer.metric(), vector, params)?;
-        let mut response = self.scan_tables(request, |index, selection| {
-            search.scan(index, selection)?;
-            Ok(search.stats())
-        })?;
-        let result = search.finish().map_err(|_| ScanError::Damaged)?;
-
-        let positions = scanned_positions(&response);
-        response.omitted_bound = result.omitted_bound;
-        response.candidates.extend(result.candidates.into_iter().map(|candidate| Candidate {
-            table: positions[candidate.scan],
-            namespace: candidate.namespace,
-            key: candidate.key,
-            lower_bound: candidate.lower_bound,
-            upper_bound: candidate.upper_bound,
-        }));
-        Ok(response)
+        while search.step().map_err(|_| self.report_damaged_tables())? {
+            self.check_deadline()?;
+        }
+        search.finish().map_err(|_| self.report_damaged_tables())
     }
 
     fn best_matches(&self, request: &CandidateRequest, query: &KeywordQuery) -> Result<CandidateResponse, ScanError> {
         let k = request.k as usize;
         let mut search = TextSearch::new(query, k);
-        let mut response = self.scan_tables(request, |index, selection| {
-            search.scan(index, selection)?;
-            Ok(search.stats())
+        let mut stats = Vec::new();
+        self.scan_tables(request, |index, selection| {
+            stats.push(search.scan(index, selection)?);
+            Ok(())
         })?;
-        let hits = search.finish();
 
-        let positions = scanned_positions(&response);
-        response.omitted_bound = hits.last().filter(|_| hits.len() >= k).map_or(f64::INFINITY, |last| -last.score);
-        response.candidates.extend(hits.into_iter().map(|hit| Candidate {
+        let hits = search.finish();
+        let omitted_bound = hits.last().filter(|_| hits.len() >= k).map_or(f64::INFINITY, |last| -last.score);
+
+        let positions = self.scanned_positions();
+        let candidates = hits.into_iter().map(|hit| Candidate {
             table: positions[hit.scan],
             namespace: hit.namespace,
             key: hit.key,
             lower_bound: -hit.score,
             upper_bound: -hit.score,
-        }));
-        Ok(response)
+        });
+        Ok(CandidateResponse { candidates: candidates.collect(), omitted_bound, ..self.response(&stats) })
     }
 
-    /// Calls `scan` for each table that has an index, and returns a response without candidates.
-    /// `scan` returns the work of all its calls so far.
+    /// Calls `scan` for each table that has an index.
     fn scan_tables<'a>(
         &'a self,
         request: &CandidateRequest,
-        mut scan: impl FnMut(&'a TableIndex, &Selection<'_>) -> Result<ScanStats, SearchError>,
-    ) -> Result<CandidateResponse, ScanError> {
-        let mut tables = Vec::new();
-        let mut before = ScanStats::default();
-
+        mut scan: impl FnMut(&'a TableIndex, &Selection<'_>) -> Result<(), SearchError>,
+    ) -> Result<(), ScanError> {
         for (table, scope) in self.tables.iter().zip(&request.tables) {
-            let table = match table {
-                Ok(table) => table,
-                Err(state) => {
-                    tables.push(Err(*state));
-                    continue;
-                }
-            };
-
+            let Ok(table) = table else { continue };
             self.check_deadline()?;
-            let after = match scan(&table.version.index, &select(scope, &request.exclude, request.filter.as_ref())) {
-                Ok(stats) => stats,
-                Err(SearchError::Query(error)) => return Err(error.into()),
-                Err(SearchError::Storage(error)) => return Err(table.damaged(error)),
-            };
 
-            tables.push(Ok(ScannedTable {
-                cursor: table.version.tracking.position.cursor.clone(),
-                scanned: (after.scanned - before.scanned) as u64,
-                refined: (after.refined - before.refined) as u64,
-            }));
-            before = after;
+            let selection = select(scope, &request.exclude, request.filter.as_ref());
+            scan(&table.version.index, &selection).map_err(|error| match error {
+                SearchError::Query(error) => error.into(),
+                SearchError::Storage(error) => table.damaged(error),
+            })?;
         }
 
-        Ok(CandidateResponse { epoch: self.epoch, tables, candidates: Vec::new(), omitted_bound: f64::INFINITY })
+        Ok(())
+    }
+
+    /// Returns a response without candidates. `stats` has an item for each table that has an index.
+    fn response(&self, stats: &[ScanStats]) -> CandidateResponse {
+        let mut stats = stats.iter();
+        let mut scanned_table = |table: &TableSnapshot| {
+            let stats = stats.next().copied().unwrap_or_default();
+            ScannedTable {
+                cursor: table.version.tracking.position.cursor.clone(),
+                scanned: stats.scanned as u64,
+                refined: stats.refined as u64,
+                probed_lists: stats.probed_lists as u32,
+            }
+        };
+
+        let tables = self.tables.iter().map(|table| table.as_ref().map(&mut scanned_table).map_err(|state| *state));
+        let tables = tables.collect();
+        CandidateResponse { epoch: self.epoch, tables, candidates: Vec::new(), omitted_bound: f64::INFINITY }
+    }
+
+    /// Returns the position in the request of each table that has an index.
+    fn scanned_positions(&self) -> Vec<u32> {
+        (0..).zip(&self.tables).filter(|(_, table)| table.is_ok()).map(|(position, _)| position).collect()
+    }
+
+    /// Handles a failure that does not name its table. A damaged file remembers its failed read.
+    fn report_damaged_tables(&self) -> ScanError {
+        for table in self.tables.iter().flatten() {
+            if let Err(error @ StorageError::Damaged(_)) = table.version.index.check_files() {
+                table.damaged(error);
+            }
+        }
+        ScanError::Damaged
     }
 
     fn check_deadline(&self) -> Result<(), ScanError> {
@@ -220,11 +246,6 @@ impl TableSnapshot {
 
         ScanError::Damaged
     }
-}
-
-/// Returns the position in the request of each scanned table.
-fn scanned_positions(response: &CandidateResponse) -> Vec<u32> {
-    (0..).zip(&response.tables).filter(|(_, table)| table.is_ok()).map(|(position, _)| position).collect()
 }
 
 fn select<'a>(table: &TableScope, excluded: &[String], filter: Option<&'a Condition>) -> Selection<'a> {

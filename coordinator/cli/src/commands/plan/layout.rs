@@ -9,6 +9,8 @@ use serde::Serialize;
 pub(super) const MIN_SHARDS: u64 = 4;
 /// Bounds the duration of a move, a split and an index build.
 pub(super) const MAX_SHARD_ENTRIES: u64 = 3_000_000;
+/// An agent builds inverted lists from this many rows on.
+const MIN_LIST_ENTRIES: u64 = 16_384;
 /// The default size above which the rebalancer proposes a split.
 pub(super) const MAX_SHARD_BYTES: u64 = 50 << 30;
 /// The allowance for dead rows and uneven shards.
@@ -146,8 +148,10 @@ fn data_footprint(input: &PlanInput, table_bytes: f64, shard_rows: u64) -> Footp
     // The command does not accept `vchordrq`.
     let is_quantized = input.index_kind == IndexKind::Quantized;
     let hnsw_bytes = total_if(input.index_kind == IndexKind::Hnsw, shape.hnsw_bytes(shard_rows));
+    let list_bytes = total_if(is_quantized && input.entries >= MIN_LIST_ENTRIES, shape.list_bytes());
     let index_file_bytes = total_if(is_quantized || input.text_index, shape.shared_index_bytes())
         + total_if(is_quantized, shape.quantized_bytes())
+        + list_bytes
         + total_if(input.text_index, shape.text_index_bytes(shard_rows));
 
     Footprint {

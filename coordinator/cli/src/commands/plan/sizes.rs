@@ -46,6 +46,9 @@ const DIMENSION_ALIGNMENT: u64 = 64;
 const BLOCK_FACTOR_BYTES: u64 = 16;
 /// The `RowFactors` that precede a 4-bit code.
 const ROW_FACTOR_BYTES: u64 = 24;
+/// The row number in an entry of the inverted lists.
+const LIST_ROW_NUMBER_BYTES: f64 = 4.0;
+const LISTS_PER_ROW: f64 = 2.0;
 /// The length of a row's text.
 const TEXT_LENGTH_BYTES: f64 = 4.0;
 
@@ -89,6 +92,11 @@ impl EntryShape {
     /// Returns the bytes that a search of the quantized index scans: the 1-bit code and its factors.
     pub(super) fn scanned_bytes(&self) -> f64 {
         (self.padded_dimensions() / 8 + BLOCK_FACTOR_BYTES) as f64
+    }
+
+    /// Returns the bytes in the inverted lists, without their centroids.
+    pub(super) fn list_bytes(&self) -> f64 {
+        LISTS_PER_ROW * (self.scanned_bytes() + LIST_ROW_NUMBER_BYTES)
     }
 
     /// Returns the bytes that the quantized index adds to a segment: the 1-bit and the 4-bit code.
