@@ -17,7 +17,7 @@ use super::execute::{ExecutionOutcome, STATEMENT_TIMEOUT, execute_plans};
 use crate::postgres::applied_version;
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
-use crate::schema::plan::{ProvisionPlan, plan};
+use crate::schema::plan::{ProvisionPlan, SchemaPlan, SchemaStep, plan};
 use crate::schema::sql::existing::ExistingSchemas;
 use crate::schema::sql::{catalog_copy, move_records, provision};
 use crate::server::endpoints::claim;
@@ -415,6 +415,7 @@ impl SchemaApplier {
         *needs_standby_ack |= plan.makes_durable();
         let ProvisionPlan { schemas: plans, conflicts } = plan;
         let schemas_changed = plans.len();
+        self.withdraw_lost_indexes(&plans);
         let result =
             execute_plans(&self.worker.connect_options(), plans, desired.catalog_version, &self.requested_version)
                 .await;
@@ -447,6 +448,18 @@ impl SchemaApplier {
         }
         *needs_standby_ack = false;
         Ok(Provisioning { schemas_changed, blocked })
+    }
+
+    /// Withdraws the indexes of the tables that the plans create. Such an index describes a table that was
+    /// dropped manually, and keyword statistics would count its rows.
+    fn withdraw_lost_indexes(&self, plans: &[SchemaPlan]) {
+        for SchemaPlan { schema, steps } in plans {
+            for step in steps {
+                if let SchemaStep::CreateTable(collection) = step {
+                    self.worker.indexes.withdraw(collection.id, schema);
+                }
+            }
+        }
     }
 
     /// Marks an external server's data as this worker's, now that the catalog has accepted it. The

@@ -86,6 +86,13 @@ impl IndexRegistry {
         self.wake.notify_one();
     }
 
+    /// Stops serving a table's index until the next listing, because a new table is about to take its name.
+    pub fn withdraw(&self, collection: CollectionId, schema: &str) {
+        if let Some(tables) = self.write().tables.get_mut(&collection) {
+            tables.remove(schema);
+        }
+    }
+
     /// Waits until the collections' indexes in a schema are ready, or cannot be built.
     ///
     /// The wait has no limit while a build is queued or running. Cancel safe.
