@@ -10,6 +10,9 @@
 //! An index may advance between the steps. Each row is still counted once, in a version at least as
 //! new as step 2's snapshot. The coordinator counts all rows of a table that has no usable index.
 //!
+//! An index may also return to an earlier position, when the agent reopens a checkpoint or finishes a
+//! rebuild. Step 2 then lacks some of its changes, so the steps start again.
+//!
 //! An index is *stale* until it notices a `TRUNCATE` or purged tombstones. A search waits for it once,
 //! and then tries to count the table's rows. If that takes too long as well, the search uses the stale
 //! counts, and its response is not complete.
@@ -57,6 +60,15 @@ struct IndexPositions {
     epoch: Epoch,
     /// For each shard, its position or the reason why it has none.
     tables: Vec<Result<IndexPosition, FallbackReason>>,
+}
+
+/// The agent's response to step 3.
+enum IndexCounts {
+    Counted(TermStatistics),
+    /// An index is behind its position of step 1, or belongs to another epoch.
+    Rewound,
+    /// The agent can no longer use one of the indexes.
+    Unavailable,
 }
 
 /// Counts all batches, and stores the weighted query in the plan. A batch that fails stays failed.
@@ -114,7 +126,8 @@ impl BatchCounter<'_> {
         let mut positions = self.positions(&target).await?;
         let mut has_waited = false;
 
-        // Except after the wait, each further pass uses fewer indexes. A pass without any always returns.
+        // Except after the wait or a rewound index, each further pass uses fewer indexes. A pass without any
+        // always returns, and a pass after the deadline fails.
         loop {
             let Some(mut output) = self.count_rows(&target, &positions, lsn_tracking, deadline).await? else {
                 positions = self.without_indexes(FallbackReason::IndexUnavailable);
@@ -148,10 +161,18 @@ impl BatchCounter<'_> {
                 }
             }
 
-            let Some(indexed) = self.count_indexes(&target, &positions, &mut output.value).await? else {
-                positions = self.without_indexes(FallbackReason::AgentUnavailable);
-                continue;
+            let indexed = match self.count_indexes(&target, &positions, &mut output.value).await? {
+                IndexCounts::Counted(indexed) => indexed,
+                IndexCounts::Rewound => {
+                    positions = self.positions(&target).await?;
+                    continue;
+                }
+                IndexCounts::Unavailable => {
+                    positions = self.without_indexes(FallbackReason::AgentUnavailable);
+                    continue;
+                }
             };
+
             return output.and_then(|CountedRows { mut totals, stale_tables, .. }| {
                 totals.add(&indexed);
                 let fallbacks = positions.tables.into_iter().map(Result::err).collect();
@@ -231,27 +252,36 @@ impl BatchCounter<'_> {
         span.finish(fetch::limit_fallback(&target.pool, large_fallback, deadline, count).await)
     }
 
-    /// Counts the indexes without the changed rows of `counted`. Returns `None` if the agent can no
-    /// longer use one of them.
+    /// Counts the indexes without the changed rows of `counted`.
     async fn count_indexes(
         &self,
         target: &ShardTarget,
         positions: &IndexPositions,
         counted: &mut CountedRows,
-    ) -> Result<Option<TermStatistics>, ShardError> {
+    ) -> Result<IndexCounts, ShardError> {
         let indexed: Vec<usize> =
             (0..positions.tables.len()).filter(|shard| positions.tables[*shard].is_ok()).collect();
         if indexed.is_empty() {
-            return Ok(Some(TermStatistics::default()));
+            return Ok(IndexCounts::Counted(TermStatistics::default()));
         }
+
         let mut changed_rows = std::mem::take(&mut counted.changed_rows);
         for row in &mut changed_rows {
             // The request lists only the indexed tables.
             row.table = indexed.partition_point(|shard| *shard < row.table as usize) as u32;
         }
+
         let terms = self.keyword.query.terms.clone();
         let response = self.request(target, &indexed, Some(terms), changed_rows).await?;
-        Ok(response.filter(|response| response.tables.iter().all(Result::is_ok)).map(|response| response.totals))
+        let Some(response) = response.filter(|response| response.tables.iter().all(Result::is_ok)) else {
+            return Ok(IndexCounts::Unavailable);
+        };
+
+        let mut pairs = response.tables.iter().flatten().zip(positions.tables.iter().flatten());
+        if response.epoch != positions.epoch || pairs.any(|(counted, expected)| !counted.has_reached(expected)) {
+            return Ok(IndexCounts::Rewound);
+        }
+        Ok(IndexCounts::Counted(response.totals))
     }
 
     /// Sends a request for the batch's shards at the given indexes. Returns `None` if the agent is

@@ -151,6 +151,18 @@ pub struct IndexPosition {
     pub time: SystemTime,
 }
 
+impl IndexPosition {
+    /// Returns true if an index at this position reflects every write and expiry that it does at `other`.
+    /// Both positions must belong to one epoch.
+    pub fn has_reached(&self, other: &Self) -> bool {
+        let is_open_in_other = |id: &u64| *id >= other.cursor.xmax || other.cursor.in_progress.contains(id);
+
+        self.time >= other.time
+            && self.cursor.xmax >= other.cursor.xmax
+            && self.cursor.in_progress.iter().all(is_open_in_other)
+    }
+}
+
 /// The counts that BM25 needs. The counts of disjoint sets of rows add up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TermStatistics {
@@ -176,5 +188,30 @@ impl TermStatistics {
         for (sum, documents) in self.document_frequencies.iter_mut().zip(&other.document_frequencies) {
             *sum += documents;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    fn position(xmax: u64, in_progress: &[u64], seconds: u64) -> IndexPosition {
+        let cursor = Cursor { xmax, in_progress: in_progress.to_vec() };
+
+        IndexPosition { cursor, time: SystemTime::UNIX_EPOCH + Duration::from_secs(seconds) }
+    }
+
+    #[test]
+    fn position_has_reached_only_what_it_covers() {
+        let earlier = position(10, &[7], 5);
+
+        assert!(earlier.has_reached(&earlier));
+        assert!(position(12, &[7, 10], 6).has_reached(&earlier));
+        assert!(position(10, &[], 5).has_reached(&earlier));
+
+        assert!(!position(9, &[7], 5).has_reached(&earlier));
+        assert!(!position(10, &[7, 8], 5).has_reached(&earlier));
+        assert!(!position(10, &[7], 4).has_reached(&earlier));
     }
 }

@@ -22,6 +22,10 @@ use std::time::Duration;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The failpoint before an index reads its table's changes.
 pub(super) const BEFORE_POLL: &str = "index-poll";
+/// The failpoint after that, which an index reaches only if it lags. Searches can use the index meanwhile.
+pub(super) const BEFORE_CHANGES: &str = "index-changes";
+/// The failpoint before the agent counts a keyword search's terms.
+pub(super) const BEFORE_TERM_COUNTS: &str = "index-term-counts";
 /// The failpoint before the agent serves a request to wait for an index.
 pub(super) const BEFORE_CATCH_UP: &str = "index-catch-up";
 /// The failpoint before a checkpoint takes the indexes' versions.

@@ -1,13 +1,15 @@
 //! Verifies that an agent reuses its saved indexes after a restart, unless they no longer fit the
 //! server's history or the table.
 
-use super::fixture::{BEFORE_CATCH_UP, BEFORE_CHECKPOINT, BEFORE_POLL, Fixture, TIMEOUT};
+use super::fixture::{
+    BEFORE_CATCH_UP, BEFORE_CHANGES, BEFORE_CHECKPOINT, BEFORE_POLL, BEFORE_TERM_COUNTS, Fixture, TIMEOUT,
+};
 use super::metrics::AgentMetrics;
 use super::results;
 use cluster_tests::CommandLine;
 use cluster_tests::api::findings::DRIFT_CORRECTED_LOG;
 use cluster_tests::cluster::sql::SqlSession;
-use cluster_tests::cluster::standbys;
+use cluster_tests::cluster::{moves, standbys};
 use cluster_tests::fixtures::quantized::near;
 use cluster_tests::fixtures::{keyword, quantized};
 use cluster_tests::support::poll;
@@ -84,6 +86,51 @@ async fn assert_reused(fixture: &Fixture, step: &str) {
     fixture.assert_indexed(&[step]).await;
 
     assert_eq!(fixture.metrics().builds().await, 0, "after the step {step}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyword_scores_are_exact_if_the_index_returns_to_a_checkpoint_during_the_search() {
+    let fixture = Fixture::start("index_files_rewound", 1).await;
+    fixture.wait_until_saved().await;
+
+    fixture.pause_at(BEFORE_CHECKPOINT).await;
+    fixture.sql(&format!("delete from {} where key = 't1'", fixture.table)).await;
+    fixture.replace_hit("unsaved").await;
+    fixture.assert_indexed(&["unsaved"]).await;
+
+    let reopen_checkpoint = async {
+        moves::wait_for_failpoint(&fixture.cluster, BEFORE_TERM_COUNTS, TIMEOUT).await;
+        fixture.pause_at(BEFORE_POLL).await;
+        fixture.terminate_index_connections().await;
+
+        fixture.enable_failpoint(BEFORE_CHANGES);
+        fixture.resume(BEFORE_POLL);
+        moves::wait_for_failpoint(&fixture.cluster, BEFORE_CHANGES, TIMEOUT).await;
+        fixture.resume(BEFORE_TERM_COUNTS);
+    };
+
+    fixture.enable_failpoint(BEFORE_TERM_COUNTS);
+    tokio::join!(keyword::assert_current_with_index(&fixture.client), reopen_checkpoint);
+
+    fixture.resume(BEFORE_CHANGES);
+    fixture.resume(BEFORE_CHECKPOINT);
+    fixture.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keyword_scores_never_count_the_rows_of_a_table_that_was_recreated() {
+    let fixture = Fixture::start("index_files_recreated", 1).await;
+    let Fixture { cluster, client, table, .. } = &fixture;
+
+    quantized::pause(cluster).await;
+    fixture.sql(&format!("drop table {table}")).await;
+    // Any catalog change makes the agent recreate the table.
+    client.put("/v1/collections/other", &json!({"dimensions": 3})).await.expect(201);
+    quantized::put(client, "recreated", &near()).await;
+    results::assert_correct(client, "c", &["recreated"]).await;
+
+    quantized::resume(cluster);
+    fixture.finish(&["recreated empty", "does not exist"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

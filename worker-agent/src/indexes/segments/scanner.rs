@@ -94,6 +94,10 @@ impl Scanner {
     /// See [`ScanError`].
     pub async fn statistics(&self, request: StatisticsRequest) -> Result<StatisticsResponse, ScanError> {
         let StatisticsRequest { collection, analyzer, tables, timeout_ms, .. } = &request;
+        if request.terms.is_some() {
+            failpoint::pause_at(|| "index-term-counts".to_owned()).await;
+        }
+
         let deadline = deadline_after(*timeout_ms);
         let snapshot = IndexSnapshot::take(&self.worker.indexes, *collection, Some(*analyzer), tables, deadline).await;
 

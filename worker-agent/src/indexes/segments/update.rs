@@ -5,6 +5,7 @@ use super::change_feed::{Change, RowBatch, RowStream, TableReader};
 use super::context::{EpochContext, IndexedTable};
 use crate::postgres::connect::PgError;
 use crate::state::index_version::IndexVersion;
+use atoll_common::failpoint;
 use atoll_index::{IdSet, Merge, MergedSegment, NewRow, StorageError, Store};
 use atoll_proto::internal::index::IndexPosition;
 use atoll_text::Analyzer;
@@ -71,6 +72,8 @@ pub(super) async fn poll(
     version: IndexVersion,
     position: IndexPosition,
 ) -> Result<Applied, UpdateError> {
+    failpoint::pause_at(|| "index-changes".to_owned()).await;
+
     let mut pooled = context.readers.check_out().await?;
     let result = async {
         let mut applied = catch_up(context, &mut pooled.reader, table, version, position).await?;
