@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Makes one of the benchmark's corpora from public packages.
 
-usage: make.py sample|wordnet|million|million-768 DIRECTORY
+usage: make.py sample|wordnet|hundred-thousand|million|million-768|ten-million DIRECTORY
 
 The texts come from Debian's or Ubuntu's packages, so all corpora but `sample` need apt-get and
 dpkg-deb. The models and their runtime are downloaded into Atoll's cache. Nothing is installed.
@@ -18,6 +18,8 @@ import sys
 import tempfile
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import chain
 from pathlib import Path
 
 DEV_DIRECTORY = Path(__file__).resolve().parents[2] / "coordinator/cli/src/dev"
@@ -102,8 +104,11 @@ def read_synsets(directory):
             yield {"namespace": WORDNET_NAMESPACES[int(file_number)], "text": f"{', '.join(lemmas)}: {gloss.strip()}"}
 
 
-def make_million(output, scratch, dimensions=256, lines_per_row=1):
+def make_lines(output, scratch, rows, dimensions=256, lines_per_row=1):
     """Embeds lines of dictionaries as the mean of their tokens. The namespaces have Zipf-distributed sizes.
+
+    Fewer than a million rows are a random sample of the lines. Each row after the first million joins the
+    first half of a random line to the second half of another. The queries are always other, whole lines.
 
     With more than 256 dimensions, the vectors are rotated into them, which keeps all distances.
     """
@@ -117,26 +122,50 @@ def make_million(output, scratch, dimensions=256, lines_per_row=1):
     weights = 1 / numpy.arange(1, TENANTS + 1)
     tenants = generator.choice(TENANTS, len(texts) // LINES_PER_DOCUMENT + 1, p=weights / weights.sum()).tolist()
     order = generator.permutation(len(texts)).tolist()
+    queries, lines = order[:QUERIES], order[QUERIES:QUERIES + rows]
 
     if dimensions > token_vectors.shape[1]:
         rotation, _ = numpy.linalg.qr(generator.standard_normal((dimensions, token_vectors.shape[1])))
         token_vectors = token_vectors @ rotation.T.astype("f4")
 
-    def embed(lines):
-        for batch in batches(lines):
-            encodings = tokenizer.encode_batch([texts[line] for line in batch], add_special_tokens=False)
-            sums = numpy.stack([token_vectors[encoding.ids].sum(axis=0) for encoding in encodings])
-            yield (sums / numpy.linalg.norm(sums, axis=1, keepdims=True)).astype("<f2").tobytes()
+    def sum_tokens(part):
+        for batch in batches(part):
+            encodings = tokenizer.encode_batch(batch, add_special_tokens=False)
+            yield numpy.stack([token_vectors[encoding.ids].sum(axis=0) for encoding in encodings])
 
-    def entries(lines, text_lines):
-        for line in lines:
-            document = line // LINES_PER_DOCUMENT
-            tenant = tenants[document]
-            text = ". ".join(texts[line:line + text_lines])
-            yield {"namespace": f"org{tenant % 10}:u{tenant}", "text": text, "metadata": {"doc": document}}
+    def encode(sums):
+        return (sums / numpy.linalg.norm(sums, axis=1, keepdims=True)).astype("<f2").tobytes()
 
-    write_part(output, "queries", entries(order[:QUERIES], 1), dimensions, embed(order[:QUERIES]))
-    write_part(output, "base", entries(order[QUERIES:], lines_per_row), dimensions, embed(order[QUERIES:]))
+    def embed(part):
+        return map(encode, sum_tokens([texts[line] for line in part]))
+
+    def entry(line, text):
+        document = line // LINES_PER_DOCUMENT
+        tenant = tenants[document]
+        return {"namespace": f"org{tenant % 10}:u{tenant}", "text": text, "metadata": {"doc": document}}
+
+    write_part(output, "queries", (entry(line, texts[line]) for line in queries), dimensions, embed(queries))
+
+    entries = (entry(line, ". ".join(texts[line:line + lines_per_row])) for line in lines)
+    vectors = embed(lines)
+    if rows > MILLION_ROWS:
+        heads, tails = zip(*(split_in_half(texts[line]) for line in lines))
+        pairs = generator.integers(len(lines), size=(rows - len(lines), 2))
+        joined_entries = (entry(lines[head], f"{heads[head]} {tails[tail]}") for head, tail in pairs)
+
+        # No token spans a space, so the sum of a joined line is that of its halves.
+        head_sums, tail_sums = (numpy.concatenate(list(sum_tokens(list(half)))) for half in (heads, tails))
+        joined_vectors = (encode(head_sums[batch[:, 0]] + tail_sums[batch[:, 1]]) for batch in batches(pairs))
+
+        entries = chain(entries, joined_entries)
+        vectors = chain(vectors, joined_vectors)
+    write_part(output, "base", entries, dimensions, vectors)
+
+
+def split_in_half(line):
+    words = line.split()
+    middle = len(words) // 2
+    return " ".join(words[:middle]), " ".join(words[middle:])
 
 
 def read_dictionary_lines(directory):
@@ -201,8 +230,10 @@ def write_part(directory, stem, entries, dimensions, vector_blocks):
 CORPORA = {
     "sample": make_sample,
     "wordnet": make_wordnet,
-    "million": make_million,
-    "million-768": lambda output, scratch: make_million(output, scratch, 768, LINES_PER_LONG_ROW),
+    "hundred-thousand": partial(make_lines, rows=100_000),
+    "million": partial(make_lines, rows=MILLION_ROWS),
+    "million-768": partial(make_lines, rows=MILLION_ROWS, dimensions=768, lines_per_row=LINES_PER_LONG_ROW),
+    "ten-million": partial(make_lines, rows=10 * MILLION_ROWS),
 }
 
 

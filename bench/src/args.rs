@@ -8,11 +8,13 @@ use std::path::PathBuf;
 
 pub(crate) const AFTER_HELP: &str = "\
 Corpora:
-  sample       4,900 rows of WordNet, to try the benchmark
-  wordnet      116,659 rows of 384 dimensions in 45 namespaces
-  million      a million lines of dictionaries, of 256 dimensions, in about 9,000 namespaces
-  million-768  the same neighbours in 768 dimensions, with 400 bytes of text per row
-  DIRECTORY    your own base.jsonl, base.f16bin, queries.jsonl and queries.f16bin
+  sample            4,900 rows of WordNet, to try the benchmark
+  wordnet           116,659 rows of 384 dimensions in 45 namespaces
+  million           a million lines of dictionaries, of 256 dimensions, in about 9,000 namespaces
+  million-768       the same neighbours in 768 dimensions, with 400 bytes of text per row
+  hundred-thousand  a random tenth of million
+  ten-million       million, and 9 million rows that join halves of its lines
+  DIRECTORY         your own base.jsonl, base.f16bin, queries.jsonl and queries.f16bin
 
 Scenarios are named SCOPE/SEARCH or upsert/KIND. `*` after the slash selects all, and a bare name the first.
   SCOPE   one, five, prefix, largest, all

@@ -124,17 +124,22 @@ def temporary_directory():
 @contextmanager
 def dev_cluster(binary, port, workers, shards):
     """Starts a cluster. Afterwards, stops it and deletes its data."""
-    with temporary_directory() as parent:
-        directory = parent / "cluster"
-        options = ["--workers", workers, "--shards", shards, "--port", port, "--data-dir", directory, "--no-restart"]
-        # In its own session, the cluster does not receive the terminal's Ctrl-C in addition to ours.
-        process = subprocess.Popen(
-            [binary, "dev", *map(str, options)], stdout=subprocess.PIPE, text=True, start_new_session=True
-        )
-        try:
-            if not any(line.startswith("ready:") for line in process.stdout):
-                raise RuntimeError("`atoll dev` failed to start; if its ports are in use, pass --port")
-            yield Cluster(binary, directory, f"http://127.0.0.1:{port}")
-        finally:
-            process.send_signal(signal.SIGINT)
-            process.communicate()
+    with temporary_directory() as parent, running_cluster(binary, parent / "cluster", port, workers, shards) as cluster:
+        yield cluster
+
+
+@contextmanager
+def running_cluster(binary, directory, port, workers, shards):
+    """Starts the cluster in a directory, which may be new. Afterwards, stops it and keeps its data."""
+    options = ["--workers", workers, "--shards", shards, "--port", port, "--data-dir", directory, "--no-restart"]
+    # In its own session, the cluster does not receive the terminal's Ctrl-C in addition to ours.
+    process = subprocess.Popen(
+        [binary, "dev", *map(str, options)], stdout=subprocess.PIPE, text=True, start_new_session=True
+    )
+    try:
+        if not any(line.startswith("ready:") for line in process.stdout):
+            raise RuntimeError("`atoll dev` failed to start; if its ports are in use, pass --port")
+        yield Cluster(binary, directory, f"http://127.0.0.1:{port}")
+    finally:
+        process.send_signal(signal.SIGINT)
+        process.communicate()

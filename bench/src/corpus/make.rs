@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
-const BUILT_IN_CORPORA: [&str; 4] = ["sample", "wordnet", "million", "million-768"];
+const BUILT_IN_CORPORA: [&str; 6] = ["sample", "wordnet", "hundred-thousand", "million", "million-768", "ten-million"];
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/corpora/make.py");
 
 /// Returns the directory of `corpus`, which is a built-in name or a path.

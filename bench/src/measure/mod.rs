@@ -12,7 +12,7 @@ pub(crate) use truth::{ExactResult, exact_results};
 use crate::corpus::Corpus;
 use crate::report::{LoadSummary, Measurement, Quality};
 use crate::systems::{LoadClient, Setting, System};
-use crate::workload::{SEED_ROWS, Scenario, Searches, UpsertKind, Upserts};
+use crate::workload::{Ranking, SEED_ROWS, Scenario, Searches, UpsertKind, Upserts};
 use anyhow::{Context, Result, anyhow};
 use clap::value_parser;
 use futures::future::{OptionFuture, try_join_all};
@@ -47,6 +47,9 @@ pub(crate) struct MeasureOptions {
     /// Measure only the default or tuned setting of `one/plain` and `all/plain`, and draw no plot.
     #[arg(long)]
     pub(crate) no_sweep: bool,
+    /// Measure every vector search at all of Atoll's profiles and the other systems' settings.
+    #[arg(long, conflicts_with = "no_sweep")]
+    pub(crate) sweep_all: bool,
     /// Insert N rows per second into a system while its searches are measured.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub(crate) background_writes: Option<u32>,
@@ -154,6 +157,7 @@ impl Benchmark<'_> {
     }
 
     async fn tune(&self, scenario: Scenario, searches: &Searches<'_>, exact: &[ExactResult]) -> Result<Vec<Contender>> {
+        let is_requested = self.options.sweep_all && searches.kind.ranking == Ranking::Vector;
         let tuner = Tuner {
             corpus: self.corpus,
             searches,
@@ -161,7 +165,7 @@ impl Benchmark<'_> {
             queries: self.options.recall_queries,
             clients: self.clients(),
             target_recall: self.options.recall,
-            is_sweep: scenario.is_swept() && !self.options.no_sweep,
+            is_sweep: (scenario.is_swept() || is_requested) && !self.options.no_sweep,
         };
 
         let mut contenders = Vec::new();
