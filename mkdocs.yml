@@ -114,6 +114,7 @@ nav:
       - reference/glossary.md
       - reference/benchmarks.md
       - reference/benchmarks/wordnet.md
+      - reference/benchmarks/million.md
   - Explanation:
       - explanation/architecture.md
       - explanation/search.md
