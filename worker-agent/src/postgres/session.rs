@@ -103,14 +103,21 @@ impl PgSession {
         self.with_timeout(operation, self.client.execute_typed(statement, &with_types(parameters))).await
     }
 
-    /// Runs a query and returns all of its rows.
+    /// Runs a query in one round trip, and returns all of its rows.
+    ///
+    /// Every column must have a built-in type. The driver looks up any other type on the same
+    /// connection before it reads the rows, which deadlocks if the result is large
+    /// (<https://github.com/rust-postgres/rust-postgres/pull/1348>).
     pub async fn query(
         &self,
         operation: impl Into<String>,
         statement: &str,
         parameters: &[&dyn TypedParameter],
     ) -> Result<Vec<Row>, PgError> {
-        self.with_timeout(operation, self.client.query_typed(statement, &with_types(parameters))).await
+        let rows = self.with_timeout(operation, self.client.query_typed(statement, &with_types(parameters))).await?;
+
+        debug_assert!(rows.first().is_none_or(has_built_in_types), "a column has no built-in type: {statement}");
+        Ok(rows)
     }
 
     /// Runs a query that must return exactly one row.
@@ -147,6 +154,10 @@ impl PgSession {
         };
         result.map_err(PgError::classify(operation))
     }
+}
+
+fn has_built_in_types(row: &Row) -> bool {
+    row.columns().iter().all(|column| Type::from_oid(column.type_().oid()).is_some())
 }
 
 fn with_types<'a>(parameters: &[&'a dyn TypedParameter]) -> Vec<(&'a (dyn ToSql + Sync), Type)> {

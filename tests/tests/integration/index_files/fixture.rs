@@ -148,10 +148,7 @@ impl Fixture {
 
     /// Ends the connections of the primary's indexes, so that its agent reopens the saved ones.
     pub(super) async fn terminate_index_connections(&self) {
-        let statement =
-            "select pg_terminate_backend(pid, 30000) from pg_stat_activity where application_name = 'atoll-index'";
-
-        assert!(!self.sql(statement).await.is_empty(), "the indexes have no connection");
+        assert!(!self.sql(quantized::TERMINATE_CONNECTIONS).await.is_empty(), "the indexes have no connection");
     }
 
     pub(super) async fn purge_tombstones(&self) {

@@ -117,3 +117,21 @@ async fn table_is_scanned_until_its_index_is_built() {
     quantized::wait_until_indexed(&client, "new", &query).await;
     cluster.finish(&[]).await;
 }
+
+/// The training sample is the first result with a `vector` column on its connection, and is large.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn index_of_existing_wide_vectors_is_built_on_a_new_connection() {
+    let cluster = Cluster::start(ClusterOptions::new("index_new_connection").workers(1).shards(1)).await;
+    let client = cluster.client();
+    let settings = |kind: &str| json!({"dimensions": 768, "index": {"kind": kind}});
+    client.put("/v1/collections/c", &settings("none")).await.expect(201);
+    assert_eq!(client.import("c", random_entries("n", 1_500, 768)).await["written"], 1_500);
+
+    // The default collection's index would otherwise use each connection first.
+    client.delete("/v1/collections/memory_entries").await.expect(200);
+    sql::rows(&cluster.layout().workers[0].owner_dsn(), quantized::TERMINATE_CONNECTIONS).await;
+
+    client.put("/v1/collections/c", &settings("quantized")).await.expect(200);
+    quantized::wait_until_indexed(&client, "c", &SeededRng::new(3).vector(768)).await;
+    cluster.finish(&[]).await;
+}

@@ -73,7 +73,10 @@ impl TableReader {
             table.quoted()
         );
 
-        let rows = self.session.query("sample a table", &statement, &[]).await?;
+        // `vector` is no built-in type, so `PgSession::query` could deadlock. This call prepares the statement.
+        let query = self.session.client().query(&statement, &[]);
+        let rows = self.session.with_timeout("sample a table", query).await?;
+
         Ok(rows.iter().filter_map(|row| Some(row.try_get::<_, Embedding>(0).ok()?.0)).collect())
     }
 
