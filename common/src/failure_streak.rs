@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn each_error_is_logged_once_at_first_and_once_when_the_failure_persists() {
-        let (mut streak, mut now) = (FailureStreak::default(), Instant::now());
+        let mut streak = FailureStreak::default();
+        let mut now = Instant::now();
         for _ in 0..2 {
             for level in [Level::INFO, Level::WARN] {
                 let levels = ["a", "b", "a"].map(|error| streak.record(error, now));

@@ -171,7 +171,8 @@ async fn serve_until(
     options: ServeOptions,
     mut stop: BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
-    let (credentials, metrics) = (Credentials::load(&config)?, Metrics::new());
+    let credentials = Credentials::load(&config)?;
+    let metrics = Metrics::new();
     let redis = config
         .cache
         .shared
@@ -253,7 +254,8 @@ async fn serve_until(
     );
 
     let (stopping, stopped) = oneshot::channel::<()>();
-    let (shutdown_delay, app_handle) = (Duration::from_millis(config.server.shutdown_delay_ms), app.clone());
+    let shutdown_delay = Duration::from_millis(config.server.shutdown_delay_ms);
+    let app_handle = app.clone();
     let shutdown = async {
         let result = tokio::select! {
             () = stop => Ok(()),

@@ -150,7 +150,9 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         return Ok(());
     }
     let preparation = tokio::task::spawn_blocking({
-        let (config, identity_file, tls) = (config.clone(), identity_file.clone(), credentials.postgres_tls.clone());
+        let config = config.clone();
+        let identity_file = identity_file.clone();
+        let tls = credentials.postgres_tls.clone();
         move || prepare_server(&config, &identity_file, tls)
     });
     let prepared = tokio::select! {
@@ -181,7 +183,9 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     let stop_server = CancellationToken::new();
     let mut tasks = JoinSet::new();
     if let (Some(supervised), Some(member)) = (&supervised, member.clone()) {
-        let (enforcer, worker, stop) = (supervised.enforcer.clone(), Arc::clone(&worker), stop.clone());
+        let enforcer = supervised.enforcer.clone();
+        let worker = Arc::clone(&worker);
+        let stop = stop.clone();
         tasks.spawn(async move { settings_monitor::monitor(&enforcer, &member.replica, &worker, stop).await });
     }
     let supervisor_task =
@@ -201,7 +205,9 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     let memory_bytes = MachineResources::detect().shared_by(worker.config.postgres.servers_on_machine).memory_bytes;
     tasks.spawn(segments::maintain(Arc::clone(&worker), index_directory, socket.clone(), memory_bytes, stop.clone()));
     tasks.spawn({
-        let (worker, socket, stop) = (Arc::clone(&worker), socket.clone(), stop.clone());
+        let worker = Arc::clone(&worker);
+        let socket = socket.clone();
+        let stop = stop.clone();
         let timing = member.as_ref().map(|member| member.replica.timing.clone()).unwrap_or_default().subscribe();
         async move { DiskMonitor { worker: &worker, socket, timing }.run(stop).await }
     });
@@ -210,7 +216,8 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     tasks.spawn(watchdog::run(Arc::clone(&worker), socket.clone(), stop.clone()));
     tasks.spawn(expiry::run_expiry_loop(Arc::clone(&worker), Arc::clone(&applier), stop.clone()));
     tasks.spawn({
-        let (worker, stop) = (Arc::clone(&worker), stop.clone());
+        let worker = Arc::clone(&worker);
+        let stop = stop.clone();
         async move {
             loop {
                 tokio::select! {
@@ -228,12 +235,14 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         tasks.spawn(standby_password::monitor(Arc::clone(&worker), layout, stop.clone()));
     }
     if let Some(member) = member.clone() {
-        let (worker, stop) = (Arc::clone(&worker), stop.clone());
+        let worker = Arc::clone(&worker);
+        let stop = stop.clone();
         tasks.spawn(async move { member.run(&worker, stop).await });
     }
     let drift = Arc::new(DriftMonitor::new(Arc::clone(&worker), Arc::clone(&applier)));
     tasks.spawn({
-        let (drift, stop) = (Arc::clone(&drift), stop.clone());
+        let drift = Arc::clone(&drift);
+        let stop = stop.clone();
         async move { drift.run(stop).await }
     });
     if let Some(archiver) = archiver.clone() {
@@ -243,7 +252,8 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     let mover = Arc::new(MoveExecutor::new(Arc::clone(&worker), Arc::clone(&applier), ca_file, archiver.clone()));
     let scanner = Arc::new(Scanner::new(Arc::clone(&worker), MachineResources::cores() as usize));
     tasks.spawn({
-        let (worker, stop_signal) = (Arc::clone(&worker), stop.clone().cancelled_owned());
+        let worker = Arc::clone(&worker);
+        let stop_signal = stop.clone().cancelled_owned();
         async move {
             if let Err(error) = http::serve(
                 listener,
@@ -316,7 +326,8 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
         found => found?,
     };
     tracing::info!(bin = %install.bin.display(), major = install.major, pgvector = %install.pgvector, "found PostgreSQL");
-    let (port, fsync) = (config.postgres.port, config.postgres.fsync);
+    let port = config.postgres.port;
+    let fsync = config.postgres.fsync;
     let machine = MachineResources::detect().shared_by(config.postgres.servers_on_machine);
     let server_tls = managed_server_tls(config, &layout, account.as_ref());
     let settings = ServerSettings {

@@ -146,7 +146,8 @@ fn run_agent(config: AgentConfig) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("failed to start the async runtime")?;
     let stop_on_stdin_eof = config.stop_on_stdin_eof;
     let result = runtime.block_on(async {
-        let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         let stdin_eof = wait_for_stdin_eof(stop_on_stdin_eof);
         let shutdown = async move {
             tokio::select! {

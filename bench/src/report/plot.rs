@@ -36,7 +36,8 @@ pub(super) fn draw(report: &Report) -> Result<Option<String>> {
 pub(super) fn by_recall(results: &[Measurement]) -> Vec<&Measurement> {
     let mut sorted: Vec<&Measurement> = results.iter().collect();
     sorted.sort_by(|first, second| {
-        let (first, second) = (point(first), point(second));
+        let first = point(first);
+        let second = point(second);
         first.0.total_cmp(&second.0).then(second.1.total_cmp(&first.1))
     });
 

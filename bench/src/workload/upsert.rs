@@ -97,7 +97,8 @@ mod tests {
         let repeats = UpsertKind::ALL.map(|kind| {
             let upserts = Upserts::new(kind, "bench:", &queries);
             let entries: Vec<Entry> = (0..=SEED_ROWS).map(|_| upserts.next_entry()).collect();
-            let (first, last) = (&entries[0], &entries[SEED_ROWS]);
+            let first = &entries[0];
+            let last = &entries[SEED_ROWS];
 
             assert_eq!(first.namespace, last.namespace);
             assert_ne!(first.text, last.text);

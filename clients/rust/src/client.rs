@@ -121,7 +121,8 @@ impl Client {
         let first = current_url.load(Ordering::Relaxed);
         let mut index = first;
         loop {
-            let (url, replay) = (&urls[index], body.try_clone());
+            let url = &urls[index];
+            let replay = body.try_clone();
             let request = http::Request::builder().method(method).uri(format!("{url}{path}")).body(body.boxed());
             let mut request = request.map_err(|error| Error::InvalidRequest(error.into()))?;
             *request.headers_mut() = headers.clone();

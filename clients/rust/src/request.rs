@@ -47,7 +47,8 @@ pub(crate) enum RequestBody {
 
 impl RequestBuilder {
     pub(crate) fn new(client: Client, method: Method, path: &str, headers: HeaderMap) -> Self {
-        let (timeout, body) = (client.timeout(), RequestBody::Buffered(Bytes::new()));
+        let timeout = client.timeout();
+        let body = RequestBody::Buffered(Bytes::new());
         Self { client, method, path: path.to_owned(), headers, body, timeout, error: None }
     }
 

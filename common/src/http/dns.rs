@@ -90,7 +90,8 @@ impl DnsCache {
 
     fn spawn_lookup(&self, host: &str) -> watch::Receiver<Option<LookupResult>> {
         let (sender, receiver) = watch::channel(None);
-        let (cache, host) = (self.clone(), host.to_owned());
+        let cache = self.clone();
+        let host = host.to_owned();
         tokio::spawn(async move {
             let result = match tokio::net::lookup_host((host.as_str(), 0)).await {
                 Ok(addresses) => Ok(addresses.map(|address| address.ip()).collect::<Vec<_>>()),

@@ -76,7 +76,8 @@ impl TlsIdentity {
     /// Fails if a file is unreadable or malformed, or if the key does not match the first
     /// certificate.
     pub fn read(section: &str, cert_file: &Path, key_file: &Path) -> Result<Self, TlsError> {
-        let (cert_setting, key_setting) = (format!("{section}.cert_file"), format!("{section}.key_file"));
+        let cert_setting = format!("{section}.cert_file");
+        let key_setting = format!("{section}.key_file");
         let chain = read_certificates(&cert_setting, cert_file)?;
         let invalid_key =
             |detail| TlsError::InvalidContent { setting: key_setting.clone(), path: key_file.to_owned(), detail };
@@ -109,7 +110,8 @@ impl TlsIdentity {
         let identity = Self::read(section, &files.cert_file, &files.key_file)?;
         // Check only the leaf: clients may build a different path to a CA than the one in the file.
         if earliest_expiry(&identity.0.cert[..1]).is_some_and(|expiry| expiry.as_secs() < UnixTime::now().as_secs()) {
-            let (setting, path) = (format!("{section}.cert_file"), files.cert_file.clone());
+            let setting = format!("{section}.cert_file");
+            let path = files.cert_file.clone();
             return Err(TlsError::InvalidContent {
                 setting,
                 path,
@@ -280,7 +282,8 @@ mod tests {
     #[test]
     fn mutual_tls_disables_session_resumption() {
         let directory = tempfile::tempdir().unwrap();
-        let (cert_file, key_file) = (directory.path().join("cert.pem"), directory.path().join("key.pem"));
+        let cert_file = directory.path().join("cert.pem");
+        let key_file = directory.path().join("key.pem");
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new(Vec::<String>::new()).unwrap().self_signed(&key).unwrap();
         std::fs::write(&cert_file, certificate.pem()).unwrap();
@@ -294,7 +297,8 @@ mod tests {
     #[test]
     fn misordered_chain_is_reported_as_a_cert_file_error() {
         let directory = tempfile::tempdir().unwrap();
-        let (cert_file, key_file) = (directory.path().join("cert.pem"), directory.path().join("key.pem"));
+        let cert_file = directory.path().join("cert.pem");
+        let key_file = directory.path().join("key.pem");
         let key = KeyPair::generate().unwrap();
         let leaf = CertificateParams::new(Vec::<String>::new()).unwrap().self_signed(&key).unwrap().pem();
         let load_error = |chain: String, key: &str| {
@@ -302,7 +306,8 @@ mod tests {
             std::fs::write(&key_file, key).unwrap();
             TlsIdentity::read("tls", &cert_file, &key_file).err().map(|error| error.to_string()).unwrap_or_default()
         };
-        let (key, other) = (key.serialize_pem(), certificate_expiring_in(2040));
+        let key = key.serialize_pem();
+        let other = certificate_expiring_in(2040);
         assert_eq!(load_error(format!("{leaf}{other}"), &key), "");
         let message = load_error(format!("{other}{leaf}"), &key);
         assert!(message.starts_with("tls.cert_file") && message.contains("wrong order"), "{message}");

@@ -81,7 +81,9 @@ impl TlsListener {
                     oldest.abort();
                     rejection_log.log(oldest_peer, "too many TLS handshakes are in progress");
                 }
-                let (config, sender, rejection_log) = (current_config(), sender.clone(), Arc::clone(&rejection_log));
+                let config = current_config();
+                let sender = sender.clone();
+                let rejection_log = Arc::clone(&rejection_log);
                 let task = tokio::spawn(async move {
                     match tokio::time::timeout(handshake_timeout, handshake(stream, config)).await {
                         Ok(Ok(stream)) => {

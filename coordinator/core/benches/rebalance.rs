@@ -35,7 +35,8 @@ fn planner_input(owners: u64, draining: u64) -> PlannerInput {
         let owner = GroupId(1 + u64::from(id) % owners);
         (ShardId(id), PlannerShard { group: owner, moving_to: None, size: Some(shard_size(id)), query_load: None })
     };
-    let (groups, shards) = ((1..=GROUPS).map(group).collect(), (0..SHARDS).map(shard).collect());
+    let groups = (1..=GROUPS).map(group).collect();
+    let shards = (0..SHARDS).map(shard).collect();
     PlannerInput { groups, shards, ..PlannerInput::default() }
 }
 
@@ -51,8 +52,10 @@ fn plan_moves(c: &mut Criterion) {
     ] {
         let input = planner_input(owners, draining);
         let planned = plan(&input, policy);
-        let (moves, stay_reasons) = (planned.moves.len(), planned.report.stays.len());
-        let (before, after) = (planned.report.imbalance_before, planned.report.imbalance_after);
+        let moves = planned.moves.len();
+        let stay_reasons = planned.report.stays.len();
+        let before = planned.report.imbalance_before;
+        let after = planned.report.imbalance_after;
         println!("{name}: {moves} moves, {stay_reasons} reasons to stay, imbalance {before:.2} to {after:.2}");
         group.bench_function(name, |b| b.iter(|| black_box(plan(&input, policy))));
     }

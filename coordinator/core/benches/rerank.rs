@@ -25,9 +25,12 @@ fn vector(seed: u64) -> Vec<f32> {
 
 /// Computes the cosine distance from its definition, with the same precision as the kernel.
 fn naive_cosine(a: &[f32], b: &[f32]) -> f64 {
-    let (mut product, mut a_squares, mut b_squares) = (0.0, 0.0, 0.0);
+    let mut product = 0.0;
+    let mut a_squares = 0.0;
+    let mut b_squares = 0.0;
     for (x, y) in a.iter().zip(b) {
-        let (x, y) = (f64::from(*x), f64::from(*y));
+        let x = f64::from(*x);
+        let y = f64::from(*y);
         product += x * y;
         a_squares += x * x;
         b_squares += y * y;

@@ -33,7 +33,8 @@ pub fn largest_tenant(cache: &AgentStatusCache, catalog: &Catalog, shard: ShardI
 /// are up. Returns `None` until the primary has measured the shard's current schema.
 pub fn query_load(cache: &AgentStatusCache, catalog: &Catalog, shard: ShardId) -> Option<u64> {
     let placement = catalog.placements.get(&shard)?;
-    let (group, schema) = (catalog.groups.get(&placement.group)?, shard_schema(shard, placement.generation));
+    let group = catalog.groups.get(&placement.group)?;
+    let schema = shard_schema(shard, placement.generation);
     let load = |worker: WorkerId| cache.status(worker)?.query_loads.get(&schema).copied();
     let standbys = group.members.iter().copied().filter(|member| *member != group.primary && cache.is_up(*member));
     Some(load(group.primary)? + standbys.filter_map(load).sum::<u64>())

@@ -271,7 +271,9 @@ impl AgentStatusCache {
         let round = self.round();
         let table = round.tables.get(&(shard, collection.clone()))?;
         let requested: BTreeSet<&str> = namespaces.iter().map(Namespace::as_str).collect();
-        let (mut rows, mut small_count, mut remaining_rows) = (0, requested.len() as u64, table.rows);
+        let mut rows = 0;
+        let mut small_count = requested.len() as u64;
+        let mut remaining_rows = table.rows;
         for large in table.large_namespaces.iter().filter(|large| large.rows >= LARGE_NAMESPACE_ROWS) {
             remaining_rows = remaining_rows.saturating_sub(large.rows);
             if small_count > 0 && requested.contains(large.namespace.as_str()) {

@@ -204,7 +204,9 @@ mod tests {
 
     #[test]
     fn all_invalid_keys_get_the_same_response() {
-        let (key, removed, expired) = (NewApiKey::random(), NewApiKey::random(), NewApiKey::random());
+        let key = NewApiKey::random();
+        let removed = NewApiKey::random();
+        let expired = NewApiKey::random();
         let catalog = catalog(&[(&key, KeyAccess::Admin, None), (&expired, KeyAccess::Admin, Some(100))]);
         let authorize_header = |value: &[u8]| authorize(&catalog, Some(value), Some(KeyAccess::Read), || 100);
         let problem_json = |error: AuthError| serde_json::to_string(&Problem::from(error)).unwrap();
@@ -252,7 +254,8 @@ mod tests {
 
     #[test]
     fn caller_loses_access_when_its_key_expires_or_is_removed() {
-        let (key, other) = (NewApiKey::random(), NewApiKey::random());
+        let key = NewApiKey::random();
+        let other = NewApiKey::random();
         let keys = [(&key, KeyAccess::Write, Some(100)), (&other, KeyAccess::Admin, None)];
         let caller = authorize(&catalog(&keys), Some(header(&key).as_bytes()), Some(KeyAccess::Read), || 0).unwrap();
         assert!(

@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn token_contains_key_id_and_debug_output_hides_secret() {
-        let (key, other) = (NewApiKey::random(), NewApiKey::random());
+        let key = NewApiKey::random();
+        let other = NewApiKey::random();
         assert_ne!(key.reveal(), other.reveal());
         assert_eq!(parse_key_id(key.reveal()), Some(key.id));
         assert_eq!(key.reveal().len(), "atoll_".len() + 12 + 1 + 43);

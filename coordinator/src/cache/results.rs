@@ -159,7 +159,8 @@ impl ResultCache {
         received_at: Instant,
         deadline: Instant,
     ) -> Option<SearchResponse> {
-        let (local, max_age) = (self.local.as_ref()?, lookup.max_age);
+        let local = self.local.as_ref()?;
+        let max_age = lookup.max_age;
         let is_valid = |cached: &Arc<CachedResult>| {
             cached.is_fresh(max_age, received_at) && self.freshness.is_valid(&cached.validator, session)
         };
@@ -315,7 +316,8 @@ impl CachedResult {
     }
 
     fn encode_shared(&self, started_after: ClockReading) -> Vec<u8> {
-        let (response, visible_lsns) = (Cow::Borrowed(&self.response), Cow::Borrowed(&self.validator.visible_lsns));
+        let response = Cow::Borrowed(&self.response);
+        let visible_lsns = Cow::Borrowed(&self.validator.visible_lsns);
         // Serialization fails only for an expiry before 1970, and such a result is never served.
         serde_json::to_vec(&SharedResult { response, visible_lsns, started_after, expires_at: self.expires_at })
             .unwrap_or_default()

@@ -32,7 +32,8 @@ impl Config {
                 return invalid(key, &detail);
             }
         }
-        let (public, internal) = (scheme(server.tls.is_some()), scheme(tls.is_some()));
+        let public = scheme(server.tls.is_some());
+        let internal = scheme(tls.is_some());
         for (key, url, scheme, section) in [
             ("server.advertise", self.http_url(), public, "server.tls"),
             ("server.internal_advertise", self.internal_url(), internal, "tls"),

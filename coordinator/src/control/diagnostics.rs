@@ -84,7 +84,8 @@ impl Diagnostics {
         shared_cache: Option<SharedCache>,
         data_dir: PathBuf,
     ) -> Self {
-        let (tracked, requests) = (Arc::default(), Arc::default());
+        let tracked = Arc::default();
+        let requests = Arc::default();
         let tracking =
             track_problems(node.watch_routing(), status_cache.clone(), Arc::clone(&tracked), Arc::clone(&requests));
         let _tracking_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(tracking)));
@@ -114,7 +115,8 @@ impl Diagnostics {
 
     /// Queries the agent of every worker that is up for its server's problems, by worker name.
     async fn fetch_issues(&self) -> BTreeMap<String, Vec<ServerIssue>> {
-        let (routing, client) = (self.node.routing_table(), AgentClient::new(self.node.client().clone()));
+        let routing = self.node.routing_table();
+        let client = AgentClient::new(self.node.client().clone());
         let deadline = Instant::now() + AGENT_CHECK_TIMEOUT;
         let workers = routing.catalog.workers.iter().filter(|(id, _)| self.status_cache.is_up(**id));
         let requests = workers.map(async |(_, worker)| {
@@ -356,7 +358,8 @@ async fn track_problems(
         ticker.tick().await;
         let routing = routing_watch.borrow().clone();
         let stale = routing.catalog.stale_copies();
-        let (moves, now) = (observe_moves(&routing.catalog, &status_cache), Instant::now());
+        let moves = observe_moves(&routing.catalog, &status_cache);
+        let now = Instant::now();
         let mut tracked = tracked.lock().expect(NOT_POISONED);
         let stale_since = stale.into_iter().map(|copy| (copy, tracked.stale_since.get(&copy).copied().unwrap_or(now)));
         tracked.stale_since = stale_since.collect();

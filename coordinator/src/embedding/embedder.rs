@@ -39,7 +39,8 @@ pub(super) struct Embedder {
 
 impl Embedder {
     pub(super) fn load(name: &str, settings: &EmbedderSettings, metrics: &Metrics) -> Result<Self, ConfigError> {
-        let (endpoint_name, endpoint_settings) = (name.to_owned(), settings.clone());
+        let endpoint_name = name.to_owned();
+        let endpoint_settings = settings.clone();
         Ok(Self {
             name: name.to_owned(),
             settings: settings.clone(),
@@ -100,7 +101,8 @@ impl Embedder {
         let inputs: Arc<[String]> = texts.iter().map(|text| format!("{prefix}{text}")).collect();
         let call_deadline = Instant::now() + Duration::from_millis(self.settings.timeout_ms);
         let retry_deadline = deadline.map_or(call_deadline, |deadline| deadline.min(call_deadline));
-        let (mut backoff, mut failures) = (Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY), 0);
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        let mut failures = 0;
         loop {
             let error = match self.attempt(permit.clone(), inputs.clone(), collection, call_deadline).await {
                 Ok(vectors) => return Ok(vectors),
@@ -130,7 +132,8 @@ impl Embedder {
         collection: &CollectionSettings,
         call_deadline: Instant,
     ) -> Result<Vec<Vector>, EmbedError> {
-        let (started, endpoint) = (Instant::now(), self.endpoint.current());
+        let started = Instant::now();
+        let endpoint = self.endpoint.current();
         let request = async move {
             let _permit = permit;
             timeout_at(call_deadline, endpoint.embed(&inputs)).await.unwrap_or(Err(EmbedError::Timeout))
@@ -143,7 +146,8 @@ impl Embedder {
             let checked = vectors.iter().try_for_each(|vector| vectors::validate(vector, dimensions, collection));
             checked.map(|()| vectors).map_err(EmbedError::InvalidResponse)
         });
-        let (name, outcome) = (self.name.as_str(), result.as_ref().map_or_else(EmbedError::outcome, |_| "ok"));
+        let name = self.name.as_str();
+        let outcome = result.as_ref().map_or_else(EmbedError::outcome, |_| "ok");
         self.metrics.embedder_requests.with_label_values(&[name, outcome]).inc();
         self.metrics.embedder_seconds.with_label_values(&[name]).observe(started.elapsed().as_secs_f64());
         result
@@ -182,7 +186,8 @@ mod tests {
 
     #[test]
     fn batches_are_limited_by_count_and_bytes() {
-        let (half, oversized) = ("x".repeat(MAX_CALL_BYTES / 2), "x".repeat(MAX_CALL_BYTES + 1));
+        let half = "x".repeat(MAX_CALL_BYTES / 2);
+        let oversized = "x".repeat(MAX_CALL_BYTES + 1);
         let sizes = |texts: &[&str]| split_batches(texts, 3).iter().map(|batch| batch.len()).collect::<Vec<_>>();
         assert_eq!(sizes(&["a"; 7]), [3, 3, 1]);
         assert_eq!(sizes(&[&half, &half, "a", &oversized, "a"]), [2, 1, 1, 1]);

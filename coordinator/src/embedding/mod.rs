@@ -96,7 +96,8 @@ impl Embedders {
         deadline: Instant,
     ) -> Result<Vector, RequestError> {
         let (name, embedder) = self.embedder_of(scope)?;
-        let (key, settings) = (query_cache_key(scope, name, text), &scope.collection.settings);
+        let key = query_cache_key(scope, name, text);
+        let settings = &scope.collection.settings;
         if let Some(vector) = self.query_cache.get(&key) {
             self.count_texts(name, "cached_query", 1);
             return Ok(vector);
@@ -146,7 +147,8 @@ impl Embedders {
 /// caller's grant. Callers with different grants share no entries, so a search's latency does not
 /// reveal whether another tenant has searched for the same text.
 fn query_cache_key(scope: &CollectionScope, embedder: &str, text: &str) -> [u8; 32] {
-    let (settings, namespaces) = (&scope.collection.settings, scope.grant.namespaces());
+    let settings = &scope.collection.settings;
+    let namespaces = scope.grant.namespaces();
     let parts = (embedder, settings.dimensions, settings.metric, settings.vector_type, namespaces, text);
     Sha256::digest(serde_json::to_vec(&parts).expect("the parts contain no maps, so they serialize to JSON")).into()
 }

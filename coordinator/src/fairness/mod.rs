@@ -65,7 +65,8 @@ mod tests {
     #[tokio::test]
     async fn spawned_task_has_the_claimant_only_if_it_inherits() {
         let spawning = async {
-            let (inheriting, plain) = (tokio::spawn(inherit(async { current() })), tokio::spawn(async { current() }));
+            let inheriting = tokio::spawn(inherit(async { current() }));
+            let plain = tokio::spawn(async { current() });
             (inheriting.await.ok(), plain.await.ok())
         };
         assert_eq!(scope(tenant(1), spawning).await, (Some(tenant(1)), Some(Claimant::default())));

@@ -173,7 +173,8 @@ mod tests {
         let semaphore = FairSemaphore::new(1);
         let acquire = |key| Box::pin(scope(tenant(key), semaphore.acquire()));
         let running = acquire(1).await;
-        let (mut backlog, mut other) = (acquire(1), acquire(2));
+        let mut backlog = acquire(1);
+        let mut other = acquire(2);
         assert!(backlog.as_mut().now_or_never().is_none() && other.as_mut().now_or_never().is_none());
         drop(running);
         assert!(backlog.as_mut().now_or_never().is_none());

@@ -143,7 +143,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn backlog_is_bounded_and_affects_only_its_own_key_and_kind() {
-        let (shares, deadline) = (WorkerShares::new(5, 1), Instant::now() + Duration::from_secs(60));
+        let shares = WorkerShares::new(5, 1);
+        let deadline = Instant::now() + Duration::from_secs(60);
         let turn = |key, kind| Box::pin(scope(tenant(key), shares.turn(kind, deadline)));
         let backlog = |key| scope(tenant(key), async { shares.own_backlog().map(|own| (own.waiting, own.turns)) });
         drop(take_turns(&shares, tenant(2), 1));

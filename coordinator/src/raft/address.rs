@@ -48,7 +48,8 @@ impl CatalogNode {
         let change = ChangeMembers::SetNodes(BTreeMap::from([(self.id().0, local.clone())]));
         let changed = timeout_at(deadline, self.raft().change_membership(change, true)).await;
         changed.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        let (http, internal) = (local.http.clone(), local.internal.clone());
+        let http = local.http.clone();
+        let internal = local.internal.clone();
         let command = CatalogCommand::SetCoordinatorAddresses { id: self.id(), http, internal };
         self.propose(command, deadline).await.map(drop).map_err(|error| error_chain(&error))
     }

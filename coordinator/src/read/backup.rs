@@ -71,7 +71,8 @@ impl EntryReader {
         grant: &NamespaceGrant,
         has_credentials: bool,
     ) -> Result<ReadStream<BackupItem>, RequestError> {
-        let (taken_at, started_at) = (Timestamp::now(), Instant::now());
+        let taken_at = Timestamp::now();
+        let started_at = Instant::now();
         let snapshots = loop {
             match self.take_snapshots(grant).await? {
                 Ok(snapshots) => break snapshots,
@@ -123,7 +124,8 @@ impl EntryReader {
         let routing = self.routing_watch.borrow().clone();
         let is_active = |state| matches!(state, CollectionState::Active);
         let names = routing.catalog.collections.iter().filter(|(_, collection)| is_active(collection.state));
-        let (mut collections, mut servers) = (Vec::new(), BTreeMap::new());
+        let mut collections = Vec::new();
+        let mut servers = BTreeMap::new();
         for (id, name) in names.map(|(id, collection)| (*id, &collection.name)) {
             let scope = match CollectionScope::resolve(&self.routing_watch, name, grant) {
                 Ok(scope) => scope,

@@ -126,7 +126,8 @@ impl ExportTask {
     /// of sent rows or `None` if the client is gone.
     async fn export_shard(&self, target: ShardTarget) -> (ShardTarget, Result<Option<u64>, ShardError>) {
         let Self { routing_watch, workers, scope, namespace, session, progress, sender } = self;
-        let (namespace, catalog_version) = (namespace.as_ref().map(Namespace::as_str), scope.routing.version);
+        let namespace = namespace.as_ref().map(Namespace::as_str);
+        let catalog_version = scope.routing.version;
         let layout_version = scope.routing.layout_version;
         let export = |target: ShardTarget| async move {
             target.check_not_superseded(session, catalog_version)?;
@@ -178,7 +179,8 @@ mod tests {
             .flat_map(|number| [("large".to_owned(), number.to_string()), (number.to_string(), "key".to_owned())])
             .collect();
         for (first, second) in (0..=4).flat_map(|first| (0..=6).map(move |second| (first, second))) {
-            let (mut progress, mut sent) = (ExportProgress::default(), vec![0; rows.len()]);
+            let mut progress = ExportProgress::default();
+            let mut sent = vec![0; rows.len()];
             for (routing, max_shards) in layouts.iter().zip([first, second, usize::MAX]) {
                 let pending = routing.shards().iter().filter(|route| !progress.is_finished(route));
                 let pending: Vec<&ShardRoute> = pending.take(max_shards).collect();

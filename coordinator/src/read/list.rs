@@ -94,7 +94,8 @@ impl EntryReader {
             })
             .await
         };
-        let (mut merged, mut page_size) = (Vec::<ListedEntry>::new(), 0);
+        let mut merged = Vec::<ListedEntry>::new();
+        let mut page_size = 0;
         let mut memory = Reservation::default();
         for_each_shard(shards, read, |entries| {
             merged.extend(entries.rows);

@@ -169,7 +169,8 @@ impl EntryReader {
         options: &ReadOptions,
         read: impl Fn(ShardTarget) -> F,
     ) -> Result<T, RequestError> {
-        let (read, catalog_version) = (&read, scope.routing.version);
+        let read = &read;
+        let catalog_version = scope.routing.version;
         let read = |target: ShardTarget| async move {
             target.check_not_superseded(&options.session, catalog_version)?;
             let span = worker_span::sql("read", &target);

@@ -119,7 +119,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn estimate_expires_on_collection_change_or_age() {
-        let (estimates, mut catalog) = (LiveEstimates::default(), testing::two_groups(&["w1", "w2"]));
+        let estimates = LiveEstimates::default();
+        let mut catalog = testing::two_groups(&["w1", "w2"]);
         let before = resolve_scope(&catalog);
         for _ in 0..40 {
             estimates.add_recheck(&before, SearchClass { profile: SearchProfile::Speed, filtered: false }, 5, 10);

@@ -59,7 +59,8 @@ impl RecallMonitor {
             is_background: true,
             ..search.clone()
         };
-        let (started, is_unmodified) = (Instant::now(), self.searcher.watch_unmodified(scope));
+        let started = Instant::now();
+        let is_unmodified = self.searcher.watch_unmodified(scope);
         let result = self.probe(scope, &exact, vector, deadline).await?;
         Ok((started.elapsed() < FAST_SEARCH_THRESHOLD || is_unmodified()).then_some(result.hits))
     }

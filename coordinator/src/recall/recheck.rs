@@ -44,7 +44,8 @@ impl RecallMonitor {
         let monitor = Arc::clone(self);
         let found = HitDistances::new(response.hits.iter().filter_map(|hit| hit.distance));
         tokio::spawn(async move {
-            let (_permit, started) = (permit, Instant::now());
+            let _permit = permit;
+            let started = Instant::now();
             match monitor.ground_truth(&scope, &search, &vector, started + RECHECK_TIMEOUT).await {
                 Ok(Some(ground_truth)) if ground_truth.count() > 0 => {
                     monitor.add_sample(&scope, class, &found, &ground_truth)
@@ -66,11 +67,14 @@ impl RecallMonitor {
     ) {
         let (transition, estimate) =
             self.estimates.add_recheck(scope, class, found.count_found(ground_truth), ground_truth.count() as u32);
-        let (collection, profile, filtered) = (scope.name.as_str(), class.profile.as_str(), class.filtered);
+        let collection = scope.name.as_str();
+        let profile = class.profile.as_str();
+        let filtered = class.filtered;
         if !filtered {
             self.metrics.recall_samples.with_label_values(&[collection, profile]).inc();
         }
-        let (recall, target_recall) = (estimate.recall().unwrap_or_default(), estimate.target_recall());
+        let recall = estimate.recall().unwrap_or_default();
+        let target_recall = estimate.target_recall();
         match transition {
             RecallTransition::Unchanged => {}
             RecallTransition::FellBelowTarget => {

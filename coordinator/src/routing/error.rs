@@ -240,7 +240,8 @@ impl RequestError {
                 partial_write_problem(detail, failures)
             }
             RequestError::PartialWrite { operation, changed, failures, total, untried, .. } => {
-                let (failed, total) = (failures.len(), total + untried);
+                let failed = failures.len();
+                let total = total + untried;
                 let skipped = if *untried > 0 { format!(" and was not tried on {untried}") } else { String::new() };
                 let entries = if *changed == 1 { "entry" } else { "entries" };
                 let detail = format!(

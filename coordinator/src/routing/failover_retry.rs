@@ -128,7 +128,8 @@ impl FailoverWaiter {
         until: Instant,
         permit: &WaitPermit,
     ) -> Option<ShardTarget> {
-        let (group, generation) = (target.route.group, target.route.group_generation);
+        let group = target.route.group;
+        let generation = target.route.group_generation;
         if self.outages.record_failure(group, generation, Instant::now()) >= FAILOVER_WAIT_TIMEOUT {
             return None;
         }
@@ -259,7 +260,8 @@ mod tests {
     #[test]
     fn shard_operations_of_a_request_share_one_permit() {
         let permits = SharedQuota::new(1);
-        let (multi_shard, other) = (WaitPermit::default(), WaitPermit::default());
+        let multi_shard = WaitPermit::default();
+        let other = WaitPermit::default();
         assert!(multi_shard.try_acquire(&permits) && multi_shard.try_acquire(&permits));
         assert!(!other.try_acquire(&permits));
         drop(multi_shard);
@@ -268,8 +270,10 @@ mod tests {
 
     #[test]
     fn outage_lasts_from_first_failure_to_next_success() {
-        let (outages, start) = (OutageTracker::default(), Instant::now());
-        let (one, other) = (GroupId(1), GroupId(2));
+        let outages = OutageTracker::default();
+        let start = Instant::now();
+        let one = GroupId(1);
+        let other = GroupId(2);
         let fail_at = |group, generation, seconds| {
             outages.record_failure(group, Generation(generation), start + Duration::from_secs(seconds)).as_secs()
         };

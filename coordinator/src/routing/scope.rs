@@ -279,7 +279,8 @@ impl ShardTarget {
     /// briefly for the move to progress. A move that is rolled back leaves the table where it was.
     pub async fn follow_move(&self, routing_watch: &RoutingWatch, workers: &WorkerPools, until: Instant) -> Relocation {
         let mut routing_watch = routing_watch.clone();
-        let (shard, schema) = (self.route.shard, &self.route.schema);
+        let shard = self.route.shard;
+        let schema = &self.route.schema;
         let has_moved = |routing: &RoutingTable| routing.shard(shard).is_none_or(|route| route.schema != *schema);
         let routing = routing_watch.borrow_and_update().clone();
         if has_moved(&routing) || !routing.is_moving(shard) {
@@ -448,7 +449,8 @@ mod tests {
     fn routing_table((distribution, dimensions): (Distribution, Option<u32>)) -> Arc<RoutingTable> {
         let mut catalog = testing::two_groups(&["w1", "w2"]);
         for collection in catalog.collections.values_mut() {
-            (collection.settings.distribution, collection.settings.dimensions) = (distribution, dimensions);
+            collection.settings.distribution = distribution;
+            collection.settings.dimensions = dimensions;
         }
         Arc::new(RoutingTable::new(Arc::new(catalog), None))
     }
@@ -462,7 +464,8 @@ mod tests {
             max_waiters: 1,
             statement_timeout: Duration::from_secs(1),
         });
-        let (hash, reference) = ((Distribution::Hash, Some(3)), (Distribution::Reference, Some(3)));
+        let hash = (Distribution::Hash, Some(3));
+        let reference = (Distribution::Reference, Some(3));
         for (before, after) in [(hash, reference), (reference, hash), (hash, (Distribution::Hash, None))] {
             let (sender, routing_watch) = watch::channel(routing_table(before));
             let name = routing_watch.borrow().catalog.collections.values().next().unwrap().name.clone();

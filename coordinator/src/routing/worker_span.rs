@@ -18,7 +18,9 @@ pub(crate) fn for_shards(
     target: &ShardTarget,
     shards: impl Iterator<Item = ShardId>,
 ) -> WorkerSpan {
-    let (worker, group, collection) = (target.pool.worker(), &*target.route.group_name, target.table.collection());
+    let worker = target.pool.worker();
+    let group = &*target.route.group_name;
+    let collection = target.table.collection();
     // The shard in a reference collection's route is a placeholder.
     let shards = shards.filter(|_| target.table.settings.distribution == Distribution::Hash);
     WorkerSpan::start(WorkerCall { service, operation, worker, group, collection: Some(collection.as_str()) }, shards)
@@ -26,7 +28,9 @@ pub(crate) fn for_shards(
 
 /// Starts the span of a SQL call that concerns the whole server of `target`.
 pub(crate) fn for_server(operation: &'static str, target: &ShardTarget) -> WorkerSpan {
-    let (service, worker, group) = (WorkerService::Postgres, target.pool.worker(), &*target.route.group_name);
+    let service = WorkerService::Postgres;
+    let worker = target.pool.worker();
+    let group = &*target.route.group_name;
     WorkerSpan::start(WorkerCall { service, operation, worker, group, collection: None }, std::iter::empty())
 }
 

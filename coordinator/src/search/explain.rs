@@ -166,7 +166,9 @@ pub(super) fn explain_plan(
 /// new for the index) and the score bounds with which the text index skips rows. The inverted lists
 /// hold the rows of all namespaces.
 fn hide_other_namespaces(explained: &mut ShardExplain) {
-    (explained.rows, explained.exact_cost_us, explained.index_cost_us) = (None, None, None);
+    explained.rows = None;
+    explained.exact_cost_us = None;
+    explained.index_cost_us = None;
     if let Some(run) = &mut explained.run {
         run.tail_rows = None;
         run.refined = run.refined.filter(|_| explained.mode == SearchMode::Vector);
@@ -221,8 +223,10 @@ fn shard_run_stats(
     table: usize,
     hit_rows: &[usize],
 ) -> Option<ShardRunStats> {
-    let (fetched, shard) = (batch.fetched()?, &batch.shards[table]);
-    let (nearest, scan) = (&fetched.nearest, fetched.scans[table].as_ref().and_then(|scan| scan.as_ref().ok()));
+    let fetched = batch.fetched()?;
+    let shard = &batch.shards[table];
+    let nearest = &fetched.nearest;
+    let scan = fetched.scans[table].as_ref().and_then(|scan| scan.as_ref().ok());
     let tail_size = nearest.tail_sizes.iter().find(|(index, _)| *index == table);
     Some(ShardRunStats {
         started_ms: millis(fetched.started.saturating_duration_since(context.started)),

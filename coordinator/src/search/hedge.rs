@@ -30,7 +30,8 @@ pub(super) async fn hedged_request<T, E, F: Future<Output = Result<T, E>>>(
     delays: HedgeDelays,
     mut may_hedge: impl FnMut(bool) -> bool,
 ) -> Result<T, Vec<E>> {
-    let (mut attempts, mut failures) = (attempts.into_iter().peekable(), Vec::new());
+    let mut attempts = attempts.into_iter().peekable();
+    let mut failures = Vec::new();
     let mut in_flight: FuturesUnordered<F> = attempts.next().into_iter().collect();
     let mut hedge_delay = delays.hedge_delay.filter(|hedge_delay| *hedge_delay < delays.stall_timeout);
     loop {
@@ -73,7 +74,8 @@ mod tests {
         script: &[ScriptedAttempt],
         may_hedge: bool,
     ) -> (Result<&'static str, Vec<&'static str>>, u128, usize) {
-        let (started, created) = (Instant::now(), AtomicUsize::new(0));
+        let started = Instant::now();
+        let created = AtomicUsize::new(0);
         let attempts = script.iter().map(|(ms, outcome)| {
             created.fetch_add(1, Ordering::Relaxed);
             async move {

@@ -168,7 +168,8 @@ impl FusedHit {
 
 /// Counts a shard as failed if it is missing from either ranking.
 fn combine_coverage(vector: SearchCoverage, keyword: SearchCoverage) -> SearchCoverage {
-    let (total, mut failures) = (vector.shards.total, vector.failures);
+    let total = vector.shards.total;
+    let mut failures = vector.failures;
     failures.extend(keyword.failures);
     failures.sort_by_key(|failure| failure.shard);
     failures.dedup_by_key(|failure| failure.shard);

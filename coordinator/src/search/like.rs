@@ -22,7 +22,8 @@ pub(super) async fn fetch_entry_vector(
     let target = scope.shard_target(workers, scope.route(&id.namespace, id.key.as_str())?);
     let ids = std::slice::from_ref(id);
     let look_up = |target: ShardTarget, lsn_tracking| async move {
-        let (span, include) = (worker_span::sql("read", &target), &[IncludeField::Vector]);
+        let span = worker_span::sql("read", &target);
+        let include = &[IncludeField::Vector];
         span.finish(read::get_with_lsn(&target.pool, &target.table, ids, None, include, lsn_tracking, deadline).await)
     };
     let (target, result) = reader.read(&target, ReplicaPreference::Any, deadline, look_up).await;

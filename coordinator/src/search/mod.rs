@@ -176,7 +176,8 @@ impl Searcher {
         deadline: Instant,
     ) -> Result<SearchResponse, RequestError> {
         let reader = &ReplicaReader::new(self, search, scope.routing.version, SessionToken::default());
-        let (query, started) = (SearchQuery::Vector(vector), Instant::now());
+        let query = SearchQuery::Vector(vector);
+        let started = Instant::now();
         let context = SearchContext { searcher: self, scope, search, reader, query, started, deadline };
         Ok(execute::search_with_restart(&context).await?.response)
     }

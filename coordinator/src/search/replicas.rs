@@ -115,7 +115,8 @@ impl<'a> ReplicaReader<'a> {
         deadline: Instant,
         read: &impl Fn(ShardTarget, LsnTracking) -> F,
     ) -> (ShardTarget, Result<T, ShardError>) {
-        let (session, catalog_version) = (&self.session, self.catalog_version);
+        let session = &self.session;
+        let catalog_version = self.catalog_version;
         let read = |target: ShardTarget| async move {
             target.check_not_superseded(session, catalog_version)?;
             Ok(read(target, LsnTracking::Off).await?.value)

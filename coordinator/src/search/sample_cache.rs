@@ -101,7 +101,8 @@ impl<T: Send + Sync + 'static> SampleCache<T> {
             SampleSlot { value, table_rows, load_started_at: now, load_failed: false, last_used_at: now },
         );
         drop(tables);
-        let (cache, load_future) = (self.clone(), load(target.clone(), now + LOAD_TIMEOUT));
+        let cache = self.clone();
+        let load_future = load(target.clone(), now + LOAD_TIMEOUT);
         tokio::spawn(async move {
             match load_future.await {
                 Ok(value) => cache.store(&key, value),
@@ -202,7 +203,8 @@ mod tests {
 
     #[test]
     fn failed_refresh_keeps_old_sample_and_retries_soon() {
-        let (cache, started) = (SampleCache::new(CONFIG), Instant::now());
+        let cache = SampleCache::new(CONFIG);
+        let started = Instant::now();
         cache.tables.lock().unwrap().insert(table_key(0), test_slot(Some(1), started));
         cache.mark_failed(&table_key(0));
         cache.mark_failed(&table_key(1));

@@ -45,7 +45,9 @@ pub(super) struct IdHashes(HashSet<u64>);
 
 impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
     pub(super) fn new(throttle: &'a ImportThrottle, state: &'a mut ImportState, on_progress: P) -> Self {
-        let (in_flight, ids, hasher) = (FuturesUnordered::new(), HashSet::new(), RandomState::new());
+        let in_flight = FuturesUnordered::new();
+        let ids = HashSet::new();
+        let hasher = RandomState::new();
         Self { state, on_progress, throttle, in_flight, in_flight_ids: ids, memory: Reservation::default(), hasher }
     }
 
@@ -122,7 +124,8 @@ mod tests {
 
     #[test]
     fn batches_run_concurrently_unless_they_share_an_id() {
-        let (mut state, mut reported) = (ImportState::default(), Vec::new());
+        let mut state = ImportState::default();
+        let mut reported = Vec::new();
         let throttle = ImportThrottle::new(3);
         let mut pipeline =
             CommitPipeline::new(&throttle, &mut state, |state: &ImportState| reported.push(state.written));

@@ -146,7 +146,8 @@ impl Writer {
     ) -> Result<u64, RequestError> {
         let mut router = PartRouter::new(self, scope, WriteItems::Namespace(namespace))?;
         router.check_quorum()?;
-        let (mut parts, mut remaining) = (Vec::new(), limit);
+        let mut parts = Vec::new();
+        let mut remaining = limit;
         while remaining > 0 && !router.is_done() {
             let limit = Some(remaining);
             let write = &|target: ShardTarget, buckets: Arc<[Unit]>| async move {

@@ -56,7 +56,8 @@ impl Writer {
         if scope.collection.settings.embedder.is_none() {
             return Ok(());
         }
-        let (mut texts, mut targets) = (Vec::new(), Vec::new());
+        let mut texts = Vec::new();
+        let mut targets = Vec::new();
         for VectorSlot { value, vector } in slots {
             if vector.is_some() {
                 continue;

@@ -340,7 +340,9 @@ impl Writer {
         let router = PartRouter::new(self, scope, WriteItems::Entries(&ids))?;
         let rows = rows.as_slice();
         let parts = router.run(|part: Part| self.copy_part(original, session, part, rows)).await?;
-        let (part_count, mut written, mut errors) = (parts.len(), 0, Vec::new());
+        let part_count = parts.len();
+        let mut written = 0;
+        let mut errors = Vec::new();
         for part in parts {
             match part.values {
                 Ok(_) => written += part.units.len() as u64,
@@ -373,7 +375,8 @@ impl Writer {
         let mut retry_deadline = None;
         let mut in_doubt_error: Option<ShardError> = None;
         loop {
-            let (rows, batch_id) = (&rows, &batch_id);
+            let rows = &rows;
+            let batch_id = &batch_id;
             let write = |target: ShardTarget| async move {
                 copy::import(&target.pool, &target.table, rows, batch_id, Instant::now() + BATCH_TIMEOUT).await
             };

@@ -25,7 +25,8 @@ pub(crate) fn estimate_value_bytes(json: &[u8]) -> usize {
 }
 
 fn estimate(json: &[u8], is_vector: impl Fn(u128, &[u8]) -> bool) -> usize {
-    let (mut bytes, mut rest) = (json.len(), json);
+    let mut bytes = json.len();
+    let mut rest = json;
     // A bit stack of the open containers: a leading 1, then 1 for an object and 0 for an array.
     // JSON that is deep enough to overflow it is rejected by the parser.
     let mut nesting = 1_u128;

@@ -100,9 +100,11 @@ impl Writer {
         embedders: Arc<Embedders>,
         max_waiting: usize,
     ) -> Self {
-        let (routing_watch, wait_permits) = (node.watch_routing(), SharedQuota::new(max_waiting));
+        let routing_watch = node.watch_routing();
+        let wait_permits = SharedQuota::new(max_waiting);
         let failover = FailoverWaiter::new(routing_watch.clone(), workers.clone(), wait_permits.clone());
-        let (reference_mutex, copy_failures) = (Arc::default(), Arc::default());
+        let reference_mutex = Arc::default();
+        let copy_failures = Arc::default();
         let usage_cache = NamespaceUsageCache::start(AgentClient::new(node.client().clone()), routing_watch.clone());
         Self {
             node,
@@ -154,7 +156,8 @@ async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardErro
     let ShardWriteOptions { session, wait_permit, deadline, kind } = options;
     let cutover_deadline = deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
     let failover_deadline = deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT);
-    let (mut in_doubt_error, mut attempts) = (None, 0);
+    let mut in_doubt_error = None;
+    let mut attempts = 0;
     // The target may be stale, because embedding text or waiting for the writer lock took time.
     if writer.failover.has_route_changed(&target) {
         target = writer.refresh_target(target);
@@ -212,7 +215,8 @@ async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardErro
     let WriteOutput { value, lsn: position } = result?;
     writer.failover.record_success(&target);
     if let Some(lsn) = position {
-        let (group, position) = (target.route.group, GroupPosition { generation: target.route.group_generation, lsn });
+        let group = target.route.group;
+        let position = GroupPosition { generation: target.route.group_generation, lsn };
         // The current version is at least as new as the one that resolved `target`.
         session.record_write(group, position, writer.routing_watch.borrow().version);
         // An unflushed write's LSN can be ahead of commits that are not visible yet. See

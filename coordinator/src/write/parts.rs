@@ -116,7 +116,8 @@ impl<'a> PartRouter<'a> {
         max_parts: usize,
         write: impl Fn(Part) -> F,
     ) -> Result<Vec<PartResult<T>>, RequestError> {
-        let (mut sent_units, mut writes) = (Vec::new(), Vec::new());
+        let mut sent_units = Vec::new();
+        let mut writes = Vec::new();
         for part in self.pending.drain(..max_parts.min(self.pending.len())) {
             sent_units.push(part.units.clone());
             writes.push(write(part));
@@ -235,7 +236,8 @@ pub(super) fn select<'a, T>(items: &'a [T], units: &[Unit]) -> Vec<&'a T> {
 /// does not assume that nothing changed. `operation` names the request in that error.
 pub(super) fn total_count(parts: Vec<PartResult<u64>>, operation: &'static str) -> Result<u64, RequestError> {
     let part_count = parts.len();
-    let (mut count, mut errors) = (0, Vec::new());
+    let mut count = 0;
+    let mut errors = Vec::new();
     for part in parts {
         match part.values {
             Ok(counts) => count += counts.iter().sum::<u64>(),

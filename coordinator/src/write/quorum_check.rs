@@ -20,7 +20,8 @@ impl Writer {
     /// few workers are available or a setting on the primary is unsafe. Uses only cached agent
     /// statuses.
     pub(super) fn check_quorum(&self, target: &ShardTarget) -> Result<(), RequestError> {
-        let (catalog, status_cache) = (self.routing_watch.borrow().catalog.clone(), &self.status_cache);
+        let catalog = self.routing_watch.borrow().catalog.clone();
+        let status_cache = &self.status_cache;
         let group = catalog.groups.get(&target.route.group);
         let Some(group) = group.filter(|_| target.table.settings.durability == Durability::Quorum) else {
             return Ok(());

@@ -71,7 +71,8 @@ impl Writer {
         let slot = VectorSlot { value: value.as_deref(), vector: &mut vector };
         self.fill_request_vectors(&mut scope, vec![slot], options).await?;
         let reached_limit = self.reached_limit(&scope, &id.namespace);
-        let (namespace, key) = (id.namespace.to_string(), id.key.to_string());
+        let namespace = id.namespace.to_string();
+        let key = id.key.to_string();
         let row = WriteRow {
             namespace,
             key,

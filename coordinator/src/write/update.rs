@@ -116,7 +116,8 @@ fn merge_metadata(
 /// Adds up the shards' counts. If a shard rejected the update, the error states whether other shards
 /// applied it.
 fn total_updated(parts: Vec<PartResult<u64>>) -> Result<u64, RequestError> {
-    let (applied, total) = (parts.iter().filter(|part| part.values.is_ok()).count(), parts.len());
+    let applied = parts.iter().filter(|part| part.values.is_ok()).count();
+    let total = parts.len();
     let mut result = total_count(parts, "update");
     if let Err(RequestError::Invalid(errors)) = &mut result {
         let effect = match applied {

@@ -266,7 +266,8 @@ impl<'de> Visitor<'de> for ExplainRequestVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<ExplainRequest, A::Error> {
-        let (mut analyze, mut pg_plan) = (None, None);
+        let mut analyze = None;
+        let mut pg_plan = None;
         let search_fields = SearchFieldsAccess { fields, analyze: &mut analyze, pg_plan: &mut pg_plan };
         let search = SearchRequest::from_members(MapAccessDeserializer::new(search_fields))?;
         Ok(ExplainRequest { search, analyze: analyze.unwrap_or(false), pg_plan: pg_plan.unwrap_or(false) })

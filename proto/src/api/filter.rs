@@ -149,7 +149,8 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedSeqVisitor<T> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
-        let (mut list, mut total_weight) = (Vec::new(), 0);
+        let mut list = Vec::new();
+        let mut total_weight = 0;
         while let Some(element) = elements.next_element::<T>()? {
             total_weight += (self.weight)(&element);
             if total_weight > 4 * self.limit {

@@ -31,7 +31,8 @@ impl Stanza {
     pub fn parse(name: &str) -> Option<Self> {
         let (cluster_id, rest) = name.split_once('-')?;
         let (group, group_name) = rest.split_once('-')?;
-        let (group, group_name) = (GroupId(group.parse().ok()?), GroupName::parse(group_name).ok()?);
+        let group = GroupId(group.parse().ok()?);
+        let group_name = GroupName::parse(group_name).ok()?;
         let is_cluster_id = !cluster_id.is_empty() && cluster_id.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_cluster_id.then(|| Self { cluster_id: cluster_id.to_owned(), group, group_name })
     }

@@ -39,7 +39,9 @@ pub fn is_exact_object(json: &[u8]) -> bool {
 /// Returns the length of the object at the start of `json`, or fails with the offset of its first
 /// inexact number.
 fn scan_object(json: &[u8]) -> Result<usize, usize> {
-    let (mut offset, mut depth, mut in_string) = (0, 0_usize, false);
+    let mut offset = 0;
+    let mut depth = 0_usize;
+    let mut in_string = false;
     while let Some(byte) = json.get(offset) {
         let mut length = 1;
         match byte {

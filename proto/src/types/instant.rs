@@ -30,7 +30,8 @@ pub fn parse_instant(text: &str) -> Option<i128> {
 /// Converts `HH:MM` to minutes.
 fn clock_minutes(text: &str) -> Option<i128> {
     let [_, _, b':', _, _] = text.as_bytes() else { return None };
-    let (hours, minutes) = (digits::<i128>(&text[..2])?, digits::<i128>(&text[3..])?);
+    let hours = digits::<i128>(&text[..2])?;
+    let minutes = digits::<i128>(&text[3..])?;
     (hours < 24 && minutes < 60).then_some(hours * 60 + minutes)
 }
 

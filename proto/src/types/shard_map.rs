@@ -144,7 +144,8 @@ mod tests {
     #[test]
     fn split_moves_about_half_of_one_shard_and_nothing_else() {
         let [kept, given] = initial(1).1.halves().unwrap();
-        let (before, after) = (map([initial(0), initial(1)]), map([initial(0), (1, kept), (2, given)]));
+        let before = map([initial(0), initial(1)]);
+        let after = map([initial(0), (1, kept), (2, given)]);
         let mut counts = [0; 3];
         for namespace in (0..4_000).map(|number| format!("tenant-{number}")) {
             let [old, new] = [&before, &after].map(|map| map.shard_of(&namespace, "key").unwrap().0);

@@ -68,7 +68,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let [_, base, queries] = &std::env::args().collect::<Vec<_>>()[..] else {
         return Err("usage: recall BASE.f16bin QUERIES.f16bin".into());
     };
-    let (rows, mut queries) = (read_f16bin(base)?, read_f16bin(queries)?);
+    let rows = read_f16bin(base)?;
+    let mut queries = read_f16bin(queries)?;
     queries.truncate(MAX_QUERIES);
     if rows.len() < K || queries.is_empty() {
         return Err(format!("the files need at least {K} rows and 1 query").into());
@@ -85,7 +86,10 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     println!("confidence  recall@{K}  refined  candidates  time per search");
     for confidence in [1.0, 1.5, 1.9, 2.5] {
-        let (mut hits, mut refined, mut candidates, mut elapsed) = (0, 0, 0, Duration::ZERO);
+        let mut hits = 0;
+        let mut refined = 0;
+        let mut candidates = 0;
+        let mut elapsed = Duration::ZERO;
         for (query, kth) in queries.iter().zip(&truth) {
             let started = Instant::now();
             let mut search = Search::new(Metric::Cosine, query, SearchParams { confidence, ..SearchParams::new(K) })?;
@@ -98,7 +102,8 @@ fn main() -> Result<(), Box<dyn Error>> {
             candidates += result.candidates.len();
         }
         let mean = |total: usize| total as f64 / queries.len() as f64;
-        let (recall, time) = (mean(hits) / K as f64, elapsed / queries.len() as u32);
+        let recall = mean(hits) / K as f64;
+        let time = elapsed / queries.len() as u32;
         println!("{confidence:10.1}  {recall:9.4}  {:7.0}  {:10.1}  {time:15.2?}", mean(refined), mean(candidates));
     }
     Ok(())

@@ -30,7 +30,8 @@ pub(super) async fn execute(archiver: &Archiver, command: ArchiveCommand) -> Res
             archiver.state.send_modify(|state| {
                 if !state.backup_running {
                     state.require_backup(if full { BackupKind::Full } else { BackupKind::Incremental });
-                    (state.backup_running, state.backup_error) = (true, None);
+                    state.backup_running = true;
+                    state.backup_error = None;
                     archiver.repository_work_requested.notify_one();
                 }
             });

@@ -150,7 +150,8 @@ impl Archiver {
 
     /// Updates the archive's metrics, which only the active primary exports.
     pub fn update_gauges(&self) {
-        let (status, metrics) = (self.status(), &self.worker.metrics);
+        let status = self.status();
+        let metrics = &self.worker.metrics;
         let values = [
             (&metrics.archive_failing, i64::from(status.archive_error.is_some())),
             (&metrics.archive_pending_segments, status.pending_segments as i64),

@@ -128,7 +128,8 @@ impl WalMonitor<'_> {
     /// the archive.
     fn handle_failure(&mut self, error: &ArchiveError) {
         if matches!(error, ArchiveError::Postgres(_)) {
-            (self.session, self.next_heartbeat_at) = (None, None);
+            self.session = None;
+            self.next_heartbeat_at = None;
         } else if !self.was_overridden {
             return;
         }

@@ -77,7 +77,8 @@ fn describe(mut stanzas: Vec<StanzaListing>) -> String {
     }
     stanzas.sort_by(|left, right| left.stanza.cmp(&right.stanza));
     let time = |unix_ms| Timestamp::from_millisecond(unix_ms).unwrap_or_default();
-    let (mut text, mut cluster) = (String::new(), None);
+    let mut text = String::new();
+    let mut cluster = None;
     for StanzaListing { stanza, status } in &stanzas {
         if cluster.replace(&stanza.cluster_id) != Some(&stanza.cluster_id) {
             text.push_str(&format!("cluster {}\n", stanza.cluster_id));
@@ -88,7 +89,8 @@ fn describe(mut stanzas: Vec<StanzaListing>) -> String {
         }
         for backup in &status.backups {
             let kind = if backup.full { "full" } else { "incremental" };
-            let (ended, mebibytes) = (time(backup.finished_unix_s * 1000), backup.bytes as f64 / f64::from(1 << 20));
+            let ended = time(backup.finished_unix_s * 1000);
+            let mebibytes = backup.bytes as f64 / f64::from(1 << 20);
             let damage = if backup.has_corrupt_pages { ", has corrupt pages" } else { "" };
             text.push_str(&format!("    {kind} backup {}, ended {ended}, {mebibytes:.1} MiB{damage}\n", backup.label));
         }

@@ -66,7 +66,8 @@ impl ArchiveState {
     }
 
     pub(super) fn finish_backup(&mut self, error: Option<String>) {
-        (self.backup_running, self.backup_error) = (false, error);
+        self.backup_running = false;
+        self.backup_error = error;
     }
 
     /// Returns true if a successful backup, which began at `marks_at_start`, follows the whole gap.
@@ -74,7 +75,8 @@ impl ArchiveState {
         let is_closed = self.gap_marks > 0 && self.gap_marks == marks_at_start;
         if is_closed {
             // The times between the gap and the backup's end cannot be restored.
-            (self.gap_marks, self.archived) = (0, None);
+            self.gap_marks = 0;
+            self.archived = None;
         }
         is_closed
     }

@@ -28,7 +28,8 @@ impl WalSegment {
 
 impl fmt::Display for WalSegment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (high, low) = (self.number / SEGMENTS_PER_4_GIB, self.number % SEGMENTS_PER_4_GIB);
+        let high = self.number / SEGMENTS_PER_4_GIB;
+        let low = self.number % SEGMENTS_PER_4_GIB;
         write!(f, "{:08X}{high:08X}{low:08X}", self.timeline)
     }
 }
@@ -42,7 +43,8 @@ pub(super) fn history_file_name(timeline: u32) -> String {
 ///
 /// The segment in which a timeline ends is not included, because the next timeline has a copy of it.
 pub(super) fn inherited_segments(history: &str, archived: WalSegment) -> Vec<WalSegment> {
-    let (mut segments, mut first_number) = (Vec::new(), 0);
+    let mut segments = Vec::new();
+    let mut first_number = 0;
     for (timeline, end) in history.lines().filter_map(parse_history_line) {
         let end_number = end.0 / SEGMENT_BYTES;
         if timeline == archived.timeline {

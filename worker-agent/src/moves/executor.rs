@@ -134,7 +134,8 @@ impl MoveExecutor {
     /// connection to the leader cannot leave a step half done.
     pub async fn execute(self: &Arc<Self>, command: MoveCommand) -> Result<MoveResponse, MoveCommandError> {
         let executor = Arc::clone(self);
-        let (id, operation) = (command.spec.id, command.operation);
+        let id = command.spec.id;
+        let operation = command.operation;
         let task = tokio::spawn(async move {
             let result = executor.execute_serialized(command).await;
             executor.publish_wait_reason(id, &result);
@@ -346,7 +347,8 @@ impl HeldFence {
         phase_version: CatalogVersion,
         max_hold: Duration,
     ) -> Self {
-        let (marker, requested_at) = (fence.marker, fence.requested_at);
+        let marker = fence.marker;
+        let requested_at = fence.requested_at;
         let (retire_tx, retire_rx) = oneshot::channel();
         let task = tokio::spawn(async move {
             let _apply_guard = apply_guard;

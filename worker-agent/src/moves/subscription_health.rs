@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn error_count_resets_on_progress() {
-        let (mut health, now) = (SubscriptionHealth::default(), Instant::now());
+        let mut health = SubscriptionHealth::default();
+        let now = Instant::now();
         assert_eq!(health.check(&status(3, 70), 0, now).unwrap(), None, "errors before the first check are ignored");
         let reason = health.check(&status(3, 170), 0, now).unwrap().unwrap();
         assert!(reason.contains("had 100 errors"), "{reason}");
@@ -112,7 +113,8 @@ mod tests {
 
     #[test]
     fn stall_is_an_error_only_after_the_timeout() {
-        let (mut health, start) = (SubscriptionHealth::default(), Instant::now());
+        let mut health = SubscriptionHealth::default();
+        let start = Instant::now();
         let stalled = SubscriptionStatus { is_receiving: false, ..status(0, 0) };
         assert_eq!(health.check(&stalled, 4, start).unwrap(), None);
         assert!(health.check(&stalled, 4, start + STALL_TIMEOUT).unwrap().unwrap().contains("receives nothing"));

@@ -42,7 +42,8 @@ pub(super) async fn execute(
     command: &MoveCommand,
 ) -> Result<MoveResponse, MoveCommandError> {
     let spec = &command.spec;
-    let (worker, is_routed) = (&*executor.worker, sql::is_routed(spec));
+    let worker = &*executor.worker;
+    let is_routed = sql::is_routed(spec);
     let archiver = executor.archiver.as_deref();
     if command.operation == MoveOperation::CreateSubscription {
         check_archive_works(archiver)?;
@@ -83,7 +84,8 @@ pub(super) async fn execute(
         MoveOperation::CreateSubscription => {
             let no_source = || MoveCommandError::Impossible { reason: "the source's group was removed".to_owned() };
             let source = spec.source_addresses.values().next().ok_or_else(no_source)?;
-            let (password, ca_file) = (executor.read_password()?, &executor.ca_file);
+            let password = executor.read_password()?;
+            let ca_file = &executor.ca_file;
             let rate = worker.config.moves.copy_bytes_per_second();
             let subscription_oid =
                 subscription::create(session, spec, source, &password, ca_file.as_deref(), rate).await?;
@@ -108,7 +110,8 @@ pub(super) async fn execute(
             Ok(MoveResponse::done())
         }
         MoveOperation::WaitForMarker => {
-            let (marker, started_at) = (subscription_marker(command)?, Instant::now());
+            let marker = subscription_marker(command)?;
+            let started_at = Instant::now();
             loop {
                 let arrived = sql::last_marker(session, spec).await?;
                 if arrived >= marker {

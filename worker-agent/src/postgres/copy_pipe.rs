@@ -19,7 +19,8 @@ pub(crate) async fn pipe(
     writer: &PgSession,
     copy_in: &str,
 ) -> Result<u64, PgError> {
-    let (read, write) = ("read a source's rows", "write rows to a copy");
+    let read = "read a source's rows";
+    let write = "write rows to a copy";
     let (chunks, sink) = tokio::try_join!(
         reader.with_timeout(read, reader.client().copy_out(copy_out)),
         writer.with_timeout(write, writer.client().copy_in::<_, Bytes>(copy_in))

@@ -133,7 +133,8 @@ impl WorkerRegistrar {
 
     fn build_request(&self, state: &ServerState) -> Option<RegistrationRequest> {
         let server_info = self.server_info(state)?;
-        let (config, connect_options) = (&self.worker.config, self.worker.connect_options());
+        let config = &self.worker.config;
+        let connect_options = self.worker.connect_options();
         let worker = WorkerRegistration {
             uid: self.worker.uid(),
             name: config.name.clone(),

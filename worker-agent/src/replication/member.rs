@@ -92,8 +92,11 @@ impl GroupMember {
     /// Creates a member from the `persisted` state that was loaded from `state_file`.
     pub fn new(replica: ReplicaServer, state_file: PathBuf, persisted: PersistedMemberState) -> Self {
         let replication = watch::Sender::new(persisted.replication.clone());
-        let (cached_report, last_leader_contact, lags) = (watch::Sender::new(None), Mutex::default(), Mutex::default());
-        let (shutting_down, nonce_warning_logged) = (AtomicBool::new(false), AtomicBool::new(false));
+        let cached_report = watch::Sender::new(None);
+        let last_leader_contact = Mutex::default();
+        let lags = Mutex::default();
+        let shutting_down = AtomicBool::new(false);
+        let nonce_warning_logged = AtomicBool::new(false);
         Self {
             replica,
             state_file,

@@ -72,7 +72,8 @@ pub async fn run(
             recovery: staging.load_record().map(|record| record.to_recovery()),
         });
         let reporter = Reporter::new(config, credentials);
-        let (listings, commands) = (reporter.watch_listings(), reporter.watch_commands());
+        let listings = reporter.watch_listings();
+        let commands = reporter.watch_commands();
         let mut restorer =
             Restorer { config, identity_file, pgbackrest: &pgbackrest, staging: &mut staging, report: &report };
         let flow = tokio::select! {

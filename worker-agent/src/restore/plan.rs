@@ -34,7 +34,8 @@ impl Segment {
 
 impl fmt::Display for Segment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (log, segment) = (self.number / SEGMENTS_PER_LOG, self.number % SEGMENTS_PER_LOG);
+        let log = self.number / SEGMENTS_PER_LOG;
+        let segment = self.number % SEGMENTS_PER_LOG;
         write!(f, "{:08X}{log:08X}{segment:08X}", self.timeline)
     }
 }

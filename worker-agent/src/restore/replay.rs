@@ -84,7 +84,9 @@ pub(super) fn verify(job: &RecoveryJob, plan: &RecoveryPlan, traces: &ReplayTrac
     if is_promoted && job.target != RecoveryTarget::Latest {
         return Ok(());
     }
-    let (stanza, next_segment, last_commit) = (job.stanza.to_string(), plan.next_segment.to_string(), last_commit(log));
+    let stanza = job.stanza.to_string();
+    let next_segment = plan.next_segment.to_string();
+    let last_commit = last_commit(log);
     let read_all_segments = requested.lines().any(|name| name == next_segment);
     if read_all_segments && plan.has_gap {
         return Err(RestoreError::MissingSegment { stanza, segment: next_segment, last_commit });

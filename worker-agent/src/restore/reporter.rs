@@ -53,9 +53,12 @@ impl<'a> Reporter<'a> {
     /// Sends the current report every second, until a coordinator responds that no restore concerns
     /// this worker. After a failure, the next report goes to the next coordinator.
     pub(super) async fn report_until_initialize(&self, report: &watch::Sender<RestoreReport>) {
-        let (mut index, mut failures, mut has_logged_wait) = (0, FailureStreak::default(), false);
+        let mut index = 0;
+        let mut failures = FailureStreak::default();
+        let mut has_logged_wait = false;
         loop {
-            let (url, body) = (self.coordinators[index].trim_end_matches('/'), report.borrow().clone());
+            let url = self.coordinators[index].trim_end_matches('/');
+            let body = report.borrow().clone();
             let deadline = Instant::now() + REQUEST_TIMEOUT;
             let result: Result<RestoreInstruction, CallError> =
                 self.client.post(url, RESTORE_PATH, &body, deadline).await;

@@ -75,7 +75,8 @@ fn parse_info(json: &str) -> Result<Option<(String, StanzaContents)>, PgBackRest
     Ok(stanzas.first().and_then(|stanza| {
         let database = stanza.db.iter().max_by_key(|database| database.id)?;
         let backups = stanza.backup.iter().filter(|backup| backup.database.id == database.id).filter_map(to_backup);
-        let (major, backups) = (database.version.parse().ok()?, backups.collect());
+        let major = database.version.parse().ok()?;
+        let backups = backups.collect();
         Some((format!("{major}-{}", database.id), StanzaContents { major, backups, ..StanzaContents::default() }))
     }))
 }

@@ -98,7 +98,8 @@ impl Restorer<'_> {
         self.set_progress(job, format!("restoring base backup {label}"));
         self.staging.clear()?;
         // The explicit path lets the next agent process find a restore that outlived this one.
-        let (path, set) = (format!("--pg1-path={}", self.staging.data_dir().display()), format!("--set={label}"));
+        let path = format!("--pg1-path={}", self.staging.data_dir().display());
+        let set = format!("--set={label}");
         // With this type, pgBackRest writes no recovery settings.
         self.pgbackrest.run(Some(&job.stanza), &["restore", &path, &set, "--type=none"]).await?;
 
@@ -130,7 +131,8 @@ impl Restorer<'_> {
                 break is_ready;
             }
         };
-        let (requested, log) = (self.staging.requested_files(), self.staging.server_log());
+        let requested = self.staging.requested_files();
+        let log = self.staging.server_log();
         replay::verify(job, plan, &ReplayTraces { is_promoted, requested: &requested, log: &log })
     }
 
@@ -141,7 +143,8 @@ impl Restorer<'_> {
         if !self.staging.wait_until_ready().await {
             return Err(RestoreError::ServerExited { log: replay::errors_in(&self.staging.server_log()) });
         }
-        let (session, owner_password) = (self.staging.connect(self.config).await?, Secret::random());
+        let session = self.staging.connect(self.config).await?;
+        let owner_password = Secret::random();
         sql::detach(&session, &owner_password).await?;
         sql::repair_schemas(&session, repairs).await?;
         sql::checkpoint(session).await?;

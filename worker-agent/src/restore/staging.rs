@@ -114,7 +114,8 @@ impl StagingArea {
     }
 
     pub(super) fn save_record(&self, record: &RecoveryRecord) -> Result<(), InitError> {
-        let (path, json) = (self.record_file(), serde_json::to_vec(record).expect("a record always serializes"));
+        let path = self.record_file();
+        let json = serde_json::to_vec(record).expect("a record always serializes");
         write_atomically(&path, &json, 0o600).map_err(file_error(&path))
     }
 
@@ -136,7 +137,8 @@ impl StagingArea {
     /// Replaces the original server's configuration in a restored base backup, and requests archive
     /// recovery of the WAL files in `allowed_files`.
     pub(super) fn prepare_recovery(&self, config: &AgentConfig, allowed_files: &str) -> Result<(), InitError> {
-        let (staged, postgres) = (&self.staged, &config.postgres);
+        let staged = &self.staged;
+        let postgres = &config.postgres;
         for path in [staged.standby_signal(), staged.replica_settings_file(), staged.restore_nonce_file()] {
             init::remove_file(&path)?;
         }
@@ -281,7 +283,8 @@ mod tests {
     const TIME: RecoveryTarget = RecoveryTarget::Time { unix_micros: 7 };
 
     fn record(target: RecoveryTarget, modified: bool) -> RecoveryRecord {
-        let (system_identifier, schemas) = ("1".to_owned(), BTreeSet::new());
+        let system_identifier = "1".to_owned();
+        let schemas = BTreeSet::new();
         let data = RecoveredData {
             system_identifier,
             catalog: None,

@@ -240,7 +240,8 @@ impl SchemaApplier {
     async fn apply_serialized(&self, mut desired: DesiredState) -> Result<DesiredStateAck, Arc<ApplyError>> {
         // The copy is large, and must not make otherwise equal states differ.
         let copy = desired.catalog.take();
-        let (catalog_version, requested_at) = (desired.catalog_version.0, Instant::now());
+        let catalog_version = desired.catalog_version.0;
+        let requested_at = Instant::now();
         let is_member = self.check_membership(&desired).is_ok();
         if is_member {
             self.worker.store_catalog(copy.as_ref()).await.map_err(ApplyError::from)?;
@@ -328,7 +329,8 @@ impl SchemaApplier {
         self.worker.store_catalog(copy).await?;
 
         let session = state.idle_connection.take(&self.worker, STATEMENT_TIMEOUT).await?;
-        let (mut completed, mut is_begun) = (CatalogVersion(0), false);
+        let mut completed = CatalogVersion(0);
+        let mut is_begun = false;
         if let Some(row) = applied_version::read(&session).await? {
             completed = row.created_through;
             if row.cluster_id != desired.cluster_id {

@@ -35,7 +35,8 @@ pub(super) async fn execute_plans(
         if is_newest { queue.lock().expect("the plan queue's lock is never poisoned").next() } else { None }
     };
     let tasks = (0..MAX_CONNECTIONS).map(|_| async {
-        let (mut failures, mut first_error) = (Vec::new(), None);
+        let mut failures = Vec::new();
+        let mut first_error = None;
         let Some(mut plan) = next() else {
             return Ok(failures);
         };

@@ -35,7 +35,8 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
     let current = applier.current();
     let mut delay = EXPIRY_INTERVAL;
     let mut failures = FailureStreak::default();
-    let (mut cursors, mut reset_at) = (ExpiryCursors::default(), Instant::now());
+    let mut cursors = ExpiryCursors::default();
+    let mut reset_at = Instant::now();
     loop {
         tokio::select! {
             _ = tokio::time::sleep(delay) => delay = EXPIRY_INTERVAL,
@@ -49,7 +50,8 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
             continue;
         }
         if reset_at.elapsed() >= CURSOR_RESET_INTERVAL {
-            (cursors, reset_at) = (ExpiryCursors::default(), Instant::now());
+            cursors = ExpiryCursors::default();
+            reset_at = Instant::now();
         }
         match expire_once(&worker, &desired, &mut cursors).await {
             Ok(0) => failures.reset(),

@@ -73,7 +73,9 @@ impl ProvisionPlan {
                 if collection.as_str() != table {
                     return true;
                 }
-                let (schema, collection, failure) = (schema.clone(), collection.clone(), failure.to_owned());
+                let schema = schema.clone();
+                let collection = collection.clone();
+                let failure = failure.to_owned();
                 self.conflicts.push(TableConflict::RewriteDeferred { schema, collection, failure });
                 false
             });

@@ -110,7 +110,8 @@ impl ServerAccount {
     /// cannot run as root, so such data was copied there manually.
     fn data_owner(layout: &ServerLayout) -> Option<Self> {
         let metadata = std::fs::metadata(layout.data_dir()).ok()?;
-        let (uid, gid) = (metadata.uid(), metadata.gid());
+        let uid = metadata.uid();
+        let gid = metadata.gid();
         (uid != 0 && layout.version_file().exists()).then(|| Self { name: uid.to_string(), uid, gid })
     }
 

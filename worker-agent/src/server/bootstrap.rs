@@ -168,7 +168,8 @@ async fn ensure_role(session: &PgSession, role: &str, extra_attribute: &str, pas
 }
 
 async fn grant_database_privileges(session: &PgSession, options: &ConnectOptions) -> Result<(), PgError> {
-    let (database, role) = (escape_identifier(&options.database), escape_identifier(COORDINATOR_ROLE));
+    let database = escape_identifier(&options.database);
+    let role = escape_identifier(COORDINATOR_ROLE);
     let move_role = escape_identifier(MOVE_ROLE);
     // The extension's types and operators are in `public`, so the roles get `usage` on that schema,
     // but not `create`.

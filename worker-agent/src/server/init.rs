@@ -417,7 +417,8 @@ mod tests {
     #[test]
     fn append_line_does_not_follow_symlinks() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, link) = (directory.path().join("file"), directory.path().join("link"));
+        let file = directory.path().join("file");
+        let link = directory.path().join("link");
         std::fs::write(&file, "# settings").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         assert!(append_line(&link, INCLUDE_ATOLL_CONF).is_err());

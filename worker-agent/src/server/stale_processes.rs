@@ -72,7 +72,8 @@ pub(crate) fn ignore_stale_pid(layout: &ServerLayout, command: &mut Command) {
 /// `pgbackrest restore` by an argument in the data or staging directory. Zombies have neither, so
 /// they do not match.
 fn find_processes(layout: &ServerLayout) -> Vec<Pid> {
-    let (data_dir, staging_dir) = (layout.data_dir(), layout.staging_dir());
+    let data_dir = layout.data_dir();
+    let staging_dir = layout.staging_dir();
     let canonical_dir = data_dir.canonicalize().ok();
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let is_stale = |process: &Path| match std::fs::read(process.join("comm")).unwrap_or_default().as_slice() {
@@ -124,9 +125,11 @@ mod tests {
         if !Path::new("/proc/self/comm").exists() {
             return;
         }
-        let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         let layout = ServerLayout::new(&directory.path().join("w1"));
-        let (data, other_data) = (layout.data_dir(), directory.path().join("w10"));
+        let data = layout.data_dir();
+        let other_data = directory.path().join("w10");
         std::fs::create_dir(data).unwrap();
         let mut stale = [
             spawn_fake("postgres", data, &other_data),

@@ -135,7 +135,8 @@ impl ServerSupervisor {
     }
 
     async fn stop(&self, postmaster: Postmaster) {
-        let (pid, started_at) = (postmaster.pid(), Instant::now());
+        let pid = postmaster.pid();
+        let started_at = Instant::now();
         postmaster.stop().await;
         self.terminate_stale_processes().await;
         tracing::info!(pid, took_ms = started_at.elapsed().as_millis(), "PostgreSQL stopped");

@@ -203,7 +203,9 @@ impl StatusStore {
     pub fn set_postgres_pid(&self, pid: Option<u32>) {
         self.write(|observed| {
             if observed.postgres_pid != pid {
-                (observed.postgres_pid, observed.postgres_up, observed.visible_lsn) = (pid, false, None);
+                observed.postgres_pid = pid;
+                observed.postgres_up = false;
+                observed.visible_lsn = None;
             }
         });
     }
@@ -233,8 +235,8 @@ impl StatusStore {
     /// Records the server's properties and, if it failed validation, the reason.
     pub fn set_server_info(&self, info: &ServerInfo, rejection: Option<String>) {
         self.write(|observed| {
-            (observed.server_info, observed.move_capabilities) =
-                (Some(info.to_postgres_info()), Some(info.move_capabilities));
+            observed.server_info = Some(info.to_postgres_info());
+            observed.move_capabilities = Some(info.move_capabilities);
             observed.rejection = rejection;
         });
     }
@@ -290,10 +292,13 @@ impl StatusStore {
                 observed.tables_id = Some(rand::random());
             }
 
-            (observed.counted_at, observed.counted_lsn, observed.stats_failing_since) =
-                (Some(started_at), lsn, failing_since);
-            (observed.bytes, observed.tables, observed.unplaced_schemas, observed.emptied_schemas) =
-                (database_bytes, tables, unplaced_schemas, emptied_schemas);
+            observed.counted_at = Some(started_at);
+            observed.counted_lsn = lsn;
+            observed.stats_failing_since = failing_since;
+            observed.bytes = database_bytes;
+            observed.tables = tables;
+            observed.unplaced_schemas = unplaced_schemas;
+            observed.emptied_schemas = emptied_schemas;
         });
         self.counted.send_replace(Some(started_at));
     }

@@ -44,7 +44,8 @@ pub async fn run(
     mut current: watch::Receiver<Option<Arc<DesiredState>>>,
     stop: CancellationToken,
 ) {
-    let (mut counter, mut idle_connection) = (RowCounter::default(), IdleConnection::default());
+    let mut counter = RowCounter::default();
+    let mut idle_connection = IdleConnection::default();
     let mut server_start = None;
     let mut failures = FailureStreak::default();
     let mut recount = RecountPolicy::Outdated;
@@ -128,8 +129,8 @@ async fn count(
     }
     let database_bytes = RowCounter::database_bytes(&session).await?;
     let tables = by_shard(desired, counter.count(&session, &served_schemas(desired), recount).await?);
-    let (unplaced, emptied) =
-        (orphans::unplaced_schemas(&session, desired).await?, orphans::emptied_schemas(&session, desired).await?);
+    let unplaced = orphans::unplaced_schemas(&session, desired).await?;
+    let emptied = orphans::emptied_schemas(&session, desired).await?;
     idle_connection.store(session);
     let failing_since = counter.failing_since();
     worker.status.set_stats(StatsSnapshot {

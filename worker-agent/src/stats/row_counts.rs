@@ -128,7 +128,8 @@ impl RowCounter {
     ) -> Result<Vec<TableSize>, PgError> {
         let set_lock_timeout = format!("set lock_timeout = {LOCK_TIMEOUT_MS}");
         session.run("set lock_timeout", &set_lock_timeout).await?;
-        let (mut sizes, mut failing) = (Vec::new(), HashMap::new());
+        let mut sizes = Vec::new();
+        let mut failing = HashMap::new();
         for row in session.query("list the tables", include_str!("tables.sql"), &[&schemas, &COMMENT_PREFIX]).await? {
             let table = TableActivity {
                 oid: row.get("oid"),
@@ -173,7 +174,9 @@ impl RowCounter {
     /// Warns if the table has never been counted and keeps failing. Other failures are logged at
     /// debug level, because older figures exist.
     fn log_failure(&mut self, table: &TableActivity, error: &PgError) {
-        let (schema, name, error_text) = (&table.schema, &table.name, error_chain(error));
+        let schema = &table.schema;
+        let name = &table.name;
+        let error_text = error_chain(error);
         let never_counted = !self.cache.contains_key(&table.oid) && !error.is_undefined_object();
         if never_counted {
             let failures = self.uncounted.entry(table.oid).or_default();
@@ -366,7 +369,10 @@ mod tests {
 
     fn cached_count(rows: u64) -> CachedCount {
         let large_namespaces = Vec::new();
-        let (bytes, vector_index_bytes, estimated_until, estimated_at_analyze) = (0, 0, None, None);
+        let bytes = 0;
+        let vector_index_bytes = 0;
+        let estimated_until = None;
+        let estimated_at_analyze = None;
         CachedCount {
             changes: 1_000,
             deletes: 0,

@@ -247,7 +247,8 @@ async fn prepare(args: &DevArgs, api_key: Option<SecretString>) -> Result<DevClu
     {
         return Err(directory::file_error("remove", &directory.cluster_file())(error));
     }
-    let (log_filter, recovery) = (args.log_level.clone(), args.recovery.clone());
+    let log_filter = args.log_level.clone();
+    let recovery = args.recovery.clone();
     Ok(DevCluster { directory, topology, binaries, log_filter, recovery, api_key })
 }
 

@@ -94,7 +94,9 @@ pub(super) async fn wait_for_catalog(
     internal: &Client,
     spinner: &ProgressBar,
 ) -> Result<(), CommandError> {
-    let (mut last_activity, mut next_report, mut exits) = (Instant::now(), Instant::now(), 0);
+    let mut last_activity = Instant::now();
+    let mut next_report = Instant::now();
+    let mut exits = 0;
     let mut reported: Vec<String> = Vec::new();
     while fetch::<PeerHealth>(internal, HEALTH_PATH).await.is_none() {
         let readiness = probe(public, "/readyz").await.and_then(|response| response.json::<ReadinessResponse>().ok());
@@ -117,7 +119,8 @@ pub(super) async fn wait_for_catalog(
                     spinner.suspend(|| print_stderr(advice));
                 }
             }
-            (reported, next_report) = (progress, Instant::now() + REPORT_INTERVAL);
+            reported = progress;
+            next_report = Instant::now() + REPORT_INTERVAL;
         }
         let Ok(exit) = tokio::time::timeout(POLL_INTERVAL, supervisor.next_exit()).await else { continue };
         if exit.name == coordinator_name(1)

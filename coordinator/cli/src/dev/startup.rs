@@ -69,7 +69,8 @@ pub(super) async fn start_cluster(
     cluster: &DevCluster,
     supervisor: &mut Supervisor,
 ) -> Result<ClusterFile, CommandError> {
-    let (clients, spinner) = (ClusterClients::new(cluster)?, progress::spinner());
+    let clients = ClusterClients::new(cluster)?;
+    let spinner = progress::spinner();
     tokio::select! {
         cluster_file = start_and_wait(cluster, supervisor, &clients, &spinner) => cluster_file,
         never = show_counts(&clients, &spinner), if !spinner.is_hidden() => match never {},

@@ -38,7 +38,8 @@ impl EtaEstimator {
             *baseline = (info.phase, now, done);
         }
         let (_, since, done_at_start) = *baseline;
-        let (elapsed, progress) = (now.saturating_duration_since(since), done.saturating_sub(done_at_start));
+        let elapsed = now.saturating_duration_since(since);
+        let progress = done.saturating_sub(done_at_start);
         let can_estimate = elapsed >= MIN_OBSERVATION_WINDOW && progress > 0;
         can_estimate.then(|| elapsed.mul_f64(total.saturating_sub(done) as f64 / progress as f64))
     }
@@ -62,7 +63,8 @@ mod tests {
 
     #[test]
     fn each_phase_is_estimated_separately() {
-        let (start, mut eta) = (Instant::now(), EtaEstimator::default());
+        let start = Instant::now();
+        let mut eta = EtaEstimator::default();
         let after = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(eta.format_suffix(&move_info("copying", 100, 0), start), "");
         assert_eq!(eta.format_suffix(&move_info("copying", 300, 0), after(1)), "", "too soon");

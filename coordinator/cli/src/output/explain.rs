@@ -171,7 +171,9 @@ fn phase_row(phase: &PhaseExplain) -> ChartRow {
 fn format_bar(span: &TimeSpan, total_ms: f64, width: usize, glyphs: &ChartGlyphs) -> String {
     let scale = if total_ms > 0.0 { width as f64 / total_ms } else { 0.0 };
     let column = |ms: f64| ((ms * scale) as usize).min(width - 1);
-    let (first, running, last) = (column(span.start_ms), column(span.running_ms), column(span.end_ms));
+    let first = column(span.start_ms);
+    let running = column(span.running_ms);
+    let last = column(span.end_ms);
     let glyph = |at: usize| match at {
         _ if at < first || at > last => glyphs.idle,
         _ if at < running => glyphs.waiting,
@@ -227,7 +229,8 @@ mod tests {
         let text = render(&serde_json::from_value(explanation).unwrap(), None);
         let lines: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        let (idle, busy) = (".".repeat(19), "#".repeat(20));
+        let idle = ".".repeat(19);
+        let busy = "#".repeat(20);
         let expected = [
             "SHARD WORKER STRATEGY EF FETCHED HITS MS 0 2.0 ms".to_owned(),
             format!("3 g1/w1 quantized - 14 10 1.0 .{idle}{busy}"),

@@ -210,8 +210,10 @@ impl Catalog {
         let losses = plan.losses();
 
         let RestorePlan { catalog: mut archived, groups, .. } = plan;
-        (cluster.replicas, cluster.initial_groups) = (settings.replicas.max(1), groups.len() as u32);
-        let (placements, layout) = (std::mem::take(&mut archived.placements), std::mem::take(&mut archived.layout));
+        cluster.replicas = settings.replicas.max(1);
+        cluster.initial_groups = groups.len() as u32;
+        let placements = std::mem::take(&mut archived.placements);
+        let layout = std::mem::take(&mut archived.layout);
         let pending = Some(PendingRestore { groups, placements, layout });
         // Every field that is not named here is restored.
         *self = Self {
@@ -231,7 +233,8 @@ impl Catalog {
         };
         let changed_at = CatalogVersion(self.version_at(index));
         for collection in self.collections.values_mut() {
-            (collection.changed_at, collection.converged) = (changed_at, false);
+            collection.changed_at = changed_at;
+            collection.converged = false;
             collection.copies.clear();
         }
         if let Some(schedule) = &mut self.schedule {
@@ -255,7 +258,8 @@ impl Catalog {
         let restored = self.awaited_group(name)?;
         let has_data = restored.worker == registration.name
             && restored.system_identifier == registration.server_info.system_identifier;
-        let (group, worker) = (name.to_string(), restored.worker.to_string());
+        let group = name.to_string();
+        let worker = restored.worker.to_string();
         (!has_data).then_some(CommandRejection::RestoredWorkerExpected { group, worker })
     }
 
@@ -270,7 +274,8 @@ impl Catalog {
             return;
         }
         let Some(pending) = self.restore.as_mut().and_then(|record| record.pending.take()) else { return };
-        (self.placements, self.layout) = (pending.placements, pending.layout);
+        self.placements = pending.placements;
+        self.layout = pending.layout;
         // The groups stopped at slightly different points, so only the authoritative copy is trusted.
         let stale = ReferenceCopyState::Stale(CatalogVersion(version));
         for collection in self.collections.values_mut() {

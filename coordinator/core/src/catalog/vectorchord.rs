@@ -50,7 +50,9 @@ mod tests {
     #[test]
     fn group_builds_the_index_only_if_every_member_has_the_extension() {
         let mut catalog = two_groups(&["w1", "w2"]);
-        let (group, primary, standby) = (GroupId(2), WorkerId(2), WorkerId(3));
+        let group = GroupId(2);
+        let primary = WorkerId(2);
+        let standby = WorkerId(3);
         catalog.collections.values_mut().for_each(|collection| collection.settings.index.kind = IndexKind::Vchordrq);
         let kind = |catalog: &Catalog| catalog.desired_state(group).unwrap().collections[0].settings.index.kind;
         assert_eq!(kind(&catalog), IndexKind::None);

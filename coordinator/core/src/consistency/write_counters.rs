@@ -180,7 +180,9 @@ mod tests {
     #[test]
     fn write_invalidates_its_namespaces_and_its_collection() {
         let mut counters = WriteCounters::new(LATE_WRITE_WINDOW_MS);
-        let (a, b, all) = (namespace_set("a"), namespace_set("b"), CounterSet::for_collection(&collection()));
+        let a = namespace_set("a");
+        let b = namespace_set("b");
+        let all = CounterSet::for_collection(&collection());
         let before = [&a, &b, &all].map(|set| counters.snapshot_if_idle(set, 0).unwrap());
         let touched = write_set(&["a", "a"]);
         counters.begin(&touched);

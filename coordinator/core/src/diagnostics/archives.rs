@@ -57,7 +57,8 @@ pub(super) fn pending_restore_finding(groups: &[String]) -> Finding {
 
 fn failure_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Option<Finding> {
     let status = status.as_ref()?;
-    let (error, pending) = (status.archive_error.as_ref()?, status.pending_segments);
+    let error = status.archive_error.as_ref()?;
+    let pending = status.pending_segments;
     Some(Finding {
         severity: Severity::Error,
         code: FindingCode::ArchiveFailing,

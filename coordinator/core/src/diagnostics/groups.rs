@@ -11,7 +11,8 @@ pub(super) fn check_group(group: &GroupHealth, findings: &mut Vec<Finding>) {
     let in_sync = members.iter().filter(|member| member.in_sync);
     let down: Vec<&str> = in_sync.clone().filter(|member| !member.up).map(|member| member.name.as_str()).collect();
     let available = group.available_in_sync();
-    let (in_sync_count, write_quorum) = (in_sync.count(), *write_quorum as usize);
+    let in_sync_count = in_sync.count();
+    let write_quorum = *write_quorum as usize;
     let group_finding = |severity, code, detail: String, action: String| {
         let subject = format!("group {name}");
         Finding { severity, code, subject, detail, action }
@@ -112,7 +113,8 @@ mod tests {
         let member = |spec: &&str| {
             let name = spec.trim_start_matches(['-', '~', '<']);
             let in_sync = name.chars().all(char::is_uppercase);
-            let (up, restored) = (!spec.starts_with('-'), spec.starts_with('<'));
+            let up = !spec.starts_with('-');
+            let restored = spec.starts_with('<');
             MemberHealth { name: name.to_owned(), in_sync, up, is_streaming: up && !spec.starts_with('~'), restored }
         };
         let members = members.iter().map(member).collect();

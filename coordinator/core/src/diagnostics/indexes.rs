@@ -126,7 +126,8 @@ mod tests {
     use atoll_proto::api::index_build::BlockingTransaction;
 
     fn worker(state: AgentIndexState, bytes: u64, lag_seconds: f64) -> WorkerHealth {
-        let (shard, collection) = (Some(ShardId(3)), "c".parse().unwrap());
+        let shard = Some(ShardId(3));
+        let collection = "c".parse().unwrap();
         let quantized = vec![AgentIndexStatus { shard, collection, state, rows: 1, bytes, lag_seconds }];
         let indexes = WorkerIndexes { quantized, ..WorkerIndexes::default() };
         WorkerHealth { up: true, indexes, ..WorkerHealth::default() }

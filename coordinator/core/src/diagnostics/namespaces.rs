@@ -48,7 +48,8 @@ impl RequestCounter {
     pub fn hot_namespace(&self, seconds: u64, dedicated_shards: impl Fn(&Namespace) -> usize) -> Option<HotNamespace> {
         let (namespace, count) = self.counts.iter().max_by_key(|(_, count)| *count)?;
         let total: u64 = self.counts.iter().map(|(_, count)| count).sum();
-        let (requests_per_second, percent) = (count / seconds.max(1), count * 100 / total.max(1));
+        let requests_per_second = count / seconds.max(1);
+        let percent = count * 100 / total.max(1);
         let is_hot = requests_per_second >= MIN_HOT_REQUESTS_PER_SECOND
             && percent >= 50
             && self.counts.len() >= MIN_ACTIVE_NAMESPACES;

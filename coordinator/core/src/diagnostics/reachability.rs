@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn only_a_partition_of_the_leader_blocks_commands() {
-        let (one, other) = (CoordinatorId(1), CoordinatorId(2));
+        let one = CoordinatorId(1);
+        let other = CoordinatorId(2);
         let partitions = [(one, workers(&[1]))].into();
         let cause =
             |worker, is_up, local, leader| unreachable_cause(WorkerId(worker), is_up, local, Some(leader), &partitions);

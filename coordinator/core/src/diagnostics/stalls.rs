@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn stall_time_accumulates_until_progress_resets_it() {
-        let (id, mut tracker) = (MoveId(1), StallTracker::default());
+        let id = MoveId(1);
+        let mut tracker = StallTracker::default();
         let mut observe = |version, rows, wait_reason: Option<&str>| {
             let source = Some(MoveProgress { wait_reason: wait_reason.map(str::to_owned), ..MoveProgress::empty(id) });
             let target = Some(MoveProgress { rows: Some(rows), ..MoveProgress::empty(id) });
@@ -112,7 +113,8 @@ mod tests {
 
     #[test]
     fn falling_lag_counts_as_progress_only_while_catching_up() {
-        let (id, mut tracker) = (MoveId(1), StallTracker::default());
+        let id = MoveId(1);
+        let mut tracker = StallTracker::default();
         let mut observe = |phase, lag_bytes| {
             let source = Some(MoveProgress { lag_bytes, ..MoveProgress::empty(id) });
             let target =

@@ -40,7 +40,9 @@ impl DisconnectTracker {
         let current_primary = Some((state.primary, state.generation));
         if self.tracked_primary != current_primary {
             self.saw_generation_start = self.tracked_primary.is_some();
-            (self.tracked_primary, self.tracking_since_ms, self.outages) = (current_primary, now_ms, BTreeMap::new());
+            self.tracked_primary = current_primary;
+            self.tracking_since_ms = now_ms;
+            self.outages = BTreeMap::new();
         }
         let timing = self.timing;
         let follower_report = |replica: &ReplicaId| {
@@ -101,15 +103,16 @@ mod tests {
     }
 
     fn tracker_at_generation_start() -> DisconnectTracker {
-        let (previous, mut tracker) =
-            (ReplicationState { generation: Generation(3), ..state() }, DisconnectTracker::default());
+        let previous = ReplicationState { generation: Generation(3), ..state() };
+        let mut tracker = DisconnectTracker::default();
         tracker.observe(&previous, &BTreeMap::new(), 0);
         tracker
     }
 
     #[test]
     fn outage_spans_first_to_last_disconnected_report() {
-        let (state, mut tracker) = (state(), tracker_at_generation_start());
+        let state = state();
+        let mut tracker = tracker_at_generation_start();
         tracker.observe(&state, &received(follower(false), 0), 1_000);
         assert!(tracker.disconnected_ms().is_empty(), "the standby is connected");
         tracker.observe(&state, &received(follower(true), 100), 2_000);
@@ -132,7 +135,8 @@ mod tests {
         for interruption in
             [received(stopped, 0), received(other_primary, 0), received(follower(true), 2_000), BTreeMap::new()]
         {
-            let (state, mut tracker) = (state(), tracker_at_generation_start());
+            let state = state();
+            let mut tracker = tracker_at_generation_start();
             tracker.observe(&state, &received(follower(true), 0), 500);
             tracker.observe(&state, &received(follower(true), 0), 900);
             assert!(tracker.disconnected_ms().is_empty(), "the standby was never connected");
@@ -146,7 +150,8 @@ mod tests {
 
     #[test]
     fn new_generation_resets_tracking() {
-        let (state, mut tracker) = (state(), tracker_at_generation_start());
+        let state = state();
+        let mut tracker = tracker_at_generation_start();
         tracker.observe(&state, &received(follower(false), 0), 1_000);
         let next = ReplicationState { generation: Generation(5), ..state };
         let disconnected = MemberReport { generation: Generation(5), ..follower(true) };
@@ -162,7 +167,8 @@ mod tests {
         for (member_report, first_ms, is_counted) in
             [(follower(true), 100, true), (follower(true), 2_100, false), (old_position, 100, false)]
         {
-            let (state, mut tracker) = (state(), DisconnectTracker::default());
+            let state = state();
+            let mut tracker = DisconnectTracker::default();
             tracker.observe(&state, &BTreeMap::new(), 0);
             tracker.observe(&state, &received(member_report.clone(), 0), first_ms);
             tracker.observe(&state, &received(member_report, 0), first_ms + 700);
@@ -176,7 +182,8 @@ mod tests {
 
     #[test]
     fn report_of_older_generation_does_not_prove_a_connection() {
-        let (state, mut tracker) = (state(), tracker_at_generation_start());
+        let state = state();
+        let mut tracker = tracker_at_generation_start();
         tracker.observe(&state, &received(MemberReport { generation: Generation(3), ..follower(false) }, 0), 1_000);
         tracker.observe(&state, &received(follower(true), 0), 2_000);
         tracker.observe(&state, &received(follower(true), 0), 3_000);

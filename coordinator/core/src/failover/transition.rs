@@ -101,7 +101,8 @@ pub fn apply_change(
             next.phase = GroupPhase::Promoting { candidate };
         }
         (GroupPhase::Promoting { candidate }, ReplicationChange::Activate) => {
-            (next.primary, next.phase) = (candidate, GroupPhase::Steady);
+            next.primary = candidate;
+            next.phase = GroupPhase::Steady;
             // The candidate may have been chosen before it started a permitted repair. A primary
             // must not keep that permission.
             next.repairing = state.repairing.filter(|replica| *replica != candidate);
@@ -116,7 +117,8 @@ pub fn apply_change(
         (GroupPhase::Steady, ReplicationChange::SetInSync { in_sync, caught_up })
             if is_valid_in_sync_set(state, &in_sync, &caught_up) =>
         {
-            (next.synchronous_set, next.in_sync) = (in_sync.clone(), in_sync);
+            next.synchronous_set = in_sync.clone();
+            next.in_sync = in_sync;
             next.repairing = state.repairing.filter(|replica| next.in_sync.contains(replica));
         }
         (GroupPhase::Steady, ReplicationChange::AllowRepair { replica: Some(replica) })
@@ -141,7 +143,8 @@ pub fn apply_change(
             }
         }
         (_, ReplicationChange::AcceptLoss { survivor }) if state.workers.contains(&survivor.worker) => {
-            (next.in_sync, next.repairing) = (BTreeSet::from([survivor]), None);
+            next.in_sync = BTreeSet::from([survivor]);
+            next.repairing = None;
             // Without a recorded nonce, the survivor is accepted even if it was restored from a
             // snapshot.
             next.restore_nonces.remove(&survivor.worker);

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn busy_keys_converge_to_equal_shares() {
-        let (mut ledger, mut held) = (ShareLedger::new(300), [0; 2]);
+        let mut ledger = ShareLedger::new(300);
+        let mut held = [0; 2];
         for _ in 0..300 {
             for (number, held) in (1..).zip(&mut held) {
                 if *held > 0 {

@@ -251,7 +251,8 @@ impl FilterChecker {
             ("lt", Comparison::Less, lt),
             ("lte", Comparison::LessOrEqual, lte),
         ];
-        let (mut conjuncts, mut metadata_bounds) = (Vec::new(), Vec::new());
+        let mut conjuncts = Vec::new();
+        let mut metadata_bounds = Vec::new();
         for (name, comparison, bound) in bounds {
             let Some(bound) = bound else { continue };
             let pointer = format!("{pointer}/{name}");

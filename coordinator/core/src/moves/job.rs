@@ -212,7 +212,8 @@ impl MoveJob {
             }
             // A routed copy does not advance during verification, so it catches up again afterwards.
             (MovePhase::Verifying, MovePhase::CatchingUp) if rows.is_some() => {
-                (next.verified, next.attempts) = (true, 0);
+                next.verified = true;
+                next.attempts = 0;
             }
             (MovePhase::Verifying | MovePhase::Fencing, MovePhase::CatchingUp) => next.attempts += 1,
             (MovePhase::Fencing, MovePhase::Switching) => {

@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn side_is_done_only_if_every_group_is() {
-        let (done, pending) = (Ok(MoveResponse::done()), Ok(MoveResponse::pending(Some("copying".to_owned()))));
+        let done = Ok(MoveResponse::done());
+        let pending = Ok(MoveResponse::pending(Some("copying".to_owned())));
         assert!(combine([done.clone(), done.clone()]).unwrap().done);
         let side = combine([done.clone(), pending.clone(), done.clone()]).unwrap();
         assert_eq!((side.done, side.wait_reason.as_deref()), (false, Some("copying")));

@@ -118,7 +118,8 @@ impl PhaseProgress {
     pub fn record_response(&mut self, operation: MoveOperation, response: SideResponse, elapsed_ms: u64) {
         let SideResponse { done, markers, checksums, wait_reason, subscription_oid: subscription } = response;
         self.last_failure = wait_reason.or(self.last_failure.take());
-        (self.failures, self.failing_ms) = (0, 0);
+        self.failures = 0;
+        self.failing_ms = 0;
         if operation == MoveOperation::WaitForMarker {
             self.first_wait_ended_ms.get_or_insert(self.phase_ms + elapsed_ms);
         }
@@ -128,7 +129,9 @@ impl PhaseProgress {
         }
         match operation {
             MoveOperation::WriteMarker | MoveOperation::Fence { .. } => {
-                (self.markers, self.awaits_markers, self.marker_was_late) = (markers, true, false);
+                self.markers = markers;
+                self.awaits_markers = true;
+                self.marker_was_late = false;
             }
             MoveOperation::WaitForMarker => {
                 // The duration of this command measures the delay only if it was the first wait.
@@ -235,7 +238,8 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         return undo_cutover_step(job, progress);
     }
     if job.attempts >= MAX_ATTEMPTS {
-        let (attempts, max_pause_ms) = (job.attempts, job.max_write_pause_ms);
+        let attempts = job.attempts;
+        let max_pause_ms = job.max_write_pause_ms;
         let stage = if job.verified { "the cutover" } else { "verification" };
         return abort(format!(
             "{stage} was aborted {attempts} times: another session holds locks on the tables, or the write \
@@ -267,8 +271,8 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
 
 /// Undoes the locks and renames of a failed cutover, whichever groups have executed them.
 fn undo_cutover_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
-    let (source, target) =
-        ((MoveSide::Source, MoveOperation::UndoRetire), (MoveSide::Target, MoveOperation::UndoTakeOver));
+    let source = (MoveSide::Source, MoveOperation::UndoRetire);
+    let target = (MoveSide::Target, MoveOperation::UndoTakeOver);
     let commands = if job.is_reshard() {
         // A routed copy runs only on command, so writes can resume before any target responds.
         [source, target]
@@ -316,7 +320,8 @@ fn verifying_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
 
 /// Returns an error message for the first table that differs, or `None` if the checksums match.
 fn describe_mismatch(source: &[TableChecksum], target: &[TableChecksum]) -> Option<String> {
-    let (mut source, mut target) = (source.to_vec(), target.to_vec());
+    let mut source = source.to_vec();
+    let mut target = target.to_vec();
     source.sort();
     target.sort();
     if source == target {
@@ -330,7 +335,8 @@ fn describe_mismatch(source: &[TableChecksum], target: &[TableChecksum]) -> Opti
         let found = checksums.iter().find(|checksum| checksum.table == mismatched.table);
         found.map_or_else(|| "no table".to_owned(), |checksum| format!("{} rows", checksum.rows))
     };
-    let (source_rows, target_rows) = (rows(&source), rows(&target));
+    let source_rows = rows(&source);
+    let target_rows = rows(&target);
     Some(format!(
         "verification failed: table {} differs ({source_rows} on the source, {target_rows} on the target)",
         mismatched.table

@@ -83,8 +83,8 @@ impl BalanceState {
         for (id, participation) in group_participation(input, policy) {
             if participation != GroupParticipation::Unreachable {
                 let utilization = Utilization { load: 0, capacity: input.groups[&id].capacity.max(1) };
-                let (draining, counted) =
-                    (participation == GroupParticipation::Draining, participation != GroupParticipation::Uncounted);
+                let draining = participation == GroupParticipation::Draining;
+                let counted = participation != GroupParticipation::Uncounted;
                 let can_be_source = input.groups[&id].availability != GroupAvailability::TargetOnly;
                 balance
                     .groups
@@ -118,7 +118,8 @@ impl BalanceState {
 
     fn select_candidates(&mut self, is_candidate: impl Fn(&GroupEntry) -> bool) {
         self.candidates.clear();
-        (self.total_load, self.total_capacity) = (0, 0);
+        self.total_load = 0;
+        self.total_capacity = 0;
         for (id, GroupEntry { utilization, .. }) in self.groups.iter().filter(|(_, entry)| is_candidate(entry)) {
             self.candidates.entry(utilization.capacity).or_default().insert((utilization.load, *id));
             self.total_load += u128::from(utilization.load);
@@ -198,7 +199,8 @@ impl BalanceState {
     /// Returns true if both groups' utilizations after the move lie strictly between their
     /// utilizations before it.
     pub(super) fn improves(&self, step: &PlanStep) -> bool {
-        let (from, to) = (self.groups[&step.from].utilization, self.groups[&step.to].utilization);
+        let from = self.groups[&step.from].utilization;
+        let to = self.groups[&step.to].utilization;
         to.with(step.load) < from && from.without(step.load) > to
     }
 
@@ -208,7 +210,8 @@ impl BalanceState {
         if !self.joins_siblings(&step) {
             return step;
         }
-        let (source, margin) = (&self.groups[&step.from], step.load / SIMILAR_LOAD_DIVISOR);
+        let source = &self.groups[&step.from];
+        let margin = step.load / SIMILAR_LOAD_DIVISOR;
         let similar_loads = (step.load - margin, ShardId(0))..=(step.load.saturating_add(margin), ShardId(u32::MAX));
         // A drain moves all shards anyway, and a group that is too empty must stay the target.
         let other_shards = source.movable.range(similar_loads).filter(|_| step.reason != MoveReason::Drain);
@@ -283,7 +286,8 @@ impl BalanceState {
 
     /// Returns the worthwhile move that minimizes the higher of the two utilizations, if any.
     fn best_move_between(&self, from: GroupId, to: GroupId, reason: MoveReason) -> Option<PlanStep> {
-        let (source, target) = (&self.groups[&from], self.groups[&to].utilization);
+        let source = &self.groups[&from];
+        let target = self.groups[&to].utilization;
         let equalizing = equalizing_load(source.utilization, target)?;
         // The best shard is one of the two whose loads are nearest to the equalizing load.
         let below = source.movable.range(..=(equalizing, ShardId(u32::MAX))).next_back();

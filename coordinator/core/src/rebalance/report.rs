@@ -132,10 +132,13 @@ impl ReportBuilder<'_> {
         for step in steps {
             let relative =
                 |balance: &BalanceState, group| self.relative_utilization(balance, group).unwrap_or_default();
-            let (from_before, to_before) = (relative(&balance, step.from), relative(&balance, step.to));
+            let from_before = relative(&balance, step.from);
+            let to_before = relative(&balance, step.to);
             balance.apply(step);
-            let (from_after, to_after) = (relative(&balance, step.from), relative(&balance, step.to));
-            let (from, to) = (self.name(step.from).to_owned(), self.name(step.to).to_owned());
+            let from_after = relative(&balance, step.from);
+            let to_after = relative(&balance, step.to);
+            let from = self.name(step.from).to_owned();
+            let to = self.name(step.to).to_owned();
             let detail = match step.reason {
                 MoveReason::Drain => format!("{from} is draining; {to} has the most free capacity"),
                 MoveReason::TooFull => format!(
@@ -150,7 +153,8 @@ impl ReportBuilder<'_> {
                 ),
             };
             let ShardSize { rows, bytes } = self.size(step.shard);
-            let (shard, reason) = (step.shard, step.reason);
+            let shard = step.shard;
+            let reason = step.reason;
             moves.push(PlannedMove {
                 shard,
                 from,

@@ -93,7 +93,9 @@ fn imbalances(input: &PlannerInput, policy: BalancePolicy, end: &BalanceState, s
     let excess = |(group, unbalanced): (GroupId, GroupId)| {
         let owned = input.shards.iter().filter(|(id, shard)| *targets.get(*id).unwrap_or(&shard.group) == group);
         let (id, shard) = owned.max_by_key(|(_, shard)| (shard.load(policy), shard_bytes(shard)))?;
-        let (by, shard_amount, tenant) = (policy.by(), shard.load(policy)?, input.tenants.get(id));
+        let by = policy.by();
+        let shard_amount = shard.load(policy)?;
+        let tenant = input.tenants.get(id);
         let is_substantial = match by {
             BalanceBy::Bytes | BalanceBy::Rows | BalanceBy::Count => shard_bytes(shard) >= MIN_SHARD_BYTES,
             BalanceBy::Load => shard_amount >= MIN_SHARD_QUERY_LOAD,

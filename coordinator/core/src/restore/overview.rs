@@ -40,7 +40,8 @@ pub fn archive_overview(
 fn restorable_range(archives: &[&ArchiveStatus]) -> Option<(i64, i64)> {
     let starts: Vec<i64> = archives.iter().map(|archive| archive.restorable_from_unix_ms()).collect::<Option<_>>()?;
     let ends: Vec<i64> = archives.iter().map(|archive| archive.archived_until_unix_ms).collect::<Option<_>>()?;
-    let (from, until) = (starts.into_iter().max()?, ends.into_iter().min()?);
+    let from = starts.into_iter().max()?;
+    let until = ends.into_iter().min()?;
     (from <= until).then_some((from, until))
 }
 

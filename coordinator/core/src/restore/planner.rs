@@ -83,7 +83,8 @@ struct FinishedRecovery<'a> {
 impl RestorePlanner {
     /// Starts an attempt. `attempt` must be random.
     pub fn new(request: RestoreRequest, attempt: String) -> Self {
-        let (agents, assignments) = (BTreeMap::new(), BTreeMap::new());
+        let agents = BTreeMap::new();
+        let assignments = BTreeMap::new();
         Self { request, attempt, agents, last_arrival_ms: 0, source: None, assignments }
     }
 
@@ -95,7 +96,8 @@ impl RestorePlanner {
     /// Records a report, and returns the agent's instruction. It is never `Initialize` or `Activate`,
     /// which only the catalog gives.
     pub fn record(&mut self, report: RestoreReport, now_ms: u64) -> RestoreInstruction {
-        let (worker, group) = (report.worker.clone(), report.group.clone());
+        let worker = report.worker.clone();
+        let group = report.group.clone();
         let has_listed = self.listing(&report).is_some();
         if self.agents.insert(worker.clone(), AgentState { report, last_seen_ms: now_ms }).is_none() {
             self.last_arrival_ms = now_ms;
@@ -150,7 +152,8 @@ impl RestorePlanner {
         let mut assignments = BTreeMap::new();
         for (group, stanza) in self.stanzas() {
             let Some(worker) = self.choose_worker(stanza) else { continue };
-            let (attempt, target) = (self.attempt.clone(), source.target.clone());
+            let attempt = self.attempt.clone();
+            let target = source.target.clone();
             let job = RecoveryJob { attempt, stanza: stanza.clone(), target };
             assignments.insert(group.clone(), Assignment { worker: worker.clone(), job });
         }
@@ -233,7 +236,8 @@ impl RestorePlanner {
     /// Returns the plan, or `None` while a required group may still be recovered. Updates `progress`
     /// with what the newest catalog says about the groups.
     fn plan(&self, progress: &mut BTreeMap<GroupName, GroupProgress>) -> Result<Option<RestorePlan>, RestoreError> {
-        let (recoveries, target) = (self.finished_recoveries()?, self.request.target.to_string());
+        let recoveries = self.finished_recoveries()?;
+        let target = self.request.target.to_string();
         let copies: Vec<&Catalog> = recoveries.iter().filter_map(|recovery| recovery.catalog.as_ref()).collect();
         let Some(newest) = copies.iter().copied().max_by_key(|catalog| catalog.version) else {
             let has_ended =

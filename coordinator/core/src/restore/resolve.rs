@@ -103,7 +103,8 @@ impl MoveResolver<'_> {
     fn roll_back(&mut self, id: MoveId, job: &MoveJob) -> Result<(), Unresolved> {
         self.require(job.groups(MoveSide::Source))?;
         for source in &job.sources {
-            let (original, retired) = (source.schema(), retired_schema(id, &source.schema()));
+            let original = source.schema();
+            let retired = retired_schema(id, &source.schema());
             if self.has_schema(source.group, &original) {
                 continue;
             }

@@ -145,7 +145,9 @@ impl RoutingTable {
                 dedicated.entry(namespace.clone()).or_default().push(route.clone());
             }
         }
-        let (version, reference, catalog_copy) = (catalog.version, None, OnceLock::new());
+        let version = catalog.version;
+        let reference = None;
+        let catalog_copy = OnceLock::new();
         let mut table = Self {
             version,
             catalog,
@@ -239,7 +241,8 @@ impl RoutingTable {
         let Some(first) = self.shards.first() else { return Vec::new() };
         let copy = |(id, group): (&GroupId, &Group)| {
             let (primary, standbys) = member_routes(&self.catalog, group);
-            let (group_name, group_generation) = (group.name.as_str().into(), group.generation);
+            let group_name = group.name.as_str().into();
+            let group_generation = group.generation;
             ShardRoute { group: *id, group_name, group_generation, primary, standbys, ..first.clone() }
         };
         self.catalog.groups.iter().map(copy).collect()

@@ -179,7 +179,8 @@ mod tests {
 
             let live = || rows.iter().filter(|row| !row.is_deleted);
             let is_fetched = |row: &&Row| responses.iter().flat_map(|one| &one.candidates).any(|one| one.key == row.key);
-            let (merged, truth) = (merge(live().filter(is_fetched).collect(), limits), merge(live().collect(), limits));
+            let merged = merge(live().filter(is_fetched).collect(), limits);
+            let truth = merge(live().collect(), limits);
             let complete = responses.iter().all(|response| is_complete(&merged, limits, response.omitted_bound));
             if complete {
                 prop_assert_eq!(merged, truth);

@@ -33,7 +33,9 @@ impl GroupBy {
 pub fn group_key(jsonb_text: &str) -> String {
     let trim_fraction = |key: &mut String| key.truncate(key.trim_end_matches('0').trim_end_matches('.').len());
     let mut key = String::with_capacity(jsonb_text.len());
-    let (mut in_string, mut is_escaped, mut in_fraction) = (false, false, false);
+    let mut in_string = false;
+    let mut is_escaped = false;
+    let mut in_fraction = false;
     for character in jsonb_text.chars() {
         if in_fraction && !character.is_ascii_digit() {
             trim_fraction(&mut key);

@@ -106,7 +106,8 @@ mod tests {
                 (0..searches).for_each(|_| counter.add(10, found, 10));
                 counter
             };
-            let (few, many) = (counter_after(searches), counter_after(searches * 4));
+            let few = counter_after(searches);
+            let many = counter_after(searches * 4);
             prop_assert!(
                 f64::from(found) / 10.0 <= many.upper_bound() + 1e-9 && many.upper_bound() <= few.upper_bound() + 1e-9
             );
@@ -118,7 +119,8 @@ mod tests {
         let mut counter = RecallCounter::default();
         assert_eq!((counter.recall(), counter.upper_bound()), (None, 1.0));
         (0..100).for_each(|_| counter.add(10, 9, 10));
-        let (recall, upper_bound) = (counter.recall(), counter.upper_bound());
+        let recall = counter.recall();
+        let upper_bound = counter.upper_bound();
         counter.decay(0.5);
         assert_eq!((counter.recall(), counter.searches()), (recall, 50.0));
         assert!(counter.upper_bound() > upper_bound);

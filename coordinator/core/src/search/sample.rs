@@ -71,7 +71,8 @@ impl TableSample {
     /// is evaluated on few rows, or on none.
     pub fn evaluate(&self, filter: Option<&Expr>, is_visible: impl Fn(&str) -> bool) -> SelectivityEstimate {
         let visible: Vec<bool> = self.namespaces.iter().map(|(name, _)| is_visible(name)).collect();
-        let (mut estimate, mut total_comparisons) = (SelectivityEstimate::new(self.namespaces.clone()), 0);
+        let mut estimate = SelectivityEstimate::new(self.namespaces.clone());
+        let mut total_comparisons = 0;
         for (namespace_index, row) in self.rows.iter().filter(|(namespace_index, _)| visible[*namespace_index]) {
             total_comparisons += filter.map_or(0, |filter| max_comparisons(filter, row));
             if total_comparisons > MAX_COMPARISONS {

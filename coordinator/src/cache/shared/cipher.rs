@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn decryption_requires_the_same_cluster_and_key() {
-        let (cipher, key) = (CacheCipher::new("secret", "one"), [1; 32]);
+        let cipher = CacheCipher::new("secret", "one");
+        let key = [1; 32];
         let ciphertext = cipher.encrypt(&key, b"words".to_vec());
         assert_eq!(CacheCipher::new("secret", "one").decrypt(&key, ciphertext.clone()), Some(b"words".to_vec()));
         assert_ne!(ciphertext, cipher.encrypt(&key, b"words".to_vec()), "each encryption uses a new nonce");
@@ -83,7 +84,8 @@ mod tests {
 
     #[test]
     fn tampered_or_truncated_value_is_rejected() {
-        let (cipher, key) = (CacheCipher::new("secret", "one"), [1; 32]);
+        let cipher = CacheCipher::new("secret", "one");
+        let key = [1; 32];
         let ciphertext = cipher.encrypt(&key, b"words".to_vec());
         for offset in 0..ciphertext.len() {
             let mut tampered = ciphertext.clone();

@@ -71,7 +71,8 @@ pub struct SharedCacheReply {
 impl SharedCache {
     /// Spawns the task that maintains the connection until the last clone is dropped.
     pub fn start(connector: RedisConnector, cipher: CacheCipher, metrics: Metrics) -> Self {
-        let (connection, timeout) = (watch::Sender::new(None), connector.timeout);
+        let connection = watch::Sender::new(None);
+        let timeout = connector.timeout;
         let (failure_tx, failure) = watch::channel(None);
         let connect_task = tokio::spawn(connector.maintain_connection(connection.clone(), failure_tx, metrics.clone()));
         Self(Arc::new(SharedCacheInner {
@@ -108,8 +109,9 @@ impl SharedCache {
     pub fn put(&self, key: &CacheKey, value: Vec<u8>, ttl: Duration) {
         let Some(mut connection) = self.0.connection.borrow().clone() else { return };
         let Ok(permit) = self.0.put_permits.clone().try_acquire_owned() else { return };
-        let (cache, redis_key, ciphertext) =
-            (self.clone(), self.0.cipher.redis_key(key), self.0.cipher.encrypt(key, value));
+        let cache = self.clone();
+        let redis_key = self.0.cipher.redis_key(key);
+        let ciphertext = self.0.cipher.encrypt(key, value);
         tokio::spawn(async move {
             cache.run_command(connection.put(&redis_key, &ciphertext, ttl)).await;
             drop(permit);

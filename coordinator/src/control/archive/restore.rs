@@ -84,7 +84,8 @@ impl RestoreDriver {
     ///
     /// Fails if the target is invalid, or if the flags are given to a coordinator that joins a cluster.
     pub fn new(config: &Config, flags: &RestoreFlags) -> Result<Self, RestoreStartError> {
-        let (cluster, is_explicit) = (&config.cluster, flags.target.is_some());
+        let cluster = &config.cluster;
+        let is_explicit = flags.target.is_some();
         let mut target = flags.target.as_ref().or(cluster.restore_to.as_ref());
         if !cluster.bootstrap && is_explicit {
             return Err(RestoreStartError::NotBootstrapping);
@@ -178,7 +179,8 @@ impl RestoreDriver {
             coordinator: self.coordinator.clone(),
             now_s: Timestamp::now().as_second(),
         };
-        let (groups, version) = (plan.groups.clone(), plan.catalog.version);
+        let groups = plan.groups.clone();
+        let version = plan.catalog.version;
         let command = CatalogCommand::RestoreCluster { settings, plan };
         let committed = node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await?;
         if let CommandOutcome::Rejected(rejection) = committed.outcome {

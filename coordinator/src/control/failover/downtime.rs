@@ -79,7 +79,8 @@ impl DowntimeTracker {
         // A watch channel can skip updates, so the whole failover may have happened between two
         // observations.
         let (since, planned) = self.outage.take().unwrap_or((self.last_served_at, false));
-        (self.generation, self.last_served_at) = (generation, now);
+        self.generation = generation;
+        self.last_served_at = now;
         Some(FinishedOutage { duration: now.saturating_duration_since(since), planned })
     }
 }

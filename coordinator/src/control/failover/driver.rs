@@ -129,7 +129,8 @@ impl GroupDriver {
     fn observe(&mut self, group: &Group, state: &ReplicationState) {
         if self.observer.observe(state, Instant::now()) {
             let ReplicationState { phase, generation, primary, .. } = state;
-            let (phase, primary) = (phase.name(), primary.worker);
+            let phase = phase.name();
+            let primary = primary.worker;
             tracing::info!(
                 group = %group.name, phase, %generation, %primary, in_sync = ?group.in_sync, "group replication state"
             );
@@ -153,7 +154,8 @@ impl GroupDriver {
             if self.observer.is_unresponsive(id) {
                 self.send_via_relays(catalog, &update, now);
             }
-            let (agents, agent_url) = (self.agents.clone(), worker.agent_url.clone());
+            let agents = self.agents.clone();
+            let agent_url = worker.agent_url.clone();
             let deadline = now + update.timing.scale(UPDATE_TIMEOUT);
             self.calls.spawn(async move {
                 let response = agents.send_state_update(&agent_url, &update, deadline).await;
@@ -182,9 +184,11 @@ impl GroupDriver {
             return None;
         }
         if now >= self.next_probe_at {
-            (self.probing, self.next_probe_at) = (true, now + PROBE_INTERVAL);
-            let (replica, address, dns) =
-                (state.primary, worker.postgres.clone(), self.node.client().dns_cache().clone());
+            self.probing = true;
+            self.next_probe_at = now + PROBE_INTERVAL;
+            let replica = state.primary;
+            let address = worker.postgres.clone();
+            let dns = self.node.client().dns_cache().clone();
             let timeout = self.node.timing().scale(PROBE_TIMEOUT);
             self.calls
                 .spawn(async move { CallOutcome::Probed(replica, now, probe_server(&dns, &address, timeout).await) });

@@ -183,8 +183,10 @@ impl GroupObserver {
         self.reports.retain(|worker, _| state.workers.contains(worker));
         let primary = Some((state.primary, state.generation));
         if self.tracked_primary != primary {
-            (self.tracked_primary, self.down_since) = (primary, None);
-            (self.probe_failing_since, self.probe_refused_since) = (None, None);
+            self.tracked_primary = primary;
+            self.down_since = None;
+            self.probe_failing_since = None;
+            self.probe_refused_since = None;
             self.absent_since.clear();
         }
         if let Some(latest) = self.reports.get(&state.primary.worker) {
@@ -198,7 +200,8 @@ impl GroupObserver {
         }
         // A primary that appears healthy is not probed, so earlier probe results are stale.
         if !self.should_probe(state, now) {
-            (self.probe_failing_since, self.probe_refused_since) = (None, None);
+            self.probe_failing_since = None;
+            self.probe_refused_since = None;
         }
         self.disconnects.observe(
             state,
@@ -206,7 +209,8 @@ impl GroupObserver {
             millis(now.saturating_duration_since(self.started_at)),
         );
         if self.nonces != state.restore_nonces {
-            (self.nonces, self.nonces_changed_at) = (state.restore_nonces.clone(), now);
+            self.nonces = state.restore_nonces.clone();
+            self.nonces_changed_at = now;
         }
         let is_new = self.state_version.is_none_or(|(version, _)| version != state.changed_at);
         if is_new {

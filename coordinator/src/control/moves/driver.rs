@@ -234,7 +234,8 @@ impl MoveDriver {
             Some(_) | None => {
                 let shard = job.shard();
                 tracing::info!(id = %self.id, %shard, phase = %job.phase, error = job.error, "move phase");
-                (self.progress, self.last_logged_failure) = (PhaseProgress::default(), None);
+                self.progress = PhaseProgress::default();
+                self.last_logged_failure = None;
                 let now = Instant::now();
                 if job.phase.has_switched() {
                     self.write_pause.end(now);
@@ -270,8 +271,10 @@ impl MoveDriver {
             // The source's lock expires automatically, but a renamed schema keeps blocking writes.
             self.write_pause.remove_limit();
         }
-        let (sent_at, timeout) = (Instant::now(), command_timeout(job, operation, self.progress.phase_ms));
-        let (in_flight, mut calls) = (AtomicUsize::new(0), Vec::new());
+        let sent_at = Instant::now();
+        let timeout = command_timeout(job, operation, self.progress.phase_ms);
+        let in_flight = AtomicUsize::new(0);
+        let mut calls = Vec::new();
         // Each source blocks its writes until its own `UndoRetire` succeeds.
         let retries = operation == MoveOperation::UndoRetire && commands.len() > 1;
         for command in commands {
@@ -371,7 +374,8 @@ impl MoveDriver {
             // The move changed concurrently. The next iteration uses the new state.
             Ok(_) => sleep(FAST_RETRY_DELAY).await,
             Err(error) => {
-                let (failures, error) = (&mut self.proposal_failures, error.to_string());
+                let failures = &mut self.proposal_failures;
+                let error = error.to_string();
                 log_failure!(failures, error, id = %self.id, "failed to commit a move step to the catalog; will retry");
                 sleep(RETRY_DELAY).await;
             }

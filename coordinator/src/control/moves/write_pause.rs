@@ -28,7 +28,8 @@ impl WritePauseTracker {
 
     /// Ends the current pause, because writes have resumed on the target or the source.
     pub(super) fn end(&mut self, now: Instant) {
-        (self.longest, self.current) = (self.longest(now), None);
+        self.longest = self.longest(now);
+        self.current = None;
     }
 
     /// Returns the longest pause so far, including the current one, or `None` if there has been
@@ -48,7 +49,8 @@ mod tests {
 
     #[test]
     fn longest_pause_is_reported_and_capped_until_retirement() {
-        let (start, max_duration) = (Instant::now(), Duration::from_millis(500));
+        let start = Instant::now();
+        let max_duration = Duration::from_millis(500);
         let at = |ms| start + Duration::from_millis(ms);
         let mut pause = WritePauseTracker::default();
         pause.end(at(0));

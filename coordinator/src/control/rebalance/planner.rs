@@ -52,7 +52,8 @@ impl Rebalancer {
     /// Creates and caches a plan for the current state of the cluster. Does not start any move.
     /// `max_shard_bytes` overrides the size limit of the catalog's policy.
     pub async fn plan(&self, policy: BalancePolicy, max_shard_bytes: Option<u64>) -> Arc<CachedPlan> {
-        let (rebalancer, pinned) = (self.clone(), self.fetch_pinned_shards().await);
+        let rebalancer = self.clone();
+        let pinned = self.fetch_pinned_shards().await;
         // Planning for a large cluster takes a substantial fraction of a second, which would stall
         // other requests on the async runtime.
         let planned = tokio::task::spawn_blocking(move || rebalancer.compute_plan(policy, max_shard_bytes, pinned));
@@ -61,9 +62,12 @@ impl Rebalancer {
 
     /// Queries the primaries for the shards that objects such as views keep from moving.
     async fn fetch_pinned_shards(&self) -> BTreeMap<ShardId, String> {
-        let (routing, agents) = (self.node.routing_table(), AgentClient::new(self.node.client().clone()));
-        let (catalog, deadline) = (&routing.catalog, Instant::now() + AGENT_CHECK_TIMEOUT);
-        let (mut groups, mut requests) = (Vec::new(), Vec::new());
+        let routing = self.node.routing_table();
+        let agents = AgentClient::new(self.node.client().clone());
+        let catalog = &routing.catalog;
+        let deadline = Instant::now() + AGENT_CHECK_TIMEOUT;
+        let mut groups = Vec::new();
+        let mut requests = Vec::new();
         for (id, group) in &catalog.groups {
             if self.status_cache.is_up(group.primary) {
                 groups.push((*id, group.primary));
@@ -154,10 +158,8 @@ fn planner_input(
     let groups = catalog.groups.iter().map(|(id, group)| {
         // A server whose agent has not reported its capabilities yet is assumed to support moves.
         let capabilities = capabilities_of(group.primary);
-        let (can_be_source, can_be_target) = (
-            capabilities.is_none_or(MoveCapabilities::can_be_source),
-            capabilities.is_none_or(MoveCapabilities::can_be_target),
-        );
+        let can_be_source = capabilities.is_none_or(MoveCapabilities::can_be_source);
+        let can_be_target = capabilities.is_none_or(MoveCapabilities::can_be_target);
         let availability = match group.state {
             _ if !is_available(group) => GroupAvailability::Unreachable,
             GroupState::Active if !can_be_target => GroupAvailability::Unreachable,
@@ -257,7 +259,8 @@ mod tests {
             |catalog: &Catalog| planner_input(catalog, |_| true, |_| None, |_, _| None).shards[&shard].moving_to;
         assert_eq!(moving_to(&catalog), Some(to));
         let job = catalog.moves.get_mut(&id).unwrap();
-        (job.phase, job.cleanups) = (MovePhase::Failed, [CleanupItem::Copy].into());
+        job.phase = MovePhase::Failed;
+        job.cleanups = [CleanupItem::Copy].into();
         assert_eq!(moving_to(&catalog), Some(from));
         catalog.moves.get_mut(&id).unwrap().cleanups.clear();
         assert_eq!(moving_to(&catalog), None);

@@ -100,7 +100,8 @@ async fn next_command(
             if let Some(reason) = planned.summary.report.blocked_reason() {
                 tracing::warn!(reason, "the scheduled rebalancing plan is blocked and contains no moves");
             }
-            let (plan_id, planned_at) = (planned.summary.plan_id.clone(), planned.summary.catalog_version);
+            let plan_id = planned.summary.plan_id.clone();
+            let planned_at = planned.summary.catalog_version;
             (!planned.moves.is_empty()).then(|| ScheduledPlan { plan_id, planned_at, moves: planned.moves.clone() })
         }
         None => None,

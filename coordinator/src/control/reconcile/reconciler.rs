@@ -210,7 +210,8 @@ impl ReconcilerState {
                         %group, error = error_chain(&error), "the agent is not ready for the desired state; will retry"
                     );
                 } else {
-                    let (failures, error) = (self.failing.entry(worker).or_default(), error_chain(&error));
+                    let failures = self.failing.entry(worker).or_default();
+                    let error = error_chain(&error);
                     log_failure!(failures, error, %group, "the agent could not apply the desired state; will retry");
                 }
             }

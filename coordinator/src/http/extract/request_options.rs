@@ -83,8 +83,10 @@ impl RequestOptions {
     /// idempotency fingerprint.
     pub(crate) fn into_write_options(self, body: &[u8]) -> WriteOptions {
         let idempotency = self.idempotent_request(body);
-        let (session, wait_permit) = (WriteSession::new(self.session), Default::default());
-        let (deadline, has_client_deadline) = (self.deadline, self.client_deadline.is_some());
+        let session = WriteSession::new(self.session);
+        let wait_permit = Default::default();
+        let deadline = self.deadline;
+        let has_client_deadline = self.client_deadline.is_some();
         WriteOptions { idempotency, deadline, has_client_deadline, session, grant: self.grant, wait_permit }
     }
 

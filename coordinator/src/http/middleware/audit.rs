@@ -54,7 +54,9 @@ impl Drop for AuditGuard<'_> {
         if self.is_finished || !(self.is_audited() || self.is_awaiting_key) {
             return;
         }
-        let (method, path, key) = (self.method, self.path, self.key_label());
+        let method = self.method;
+        let path = self.path;
+        let key = self.key_label();
         self.span.in_scope(|| {
             tracing::info!(
                 target: LOG_TARGET, %method, path, key, "audit: the client disconnected before the response was sent"
@@ -78,9 +80,14 @@ mod tests {
 
     #[test]
     fn data_requests_are_audited_only_with_the_setting() {
-        let (method, span) = (Method::POST, Span::none());
+        let method = Method::POST;
+        let span = Span::none();
         let is_audited = |access, audit_all_requests| {
-            let (method, path, span, key, is_awaiting_key) = (&method, "/v1/x", &span, None, false);
+            let method = &method;
+            let path = "/v1/x";
+            let span = &span;
+            let key = None;
+            let is_awaiting_key = false;
             AuditGuard { method, path, span, access, key, audit_all_requests, is_awaiting_key, is_finished: true }
                 .is_audited()
         };

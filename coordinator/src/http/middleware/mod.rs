@@ -164,7 +164,8 @@ async fn admit_and_run(
     // Service endpoints must respond under any load.
     let is_limited = route.starts_with("/v1/") || route == MCP_PATH;
     let _permit = if is_limited { admission::admit(app, route, &request, &caller)? } else { None };
-    let (path, headers) = (request.uri().path(), request.headers());
+    let path = request.uri().path();
+    let headers = request.headers();
     session_token::wait_for_session_catalog(app, &session, &caller.grant, access, path, headers).await?;
     request.extensions_mut().insert(session.clone());
     request.extensions_mut().insert(caller);
@@ -210,7 +211,8 @@ fn authenticate(app: &AppState, access: Option<KeyAccess>, headers: &HeaderMap) 
 
 /// The middleware of the internal API. Logs a failure once and renders its problem document.
 pub(super) async fn handle_internal(request: Request, next: Next) -> Response {
-    let (identity, method) = (RequestIdentity::from_request(&request), request.method().clone());
+    let identity = RequestIdentity::from_request(&request);
+    let method = request.method().clone();
     let span = identity.span(None);
     let response = next.run(request).instrument(span.clone()).await;
     span.in_scope(|| render_problem(response, &method, &identity, log_internal))
@@ -298,7 +300,8 @@ fn accepts_json(request: &Request) -> bool {
 }
 
 fn accepts_identity_encoding(request: &Request) -> bool {
-    let (mut identity, mut wildcard) = (None, None);
+    let mut identity = None;
+    let mut wildcard = None;
     let values = request.headers().get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     for coding in values.flat_map(|value| value.split(',')) {
         let mut parts = coding.split(';').map(str::trim);
@@ -347,7 +350,9 @@ fn render_problem(
 }
 
 fn log_public(problem: &Problem, method: &Method, chain: Option<String>) {
-    let (code, detail, path) = (problem.code.as_str(), &problem.detail, problem.instance.as_deref());
+    let code = problem.code.as_str();
+    let detail = &problem.detail;
+    let path = problem.instance.as_deref();
     match problem.status {
         500 => tracing::error!(code, detail, chain, %method, path, "request failed"),
         501.. => tracing::warn!(code, detail, chain, %method, path, "request failed"),
@@ -358,7 +363,9 @@ fn log_public(problem: &Problem, method: &Method, chain: Option<String>) {
 /// Logs at debug level except for 500, because coordinators and agents retry, and report persistent
 /// failures themselves.
 fn log_internal(problem: &Problem, method: &Method, chain: Option<String>) {
-    let (code, detail, path) = (problem.code.as_str(), &problem.detail, problem.instance.as_deref());
+    let code = problem.code.as_str();
+    let detail = &problem.detail;
+    let path = problem.instance.as_deref();
     match problem.status {
         500 => tracing::error!(code, detail, chain, %method, path, "internal request failed"),
         _ => tracing::debug!(code, detail, chain, %method, path, "internal request rejected"),

@@ -44,7 +44,8 @@ impl OriginPolicy {
             return None;
         }
         let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-        let (host, origin) = (text(header::HOST.as_str()), text(header::ORIGIN.as_str()));
+        let host = text(header::HOST.as_str());
+        let origin = text(header::ORIGIN.as_str());
         // Browsers always send `Host`.
         if let Some(host) = host.filter(|host| !self.is_trusted_host(host)) {
             return Some(untrusted("Host", host));

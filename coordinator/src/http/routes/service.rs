@@ -175,7 +175,8 @@ fn scrape(app: &AppState) -> String {
     });
     metrics.retain_shards(|shard| routing.catalog.placements.contains_key(&shard));
     for finding in diagnose(&snapshot) {
-        let (code, severity) = (finding.code.to_string(), finding.severity.to_string());
+        let code = finding.code.to_string();
+        let severity = finding.severity.to_string();
         metrics.findings.with_label_values(&[code.as_str(), severity.as_str()]).inc();
     }
     let moves = routing.catalog.moves.values().filter(|job| !job.phase.is_terminal());
@@ -193,7 +194,8 @@ fn scrape(app: &AppState) -> String {
 /// Sets a group's size and capacity gauges. Each element of `shards` holds one shard's total bytes
 /// and the bytes that a move would copy, with `None` for an unknown size.
 fn set_group_gauges(app: &AppState, catalog: &Catalog, group: &Group, shards: &[[Option<u64>; 2]]) {
-    let (metrics, labels) = (&app.metrics, [group.name.as_str()]);
+    let metrics = &app.metrics;
+    let labels = [group.name.as_str()];
     metrics.group_shards.with_label_values(&labels).set(shards.len() as i64);
     // Omit the gauge if any size is unknown, because a partial sum would make the group look
     // emptier than it is.
@@ -213,7 +215,8 @@ fn set_group_gauges(app: &AppState, catalog: &Catalog, group: &Group, shards: &[
 
 /// Sets the replica count and replay lag gauges of a group with standbys.
 fn set_replication_gauges(app: &AppState, catalog: &Catalog, group: &Group, health: &GroupHealth) {
-    let (metrics, labels) = (&app.metrics, [group.name.as_str()]);
+    let metrics = &app.metrics;
+    let labels = [group.name.as_str()];
     metrics.group_has_primary.with_label_values(&labels).set(i64::from(health.has_primary));
     metrics.group_members.with_label_values(&labels).set(health.size() as i64);
     metrics.group_in_sync.with_label_values(&labels).set(health.available_in_sync() as i64);

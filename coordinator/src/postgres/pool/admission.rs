@@ -76,7 +76,8 @@ impl AdmissionController {
     /// The average starts at zero and not at the first sample, which comes from a backend with cold
     /// caches.
     pub(super) fn record_service_time(&self, time: Duration) {
-        let (old, new) = (self.service_time_us.load(Ordering::Relaxed), time.as_micros() as u64);
+        let old = self.service_time_us.load(Ordering::Relaxed);
+        let new = time.as_micros() as u64;
         // The first sample after a probe replaces the outdated average.
         let is_outdated = self.last_probe_ms.load(Ordering::Relaxed) > self.last_sample_ms.load(Ordering::Relaxed);
         let next = if is_outdated { new } else { old - (old >> EWMA_SHIFT) + (new >> EWMA_SHIFT) };
@@ -259,7 +260,8 @@ mod tests {
 
     #[test]
     fn standing_backlog_of_a_key_is_overload_although_the_pool_is_idle() {
-        let (admission, now) = (busy_worker(20), tokio::time::Instant::now());
+        let admission = busy_worker(20);
+        let now = tokio::time::Instant::now();
         admission.record_idle();
         let standing = |waiting| Some(Backlog { waiting, turns: 2, since: now - BURST_WINDOW });
         let burst = |waiting| Some(Backlog { waiting, turns: 2, since: now });

@@ -50,7 +50,8 @@ impl WorkerPool {
         deadline: Instant,
         work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error>,
     ) -> Result<T, ShardError> {
-        let (superseded, access) = (pin!(self.superseded.notified()), TableAccess::default());
+        let superseded = pin!(self.superseded.notified());
+        let access = TableAccess::default();
         match self.attempt(None, &access, &LockTurn::default(), deadline, superseded, work).await? {
             Attempt::Done(value) => Ok(value),
             Attempt::Blocked(_) => Err(self.lock_wait_error()),
@@ -107,7 +108,9 @@ impl WorkerPool {
     ) -> Result<T, ShardError> {
         // A `Notified` receives `notify_waiters` calls even before its first poll.
         let mut superseded = pin!(self.superseded.notified());
-        let (mut turn, mut poll_delays, mut row_wait_slot) = (LockTurn::default(), None, None);
+        let mut turn = LockTurn::default();
+        let mut poll_delays = None;
+        let mut row_wait_slot = None;
         // Give up early enough that PostgreSQL's error arrives, which keeps the connection usable.
         let until = deadline - time_reserve(deadline);
         loop {

@@ -188,7 +188,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn queue_admits_one_request_until_the_lock_is_gone() {
-        let (waits, write) = (LockWaits::new(9, 1), access("a", true));
+        let waits = LockWaits::new(9, 1);
+        let write = access("a", true);
         let queue = waits.join_queue(&write, "a".to_owned());
         assert!(waits.find_queue(&access("a", false)).is_none() && waits.find_queue(&access("b", true)).is_none());
         let first = waits.take_turn(waits.find_queue(&write), MIN_POLL_DELAY, Instant::now() + WAIT).await;
@@ -204,7 +205,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn request_without_a_permit_does_not_wait_in_postgres() {
-        let (waits, until) = (LockWaits::new(3, 1), Instant::now() + WAIT);
+        let waits = LockWaits::new(3, 1);
+        let until = Instant::now() + WAIT;
         let first = waits.take_turn(None, MIN_POLL_DELAY, until).await;
         let second = waits.take_turn(None, MIN_POLL_DELAY, until).await;
         assert_eq!(second.lock_timeout_ms, Some(1));

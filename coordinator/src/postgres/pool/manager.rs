@@ -61,7 +61,8 @@ struct PoolerFailure {
 
 impl SessionManager {
     pub(super) fn new(route: &WorkerRoute, settings: &PoolSettings) -> Self {
-        let (address, mut config) = (route.connect_address(), Config::new());
+        let address = route.connect_address();
+        let mut config = Config::new();
         config
             .host(&address.host)
             .port(address.port)
@@ -112,7 +113,8 @@ impl SessionManager {
     }
 
     async fn connect(&self) -> Result<WorkerSession, ConnectError> {
-        let (version, pooler) = (self.pool_cache_version.clone(), self.pooler.clone());
+        let version = self.pool_cache_version.clone();
+        let pooler = self.pooler.clone();
         let session = WorkerSession::connect(&self.config, version, self.tls.clone(), pooler).await;
         let session = session.map_err(|error| self.classify(error))?;
         self.verify(&session).await?;
@@ -151,7 +153,8 @@ impl SessionManager {
 
     /// Logs a new problem, and delays the next attempt.
     fn record_pooler_problem(&self, problem: &PoolerProblem) {
-        let (mut last, now) = (self.pooler_failure(), Instant::now());
+        let mut last = self.pooler_failure();
+        let now = Instant::now();
         let mut failure = last.take().filter(|last| last.problem == *problem).unwrap_or_else(|| {
             tracing::error!(worker = self.worker, %problem, "the worker's connection pooler is misconfigured");
             let backoff = Backoff::new(MIN_POOLER_RETRY_DELAY, MAX_POOLER_RETRY_DELAY);

@@ -215,7 +215,8 @@ impl TransactionSpec {
 async fn commit_quorum(session: &WorkerSession) -> Result<Option<Lsn>, Error> {
     // The chained transaction makes a pooler send the check to the backend that committed.
     let (chain, end_chain) = if session.is_pooled() { (" and chain", "; commit") } else { ("", "") };
-    let (commit, verify) = (format!("{FORCE_SYNC_WAIT}; commit{chain}"), [VERIFY_QUORUM.as_str(), end_chain].concat());
+    let commit = format!("{FORCE_SYNC_WAIT}; commit{chain}");
+    let verify = [VERIFY_QUORUM.as_str(), end_chain].concat();
     let (committed, verified) = join(session.batch_execute(&commit), session.simple_query(&verify)).await;
     committed?;
     let lsn = verified.iter().flatten().find_map(|message| {
@@ -233,7 +234,9 @@ async fn commit_quorum(session: &WorkerSession) -> Result<Option<Lsn>, Error> {
 async fn read_commit_response<E>(
     responses: impl Stream<Item = Result<SimpleQueryMessage, E>>,
 ) -> Result<Option<Lsn>, E> {
-    let (mut responses, mut committed, mut lsn) = (pin!(responses), false, None);
+    let mut responses = pin!(responses);
+    let mut committed = false;
+    let mut lsn = None;
     loop {
         match responses.try_next().await {
             Ok(Some(SimpleQueryMessage::CommandComplete(_))) => committed = true,

@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn transaction_settings_follow_the_defaults() {
-        let (set_local_sql, expected) = ("DEFAULTS".to_owned(), ServerIdentity::default());
+        let set_local_sql = "DEFAULTS".to_owned();
+        let expected = ServerIdentity::default();
         let pooler = Pooler { set_local_sql, expected, is_standby: AtomicBool::new(false) };
         assert_eq!(pooler.with_defaults("begin; OWN", None), "begin isolation level read committed; DEFAULTS; OWN");
         assert_eq!(

@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn oversized_statement_evicts_all_others() {
-        let (mut cache, oversized) = (StatementCache::new(), "x".repeat(MAX_TEXT_BYTES + 1));
+        let mut cache = StatementCache::new();
+        let oversized = "x".repeat(MAX_TEXT_BYTES + 1);
         cache.put("small", 1);
         cache.put(&oversized, 2);
         assert_eq!((cache.statements.len(), cache.get(&oversized)), (1, Some(&2)));

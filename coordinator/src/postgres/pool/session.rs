@@ -161,9 +161,10 @@ impl WorkerSession {
     ) -> Result<Self, Error> {
         let MonitoredClient { client, in_doubt_flag, is_standby, major_version } =
             in_doubt::connect(config, tls.clone()).await?;
-        let (statement_cache, cache_version) =
-            (Mutex::new(StatementCache::new()), pool_cache_version.load(Ordering::Relaxed).into());
-        let (outcome_unknown, active_settings) = (AtomicBool::new(false), Mutex::default());
+        let statement_cache = Mutex::new(StatementCache::new());
+        let cache_version = pool_cache_version.load(Ordering::Relaxed).into();
+        let outcome_unknown = AtomicBool::new(false);
+        let active_settings = Mutex::default();
         Ok(Self {
             client,
             in_doubt_flag,

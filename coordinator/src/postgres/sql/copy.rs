@@ -97,14 +97,13 @@ async fn copy_in(session: &WorkerSession, table: &ShardTable, rows: &[&WriteRow]
     for (ordinal, row) in rows.iter().enumerate() {
         let ordinal = ordinal as i64;
         let metadata = Json(&row.metadata);
-        let (embedding, ttl_seconds) = (row.embedding(table), encode_ttl(row.ttl_seconds));
+        let embedding = row.embedding(table);
+        let ttl_seconds = encode_ttl(row.ttl_seconds);
         let restored = row.restored.as_ref();
-        let (version, expires_at) =
-            (restored.map(|restored| restored.version), restored.and_then(|restored| restored.expires_at));
-        let (created_at, updated_at) = (
-            restored.map(|restored| restored.created_at).or(row.created_at),
-            restored.map(|restored| restored.updated_at),
-        );
+        let version = restored.map(|restored| restored.version);
+        let expires_at = restored.and_then(|restored| restored.expires_at);
+        let created_at = restored.map(|restored| restored.created_at).or(row.created_at);
+        let updated_at = restored.map(|restored| restored.updated_at);
         let mut values: Vec<&(dyn ToSql + Sync)> =
             vec![&ordinal, &row.namespace, &row.key, &row.value, &metadata, &row.tags, &ttl_seconds];
         values.extend([&version as &(dyn ToSql + Sync), &created_at, &updated_at, &expires_at]);
@@ -151,7 +150,8 @@ mod tests {
 
     #[test]
     fn merge_records_the_batch_before_it_touches_entries() {
-        let (name, settings) = (CollectionName::parse("c").unwrap(), CollectionSettings::memory_entries());
+        let name = CollectionName::parse("c").unwrap();
+        let settings = CollectionSettings::memory_entries();
         let text = merge_statement(&ShardTable::in_schema("s0003_g2", &name, &settings), TIME_COLUMNS, write::restore);
         assert!(text.starts_with("with noted as (insert into \"s0003_g2\".\"_idempotency\" "), "{text}");
         assert!(text.contains(" merged as (insert into \"s0003_g2\".\"c\" as e "), "{text}");

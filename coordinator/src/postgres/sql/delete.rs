@@ -90,7 +90,8 @@ pub async fn in_buckets(
         if let Some(replay) = begin_or_replay(session, &transaction, table, idempotency).await? {
             return Ok(replay);
         }
-        let (mut deleted, mut after) = (0_u64, None);
+        let mut deleted = 0_u64;
+        let mut after = None;
         loop {
             let wanted = limit.map_or(CHUNK_KEYS, |limit| (limit - deleted as u32).min(CHUNK_KEYS));
             let locked = matching_keys::lock(session, table, selection, after.take(), wanted).await?;
@@ -157,7 +158,8 @@ pub async fn one(
          where e.namespace = f.namespace and e.key = f.key and ($3::int8 is null or {matches}) returning f.alive) \
          select f.version, f.alive, exists (select from gone) from found as f"
     );
-    let (namespace, key) = (id.namespace.as_str(), id.key.as_str());
+    let namespace = id.namespace.as_str();
+    let key = id.key.as_str();
     let (version, updated_at_us) = if_match.map(|etag| (etag.version, etag.updated_at_us)).unzip();
     let statement = BoundStatement { text: &text, params: vec![&namespace, &key, &version, &updated_at_us] };
     let outcome = |rows: Vec<Vec<Row>>| {

@@ -90,7 +90,9 @@ pub(super) async fn send_rows<T, E>(
     sender: &mpsc::Sender<Result<T, E>>,
     decode: impl Fn(&Row) -> Result<Option<T>, ShardError>,
 ) -> Result<Option<u64>, ShardError> {
-    let (mut rows, deadline, mut sent) = (pin!(rows), Instant::now() + max_duration, 0);
+    let mut rows = pin!(rows);
+    let deadline = Instant::now() + max_duration;
+    let mut sent = 0;
     loop {
         let next = timeout_at(deadline, rows.try_next());
         let Some(next) = unless_closed(sender, next).await else { return Ok(None) };

@@ -261,14 +261,16 @@ mod tests {
     #[test]
     fn cursor_replaces_only_the_required_start_bound_of_the_sort_field() {
         let time = |field, comparison| Expr::Predicate(Predicate::Time(field, comparison, 7));
-        let (from, until) = (time(TimeField::Created, Comparison::Greater), time(TimeField::Created, Comparison::Less));
+        let from = time(TimeField::Created, Comparison::Greater);
+        let until = time(TimeField::Created, Comparison::Less);
         let others = Expr::All(vec![
             time(TimeField::Updated, Comparison::Greater),
             Expr::Any(vec![from.clone(), until.clone()]),
             Expr::Not(Box::new(from.clone())),
         ]);
         let all = |from: &Expr, until: &Expr| Expr::All(vec![from.clone(), until.clone(), others.clone()]);
-        let (filter, always) = (all(&from, &until), Expr::All(Vec::new()));
+        let filter = all(&from, &until);
+        let always = Expr::All(Vec::new());
         let rewritten = |field, descending| without_start_bounds(&filter, &ListOrder { field, descending });
         assert_eq!(rewritten(SortField::CreatedAt, false), all(&always, &until));
         assert_eq!(rewritten(SortField::CreatedAt, true), all(&from, &always));

@@ -50,7 +50,8 @@ pub async fn patch(
          where namespace = $1 and key = $2 and {NOT_EXPIRED} for update",
         table.quoted()
     );
-    let (namespace, key) = (id.namespace.as_str(), id.key.as_str());
+    let namespace = id.namespace.as_str();
+    let key = id.key.as_str();
     pool.run_on(table.write_access(), deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline);
         if let Some(replay) = idempotency::begin_or_replay(session, &transaction, table, idempotency).await? {

@@ -241,12 +241,17 @@ pub async fn sync_rows(
             rows.iter().map(|row| row.$field.clone()).collect::<Vec<_>>()
         };
     }
-    let (namespaces, keys, values) = (column!(namespace), column!(key), column!(value));
+    let namespaces = column!(namespace);
+    let keys = column!(key);
+    let values = column!(value);
     let metadata: Vec<&Json<StoredMetadata>> = rows.iter().map(|row| &row.metadata).collect();
     let tags: Vec<Json<&Vec<String>>> = rows.iter().map(|row| Json(&row.tags)).collect();
-    let (versions, created, updated, expires) =
-        (column!(version), column!(created_at), column!(updated_at), column!(expires_at));
-    let (ttls, embeddings) = (column!(ttl_seconds), column!(embedding));
+    let versions = column!(version);
+    let created = column!(created_at);
+    let updated = column!(updated_at);
+    let expires = column!(expires_at);
+    let ttls = column!(ttl_seconds);
+    let embeddings = column!(embedding);
     let mut params: Vec<&(dyn tokio_postgres::types::ToSql + Sync)> = vec![
         &ids_namespaces,
         &ids_keys,

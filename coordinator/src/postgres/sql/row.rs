@@ -44,7 +44,8 @@ pub(super) fn entry(
         true => embedding(worker, table.settings.vector_type, row, 8)?,
         false => None,
     };
-    let (version, updated_at) = (row.try_get(2).map_err(classify)?, row.try_get(4).map_err(classify)?);
+    let version = row.try_get(2).map_err(classify)?;
+    let updated_at = row.try_get(4).map_err(classify)?;
     let expires_at: Option<SystemTime> = row.try_get(9).map_err(classify)?;
     Ok(Entry {
         namespace: row.try_get(0).map_err(classify)?,

@@ -230,7 +230,8 @@ impl WritePlan {
 
     fn lock(&self) -> Option<BoundStatement<'_>> {
         let (Some(text), [inserts, updates]) = (&self.lock, self.steps.as_slice()) else { return None };
-        let (inserts, updates) = (&inserts.columns, &updates.columns);
+        let inserts = &inserts.columns;
+        let updates = &updates.columns;
         Some(BoundStatement {
             text,
             params: vec![&inserts.namespaces, &updates.namespaces, &inserts.keys, &updates.keys],

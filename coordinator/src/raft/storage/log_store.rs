@@ -92,7 +92,8 @@ impl LogStore {
         log_writer::initialize(&database, LOG_FORMAT).map_err(storage_error)?;
         let found: u32 = load_meta(&database, path, log_writer::FORMAT_KEY)?.unwrap_or(LOG_FORMAT);
         if found > LOG_FORMAT {
-            let (found, supported) = (u64::from(found), u64::from(LOG_FORMAT));
+            let found = u64::from(found);
+            let supported = u64::from(LOG_FORMAT);
             return Err(OpenLogError::NewerFormat { path: path.to_path_buf(), kind: "log", found, supported });
         }
         let memory = load(&database, path)?;

@@ -66,7 +66,8 @@ pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan) {
     });
     let results = join_all(fetches.collect::<Vec<_>>()).instrument(traces::phase("fetch")).await;
     for (batch, (target, result)) in plan.batches.iter_mut().filter(|batch| batch.is_pending).zip(results) {
-        (batch.is_pending, batch.candidates) = (false, None);
+        batch.is_pending = false;
+        batch.candidates = None;
         // The search keeps the earlier round's rows, and its response is marked as incomplete.
         if batch.has_approximate_result() && result.as_ref().is_err_and(is_timeout) {
             batch.shards.iter_mut().for_each(|shard| shard.fallback_timed_out = true);
@@ -93,7 +94,8 @@ pub(super) async fn read_batch<T, F: Future<Output = Result<ReadOutput<T>, Shard
     batch: &ShardBatch,
     read: impl Fn(ShardTarget, LsnTracking, Instant) -> F,
 ) -> (ShardTarget, Result<T, ShardError>) {
-    let (now, is_multi_shard) = (Instant::now(), batch.shards.len() > 1);
+    let now = Instant::now();
+    let is_multi_shard = batch.shards.len() > 1;
     let remaining = context.deadline.saturating_duration_since(now);
     let deadline = match context.search.partial.allow {
         // This leaves time to read the tables one by one if one of them is locked.
@@ -128,7 +130,8 @@ async fn fetch_from_replica(
     lsn_tracking: LsnTracking,
     deadline: Instant,
 ) -> Result<ReadOutput<FetchResult>, ShardError> {
-    let (started, pool) = (Instant::now(), &target.pool);
+    let started = Instant::now();
+    let pool = &target.pool;
     let mut candidates = match &batch.candidates {
         _ if !batch.shards.iter().any(ShardSearch::uses_agent_index) => None,
         Some(prefetched)

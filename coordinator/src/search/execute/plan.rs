@@ -101,7 +101,8 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
             fallback_timed_out: false,
             has_stale_statistics: false,
         };
-        let (group, is_batched) = (shard.target.route.group, can_share_round_trip(context, &shard));
+        let group = shard.target.route.group;
+        let is_batched = can_share_round_trip(context, &shard);
         match open_batches.get(&group).map(|position| &mut plan.batches[*position]) {
             Some(batch) if is_batched && batch.shards.len() < MAX_BATCH_TABLES => batch.shards.push(shard),
             _ => {
@@ -140,7 +141,8 @@ fn shard_input(
     shard_count: usize,
 ) -> ShardInput {
     let SearchContext { searcher, scope, search, .. } = context;
-    let (statistics, shard) = (&searcher.statistics, scope.table_shard(&target.route));
+    let statistics = &searcher.statistics;
+    let shard = scope.table_shard(&target.route);
     let counted_rows = statistics.rows(shard, &scope.name, None);
     // A resharding job indexes its large copies before the cutover, but they are counted only after
     // it. On a small copy without an index, the HNSW statement sorts the rows, which is correct too.

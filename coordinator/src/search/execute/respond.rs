@@ -26,7 +26,8 @@ pub(super) fn check_coverage(context: &SearchContext<'_>, plan: &mut SearchPlan)
         }
     }
 
-    let (failures, total) = (shard_failures(plan), plan.shards().count());
+    let failures = shard_failures(plan);
+    let total = plan.shards().count();
     let failed_batches = plan.batches.iter().filter(|batch| matches!(batch.result, Some(Err(_))));
     let is_resharded = failed_batches
         .flat_map(|batch| &batch.shards)
@@ -49,7 +50,8 @@ pub(super) fn respond(
     memory: &mut Reservation,
 ) -> Result<(SearchResponse, Option<SystemTime>), RequestError> {
     let SearchContext { scope, search, .. } = context;
-    let (mut hits, mut expires_at) = (Vec::with_capacity(ranking.hits.len()), None);
+    let mut hits = Vec::with_capacity(ranking.hits.len());
+    let mut expires_at = None;
     for reference in &ranking.hits {
         let row = plan.row(*reference);
         let target = &plan.batches[reference.batch].shards[row.table].target;
@@ -63,7 +65,8 @@ pub(super) fn respond(
     hits.drain(..search.offset.min(hits.len()));
     record_metrics(context, plan);
 
-    let (failures, total) = (shard_failures(plan), plan.shards().count() as u32);
+    let failures = shard_failures(plan);
+    let total = plan.shards().count() as u32;
     let has_all_matches = failures.is_empty() && !plan.shards().any(|shard| shard.fallback_timed_out);
     let complete = has_all_matches && !plan.shards().any(|shard| shard.has_stale_statistics);
     let short_reason = short_reason(hits.len(), search.k, has_all_matches, ranking.cut_by_score);
@@ -107,7 +110,9 @@ pub(crate) fn short_reason(hits: usize, k: usize, complete: bool, cut_by_score: 
 /// Summarizes a plan: the shards by strategy, the fetched rows and the largest `ef`. Failed shards
 /// are left out.
 pub(crate) fn summarize(plan: &SearchPlan) -> PlanSummary {
-    let (mut strategies, mut ef, mut candidates) = (StrategyCounts::default(), None, 0);
+    let mut strategies = StrategyCounts::default();
+    let mut ef = None;
+    let mut candidates = 0;
     for batch in plan.batches.iter().filter(|batch| !matches!(batch.result, Some(Err(_)))) {
         candidates += batch.fetched().map_or(0, |fetched| fetched.nearest.rows.len() as u32);
         for shard in &batch.shards {

@@ -236,7 +236,8 @@ impl BatchCounter<'_> {
             scope: &shard.search_scope,
             since: position.as_ref().ok(),
         });
-        let (exclude, epoch) = (&context.search.exclude, positions.epoch);
+        let exclude = &context.search.exclude;
+        let epoch = positions.epoch;
         let count_batch = CountBatch { keyword, exclude, tables: tables.collect(), epoch };
 
         let cause = shards().find_map(|(shard, position)| {

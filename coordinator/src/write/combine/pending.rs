@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn write_joins_only_writes_of_other_entries_and_keys_with_its_rule() {
-        let (first, second) = (upsert([1, 2], "a"), upsert([3], ""));
+        let first = upsert([1, 2], "a");
+        let second = upsert([3], "");
         let can_join = |write: PendingWrite| write.can_join(&[&first, &second], Instant::now());
 
         assert!(can_join(upsert([4], "b")));
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn write_joins_neither_a_full_transaction_nor_shortly_before_its_deadline() {
-        let (others, now) = (upsert(0..30, ""), Instant::now());
+        let others = upsert(0..30, "");
+        let now = Instant::now();
 
         assert!(upsert(30..32, "").can_join(&[&others], now));
         assert!(!upsert(30..33, "").can_join(&[&others], now));

@@ -150,7 +150,9 @@ impl Writer {
         let copies = self.routing_watch.borrow().reference_copies();
         let secondaries = copies.iter().filter(|copy| copy.group != authoritative.route.group);
         let secondaries = secondaries.map(|copy| scope.shard_target(&self.workers, copy)).collect();
-        let (missed, cause, locked_at) = (Vec::new(), None, Instant::now());
+        let missed = Vec::new();
+        let cause = None;
+        let locked_at = Instant::now();
         Ok(Some(ReferenceWriteGuard {
             writer: self,
             collection,
@@ -171,7 +173,8 @@ impl Writer {
     pub async fn with_reference_writes_paused<T>(&self, group: GroupId, removal: impl Future<Output = T>) -> T {
         let routing = self.routing_watch.borrow().clone();
         let Some(route) = routing.reference().filter(|route| route.group == group) else { return removal.await };
-        let (pool, deadline) = (self.workers.pool(&route.primary), Instant::now() + REMOVAL_PAUSE_TIMEOUT);
+        let pool = self.workers.pool(&route.primary);
+        let deadline = Instant::now() + REMOVAL_PAUSE_TIMEOUT;
         let _mutex_guard = timeout_at(deadline, self.reference_mutex.lock()).await;
         let mut locks = Vec::new();
         for (id, collection) in &routing.catalog.collections {
@@ -353,7 +356,8 @@ impl ReferenceWriteGuard<'_> {
         deadline: Instant,
         operation: impl Fn(ShardTarget, Instant) -> F,
     ) -> Vec<T> {
-        let (now, failures) = (Instant::now(), &self.writer.copy_failures);
+        let now = Instant::now();
+        let failures = &self.writer.copy_failures;
         let catalog = self.writer.routing_watch.borrow().catalog.clone();
         let requests = self.secondaries.iter().map(|secondary| {
             let group = secondary.route.group;

@@ -59,7 +59,8 @@ struct CopyPair {
 impl Writer {
     /// Starts the tasks that repair stale copies while this coordinator is the leader.
     pub fn start_copy_repair(&self) -> LeaderTasks {
-        let (writer, permits) = (self.clone(), Arc::new(Semaphore::new(MAX_CONCURRENT_REPAIRS)));
+        let writer = self.clone();
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REPAIRS));
         let repair = move |copy| repair_with_retry(writer.clone(), permits.clone(), copy);
         LeaderTasks::start(self.node.clone(), Catalog::stale_copies, repair)
     }
@@ -101,8 +102,8 @@ impl Writer {
         let scope = CollectionScope::resolve(&self.routing_watch, name, &NamespaceGrant::unrestricted()).ok()?;
         let copies = scope.routing.reference_copies();
         let copy = copies.iter().find(|copy| copy.group == group)?;
-        let (authoritative, copy) =
-            (scope.shard_target(&self.workers, copies.first()?), scope.shard_target(&self.workers, copy));
+        let authoritative = scope.shard_target(&self.workers, copies.first()?);
+        let copy = scope.shard_target(&self.workers, copy);
         Some(CopyPair { scope, authoritative, copy })
     }
 
@@ -215,7 +216,8 @@ fn diff_pages(
 ) -> (Vec<EntryId>, Option<EntryId>) {
     let full_pages = [&expected, &actual].into_iter().filter(|rows| rows.len() >= limit);
     let end = full_pages.filter_map(|rows| rows.last()).map(|(id, _)| id.clone()).min();
-    let (expected, actual) = (BTreeSet::from_iter(expected), BTreeSet::from_iter(actual));
+    let expected = BTreeSet::from_iter(expected);
+    let actual = BTreeSet::from_iter(actual);
     // Deduplicate: an ID whose digests differ appears once for each side.
     let ids: BTreeSet<&EntryId> = expected.symmetric_difference(&actual).map(|(id, _)| id).collect();
     let compared = ids.into_iter().filter(|id| end.as_ref().is_none_or(|end| *id <= end));
@@ -234,7 +236,8 @@ mod tests {
     /// Repairs a copy page by page. Returns the result and the number of synchronized rows.
     fn simulate_repair(authoritative: &[(u64, i64)], copy: &[(u64, i64)], limit: usize) -> (Vec<(u64, i64)>, usize) {
         let mut copy = copy.to_vec();
-        let (mut after, mut synced) = (None::<EntryId>, 0);
+        let mut after = None::<EntryId>;
+        let mut synced = 0;
         loop {
             let page = |rows: &[(u64, i64)]| -> Vec<(EntryId, i64)> {
                 let rows = rows.iter().map(|(key, digest)| (id(*key), *digest));

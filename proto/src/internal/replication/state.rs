@@ -144,7 +144,8 @@ impl ReplicationState {
     /// another. A set smaller than the write quorum acknowledges nothing, and must be fenced
     /// completely.
     pub fn fencing_quorum(&self) -> usize {
-        let (in_sync, write_quorum) = (self.in_sync.len(), self.write_quorum as usize);
+        let in_sync = self.in_sync.len();
+        let write_quorum = self.write_quorum as usize;
         if in_sync < write_quorum { in_sync } else { in_sync - write_quorum + 1 }
     }
 }

@@ -118,12 +118,14 @@ impl LookupTables {
     pub(super) fn products<S: Simd>(&self, simd: S, block: &[SignColumn]) -> [f32x8<S>; 4] {
         let mut totals = [u32x8::splat(simd, 0); 4];
         for (columns, tables) in block.chunks(COLUMNS_PER_FLUSH).zip(self.tables.chunks(2 * COLUMNS_PER_FLUSH)) {
-            let (mut first_rows, mut last_rows) = (u16x16::splat(simd, 0), u16x16::splat(simd, 0));
+            let mut first_rows = u16x16::splat(simd, 0);
+            let mut last_rows = u16x16::splat(simd, 0);
             for (columns, tables) in columns.as_chunks::<2>().0.iter().zip(tables.as_chunks::<4>().0) {
                 let sum = look_up(simd, &columns[0], &tables[0], &tables[1])
                     + look_up(simd, &columns[1], &tables[2], &tables[3]);
                 let (first, last) = sum.widen();
-                (first_rows, last_rows) = (first_rows + first, last_rows + last);
+                first_rows = first_rows + first;
+                last_rows = last_rows + last;
             }
             let ((a, b), (c, d)) = (first_rows.widen(), last_rows.widen());
             totals = [totals[0] + a, totals[1] + b, totals[2] + c, totals[3] + d];
@@ -175,7 +177,8 @@ mod tests {
             words in prop_oneof![1_usize..16, 60_usize..=250],
             seed in any::<u64>(),
         ) {
-            let (dimensions, mut rng) = (64 * words, Xoshiro256PlusPlus::seed_from_u64(seed));
+            let dimensions = 64 * words;
+            let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
             let query: Vec<f32> = (0..dimensions).map(|_| rng.random_range(-1.0..1.0)).collect();
             let codes: Vec<Vec<u8>> =
                 (0..BLOCK_ROWS).map(|_| (0..dimensions / 2).map(|_| rng.random()).collect()).collect();
@@ -199,7 +202,8 @@ mod tests {
 
     #[test]
     fn largest_entries_do_not_overflow_at_max_dimensions() {
-        let (tables, block) = (LookupTables::new(&[1.0; 16_000]), [[0xff; BLOCK_ROWS]; 2_000]);
+        let tables = LookupTables::new(&[1.0; 16_000]);
+        let block = [[0xff; BLOCK_ROWS]; 2_000];
         assert!(simd_products(Level::new(), &tables, &block).iter().all(|product| (product - 16_000.0).abs() < 0.1));
     }
 }

@@ -41,7 +41,8 @@ impl Rotation {
 
     /// Replaces `output` with the rotation of `vector / norm`. A zero `norm` gives the zero vector.
     pub(super) fn rotate_unit(&self, vector: &[f64], norm: f64, output: &mut Vec<f32>) {
-        let (length, scale) = (self.padded_dimensions(), if norm > 0.0 { norm.recip() } else { 0.0 });
+        let length = self.padded_dimensions();
+        let scale = if norm > 0.0 { norm.recip() } else { 0.0 };
         output.clear();
         output.extend(vector.iter().map(|value| (value * scale) as f32));
         output.resize(length, 0.0);
@@ -108,7 +109,8 @@ mod tests {
     use super::*;
 
     fn rotated_axis(rotation: &Rotation, dimensions: usize, axis: usize) -> Vec<f32> {
-        let (mut vector, mut output) = (vec![0.0; dimensions], Vec::new());
+        let mut vector = vec![0.0; dimensions];
+        let mut output = Vec::new();
         vector[axis] = 1.0;
         rotation.rotate_unit(&vector, 1.0, &mut output);
         output

@@ -63,7 +63,8 @@ impl IndexName {
     /// Parses the name of one of `collection`'s indexes. Returns `None` for any other name.
     pub fn parse(name: &str, collection: CollectionId) -> Option<Self> {
         let mut parts = name.rsplit('_');
-        let (started_s, epoch) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let started_s = parts.next()?.parse().ok()?;
+        let epoch = parts.next()?.parse().ok()?;
         let names =
             [IndexMethod::Hnsw, IndexMethod::Vchordrq].map(|method| Self { collection, epoch, started_s, method });
         names.into_iter().find(|parsed| parsed.to_string() == name)
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn longest_name_round_trips_and_fits_an_identifier() {
-        let (collection, method) = (CollectionId(u64::MAX), IndexMethod::Vchordrq);
+        let collection = CollectionId(u64::MAX);
+        let method = IndexMethod::Vchordrq;
         let name = IndexName { collection, epoch: u64::MAX, started_s: 99_999_999_999, method };
         assert!(name.to_string().len() <= 63);
         assert_eq!(IndexName::parse(&name.to_string(), name.collection), Some(name));

@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn vchordrq_replaces_an_hnsw_index_and_is_not_rebuilt_as_the_table_grows() {
-        let (vchordrq, built) = (collection(IndexKind::Vchordrq), [("_vchordrq_7_0_100", VALID)]);
+        let vchordrq = collection(IndexKind::Vchordrq);
+        let built = [("_vchordrq_7_0_100", VALID)];
         assert_eq!(plan_at(200, &vchordrq, 5_000, &[(OLD, VALID)]), format!("drop {OLD}"));
         assert!(plan_at(200, &vchordrq, 5_000, &[]).starts_with("build _vchordrq_7_0_200"));
         assert_eq!(plan_at(200, &vchordrq, 5_000_000, &built), "ready, nothing");

@@ -156,7 +156,9 @@ impl HnswReconciler {
         let Some(job) = &mut self.job else { return std::future::pending().await };
         let result = (&mut job.result).await;
         let Some(HnswJob { table, step, started_at, cancelled, .. }) = self.job.take() else { return };
-        let (schema, collection, elapsed) = (&table.schema, &table.collection.name, started_at.elapsed());
+        let schema = &table.schema;
+        let collection = &table.collection.name;
+        let elapsed = started_at.elapsed();
         let error = match result {
             Ok(()) => {
                 tracing::info!(schema, %collection, ?step, took_ms = elapsed.as_millis(), "HNSW index step finished");
@@ -239,7 +241,8 @@ fn plan_tables(desired: &DesiredState, existing: &ExistingSchemas, stats: &[Tabl
         .map(|placement| (Some(placement.shard), shard_schema(placement.shard, placement.generation)));
     let schemas: HashMap<_, _> = shards.chain([(None, REFERENCE_SCHEMA.to_owned())]).collect();
     let plan_table = |stats: &TableStats| {
-        let (schema, collection) = (schemas.get(&stats.shard)?, *collections.get(&stats.collection)?);
+        let schema = schemas.get(&stats.shard)?;
+        let collection = *collections.get(&stats.collection)?;
         let table = existing.schemas.get(schema)?.get(collection.name.as_str())?;
         (table.collection == Some(collection.id)).then(|| PlannedTable {
             shard: stats.shard,

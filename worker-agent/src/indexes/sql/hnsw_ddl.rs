@@ -33,7 +33,8 @@ pub fn create_concurrently(schema: &str, collection: &DesiredCollection, index: 
 }
 
 fn body(schema: &str, collection: &DesiredCollection, index: &IndexDefinition) -> String {
-    let (name, table) = (escape_identifier(&index.name.to_string()), qualified(schema, collection.name.as_str()));
+    let name = escape_identifier(&index.name.to_string());
+    let table = qualified(schema, collection.name.as_str());
     let vector = type_name(collection.settings.vector_type);
     let distance = match collection.settings.metric {
         Metric::Cosine => "cosine",

@@ -162,7 +162,8 @@ impl PausedTarget {
         snapshot_session.run("take a snapshot", BEGIN_SNAPSHOT).await?;
         let previous_marker = last_marker(&snapshot_session, &spec).await?;
         lock_session.run("unlock the marker table", "rollback").await?;
-        let (lock_session, schemas) = (lock_session.reset(NO_TIMEOUT).await?, copy_schemas(&spec));
+        let lock_session = lock_session.reset(NO_TIMEOUT).await?;
+        let schemas = copy_schemas(&spec);
         let compute = async {
             let checksums = checksum_tables(&snapshot_session, &spec, &schemas).await?;
             snapshot_session.run("release a snapshot", "rollback").await.map(|()| checksums)

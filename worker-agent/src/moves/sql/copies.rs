@@ -89,7 +89,8 @@ pub async fn progress(session: &PgSession, spec: &MoveSpec) -> Result<MoveProgre
     let names: Vec<String> =
         spec.local_targets().flat_map(|target| [spec.copy_schema(target), spec.target_schema(target)]).collect();
     let row = session.query_one("measure a copy", statement, &[&names]).await?;
-    let (rows, bytes) = (Some(from_bigint(row.get(0))), Some(from_bigint(row.get(1))));
+    let rows = Some(from_bigint(row.get(0)));
+    let bytes = Some(from_bigint(row.get(1)));
     Ok(MoveProgress { rows, bytes, ..MoveProgress::empty(spec.id) })
 }
 

@@ -55,7 +55,9 @@ pub(crate) async fn drop_schema(
 /// under its lock. PostgreSQL rejects the drop for objects that need no such lock, such as a new
 /// function with the table's row type.
 async fn drop_table(session: &PgSession, schema: &str, name: &str, timeout_settings: &str) -> Result<bool, PgError> {
-    let (table, schemas, names) = (qualified(schema, name), [schema.to_owned()], [name.to_owned()]);
+    let table = qualified(schema, name);
+    let schemas = [schema.to_owned()];
+    let names = [name.to_owned()];
     let attempt = async {
         let lock = format!("begin; {timeout_settings}lock table only {table} in access exclusive mode");
         session.run(OPERATION, &lock).await?;
@@ -87,12 +89,14 @@ async fn mark_stale(
     let roles = "select string_agg(quote_ident(rolname), ', ') from pg_roles
                   where starts_with(rolname, 'atoll_') and rolname <> current_user";
     let roles: String = session.query_one(OPERATION, roles, &[]).await?.get(0);
-    let (mut statements, comment) = (timeout_settings.to_owned(), escape_literal(STALE_TABLE_COMMENT));
+    let mut statements = timeout_settings.to_owned();
+    let comment = escape_literal(STALE_TABLE_COMMENT);
     for name in tables {
         let table = qualified(schema, name);
         statements.push_str(&format!("comment on table {table} is {comment}; revoke all on {table} from {roles};\n"));
     }
-    let (schema, stale_name) = (escape_identifier(schema), escape_identifier(stale_name));
+    let schema = escape_identifier(schema);
+    let stale_name = escape_identifier(stale_name);
     statements.push_str(&format!(
         "revoke all on schema {schema} from {roles}; comment on schema {schema} is null;
          alter schema {schema} rename to {stale_name}"

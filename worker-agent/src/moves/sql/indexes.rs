@@ -154,8 +154,10 @@ impl CopyIndexPlan {
     /// HNSW builds dominate the time, so the percentage counts their rows if there are any.
     /// `tuples_done` belongs to the first missing HNSW index.
     fn progress_with(&self, existing: &ExistingIndexes, tuples_done: u64) -> MoveIndexProgress {
-        let (mut built, mut missing) = (Vec::new(), Vec::new());
-        let (mut done, mut total) = (0, 0);
+        let mut built = Vec::new();
+        let mut missing = Vec::new();
+        let mut done = 0;
+        let mut total = 0;
         for TableIndexes { schema, secondary, hnsw, .. } in &self.tables {
             done += secondary.iter().filter(|(name, _)| existing.contains(schema, name)).count();
             total += secondary.len();
@@ -227,7 +229,8 @@ mod tests {
     use atoll_proto::{CollectionId, CollectionSettings, IndexProfile};
 
     fn table(id: u64, hnsw_rows: Option<u64>) -> TableIndexes {
-        let (id, settings) = (CollectionId(id), CollectionSettings::memory_entries());
+        let id = CollectionId(id);
+        let settings = CollectionSettings::memory_entries();
         let name = IndexName { collection: id, epoch: 0, started_s: 0, method: IndexMethod::Hnsw };
         let definition = IndexDefinition { name, params: HnswParams::for_table(0, IndexProfile::Balanced) };
         TableIndexes {

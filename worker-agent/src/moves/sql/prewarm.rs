@@ -27,7 +27,8 @@ pub async fn warm(session: &PgSession, spec: &MoveSpec, indexes: &CopyIndexPlan)
     for (schema, collection, rows) in indexes.hnsw_tables() {
         let timeout = WARM_UP_TIMEOUT.saturating_sub(started_at.elapsed()) / 2;
         if let Err(error) = warm_table(session, schema, collection, rows, timeout).await {
-            let (id, collection) = (spec.id, &collection.name);
+            let id = spec.id;
+            let collection = &collection.name;
             tracing::info!(%id, %collection, error = error_chain(&error), "failed to warm up an HNSW index");
         }
     }

@@ -71,7 +71,8 @@ pub(super) fn grant_statements(spec: &MoveSpec) -> String {
 }
 
 async fn publish(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
-    let (name, published) = (spec.replication_name(), published_tables(spec));
+    let name = spec.replication_name();
+    let published = published_tables(spec);
     let existing = "select array(select '\"' || schemaname || '\".\"' || tablename || '\"' from pg_publication_tables \
                    where pubname = $1)
                    from pg_publication where pubname = $1";

@@ -376,8 +376,8 @@ impl ReplicaServer {
         address: &PostgresAddress,
         ips: &[IpAddr],
     ) -> Result<String, ReplicaError> {
-        let (passfile, text) =
-            (self.layout.passfile(), settings::passfile_content(&Secret::read_without_warning(&self.password_file)?));
+        let passfile = self.layout.passfile();
+        let text = settings::passfile_content(&Secret::read_without_warning(&self.password_file)?);
         // This runs every second while the primary is unreachable, so avoid a needless fsync.
         if std::fs::read_to_string(&passfile).ok().as_ref() != Some(&text) {
             self.write_file(passfile.clone(), &text)?;

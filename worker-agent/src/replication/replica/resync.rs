@@ -101,7 +101,8 @@ impl ReplicaServer {
         servers: &BTreeMap<WorkerId, PostgresAddress>,
     ) -> Result<(), ReplicaError> {
         let address = settings::address_of(servers, from)?;
-        let (staging_dir, data_dir) = (self.layout.staging_dir(), self.layout.data_dir());
+        let staging_dir = self.layout.staging_dir();
+        let data_dir = self.layout.data_dir();
         self.stop().await;
         let backup_bytes = match self.wait_for_backup_source(from, servers).await {
             Ok(session) => disk_space::database_size(&session).await,
@@ -122,7 +123,8 @@ impl ReplicaServer {
         if let Some(backup_bytes) = backup_bytes {
             disk_space::make_room(&self.layout, &staging_dir, backup_bytes)?;
         }
-        let (backup_dir, old_dir) = (staging_dir.join("copy"), staging_dir.join("old"));
+        let backup_dir = staging_dir.join("copy");
+        let old_dir = staging_dir.join("old");
         std::fs::create_dir(&backup_dir).map_err(init::file_error(&backup_dir))?;
         std::fs::set_permissions(&backup_dir, Permissions::from_mode(0o700)).map_err(init::file_error(&backup_dir))?;
         init::set_owner(self.account.as_ref(), &backup_dir)?;

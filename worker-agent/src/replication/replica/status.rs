@@ -112,7 +112,8 @@ impl ReplicaServer {
 async fn query_status(session: &PgSession) -> Result<Result<ServerObservation, ReplicaError>, PgError> {
     let row = session.query_one("report its replication status", include_str!("status.sql"), &[]).await?;
     let lsn = |name: &str| row.get::<_, Option<PgLsn>>(name).map_or(Lsn(0), |lsn| Lsn(lsn.into()));
-    let (complete, received) = (lsn("complete_lsn"), lsn("received"));
+    let complete = lsn("complete_lsn");
+    let received = lsn("received");
     let last_generation = match row.get("has_generations") {
         true => {
             let statement = "select generation, timeline from atoll.generation order by generation desc limit 1";

@@ -70,7 +70,8 @@ impl AccessReconciler {
     ///
     /// See [`AccessError`]. The background task keeps retrying, and logs the errors.
     pub async fn apply(&self, desired: DesiredState) -> Result<SqlAccessAck, AccessError> {
-        let (version, deadline) = (desired.catalog_version, Instant::now() + REQUEST_TIMEOUT);
+        let version = desired.catalog_version;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         // The applier checks that the state is meant for this worker, and reports its own errors.
         let _ = tokio::time::timeout(SCHEMA_TIMEOUT, self.applier.apply(desired)).await;
         loop {
@@ -86,7 +87,8 @@ impl AccessReconciler {
     /// changes.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let passes = async {
-            let (mut applied, mut failures) = (self.applier.current(), FailureStreak::default());
+            let mut applied = self.applier.current();
+            let mut failures = FailureStreak::default();
             loop {
                 let started_at = Instant::now();
                 let result = self.reconcile(CatalogVersion(0)).await;

@@ -24,7 +24,8 @@ const SHUTDOWN_DELAY: Duration = Duration::from_secs(60);
 /// `socket` is a managed server's Unix socket, through which the agent can also log in to a standby.
 pub async fn run(worker: Arc<WorkerContext>, socket: Option<ConnectOptions>, stop: CancellationToken) {
     let checks = async {
-        let (mut idle_connection, mut active_until) = (IdleConnection::default(), Instant::now());
+        let mut idle_connection = IdleConnection::default();
+        let mut active_until = Instant::now();
         loop {
             if worker.indexes.desired().is_some_and(|desired| !desired.sql_logins.is_empty()) {
                 active_until = Instant::now() + SHUTDOWN_DELAY;

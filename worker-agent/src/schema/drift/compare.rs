@@ -38,7 +38,8 @@ impl SchemaDrift {
             | DriftRemedy::Reapply => AUTOMATIC_REPAIR_HINT.to_owned(),
             DriftRemedy::Manual(step) => step.clone(),
         };
-        let (table, difference) = (format!("{}.{}", self.schema, self.table), self.difference.clone());
+        let table = format!("{}.{}", self.schema, self.table);
+        let difference = self.difference.clone();
         IssueKind::SchemaDrift { table, difference, remedy, affects_results: self.affects_results }
     }
 }
@@ -117,7 +118,8 @@ impl TableComparison<'_> {
 
     fn check_columns(&mut self, actual: &ActualTable) {
         for column in &self.spec.columns {
-            let (name, step) = (column.name, format!("restore the column `{}`", column.sql()));
+            let name = column.name;
+            let step = format!("restore the column `{}`", column.sql());
             match actual.columns.get(name) {
                 None => self.push_manual(format!("lacks the column `{name}`"), &step),
                 Some(found) if found.definition != column.definition => {
@@ -190,7 +192,8 @@ impl TableComparison<'_> {
     }
 
     fn push(&mut self, difference: String, remedy: DriftRemedy, affects_results: bool) {
-        let (schema, table) = (self.schema.to_owned(), self.spec.name.clone());
+        let schema = self.schema.to_owned();
+        let table = self.spec.name.clone();
         self.drift.push(SchemaDrift { schema, table, difference, remedy, affects_results });
     }
 }

@@ -50,7 +50,8 @@ impl DriftMonitor {
 
     /// Requests a check and waits up to a second for its result to reach the worker's status.
     pub async fn check_now(&self) {
-        let (now, mut checked) = (Some(Instant::now()), self.checked.subscribe());
+        let now = Some(Instant::now());
+        let mut checked = self.checked.subscribe();
         self.requested.notify_one();
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, checked.wait_for(|started| *started >= now)).await;
     }
@@ -58,7 +59,8 @@ impl DriftMonitor {
     /// Checks for drift and repairs it until `stop` is cancelled.
     pub async fn run(&self, stop: CancellationToken) {
         let checks = async {
-            let (mut idle_connection, mut failed_repairs) = (IdleConnection::default(), BTreeMap::new());
+            let mut idle_connection = IdleConnection::default();
+            let mut failed_repairs = BTreeMap::new();
             let mut previous_check_time = Duration::ZERO;
             loop {
                 let started = Instant::now();

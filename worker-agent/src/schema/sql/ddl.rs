@@ -103,8 +103,10 @@ fn table_body(TableSpec { columns, primary_key, .. }: &TableSpec) -> String {
 /// target of 1,000, that took seconds and 1 GB of memory, so only event logs raise it.
 fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
     let DesiredCollection { id, name, settings, .. } = collection;
-    let (table, spec) = (qualified(schema, name.as_str()), TableSpec::for_collection(collection));
-    let (unlogged, body) = (if spec.logged { "" } else { "unlogged " }, table_body(&spec));
+    let table = qualified(schema, name.as_str());
+    let spec = TableSpec::for_collection(collection);
+    let unlogged = if spec.logged { "" } else { "unlogged " };
+    let body = table_body(&spec);
     let mut sql = format!(
         "create {unlogged}table {table} {body} with (autovacuum_vacuum_scale_factor = 0.05, \
          autovacuum_analyze_scale_factor = 0.02);\n\

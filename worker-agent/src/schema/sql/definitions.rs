@@ -120,7 +120,8 @@ pub async fn repair(session: PgSession, schema: &str, table: &str, repair: &Drif
         return Ok(false);
     }
     build_session::prepare(&session, 0).await?;
-    let (table, name) = (qualified(schema, table), escape_identifier(&spec.name));
+    let table = qualified(schema, table);
+    let name = escape_identifier(&spec.name);
     session.run(&operation, &ddl::drop_index(schema, &spec.name)).await?;
     session.run(&operation, &format!("create {unique}index concurrently {name} on {table} {}", spec.sql())).await?;
     if let DriftRepair::PrimaryKey(_) = repair {

@@ -83,7 +83,8 @@ fn parse_indexes(json: &str) -> BTreeMap<String, ExistingVectorIndex> {
                 value.and_then(|value| value.parse().ok()).unwrap_or(default)
             };
             // The fallbacks are pgvector's defaults.
-            let (m, ef_construction) = (option("m", 16), option("ef_construction", 64));
+            let m = option("m", 16);
+            let ef_construction = option("ef_construction", 64);
             (row.name, ExistingVectorIndex { valid: row.valid, building: row.building, m, ef_construction })
         })
         .collect()

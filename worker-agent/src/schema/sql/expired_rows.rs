@@ -105,7 +105,8 @@ impl ExpiryRule {
 
     async fn delete_in_batches(&self, session: &PgSession, cursors: &mut ExpiryCursors) -> Result<u64, PgError> {
         let cursor = cursors.0.entry(self.table.clone()).or_insert(SystemTime::UNIX_EPOCH);
-        let (begin, delete) = (self.begin_sql(), self.delete_sql());
+        let begin = self.begin_sql();
+        let delete = self.delete_sql();
         let mut deleted = 0;
         for _ in 0..BATCHES_PER_ROUND {
             let start = *cursor;

@@ -66,7 +66,8 @@ pub async fn execute_plan(session: &PgSession, plan: &SchemaPlan) -> Result<Vec<
 
 /// Executes one or more steps in one transaction.
 async fn execute_steps(session: &PgSession, schema: &str, steps: &[SchemaStep]) -> Result<(), PgError> {
-    let (first, name) = (&steps[0], steps[0].table());
+    let first = &steps[0];
+    let name = steps[0].table();
     let operation = match first {
         SchemaStep::CreateSchema | SchemaStep::MarkEmptied => format!("provision the schema `{schema}`"),
         SchemaStep::CreateTable(_) => format!("create the table {schema}.{name}"),

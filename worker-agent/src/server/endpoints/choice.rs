@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn writable_server_is_chosen() {
-        let (primary, standby) = (probe(Some(3), Some("7"), None), probe(None, Some("7"), None));
+        let primary = probe(Some(3), Some("7"), None);
+        let standby = probe(None, Some("7"), None);
         for worker_identity in [identity(None), identity(Some("7"))] {
             let choice = choose_from(&[standby.clone(), primary.clone(), standby.clone()], &worker_identity, Some(0));
             assert_eq!(choice, PrimaryChoice { primary: Some(1), ..PrimaryChoice::default() });

@@ -137,7 +137,8 @@ impl InstallCriteria {
 
     /// Returns `None` if the bundle is not cached and may not be downloaded.
     fn bundle_bin_dir(&self) -> Result<Option<PathBuf>, FetchError> {
-        let (bundle, cache) = (PostgresBundle::for_this_machine()?, cache_dir());
+        let bundle = PostgresBundle::for_this_machine()?;
+        let cache = cache_dir();
         match bundle.cached_bin_dir(&cache) {
             Some(bin) => Ok(Some(bin)),
             None if self.allow_download => bundle.fetch(&cache).map(Some),

@@ -111,7 +111,8 @@ struct RepositorySizesJson {
 /// Returns Atoll's stanzas. An unreadable stanza is skipped if another one is readable, because
 /// clusters with different passphrases can share a repository.
 pub(super) fn parse(json: &str) -> Result<Vec<StanzaInfo>, PgBackRestError> {
-    let (mut stanzas, mut failure) = (Vec::new(), None);
+    let mut stanzas = Vec::new();
+    let mut failure = None;
     // pgBackRest does not escape all control characters in its messages.
     let json = json.replace(char::is_control, " ");
     for entry in serde_json::from_str::<Vec<StanzaJson>>(&json)? {

@@ -117,7 +117,8 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// `synchronous_standby_names`. A marker line therefore replaces an override of that setting. While
 /// the marker is set, coordinators count no `quorum` commit as replicated. A later call removes it.
 fn without_overrides(text: &[u8], required: &[RequiredSetting], reload: ReloadMode) -> (Vec<u8>, Vec<String>) {
-    let (mut output, mut removed) = (Vec::new(), Vec::new());
+    let mut output = Vec::new();
+    let mut removed = Vec::new();
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         let name = setting_name(line);
         if name.starts_with("atoll.") || required.iter().any(|setting| setting.name == name) {
@@ -170,7 +171,8 @@ mod tests {
 
     #[test]
     fn a_marker_replaces_overridden_standbys_for_one_round() {
-        let (required, text) = (required::list(true, true, 18), b"synchronous_standby_names = ''\njit = on");
+        let required = required::list(true, true, 18);
+        let text = b"synchronous_standby_names = ''\njit = on";
         let (marked, _) = without_overrides(text, &required, RUNNING);
         assert_eq!(marked, b"jit = on\natoll.restoring_standby_names = 'on'\n");
         assert_eq!(without_overrides(&marked, &required, RUNNING), (b"jit = on\n".to_vec(), Vec::new()));

@@ -124,7 +124,8 @@ impl MetricsCollector {
                     }
                 }
                 Err(error) => {
-                    let (operation, error) = (query.operation, error_chain(&error));
+                    let operation = query.operation;
+                    let error = error_chain(&error);
                     let failures = self.failing.entry(operation).or_default();
                     log_failure!(failures, error, operation, "failed to collect some PostgreSQL metrics");
                 }
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn delay_grows_with_collection_time_up_to_a_limit() {
-        let (interval, seconds) = (Duration::from_secs(10), Duration::from_secs);
+        let interval = Duration::from_secs(10);
+        let seconds = Duration::from_secs;
         assert_eq!(collection_delay(interval, Duration::from_millis(20)), interval);
         assert_eq!(collection_delay(interval, seconds(2)), seconds(38));
         assert_eq!(collection_delay(interval, seconds(25)), seconds(60));

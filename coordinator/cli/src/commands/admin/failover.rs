@@ -124,7 +124,8 @@ async fn wait_until_steady(
     previous_generation: u64,
     client: &Client,
 ) -> Result<GroupInfo, CommandError> {
-    let (bar, deadline) = (ProgressBar::new_spinner(), Instant::now() + FAILOVER_TIMEOUT);
+    let bar = ProgressBar::new_spinner();
+    let deadline = Instant::now() + FAILOVER_TIMEOUT;
     loop {
         // Errors are ignored until the deadline, because the coordinator may be restarting.
         let result = require_group(group, client).await;

@@ -278,8 +278,8 @@ mod tests {
 
     #[tokio::test]
     async fn empty_group_is_drained_without_a_plan() {
-        let (drain_response, list) =
-            (group("draining", 0).to_string(), json!({"groups": [group("draining", 0)]}).to_string());
+        let drain_response = group("draining", 0).to_string();
+        let list = json!({"groups": [group("draining", 0)]}).to_string();
         let no_run = json!({"plan_id": null, "state": "none", "max_parallel_moves": 0, "note": null, "moves": [],
             "counts": {"total": 0, "waiting": 0, "in_progress": 0, "moved": 0, "cancelled": 0, "failed": 0,
                        "skipped": 0}});

@@ -230,7 +230,9 @@ fn keys_table(keys: &[KeyInfo]) -> String {
         let expires = or_dash(key.expires_at.as_deref());
         let namespaces = key.namespaces.to_string();
         let expires = if key.expired { format!("{expires} (expired)") } else { expires };
-        let (id, access, rate_limit) = (key.id.to_string(), key.access.to_string(), or_dash(key.rate_limit));
+        let id = key.id.to_string();
+        let access = key.access.to_string();
+        let rate_limit = or_dash(key.rate_limit);
         [id, key.name.clone(), access, namespaces, rate_limit, key.created_at.clone(), expires]
     });
     format_table(&["KEY", "NAME", "ACCESS", "NAMESPACES", "RATE LIMIT", "CREATED", "EXPIRES"], rows)

@@ -155,7 +155,8 @@ pub(super) async fn active_jobs(client: &Client) -> Result<Vec<MoveInfo>, Comman
 pub(super) fn describe_job(info: &MoveInfo) -> String {
     let namespace = or_dash(info.namespace.as_ref());
     let is_new = |target: &&MoveShard| info.sources.iter().all(|source| source.shard != target.shard);
-    let (targets, created) = (list_shards(info.targets.iter()), list_shards(info.targets.iter().filter(is_new)));
+    let targets = list_shards(info.targets.iter());
+    let created = list_shards(info.targets.iter().filter(is_new));
     match info.kind {
         MoveKind::Move => format!("shard {} from {} to {}", info.shard, info.from, info.to),
         MoveKind::Split => format!("split of shard {} into {targets}", info.shard),
@@ -184,7 +185,8 @@ pub(crate) fn progress_line(info: &MoveInfo) -> String {
     if !waits.is_empty() {
         return format!("{}{lag}{waits}", info.phase);
     }
-    let (done, total) = (format_bytes(info.bytes_done), format_bytes(info.bytes_total));
+    let done = format_bytes(info.bytes_done);
+    let total = format_bytes(info.bytes_total);
     format!("{} {}/{} rows, {done}/{total}{lag}", info.phase, info.rows_done, info.rows_total)
 }
 

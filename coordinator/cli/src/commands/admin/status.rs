@@ -81,17 +81,21 @@ pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), Comma
     output.print_line(format_args!("cluster       {}", or_dash(cluster.cluster_id.as_ref())))?;
     let build = &cluster.build;
     output.print_line(format_args!("served by     coordinator {} ({build}) at {}", cluster.served_by, client.url()))?;
-    let (leader, term, version) = (or_dash(cluster.leader), cluster.term, cluster.catalog_version);
+    let leader = or_dash(cluster.leader);
+    let term = cluster.term;
+    let version = cluster.catalog_version;
     output.print_line(format_args!("leader        {leader} (term {term}, catalog version {version})"))?;
     let rows: u64 = shards.shards.iter().filter_map(|shard| shard.rows).sum();
     let size: u64 = shards.shards.iter().filter_map(|shard| shard.bytes).sum();
-    let (placed, total) = (shards.shards.len(), pluralize(cluster.shard_count, "shard"));
+    let placed = shards.shards.len();
+    let total = pluralize(cluster.shard_count, "shard");
     // Without this note, the rows of uncounted shards would appear to be lost.
     let uncounted_note = match shards.shards.iter().filter(|shard| shard.rows.is_none()).count() {
         0 => String::new(),
         uncounted => format!(" ({} not counted yet)", pluralize(uncounted as u64, "shard")),
     };
-    let (rows, size) = (pluralize(rows, "row"), format_bytes(size));
+    let rows = pluralize(rows, "row");
+    let size = format_bytes(size);
     output.print_line(format_args!("shards        {placed} of {total} placed, {rows}, {size}{uncounted_note}"))?;
     let dedicated: Vec<_> = shards.shards.iter().filter_map(|shard| shard.namespace.as_ref()).collect();
     if !dedicated.is_empty() {

@@ -329,8 +329,10 @@ fn format_details(info: &CollectionInfo) -> String {
     }
     if let Some(TextIndexSettings { language, fields, fold_accents }) = &info.settings.text_index {
         let status = info.text_index_status.unwrap_or_default();
-        let (state, entries) = (wire_name(&status.state), or_dash(status.indexed_entries));
-        let (language, size) = (language.name(), or_dash(status.bytes.map(format_bytes)));
+        let state = wire_name(&status.state);
+        let entries = or_dash(status.indexed_entries);
+        let language = language.name();
+        let size = or_dash(status.bytes.map(format_bytes));
         text.push_str(&format!("\ntext index        {language}, {state}, {entries} entries, {size}"));
 
         let accents = if *fold_accents { "ignored" } else { "significant" };

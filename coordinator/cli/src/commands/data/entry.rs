@@ -283,7 +283,8 @@ mod tests {
         put(put_if_absent(), &fake.client(), &CliOutput::detect(true)).await.unwrap();
         let key =
             |request: &str| request.lines().find(|line| line.starts_with("idempotency-key: ")).unwrap().to_owned();
-        let (first, second) = (fake.next_request().await, fake.next_request().await);
+        let first = fake.next_request().await;
+        let second = fake.next_request().await;
         assert_eq!(key(&first), key(&second));
         assert!(second.contains("if-none-match: *"), "{second}");
     }

@@ -201,7 +201,8 @@ async fn copy_lines<T>(
 ) -> Result<(u64, T), CommandError> {
     let mut response = client.request(Method::GET, request_path).stream().await?;
     // Hold back the latest line, because the last one may be an error report instead of data.
-    let (mut pending, mut lines) = (Vec::new(), 0);
+    let mut pending = Vec::new();
+    let mut lines = 0;
     while let Some(data) = response.chunk().await? {
         pending.extend_from_slice(&data);
         let search_end = pending.len().saturating_sub(1);
@@ -344,7 +345,8 @@ mod tests {
     #[tokio::test]
     async fn partial_symlink_is_rejected_and_permissions_are_preserved() {
         let directory = tempfile::tempdir().unwrap();
-        let (target, other) = (directory.path().join("out.jsonl"), directory.path().join("other"));
+        let target = directory.path().join("out.jsonl");
+        let other = directory.path().join("other");
         std::fs::write(&other, "precious").unwrap();
         std::os::unix::fs::symlink(&other, partial_path(&target)).unwrap();
         let fake = FakeCoordinator::with_response(200, "").await;

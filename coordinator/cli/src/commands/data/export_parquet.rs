@@ -112,7 +112,8 @@ fn write_scalars<T: DataType, W: Write + Send>(
     group: &mut SerializedRowGroupWriter<'_, W>,
     cells: impl Iterator<Item = Option<T::T>>,
 ) -> Result<(), ParquetError> {
-    let (mut values, mut definitions) = (Vec::new(), Vec::new());
+    let mut values = Vec::new();
+    let mut definitions = Vec::new();
     for cell in cells {
         definitions.push(i16::from(cell.is_some()));
         values.extend(cell);
@@ -126,7 +127,9 @@ fn write_lists<T: DataType, W: Write + Send>(
     group: &mut SerializedRowGroupWriter<'_, W>,
     cells: impl Iterator<Item = Option<Vec<T::T>>>,
 ) -> Result<(), ParquetError> {
-    let (mut values, mut definitions, mut repetitions) = (Vec::new(), Vec::<i16>::new(), Vec::<i16>::new());
+    let mut values = Vec::new();
+    let mut definitions = Vec::<i16>::new();
+    let mut repetitions = Vec::<i16>::new();
     for cell in cells {
         repetitions.push(0);
         match cell {

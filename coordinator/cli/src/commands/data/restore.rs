@@ -116,7 +116,9 @@ pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &CliOutput) 
     catalog.restore_namespaces().await?;
 
     let bar = progress_bar(Some(selected.iter().map(|(_, entries)| entries).sum()));
-    let (mut backup, mut processed, mut rejected) = (open()?, 0, 0);
+    let mut backup = open()?;
+    let mut processed = 0;
+    let mut rejected = 0;
     while let Some(mut collection) = backup.next_collection()? {
         if selected.iter().all(|(candidate, _)| candidate.name != collection.name) {
             continue;
@@ -132,7 +134,9 @@ pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &CliOutput) 
         let (summary, input) =
             upload_to(client, &request_path, None, processed - rejected, backup, BackupReader::next_chunk, progress)
                 .await?;
-        let (written, failed, name) = (summary.written, summary.failed, &collection.name);
+        let written = summary.written;
+        let failed = summary.failed;
+        let name = &collection.name;
         if let Some(problem) = summary.problem {
             let message = format!("the restore stopped after {written} entries of {name}: {problem}; run it again");
             return Err(CommandError::Failed(message));
@@ -192,7 +196,8 @@ async fn ensure_collection(client: &Client, saved: &BackupCollection) -> Result<
     if is_unused_default_collection(client, &saved.name, &existing).await? {
         return put().await;
     }
-    let (name, settings) = (&saved.name, serde_json::json!(saved.settings));
+    let name = &saved.name;
+    let settings = serde_json::json!(saved.settings);
     print_stderr(format_args!(
         "warning: collection {name} keeps its settings, which differ from the backup's; use `atoll \
          collection create {name} …` to change them to {settings}"
@@ -275,7 +280,8 @@ impl BackupReader {
             )));
         }
         self.catalog = header.catalog.as_deref().cloned().unwrap_or_default();
-        let (mut collections, mut total) = (Vec::new(), 0);
+        let mut collections = Vec::new();
+        let mut total = 0;
         while let Some(collection) = self.next_collection()? {
             let mut selected = 0;
             while self.next_entry(&mut line)? {
@@ -357,7 +363,9 @@ impl BackupReader {
     /// last. If a full chunk of input has no selected entries, returns a blank line as a keepalive,
     /// because the coordinator aborts an idle restore.
     fn next_chunk(&mut self) -> Result<Option<Bytes>, ImportInputError> {
-        let (mut chunk, mut line, mut bytes_read) = (Vec::new(), Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut line = Vec::new();
+        let mut bytes_read = 0;
         while bytes_read < CHUNK_BYTES && self.next_entry(&mut line)? {
             bytes_read += line.len();
             if self.namespaces.is_empty() || self.is_selected(&self.parse_namespace(&line)?) {

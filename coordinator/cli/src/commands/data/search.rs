@@ -230,7 +230,8 @@ pub(crate) async fn run(mut args: SearchArgs, client: &Client, output: &CliOutpu
 
 async fn run_plain(args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let request_path = path::collection(&args.collection.collection, "/search");
-    let (include, offset) = (args.table_fields(), args.offset);
+    let include = args.table_fields();
+    let offset = args.offset;
     let request = connection::request(client, Method::POST, &request_path, args.needs_embedding());
     let response = request.json(&args.into_request()?).send().await?;
     if output.json {
@@ -244,8 +245,10 @@ async fn run_plain(args: SearchArgs, client: &Client, output: &CliOutput) -> Res
 /// Uses the explain endpoint, which `--plan-only` and `--pg-plan` need.
 async fn run_explained(args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let request_path = path::collection(&args.collection.collection, "/search/explain");
-    let (analyze, pg_plan) = (!args.plan_only, args.pg_plan);
-    let (include, offset) = (args.table_fields(), args.offset);
+    let analyze = !args.plan_only;
+    let pg_plan = args.pg_plan;
+    let include = args.table_fields();
+    let offset = args.offset;
     let request = connection::request(client, Method::POST, &request_path, args.needs_embedding());
     let response = request.json(&ExplainRequest { search: args.into_request()?, analyze, pg_plan }).send().await?;
     if output.json {
@@ -281,7 +284,9 @@ fn print_results(
     }
     let Some(response) = response else { return Ok(()) };
     for failure in &response.coverage.failures {
-        let (shard, group, reason) = (failure.shard, &failure.group, &failure.reason);
+        let shard = failure.shard;
+        let group = &failure.group;
+        let reason = &failure.reason;
         print_stderr(format_args!("shard {shard} of group {group} did not respond: {reason}"));
     }
     print_stderr(format_summary(response));

@@ -185,7 +185,8 @@ impl EntryShape {
     }
 
     fn secondary_index_bytes(&self) -> f64 {
-        let (namespace, key) = (varlena_bytes(self.namespace_bytes), varlena_bytes(self.key_bytes));
+        let namespace = varlena_bytes(self.namespace_bytes);
+        let key = varlena_bytes(self.key_bytes);
         let primary_key = btree_item_bytes(namespace + key) / RANDOM_BTREE_FILL;
         // `(namespace, created_at, key)` and `(namespace, updated_at, key)`.
         let by_time = 2.0 * btree_item_bytes(align(namespace) + 8 + key) / APPENDED_BTREE_FILL;
@@ -203,11 +204,14 @@ fn paged_bytes(tuples: &[u64]) -> f64 {
     if tuples.is_empty() {
         return 0.0;
     }
-    let (mut entries, mut pages, mut free) = (0_u32, 0, 0);
+    let mut entries = 0_u32;
+    let mut pages = 0;
+    let mut free = 0;
     while pages < SAMPLE_PAGES {
         for bytes in tuples.iter().map(|tuple| tuple + LINE_POINTER_BYTES) {
             if bytes > free {
-                (pages, free) = (pages + 1, PAGE_BYTES - PAGE_HEADER_BYTES);
+                pages = pages + 1;
+                free = PAGE_BYTES - PAGE_HEADER_BYTES;
             }
             free = free.saturating_sub(bytes);
         }

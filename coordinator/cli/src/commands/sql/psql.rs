@@ -48,7 +48,8 @@ impl Psql {
     /// The shard's schema is checked before and after the statement, so a result never comes from a
     /// search path without that schema. Dropping the future kills psql.
     pub(super) async fn query(&self, shard: &SqlShard, statement: &str) -> Result<ResultSet, QueryError> {
-        let (markers, enter) = (Markers::random(), enter_shard(shard));
+        let markers = Markers::random();
+        let enter = enter_shard(shard);
         let output = self.capture(shard, &markers, &[enter.as_str(), statement, enter.as_str()]).await?;
         if output.status.success() {
             let result = ResultSet::parse(&String::from_utf8_lossy(&output.stdout), &markers);

@@ -86,7 +86,8 @@ impl QueryArgs {
     }
 
     fn psql(&self, login: &SqlLoginName, password: Option<String>) -> Psql {
-        let (program, ca_file) = (self.psql.clone(), self.postgres_ca_file.clone());
+        let program = self.psql.clone();
+        let ca_file = self.postgres_ca_file.clone();
         Psql { program, role: login.role(), password: password.map(SecretString::from), ca_file }
     }
 

@@ -66,7 +66,8 @@ pub(super) fn start(directory: &ClusterDirectory, port: Option<u16>) -> watch::R
 }
 
 fn build_command(directory: &ClusterDirectory, port: u16) -> Result<Command, CommandError> {
-    let (script, log_file) = (directory.config_dir().join("embedder.py"), directory.log_file("embedder"));
+    let script = directory.config_dir().join("embedder.py");
+    let log_file = directory.log_file("embedder");
     write_file(&script, SCRIPT.trim_end(), 0o644)?;
     let log = File::create(&log_file).map_err(file_error("create", &log_file))?;
     let mut command = Command::new("python3");

@@ -63,7 +63,8 @@ mod tests {
     #[test]
     fn alias_never_collides_or_dangles() {
         let mut catalog = two_groups(&["a", "b"]);
-        let (live, real) = (name("live"), name("memory_entries"));
+        let live = name("live");
+        let real = name("memory_entries");
         let drop = CatalogCommand::DropCollection { id: catalog.collection(&real).unwrap().0 };
         assert_eq!(catalog.apply(10, put("live", "memory_entries")), CommandOutcome::Done);
         assert_eq!(catalog.apply(11, put("live", "memory_entries")), CommandOutcome::Unchanged);

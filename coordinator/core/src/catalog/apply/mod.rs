@@ -465,7 +465,8 @@ fn new_worker(registration: WorkerRegistration, group: GroupId) -> Worker {
         incarnation: _,
         follows_primary: _,
     } = registration;
-    let (capacity, replaced_uids) = (capacity.max(1), BTreeSet::new());
+    let capacity = capacity.max(1);
+    let replaced_uids = BTreeSet::new();
     Worker { uid, name, group, mode, agent_url, postgres, pooler, server_info, capacity, archives, replaced_uids }
 }
 

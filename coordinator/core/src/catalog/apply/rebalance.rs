@@ -18,12 +18,14 @@ impl Catalog {
     /// now.
     pub fn next_rebalance_command(&self, can_acknowledge: impl Fn(&Group) -> bool) -> Option<CatalogCommand> {
         let run = self.rebalance.as_ref()?;
-        let (run_began_at, move_index) = (run.began_at, run.next_move()?);
+        let run_began_at = run.began_at;
+        let move_index = run.next_move()?;
         if run.moves_in_progress().count() >= self.max_parallel_moves(run) as usize {
             return None;
         }
         let planned @ ShardMove { shard, from, to } = run.moves[move_index].planned;
-        let (source, target) = (self.groups.get(&from), self.groups.get(&to));
+        let source = self.groups.get(&from);
+        let target = self.groups.get(&to);
         // Moves off a draining group proceed even if they make the balance worse.
         let is_draining = source.is_some_and(|group| group.state == GroupState::Draining);
         if run.has_failed_dependency(move_index) && !is_draining {
@@ -149,7 +151,8 @@ impl Catalog {
         if run.requested_state == requested {
             return if was_scheduled { CommandOutcome::Done } else { CommandOutcome::Unchanged };
         }
-        (run.requested_state, run.failures) = (requested, 0);
+        run.requested_state = requested;
+        run.failures = 0;
         if requested == RequestedRunState::Cancel {
             let in_progress: Vec<MoveId> = run.moves_in_progress().map(|(id, _)| id).collect();
             for id in in_progress {

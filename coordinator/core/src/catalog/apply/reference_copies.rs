@@ -111,7 +111,8 @@ impl Catalog {
             .filter(|(_, collection)| collection.settings.distribution == Distribution::Reference);
         for (id, collection) in reference.filter(|(id, _)| self.is_copy_stale(**id, *next)) {
             let name = collection.name.clone();
-            let (group, next_name) = (oldest.name.to_string(), next_group.name.to_string());
+            let group = oldest.name.to_string();
+            let next_name = next_group.name.to_string();
             // An unmarked stale copy blocks even the removal of a lost group, so that Raft logs
             // from before stale marks existed replay to the same state.
             if !is_lost || !collection.copies.contains_key(next) {

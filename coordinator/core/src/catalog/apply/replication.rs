@@ -42,13 +42,15 @@ impl Catalog {
     ) -> Option<ReplicationState> {
         let replicas = self.replicas();
         let incarnation = first_member.incarnation.filter(|_| replicas > 1)?;
-        let (replica, write_quorum) = (ReplicaId { worker: id, incarnation }, replicas / 2 + 1);
+        let replica = ReplicaId { worker: id, incarnation };
+        let write_quorum = replicas / 2 + 1;
         Some(ReplicationState::initial(replica, BTreeSet::from([id]), write_quorum, CatalogVersion(version)))
     }
 
     /// Returns a rejection if the group cannot accept another worker.
     pub(super) fn check_group_capacity(&self, group: &Group) -> Option<CommandRejection> {
-        let (name, replicas) = (group.name.to_string(), self.replicas());
+        let name = group.name.to_string();
+        let replicas = self.replicas();
         if group.replication.is_none() {
             let member = self.primary(group).name.to_string();
             return Some(CommandRejection::GroupTaken { group: name, member });

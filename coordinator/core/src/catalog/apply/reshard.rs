@@ -86,7 +86,8 @@ impl Catalog {
             return Err(CommandRejection::NoSuchShard { shard });
         }
         let [kept, given] = self.shard_range(shard).halves().ok_or(CommandRejection::ShardIndivisible { shard })?;
-        let (namespace, kept) = (given.namespace().cloned(), Some((shard, kept)));
+        let namespace = given.namespace().cloned();
+        let kept = Some((shard, kept));
         Ok(ReshardPlan { kind: MoveKind::Split, namespace, sources: vec![shard], kept, created: vec![given], to })
     }
 
@@ -97,13 +98,15 @@ impl Catalog {
         namespace: &Namespace,
         count: u32,
     ) -> Result<ReshardPlan, CommandRejection> {
-        let (mut sources, mut kept) = (self.dedicated_shards(namespace), None);
+        let mut sources = self.dedicated_shards(namespace);
+        let mut kept = None;
         if sources.len() == count as usize {
             return Err(CommandRejection::AlreadyDedicated { namespace: namespace.clone(), shards: sources });
         }
         if sources.is_empty() {
             let shard = self.ring_shard(namespace)?;
-            (sources, kept) = (vec![shard], Some((shard, self.shard_range(shard))));
+            sources = vec![shard];
+            kept = Some((shard, self.shard_range(shard)));
         }
         let created = ShardRange::spread(namespace, count);
         Ok(ReshardPlan { kind, namespace: Some(namespace.clone()), sources, kept, created, to: None })
@@ -111,12 +114,14 @@ impl Catalog {
 
     /// Plans to return a namespace from its dedicated shards to the shard that it hashes to.
     fn plan_merge(&self, namespace: &Namespace) -> Result<ReshardPlan, CommandRejection> {
-        let (shard, mut sources) = (self.ring_shard(namespace)?, self.dedicated_shards(namespace));
+        let shard = self.ring_shard(namespace)?;
+        let mut sources = self.dedicated_shards(namespace);
         if sources.is_empty() {
             return Err(CommandRejection::NotDedicated { namespace: namespace.clone(), shard });
         }
         sources.push(shard);
-        let (namespace, kept) = (Some(namespace.clone()), Some((shard, self.shard_range(shard))));
+        let namespace = Some(namespace.clone());
+        let kept = Some((shard, self.shard_range(shard)));
         Ok(ReshardPlan { kind: MoveKind::Merge, namespace, sources, kept, created: Vec::new(), to: None })
     }
 

@@ -66,7 +66,9 @@ impl Catalog {
         let parallel = policy.max_parallel_moves;
         let is_active = self.rebalance.as_ref().is_some_and(|run| run.is_active());
         if let Some(run) = self.rebalance.as_mut().filter(|run| run.is_awaiting_window()) {
-            (run.requested_state, run.failures, run.scheduled) = (RequestedRunState::Run, 0, scheduled);
+            run.requested_state = RequestedRunState::Run;
+            run.failures = 0;
+            run.scheduled = scheduled;
         } else if let Some(ScheduledPlan { plan_id, planned_at, moves }) = plan.filter(|_| !is_active) {
             let outcome = self.apply_plan(version, plan_id, planned_at, parallel, moves);
             if outcome != CommandOutcome::Done {

@@ -59,7 +59,8 @@ impl SimulatedLeader {
             return;
         }
         if self.view.primary != state.primary {
-            (self.down_since, self.failing_since) = (None, None);
+            self.down_since = None;
+            self.failing_since = None;
             self.absent_since.clear();
         }
         if self.view.restore_nonces != state.restore_nonces {
@@ -137,7 +138,8 @@ impl FailoverWorld {
 
         let leader = self.random_below(self.leaders.len() as u64) as usize;
         let refreshes = !self.leaders[leader].is_stale || self.one_in(20);
-        let (now, newest) = (self.now, self.states.last().unwrap().clone());
+        let now = self.now;
+        let newest = self.states.last().unwrap().clone();
         if refreshes {
             self.leaders[leader].refresh_view(&newest, now);
         }
@@ -185,8 +187,8 @@ impl FailoverWorld {
             Some(FailoverBug::StaleReportsCounted) if matches!(view.phase, GroupPhase::Fencing { .. }) => {
                 for received in observed.reports.values_mut() {
                     if received.report.position.is_some() && received.report.server != PostgresState::Primary {
-                        (received.report.generation, received.report.server) =
-                            (view.generation, PostgresState::Detached);
+                        received.report.generation = view.generation;
+                        received.report.server = PostgresState::Detached;
                     }
                 }
             }

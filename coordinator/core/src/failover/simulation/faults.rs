@@ -12,7 +12,8 @@ use atoll_proto::internal::replication::{GroupPhase, PostgresState};
 
 impl FailoverWorld {
     pub(super) fn inject_fault(&mut self) {
-        let (index, now) = (self.random_member(), self.now);
+        let index = self.random_member();
+        let now = self.now;
         match self.random_below(14) {
             0 => {
                 let in_doubt = self.members[index].stop();
@@ -48,7 +49,8 @@ impl FailoverWorld {
     pub(super) fn heal(&mut self) {
         self.cut_links.clear();
         for member in &mut self.members {
-            (member.paused_until, member.agent_paused_until) = (0, 0);
+            member.paused_until = 0;
+            member.agent_paused_until = 0;
             member.disk_stalled_until = 0;
             member.agent_up = true;
         }
@@ -59,8 +61,10 @@ impl FailoverWorld {
     /// Cuts one link or all links of a node, in one direction or both.
     fn partition(&mut self) {
         let node_count = self.members.len() as u64 + 2;
-        let (one, other) = (self.random_below(node_count) as usize, self.random_below(node_count) as usize);
-        let (isolates, two_way) = (self.one_in(3), self.one_in(2));
+        let one = self.random_below(node_count) as usize;
+        let other = self.random_below(node_count) as usize;
+        let isolates = self.one_in(3);
+        let two_way = self.one_in(2);
         for node in (0..node_count as usize).filter(|node| isolates || *node == other) {
             self.cut_links.insert((one, node));
             if two_way {

@@ -48,7 +48,8 @@ impl SafetyOracle {
         members: &[SimulatedMember],
     ) {
         let PendingCommit { write, end_lsn: _, started_at } = commit;
-        let (replica, generation) = (acknowledger.replica, acknowledger.generation());
+        let replica = acknowledger.replica;
+        let generation = acknowledger.generation();
         if *self.primaries.entry(generation).or_insert(replica) != replica {
             self.record_violation(format!(
                 "two primaries acknowledged writes at generation {generation}; the second is {replica:?}"

@@ -303,7 +303,8 @@ impl SimulatedMember {
         if self.server != server {
             self.wal.truncate(self.wal.len() / 2);
         }
-        (self.flushed, self.server) = (self.wal.len(), server);
+        self.flushed = self.wal.len();
+        self.server = server;
     }
 
     fn start_as(&mut self, server: PostgresState) {
@@ -330,7 +331,8 @@ impl SimulatedMember {
 
     pub(super) fn crash_agent(&mut self) {
         self.agent_up = false;
-        (self.barrier, self.has_leader_contact) = (None, false);
+        self.barrier = None;
+        self.has_leader_contact = false;
     }
 
     /// Erases the data directory and the agent's state. Returns the writes that are now in doubt.
@@ -338,7 +340,9 @@ impl SimulatedMember {
         let in_doubt = self.stop();
         self.replace_data(Vec::new(), incarnation, bug);
         self.server = PostgresState::Unusable { can_rewind: false };
-        (self.state, self.barrier, self.has_leader_contact) = (None, None, false);
+        self.state = None;
+        self.barrier = None;
+        self.has_leader_contact = false;
         in_doubt
     }
 
@@ -347,7 +351,8 @@ impl SimulatedMember {
             return;
         };
         if self.restored_at.is_none() {
-            let (wal, synchronous_set) = (self.wal[..self.flushed].to_vec(), self.synchronous_set.clone());
+            let wal = self.wal[..self.flushed].to_vec();
+            let synchronous_set = self.synchronous_set.clone();
             self.snapshot = Some(DiskSnapshot {
                 replica: self.replica,
                 wal,
@@ -376,17 +381,23 @@ impl SimulatedMember {
     pub(super) fn restore_snapshot(&mut self, now: u64, until: u64) -> Vec<u64> {
         let in_doubt = self.stop();
         let snapshot = self.snapshot.clone().unwrap();
-        (self.flushed, self.wal) = (snapshot.wal.len(), snapshot.wal);
-        (self.synchronous_set, self.barrier) = (snapshot.synchronous_set, None);
+        self.flushed = snapshot.wal.len();
+        self.wal = snapshot.wal;
+        self.synchronous_set = snapshot.synchronous_set;
+        self.barrier = None;
         self.server = match snapshot.server {
             PostgresState::Primary | PostgresState::Stopped { standby: false } => {
                 PostgresState::Stopped { standby: false }
             }
             _ => PostgresState::Stopped { standby: true },
         };
-        (self.state, self.nonces, self.restored_at) = (Some(snapshot.state), snapshot.nonces, Some(now));
-        (self.paused_until, self.agent_paused_until) = (until, until);
-        (self.lease_renewed_at, self.has_leader_contact) = (0, false);
+        self.state = Some(snapshot.state);
+        self.nonces = snapshot.nonces;
+        self.restored_at = Some(now);
+        self.paused_until = until;
+        self.agent_paused_until = until;
+        self.lease_renewed_at = 0;
+        self.has_leader_contact = false;
         self.standby_renewed_at = 0;
         in_doubt
     }
@@ -397,7 +408,8 @@ impl SimulatedMember {
             self.replica.incarnation = Incarnation(incarnation);
         }
         self.synchronous_set = None;
-        (self.nonces, self.restored_at) = (LocalNonces::first(self.replica.incarnation, incarnation), None);
+        self.nonces = LocalNonces::first(self.replica.incarnation, incarnation);
+        self.restored_at = None;
         self.finish_repair(wal);
     }
 
@@ -425,7 +437,8 @@ impl SimulatedMember {
             position = position.map(|position| WalPosition { generation: Generation(1), ..position });
         }
         let connected = self.acked.iter().filter(|(_, (_, acked_at))| now - acked_at < CONNECTION_TIMEOUT_MS);
-        let (streaming, mut caught_up) = (connected.clone().map(|(replica, _)| *replica).collect(), BTreeSet::new());
+        let streaming = connected.clone().map(|(replica, _)| *replica).collect();
+        let mut caught_up = BTreeSet::new();
         if let Some((_, barrier_lsn)) = self.barrier {
             let skips_barrier = bug == Some(FailoverBug::LeavesWithoutBarrier);
             caught_up = connected

@@ -30,7 +30,8 @@ impl FailoverWorld {
             Some(position) => self.in_doubt.swap_remove(position),
             None => self.next_id(),
         };
-        let (id, now) = (self.next_id(), self.now);
+        let id = self.next_id();
+        let now = self.now;
         let member = &mut self.members[to];
         let already_applied = retry.is_some() && member.has_write(write);
         let generation = member.generation();
@@ -101,7 +102,8 @@ impl FailoverWorld {
             self.members[index].connected_at = self.now;
             self.receive(index, from);
         }
-        let (flushes, acks_unflushed) = (self.one_in(2), self.bug == Some(FailoverBug::UnflushedWalAcknowledged));
+        let flushes = self.one_in(2);
+        let acks_unflushed = self.bug == Some(FailoverBug::UnflushedWalAcknowledged);
         let member = &mut self.members[index];
         if flushes && member.is_running(self.now) && self.now >= member.disk_stalled_until {
             member.flushed = member.wal.len();

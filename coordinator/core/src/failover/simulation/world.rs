@@ -371,7 +371,8 @@ impl FailoverWorld {
         let report = self.members[index].report(self.now, self.bug);
         for leader in 0..self.leaders.len() {
             if let Some(report) = report.clone() {
-                let (to, report) = (self.leader_node(leader), Box::new(report));
+                let to = self.leader_node(leader);
+                let report = Box::new(report);
                 self.send(FailoverMessage::Report { from: index, to, report });
             }
         }
@@ -430,7 +431,8 @@ impl FailoverWorld {
                 self.members[to].receive_state(&state, self.now, lease_renewed_at, random, self.bug);
             }
             FailoverMessage::Report { from, to, report } if self.is_linked(from, to) => {
-                let (leader, now) = (to - self.members.len(), self.now);
+                let leader = to - self.members.len();
+                let now = self.now;
                 if let Some(leader) = self.leaders.get_mut(leader) {
                     leader.receive_report(*report, now);
                 }

@@ -48,9 +48,11 @@ impl Scenario {
 
     /// Returns the command that starts the job.
     pub(super) fn command(self, routing: &RoutingTable) -> CatalogCommand {
-        let (token, namespace) = (format!("{self:?}"), row_name(0).0.clone());
+        let token = format!("{self:?}");
+        let namespace = row_name(0).0.clone();
         let route = &routing.namespace_routes(&namespace)[0];
-        let (shard, other) = (route.shard, *routing.catalog.groups.keys().find(|id| **id != route.group).unwrap());
+        let shard = route.shard;
+        let other = *routing.catalog.groups.keys().find(|id| **id != route.group).unwrap();
         let request = match self {
             Self::Move => return CatalogCommand::StartMove { token, shard, to: other, max_write_pause_ms: 500 },
             Self::RemoteSplit => ReshardRequest::Split { shard, to: Some(other) },

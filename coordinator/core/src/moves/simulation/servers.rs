@@ -89,7 +89,8 @@ impl Servers {
 
     pub(super) fn crash(&mut self, group: GroupId) {
         let host = self.host(group);
-        (host.fence, host.snapshot) = (None, None);
+        host.fence = None;
+        host.snapshot = None;
         self.target(group).crash();
     }
 
@@ -102,7 +103,8 @@ impl Servers {
 
     /// Returns the table that a route names, or `None` if it is missing or its server is down.
     pub(super) fn table(&self, route: &ShardRoute) -> Option<&Rows> {
-        let (host, name) = (&self.hosts[&route.group], (route.shard, route.generation));
+        let host = &self.hosts[&route.group];
+        let name = (route.shard, route.generation);
         host.shards.get(&name).or_else(|| self.targets[&route.group].table(name)).filter(|_| !host.is_down)
     }
 
@@ -114,7 +116,8 @@ impl Servers {
 
     /// Commits a client's write synchronously. The route's table must be writable.
     pub(super) fn write(&mut self, route: &ShardRoute, row: u8, value: Option<u64>) {
-        let (host, name) = (self.host(route.group), (route.shard, route.generation));
+        let host = self.host(route.group);
+        let name = (route.shard, route.generation);
         if let Some(rows) = host.shards.get_mut(&name) {
             set_row(rows, row, value);
             if host.published.contains(&name) {
@@ -138,7 +141,8 @@ impl Servers {
         match (command.operation, side) {
             // An agent undoes both kinds of rename for either command.
             (MoveOperation::UndoRetire | MoveOperation::UndoTakeOver, _) => {
-                (host.fence, host.retired_marker) = (None, None);
+                host.fence = None;
+                host.retired_marker = None;
                 host.shards.append(&mut host.retired);
                 target.undo_take_over();
                 Ok(MoveResponse::done())
@@ -194,7 +198,8 @@ impl Host {
     }
 
     fn execute(&mut self, command: &MoveCommand, bug: Option<MoveBug>) -> CommandResult {
-        let (mut response, version) = (MoveResponse::done(), command.phase_version.0);
+        let mut response = MoveResponse::done();
+        let version = command.phase_version.0;
         match command.operation {
             MoveOperation::CreatePublication => {
                 self.published = command.spec.local_sources().map(|source| (source.shard, source.generation)).collect();
@@ -202,8 +207,10 @@ impl Host {
             }
             MoveOperation::WriteMarker => response.marker = Some(self.write_marker()),
             MoveOperation::Checksum { .. } => {
-                let (rows, marker) = (self.source_rows()?, self.write_marker());
-                (response.marker, response.checksums) = (Some(marker), Some(vec![checksum(&rows)]));
+                let rows = self.source_rows()?;
+                let marker = self.write_marker();
+                response.marker = Some(marker);
+                response.checksums = Some(vec![checksum(&rows)]);
                 self.snapshot = Some((marker, rows));
             }
             MoveOperation::Fence { .. } => {

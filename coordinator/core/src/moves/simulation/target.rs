@@ -54,7 +54,8 @@ struct CopyState {
 impl TargetModel {
     pub(super) fn crash(&mut self) {
         self.memory = self.disk.clone();
-        (self.pause_requested, self.paused_at) = (false, None);
+        self.pause_requested = false;
+        self.paused_at = None;
     }
 
     pub(super) fn flush(&mut self) {
@@ -102,7 +103,8 @@ impl TargetModel {
         }
         let Some(position) = *applied else {
             if let Ok(source_rows) = source.source_rows() {
-                (*rows, *applied) = (source_rows, Some(source.wal.len()));
+                *rows = source_rows;
+                *applied = Some(source.wal.len());
             }
             return;
         };
@@ -145,7 +147,8 @@ impl TargetModel {
                 return Ok(MoveResponse { done: self.has_arrived(command), ..MoveResponse::default() });
             }
             MoveOperation::PauseAtMarker => {
-                (self.pause_requested, self.paused_at) = (!is_routed, None);
+                self.pause_requested = !is_routed;
+                self.paused_at = None;
                 return Ok(MoveResponse::done());
             }
             MoveOperation::ChecksumAt if is_routed => return self.checksum_in_snapshots(command, hosts, bug),
@@ -199,7 +202,8 @@ impl TargetModel {
         rows: &Rows,
         bug: Option<MoveBug>,
     ) {
-        let (changed, bug) = (host.changed_rows(self.arrived(group), marker), bug.filter(|_| self.is_checksummed));
+        let changed = host.changed_rows(self.arrived(group), marker);
+        let bug = bug.filter(|_| self.is_checksummed);
         self.copy_rows(spec, changed, rows, bug);
         self.memory.arrived.insert(group, marker);
     }

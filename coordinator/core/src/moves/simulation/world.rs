@@ -165,7 +165,8 @@ impl MoveWorld {
         let start = scenario.command(self.clients.latest());
         let outcome = self.apply(start);
         let CommandOutcome::MoveStarted { id } = outcome else { panic!("{scenario:?} did not start: {outcome:?}") };
-        (self.id, self.injects_faults) = (id, true);
+        self.id = id;
+        self.injects_faults = true;
         self.reset_copies();
         self.replace_leaders();
         for _ in 0..fault_steps {
@@ -275,7 +276,8 @@ impl MoveWorld {
     fn write(&mut self) -> Result<(), String> {
         let tables = self.clients.tables.len();
         let table = if self.one_in(3) { self.random_index(tables) } else { tables - 1 };
-        let (row, deletes) = (self.random_below(u64::from(ROW_COUNT)) as u8, self.one_in(5));
+        let row = self.random_below(u64::from(ROW_COUNT)) as u8;
+        let deletes = self.one_in(5);
         self.clients.write(&mut self.servers, table, row, deletes)
     }
 
@@ -312,7 +314,8 @@ impl MoveWorld {
         if let Some(old) = self.leaders.last_mut() {
             old.is_stale = true;
         }
-        let (catalog, phase_version) = (self.catalog.clone(), self.job().changed_at);
+        let catalog = self.catalog.clone();
+        let phase_version = self.job().changed_at;
         let progress = PhaseProgress::default();
         self.leaders.push(MoveLeader { catalog, progress, phase_version, awaited: None, is_stale: false });
         if self.leaders.len() > 2 {
@@ -330,7 +333,9 @@ impl MoveWorld {
         }
         let changed_at = leader.catalog.moves[&self.id].changed_at;
         if leader.phase_version != changed_at {
-            (leader.progress, leader.phase_version, leader.awaited) = (PhaseProgress::default(), changed_at, None);
+            leader.progress = PhaseProgress::default();
+            leader.phase_version = changed_at;
+            leader.awaited = None;
         }
         leader.progress.phase_ms += elapsed_ms;
         leader.progress.may_start = true;
@@ -349,9 +354,13 @@ impl MoveWorld {
 
     /// Runs `next_step` for a leader, with its output distorted by the injected bug.
     fn next_messages(&mut self, chosen: usize) -> Vec<MoveMessage> {
-        let (id, bug, leader) = (self.id, self.bug, &mut self.leaders[chosen]);
+        let id = self.id;
+        let bug = self.bug;
+        let leader = &mut self.leaders[chosen];
         let job = &leader.catalog.moves[&id];
-        let (decided_at, phase, step) = (job.changed_at, job.phase, next_step(job, &leader.progress));
+        let decided_at = job.changed_at;
+        let phase = job.phase;
+        let step = next_step(job, &leader.progress);
         let proposal = match step {
             MoveStep::Finished => return Vec::new(),
             MoveStep::Wait { ms } => {
@@ -392,7 +401,8 @@ impl MoveWorld {
         }
         let position = self.random_index(self.network.len());
         let Envelope { call, message } = self.network.remove(position);
-        let (is_lost, is_delayed) = (self.has_fault(self.loss_period), self.has_fault(self.loss_period));
+        let is_lost = self.has_fault(self.loss_period);
+        let is_delayed = self.has_fault(self.loss_period);
         let arrives = !is_lost && !is_delayed;
         let is_answered = arrives && !self.has_fault(self.loss_period);
         let is_waiting = |leader: &MoveLeader| leader.awaited.as_ref().is_some_and(|own| Some(own.number) == call);

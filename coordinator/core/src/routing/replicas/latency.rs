@@ -171,7 +171,8 @@ mod tests {
         fn cost_is_never_below_the_latest_latency(
             responses in proptest::collection::vec((0_u64..5_000_000, 0_u64..10_000_000), 1..200),
         ) {
-            let (mut estimator, mut now) = (LatencyEstimator::default(), 0);
+            let mut estimator = LatencyEstimator::default();
+            let mut now = 0;
             for (elapsed_us, pause) in responses {
                 now += pause;
                 estimator.record_response(elapsed_us, now);

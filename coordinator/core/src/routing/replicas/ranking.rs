@@ -11,7 +11,8 @@ pub fn rank_replicas(costs: &[u64], random: u64) -> Vec<usize> {
     if count < 2 {
         return order;
     }
-    let (pick, shift) = (random % count, 1 + random / count % (count - 1));
+    let pick = random % count;
+    let shift = 1 + random / count % (count - 1);
     let (pick, other) = (pick as usize, ((pick + shift) % count) as usize);
     let first = if costs[other] < costs[pick] { other } else { pick };
     order.retain(|replica| *replica != first);

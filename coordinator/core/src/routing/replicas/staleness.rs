@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn staleness_includes_lag_and_status_age() {
-        let (standby, ms) = (WorkerId(2), Duration::from_millis);
+        let standby = WorkerId(2);
+        let ms = Duration::from_millis;
         let is_too_stale =
             |lag_ms, status_age| is_too_stale(standby, Some((&primary(standby, lag_ms), status_age)), ms(10_000));
         assert!(!is_too_stale(0, ms(900)) && !is_too_stale(9_000, ms(1_000)));

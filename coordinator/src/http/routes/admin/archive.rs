@@ -31,7 +31,8 @@ pub(crate) async fn start_backups(
     options: RequestOptions,
     body: JsonBody<StartBaseBackupsRequest>,
 ) -> ApiResult<Json<ArchiveOverview>> {
-    let (archive, deadline) = (ClusterArchive::new(app.node.clone()), options.deadline_or(DEFAULT_STATUS_TIMEOUT));
+    let archive = ClusterArchive::new(app.node.clone());
+    let deadline = options.deadline_or(DEFAULT_STATUS_TIMEOUT);
     archive.start_backups(body.value.full, deadline).await?;
     Ok(Json(archive.overview(deadline).await))
 }
@@ -47,7 +48,8 @@ pub(crate) async fn create_restore_point(
     options: RequestOptions,
     body: JsonBody<CreateRestorePointRequest>,
 ) -> ApiResult<Json<RestorePoint>> {
-    let (archive, deadline) = (ClusterArchive::new(app.node.clone()), options.deadline_or(DEFAULT_POINT_TIMEOUT));
+    let archive = ClusterArchive::new(app.node.clone());
+    let deadline = options.deadline_or(DEFAULT_POINT_TIMEOUT);
     let id = archive.create_restore_point(&body.value.name, deadline).await?;
     Ok(Json(RestorePoint { name: id.name().to_owned(), unix_ms: id.unix_ms(), id }))
 }

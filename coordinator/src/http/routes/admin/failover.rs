@@ -188,7 +188,8 @@ impl ReplicatedGroup {
 
     /// Converts a rejection to a problem that includes the operator's next step.
     fn rejection_error(&self, rejection: ManualRejection, pointer: &str) -> ApiError {
-        let (group, primary) = (&self.name, self.worker_name(self.replication.primary.worker));
+        let group = &self.name;
+        let primary = self.worker_name(self.replication.primary.worker);
         let retry_later = |detail: String| Problem::new(ProblemCode::NotEnoughReplicas, detail);
         let unnecessary = |detail: String| Problem::new(ProblemCode::GroupInUse, detail);
         let problem = match rejection {

@@ -55,7 +55,8 @@ pub(crate) async fn create(
 /// calling route must already have checked the request's cluster secret.
 pub(crate) async fn recover(node: &CatalogNode, request: RecoverKeyRequest, deadline: Instant) -> ApiResult<Response> {
     let RecoverKeyRequest { name } = request;
-    let (access, namespaces) = (KeyAccess::Admin, KeyNamespaces::default());
+    let access = KeyAccess::Admin;
+    let namespaces = KeyNamespaces::default();
     let request = CreateKeyRequest { name, access, namespaces, expires_in_seconds: None, rate_limit: None };
     let (new_key, key) = generate_key(request)?;
     let command = CatalogCommand::RecoverKey { id: new_key.id, key: key.clone() };
@@ -152,7 +153,8 @@ fn validate(request: CreateKeyRequest) -> Result<CreateKeyRequest, Box<Problem>>
 }
 
 fn key_list(app: &AppState) -> KeyList {
-    let (routing, now_s) = (app.node.routing_table(), Timestamp::now().as_second());
+    let routing = app.node.routing_table();
+    let now_s = Timestamp::now().as_second();
     let mut keys: Vec<(i64, KeyInfo)> =
         routing.catalog.keys.iter().map(|(id, key)| (key.created_s, key_info(*id, key, now_s))).collect();
     keys.sort_by_key(|(created_s, _)| *created_s);

@@ -57,7 +57,8 @@ pub(crate) async fn start(
 
 pub(super) fn check_max_write_pause(max_write_pause_ms: u32) -> ApiResult<()> {
     if !MAX_WRITE_PAUSE_MS_RANGE.contains(&max_write_pause_ms) {
-        let (min, max) = (MAX_WRITE_PAUSE_MS_RANGE.start(), MAX_WRITE_PAUSE_MS_RANGE.end());
+        let min = MAX_WRITE_PAUSE_MS_RANGE.start();
+        let max = MAX_WRITE_PAUSE_MS_RANGE.end();
         return Err(Problem::invalid("/max_write_pause_ms", format!("must be {min} to {max}")).into());
     }
     Ok(())
@@ -240,7 +241,8 @@ pub(crate) fn move_info(app: &AppState, routing: &RoutingTable, id: MoveId, job:
     let reports_of = |side: MoveSide| -> Vec<MoveProgress> {
         job.groups(side).into_iter().filter_map(|group| app.status_cache.move_progress(catalog, group, id)).collect()
     };
-    let (source_reports, target_reports) = (reports_of(MoveSide::Source), reports_of(MoveSide::Target));
+    let source_reports = reports_of(MoveSide::Source);
+    let target_reports = reports_of(MoveSide::Target);
     let move_shard = |shard: ShardId, group: GroupId| MoveShard { shard, group: catalog.group_name(group) };
     let sources: Vec<MoveShard> = job.sources.iter().map(|source| move_shard(source.shard, source.group)).collect();
     let targets: Vec<MoveShard> = job.targets.iter().map(|target| move_shard(target.shard, target.group)).collect();

@@ -96,7 +96,8 @@ fn check_workers(app: &AppState, command: &CatalogCommand) -> ApiResult<()> {
     };
     let job = &catalog.moves[&id];
     let groups = |side| -> Vec<&Group> { job.groups(side).iter().filter_map(|id| catalog.groups.get(id)).collect() };
-    let (sources, targets) = (groups(MoveSide::Source), groups(MoveSide::Target));
+    let sources = groups(MoveSide::Source);
+    let targets = groups(MoveSide::Target);
     check_groups_available(app, &catalog, &sources)?;
     // The catalog does not know which groups are up. It only avoids those that are draining.
     check_groups_available(app, &catalog, &targets).map_err(|mut error| {
@@ -152,7 +153,8 @@ fn is_clearly_too_small(free_bytes: u64, estimated_bytes: u64) -> bool {
 /// Estimates the bytes of the job's namespace in the first source, from its share of the rows.
 fn leaving_bytes(app: &AppState, catalog: &Catalog, job: &MoveJob) -> u64 {
     let size = catalog.shard_size(|collection| {
-        let (shard, namespaces) = (Some(job.shard()), job.namespace.as_slice());
+        let shard = Some(job.shard());
+        let namespaces = job.namespace.as_slice();
         let (rows, bytes) = app.status_cache.size(shard, collection)?;
         let leaving_rows = app.status_cache.max_namespace_rows(shard, collection, namespaces)?.min(rows);
         Some((leaving_rows, bytes / rows.max(1) * leaving_rows))
@@ -208,7 +210,8 @@ mod tests {
         assert_eq!(estimate(MoveKind::Split, vec![(1, kept.clone()), (2, given.clone())]), [500, 500]);
         assert_eq!(estimate(MoveKind::Split, vec![(1, kept), (1, given)]), [1_000, 0]);
         let parts = ShardRange::spread(&Namespace::parse("large").unwrap(), 2);
-        let (first, second) = ((1, parts[0].clone()), (2, parts[1].clone()));
+        let first = (1, parts[0].clone());
+        let second = (2, parts[1].clone());
         assert_eq!(estimate(MoveKind::Spread, vec![(1, shared), first.clone(), second.clone()]), [700, 300]);
         assert_eq!(estimate(MoveKind::Spread, vec![first, second]), [500, 500]);
     }

@@ -35,7 +35,8 @@ const DEFAULT_APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 #[utoipa::path(get, path = "/v1/admin/sql/logins", tag = "sql",
     responses((status = 200, description = "The logins, without their passwords", body = SqlLoginList)))]
 pub(crate) async fn list(State(app): State<AppState>) -> ApiResult<Json<SqlLoginList>> {
-    let (routing, now_s) = (app.node.routing_table(), Timestamp::now().as_second());
+    let routing = app.node.routing_table();
+    let now_s = Timestamp::now().as_second();
     let valid = routing.catalog.sql_logins.iter().filter(|(_, login)| !login.is_expired(now_s));
     Ok(Json(SqlLoginList { logins: valid.map(|(name, login)| login_info(name, login)).collect() }))
 }
@@ -150,7 +151,8 @@ async fn apply_on_groups(
     deadline: Instant,
 ) -> Vec<PendingGroup> {
     let routing = app.node.routing_table();
-    let (catalog, agents) = (&routing.catalog, &AgentClient::new(app.node.client().clone()));
+    let catalog = &routing.catalog;
+    let agents = &AgentClient::new(app.node.client().clone());
     let mut calls = Vec::new();
     for group in catalog.groups.values() {
         let desired = routing.desired_state(group.primary);

@@ -53,7 +53,8 @@ pub(crate) async fn list(
     options: RequestOptions,
 ) -> ApiResult<Json<NamespacePage>> {
     let NamespaceListQuery { prefix, limit, cursor, counts } = query;
-    let (cursor, options) = (cursor.as_deref(), options.into_read_options());
+    let cursor = cursor.as_deref();
+    let options = options.into_read_options();
     let page = app.reader.list_namespaces(&collection, &prefix, limit, cursor, counts, &options).await?;
     Ok(Json(page))
 }
@@ -69,7 +70,8 @@ pub(crate) async fn show(
 ) -> ApiResult<Json<NamespaceInfo>> {
     let NamespaceLocation { route, shards, count } =
         app.reader.locate_namespace(&collection, &namespace, options.into_read_options()).await?;
-    let (shard, group) = (shards.first().copied(), route.group_name.to_string());
+    let shard = shards.first().copied();
+    let group = route.group_name.to_string();
     // The route to a reference collection (one that is copied to every group) names a shard, but
     // the rows are stored in the reference schema.
     let schema = match shard {

@@ -246,13 +246,15 @@ async fn run_pipeline<T: MemorySize, D: FnMut(Row) -> Result<T, ShardError>>(
 
 impl KnnResult {
     fn add_statement(&mut self, decoded: Vec<row::DecodedRow>, query: &KnnQuery<'_>) {
-        let (mut tail_rows, mut farthest) = (0, f64::NEG_INFINITY);
+        let mut tail_rows = 0;
+        let mut farthest = f64::NEG_INFINITY;
         for item in decoded {
             match item {
                 row::DecodedRow::TailSize { table, rows } => self.tail_sizes.push((table, rows)),
                 row::DecodedRow::Row(row) => {
                     if row.is_tail {
-                        (tail_rows, farthest) = (tail_rows + 1, farthest.max(row.distance));
+                        tail_rows = tail_rows + 1;
+                        farthest = farthest.max(row.distance);
                     }
                     self.rows.push(*row);
                 }

@@ -64,7 +64,8 @@ fn explain_options(analyze: bool) -> &'static str {
 /// array, because a function takes at most 100 arguments.
 fn quote_params_sql(types: &[Type]) -> String {
     let quoted = |(i, param_type): (usize, &Type)| {
-        let (schema, name) = (escape_identifier(param_type.schema()), escape_identifier(param_type.name()));
+        let schema = escape_identifier(param_type.schema());
+        let name = escape_identifier(param_type.name());
         format!("quote_nullable(${}::{schema}.{name})", i + 1)
     };
     let quoted: Vec<String> = types.iter().enumerate().map(quoted).collect();

@@ -44,7 +44,8 @@ pub(super) struct PlannedStatement {
 /// serves it if every table is read by candidates. Other batches get one statement per table, which
 /// avoids preparing a text for each subset.
 pub(super) fn for_batch(batch: &KnnBatch<'_>, major_version: u32, deadline: Instant) -> Vec<PlannedStatement> {
-    let (custom_plan, query) = (ReadSettings::with_deadline(deadline), &batch.query);
+    let custom_plan = ReadSettings::with_deadline(deadline);
+    let query = &batch.query;
     let forced_index = custom_plan.force_index_scan();
     let is_union = batch.tables.iter().all(|read| read.candidates().is_some() && read.scope.is_range());
     let reads = batch.tables.chunks(if is_union { batch.tables.len().max(1) } else { 1 });
@@ -87,14 +88,16 @@ fn candidates_and_tail(
     reads: &[TableRead<'_>],
     major_version: u32,
 ) -> SqlBuilder {
-    let (query, first) = (&batch.query, &reads[0]);
+    let query = &batch.query;
+    let first = &reads[0];
     let tables: Vec<_> = reads.iter().filter_map(|read| Some((read.table, read.candidates()?))).collect();
     let is_array_scan =
         major_version >= MIN_VERSION_FOR_ARRAY_SCAN && tables.iter().all(|(_, (rows, _))| has_small_product(rows));
     let is_range = tables.iter().all(|(_, (_, cursor))| is_tail_a_range(cursor));
 
     let mut sql = with_query_vector(vector, first.table);
-    let (columns, distance) = (columns(&mut sql, query, first.table), first.table.distance_sql());
+    let columns = columns(&mut sql, query, first.table);
+    let distance = first.table.distance_sql();
     let matches = sql.fragment(|sql| {
         push_conditions(sql.push("("), query, first.scope, RowPath::Namespaces);
         sql.push(") is true");
@@ -132,7 +135,8 @@ fn candidates_and_tail(
 
 /// Returns a statement that counts each table's tail rows, or `None` if no table uses candidates.
 fn tail_sizes(batch: &KnnBatch<'_>) -> Option<SqlBuilder> {
-    let (mut sql, mut counts) = (SqlBuilder::new(""), Vec::new());
+    let mut sql = SqlBuilder::new("");
+    let mut counts = Vec::new();
     for (number, TableRead { table, access, .. }) in batch.tables.iter().enumerate() {
         if let KnnAccess::Candidates(_, cursor) = access {
             let in_tail = tail_condition(&mut sql, cursor);
@@ -190,12 +194,14 @@ fn exact_scan(
     path: RowPath,
 ) -> SqlBuilder {
     let mut sql = with_query_vector(vector, table);
-    let (name, distance) = (table.quoted(), format!("({}) + 0", table.distance_sql()));
+    let name = table.quoted();
+    let distance = format!("({}) + 0", table.distance_sql());
     let matches = sql.fragment(|sql| push_conditions(sql, query, scope, path));
     let nearest = match query.group_by.zip(query.limit_per_group) {
         None => format!("{name} where {matches} order by {distance}"),
         Some((group_by, limit)) => {
-            let (group, limit) = (group_value(&mut sql, group_by), sql.parameter(i64::from(limit)));
+            let group = group_value(&mut sql, group_by);
+            let limit = sql.parameter(i64::from(limit));
             format!(
                 "(select ctid, namespace, key, {distance} as distance, {group} as group_value, \
                  row_number() over (partition by {group} order by {distance}, namespace, key) as rank \

@@ -35,7 +35,8 @@ pub async fn sample_table(
     let result_rows =
         pipeline::read(pool, table.read_access(), &ReadSettings::with_deadline(deadline), bound, deadline).await?;
     let classify = |error| ShardError::from_postgres(pool.worker(), error);
-    let (mut rows, mut omitted_namespaces) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut omitted_namespaces = Vec::new();
     for row in &result_rows {
         match decode_row(row).map_err(classify)? {
             Some(complete) => rows.push(complete),

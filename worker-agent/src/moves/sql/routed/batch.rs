@@ -142,7 +142,8 @@ impl BatchCopier<'_> {
             }
             return Ok(bytes);
         };
-        let (routed, columns) = (self.route(table, keys, mode)?, copied_columns(collection));
+        let routed = self.route(table, keys, mode)?;
+        let columns = copied_columns(collection);
         let copy_out = include_str!("read_rows.sql").replace("{columns}", &columns).replace("{table}", &table.name);
         for target in self.spec.local_targets() {
             let Some(KeyArrays { namespaces, keys }) = routed.get(&target.shard) else { continue };

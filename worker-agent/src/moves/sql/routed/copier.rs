@@ -61,7 +61,8 @@ impl RoutedCopier {
         spec: &MoveSpec,
         duration: Duration,
     ) -> Result<bool, PgError> {
-        let (deadline, bytes_per_second) = (Instant::now() + duration, worker.config.moves.copy_bytes_per_second());
+        let deadline = Instant::now() + duration;
+        let bytes_per_second = worker.config.moves.copy_bytes_per_second();
         for group in source_groups(spec) {
             loop {
                 if let Some(throttled_until) = self.throttled_until {

@@ -34,13 +34,15 @@ pub(super) async fn create(
     tables: &[String],
 ) -> Result<(), PgError> {
     sentinel::create(session, spec).await?;
-    let (operation, table) = ("create a copy's progress record", progress_table(spec));
+    let operation = "create a copy's progress record";
+    let table = progress_table(spec);
     session.run(operation, &include_str!("create_progress.sql").replace("{progress}", &table)).await?;
     let statement = format!(
         "insert into {table} (source_group, marker, snapshot, written_at, pending_tables)
          values ($1, $2, $3, $4, $5) on conflict do nothing"
     );
-    let (group, number) = (to_bigint(group.0), to_bigint(first.number));
+    let group = to_bigint(group.0);
+    let number = to_bigint(first.number);
     session.execute(operation, &statement, &[&group, &number, &first.snapshot, &first.written_at, &tables]).await?;
     Ok(())
 }
@@ -73,7 +75,9 @@ pub(super) async fn commit(
     progress: &SourceProgress,
 ) -> Result<(), PgError> {
     let SourceProgress { arrived: Marker { number, snapshot, written_at }, pending_tables, last_key } = progress;
-    let (operation, group, number) = ("record a copy's progress", to_bigint(group.0), to_bigint(*number));
+    let operation = "record a copy's progress";
+    let group = to_bigint(group.0);
+    let number = to_bigint(*number);
     let RowKey { namespace, key } = last_key;
     let statement = format!(
         "update {} set marker = $2, snapshot = $3, written_at = $4, pending_tables = $5, last_namespace = $6,

@@ -71,7 +71,8 @@ async fn connect(worker: &WorkerContext, spec: &MoveSpec, address: &PostgresAddr
         maintenance_database: None,
         tls: worker.credentials.postgres_tls.clone(),
     };
-    let (name, settings) = (reader_name(spec), format!("{SESSION_OPTIONS} {READER_OPTIONS}"));
+    let name = reader_name(spec);
+    let settings = format!("{SESSION_OPTIONS} {READER_OPTIONS}");
     options.connect_for_moves(&name, STATEMENT_TIMEOUT, &settings).await
 }
 

@@ -61,9 +61,11 @@ pub(in crate::schema::access) async fn create(
 
 /// Stops a role from logging in, frees its name and terminates its sessions. Needs no table lock.
 pub(in crate::schema::access) async fn revoke(session: &PgSession, role: &ActualRole) -> Result<(), PgError> {
-    let (operation, revoked_name) = (format!("revoke the role `{}`", role.name), role.revoked_name());
+    let operation = format!("revoke the role `{}`", role.name);
+    let revoked_name = role.revoked_name();
     if role.name != revoked_name {
-        let (old, new) = (escape_identifier(&role.name), escape_identifier(&revoked_name));
+        let old = escape_identifier(&role.name);
+        let new = escape_identifier(&revoked_name);
         // A session that keeps changing its own password would make every attempt fail.
         let statements = format!(
             "select pg_terminate_backend(pid) from pg_stat_activity where usename = {};
@@ -120,7 +122,8 @@ pub(in crate::schema::access) async fn enforce_session_limits(
     session: &PgSession,
     is_revoked: impl Fn(&str) -> bool,
 ) -> Result<bool, PgError> {
-    let (operation, statement) = ("check the SQL logins' sessions", include_str!("sessions.sql"));
+    let operation = "check the SQL logins' sessions";
+    let statement = include_str!("sessions.sql");
     let rows = session
         .query(operation, statement, &[&NAME_PATTERN, &MAX_SESSIONS_PER_SERVER, &MAX_TRANSACTION_SECONDS])
         .await?;

@@ -13,7 +13,8 @@ pub(in crate::schema::access) async fn read(
     session: &PgSession,
     schemas: &[String],
 ) -> Result<Vec<TableAccess>, PgError> {
-    let (operation, statement) = ("read the tables' privileges", include_str!("tables.sql"));
+    let operation = "read the tables' privileges";
+    let statement = include_str!("tables.sql");
     let rows = session.query(operation, statement, &[&schemas, &NAME_PATTERN, &COMMENT_PREFIX]).await?;
     Ok(rows.iter().map(|row| serde_json::from_str(row.get(0)).expect("tables.sql builds this structure")).collect())
 }

@@ -159,7 +159,8 @@ fn render_plan(plan: &RebalancePlan) -> String {
         suggestions,
     } = &plan.report;
     let by = measure_label(*by);
-    let (id, version) = (&plan.plan_id, plan.catalog_version);
+    let id = &plan.plan_id;
+    let version = plan.catalog_version;
     let mut text = format!("plan          {id} at catalog version {version}, by {by}\n");
     let percent = |fraction: f64| format!("{:.0} %", fraction * 100.0);
     let imbalance = match groups.iter().any(|group| group.state == GroupParticipation::Uncounted) {
@@ -174,7 +175,8 @@ fn render_plan(plan: &RebalancePlan) -> String {
             &mut text,
             format_args!("cost          {size}, {} if run sequentially", format_minutes(cost.minutes)),
         );
-        let (expected_ms, max_ms) = (cost.write_pause_ms, cost.write_pause_ms_max);
+        let expected_ms = cost.write_pause_ms;
+        let max_ms = cost.write_pause_ms_max;
         push_line(
             &mut text,
             format_args!(
@@ -375,7 +377,8 @@ mod tests {
             "{}",
             render_plan(&plan)
         );
-        (plan.report.moves, plan.report.empties) = (Vec::new(), Vec::new());
+        plan.report.moves = Vec::new();
+        plan.report.empties = Vec::new();
         (plan.report.stays[0].reason, plan.report.stays[0].detail) =
             (StayReason::Ephemeral, "scratch is ephemeral".to_owned());
         let text = render_plan(&plan);

@@ -125,7 +125,8 @@ fn render_policy(info: &RebalancePolicyInfo) -> String {
         empties_ephemeral,
         max_shard_bytes,
     } = policy;
-    let (by, size_limit) = (measure_label(*by), format_bytes(*max_shard_bytes));
+    let by = measure_label(*by);
+    let size_limit = format_bytes(*max_shard_bytes);
     let next = match (enabled, next_at) {
         (true, Some(next_at)) => format!("next at {next_at}"),
         (true, None) => "never due".to_owned(),

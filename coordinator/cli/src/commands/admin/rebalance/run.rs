@@ -397,7 +397,8 @@ mod tests {
 
     #[tokio::test]
     async fn apply_sends_plan_and_waits_until_done() {
-        let (running, done) = (status("running", json!(null)).to_string(), status("done", json!(null)).to_string());
+        let running = status("running", json!(null)).to_string();
+        let done = status("done", json!(null)).to_string();
         let fake = FakeCoordinator::with_responses(vec![(200, &running), (200, &running), (200, &done)]).await;
         let plan = PlanArgs { by: Default::default(), threshold: 0.2, max_shard_gib: None };
         let args = ApplyArgs {

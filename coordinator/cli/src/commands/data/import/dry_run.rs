@@ -24,7 +24,8 @@ pub(super) async fn run(
     let bar = progress_bar(info.rows);
     let progress = bar.clone();
     let result = run_blocking(move || {
-        let (mut totals, mut samples) = (Totals::default(), Vec::new());
+        let mut totals = Totals::default();
+        let mut samples = Vec::new();
         source.seek()?;
         while let Some(row) = source.next_row()? {
             progress.inc(1);
@@ -63,7 +64,8 @@ pub(super) async fn run(
         for line in info.mapping.iter().cloned().chain(samples.iter().map(describe_entry)) {
             output.print_line(to_single_line(&line, Some(SAMPLE_WIDTH_CHARS)))?;
         }
-        let (rows, note) = (pluralize(source_rows, "row"), totals.vector_note());
+        let rows = pluralize(source_rows, "row");
+        let note = totals.vector_note();
         output.print_line(format!("dry run: {rows}, {valid} valid{note}, {failed} rejected; nothing was imported"))?;
     }
     totals.print_failures(info.unit);

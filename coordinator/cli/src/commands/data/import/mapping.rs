@@ -94,7 +94,8 @@ impl Mapping {
             return Err(format!("the source has no column `{name}`; its columns are: {all_columns}"));
         }
         unused.retain(|column| !named.contains(column));
-        let (mut columns, mut detected_per_row) = (BTreeMap::new(), BTreeSet::new());
+        let mut columns = BTreeMap::new();
+        let mut detected_per_row = BTreeSet::new();
         for (field, column) in stated {
             // Keys from different columns could collide, so a row without the key's is rejected.
             if schema.is_open && column.is_none() && field != EntryField::Key {
@@ -112,7 +113,8 @@ impl Mapping {
         if !options.row_keys && !columns.contains_key(&EntryField::Key) {
             return Err(format!("no key column found; pass --row-keys, or --key-column with one of: {all_columns}"));
         }
-        let (infers_types, keeps_nulls) = (schema.is_untyped, !schema.langchain_layout.is_empty());
+        let infers_types = schema.is_untyped;
+        let keeps_nulls = !schema.langchain_layout.is_empty();
         Ok(Self { columns, detected_per_row, options: options.clone(), infers_types, keeps_nulls })
     }
 
@@ -305,7 +307,8 @@ mod tests {
 
     #[test]
     fn common_names_apply_after_the_sample_unless_an_option_overrides_them() {
-        let (sampled, row) = (r#"{"id":0}"#, r#"{"id":1,"namespace":"z","Text":"t","emb":[1]}"#);
+        let sampled = r#"{"id":0}"#;
+        let row = r#"{"id":1,"namespace":"z","Text":"t","emb":[1]}"#;
         assert_eq!(
             map_after(&MappingOptions::default(), sampled, row).unwrap(),
             r#"{"key":"1","namespace":"z","value":"t","vector":[1]}"#

@@ -195,7 +195,8 @@ fn summarize(args: &ImportArgs, outcome: &Outcome, elapsed: Duration, output: &C
     if output.json {
         return serde_json::to_string(outcome).expect("API types have only string keys, so they serialize");
     }
-    let (written, seconds) = (outcome.totals.written - outcome.resumed, elapsed.as_secs_f64());
+    let written = outcome.totals.written - outcome.resumed;
+    let seconds = elapsed.as_secs_f64();
     let rate = written as f64 / seconds.max(0.001);
     let speed = format!("{} written in {seconds:.1} s ({rate:.0}/s)", pluralize(written, "row"));
     match outcome.problem {
@@ -210,7 +211,8 @@ fn check_outcome(args: &ImportArgs, info: &SourceInfo, outcome: &Outcome) -> Res
         return Err(CommandError::Failed(format!("the import ended early: {problem}; run it again to complete it")));
     }
     let totals = &outcome.totals;
-    let (expected, handled) = (info.rows.unwrap_or(totals.source_rows), totals.written + totals.failed);
+    let expected = info.rows.unwrap_or(totals.source_rows);
+    let handled = totals.written + totals.failed;
     if expected != handled {
         return Err(CommandError::Failed(format!(
             "the source has {expected} rows, but {handled} were imported or rejected; check it, and import it again"
@@ -294,7 +296,8 @@ mod tests {
     #[tokio::test]
     async fn count_mismatch_is_detected_before_upload() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, vectors) = (directory.path().join("rows.jsonl"), directory.path().join("rows.f16bin"));
+        let file = directory.path().join("rows.jsonl");
+        let vectors = directory.path().join("rows.f16bin");
         std::fs::write(&file, "{}\n{}\n").unwrap();
         // 3 rows of 1 dimension, each the half-precision float 1.0.
         std::fs::write(&vectors, [3, 0, 0, 0, 1, 0, 0, 0, 0, 60, 0, 60, 0, 60]).unwrap();

@@ -101,7 +101,8 @@ async fn plan_query(client: &Client, table: &str) -> Result<Option<(Schema, Stri
     };
     let oid: u32 = found.get(0);
     let (quoted_table, table_name, quoted_schema): (&str, &str, &str) = (found.get(1), found.get(2), found.get(3));
-    let (mut schema, mut expressions) = (Schema::default(), Vec::new());
+    let mut schema = Schema::default();
+    let mut expressions = Vec::new();
     for column in client.query(LIST_COLUMNS, &[&oid]).await? {
         let (name, type_name, is_key): (String, &str, bool) = (column.get(0), column.get(1), column.get(2));
         let is_extension_type = EXTENSION_VECTOR_TYPES.contains(&type_name);
@@ -149,7 +150,9 @@ fn parse_address(address: &str) -> Result<Address, CommandError> {
         return Err(invalid());
     }
     let (base, query) = address.rsplit_once('?').filter(|(_, query)| !query.contains('@')).unwrap_or((address, ""));
-    let (mut ssl_mode, mut ssl_root_cert, mut others) = (None, None, Vec::new());
+    let mut ssl_mode = None;
+    let mut ssl_root_cert = None;
+    let mut others = Vec::new();
     for parameter in query.split('&') {
         match parameter.split_once('=') {
             Some(("sslmode", mode)) => ssl_mode = Some(mode.to_owned()),

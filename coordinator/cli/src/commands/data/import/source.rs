@@ -190,7 +190,8 @@ impl MappedReader {
     fn next_record(&mut self) -> Result<Option<(Record, Option<String>)>, ImportInputError> {
         let record = self.records.next().transpose()?;
         self.rows_read += u64::from(record.is_some());
-        let (row, mut vector) = (self.rows_read, None);
+        let row = self.rows_read;
+        let mut vector = None;
         if let Some(vectors) = &mut self.vectors {
             vector = vectors.next_base64().map_err(|source| ImportInputError::ReadRow { row, source })?;
             if vector.is_some() != record.is_some() {

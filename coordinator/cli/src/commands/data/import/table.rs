@@ -61,7 +61,8 @@ impl Record {
         match serde_json::from_slice(json) {
             Ok(cells) => Self { position, cells, defect: None },
             Err(error) => {
-                let (reason, original) = (format!("not a JSON object: {error}"), String::from_utf8_lossy(json));
+                let reason = format!("not a JSON object: {error}");
+                let original = String::from_utf8_lossy(json);
                 Self { position, cells: Cells::new(), defect: Some(Defect { reason, original: to_cell(&original) }) }
             }
         }

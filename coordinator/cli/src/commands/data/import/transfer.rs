@@ -123,7 +123,8 @@ impl Transfer<'_> {
             let max_rows = start.clamp(MIN_SEGMENT_ROWS, MAX_SEGMENT_ROWS);
             let segment = Segment::new(source, self.settings.clone(), self.rejects.is_some(), max_rows);
             let on_progress = |line: &ImportProgress| bar.set_position(start + line.written + line.failed);
-            let (session, written) = (self.outcome.session.as_deref(), self.outcome.totals.written);
+            let session = self.outcome.session.as_deref();
+            let written = self.outcome.totals.written;
             let (progress, segment) =
                 upload_to(self.client, &self.import_path, session, written, segment, Segment::next_chunk, on_progress)
                     .await?;
@@ -142,7 +143,8 @@ impl Transfer<'_> {
             }
             if let Some(checkpoint) = &self.checkpoint {
                 let rejects_bytes = self.rejects.as_ref().map_or(0, |rejects| rejects.len_bytes);
-                let (session, totals) = (self.outcome.session.as_deref(), self.outcome.totals.clone());
+                let session = self.outcome.session.as_deref();
+                let totals = self.outcome.totals.clone();
                 checkpoint.save(self.client, session, &segment.last_line, totals, rejects_bytes).await;
             }
             source = segment.source;
@@ -152,7 +154,8 @@ impl Transfer<'_> {
     /// Records the rows that the CLI or the coordinator rejected, in the source's order, and
     /// counts the other rows that have no vector.
     async fn record_rejections(&mut self, segment: &Segment, progress: ImportProgress) -> Result<(), CommandError> {
-        let (failed, written) = (progress.failed as usize, progress.written);
+        let failed = progress.failed as usize;
+        let written = progress.written;
         let last_listed = progress.first_failures.iter().flatten().map(|failure| failure.line as usize).max();
         let mut rejected = match_failures(&segment.sent, progress);
         if self.rejects.is_some() && rejected.len() < failed {
@@ -218,7 +221,9 @@ struct Segment {
 
 impl Segment {
     fn new(source: ImportSource, settings: CollectionSettings, saves_rejects: bool, max_rows: u64) -> Self {
-        let (sent, rejected, last_line) = (Vec::new(), Vec::new(), Vec::new());
+        let sent = Vec::new();
+        let rejected = Vec::new();
+        let last_line = Vec::new();
         Self { source, settings, saves_rejects, max_rows, sent, rejected, retained_bytes: 0, last_line, at_end: false }
     }
 

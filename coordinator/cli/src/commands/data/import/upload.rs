@@ -182,7 +182,8 @@ async fn read_progress(
     match last {
         Some(last) if last.done => Ok(last),
         Some(_) | None => {
-            let (url, written) = (client.url(), last.map_or(0, |last| last.written));
+            let url = client.url();
+            let written = last.map_or(0, |last| last.written);
             let message = format!(
                 "the response from {url} was truncated after at least {written} entries were written; {RETRY_HINT}"
             );

@@ -91,7 +91,8 @@ impl VectorReader {
     /// Reads an f16bin header from `reader`, whose total length is `len_bytes`. Fails with
     /// `InvalidData` if the two do not match.
     pub(crate) fn from_f16bin(mut reader: Box<dyn Read + Send>, len_bytes: u64) -> io::Result<Self> {
-        let (rows, dimensions) = (u64::from(read_u32(&mut reader)?), read_u32(&mut reader)?);
+        let rows = u64::from(read_u32(&mut reader)?);
+        let dimensions = read_u32(&mut reader)?;
         let layout = Layout { rows, dimensions, header_bytes: F16BIN_HEADER_BYTES, prefix_bytes: 0, float_bytes: 2 };
         if layout.file_bytes() != Some(len_bytes)
             && (Layout { float_bytes: 4, ..layout }).file_bytes() == Some(len_bytes)
