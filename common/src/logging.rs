@@ -15,8 +15,9 @@ pub fn init(filter: EnvFilter) {
 /// Returns the unfiltered layer that writes the log, for a subscriber that has further layers.
 pub fn layer() -> Box<dyn Layer<Registry> + Send + Sync> {
     let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).log_internal_errors(true);
-    match std::io::stderr().is_terminal() {
-        true => layer.boxed(),
-        false => layer.json().flatten_event(true).with_ansi(false).boxed(),
+    if std::io::stderr().is_terminal() {
+        layer.boxed()
+    } else {
+        layer.json().flatten_event(true).with_ansi(false).boxed()
     }
 }

@@ -84,9 +84,12 @@ async fn proposals_work_from_every_coordinator_and_after_leader_loss() {
 
     let restarted = stopped.restart(FirstStart::Join(Vec::new())).await;
     assert!(has_collection(&restarted.node, "from_0"), "the persisted catalog is available immediately");
-    eventually("the old leader has caught up", async || match has_collection(&restarted.node, "after_failover") {
-        true => Ok(()),
-        false => Err(format!("{:?}", restarted.node.cluster_info())),
+    eventually("the old leader has caught up", async || {
+        if has_collection(&restarted.node, "after_failover") {
+            Ok(())
+        } else {
+            Err(format!("{:?}", restarted.node.cluster_info()))
+        }
     })
     .await;
     put_collection(&restarted.node, "from_the_old_leader").await;
@@ -341,9 +344,8 @@ async fn sixth_coordinator_is_a_learner_until_a_voter_is_removed() {
     for coordinator in &coordinators {
         tokio::spawn(coordinator.node.clone().run_membership_maintenance());
     }
-    eventually("the sixth coordinator is promoted", async || match voters().contains(&sixth.id()) {
-        true => Ok(()),
-        false => Err(format!("{:?}", voters())),
+    eventually("the sixth coordinator is promoted", async || {
+        if voters().contains(&sixth.id()) { Ok(()) } else { Err(format!("{:?}", voters())) }
     })
     .await;
     assert!(!voters().contains(&removed));

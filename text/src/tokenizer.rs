@@ -218,9 +218,10 @@ impl Tokenizer {
             return word.into();
         }
 
-        let mut normalized = match self.language == TextLanguage::Turkish {
-            true => normalize(&word.replace('I', "ı").replace('İ', "i")),
-            false => normalize(word),
+        let mut normalized = if self.language == TextLanguage::Turkish {
+            normalize(&word.replace('I', "ı").replace('İ', "i"))
+        } else {
+            normalize(word)
         };
 
         // `U.S.A` is `usa`, but the pair `3.14` keeps its point.

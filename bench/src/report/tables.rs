@@ -103,10 +103,11 @@ fn throughput_cell(result: &Measurement, shows_setting: bool, target_recall: f64
     let failures: u64 = result.load.errors.values().sum();
 
     let mut notes = Vec::new();
-    notes.extend(result.recall().map(|recall| match recall < target_recall {
-        true => format!("**{recall:.3}**"),
-        false => format!("{recall:.3}"),
-    }));
+    notes.extend(
+        result
+            .recall()
+            .map(|recall| if recall < target_recall { format!("**{recall:.3}**") } else { format!("{recall:.3}") }),
+    );
     notes.extend((shows_setting && result.setting != "default").then(|| result.setting.clone()));
     notes.extend(result.background_writes.as_ref().map(|writes| format!("{} writes", rate(writes.throughput))));
     notes.extend((failures > 0).then(|| format!("**{failures} failed**")));

@@ -97,9 +97,12 @@ impl DnsCache {
                 Ok(addresses) => Ok(addresses.map(|address| address.ip()).collect::<Vec<_>>()),
                 Err(error) => Err(Arc::new(error)),
             };
-            let resolved = result.and_then(|resolved| match resolved.is_empty() {
-                true => Err(Arc::new(io::Error::new(io::ErrorKind::NotFound, format!("{host} has no IP address")))),
-                false => Ok(resolved),
+            let resolved = result.and_then(|resolved| {
+                if resolved.is_empty() {
+                    Err(Arc::new(io::Error::new(io::ErrorKind::NotFound, format!("{host} has no IP address"))))
+                } else {
+                    Ok(resolved)
+                }
             });
             {
                 let mut entries = cache.entries();

@@ -21,9 +21,10 @@ pub(crate) fn read_private_key(setting: &str, path: &Path) -> Result<PrivateKeyD
     let text = read_pem(setting, path)?;
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
         // PKCS #8 has this word in its label, and older formats have it in a header.
-        let detail = match text.contains("ENCRYPTED") {
-            true => "is encrypted, which is not supported: remove the passphrase with `openssl pkey`".to_owned(),
-            false => describe_pem_error("private key", &error),
+        let detail = if text.contains("ENCRYPTED") {
+            "is encrypted, which is not supported: remove the passphrase with `openssl pkey`".to_owned()
+        } else {
+            describe_pem_error("private key", &error)
         };
         invalid_content(setting, path, detail)
     })
@@ -48,9 +49,10 @@ fn read_pem(setting: &str, path: &Path) -> Result<String, TlsError> {
 }
 
 fn describe_pem_error(expected: &str, error: &PemError) -> String {
-    match matches!(error, PemError::NoItemsFound) {
-        true => format!("contains no {expected} in PEM format"),
-        false => format!("is not valid PEM: {error:?}"),
+    if matches!(error, PemError::NoItemsFound) {
+        format!("contains no {expected} in PEM format")
+    } else {
+        format!("is not valid PEM: {error:?}")
     }
 }
 

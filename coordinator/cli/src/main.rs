@@ -51,9 +51,10 @@ fn main() -> ExitCode {
 /// Builds the Tokio runtime. A coordinator gets one thread per CPU, unless `TOKIO_WORKER_THREADS`
 /// is set. Other commands run on a single thread.
 fn build_runtime(is_server: bool) -> std::io::Result<tokio::runtime::Runtime> {
-    let mut builder = match is_server {
-        true => tokio::runtime::Builder::new_multi_thread(),
-        false => tokio::runtime::Builder::new_current_thread(),
+    let mut builder = if is_server {
+        tokio::runtime::Builder::new_multi_thread()
+    } else {
+        tokio::runtime::Builder::new_current_thread()
     };
     builder.enable_all().build()
 }

@@ -192,9 +192,10 @@ mod tests {
         for (key, access) in keys.iter().zip(all) {
             for required in all {
                 let actual = authorize(&catalog, Some(header(key).as_bytes()), Some(required), || 0);
-                let expected = match access >= required {
-                    true => Ok(ApiCaller { key: Some(key.id), grant: NamespaceGrant::unrestricted() }),
-                    false => Err(AuthError::Forbidden { id: key.id, required }),
+                let expected = if access >= required {
+                    Ok(ApiCaller { key: Some(key.id), grant: NamespaceGrant::unrestricted() })
+                } else {
+                    Err(AuthError::Forbidden { id: key.id, required })
                 };
                 assert_eq!(actual, expected, "{access} for {required}");
             }

@@ -82,12 +82,13 @@ impl SharedCacheSettings {
         if !(1..=MAX_TIMEOUT_MS).contains(&self.timeout_ms) {
             return Err(("cache.shared.timeout_ms", "must be 1 to 250"));
         }
-        match cfg!(feature = "redis") {
-            true => Ok(()),
-            false => Err((
+        if cfg!(feature = "redis") {
+            Ok(())
+        } else {
+            Err((
                 "cache.shared",
                 "this binary lacks Redis support: build it with --features redis, or remove the section",
-            )),
+            ))
         }
     }
 }

@@ -41,9 +41,10 @@ impl Credentials {
             Reloadable::new(move || {
                 // Accept an expired certificate at startup: the Raft quorum needs this coordinator
                 // even if clients reject it.
-                let identity = match is_reload.swap(true, Ordering::Relaxed) {
-                    true => TlsIdentity::read_unexpired("server.tls", &files)?,
-                    false => TlsIdentity::read("server.tls", &files.cert_file, &files.key_file)?,
+                let identity = if is_reload.swap(true, Ordering::Relaxed) {
+                    TlsIdentity::read_unexpired("server.tls", &files)?
+                } else {
+                    TlsIdentity::read("server.tls", &files.cert_file, &files.key_file)?
                 };
                 Ok(PublicTls { server: Arc::new(server_config(&identity, None)), expires_at: identity.expires_at() })
             })

@@ -189,9 +189,8 @@ impl Diagnostics {
                 is_standby,
                 up: self.status_cache.is_up(*id),
                 pgvector: server_info.pgvector.clone(),
-                config_problem: status.as_ref().and_then(|status| match is_standby {
-                    true => status.standby_problem.clone(),
-                    false => status.apply_error.clone(),
+                config_problem: status.as_ref().and_then(|status| {
+                    if is_standby { status.standby_problem.clone() } else { status.apply_error.clone() }
                 }),
                 issues: status.as_ref().map(|status| status.issues.clone()).unwrap_or_default(),
                 // A standby's values date from the time when it was a primary.

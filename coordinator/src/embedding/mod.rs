@@ -75,9 +75,10 @@ impl Embedders {
             return Ok(());
         }
         let names: Vec<&str> = self.by_name.keys().map(String::as_str).collect();
-        let advice = match names.is_empty() {
-            true => "add an [embedders.NAME] section to the coordinators' configuration".to_owned(),
-            false => format!("the configured embedders are: {}", names.join(", ")),
+        let advice = if names.is_empty() {
+            "add an [embedders.NAME] section to the coordinators' configuration".to_owned()
+        } else {
+            format!("the configured embedders are: {}", names.join(", "))
         };
         Err(RequestError::invalid("/embedder", format!("the embedder does not exist; {advice}")))
     }

@@ -100,9 +100,10 @@ impl EntryReader {
         for_each_shard(shards, read, |entries| {
             merged.extend(entries.rows);
             memory.absorb(entries.memory);
-            match page.order.descending {
-                true => merged.sort_by(|a, b| b.position.cmp(&a.position)),
-                false => merged.sort_by(|a, b| a.position.cmp(&b.position)),
+            if page.order.descending {
+                merged.sort_by(|a, b| b.position.cmp(&a.position))
+            } else {
+                merged.sort_by(|a, b| a.position.cmp(&b.position))
             }
             let lengths = merged.iter().map(|listed| listed.entry.value.as_ref().map_or(0, String::len));
             page_size = page_len(lengths.take(page.limit as usize - 1));

@@ -234,9 +234,10 @@ impl ShardTarget {
         session: &SessionToken,
         catalog_version: CatalogVersion,
     ) -> Result<(), ShardError> {
-        match session.has_newer_generation(self.route.group, self.route.group_generation, catalog_version) {
-            true => Err(ShardError::Superseded { worker: self.pool.worker().to_owned() }),
-            false => Ok(()),
+        if session.has_newer_generation(self.route.group, self.route.group_generation, catalog_version) {
+            Err(ShardError::Superseded { worker: self.pool.worker().to_owned() })
+        } else {
+            Ok(())
         }
     }
 
@@ -330,9 +331,10 @@ impl ShardTarget {
 
     /// Converts a shard error into the error of a single-shard write.
     pub fn write_error(&self, error: ShardError) -> RequestError {
-        match error.outcome_unknown() {
-            true => RequestError::OutcomeUnknown { cause: Box::new(error) },
-            false => self.read_error(error),
+        if error.outcome_unknown() {
+            RequestError::OutcomeUnknown { cause: Box::new(error) }
+        } else {
+            self.read_error(error)
         }
     }
 }

@@ -250,9 +250,10 @@ fn check_text_query(add_error: &mut impl FnMut(&str, String), request: &SearchRe
 /// worker have no standby, and ephemeral (unlogged) tables are not replicated.
 fn effective_consistency(request: &SearchRequest, collection_scope: &CollectionScope) -> Consistency {
     let is_replicated = collection_scope.collection.settings.durability != Durability::Ephemeral;
-    match is_replicated && collection_scope.routing.catalog.replicas() > 1 {
-        true => request.consistency,
-        false => Consistency::Primary,
+    if is_replicated && collection_scope.routing.catalog.replicas() > 1 {
+        request.consistency
+    } else {
+        Consistency::Primary
     }
 }
 

@@ -33,9 +33,10 @@ pub(crate) fn validate(vector: &Vector, dimensions: u32, settings: &CollectionSe
         return Err("the vector's norm is too large: distances would overflow a 32-bit float".to_owned());
     }
     if settings.metric == Metric::Cosine && squared_norm < MIN_SQUARED_NORM {
-        return Err(match vector.as_slice().iter().all(|x| *x == 0.0) {
-            true => "cosine distance is undefined for a zero vector".to_owned(),
-            false => "the vector's norm is too small for cosine distance: scale it up, for example to 1".to_owned(),
+        return Err(if vector.as_slice().iter().all(|x| *x == 0.0) {
+            "cosine distance is undefined for a zero vector".to_owned()
+        } else {
+            "the vector's norm is too small for cosine distance: scale it up, for example to 1".to_owned()
         });
     }
     Ok(())

@@ -132,10 +132,11 @@ impl<'a> ReplicaReader<'a> {
         read: impl Fn(ShardTarget) -> F,
     ) -> (ShardTarget, Result<T, ShardError>) {
         let Searcher { routing_watch, workers, failover, .. } = self.searcher;
-        match self.search.partial.allow {
+        if self.search.partial.allow {
             // A client that accepts a partial result does not wait for a missing shard.
-            true => read_with_retry(routing_watch, workers, target, deadline, read).await,
-            false => failover.read_with_failover(target, deadline, &self.wait_permit, read).await,
+            read_with_retry(routing_watch, workers, target, deadline, read).await
+        } else {
+            failover.read_with_failover(target, deadline, &self.wait_permit, read).await
         }
     }
 

@@ -147,9 +147,10 @@ impl Writer {
             }
         };
         let route = scope.route(&id.namespace, id.key.as_str())?;
-        let capacity = match can_add_bytes(&patch) {
-            true => self.check_room_for_update(&scope, &id.namespace, slice::from_ref(route)),
-            false => self.check_disk_space(&scope, route),
+        let capacity = if can_add_bytes(&patch) {
+            self.check_room_for_update(&scope, &id.namespace, slice::from_ref(route))
+        } else {
+            self.check_disk_space(&scope, route)
         };
         self.admit_retry(capacity, &scope, WriteItems::Entries(slice::from_ref(id)), options).await?;
         let tags = patch.tags.as_deref().unwrap_or_default();

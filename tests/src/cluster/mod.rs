@@ -212,9 +212,10 @@ impl Cluster {
     }
 
     fn client_at(&self, base_url: &str) -> TestClient {
-        match self.options.encrypted {
-            true => TestClient::with_tls(base_url, &self.cert_dir().join("ca.pem"), None),
-            false => TestClient::new(base_url),
+        if self.options.encrypted {
+            TestClient::with_tls(base_url, &self.cert_dir().join("ca.pem"), None)
+        } else {
+            TestClient::new(base_url)
         }
     }
 

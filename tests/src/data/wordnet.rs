@@ -69,9 +69,10 @@ pub fn read(entries: &Path, vectors: &Path) -> Vec<SampleEntry> {
     let mut rows = read_vectors(vectors).into_iter();
     let count = rows.len();
     let file = std::fs::File::open(entries).unwrap_or_else(|error| panic!("{}: {error}", entries.display()));
-    let reader: Box<dyn Read> = match entries.extension().is_some_and(|extension| extension == "gz") {
-        true => Box::new(GzDecoder::new(file)),
-        false => Box::new(file),
+    let reader: Box<dyn Read> = if entries.extension().is_some_and(|extension| extension == "gz") {
+        Box::new(GzDecoder::new(file))
+    } else {
+        Box::new(file)
     };
     let parsed: Vec<SampleEntry> = BufReader::new(reader)
         .lines()

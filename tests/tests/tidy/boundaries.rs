@@ -42,9 +42,8 @@ fn assert_confined(directory: &str, words: &[&str], allowed: &[&str]) {
             continue;
         }
         // A quote may follow a letter, as in the raw string `r"select 1"`.
-        let contains = |line: &str, word: &str| match word.starts_with('"') {
-            true => line.contains(word),
-            false => word_start_offsets(line, word).next().is_some(),
+        let contains = |line: &str, word: &str| {
+            if word.starts_with('"') { line.contains(word) } else { word_start_offsets(line, word).next().is_some() }
         };
         let line = source.code.lines().find(|line| words.iter().any(|word| contains(line, word)));
         violations.extend(line.map(|line| format!("{}: {}", source.path, line.trim())));

@@ -77,9 +77,10 @@ fn integration_test_files_are_declared_in_their_parent_module() {
         for source in files.iter().filter(|source| source.path != main) {
             let module = source.path.trim_end_matches(".rs").trim_end_matches("/mod");
             let (directory, name) = module.rsplit_once('/').unwrap();
-            let parent_paths = match directory == binary {
-                true => vec![main.clone()],
-                false => vec![format!("{directory}/mod.rs"), format!("{directory}.rs")],
+            let parent_paths = if directory == binary {
+                vec![main.clone()]
+            } else {
+                vec![format!("{directory}/mod.rs"), format!("{directory}.rs")]
             };
             let parent = files.iter().find(|file| parent_paths.contains(&file.path));
             if !parent.is_some_and(|parent| declares_module(&parent.code, name)) {

@@ -247,9 +247,8 @@ impl<'a> TestBuilder<'a> {
             }
         }
 
-        let test_for = |passing: Bitmap| match passing.is_empty() {
-            true => Test::Rows(self.no_rows()),
-            false => Test::Ordinals(span.clone(), Some(passing)),
+        let test_for = |passing: Bitmap| {
+            if passing.is_empty() { Test::Rows(self.no_rows()) } else { Test::Ordinals(span.clone(), Some(passing)) }
         };
         Ok(searches.into_iter().map(|(_, passing)| test_for(passing)).collect())
     }

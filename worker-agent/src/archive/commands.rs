@@ -56,9 +56,10 @@ async fn block_writes(archiver: &Archiver, point: RestorePointId) -> Result<Arch
     }
     let mut current = archiver.write_block.lock().await;
     if let Some(block) = current.as_ref().filter(|block| !block.session.is_closed()) {
-        return Ok(match block.point == point {
-            true => ArchiveResponse::Done,
-            false => pending("another restore point is being created"),
+        return Ok(if block.point == point {
+            ArchiveResponse::Done
+        } else {
+            pending("another restore point is being created")
         });
     }
     let session = archiver.worker.connect_options().connect(WRITE_BLOCK_TIMEOUT).await?;
@@ -143,9 +144,10 @@ async fn wait_for_archive(
         return Ok(ArchiveResponse::Done);
     }
     let state = archiver.state.borrow();
-    Ok(pending(match state.backup_running {
-        true => "a base backup is running, and the repository cannot list the point until it ends",
-        false => state.backup_error.as_deref().unwrap_or("the repository does not list the restore point yet"),
+    Ok(pending(if state.backup_running {
+        "a base backup is running, and the repository cannot list the point until it ends"
+    } else {
+        state.backup_error.as_deref().unwrap_or("the repository does not list the restore point yet")
     }))
 }
 

@@ -118,9 +118,10 @@ impl WalMonitor<'_> {
         let previous = self.oldest_file.take().filter(|(file, _)| file == oldest);
         let since = previous.map_or(now, |(_, since)| since);
         self.oldest_file = Some((oldest.to_owned(), since));
-        match now - since >= STALL_TIMEOUT {
-            true => Err(ArchiveError::Stalled { file: oldest.to_owned(), minutes: STALL_TIMEOUT.as_secs() / 60 }),
-            false => Ok(()),
+        if now - since >= STALL_TIMEOUT {
+            Err(ArchiveError::Stalled { file: oldest.to_owned(), minutes: STALL_TIMEOUT.as_secs() / 60 })
+        } else {
+            Ok(())
         }
     }
 

@@ -17,9 +17,10 @@ const MIN_VERSION: (u32, u32) = (2, 55);
 
 pub(super) async fn check_version(pgbackrest: &PgBackRest) -> Result<(), ArchiveError> {
     let version = pgbackrest.version().await?;
-    match parse_version(&version).is_some_and(|version| version >= MIN_VERSION) {
-        true => Ok(()),
-        false => Err(ArchiveError::UnsupportedVersion { version: version.trim().to_owned() }),
+    if parse_version(&version).is_some_and(|version| version >= MIN_VERSION) {
+        Ok(())
+    } else {
+        Err(ArchiveError::UnsupportedVersion { version: version.trim().to_owned() })
     }
 }
 

@@ -87,9 +87,10 @@ pub struct PostgresSection {
 impl PostgresSection {
     /// Returns `endpoints` if it is set, or else `host` and `port` as a single endpoint.
     pub fn server_endpoints(&self) -> Vec<Endpoint> {
-        match self.endpoints.is_empty() {
-            true => vec![Endpoint { host: self.host.clone(), port: self.port }],
-            false => self.endpoints.clone(),
+        if self.endpoints.is_empty() {
+            vec![Endpoint { host: self.host.clone(), port: self.port }]
+        } else {
+            self.endpoints.clone()
         }
     }
 

@@ -149,25 +149,26 @@ pub(super) async fn execute(
         }
         MoveOperation::TakeOver { max_pause_ms } => {
             let max_pause = Duration::from_millis(u64::from(max_pause_ms));
-            let has_arrived = match is_routed {
-                true => routed::progress::has_reached(session, command).await?,
-                false => sql::last_marker(session, spec).await? >= subscription_marker(command)?,
+            let has_arrived = if is_routed {
+                routed::progress::has_reached(session, command).await?
+            } else {
+                sql::last_marker(session, spec).await? >= subscription_marker(command)?
             };
-            match has_arrived && schemas::take_over(session, spec, command.phase_version).await? {
-                true => {
-                    // The schemas have new names, under which searches will request their indexes.
-                    worker.indexes.request_refresh();
-                    Ok(pending_unless_replicated(schemas::replicate_takeover(session, spec, max_pause).await?))
-                }
-                false => Ok(MoveResponse::pending(Some("the last changes have not arrived".to_owned()))),
+            if has_arrived && schemas::take_over(session, spec, command.phase_version).await? {
+                // The schemas have new names, under which searches will request their indexes.
+                worker.indexes.request_refresh();
+                Ok(pending_unless_replicated(schemas::replicate_takeover(session, spec, max_pause).await?))
+            } else {
+                Ok(MoveResponse::pending(Some("the last changes have not arrived".to_owned())))
             }
         }
         MoveOperation::DropSubscription => {
             // The leader repeats this command until the takeover is archived.
             resources.archive_wait = std::mem::take(resources).archive_wait;
-            match is_routed {
-                true => routed::progress::drop_table(session, spec).await?,
-                false => subscription::drop_subscription(session, spec).await?,
+            if is_routed {
+                routed::progress::drop_table(session, spec).await?
+            } else {
+                subscription::drop_subscription(session, spec).await?
             }
             // Success lets the source drop its retired schema, so require proof of the takeover. A
             // server restored from a backup, or a lagging standby that was promoted, has an empty
@@ -230,9 +231,10 @@ async fn check_health(
 }
 
 fn pending_unless_replicated(is_replicated: bool) -> MoveResponse {
-    match is_replicated {
-        true => MoveResponse::done(),
-        false => MoveResponse::pending(Some("a standby of the target must catch up".to_owned())),
+    if is_replicated {
+        MoveResponse::done()
+    } else {
+        MoveResponse::pending(Some("a standby of the target must catch up".to_owned()))
     }
 }
 
@@ -246,9 +248,12 @@ fn subscription_marker(command: &MoveCommand) -> Result<u64, MoveCommandError> {
 fn missing_takeover(spec: &MoveSpec) -> MoveCommandError {
     let shards: Vec<String> = spec.local_targets().map(|target| format!("shard {}", target.shard)).collect();
     // A group that is on both sides can have lost the retirement together with the takeover.
-    let describe = |source: &MoveSource| match source.group == spec.group {
-        true => format!("schema {} or {}", spec.retired_schema(source), source.schema()),
-        false => format!("schema {}", spec.retired_schema(source)),
+    let describe = |source: &MoveSource| {
+        if source.group == spec.group {
+            format!("schema {} or {}", spec.retired_schema(source), source.schema())
+        } else {
+            format!("schema {}", spec.retired_schema(source))
+        }
     };
     let retired: Vec<String> = spec.sources.iter().map(describe).collect();
     let reason = format!(

@@ -112,9 +112,10 @@ async fn list_blockers(session: &PgSession, table: &str) -> Result<Vec<Blocker>,
 /// Fails with an error that names the first blockers, if there are any.
 fn check_unlocked<'a>(operation: &str, blockers: impl Iterator<Item = &'a Blocker>) -> Result<(), PgError> {
     let holders: Vec<&str> = blockers.take(MAX_LISTED_BLOCKERS).map(|blocker| blocker.description.as_str()).collect();
-    match holders.is_empty() {
-        true => Ok(()),
-        false => Err(PgError::Locked { operation: operation.to_owned(), holders: holders.join(" and ") }),
+    if holders.is_empty() {
+        Ok(())
+    } else {
+        Err(PgError::Locked { operation: operation.to_owned(), holders: holders.join(" and ") })
     }
 }
 

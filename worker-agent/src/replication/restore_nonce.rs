@@ -29,10 +29,7 @@ pub(super) fn refresh(
 ) -> Result<(), ReplicaError> {
     let Some(nonce) = persisted.current_nonce() else { return Ok(()) };
     let data_nonce = read(replica)?;
-    match data_nonce != Some(nonce) && !persisted.is_restored(worker, data_nonce) {
-        true => write(replica, nonce),
-        false => Ok(()),
-    }
+    if data_nonce != Some(nonce) && !persisted.is_restored(worker, data_nonce) { write(replica, nonce) } else { Ok(()) }
 }
 
 /// Overwrites the nonce unconditionally.

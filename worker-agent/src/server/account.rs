@@ -77,9 +77,10 @@ impl ServerAccount {
     /// owns it, because this user could have planted any other link.
     pub fn chown(&self, path: &Path) -> io::Result<()> {
         let metadata = path.symlink_metadata()?;
-        match metadata.is_symlink() && metadata.uid() == 0 {
-            true => std::os::unix::fs::chown(path, Some(self.uid), Some(self.gid)),
-            false => std::os::unix::fs::lchown(path, Some(self.uid), Some(self.gid)),
+        if metadata.is_symlink() && metadata.uid() == 0 {
+            std::os::unix::fs::chown(path, Some(self.uid), Some(self.gid))
+        } else {
+            std::os::unix::fs::lchown(path, Some(self.uid), Some(self.gid))
         }
     }
 

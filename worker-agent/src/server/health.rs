@@ -70,9 +70,10 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
             reason = monitor_until_unready(&worker, &mut endpoints, &mut last_logged, &mut outage) => reason,
             () = stop.cancelled() => return,
         };
-        let reason = match error_chain(&reason).contains(POOLER_LOGIN_ERROR) {
-            true => NotReadyReason::Rejected(ServerRejection::BehindPooler),
-            false => reason,
+        let reason = if error_chain(&reason).contains(POOLER_LOGIN_ERROR) {
+            NotReadyReason::Rejected(ServerRejection::BehindPooler)
+        } else {
+            reason
         };
         let message = error_chain(&reason);
         worker.status.issues.set(IssueSource::Connection, reason.connection_issue().into_iter().collect());

@@ -261,9 +261,10 @@ impl StatusStore {
     pub fn record_apply_success(&self, ack: &DesiredStateAck) {
         self.write(|observed| {
             observed.apply_error = None;
-            match ack.blocked.is_empty() {
-                true => (observed.applied_version, observed.partial_apply) = (Some(ack.catalog_version), None),
-                false => observed.partial_apply = Some(ack.clone()),
+            if ack.blocked.is_empty() {
+                (observed.applied_version, observed.partial_apply) = (Some(ack.catalog_version), None)
+            } else {
+                observed.partial_apply = Some(ack.clone())
             }
         });
     }

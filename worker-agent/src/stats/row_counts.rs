@@ -231,16 +231,17 @@ async fn count_table(
     }
     let now = Instant::now();
     let mut estimated_until = cached.and_then(|cached| cached.estimated_until).filter(|until| *until > now);
-    let exact_counts = match table.estimated_rows > MAX_EXACT_COUNT_ROWS || estimated_until.is_some() {
-        true => None,
-        false => match count_exactly(session, table).await {
+    let exact_counts = if table.estimated_rows > MAX_EXACT_COUNT_ROWS || estimated_until.is_some() {
+        None
+    } else {
+        match count_exactly(session, table).await {
             // A negative `reltuples` means that there are no statistics to fall back on.
             Err(error) if error.is_cancelled() && table.estimated_rows >= 0.0 => {
                 estimated_until = Some(Instant::now() + now.elapsed() * SLOW_COUNT_BACKOFF_FACTOR);
                 None
             }
             result => Some(result?),
-        },
+        }
     };
     let estimated_at_analyze = exact_counts.is_none().then_some(table.analyze_count);
     let (rows, large_namespaces) = match exact_counts {

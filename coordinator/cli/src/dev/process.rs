@@ -87,9 +87,10 @@ impl Binaries {
     pub(super) fn command_name(&self, path: &OsStr) -> String {
         let name = "atoll";
         let found = find_in_path(name, path).and_then(|file| file.canonicalize().ok());
-        match found.is_some() && found == self.coordinator.canonicalize().ok() {
-            true => name.to_owned(),
-            false => self.coordinator.display().to_string(),
+        if found.is_some() && found == self.coordinator.canonicalize().ok() {
+            name.to_owned()
+        } else {
+            self.coordinator.display().to_string()
         }
     }
 }

@@ -120,10 +120,11 @@ async fn start_and_wait(
         // The other coordinators join the first one. Starting them before it is up would only fill
         // their logs with errors.
         waiter
-            .poll_until(async |_| match is_healthy(first).await {
-                true => Ok(()),
-                false => Err("coordinator-1: no response yet".to_owned()),
-            })
+            .poll_until(
+                async |_| {
+                    if is_healthy(first).await { Ok(()) } else { Err("coordinator-1: no response yet".to_owned()) }
+                },
+            )
             .await?;
         for number in cluster.topology.coordinators().skip(1) {
             waiter.supervisor.start(cluster.coordinator_spec(number));

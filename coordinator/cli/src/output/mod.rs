@@ -54,10 +54,7 @@ impl CliOutput {
     /// Prints text that contains user data. On a terminal, control characters other than newlines
     /// and tabs are replaced with spaces to prevent escape sequence injection.
     pub(crate) fn print_untrusted(&self, text: &str) -> Result<(), CommandError> {
-        match io::stdout().is_terminal() {
-            true => self.print_line(replace_control_chars(text)),
-            false => self.print_line(text),
-        }
+        if io::stdout().is_terminal() { self.print_line(replace_control_chars(text)) } else { self.print_line(text) }
     }
 
     /// Prints the raw response body with `--json`. Otherwise parses the body and prints the result

@@ -119,12 +119,13 @@ impl Catalog {
     pub fn move_spec(&self, id: MoveId, group: GroupId) -> Option<MoveSpec> {
         let job = self.moves.get(&id)?;
         let primary_of = |group: GroupId| self.groups.get(&group).map(|found| self.primary(found));
-        let transport = match job.is_reshard() {
-            true => MoveTransport::RoutedCopy { ring_shards: self.initial_shard_count() },
-            false => MoveTransport::Subscription {
+        let transport = if job.is_reshard() {
+            MoveTransport::RoutedCopy { ring_shards: self.initial_shard_count() }
+        } else {
+            MoveTransport::Subscription {
                 target_system_id: primary_of(job.target_group())?.server_info.system_identifier.clone(),
                 subscription_oid: job.subscription,
-            },
+            }
         };
         let address_of = |group: GroupId| Some((group, primary_of(group)?.postgres.clone()));
         let is_sharded = |collection: &DesiredCollection| collection.settings.distribution == Distribution::Hash;

@@ -83,9 +83,10 @@ fn backup_finding(ArchiveHealth { group, status, seconds_without_backup, .. }: &
         }
         (None, Some(_) | None) => return None,
     };
-    let action = match status.backup_running {
-        true => "a base backup is in progress; follow it with `atoll backup status`",
-        false => "check the agent's log and the repository, then run `atoll backup base`",
+    let action = if status.backup_running {
+        "a base backup is in progress; follow it with `atoll backup status`"
+    } else {
+        "check the agent's log and the repository, then run `atoll backup base`"
     };
     Some(Finding {
         severity: Severity::Warning,

@@ -274,9 +274,10 @@ fn unused_cache_finding(failure: &str) -> Finding {
 
 fn check_catalog(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
     if !cluster.has_leader {
-        let impact = match cluster.replicated_groups.is_empty() {
-            true => "but searches and writes continue",
-            false => "and no failed primary is replaced; a primary keeps serving while its standbys stream from it",
+        let impact = if cluster.replicated_groups.is_empty() {
+            "but searches and writes continue"
+        } else {
+            "and no failed primary is replaced; a primary keeps serving while its standbys stream from it"
         };
         findings.push(Finding {
             severity: Severity::Error,
@@ -345,9 +346,10 @@ fn check_worker(worker: &WorkerHealth, findings: &mut Vec<Finding>) {
     let WorkerHealth { name, group, is_standby, up, pgvector, config_problem, statistics_age_seconds, .. } = worker;
     let subject = || format!("worker {name}");
     if !up {
-        let (severity, impact) = match is_standby {
-            false => (Severity::Error, "its shards are unavailable, unless only the agent is down"),
-            true => (Severity::Warning, "it is a standby, and the group's other workers keep running"),
+        let (severity, impact) = if *is_standby {
+            (Severity::Warning, "it is a standby, and the group's other workers keep running")
+        } else {
+            (Severity::Error, "its shards are unavailable, unless only the agent is down")
         };
         findings.push(Finding {
             severity,

@@ -196,10 +196,8 @@ fn describe_pinned_shards(shards: &[PinnedShard]) -> IssueDescription {
 }
 
 fn describe_stale_schema(schema: &str, objects: &str, stale_tables: usize) -> IssueDescription {
-    let cause = match objects.is_empty() {
-        true => String::new(),
-        false => format!(" for objects that Atoll did not create: {objects}"),
-    };
+    let cause =
+        if objects.is_empty() { String::new() } else { format!(" for objects that Atoll did not create: {objects}") };
     let rows = match stale_tables {
         0 => String::new(),
         count => format!("; {count} of its tables hold old entries, which no longer receive writes or deletes"),

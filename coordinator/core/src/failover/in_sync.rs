@@ -42,9 +42,10 @@ pub(super) fn next_in_sync_change(
     };
     // The report's `caught_up` proves something only if PostgreSQL has applied the synchronous set
     // of exactly this state version.
-    let caught_up = match primary_report.synchronous_set_version == Some(state.changed_at) {
-        true => with_replica(&primary_report.caught_up, state.primary),
-        false => BTreeSet::new(),
+    let caught_up = if primary_report.synchronous_set_version == Some(state.changed_at) {
+        with_replica(&primary_report.caught_up, state.primary)
+    } else {
+        BTreeSet::new()
     };
     let is_write_quorum = |replicas: &BTreeSet<ReplicaId>| replicas.len() >= state.write_quorum as usize;
     let present: BTreeSet<ReplicaId> = state.in_sync.iter().copied().filter(|replica| !is_absent(replica)).collect();

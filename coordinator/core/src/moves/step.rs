@@ -431,9 +431,10 @@ fn next_cleanup(
 }
 
 fn clean_up(progress: &PhaseProgress, cleanup: CleanupItem, operation: MoveOperation) -> MoveStep {
-    match progress.is_completed(operation) {
-        true => MoveStep::MarkCleaned(cleanup),
-        false => MoveStep::Execute(cleanup.side(), operation),
+    if progress.is_completed(operation) {
+        MoveStep::MarkCleaned(cleanup)
+    } else {
+        MoveStep::Execute(cleanup.side(), operation)
     }
 }
 

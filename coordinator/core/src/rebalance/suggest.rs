@@ -165,9 +165,10 @@ fn namespace_command(action: &str, namespace: &Namespace, options: &str) -> Stri
     let name = namespace.as_str();
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/".contains(c));
     let argument = if is_plain { name.to_owned() } else { format!("'{}'", name.replace('\'', r"'\''")) };
-    match name.starts_with('-') {
-        true => format!("atoll namespace {action}{options} -- {argument}"),
-        false => format!("atoll namespace {action} {argument}{options}"),
+    if name.starts_with('-') {
+        format!("atoll namespace {action}{options} -- {argument}")
+    } else {
+        format!("atoll namespace {action} {argument}{options}")
     }
 }
 

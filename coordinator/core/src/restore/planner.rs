@@ -242,9 +242,10 @@ impl RestorePlanner {
         let Some(newest) = copies.iter().copied().max_by_key(|catalog| catalog.version) else {
             let has_ended =
                 |group: &GroupProgress| matches!(group, GroupProgress::Recovered | GroupProgress::Failed { .. });
-            return match progress.values().any(has_ended) {
-                true => Err(RestoreError::NoCatalog { target, groups: describe_groups(progress) }),
-                false => Ok(None),
+            return if progress.values().any(has_ended) {
+                Err(RestoreError::NoCatalog { target, groups: describe_groups(progress) })
+            } else {
+                Ok(None)
             };
         };
         for (name, stanza) in self.stanzas() {
@@ -356,9 +357,10 @@ impl RestorePlanner {
 
 fn parse_catalog(json: &str) -> Result<Catalog, String> {
     let catalog: Catalog = serde_json::from_str(json).map_err(|error| error.to_string())?;
-    match catalog.format > FORMAT {
-        true => Err(format!("it has format {}, and this version supports up to {FORMAT}", catalog.format)),
-        false => Ok(catalog),
+    if catalog.format > FORMAT {
+        Err(format!("it has format {}, and this version supports up to {FORMAT}", catalog.format))
+    } else {
+        Ok(catalog)
     }
 }
 

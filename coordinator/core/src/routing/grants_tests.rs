@@ -21,9 +21,10 @@ fn access_level_limits_authorization() {
         (Admin, &["a*"], &[Read, Write]),
     ] {
         for required in [Read, Write, Admin] {
-            let expected = match allowed.contains(&required) {
-                true => Ok(NamespaceGrant::for_namespaces(&key(access, patterns, None).namespaces)),
-                false => Err(AccessDenial::InsufficientAccess),
+            let expected = if allowed.contains(&required) {
+                Ok(NamespaceGrant::for_namespaces(&key(access, patterns, None).namespaces))
+            } else {
+                Err(AccessDenial::InsufficientAccess)
             };
             assert_eq!(
                 key(access, patterns, None).authorize(required, 0),

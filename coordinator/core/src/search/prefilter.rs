@@ -120,9 +120,10 @@ fn scalar_term(field: Field, scalar: &Value) -> Vec<u8> {
 fn has_prefix(field: Field, prefix: &str) -> Condition {
     let in_terms = any_string(|string_type| Condition::Range(field.values_with_prefix(string_type, prefix.as_bytes())));
 
-    match field.is_abbreviated(prefix.as_bytes()) {
-        true => Condition::All(vec![in_terms, Condition::StoredPrefix(field, prefix.to_owned())]),
-        false => in_terms,
+    if field.is_abbreviated(prefix.as_bytes()) {
+        Condition::All(vec![in_terms, Condition::StoredPrefix(field, prefix.to_owned())])
+    } else {
+        in_terms
     }
 }
 
@@ -180,12 +181,11 @@ fn range(field: Field, value_type: ValueType, bounds: &[(Comparison, Vec<u8>)], 
     for (comparison, value) in bounds {
         // `equal` has the terms that equal the bound, or that may.
         let is_abbreviated = field.is_abbreviated(value);
-        let equal = match is_abbreviated {
-            true => field.values_with_prefix(value_type, value),
-            false => {
-                let term = field.term(value_type, value);
-                TermRange { end: [&term[..], &[0]].concat(), start: term }
-            }
+        let equal = if is_abbreviated {
+            field.values_with_prefix(value_type, value)
+        } else {
+            let term = field.term(value_type, value);
+            TermRange { end: [&term[..], &[0]].concat(), start: term }
         };
 
         let is_inclusive = matches!(comparison, Comparison::GreaterOrEqual | Comparison::LessOrEqual);

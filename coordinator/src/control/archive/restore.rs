@@ -150,9 +150,10 @@ impl RestoreDriver {
     pub fn progress(&self) -> Option<Vec<String>> {
         let attempt = self.lock();
         let progress = &attempt.as_ref()?.progress;
-        Some(match progress.is_empty() {
-            true => vec!["waiting for an agent to list the archive".to_owned()],
-            false => progress.iter().map(|(group, progress)| describe_progress(group, progress)).collect(),
+        Some(if progress.is_empty() {
+            vec!["waiting for an agent to list the archive".to_owned()]
+        } else {
+            progress.iter().map(|(group, progress)| describe_progress(group, progress)).collect()
         })
     }
 

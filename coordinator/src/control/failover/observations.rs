@@ -190,12 +190,11 @@ impl GroupObserver {
             self.absent_since.clear();
         }
         if let Some(latest) = self.reports.get(&state.primary.worker) {
-            match is_serving_primary(state, &latest.report) {
-                true => {
-                    self.down_since = None;
-                    update_absent_since(&mut self.absent_since, state, latest);
-                }
-                false => self.down_since = self.down_since.or(Some(latest.requested_at)),
+            if is_serving_primary(state, &latest.report) {
+                self.down_since = None;
+                update_absent_since(&mut self.absent_since, state, latest);
+            } else {
+                self.down_since = self.down_since.or(Some(latest.requested_at))
             }
         }
         // A primary that appears healthy is not probed, so earlier probe results are stale.

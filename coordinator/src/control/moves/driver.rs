@@ -278,9 +278,10 @@ impl MoveDriver {
         // Each source blocks its writes until its own `UndoRetire` succeeds.
         let retries = operation == MoveOperation::UndoRetire && commands.len() > 1;
         for command in commands {
-            calls.push(match retries {
-                true => Either::Left(send_with_retries(&self.agents, catalog, command, sent_at + timeout, &in_flight)),
-                false => Either::Right(send_command(&self.agents, catalog, command, timeout)),
+            calls.push(if retries {
+                Either::Left(send_with_retries(&self.agents, catalog, command, sent_at + timeout, &in_flight))
+            } else {
+                Either::Right(send_command(&self.agents, catalog, command, timeout))
             });
         }
         let replies = join_all(calls).await;
@@ -294,9 +295,12 @@ impl MoveDriver {
             return;
         }
         let response = SideResponse::combine(replies.into_iter().map(|GroupReply { group, result, .. }| {
-            let describe = |error: CallError| match job.is_reshard() {
-                true => format!("group {}: {}", catalog.group_name(group), describe_failure(&error)),
-                false => describe_failure(&error),
+            let describe = |error: CallError| {
+                if job.is_reshard() {
+                    format!("group {}: {}", catalog.group_name(group), describe_failure(&error))
+                } else {
+                    describe_failure(&error)
+                }
             };
             (group, result.map_err(describe))
         }));

@@ -180,9 +180,10 @@ fn describe(problem: &Problem) -> String {
             continue;
         }
 
-        lines.push(match error.detail == problem.detail {
-            true => format!("Correct the argument `{argument}`."),
-            false => format!("Correct the argument `{argument}`: {}", error.detail),
+        lines.push(if error.detail == problem.detail {
+            format!("Correct the argument `{argument}`.")
+        } else {
+            format!("Correct the argument `{argument}`: {}", error.detail)
         });
     }
     if problem.retryable {

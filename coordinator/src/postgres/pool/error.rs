@@ -97,9 +97,10 @@ impl ShardError {
         let worker = worker.to_owned();
         let Some(state) = error.code() else {
             let is_decode_error = error.to_string().starts_with("error deserializing");
-            return match is_decode_error {
-                true => Self::MalformedRow { worker, source: Box::new(error) },
-                false => Self::ConnectionLost { worker, source: error.into() },
+            return if is_decode_error {
+                Self::MalformedRow { worker, source: Box::new(error) }
+            } else {
+                Self::ConnectionLost { worker, source: error.into() }
             };
         };
         if error.as_db_error().and_then(DbError::parsed_severity) == Some(Severity::Panic) {

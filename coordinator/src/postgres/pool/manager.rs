@@ -106,9 +106,10 @@ impl SessionManager {
     /// Opens and verifies a connection to a primary outside the pool, and closes it.
     pub(super) async fn probe_primary(&self) -> Result<(), ConnectError> {
         managed::Manager::create(self).await?;
-        match self.pooler.is_some() && self.is_standby() {
-            true => Err(ConnectError::Pooler(PoolerProblem::Standby)),
-            false => Ok(()),
+        if self.pooler.is_some() && self.is_standby() {
+            Err(ConnectError::Pooler(PoolerProblem::Standby))
+        } else {
+            Ok(())
         }
     }
 
@@ -196,10 +197,7 @@ impl managed::Manager for SessionManager {
     }
 
     async fn recycle(&self, session: &mut WorkerSession, _: &Metrics) -> RecycleResult<ConnectError> {
-        match session.is_closed() {
-            true => Err(RecycleError::message("the connection is closed")),
-            false => Ok(()),
-        }
+        if session.is_closed() { Err(RecycleError::message("the connection is closed")) } else { Ok(()) }
     }
 }
 

@@ -252,9 +252,10 @@ impl WorkerSession {
     /// not wait for the response.
     pub(super) fn end_request(&self) {
         let was_overridden = self.lock_timeout_ms.swap(0, Ordering::Relaxed) > 0;
-        let cleanup = match self.is_pooled() {
-            true => self.active_settings().take().map(|_| "commit"),
-            false => was_overridden.then_some("reset lock_timeout"),
+        let cleanup = if self.is_pooled() {
+            self.active_settings().take().map(|_| "commit")
+        } else {
+            was_overridden.then_some("reset lock_timeout")
         };
         if let Some(cleanup) = cleanup {
             // The first poll sends the command, and the driver discards the response.

@@ -37,14 +37,13 @@ pub async fn import(
         copy_in(session, table, rows).await?;
         let ttl = table.settings.ttl_seconds.map(f64::from);
         let is_restore = rows.iter().any(|row| row.restored.is_some());
-        let (merge, params): (String, &[&(dyn ToSql + Sync)]) = match is_restore {
-            true => {
-                (merge_statement(table, "version, created_at, updated_at, expires_at", write::restore), &[&batch_id])
-            }
-            false => (
+        let (merge, params): (String, &[&(dyn ToSql + Sync)]) = if is_restore {
+            (merge_statement(table, "version, created_at, updated_at, expires_at", write::restore), &[&batch_id])
+        } else {
+            (
                 merge_statement(table, TIME_COLUMNS, |table, rows| write::merge(table, rows, ReplacePolicy::Any)),
                 &[&batch_id, &ttl],
-            ),
+            )
         };
         session.query_one(&session.prepare_cached(&merge).await?, params).await?;
         Ok(WriteOutput { value: (), lsn: transaction.commit(session).await? })
@@ -53,10 +52,7 @@ pub async fn import(
 }
 
 fn create_staging_sql(table: &ShardTable) -> String {
-    let embedding = match table.has_vectors() {
-        true => format!(", embedding {}", table.vector_type()),
-        false => String::new(),
-    };
+    let embedding = if table.has_vectors() { format!(", embedding {}", table.vector_type()) } else { String::new() };
     // The collation matches the entry table's, so that IDs are sorted only once. The table is named
     // after its vector type, so that a cached statement is valid for every table of that name.
     format!(
@@ -77,10 +73,7 @@ fn staging_table(table: &ShardTable) -> &'static str {
 }
 
 async fn copy_in(session: &WorkerSession, table: &ShardTable, rows: &[&WriteRow]) -> Result<(), Error> {
-    let embedding = match table.has_vectors() {
-        true => ", embedding",
-        false => "",
-    };
+    let embedding = if table.has_vectors() { ", embedding" } else { "" };
     let copy = format!(
         "copy {} (place, namespace, key, value, metadata, tags, ttl_seconds, \
          version, created_at, updated_at, expires_at{embedding}) from stdin (format binary)",

@@ -205,10 +205,7 @@ pub async fn read_rows(
     for row in rows {
         let classify = |error| ShardError::from_postgres(pool.worker(), error);
         let vector_type = table.settings.vector_type;
-        let vector = match table.has_vectors() {
-            true => row::embedding(pool.worker(), vector_type, &row, 10)?,
-            false => None,
-        };
+        let vector = if table.has_vectors() { row::embedding(pool.worker(), vector_type, &row, 10)? } else { None };
         stored.push(StoredRow {
             namespace: row.try_get(0).map_err(classify)?,
             key: row.try_get(1).map_err(classify)?,
@@ -284,9 +281,10 @@ pub async fn sync_rows(
 
 fn sync_statement(table: &ShardTable) -> String {
     let quoted = table.quoted();
-    let (embedding_param, embedding_column, embedding_update) = match table.has_vectors() {
-        true => (format!(", $13::{}[]", table.vector_type()), ", embedding", ", embedding = excluded.embedding"),
-        false => (String::new(), "", ""),
+    let (embedding_param, embedding_column, embedding_update) = if table.has_vectors() {
+        (format!(", $13::{}[]", table.vector_type()), ", embedding", ", embedding = excluded.embedding")
+    } else {
+        (String::new(), "", "")
     };
     format!(
         "with ids as (select * from unnest($1::text[], $2::text[]) as t(namespace, key)), \

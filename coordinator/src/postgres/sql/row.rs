@@ -16,13 +16,13 @@ pub(super) const ALL_FIELDS: &[IncludeField] =
 
 /// Returns the select list that [`entry`] decodes. Fields that are not in `include` are null.
 pub(super) fn columns(table: &ShardTable, include: &[IncludeField]) -> String {
-    let column = |field: IncludeField, name: &str, sql_type: &str| match include.contains(&field) {
-        true => name.to_owned(),
-        false => format!("null::{sql_type} as {name}"),
+    let column = |field: IncludeField, name: &str, sql_type: &str| {
+        if include.contains(&field) { name.to_owned() } else { format!("null::{sql_type} as {name}") }
     };
-    let embedding = match table.has_vectors() {
-        true => column(IncludeField::Vector, "embedding", table.vector_type()),
-        false => "null::text as embedding".to_owned(),
+    let embedding = if table.has_vectors() {
+        column(IncludeField::Vector, "embedding", table.vector_type())
+    } else {
+        "null::text as embedding".to_owned()
     };
     format!(
         "namespace, key, version, created_at, updated_at, {}, {}, {}, {embedding}, expires_at, ttl_seconds",
@@ -40,10 +40,7 @@ pub(super) fn entry(
     row: &Row,
 ) -> Result<Entry, ShardError> {
     let classify = |error| ShardError::from_postgres(worker, error);
-    let vector = match table.has_vectors() {
-        true => embedding(worker, table.settings.vector_type, row, 8)?,
-        false => None,
-    };
+    let vector = if table.has_vectors() { embedding(worker, table.settings.vector_type, row, 8)? } else { None };
     let version = row.try_get(2).map_err(classify)?;
     let updated_at = row.try_get(4).map_err(classify)?;
     let expires_at: Option<SystemTime> = row.try_get(9).map_err(classify)?;

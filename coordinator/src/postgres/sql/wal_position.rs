@@ -98,10 +98,8 @@ async fn with_lsn_queries<T>(
 ) -> Result<ReadOutput<T>, Error> {
     let is_before_and_after = tracking == LsnTracking::BeforeAndAfter;
     let lsn_query = session.prepare_for_read(LSN_QUERY, settings).await?;
-    let generation = match is_before_and_after {
-        true => Some(session.prepare_for_read(GENERATION_QUERY, settings).await?),
-        false => None,
-    };
+    let generation =
+        if is_before_and_after { Some(session.prepare_for_read(GENERATION_QUERY, settings).await?) } else { None };
     let before: OptionFuture<_> = is_before_and_after.then(|| session.query_one(&lsn_query, &[])).into();
     let after = session.query_one(&lsn_query, &[]);
     let generation: OptionFuture<_> = generation.as_ref().map(|statement| session.query_one(statement, &[])).into();

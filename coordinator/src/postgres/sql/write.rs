@@ -303,9 +303,10 @@ impl ColumnArrays {
 /// values, metadata and tags. `$6` is the collection's TTL in seconds, and `$7` the rows' own TTLs.
 /// `$8` are the embeddings, and `$9` is true for each row that keeps its stored embedding.
 fn input_cte(table: &ShardTable) -> String {
-    let (embedding_param, embedding_column) = match table.has_vectors() {
-        true => (format!(", $8::{}[], $9::bool[]", table.vector_type()), ", embedding, keeps_vector"),
-        false => (String::new(), ""),
+    let (embedding_param, embedding_column) = if table.has_vectors() {
+        (format!(", $8::{}[], $9::bool[]", table.vector_type()), ", embedding, keeps_vector")
+    } else {
+        (String::new(), "")
     };
     format!(
         "with input as materialized (select place, namespace, key, value, metadata, \
@@ -369,9 +370,10 @@ pub(crate) enum ReplacePolicy {
 /// locale.
 pub(super) fn merge(table: &ShardTable, rows: &str, policy: ReplacePolicy) -> String {
     let quoted = table.quoted();
-    let (embedding_column, embedding_update, old_embedding, new_embedding) = match table.has_vectors() {
-        true => (", embedding", ", embedding = excluded.embedding", ", e.embedding", ", excluded.embedding"),
-        false => ("", "", "", ""),
+    let (embedding_column, embedding_update, old_embedding, new_embedding) = if table.has_vectors() {
+        (", embedding", ", embedding = excluded.embedding", ", e.embedding", ", excluded.embedding")
+    } else {
+        ("", "", "", "")
     };
     let changed = format!(
         "((e.expires_at <= now()) is true or excluded.created_at not in (now(), e.created_at) \
@@ -408,10 +410,8 @@ pub(super) fn merge(table: &ShardTable, rows: &str, policy: ReplacePolicy) -> St
 /// Expired entries count as absent, both in `rows` and in the table.
 pub(super) fn restore(table: &ShardTable, rows: &str) -> String {
     let quoted = table.quoted();
-    let (embedding_column, embedding_update) = match table.has_vectors() {
-        true => (", embedding", ", embedding = excluded.embedding"),
-        false => ("", ""),
-    };
+    let (embedding_column, embedding_update) =
+        if table.has_vectors() { (", embedding", ", embedding = excluded.embedding") } else { ("", "") };
     let columns = format!(
         "namespace, key, value, metadata, tags{embedding_column}, version, created_at, updated_at, expires_at, \
          ttl_seconds"
@@ -430,13 +430,14 @@ pub(super) fn restore(table: &ShardTable, rows: &str) -> String {
 /// For `IfMatch`, the ETag is bound as the 2 parameters after those of `input_cte`.
 fn update_statement(table: &ShardTable, rule: WriteRule) -> String {
     let quoted = table.quoted();
-    let (embedding_update, old_embedding, new_embedding) = match table.has_vectors() {
-        true => (
+    let (embedding_update, old_embedding, new_embedding) = if table.has_vectors() {
+        (
             ", embedding = case when i.keeps_vector then e.embedding else i.embedding end",
             ", e.embedding",
             ", case when i.keeps_vector then e.embedding else i.embedding end",
-        ),
-        false => ("", "", ""),
+        )
+    } else {
+        ("", "", "")
     };
     let changed = format!(
         "((e.value, e.metadata, e.tags{old_embedding}) is distinct from (i.value, i.metadata, i.tags{new_embedding}))"

@@ -126,9 +126,10 @@ pub(super) fn check_capacity(context: &SearchContext<'_>, plan: &SearchPlan) -> 
     for pool in plan.batches.iter().map(|batch| &batch.lead_target().pool) {
         round_trips.entry(pool.worker_id()).or_insert((pool, 0)).1 += 1;
     }
-    match round_trips.into_values().all(|(pool, count)| pool.has_capacity(count, context.deadline)) {
-        true => Ok(()),
-        false => Err(RequestError::Overloaded),
+    if round_trips.into_values().all(|(pool, count)| pool.has_capacity(count, context.deadline)) {
+        Ok(())
+    } else {
+        Err(RequestError::Overloaded)
     }
 }
 

@@ -183,10 +183,8 @@ impl BatchCounter<'_> {
 
     async fn positions(&self, target: &ShardTarget) -> Result<IndexPositions, ShardError> {
         let all_shards: Vec<usize> = (0..self.batch.shards.len()).collect();
-        let response = match self.context.search.exact {
-            true => None,
-            false => self.request(target, &all_shards, None, Vec::new()).await?,
-        };
+        let response =
+            if self.context.search.exact { None } else { self.request(target, &all_shards, None, Vec::new()).await? };
         let Some(response) = response else { return Ok(self.without_indexes(FallbackReason::AgentUnavailable)) };
         let tables = response.tables.into_iter().map(|table| table.map_err(agent::fallback_reason));
         Ok(IndexPositions { epoch: response.epoch, tables: tables.collect() })

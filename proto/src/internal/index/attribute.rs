@@ -253,10 +253,11 @@ pub fn encode_number(literal: &str) -> Vec<u8> {
     let [_, biased_exponent @ ..] = (exponent.clamp(-(1 << 22), 1 << 22) as i32 + (1 << 23)).to_be_bytes();
     let body = biased_exponent.into_iter().chain(digits.trim_end_matches('0').bytes());
 
-    match mantissa.starts_with('-') {
+    if mantissa.starts_with('-') {
         // The last byte orders -1 after -1.5.
-        true => [0].into_iter().chain(body.map(|byte| !byte)).chain([AFTER_ALL]).collect(),
-        false => [2].into_iter().chain(body).collect(),
+        [0].into_iter().chain(body.map(|byte| !byte)).chain([AFTER_ALL]).collect()
+    } else {
+        [2].into_iter().chain(body).collect()
     }
 }
 

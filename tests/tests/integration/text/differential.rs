@@ -263,9 +263,10 @@ fn fuse(by_vector: &[Value], by_keyword: &[Value], fusion: &Value) -> Vec<Value>
         let ranking = &ranking[..ranking.len().min(FUSED_DEPTH)];
         let (best, worst) = (score(&ranking[0]), score(ranking.last().unwrap()));
         for (position, hit) in ranking.iter().enumerate() {
-            let contribution = match fusion["method"] == "score" {
-                true => weight * ((score(hit) - worst) / (best - worst)),
-                false => weight / (61.0 + position as f64),
+            let contribution = if fusion["method"] == "score" {
+                weight * ((score(hit) - worst) / (best - worst))
+            } else {
+                weight / (61.0 + position as f64)
             };
             let id = (hit["namespace"].as_str().unwrap(), hit["key"].as_str().unwrap());
             let sum = fused.entry(id).or_insert_with(|| with(hit, json!({"score": 0.0})));

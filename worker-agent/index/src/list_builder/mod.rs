@@ -305,9 +305,10 @@ fn write_entry(rows: &Rows<'_>, row: u32, quantizer: &Quantizer, writer: &mut Li
 
     let mut entry = quantizer.encode(&vector).unwrap_or_else(|_| EncodedVector::zero(quantizer.code_bytes()));
     let factors = &mut entry.factors;
-    factors.coarse.error = match source.squared_norm / MAX_RESIDUAL_RATIO <= factors.squared_norm {
-        true => factors.coarse.error.hypot(source.fine.error),
-        false => UNBOUNDED_ERROR,
+    factors.coarse.error = if source.squared_norm / MAX_RESIDUAL_RATIO <= factors.squared_norm {
+        factors.coarse.error.hypot(source.fine.error)
+    } else {
+        UNBOUNDED_ERROR
     };
 
     writer.push(row, |codes, lane| codes.set(lane, &entry))

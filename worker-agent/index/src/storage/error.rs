@@ -20,9 +20,12 @@ pub enum StorageError {
 impl StorageError {
     /// Returns a closure for `map_err` that classifies an error of the file system.
     pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| match source.kind() == io::ErrorKind::NotFound {
-            true => Self::Missing { path: path.to_owned() },
-            false => Self::Io { path: path.to_owned(), source },
+        move |source| {
+            if source.kind() == io::ErrorKind::NotFound {
+                Self::Missing { path: path.to_owned() }
+            } else {
+                Self::Io { path: path.to_owned(), source }
+            }
         }
     }
 }

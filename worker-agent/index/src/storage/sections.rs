@@ -211,9 +211,10 @@ impl Section {
         self.file.read_at(bytes, self.layout.bytes.start + covered.start)?;
 
         let mut pages = bytes.chunks(self.page_bytes()).zip(&self.layout.checksums[first_page..]);
-        match pages.all(|(page, checksum)| crc32fast::hash(page) == *checksum) {
-            true => Ok(covered),
-            false => Err(self.file.mark_damaged("has a wrong checksum")),
+        if pages.all(|(page, checksum)| crc32fast::hash(page) == *checksum) {
+            Ok(covered)
+        } else {
+            Err(self.file.mark_damaged("has a wrong checksum"))
         }
     }
 }

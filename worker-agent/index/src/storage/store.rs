@@ -282,9 +282,12 @@ impl OpenFile {
     pub(super) fn read_at(&self, buffer: &mut [u8], offset: usize) -> Result<(), StorageError> {
         let result = self.file.read_exact_at(buffer, offset as u64);
 
-        result.map_err(|error| match error.kind() == io::ErrorKind::UnexpectedEof {
-            true => self.mark_damaged("is truncated"),
-            false => self.mark_damaged(&format!("is unreadable: {error}")),
+        result.map_err(|error| {
+            if error.kind() == io::ErrorKind::UnexpectedEof {
+                self.mark_damaged("is truncated")
+            } else {
+                self.mark_damaged(&format!("is unreadable: {error}"))
+            }
         })
     }
 
@@ -315,9 +318,10 @@ impl OpenFile {
         let mut checksum = [0; CHECKSUM_BYTES];
         self.read_at(&mut checksum, length)?;
 
-        match hasher.digest() == u64::from_le_bytes(checksum) {
-            true => Ok(()),
-            false => Err(self.mark_damaged("has a wrong checksum")),
+        if hasher.digest() == u64::from_le_bytes(checksum) {
+            Ok(())
+        } else {
+            Err(self.mark_damaged("has a wrong checksum"))
         }
     }
 
@@ -339,9 +343,10 @@ impl OpenFile {
         let current = fs::metadata(&self.path).map_err(StorageError::at(&self.path))?;
         let state = |metadata: &Metadata| (metadata.len(), metadata.mtime(), metadata.mtime_nsec());
 
-        match state(&current) == state(&self.metadata) {
-            true => Ok(()),
-            false => Err(StorageError::Damaged(format!("{} was modified", self.path.display()))),
+        if state(&current) == state(&self.metadata) {
+            Ok(())
+        } else {
+            Err(StorageError::Damaged(format!("{} was modified", self.path.display())))
         }
     }
 

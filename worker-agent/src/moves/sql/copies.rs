@@ -38,10 +38,11 @@ pub(super) async fn create(session: &PgSession, spec: &MoveSpec, bytes_per_secon
             escape_literal(&copy_comment(spec))
         ));
         for collection in &spec.collections {
-            statements.push_str(&match spec.is_copied(collection) {
-                true => ddl::create_bare_table(&schema, collection),
+            statements.push_str(&if spec.is_copied(collection) {
+                ddl::create_bare_table(&schema, collection)
+            } else {
                 // This table stays empty, so its indexes are free to build now.
-                false => ddl::create_table(&schema, collection),
+                ddl::create_table(&schema, collection)
             });
         }
         statements.push_str(&throttle::create_statements(spec, &schema, bytes_per_second));

@@ -140,10 +140,8 @@ fn revoke_statement(spec: &MoveSpec) -> String {
             escape_literal(&schema)
         ));
     }
-    let revoke_tombstones = match is_routed(spec) {
-        true => format!("revoke select on atoll.deleted_rows from {role};"),
-        false => String::new(),
-    };
+    let revoke_tombstones =
+        if is_routed(spec) { format!("revoke select on atoll.deleted_rows from {role};") } else { String::new() };
     // The role may not exist if the agent lacks the privilege to create it.
     format!(
         "do $$ begin

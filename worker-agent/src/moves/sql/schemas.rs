@@ -62,9 +62,10 @@ pub fn retire_statements(spec: &MoveSpec, phase_version: CatalogVersion, marker:
 
 /// Returns the statement that renames a schema, or an empty string if the names are equal.
 fn rename_statement(from: &str, to: &str) -> String {
-    match from == to {
-        true => String::new(),
-        false => format!("alter schema {} rename to {};\n", escape_identifier(from), escape_identifier(to)),
+    if from == to {
+        String::new()
+    } else {
+        format!("alter schema {} rename to {};\n", escape_identifier(from), escape_identifier(to))
     }
 }
 
@@ -105,9 +106,10 @@ pub async fn take_over(session: &PgSession, spec: &MoveSpec, phase_version: Cata
 /// A move continues either way. A resharding job does not, because a failover would also empty the
 /// shards that stay on this group.
 pub async fn replicate_takeover(session: &PgSession, spec: &MoveSpec, max_pause: Duration) -> Result<bool, PgError> {
-    match is_routed(spec) {
-        true => wait_for_async_standby(session, max_pause / 4).await,
-        false => wait_for_async_standby(session, standby_timeout(max_pause)).await.map(|_| true),
+    if is_routed(spec) {
+        wait_for_async_standby(session, max_pause / 4).await
+    } else {
+        wait_for_async_standby(session, standby_timeout(max_pause)).await.map(|_| true)
     }
 }
 

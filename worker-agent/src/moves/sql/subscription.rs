@@ -87,9 +87,8 @@ const LOG_SUPPRESSION_SETTINGS: [(&str, &str); 7] = [
 /// warning.
 async fn suppress_logging(session: &PgSession, suppress: bool) -> Result<(), PgError> {
     let operation = "change its statement logging settings";
-    let statements = LOG_SUPPRESSION_SETTINGS.map(|(name, value)| match suppress {
-        true => format!("set {name} = {}", escape_literal(value)),
-        false => format!("reset {name}"),
+    let statements = LOG_SUPPRESSION_SETTINGS.map(|(name, value)| {
+        if suppress { format!("set {name} = {}", escape_literal(value)) } else { format!("reset {name}") }
     });
     match session.run(operation, &statements.join("; ")).await {
         Err(error) if error.is_permission_denied() => {}

@@ -48,9 +48,10 @@ impl ReplicaServer {
     ) -> Result<(), ReplicaError> {
         let session = self.connect_to_peer(settings::address_of(servers, from)?).await?;
         let statement = format!("select {CURRENT_TIMELINE_SQL} = timeline_id from pg_control_checkpoint()");
-        match session.query_one("report its last checkpoint", &statement, &[]).await?.get::<_, bool>(0) {
-            true => Ok(()),
-            false => Err(ReplicaError::NotReady("the primary has not completed a checkpoint since its promotion")),
+        if session.query_one("report its last checkpoint", &statement, &[]).await?.get::<_, bool>(0) {
+            Ok(())
+        } else {
+            Err(ReplicaError::NotReady("the primary has not completed a checkpoint since its promotion"))
         }
     }
 

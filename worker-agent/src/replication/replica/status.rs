@@ -114,12 +114,11 @@ async fn query_status(session: &PgSession) -> Result<Result<ServerObservation, R
     let lsn = |name: &str| row.get::<_, Option<PgLsn>>(name).map_or(Lsn(0), |lsn| Lsn(lsn.into()));
     let complete = lsn("complete_lsn");
     let received = lsn("received");
-    let last_generation = match row.get("has_generations") {
-        true => {
-            let statement = "select generation, timeline from atoll.generation order by generation desc limit 1";
-            session.query_opt("read its generation record", statement, &[]).await?
-        }
-        false => None,
+    let last_generation = if row.get("has_generations") {
+        let statement = "select generation, timeline from atoll.generation order by generation desc limit 1";
+        session.query_opt("read its generation record", statement, &[]).await?
+    } else {
+        None
     };
     let upstream = row.get::<_, Option<String>>("follows").and_then(|text| text.parse().ok()).map(WorkerId);
     let server = match (row.get("in_recovery"), row.get("receives"), upstream) {

@@ -82,9 +82,10 @@ pub async fn delete_expired(
 
 impl ExpiryRule {
     fn for_table(schema: &str, name: &str, unindexed: &[&str]) -> Self {
-        let (column, condition) = match name == IDEMPOTENCY_TABLE {
-            true => ("created_at", "created_at < now() - interval '24 hours'"),
-            false => ("expires_at", "expires_at < now()"),
+        let (column, condition) = if name == IDEMPOTENCY_TABLE {
+            ("created_at", "created_at < now() - interval '24 hours'")
+        } else {
+            ("expires_at", "expires_at < now()")
         };
         let skips_tombstones = unindexed.contains(&name);
         Self { table: qualified(schema, name), column, condition: condition.to_owned(), skips_tombstones }

@@ -131,9 +131,10 @@ pub(super) fn parse(json: &str) -> Result<Vec<StanzaInfo>, PgBackRestError> {
 
 /// With a wrong passphrase, pgBackRest's message quotes the bytes that it decrypted.
 fn describe_failure(message: &str) -> String {
-    match message.starts_with("[FormatError]") {
-        true => "the repository's files cannot be decoded: check `archive.cipher_pass_file`".to_owned(),
-        false => error_message(message),
+    if message.starts_with("[FormatError]") {
+        "the repository's files cannot be decoded: check `archive.cipher_pass_file`".to_owned()
+    } else {
+        error_message(message)
     }
 }
 

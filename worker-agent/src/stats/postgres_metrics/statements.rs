@@ -28,9 +28,10 @@ pub(super) fn for_version(version_num: u32) -> [MetricsQuery; 9] {
         query("read the replication statistics", include_str!("replication.sql"), REPLICATION),
         query(
             "count checkpoints",
-            match version_num >= MIN_CHECKPOINTER_VIEW_VERSION {
-                true => include_str!("checkpoints.sql"),
-                false => include_str!("checkpoints_before_17.sql"),
+            if version_num >= MIN_CHECKPOINTER_VIEW_VERSION {
+                include_str!("checkpoints.sql")
+            } else {
+                include_str!("checkpoints_before_17.sql")
             },
             &[postgres::CHECKPOINTS, postgres::CHECKPOINT_SECONDS],
         ),

@@ -73,9 +73,10 @@ async fn take_base_backups(full: bool, client: &Client, output: &CliOutput) -> R
         None => group.error.clone(),
     };
     let failures: Vec<String> = overview.groups.iter().filter_map(failure).collect();
-    match failures.is_empty() {
-        true => Ok(()),
-        false => Err(CommandError::Failed(format!("a base backup failed: {}", failures.join("; ")))),
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(CommandError::Failed(format!("a base backup failed: {}", failures.join("; "))))
     }
 }
 

@@ -211,10 +211,7 @@ pub(super) fn groups_table(groups: &[GroupInfo]) -> String {
     let header =
         ["GROUP", "STATE", "GEN>", "PRIMARY", if has_standbys { "PHASE" } else { "MEMBERS" }, "SHARDS>", "SIZE>"];
     let summary = format_table(&header, rows);
-    match has_standbys {
-        true => format!("{summary}\n\n{}", members_table(groups)),
-        false => summary,
-    }
+    if has_standbys { format!("{summary}\n\n{}", members_table(groups)) } else { summary }
 }
 
 fn format_members(group: &GroupInfo) -> String {

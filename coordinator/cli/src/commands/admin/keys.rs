@@ -145,9 +145,12 @@ impl KeyCommand {
                 confirmation.prompt_on_terminal(&format!("Permanently revoke key {id}?"))?;
                 let open = if open { "?open=true" } else { "" };
                 let response = client.delete(&format!("/v1/admin/keys/{id}{open}")).await?;
-                output.print_response(&response, |remaining: KeyList| match remaining.keys.is_empty() {
-                    true => format!("removed key {id}; {NO_KEYS_NOTICE}"),
-                    false => format!("removed key {id}"),
+                output.print_response(&response, |remaining: KeyList| {
+                    if remaining.keys.is_empty() {
+                        format!("removed key {id}; {NO_KEYS_NOTICE}")
+                    } else {
+                        format!("removed key {id}")
+                    }
                 })
             }
         }

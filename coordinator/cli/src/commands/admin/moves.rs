@@ -122,9 +122,10 @@ async fn watch_move(id: u64, client: &Client, output: &CliOutput) -> Result<(), 
         return Ok(());
     }
     let reason = error.map(|reason| format!(": {reason}")).unwrap_or_default();
-    let outcome = match kind == MoveKind::Move {
-        true => format!("shard {shard} remains on its source group"),
-        false => "the shards are unchanged".to_owned(),
+    let outcome = if kind == MoveKind::Move {
+        format!("shard {shard} remains on its source group")
+    } else {
+        "the shards are unchanged".to_owned()
     };
     Err(CommandError::Failed(format!("move {id} ended in phase {phase}{reason}; {outcome}")))
 }

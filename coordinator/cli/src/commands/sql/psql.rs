@@ -69,9 +69,10 @@ impl Psql {
         if has_moved {
             return Err(QueryError::Transient(format!("{place}: {UNUSABLE_SCHEMA}; see `atoll doctor`")));
         }
-        let hint = match error.contains("no password supplied") {
-            true => "\npass --password-file, or put the login's password in PGPASSWORD",
-            false => "",
+        let hint = if error.contains("no password supplied") {
+            "\npass --password-file, or put the login's password in PGPASSWORD"
+        } else {
+            ""
         };
         Err(CommandError::Failed(format!("{place}: {}{hint}", error.trim())).into())
     }

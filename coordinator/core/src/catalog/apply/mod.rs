@@ -289,9 +289,10 @@ impl Catalog {
             None => self.create_group(version, group_name, id, &registration),
         };
         self.workers.insert(id, new_worker(registration, group));
-        match self.is_restoring() {
-            true => self.place_restored_shards(version),
-            false => self.place_initial_shards(),
+        if self.is_restoring() {
+            self.place_restored_shards(version)
+        } else {
+            self.place_initial_shards()
         }
         CommandOutcome::WorkerRegistered { worker: id, group }
     }

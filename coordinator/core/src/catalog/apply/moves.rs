@@ -57,9 +57,10 @@ impl Catalog {
 
     pub(super) fn check_target_group(&self, id: GroupId) -> Result<(), CommandRejection> {
         let group = self.groups.get(&id).ok_or_else(|| CommandRejection::NoSuchGroup { group: id.to_string() })?;
-        match group.state == GroupState::Draining {
-            true => Err(CommandRejection::GroupDraining { group: group.name.to_string() }),
-            false => Ok(()),
+        if group.state == GroupState::Draining {
+            Err(CommandRejection::GroupDraining { group: group.name.to_string() })
+        } else {
+            Ok(())
         }
     }
 

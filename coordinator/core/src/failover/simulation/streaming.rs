@@ -22,9 +22,10 @@ impl FailoverWorld {
         if !self.members[to].is_serving(self.now) || self.now < self.members[to].disk_stalled_until {
             return;
         }
-        let retry = match self.in_doubt.is_empty() || !self.one_in(4) {
-            true => None,
-            false => Some(self.random_below(self.in_doubt.len() as u64) as usize),
+        let retry = if self.in_doubt.is_empty() || !self.one_in(4) {
+            None
+        } else {
+            Some(self.random_below(self.in_doubt.len() as u64) as usize)
         };
         let write = match retry {
             Some(position) => self.in_doubt.swap_remove(position),
@@ -163,9 +164,10 @@ impl FailoverWorld {
             return self.members[index].replace_data(wal, incarnation, self.bug);
         }
         self.stats.rewinds += 1;
-        match !self.one_in(6) {
-            true => self.members[index].finish_repair(wal),
-            false => self.members[index].server = PostgresState::Unusable { can_rewind: false },
+        if !self.one_in(6) {
+            self.members[index].finish_repair(wal)
+        } else {
+            self.members[index].server = PostgresState::Unusable { can_rewind: false }
         }
     }
 

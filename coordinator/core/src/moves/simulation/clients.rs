@@ -64,9 +64,10 @@ impl Clients {
             found.extend(rows);
         }
         found.sort_unstable();
-        match found.iter().copied().eq(&self.acknowledged) {
-            true => Ok(true),
-            false => Err(format!("a read with routing table {table} found {found:?}, not {:?}", self.acknowledged)),
+        if found.iter().copied().eq(&self.acknowledged) {
+            Ok(true)
+        } else {
+            Err(format!("a read with routing table {table} found {found:?}, not {:?}", self.acknowledged))
         }
     }
 

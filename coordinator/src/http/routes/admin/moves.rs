@@ -216,9 +216,12 @@ fn wait_reason(app: &AppState, catalog: &Catalog, id: MoveId, job: &MoveJob) -> 
 /// Returns the total size of the tables that a job copies. Shards that have not been counted are
 /// omitted.
 fn copied_size(app: &AppState, catalog: &Catalog, job: &MoveJob, shards: &[MoveShard]) -> ShardSize {
-    let size_of = |shard: ShardId| match job.is_reshard() {
-        true => app.status_cache.shard_size(catalog, shard),
-        false => catalog.movable_shard_size(|collection| app.status_cache.size(Some(shard), collection)),
+    let size_of = |shard: ShardId| {
+        if job.is_reshard() {
+            app.status_cache.shard_size(catalog, shard)
+        } else {
+            catalog.movable_shard_size(|collection| app.status_cache.size(Some(shard), collection))
+        }
     };
     let sizes = shards.iter().filter_map(|shard| size_of(shard.shard));
     sizes

@@ -112,9 +112,10 @@ fn run_status(app: &AppState) -> RebalanceStatus {
         max_parallel_moves: routing.catalog.max_parallel_moves(run),
         counts: count_moves(moves),
         note: if run.is_awaiting_window() {
-            let hint = match routing.catalog.schedule.as_ref().is_some_and(|stored| stored.policy.enabled) {
-                true => "it continues at the next scheduled time; resume it to continue now",
-                false => "the schedule is disabled; resume or cancel the rebalance",
+            let hint = if routing.catalog.schedule.as_ref().is_some_and(|stored| stored.policy.enabled) {
+                "it continues at the next scheduled time; resume it to continue now"
+            } else {
+                "the schedule is disabled; resume or cancel the rebalance"
             };
             Some(format!("the rebalance window has closed: {hint}"))
         } else if paused_by_failures {
@@ -137,9 +138,10 @@ fn wait_reason(app: &AppState, catalog: &Catalog, next: ShardMove) -> Option<Str
     else {
         return catalog.next_move_wait_reason(next).map(|reason| format!("the next move is waiting: {reason}"));
     };
-    Some(match group.has_stable_primary() {
-        true => format!("the next move is waiting until enough workers of group {} are in sync", group.name),
-        false => format!("the next move is waiting until group {} has a new primary", group.name),
+    Some(if group.has_stable_primary() {
+        format!("the next move is waiting until enough workers of group {} are in sync", group.name)
+    } else {
+        format!("the next move is waiting until group {} has a new primary", group.name)
     })
 }
 

@@ -54,10 +54,7 @@ async fn explain_statement(
 }
 
 fn explain_options(analyze: bool) -> &'static str {
-    match analyze {
-        true => "analyze, buffers, settings, format json",
-        false => "settings, format json",
-    }
+    if analyze { "analyze, buffers, settings, format json" } else { "settings, format json" }
 }
 
 /// Returns a statement that selects its parameters as comma-separated SQL literals. It uses an

@@ -191,9 +191,10 @@ impl<'a> KnnRowDecoder<'a> {
             value: row.try_get(column::VALUE).map_err(classify)?,
             metadata: row::metadata_text(self.worker, row, column::METADATA)?,
             tags: row.try_get(column::TAGS).map_err(classify)?,
-            vector: match self.keeps_vectors {
-                true => row::embedding(self.worker, self.vector_type, row, column::EMBEDDING)?,
-                false => None,
+            vector: if self.keeps_vectors {
+                row::embedding(self.worker, self.vector_type, row, column::EMBEDDING)?
+            } else {
+                None
             },
         })
     }

@@ -109,18 +109,19 @@ fn candidates_and_tail(
             sql.parameter(candidates.iter().map(|candidate| candidate.namespace.clone()).collect::<Vec<_>>());
         let keys = sql.parameter(candidates.iter().map(|candidate| candidate.key.clone()).collect::<Vec<_>>());
         let name = table.quoted();
-        sql.push(&match is_array_scan {
-            true => format!(
+        sql.push(&if is_array_scan {
+            format!(
                 "(select {number}, false, {columns} from {name} where namespace = any({namespaces}) \
                  and key = any({keys}) \
                  and {matches} order by namespace, key) union all "
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "select {number}, false, {columns} from (select unnest({namespaces}::text[]), \
                  unnest({keys}::text[])) as id (n, k), \
                  lateral (select * {}) as found where {matches} union all ",
                 by_id_sql(table, "id.n", "id.k")
-            ),
+            )
         });
         let in_tail =
             if is_range { written_since(&mut sql, oldest_uncovered(cursor)) } else { tail_condition(&mut sql, cursor) };
@@ -166,9 +167,10 @@ fn is_tail_a_range(cursor: &Cursor) -> bool {
 /// the cursor allows it.
 pub(super) fn exact_tail_condition(sql: &mut SqlBuilder, cursor: &Cursor) -> String {
     let in_tail = tail_condition(sql, cursor);
-    match is_tail_a_range(cursor) {
-        true => format!("{} and {in_tail} is true", written_since(sql, oldest_uncovered(cursor))),
-        false => in_tail,
+    if is_tail_a_range(cursor) {
+        format!("{} and {in_tail} is true", written_since(sql, oldest_uncovered(cursor)))
+    } else {
+        in_tail
     }
 }
 

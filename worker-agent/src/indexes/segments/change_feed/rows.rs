@@ -162,9 +162,10 @@ impl FromSql<'_> for Embedding {
     fn from_sql(sql_type: &Type, raw: &[u8]) -> Result<Self, Box<dyn Error + Sync + Send>> {
         let numbers = raw.get(4..).ok_or("the vector has no header")?;
 
-        Ok(Self(match sql_type.name() == "halfvec" {
-            true => numbers.as_chunks().0.iter().map(|bytes| f16::from_be_bytes(*bytes).to_f32()).collect(),
-            false => numbers.as_chunks().0.iter().map(|bytes| f32::from_be_bytes(*bytes)).collect(),
+        Ok(Self(if sql_type.name() == "halfvec" {
+            numbers.as_chunks().0.iter().map(|bytes| f16::from_be_bytes(*bytes).to_f32()).collect()
+        } else {
+            numbers.as_chunks().0.iter().map(|bytes| f32::from_be_bytes(*bytes)).collect()
         }))
     }
 

@@ -122,9 +122,10 @@ pub(super) async fn begin_snapshot(reader: &PgSession, row: &MarkerRow) -> Resul
     reader.run(operation, &format!("{BEGIN_SNAPSHOT}; set transaction snapshot {}", escape_literal(name))).await?;
     // A restarted server can reuse the name for another snapshot.
     let imported: String = reader.query_one(operation, "select pg_current_snapshot()::text", &[]).await?.get(0);
-    match imported == row.marker.snapshot {
-        true => Ok(()),
-        false => Err(blocked("a source restarted during verification, which will be repeated".to_owned())),
+    if imported == row.marker.snapshot {
+        Ok(())
+    } else {
+        Err(blocked("a source restarted during verification, which will be repeated".to_owned()))
     }
 }
 

@@ -139,9 +139,10 @@ fn measure_label(by: BalanceBy) -> &'static str {
 fn parse_threshold(text: &str) -> Result<f64, String> {
     let fraction: f64 = text.parse().map_err(|_| format!("{text:?} is not a number"))?;
     let allowed = limits::REBALANCE_THRESHOLD_RANGE;
-    match allowed.contains(&fraction) {
-        true => Ok(fraction),
-        false => Err(format!("must be between {} and {}", allowed.start(), allowed.end())),
+    if allowed.contains(&fraction) {
+        Ok(fraction)
+    } else {
+        Err(format!("must be between {} and {}", allowed.start(), allowed.end()))
     }
 }
 
@@ -163,9 +164,10 @@ fn render_plan(plan: &RebalancePlan) -> String {
     let version = plan.catalog_version;
     let mut text = format!("plan          {id} at catalog version {version}, by {by}\n");
     let percent = |fraction: f64| format!("{:.0} %", fraction * 100.0);
-    let imbalance = match groups.iter().any(|group| group.state == GroupParticipation::Uncounted) {
-        true => "unknown until all groups are counted".to_owned(),
-        false => format!("{} before, {} after", percent(*imbalance_before), percent(*imbalance_after)),
+    let imbalance = if groups.iter().any(|group| group.state == GroupParticipation::Uncounted) {
+        "unknown until all groups are counted".to_owned()
+    } else {
+        format!("{} before, {} after", percent(*imbalance_before), percent(*imbalance_after))
     };
     push_line(&mut text, format_args!("imbalance     {imbalance}, {} allowed", percent(*threshold)));
     push_line(&mut text, format_args!("moves         {}", summarize_moves(plan)));

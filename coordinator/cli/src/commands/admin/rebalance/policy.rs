@@ -138,9 +138,10 @@ fn render_policy(info: &RebalancePolicyInfo) -> String {
         }
         None => "none: each rebalance runs to completion".to_owned(),
     };
-    let ephemeral = match empties_ephemeral {
-        true => "moves discard the shard's entries in ephemeral collections",
-        false => "no shard can move while an ephemeral collection exists",
+    let ephemeral = if *empties_ephemeral {
+        "moves discard the shard's entries in ephemeral collections"
+    } else {
+        "no shard can move while an ephemeral collection exists"
     };
     format!(
         "schedule      {schedule} (UTC), {next}\n\

@@ -22,9 +22,12 @@ pub(super) fn open(mut input: impl BufRead + Send + 'static, delimiter: u8) -> R
     }
     let schema = Schema { columns: columns.clone(), is_untyped: true, ..Schema::default() };
     let records = (1_u64..).map_while(move |position| {
-        let record = rows.next()?.and_then(|row| match row.len() < columns.len() && rows.peek().is_none() {
-            true => Err(io::Error::other("the input is truncated in the middle of a row; copy it again")),
-            false => Ok(to_record(position, &columns, &row)),
+        let record = rows.next()?.and_then(|row| {
+            if row.len() < columns.len() && rows.peek().is_none() {
+                Err(io::Error::other("the input is truncated in the middle of a row; copy it again"))
+            } else {
+                Ok(to_record(position, &columns, &row))
+            }
         });
         Some(record.map_err(|source| ImportInputError::ReadRow { row: position, source }))
     });

@@ -92,9 +92,10 @@ pub(super) fn infer_type(cell: &RawValue) -> Box<RawValue> {
 /// Converts PostgreSQL's `{1,2}` and NumPy's `[1. 2.]` to pgvector's `[1,2]`.
 fn normalize_vector(text: &str) -> String {
     let list = text.trim().trim_start_matches(['[', '{']).trim_end_matches([']', '}']);
-    match list.contains(',') {
-        true => format!("[{list}]"),
-        false => format!("[{}]", list.split_whitespace().collect::<Vec<_>>().join(",")),
+    if list.contains(',') {
+        format!("[{list}]")
+    } else {
+        format!("[{}]", list.split_whitespace().collect::<Vec<_>>().join(","))
     }
 }
 

@@ -191,9 +191,10 @@ async fn connect(address: &str) -> Result<Client, CommandError> {
     };
     let mut failures = Vec::new();
     for mode in modes {
-        let (label, tls) = match *mode == SslMode::Disable {
-            true => ("without TLS", Ok(PostgresTls::off())),
-            false => ("with TLS", PostgresTls::with_roots(roots.clone(), "sslrootcert")),
+        let (label, tls) = if *mode == SslMode::Disable {
+            ("without TLS", Ok(PostgresTls::off()))
+        } else {
+            ("with TLS", PostgresTls::with_roots(roots.clone(), "sslrootcert"))
         };
         let reason = match tls {
             Err(error) => error_chain(&error),

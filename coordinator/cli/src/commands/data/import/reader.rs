@@ -284,9 +284,10 @@ impl ImportReader {
 
 /// Rewords the gzip decoder's error for a stream that ends early.
 pub(super) fn explain_early_end(error: io::Error) -> io::Error {
-    match error.kind() == io::ErrorKind::UnexpectedEof {
-        true => io::Error::new(error.kind(), "the gzip stream is truncated; copy the file again"),
-        false => error,
+    if error.kind() == io::ErrorKind::UnexpectedEof {
+        io::Error::new(error.kind(), "the gzip stream is truncated; copy the file again")
+    } else {
+        error
     }
 }
 
@@ -301,9 +302,10 @@ pub(crate) fn open_maybe_gzipped(input: impl Read + Send + 'static) -> io::Resul
     let mut input = BufReader::with_capacity(CHUNK_BYTES, input);
     // One read from a file or from a pipe's first write is enough to get both magic bytes.
     let is_gzipped = input.fill_buf()?.starts_with(&GZIP_MAGIC);
-    Ok(match is_gzipped {
-        true => Box::new(BufReader::with_capacity(CHUNK_BYTES, MultiGzDecoder::new(input))),
-        false => Box::new(input),
+    Ok(if is_gzipped {
+        Box::new(BufReader::with_capacity(CHUNK_BYTES, MultiGzDecoder::new(input)))
+    } else {
+        Box::new(input)
     })
 }
 

@@ -225,9 +225,10 @@ async fn open_input(args: &ImportArgs) -> Result<Input, CommandError> {
 fn open_file(args: &ImportArgs) -> Result<Input, CommandError> {
     let path = args.source.as_path();
     let failed = read_error(path);
-    let input = match path == Path::new("-") {
-        true => open_maybe_gzipped(io::stdin()),
-        false => File::open(path).and_then(open_maybe_gzipped),
+    let input = if path == Path::new("-") {
+        open_maybe_gzipped(io::stdin())
+    } else {
+        File::open(path).and_then(open_maybe_gzipped)
     };
     let mut input = input.map_err(&failed)?;
     let head =
