@@ -1,9 +1,10 @@
 //! Values that are loaded from files and can be reloaded at run time, such as certificates.
 
 use atoll_proto::error_chain;
+use parking_lot::RwLock;
 use std::error::Error;
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 /// A value together with the function that loads it. Clones share the value, so a reload affects
 /// all of them.
@@ -25,8 +26,7 @@ impl<T, E> Reloadable<T, E> {
 
     /// Returns the most recently loaded value.
     pub fn current(&self) -> Arc<T> {
-        // The value is replaced in one assignment, so a poisoned lock still holds a valid value.
-        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.current.read())
     }
 
     /// Loads the value again.
@@ -36,7 +36,7 @@ impl<T, E> Reloadable<T, E> {
     /// Returns the error of the load function. The previous value then stays in use.
     pub fn reload(&self) -> Result<(), E> {
         let reloaded = Arc::new((self.load)()?);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = reloaded;
+        *self.current.write() = reloaded;
         Ok(())
     }
 }

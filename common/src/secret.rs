@@ -1,9 +1,10 @@
 //! The shared secret that authenticates coordinators and agents to each other.
 
+use parking_lot::RwLock;
 use secrecy::{ExposeSecret, SecretString};
 use sha2::{Digest, Sha256};
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use subtle::{Choice, ConstantTimeEq};
 
 /// The cluster secret. `Debug` output redacts it. Clones share the value, so a replacement affects
@@ -23,7 +24,7 @@ impl ClusterSecret {
 
     /// Replaces the secrets of this value and of all its clones.
     pub fn replace(&self, text: &str) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = parse_secrets(text);
+        *self.0.write() = parse_secrets(text);
     }
 
     /// Returns the secret that this process sends, for example to derive a key from it.
@@ -33,7 +34,7 @@ impl ClusterSecret {
 
     /// Returns all accepted secrets, starting with the active one.
     pub fn accepted(&self) -> Vec<String> {
-        let secrets = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let secrets = self.0.read();
         secrets.iter().map(|secret| secret.expose_secret().to_owned()).collect()
     }
 
@@ -47,7 +48,7 @@ impl ClusterSecret {
     pub fn accepts_header(&self, authorization: &[u8]) -> bool {
         let Some(token) = authorization.strip_prefix(b"Bearer ") else { return false };
         let token_digest = Sha256::digest(token);
-        let secrets = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let secrets = self.0.read();
         let matches = secrets.iter().map(|secret| Sha256::digest(secret.expose_secret())[..].ct_eq(&token_digest[..]));
         matches.fold(Choice::from(0), |any, matches| any | matches).into()
     }

@@ -375,7 +375,7 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
         timing: watch::Sender::default(),
         status_session: tokio::sync::Mutex::new(None),
         terminated_generation: AtomicU64::new(0),
-        written_config: std::sync::Mutex::default(),
+        written_config: parking_lot::Mutex::default(),
     };
     if is_restored_backup {
         replica.start_detached()?;

@@ -6,12 +6,13 @@
 //! have run on a host that just failed.
 
 use hyper_util::client::legacy::connect::dns::Name;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -118,7 +119,7 @@ impl DnsCache {
     }
 
     fn entries(&self) -> MutexGuard<'_, HashMap<String, DnsEntry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

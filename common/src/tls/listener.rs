@@ -3,12 +3,13 @@
 
 use crate::tls::diagnosis::explain_tls_error;
 use atoll_proto::api::problem::{Problem, ProblemCode};
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use std::collections::VecDeque;
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -195,7 +196,7 @@ impl RejectionLog {
     fn log(&self, peer: SocketAddr, reason: &str) {
         let listener = self.address;
         {
-            let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last_warning = self.last_warning.lock();
             let is_due = last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARNING_INTERVAL);
             if self.log_level == LogLevel::Warn && is_due {
                 *last_warning = Some(Instant::now());

@@ -9,8 +9,9 @@ use atoll_proto::internal::namespace_usage::{TableUsage, UsageRequest};
 use atoll_proto::types::quota::NamespaceUsage;
 use atoll_proto::{CollectionId, GroupId, error_chain};
 use futures::future::join_all;
+use parking_lot::RwLock;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -48,7 +49,7 @@ impl NamespaceUsageCache {
         schemas: impl Iterator<Item = (GroupId, &'a str)>,
         namespace: &str,
     ) -> NamespaceUsage {
-        let reports = self.reports.read().unwrap_or_else(PoisonError::into_inner);
+        let reports = self.reports.read();
         let usage_in = |(group, schema): (GroupId, &str)| {
             let tables = reports.get(&group)?.get(schema)?;
             let table = tables.iter().find(|table| table.collection == collection)?;
@@ -63,7 +64,7 @@ async fn poll_loop(client: AgentClient, routing: watch::Receiver<Arc<RoutingTabl
         let catalog = routing.borrow().catalog.clone();
         let has_quota = catalog.collections.values().any(|collection| collection.settings.namespace_quota.is_some());
         let is_polled = |id: &GroupId| has_quota && catalog.groups.contains_key(id);
-        reports.write().unwrap_or_else(PoisonError::into_inner).retain(|id, _| is_polled(id));
+        reports.write().retain(|id, _| is_polled(id));
 
         if has_quota {
             let groups = catalog.groups.iter();
@@ -75,7 +76,7 @@ async fn poll_loop(client: AgentClient, routing: watch::Receiver<Arc<RoutingTabl
 }
 
 async fn poll_group(client: &AgentClient, group: GroupId, agent_url: &str, reports: &SharedReports) {
-    let previous = reports.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned();
+    let previous = reports.read().get(&group).cloned();
     let mut tables: Vec<Arc<TableUsage>> = previous.unwrap_or_default().into_values().flatten().collect();
 
     let request = UsageRequest { known: tables.iter().map(|table| table.id).collect() };
@@ -91,5 +92,5 @@ async fn poll_group(client: &AgentClient, group: GroupId, agent_url: &str, repor
     for table in tables {
         by_schema.entry(table.schema.clone()).or_default().push(table);
     }
-    reports.write().unwrap_or_else(PoisonError::into_inner).insert(group, by_schema);
+    reports.write().insert(group, by_schema);
 }

@@ -11,7 +11,8 @@ use atoll_core::consistency::{
     WriteOutcome,
 };
 use atoll_proto::{CatalogVersion, GroupId};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A handle to the write counters and visible LSNs, shared by the write path, the search path and
@@ -100,11 +101,11 @@ impl FreshnessTracker {
     }
 
     fn write_counters(&self) -> MutexGuard<'_, WriteCounters> {
-        self.0.write_counters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.write_counters.lock()
     }
 
     fn visible_lsns(&self) -> MutexGuard<'_, VisibleLsnTracker> {
-        self.0.visible_lsns.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.visible_lsns.lock()
     }
 
     fn now_ms(&self) -> u64 {

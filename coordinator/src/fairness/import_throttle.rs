@@ -1,7 +1,7 @@
 //! Makes imports yield to searches. The rule is in [`ImportWindow`].
 
 use atoll_core::fairness::ImportWindow;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The import window that a coordinator's searches and imports share.
@@ -36,7 +36,7 @@ impl ImportThrottle {
     }
 
     fn window(&self) -> MutexGuard<'_, ImportWindow> {
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+        self.window.lock()
     }
 }
 

@@ -10,10 +10,11 @@
 
 use super::{FairSemaphore, QuotaPermit, SharedQuota};
 use atoll_core::fairness::Claimant;
+use parking_lot::{Mutex, MutexGuard};
 use std::future::poll_fn;
 use std::num::NonZeroUsize;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{block_in_place, yield_now};
@@ -184,7 +185,7 @@ impl RequestMemory {
     }
 
     fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.0.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.usage.lock()
     }
 }
 

@@ -3,8 +3,9 @@
 
 use super::current;
 use atoll_core::fairness::Account;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -131,7 +132,7 @@ impl KeyQueues {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Account, Arc<KeyQueue>>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock()
     }
 }
 
@@ -145,7 +146,7 @@ impl KeyQueue {
     }
 
     fn backlog(&self) -> MutexGuard<'_, Option<Backlog>> {
-        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+        self.backlog.lock()
     }
 }
 

@@ -2,8 +2,9 @@
 
 use super::current;
 use atoll_core::fairness::{Claimant, ShareLedger};
+use parking_lot::{Mutex, MutexGuard};
 use std::cmp::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// A number of units that API keys share by the rules of [`ShareLedger`]. Clones share the units.
 #[derive(Debug, Clone)]
@@ -40,7 +41,7 @@ impl SharedQuota {
     }
 
     fn ledger(&self) -> MutexGuard<'_, ShareLedger> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

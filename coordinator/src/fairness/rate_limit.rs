@@ -4,8 +4,8 @@
 use atoll_core::catalog::Catalog;
 use atoll_proto::api::api_key::{KeyId, RateLimit};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 /// The token buckets of the keys that have a rate limit. A key's limit never changes.
 pub struct RateLimiters {
@@ -28,7 +28,7 @@ impl RateLimiters {
     pub fn check(&self, catalog: &Catalog, id: KeyId) -> Result<(), RateLimit> {
         let key = catalog.keys.get(&id).filter(|key| !key.is_cluster_admin());
         let Some(limit) = key.and_then(|key| key.rate_limit.or(self.default_limit)) else { return Ok(()) };
-        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.buckets.lock();
         if buckets.len() > catalog.keys.len() {
             buckets.retain(|id, _| catalog.keys.contains_key(id));
         }

@@ -11,7 +11,7 @@
 use super::current;
 use super::queue::{Backlog, FairPermit, FairSemaphore, KeyQueues, KeyTurn};
 use atoll_core::fairness::RecentActivity;
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 /// A request keeps `1 / TIME_RESERVE_DIVISOR` of its remaining time for the work after the wait.
@@ -75,7 +75,7 @@ impl WorkerShares {
         }
         let now = Instant::now();
         let now_ms = now.saturating_duration_since(self.created_at).as_millis() as u64;
-        let is_contended = self.activity.lock().unwrap_or_else(PoisonError::into_inner).record(account, now_ms);
+        let is_contended = self.activity.lock().record(account, now_ms);
         let turns = match kind {
             TurnKind::Statement => &self.statement_turns,
             TurnKind::AgentCall => &self.agent_turns,

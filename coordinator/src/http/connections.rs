@@ -6,7 +6,8 @@ use crate::telemetry::Metrics;
 use atoll_common::fs::raise_open_file_limit;
 use atoll_core::fairness::ConnectionTable;
 use atoll_proto::api::api_key::KeyId;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Dropping a connection's sender closes the connection.
@@ -53,7 +54,7 @@ impl ConnectionLimit {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 }
 

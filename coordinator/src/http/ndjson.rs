@@ -9,8 +9,9 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use serde::Serialize;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -80,7 +81,7 @@ impl NdjsonSender {
         let channel_bytes = STREAM_CHANNEL_BYTES.min(STREAM_CHANNEL_ITEMS * line_bytes);
         let bytes = STREAM_CHANNELS * channel_bytes + LARGE_ITEMS_IN_FLIGHT * line_bytes;
 
-        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut memory = self.memory.lock();
         match self.over_budget {
             _ if bytes <= memory.bytes() => {}
             OverBudget::Reject => memory.grow_to(bytes)?,

@@ -9,8 +9,8 @@ use atoll_core::search::recall_estimate::{RecallTracker, RecallTransition};
 use atoll_proto::api::recall::RecallEstimate;
 use atoll_proto::api::search::SearchProfile;
 use atoll_proto::{CatalogVersion, CollectionName};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -91,7 +91,7 @@ impl LiveEstimates {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(CollectionName, SearchClass), LiveEstimate>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -5,9 +5,9 @@ use crate::postgres::sql::knn::SearchScope;
 use crate::routing::scope::CollectionScope;
 use atoll_proto::{CollectionId, Vector};
 use lru::LruCache;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const QUERIES_PER_COLLECTION: usize = 128;
 const MAX_COLLECTIONS: NonZeroUsize = NonZeroUsize::new(64).expect("64 is not zero");
@@ -62,6 +62,6 @@ impl RecentQueries {
     }
 
     fn lock(&self) -> MutexGuard<'_, LruCache<CollectionId, VecDeque<RecentQuery>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

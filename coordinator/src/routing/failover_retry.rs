@@ -14,9 +14,10 @@ use crate::routing::scope::{RoutingWatch, ShardTarget, read_with_retry};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::internal::replication::GroupPhase;
 use atoll_proto::{Generation, GroupId};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -216,7 +217,7 @@ impl OutageTracker {
     /// [`FAILOVER_WAIT_TIMEOUT`] between failures starts a new outage, because the primary may have
     /// worked in between.
     fn record_failure(&self, group: GroupId, generation: Generation, now: Instant) -> Duration {
-        let mut failure_times = self.failure_times.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failure_times = self.failure_times.lock();
         self.has_outages.store(true, Ordering::Relaxed);
         let (first, last) = failure_times.entry((group, generation)).or_insert((now, now));
         if now.saturating_duration_since(*last) >= FAILOVER_WAIT_TIMEOUT {
@@ -230,7 +231,7 @@ impl OutageTracker {
         if !self.has_outages.load(Ordering::Relaxed) {
             return;
         }
-        let mut failure_times = self.failure_times.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failure_times = self.failure_times.lock();
         failure_times.retain(|(failed_group, _), _| *failed_group != group);
         self.has_outages.store(!failure_times.is_empty(), Ordering::Relaxed);
     }

@@ -37,9 +37,10 @@ use atoll_proto::api::search::{SearchRequest, SearchResponse};
 use atoll_proto::api::text::SearchMode;
 use atoll_proto::{CollectionName, Vector};
 use execute::{SearchContext, SearchQuery};
+use parking_lot::Mutex;
 use replicas::ReplicaReader;
 use samples::TableSamples;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::Instrument;
 

@@ -18,8 +18,8 @@ use atoll_core::consistency::{GroupPosition, ReplayCheck, ReplayRequirement, Ses
 use atoll_core::routing::replicas::{HedgeBudget, rank_replicas};
 use atoll_proto::api::search::Consistency;
 use atoll_proto::{CatalogVersion, Lsn, error_chain};
+use parking_lot::{Mutex, MutexGuard};
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -90,7 +90,7 @@ impl<'a> ReplicaReader<'a> {
 
     /// Returns the client's token, advanced by the positions that this search observed.
     pub(crate) fn session_token(&self) -> SessionToken {
-        self.session.followed_by(&self.observed.lock().unwrap_or_else(PoisonError::into_inner))
+        self.session.followed_by(&self.observed.lock())
     }
 
     /// Runs `read` on a replica in the group of `target`. Returns the replica that served it, along
@@ -347,11 +347,11 @@ impl<'a> ReplicaReader<'a> {
         let position = GroupPosition { generation: target.route.group_generation, lsn };
         // The current version is at least as new as the one that resolved `target`.
         let catalog_version = self.searcher.routing_watch.borrow().version;
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner).add(target.route.group, position, catalog_version);
+        self.observed.lock().add(target.route.group, position, catalog_version);
     }
 
     fn hedge_budget(&self) -> MutexGuard<'_, HedgeBudget> {
-        self.searcher.hedge_budget.lock().unwrap_or_else(PoisonError::into_inner)
+        self.searcher.hedge_budget.lock()
     }
 }
 

@@ -9,8 +9,9 @@
 use crate::postgres::pool::ShardError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_proto::{CatalogVersion, error_chain};
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -85,7 +86,7 @@ impl<T: Send + Sync + 'static> SampleCache<T> {
     {
         let key = (scope.collection.changed_at, target.table.quoted());
         let now = Instant::now();
-        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.tables.lock();
         let mut value = None;
         if let Some(slot) = tables.get_mut(&key) {
             slot.last_used_at = now;
@@ -123,7 +124,7 @@ impl<T: Send + Sync + 'static> SampleCache<T> {
     }
 
     fn store(&self, key: &TableKey, value: Option<(T, usize)>) {
-        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.tables.lock();
         if let Some(slot) = tables.get_mut(key) {
             slot.value = value.map(|(value, bytes)| (Arc::new(value), bytes));
         }
@@ -131,7 +132,7 @@ impl<T: Send + Sync + 'static> SampleCache<T> {
     }
 
     fn mark_failed(&self, key: &TableKey) {
-        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.tables.lock();
         if let Some(slot) = tables.get_mut(key) {
             slot.load_failed = true;
         }
@@ -205,10 +206,10 @@ mod tests {
     fn failed_refresh_keeps_old_sample_and_retries_soon() {
         let cache = SampleCache::new(CONFIG);
         let started = Instant::now();
-        cache.tables.lock().unwrap().insert(table_key(0), test_slot(Some(1), started));
+        cache.tables.lock().insert(table_key(0), test_slot(Some(1), started));
         cache.mark_failed(&table_key(0));
         cache.mark_failed(&table_key(1));
-        let tables = cache.tables.lock().unwrap();
+        let tables = cache.tables.lock();
         let is_fresh = |after| tables[&table_key(0)].is_fresh(&CONFIG, 1_000, started + after);
         assert!(is_fresh(Duration::from_secs(1)) && !is_fresh(CONFIG.short_ttl));
         assert!(tables[&table_key(0)].value.is_some() && tables.len() == 1, "the old sample must remain in use");

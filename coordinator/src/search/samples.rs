@@ -9,10 +9,11 @@ use atoll_core::search::sample::TableSample;
 use atoll_core::search::selectivity::SelectivityEstimate;
 use atoll_proto::api::key_scope::KeyNamespaces;
 use lru::LruCache;
+use parking_lot::Mutex;
 use std::cell::OnceCell;
 use std::hash::{BuildHasher, RandomState};
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The TTLs are short because a sample loses accuracy with age, and sampling takes only
@@ -88,7 +89,7 @@ impl SelectivityEstimator<'_> {
 
     fn evaluate(&self, cached: &CachedSample) -> Arc<SelectivityEstimate> {
         let hash = *self.hash.get_or_init(|| self.samples.hasher.hash_one((self.filter, self.visible_namespaces)));
-        let estimates = || cached.estimates.lock().unwrap_or_else(PoisonError::into_inner);
+        let estimates = || cached.estimates.lock();
         if let Some(estimate) = estimates().get(&hash) {
             return estimate.clone();
         }

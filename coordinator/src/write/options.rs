@@ -8,7 +8,7 @@ use atoll_core::routing::grants::NamespaceGrant;
 use atoll_core::routing::outcome_record::Unit;
 use atoll_core::routing::retry::WriteKind;
 use atoll_proto::{CatalogVersion, GroupId};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The options of one write request.
@@ -65,6 +65,6 @@ impl WriteSession {
     }
 
     fn lock_written(&self) -> MutexGuard<'_, SessionToken> {
-        self.written.lock().unwrap_or_else(PoisonError::into_inner)
+        self.written.lock()
     }
 }

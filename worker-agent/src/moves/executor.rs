@@ -24,9 +24,10 @@ use atoll_common::failpoint;
 use atoll_proto::internal::catalog_copy::Takeover;
 use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec, TableChecksum};
 use atoll_proto::{CatalogVersion, MoveId, error_chain};
+use parking_lot::Mutex as StdMutex;
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -290,7 +291,7 @@ impl MoveExecutor {
     fn queue_for(&self, id: MoveId) -> Arc<CommandQueue> {
         let desired = self.applier.current().borrow().clone();
         let is_finished = |move_id: MoveId| desired.as_ref().is_some_and(|desired| desired.is_move_finished(move_id));
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.lock();
         queues.retain(|move_id, entry| *move_id == id || !is_finished(*move_id) || Arc::strong_count(entry) > 1);
         let new_queue =
             || CommandQueue { resources: Mutex::default(), newest_phase: watch::Sender::new(CatalogVersion(0)) };
@@ -301,7 +302,7 @@ impl MoveExecutor {
     pub(super) fn is_only_move(&self, id: MoveId) -> bool {
         let desired = self.applier.current().borrow().clone();
         let is_other = |other: &MoveId| *other != id;
-        let queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let queues = self.queues.lock();
         !queues.keys().any(is_other) && !desired.iter().flat_map(|desired| &desired.moves).any(is_other)
     }
 

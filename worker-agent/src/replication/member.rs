@@ -20,9 +20,10 @@ use atoll_proto::internal::replication::{
     should_accept_state,
 };
 use atoll_proto::{CatalogVersion, Generation, WorkerId};
+use parking_lot::{Mutex, MutexGuard};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -182,14 +183,14 @@ impl GroupMember {
     /// requires a replication state.
     pub fn status(&self) -> Option<MemberStatus> {
         let report = self.latest_report().ok()?;
-        let lags = self.lags.lock().unwrap_or_else(PoisonError::into_inner).lags_at(Instant::now());
+        let lags = self.lags.lock().lags_at(Instant::now());
         Some(MemberStatus { report, lags })
     }
 
     /// Updates the standbys' lags from a new observation, or clears them if the server is not a
     /// primary.
     pub(super) fn update_lags(&self, observed: Option<&ServerObservation>) {
-        let mut lags = self.lags.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lags = self.lags.lock();
         match observed.and_then(|observed| Some((observed.position?, observed))) {
             Some((position, ServerObservation { server: PostgresState::Primary, streaming, .. })) => {
                 let replayed = streaming.iter().map(|(replica_id, progress)| (*replica_id, progress.replayed));
@@ -241,7 +242,7 @@ impl GroupMember {
         }
         if update.leader_confirmed && !is_stale {
             self.replica.timing.send_replace(update.timing);
-            *self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *self.last_leader_contact.lock() = Some(Instant::now());
         }
         let state = persisted.replication.clone();
         let version = state.as_ref().map_or(CatalogVersion(0), |state| state.changed_at);
@@ -263,13 +264,13 @@ impl GroupMember {
     /// Returns the time since a leader last renewed the lease. Before the first renewal, returns the
     /// time since `fallback_start`, or `Duration::MAX` without one.
     pub(super) fn leader_contact_age(&self, fallback_start: Option<Instant>) -> Duration {
-        let last_leader_contact = *self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_leader_contact = *self.last_leader_contact.lock();
         last_leader_contact.or(fallback_start).map_or(Duration::MAX, |at| at.elapsed())
     }
 
     /// Returns true if a leader has renewed the lease since this process started.
     pub(super) fn has_leader_contact(&self) -> bool {
-        self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.last_leader_contact.lock().is_some()
     }
 
     /// Returns the persisted state and the data directory's nonce. Both are read under one lock, so
@@ -328,8 +329,7 @@ impl GroupMember {
     }
 
     fn lock_persisted(&self) -> MutexGuard<'_, PersistedMemberState> {
-        // Poisoning is harmless, because the value is only ever replaced in one assignment.
-        self.persisted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.persisted.lock()
     }
 }
 

@@ -29,10 +29,10 @@ pub(super) async fn execute_plans(
     version: CatalogVersion,
     requested_version: &AtomicU64,
 ) -> Result<ExecutionOutcome, PgError> {
-    let queue = std::sync::Mutex::new(plans.into_iter());
+    let queue = parking_lot::Mutex::new(plans.into_iter());
     let next = || {
         let is_newest = version.0 >= requested_version.load(Ordering::Relaxed);
-        if is_newest { queue.lock().expect("the plan queue's lock is never poisoned").next() } else { None }
+        if is_newest { queue.lock().next() } else { None }
     };
     let tasks = (0..MAX_CONNECTIONS).map(|_| async {
         let mut failures = Vec::new();
@@ -55,6 +55,6 @@ pub(super) async fn execute_plans(
     });
     let results = futures::future::join_all(tasks).await;
     let failures = results.into_iter().collect::<Result<Vec<Vec<TableFailure>>, PgError>>()?.concat();
-    let is_superseded = queue.into_inner().expect("the plan queue's lock is never poisoned").next().is_some();
+    let is_superseded = queue.into_inner().next().is_some();
     Ok(ExecutionOutcome { is_superseded, failures })
 }

@@ -6,9 +6,10 @@ use atoll_index::{IndexSize, StorageError};
 use atoll_proto::internal::agent::{DesiredCollection, DesiredState, REFERENCE_SCHEMA, shard_schema};
 use atoll_proto::internal::index::{AgentIndexState, AgentIndexStatus, Epoch};
 use atoll_proto::{CollectionId, Distribution, Durability};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -73,7 +74,7 @@ pub(crate) struct PublishedTable {
 impl IndexRegistry {
     /// Sets the collections to index, unless a newer desired state is known.
     pub fn set_desired(&self, desired: &DesiredState) {
-        let mut current = self.desired.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.desired.lock();
         if current.as_ref().is_none_or(|current| current.catalog_version < desired.catalog_version) {
             *current = Some(Arc::new(DesiredState { catalog: None, ..desired.clone() }));
             self.request_refresh();
@@ -161,7 +162,7 @@ impl IndexRegistry {
     }
 
     pub(crate) fn desired(&self) -> Option<Arc<DesiredState>> {
-        self.desired.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.desired.lock().clone()
     }
 
     pub(crate) fn take_refresh_request(&self) -> bool {
@@ -169,11 +170,11 @@ impl IndexRegistry {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, PublishedIndexes> {
-        self.published.read().unwrap_or_else(PoisonError::into_inner)
+        self.published.read()
     }
 
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, PublishedIndexes> {
-        self.published.write().unwrap_or_else(PoisonError::into_inner)
+        self.published.write()
     }
 
     /// Returns `Ready` if a table's index has all parts that its collection's settings require.
@@ -230,13 +231,13 @@ impl TableHandle {
 
     /// Notifies the table's task that a file of `version` is damaged or missing.
     pub(crate) fn report(&self, version: &IndexVersion, error: StorageError) {
-        *self.reported_error.lock().unwrap_or_else(PoisonError::into_inner) = Some((version.tracking.build_id, error));
+        *self.reported_error.lock() = Some((version.tracking.build_id, error));
         self.wake.notify_one();
     }
 
     /// Returns the last reported failure, unless it concerns an index that `serving` has replaced.
     pub(crate) fn take_reported_error(&self, serving: &IndexVersion) -> Option<StorageError> {
-        let (build_id, error) = self.reported_error.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let (build_id, error) = self.reported_error.lock().take()?;
 
         (build_id == serving.tracking.build_id).then_some(error)
     }

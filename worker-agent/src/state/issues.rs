@@ -1,8 +1,8 @@
 //! The current and recently corrected problems of the worker's PostgreSQL server.
 
 use atoll_proto::internal::server_issue::{IssueKind, ServerIssue};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A corrected problem is reported for this long.
@@ -94,6 +94,6 @@ impl IssueLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, Issues> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

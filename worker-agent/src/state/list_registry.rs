@@ -2,8 +2,9 @@
 
 use atoll_index::InvertedLists;
 use atoll_proto::CollectionId;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Connects the searches with the task that maintains the lists.
@@ -57,6 +58,6 @@ impl ListRegistry {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<CollectionId, CollectionLists>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

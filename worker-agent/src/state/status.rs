@@ -16,8 +16,9 @@ use atoll_proto::internal::agent::{
 use atoll_proto::internal::moves::MoveProgress;
 use atoll_proto::internal::namespace_usage::{TableUsage, UsageRequest, UsageResponse};
 use atoll_proto::{CatalogVersion, CollectionName, Lsn, MoveId, ShardId, WorkerId};
+use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
@@ -306,12 +307,12 @@ impl StatusStore {
 
     /// Records that a search scanned `rows` of a search index in `schema`.
     pub fn add_scanned_rows(&self, schema: String, rows: u64) {
-        *self.scanned_rows.lock().unwrap_or_else(PoisonError::into_inner).entry(schema).or_default() += rows;
+        *self.scanned_rows.lock().entry(schema).or_default() += rows;
     }
 
     /// Returns and resets the sums of [`Self::add_scanned_rows`].
     pub fn take_scanned_rows(&self) -> HashMap<String, u64> {
-        std::mem::take(&mut *self.scanned_rows.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.scanned_rows.lock())
     }
 
     /// Publishes [`AgentStatus::query_loads`].
@@ -373,10 +374,10 @@ impl StatusStore {
     }
 
     fn read<T>(&self, read_fields: impl FnOnce(&ObservedStatus) -> T) -> T {
-        read_fields(&self.observed.read().unwrap_or_else(PoisonError::into_inner))
+        read_fields(&self.observed.read())
     }
 
     fn write(&self, change: impl FnOnce(&mut ObservedStatus)) {
-        change(&mut self.observed.write().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.observed.write());
     }
 }

@@ -3,7 +3,7 @@
 use crate::postgres::wal_position::FlushPosition;
 use atoll_proto::internal::wal_report::{WalReading, WalReport};
 use jiff::Timestamp;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use std::time::Instant;
 
 /// The readings of the health check's current connection.
@@ -45,6 +45,6 @@ impl WalTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<ConnectionReadings>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -12,9 +12,10 @@ use crate::telemetry::AgentMetrics;
 use atoll_proto::internal::agent::PostgresInfo;
 use atoll_proto::internal::archive::Stanza;
 use atoll_proto::internal::catalog_copy::CatalogCopy;
+use parking_lot::Mutex;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use tokio::sync::watch;
 
 /// The local worker's configuration, identity and runtime state.
@@ -238,8 +239,7 @@ impl WorkerContext {
         Ok(())
     }
 
-    fn lock_identity(&self) -> std::sync::MutexGuard<'_, WorkerIdentity> {
-        // Ignoring poison is safe, because the identity is only ever replaced as a whole.
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_identity(&self) -> parking_lot::MutexGuard<'_, WorkerIdentity> {
+        self.identity.lock()
     }
 }

@@ -3,13 +3,13 @@
 //! The agent's own metrics live in a registry. PostgreSQL's metrics are samples that are replaced
 //! as a whole at each collection, so a value that could not be read is omitted.
 
+use parking_lot::Mutex;
 use prometheus::core::Collector;
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 use prometheus::{
     Encoder, GaugeVec, Histogram, HistogramOpts, IntCounter, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 /// The names of the agent's own metrics.
 pub mod names {
@@ -284,7 +284,7 @@ impl AgentMetrics {
 
     /// Replaces all samples from PostgreSQL.
     pub fn set_postgres_samples(&self, samples: Vec<PgSample>) {
-        *self.postgres_samples.lock().unwrap_or_else(PoisonError::into_inner) = samples;
+        *self.postgres_samples.lock() = samples;
     }
 
     /// Renders all metrics in the Prometheus text format.
@@ -294,7 +294,7 @@ impl AgentMetrics {
     pub fn render(&self, extra_samples: &[PgSample]) -> String {
         let mut families = self.registry.gather();
         families.extend(to_metric_families(extra_samples));
-        families.extend(to_metric_families(&self.postgres_samples.lock().unwrap_or_else(PoisonError::into_inner)));
+        families.extend(to_metric_families(&self.postgres_samples.lock()));
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&families, &mut text) {
             tracing::error!(%error, "failed to encode the metrics");

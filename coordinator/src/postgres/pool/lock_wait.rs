@@ -13,8 +13,9 @@
 use super::pipeline::statement_timeout_sql;
 use super::session::WorkerSession;
 use atoll_common::backoff::Backoff;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
@@ -107,7 +108,7 @@ impl LockWaits {
     /// Returns the number of requests behind the first of each queue.
     pub(super) fn waiting(&self) -> usize {
         let count = |queues: &Mutex<QueueMap>| -> usize {
-            let queues = queues.lock().unwrap_or_else(PoisonError::into_inner);
+            let queues = queues.lock();
             queues.values().map(|queue| queue.strong_count().saturating_sub(1)).sum()
         };
         count(&self.read_queues) + count(&self.write_queues)
@@ -172,7 +173,7 @@ impl LockWaits {
 
     fn queues(&self, access: &TableAccess) -> MutexGuard<'_, QueueMap> {
         let queues = if access.is_write { &self.write_queues } else { &self.read_queues };
-        queues.lock().unwrap_or_else(PoisonError::into_inner)
+        queues.lock()
     }
 }
 

@@ -9,9 +9,10 @@ use atoll_common::backoff::Backoff;
 use atoll_core::routing::WorkerRoute;
 use atoll_proto::internal::agent::COORDINATOR_ROLE;
 use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
+use parking_lot::{Mutex, MutexGuard};
 use secrecy::ExposeSecret;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_postgres::error::{DbError, SqlState};
@@ -169,7 +170,7 @@ impl SessionManager {
     }
 
     fn pooler_failure(&self) -> MutexGuard<'_, Option<PoolerFailure>> {
-        self.pooler_failure.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pooler_failure.lock()
     }
 }
 

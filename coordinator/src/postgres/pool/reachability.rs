@@ -11,9 +11,10 @@ use atoll_common::explain_tls_error;
 use atoll_core::routing::{RoutingTable, WorkerRoute};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::MutexGuard;
 use std::future::ready;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -110,6 +111,6 @@ impl WorkerPool {
     }
 
     fn probe_history(&self) -> MutexGuard<'_, ProbeHistory> {
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.probes.lock()
     }
 }

@@ -4,10 +4,11 @@
 use super::worker_pool::{PoolGauge, PoolSettings, WorkerPool};
 use atoll_core::routing::WorkerRoute;
 use atoll_proto::WorkerId;
+use parking_lot::RwLock;
 use secrecy::{ExposeSecret, SecretString};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -32,23 +33,23 @@ impl WorkerPools {
 
     /// Returns true if connections to the workers are encrypted.
     pub fn uses_tls(&self) -> bool {
-        let settings = self.settings.read().unwrap_or_else(PoisonError::into_inner);
+        let settings = self.settings.read();
         settings.tls.ssl_mode() != tokio_postgres::config::SslMode::Disable
     }
 
     /// Switches to a new password. Connections in use finish their work and are then closed.
     pub fn change_password(&self, password: SecretString) {
-        let mut settings = self.settings.write().unwrap_or_else(PoisonError::into_inner);
+        let mut settings = self.settings.write();
         if settings.password.expose_secret() != password.expose_secret() {
             settings.password = password;
-            self.pools.write().unwrap_or_else(PoisonError::into_inner).clear();
-            *self.verified_flag.write().unwrap_or_else(PoisonError::into_inner) = Arc::default();
+            self.pools.write().clear();
+            *self.verified_flag.write() = Arc::default();
         }
     }
 
     /// Returns the flag that records a successful connection with the current password.
     pub(super) fn verified_flag(&self) -> Arc<AtomicBool> {
-        self.verified_flag.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.verified_flag.read().clone()
     }
 
     /// Returns the worker's pool. The pool is recreated if the worker's address, CPU count or
@@ -58,15 +59,15 @@ impl WorkerPools {
     /// pool.
     pub fn pool(&self, route: &WorkerRoute) -> Arc<WorkerPool> {
         {
-            let pools = self.pools.read().unwrap_or_else(PoisonError::into_inner);
+            let pools = self.pools.read();
             if let Some(pool) = pools.get(&route.worker).filter(|pool| pool.is_valid_for(route)) {
                 return pool.clone();
             }
         }
         // Hold this lock while creating the pool, so that a concurrent password change is not
         // missed.
-        let settings = self.settings.read().unwrap_or_else(PoisonError::into_inner);
-        let mut pools = self.pools.write().unwrap_or_else(PoisonError::into_inner);
+        let settings = self.settings.read();
+        let mut pools = self.pools.write();
         // Another request may have created the pool in the meantime.
         if let Some(pool) = pools.get(&route.worker).filter(|pool| pool.is_valid_for(route)) {
             return pool.clone();
@@ -84,8 +85,8 @@ impl WorkerPools {
     /// when they are returned.
     pub fn retain(&self, keep: impl Fn(WorkerId) -> bool) {
         let has_obsolete_pool = |pools: &HashMap<WorkerId, Arc<WorkerPool>>| pools.keys().any(|worker| !keep(*worker));
-        if has_obsolete_pool(&self.pools.read().unwrap_or_else(PoisonError::into_inner)) {
-            self.pools.write().unwrap_or_else(PoisonError::into_inner).retain(|worker, _| keep(*worker));
+        if has_obsolete_pool(&self.pools.read()) {
+            self.pools.write().retain(|worker, _| keep(*worker));
         }
     }
 
@@ -93,8 +94,7 @@ impl WorkerPools {
     pub async fn run_idle_eviction(self: Arc<Self>) {
         loop {
             sleep(IDLE_EVICTION_INTERVAL).await;
-            let pools: Vec<Arc<WorkerPool>> =
-                self.pools.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
+            let pools: Vec<Arc<WorkerPool>> = self.pools.read().values().cloned().collect();
             pools.iter().for_each(|pool| pool.evict_idle());
         }
     }
@@ -102,7 +102,7 @@ impl WorkerPools {
     /// Interrupts the requests to a worker that has been replaced as primary. Running statements
     /// are abandoned and queued ones are not sent. Later requests are not affected.
     pub fn supersede(&self, worker: WorkerId) {
-        if let Some(pool) = self.pools.read().unwrap_or_else(PoisonError::into_inner).get(&worker) {
+        if let Some(pool) = self.pools.read().get(&worker) {
             pool.superseded.notify_waiters();
         }
     }
@@ -114,18 +114,18 @@ impl WorkerPools {
     }
 
     pub(crate) fn any(&self, predicate: impl Fn(&WorkerPool) -> bool) -> bool {
-        self.pools.read().unwrap_or_else(PoisonError::into_inner).values().any(|pool| predicate(pool))
+        self.pools.read().values().any(|pool| predicate(pool))
     }
 
     /// Returns true if at least one worker could run one more statement within `timeout`.
     pub fn has_capacity(&self, timeout: Duration) -> bool {
-        let pools = self.pools.read().unwrap_or_else(PoisonError::into_inner);
+        let pools = self.pools.read();
         pools.is_empty() || pools.values().any(|pool| pool.has_capacity_for_one(timeout))
     }
 
     /// Returns the connection counts of every pool, for metrics.
     pub fn gauges(&self) -> Vec<PoolGauge> {
-        let pools = self.pools.read().unwrap_or_else(PoisonError::into_inner);
+        let pools = self.pools.read();
         pools.values().map(|pool| pool.gauge()).collect()
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::postgres::pool::WorkerPool;
 use atoll_core::routing::replicas::LatencyEstimator;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The latency estimate of one worker.
@@ -27,7 +27,7 @@ impl LatencyTracker {
     }
 
     fn estimator(&self) -> MutexGuard<'_, LatencyEstimator> {
-        self.estimator.lock().unwrap_or_else(PoisonError::into_inner)
+        self.estimator.lock()
     }
 
     fn now_us(&self) -> u64 {

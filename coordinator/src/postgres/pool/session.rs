@@ -21,10 +21,11 @@ use atoll_proto::internal::index::Epoch;
 use deadpool_postgres::ClientWrapper;
 use futures::FutureExt;
 use futures::future::join;
+use parking_lot::{Mutex, MutexGuard};
 use std::borrow::Cow;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
@@ -342,7 +343,7 @@ impl WorkerSession {
     }
 
     fn statement_cache(&self) -> MutexGuard<'_, StatementCache<Statement>> {
-        let mut statement_cache = self.statement_cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut statement_cache = self.statement_cache.lock();
         let current_version = self.pool_cache_version.load(Ordering::Relaxed);
         if self.cache_version.swap(current_version, Ordering::Relaxed) != current_version {
             *statement_cache = StatementCache::new();
@@ -387,7 +388,7 @@ impl WorkerSession {
     }
 
     fn active_settings(&self) -> MutexGuard<'_, Option<ReadSettings>> {
-        self.active_settings.lock().unwrap_or_else(PoisonError::into_inner)
+        self.active_settings.lock()
     }
 }
 

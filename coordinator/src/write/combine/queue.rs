@@ -7,8 +7,9 @@ use crate::postgres::sql::write::RowOutcome;
 use crate::routing::scope::ShardTarget;
 use atoll_core::fairness::Account;
 use atoll_proto::{CollectionSettings, WorkerId};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -92,7 +93,7 @@ impl WriteQueues {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<QueueKey, VecDeque<WaitingWrite>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -22,9 +22,9 @@ use atoll_proto::api::entry::EntryId;
 use atoll_proto::api::problem::ShardFailure;
 use atoll_proto::{CatalogVersion, CollectionId, Distribution, GroupId, Namespace};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
@@ -77,11 +77,11 @@ pub(super) struct CopyFailures(Mutex<BTreeMap<GroupId, Instant>>);
 
 impl CopyFailures {
     fn record(&self, group: GroupId) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(group, Instant::now());
+        self.0.lock().insert(group, Instant::now());
     }
 
     fn failed_recently(&self, group: GroupId) -> bool {
-        let failure_times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let failure_times = self.0.lock();
         failure_times.get(&group).is_some_and(|failed_at| failed_at.elapsed() < STALE_COPY_RETRY_DELAY)
     }
 }

@@ -17,10 +17,10 @@ use crate::storage::{FileId, ListFile, Segment, StorageError, Store, TableIndex}
 use atoll_proto::Metric;
 use calibration::Calibration;
 use fearless_simd::{Level, Simd, dispatch};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The lists over the segments of several tables that have the same metric and dimensions.
 #[derive(Debug)]
@@ -166,7 +166,7 @@ impl InvertedLists {
     }
 
     pub(crate) fn calibration(&self) -> MutexGuard<'_, Calibration> {
-        self.calibration.lock().unwrap_or_else(PoisonError::into_inner)
+        self.calibration.lock()
     }
 
     #[inline(always)]

@@ -7,8 +7,9 @@
 //! waits for a load, and data beyond the budget is read from its file as before.
 
 use super::sections::Section;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use tantivy::directory::OwnedBytes;
 
 /// A system call costs as much as copying and verifying this many bytes.
@@ -98,19 +99,19 @@ impl SectionCache {
     }
 
     fn warm(&self) -> MutexGuard<'_, Vec<Weak<Section>>> {
-        self.warm.lock().unwrap_or_else(PoisonError::into_inner)
+        self.warm.lock()
     }
 }
 
 impl CacheSlot {
     /// Returns the section's verified contents, if they are cached.
     pub(super) fn get(&self) -> Option<OwnedBytes> {
-        self.copy.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.copy.read().clone()
     }
 
     fn set(&self, copy: Option<OwnedBytes>) {
         // The previous copy is freed after the lock is released.
-        let _previous = std::mem::replace(&mut *self.copy.write().unwrap_or_else(PoisonError::into_inner), copy);
+        let _previous = std::mem::replace(&mut *self.copy.write(), copy);
     }
 
     /// Lowers the heat, to 0 if it falls below `min_heat`, and returns it. The next reader that finds a 0

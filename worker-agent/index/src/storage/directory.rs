@@ -2,10 +2,11 @@
 
 use super::cache::SYSTEM_CALL_BYTES;
 use super::sections::{Section, Sections};
+use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tantivy::directory::error::{DeleteError, OpenReadError, OpenWriteError};
 use tantivy::directory::{FileHandle, OwnedBytes, WatchCallback, WatchHandle, WritePtr};
 use tantivy::{Directory, HasLen};
@@ -109,7 +110,7 @@ impl HasLen for SectionFile {
 
 impl SectionFile {
     fn last_read(&self) -> MutexGuard<'_, Option<Pages>> {
-        self.last_read.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_read.lock()
     }
 }
 

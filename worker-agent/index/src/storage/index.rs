@@ -3,9 +3,10 @@
 use super::{FileId, IdSet, NewRow, Row, RowId, Segment, StorageError, Store};
 use crate::codes::Quantizer;
 use crate::selection::Selection;
+use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::ops::Add;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// A segment costs milliseconds to write, however small it is. Searches test each buffered row, which
 /// costs microseconds.

@@ -3,8 +3,9 @@
 
 use super::{FileId, Row, Segment, StorageError, Store, TableIndex};
 use crate::codes::{Quantizer, SavedQuantizer};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The files of a saved index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +32,7 @@ impl SavedIndex {
 impl TableIndex {
     /// Returns true if this state of the index has been saved or loaded.
     pub fn is_saved(&self) -> bool {
-        self.saved_as.try_lock().is_ok_and(|state| state.is_some())
+        self.saved_as.try_lock().is_some_and(|state| state.is_some())
     }
 
     /// Makes the index durable. An unchanged index writes nothing.
@@ -43,7 +44,7 @@ impl TableIndex {
         self.check_files()?;
         let segments = self.segments.iter().map(|segment| segment.contents.file.id).collect();
 
-        let mut saved_as = self.saved_as.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved_as = self.saved_as.lock();
         if let Some(state) = saved_as.filter(|state| store.path_of(*state).exists()) {
             return Ok(SavedIndex { state, segments });
         }

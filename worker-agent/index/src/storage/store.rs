@@ -8,6 +8,7 @@
 use super::StorageError;
 use super::cache::SectionCache;
 use super::segment_file::SegmentFile;
+use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
@@ -17,7 +18,7 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::SystemTime;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
@@ -273,7 +274,7 @@ impl Store {
     }
 
     fn open_segments(&self) -> MutexGuard<'_, HashMap<FileId, Weak<SegmentFile>>> {
-        self.open_segments.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open_segments.lock()
     }
 }
 

@@ -46,7 +46,6 @@ use settings::ReplicaConfig;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, watch};
@@ -129,7 +128,7 @@ pub struct ReplicaServer {
     /// older client connections.
     pub terminated_generation: AtomicU64,
     /// The content that this process last wrote to `atoll.replica.conf`. Writers hold the lock.
-    pub written_config: std::sync::Mutex<Option<String>>,
+    pub written_config: parking_lot::Mutex<Option<String>>,
 }
 
 impl ReplicaServer {
@@ -252,7 +251,7 @@ impl ReplicaServer {
         let text = config.render(self.timing(), self.settings.wal_keep_mb());
 
         // The settings monitor undoes and reports a manual edit of the file.
-        if is_connected && self.written_config.lock().unwrap_or_else(PoisonError::into_inner).as_ref() == Some(&text) {
+        if is_connected && self.written_config.lock().as_ref() == Some(&text) {
             return Ok(());
         }
 
@@ -416,7 +415,7 @@ impl ReplicaServer {
     }
 
     fn write_config(&self, config: &ReplicaConfig<'_>) -> Result<(), ReplicaError> {
-        let mut written = self.written_config.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = self.written_config.lock();
         // After a failed write the file may have either content, and neither may be restored.
         *written = None;
         let text = config.render(self.timing(), self.settings.wal_keep_mb());
@@ -428,7 +427,7 @@ impl ReplicaServer {
     /// Undoes a manual edit of `atoll.replica.conf`. Returns true if there was one. Does nothing
     /// until this process has written the file.
     pub(crate) fn restore_config(&self) -> Result<bool, ReplicaError> {
-        let written = self.written_config.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = self.written_config.lock();
         let path = self.layout.replica_settings_file();
         match &*written {
             Some(text) if std::fs::read(&path).ok().as_deref() != Some(text.as_bytes()) => {

@@ -14,8 +14,8 @@ use crate::postgres::sql::{LsnTracking, ReadOutput, ShardTable};
 use atoll_core::search::bm25::KeywordSearch;
 use atoll_proto::Namespace;
 use atoll_proto::internal::index::{Epoch, IndexPosition, RowId, TermStatistics};
+use parking_lot::Mutex;
 use postgres_protocol::escape::escape_literal;
-use std::sync::{Mutex, PoisonError};
 use tokio::time::Instant;
 use tokio_postgres::Row;
 
@@ -81,7 +81,7 @@ pub async fn count_terms(
         let decoder = |first_table| {
             let counted = &counted;
             move |row| {
-                let mut counted = counted.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut counted = counted.lock();
                 let added_bytes = counted
                     .add(batch.keyword, first_table, &row)
                     .map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
@@ -89,7 +89,7 @@ pub async fn count_terms(
             }
         };
         let output = run_pipeline(session, &statements, tracking, decoder).await?;
-        let counted = counted.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let counted = counted.into_inner();
         Ok(Some(output.and_then(|results| results.into_iter().try_for_each(|rows| rows.map(drop)).map(|()| counted))))
     };
     let access =

@@ -6,7 +6,7 @@
 use super::reader::TableReader;
 use crate::postgres::connect::{ConnectOptions, PgError};
 use atoll_proto::internal::index::Epoch;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -71,7 +71,7 @@ impl ReaderPool {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(TableReader, Instant)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 }
 
