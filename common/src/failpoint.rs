@@ -17,6 +17,7 @@ pub async fn pause_at(name: impl FnOnce() -> String) {
         return;
     }
     let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE).map(PathBuf::from) else { return };
+
     let name = name();
     while directory.join(&name).exists() {
         // If the write fails, the test times out.

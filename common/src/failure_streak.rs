@@ -24,12 +24,16 @@ impl FailureStreak {
     /// Records a failure and returns its log level: INFO at first, and WARN once the streak has
     /// lasted for [`WARNING_THRESHOLD`]. Returns `None` if `error` was already logged at that level.
     pub fn record(&mut self, error: &str, now: Instant) -> Option<Level> {
-        let duration = now.saturating_duration_since(*self.started_at.get_or_insert(now));
+        let started_at = *self.started_at.get_or_insert(now);
+        let duration = now.saturating_duration_since(started_at);
         let level = if duration < WARNING_THRESHOLD { Level::INFO } else { Level::WARN };
+
         if self.logged.len() >= MAX_REMEMBERED_ERRORS {
             self.logged.clear();
         }
-        self.logged.insert((level, error.to_owned())).then_some(level)
+
+        let is_new = self.logged.insert((level, error.to_owned()));
+        is_new.then_some(level)
     }
 
     /// Ends the streak.

@@ -56,6 +56,7 @@ impl<'a> StagedFile<'a> {
         prepare: impl FnOnce(&Path) -> io::Result<()>,
     ) -> io::Result<Self> {
         let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
+
         // The temporary name is fixed, so that crashes cannot accumulate files. A file that a crash
         // left is removed and not reused, because its permissions could be wider.
         let mut leftover = path.as_os_str().to_owned();
@@ -65,6 +66,7 @@ impl<'a> StagedFile<'a> {
         {
             return Err(error);
         }
+
         let mut temporary = tempfile::Builder::new()
             .prefix(name)
             .suffix(TEMPORARY_SUFFIX)
@@ -72,6 +74,7 @@ impl<'a> StagedFile<'a> {
             .permissions(Permissions::from_mode(mode))
             .tempfile_in(parent(path))?;
         prepare(temporary.path())?;
+
         temporary.as_file_mut().write_all(contents)?;
         temporary.as_file().sync_all()?;
         Ok(Self { path, temporary })

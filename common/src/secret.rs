@@ -48,6 +48,7 @@ impl ClusterSecret {
     pub fn accepts_header(&self, authorization: &[u8]) -> bool {
         let Some(token) = authorization.strip_prefix(b"Bearer ") else { return false };
         let token_digest = Sha256::digest(token);
+
         let secrets = self.0.read();
         let matches = secrets.iter().map(|secret| Sha256::digest(secret.expose_secret())[..].ct_eq(&token_digest[..]));
         matches.fold(Choice::from(0), |any, matches| any | matches).into()

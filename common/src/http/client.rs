@@ -110,6 +110,7 @@ impl InternalClient {
         connector.set_keepalive(Some(KEEPALIVE_INTERVAL));
         connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
         connector.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
+
         let connector = MaybeTlsConnector::for_peers(connector, tls);
         Self { connector, pools: Arc::default(), secret: secret.clone(), dns_cache }
     }
@@ -139,7 +140,8 @@ impl InternalClient {
         deadline: Instant,
     ) -> Result<T, CallError> {
         let request = self.json_request(Method::GET, base_url, path).body(Full::default());
-        self.parse_json(base_url, path, self.call(base_url, path, request, deadline).await?)
+        let response = self.call(base_url, path, request, deadline).await?;
+        self.parse_json(base_url, path, response)
     }
 
     /// Sends a `PUT` request with a JSON body and parses the JSON response.
@@ -150,7 +152,8 @@ impl InternalClient {
         body: &impl Serialize,
         deadline: Instant,
     ) -> Result<T, CallError> {
-        self.send_json(self.json_request(Method::PUT, base_url, path), base_url, path, body, deadline).await
+        let request = self.json_request(Method::PUT, base_url, path);
+        self.send_json(request, base_url, path, body, deadline).await
     }
 
     /// Sends a `POST` request with a JSON body and parses the JSON response.
@@ -161,7 +164,8 @@ impl InternalClient {
         body: &impl Serialize,
         deadline: Instant,
     ) -> Result<T, CallError> {
-        self.send_json(self.json_request(Method::POST, base_url, path), base_url, path, body, deadline).await
+        let request = self.json_request(Method::POST, base_url, path);
+        self.send_json(request, base_url, path, body, deadline).await
     }
 
     /// Sends a `POST` request in the index protocol's binary encoding, and decodes the response.
@@ -198,7 +202,9 @@ impl InternalClient {
         body: &impl Serialize,
         deadline: Instant,
     ) -> Result<T, CallError> {
-        self.parse_json(base_url, path, self.call(base_url, path, request.body(json_body(body)), deadline).await?)
+        let request = request.body(json_body(body));
+        let response = self.call(base_url, path, request, deadline).await?;
+        self.parse_json(base_url, path, response)
     }
 
     fn json_request(&self, method: Method, base_url: &str, path: &str) -> http::request::Builder {
@@ -221,6 +227,7 @@ impl InternalClient {
             Ok(request) => request,
             Err(error) => return Err(CallError::Unreachable { url, source: error.into() }),
         };
+
         let response = match timeout_at(deadline, self.pool(base_url).request(request)).await {
             Err(_) => return Err(CallError::Timeout { url }),
             Ok(Err(error)) if error.is_connect() => {
@@ -229,22 +236,23 @@ impl InternalClient {
             Ok(Err(error)) => return Err(CallError::ConnectionLost { url, source: explain_tls_error(error.into()) }),
             Ok(Ok(response)) => response,
         };
+
         let status = response.status();
         let body = match timeout_at(deadline, read_body(response)).await {
             Err(_) => return Err(CallError::Timeout { url }),
             Ok(Err(source)) => return Err(CallError::ConnectionLost { url, source }),
             Ok(Ok(body)) => body,
         };
+
         if status.is_success() {
             return Ok(body);
         }
-        Err(self.check_peer(
-            base_url,
-            match serde_json::from_slice(&body) {
-                Ok(problem) => CallError::Rejected { url, problem: Box::new(problem) },
-                Err(_) => CallError::UnexpectedResponse { url, status: status.as_u16() },
-            },
-        ))
+
+        let error = match serde_json::from_slice(&body) {
+            Ok(problem) => CallError::Rejected { url, problem: Box::new(problem) },
+            Err(_) => CallError::UnexpectedResponse { url, status: status.as_u16() },
+        };
+        Err(self.check_peer(base_url, error))
     }
 
     fn parse_json<T: DeserializeOwned>(&self, base_url: &str, path: &str, body: Bytes) -> Result<T, CallError> {

@@ -66,6 +66,7 @@ impl MaybeTlsConnector {
     fn tls_config_for(&self, uri: &Uri) -> Result<Option<Arc<ClientConfig>>, io::Error> {
         let is_https = uri.scheme_str() == Some("https");
         let config_error = |message: &str| io::Error::new(io::ErrorKind::InvalidInput, message.to_owned());
+
         match &self.policy {
             TlsPolicy::Peers(Some(peer_tls)) => Ok(Some(Arc::clone(&peer_tls.current().client))),
             TlsPolicy::Peers(None) if is_https => {
@@ -93,11 +94,14 @@ impl Service<Uri> for MaybeTlsConnector {
         let tls = self.tls_config_for(&uri);
         let host = uri.host().unwrap_or_default().to_owned();
         let connecting = self.http.call(uri);
+
         Box::pin(async move {
             let tls = tls?;
             let stream = connecting.await?.into_inner();
             let Some(tls) = tls else { return Ok(TokioIo::new(MaybeTlsStream::Plain(stream))) };
-            Ok(TokioIo::new(MaybeTlsStream::handshake(stream, tls, &host).await?))
+
+            let tls_stream = MaybeTlsStream::handshake(stream, tls, &host).await?;
+            Ok(TokioIo::new(tls_stream))
         })
     }
 }
@@ -119,6 +123,7 @@ impl MaybeTlsStream {
     pub async fn handshake(stream: TcpStream, tls: Arc<ClientConfig>, host: &str) -> io::Result<Self> {
         let name = server_name(host)
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("{host:?} is not a valid host name")))?;
+
         let connecting = TlsConnector::from(tls).connect(name, stream);
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
             Ok(tls_stream) => Ok(Self::Tls(Box::new(tls_stream?))),

@@ -51,22 +51,27 @@ impl DnsCache {
         if let Ok(address) = host.parse() {
             return Ok(vec![address]);
         }
+
         let (cached, mut lookup) = {
             let mut entries = self.entries();
             let entry = entries.entry(host.to_owned()).or_default();
-            if let Some((resolved, _)) =
-                entry.cached.as_ref().filter(|(_, resolved_at)| resolved_at.elapsed() < CACHE_TTL)
+            if let Some((resolved, resolved_at)) = &entry.cached
+                && resolved_at.elapsed() < CACHE_TTL
             {
                 return Ok(resolved.clone());
             }
+
             let lookup = entry.lookup.get_or_insert_with(|| self.spawn_lookup(host)).clone();
-            (entry.cached.as_ref().map(|(resolved, _)| resolved.clone()), lookup)
+            let cached = entry.cached.as_ref().map(|(resolved, _)| resolved.clone());
+            (cached, lookup)
         };
+
         let lookup_result = async {
             let result = lookup.wait_for(Option::is_some).await.map(|result| result.clone());
             // The lookup task always sends a result, unless the runtime is shutting down.
             result.ok().flatten().unwrap_or_else(|| Err(Arc::new(io::ErrorKind::Interrupted.into())))
         };
+
         match cached {
             None => lookup_result.await.map_err(|error| io::Error::new(error.kind(), error)),
             Some(cached) => match timeout(REFRESH_TIMEOUT, lookup_result).await {
@@ -93,18 +98,10 @@ impl DnsCache {
         let (sender, receiver) = watch::channel(None);
         let cache = self.clone();
         let host = host.to_owned();
+
         tokio::spawn(async move {
-            let result = match tokio::net::lookup_host((host.as_str(), 0)).await {
-                Ok(addresses) => Ok(addresses.map(|address| address.ip()).collect::<Vec<_>>()),
-                Err(error) => Err(Arc::new(error)),
-            };
-            let resolved = result.and_then(|resolved| {
-                if resolved.is_empty() {
-                    Err(Arc::new(io::Error::new(io::ErrorKind::NotFound, format!("{host} has no IP address"))))
-                } else {
-                    Ok(resolved)
-                }
-            });
+            let resolved = lookup_addresses(&host).await.map_err(Arc::new);
+
             {
                 let mut entries = cache.entries();
                 let entry = entries.entry(host).or_default();
@@ -113,14 +110,27 @@ impl DnsCache {
                     entry.cached = Some((resolved.clone(), Instant::now()));
                 }
             }
+
             sender.send_replace(Some(resolved));
         });
+
         receiver
     }
 
     fn entries(&self) -> MutexGuard<'_, HashMap<String, DnsEntry>> {
         self.0.lock()
     }
+}
+
+/// Queries the system resolver. Fails if `host` has no address.
+async fn lookup_addresses(host: &str) -> io::Result<Vec<IpAddr>> {
+    let addresses = tokio::net::lookup_host((host, 0)).await?;
+    let addresses: Vec<IpAddr> = addresses.map(|address| address.ip()).collect();
+    if addresses.is_empty() {
+        return Err(io::Error::new(io::ErrorKind::NotFound, format!("{host} has no IP address")));
+    }
+
+    Ok(addresses)
 }
 
 impl Service<Name> for DnsCache {
@@ -137,7 +147,8 @@ impl Service<Name> for DnsCache {
         Box::pin(async move {
             let resolved = cache.resolve(name.as_str()).await?;
             // The connector replaces port 0 with the URL's port.
-            Ok(resolved.into_iter().map(|address| SocketAddr::new(address, 0)).collect::<Vec<_>>().into_iter())
+            let addresses: Vec<SocketAddr> = resolved.into_iter().map(|address| SocketAddr::new(address, 0)).collect();
+            Ok(addresses.into_iter())
         })
     }
 }

@@ -79,15 +79,14 @@ impl TlsIdentity {
         let cert_setting = format!("{section}.cert_file");
         let key_setting = format!("{section}.key_file");
         let chain = read_certificates(&cert_setting, cert_file)?;
+
         let invalid_key =
             |detail| TlsError::InvalidContent { setting: key_setting.clone(), path: key_file.to_owned(), detail };
-        let key = crypto_provider().key_provider.load_private_key(read_private_key(&key_setting, key_file)?).map_err(
-            |_| {
-                invalid_key(
-                    "has an unsupported key type: use RSA (2048 to 4096 bits), P-256, P-384 or Ed25519".to_owned(),
-                )
-            },
-        )?;
+        let key_der = read_private_key(&key_setting, key_file)?;
+        let key = crypto_provider().key_provider.load_private_key(key_der).map_err(|_| {
+            invalid_key("has an unsupported key type: use RSA (2048 to 4096 bits), P-256, P-384 or Ed25519".to_owned())
+        })?;
+
         let matches_key = |start: usize| CertifiedKey::new(chain[start..].to_vec(), Arc::clone(&key)).keys_match();
         match matches_key(0) {
             Ok(()) => Ok(Self(Arc::new(CertifiedKey::new(chain, key)))),
@@ -108,16 +107,17 @@ impl TlsIdentity {
     /// possible for a public listener, because the CAs that its clients trust are unknown.
     pub fn read_unexpired(section: &str, files: &ServerTlsFiles) -> Result<Self, TlsError> {
         let identity = Self::read(section, &files.cert_file, &files.key_file)?;
+
         // Check only the leaf: clients may build a different path to a CA than the one in the file.
-        if earliest_expiry(&identity.0.cert[..1]).is_some_and(|expiry| expiry.as_secs() < UnixTime::now().as_secs()) {
-            let setting = format!("{section}.cert_file");
-            let path = files.cert_file.clone();
+        let leaf_expiry = earliest_expiry(&identity.0.cert[..1]);
+        if leaf_expiry.is_some_and(|expiry| expiry.as_secs() < UnixTime::now().as_secs()) {
             return Err(TlsError::InvalidContent {
-                setting,
-                path,
+                setting: format!("{section}.cert_file"),
+                path: files.cert_file.clone(),
                 detail: "has expired, so clients would reject it".to_owned(),
             });
         }
+
         Ok(identity)
     }
 
@@ -144,13 +144,15 @@ pub fn server_config(identity: &TlsIdentity, client_auth: Option<Arc<dyn ClientC
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
-    let mut config =
-        builder.with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(Arc::clone(&identity.0))));
+
+    let resolver = rustls::sign::SingleCertAndKey::from(Arc::clone(&identity.0));
+    let mut config = builder.with_cert_resolver(Arc::new(resolver));
     if requires_client_auth {
         // Disable session resumption. A resumed session skips certificate verification, and a
         // certificate may have expired in the meantime.
         config.session_storage = Arc::new(NoServerSessionStorage {});
     }
+
     config
 }
 
@@ -161,9 +163,11 @@ pub fn client_config(roots: Arc<RootCertStore>, identity: Option<&TlsIdentity>) 
         .with_safe_default_protocol_versions()
         .expect("ring supports TLS 1.2 and 1.3")
         .with_root_certificates(roots);
+
     match identity {
         Some(TlsIdentity(identity)) => {
-            builder.with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(Arc::clone(identity))))
+            let resolver = rustls::sign::SingleCertAndKey::from(Arc::clone(identity));
+            builder.with_client_cert_resolver(Arc::new(resolver))
         }
         None => builder.with_no_client_auth(),
     }
@@ -194,6 +198,7 @@ impl TrustRoots {
 pub(crate) fn read_ca_file(setting: &str, path: &Path) -> Result<(Arc<RootCertStore>, Option<Duration>), TlsError> {
     let ca_certificates = read_certificates(setting, path)?;
     let expires_at = expiry_times(&ca_certificates).and_then(|expiry_times| expiry_times.into_iter().max());
+
     let mut store = RootCertStore::empty();
     for certificate in ca_certificates {
         store.add(certificate).map_err(|error| TlsError::InvalidContent {
@@ -202,6 +207,7 @@ pub(crate) fn read_ca_file(setting: &str, path: &Path) -> Result<(Arc<RootCertSt
             detail: format!("contains an invalid CA certificate: {error}"),
         })?;
     }
+
     Ok((Arc::new(store), expires_at))
 }
 
@@ -215,6 +221,7 @@ pub fn verify_server_certificate(identity: &TlsIdentity, roots: &Arc<RootCertSto
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(roots), crypto_provider())
         .build()
         .map_err(|error| error.to_string())?;
+
     let (leaf, intermediates) = identity.chain();
     let result = verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now());
     result.map(drop).map_err(|error| describe_error(&error).unwrap_or_else(|| error.to_string()))

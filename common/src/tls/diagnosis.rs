@@ -31,11 +31,14 @@ pub enum TlsRemedy {
 pub fn explain_tls_error(error: Box<dyn Error + Send + Sync>) -> Box<dyn Error + Send + Sync> {
     let mut next: Option<&(dyn Error + 'static)> = Some(error.as_ref());
     while let Some(cause) = next {
-        if let Some((error, message)) = as_rustls_error(cause).and_then(|error| Some((error, describe_error(error)?))) {
-            return Box::new(TlsDiagnosis { message, remedy: remedy_for(error) });
+        if let Some(tls_error) = as_rustls_error(cause)
+            && let Some(message) = describe_error(tls_error)
+        {
+            return Box::new(TlsDiagnosis { message, remedy: remedy_for(tls_error) });
         }
         next = cause.source();
     }
+
     error
 }
 

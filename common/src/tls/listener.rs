@@ -71,10 +71,12 @@ impl TlsListener {
         let address = listener.local_addr()?;
         let (sender, ready) = mpsc::channel(MAX_READY_CONNECTIONS);
         let rejection_log = Arc::new(RejectionLog { address, log_level, last_warning: Mutex::default() });
+
         let accept_task = tokio::spawn(async move {
             let mut handshakes: VecDeque<(JoinHandle<()>, SocketAddr)> = VecDeque::new();
             loop {
                 let (stream, peer) = accept_with_retry(&listener).await;
+
                 handshakes.retain(|(task, _)| !task.is_finished());
                 if handshakes.len() >= MAX_CONCURRENT_HANDSHAKES
                     && let Some((oldest, oldest_peer)) = handshakes.pop_front()
@@ -82,6 +84,7 @@ impl TlsListener {
                     oldest.abort();
                     rejection_log.log(oldest_peer, "too many TLS handshakes are in progress");
                 }
+
                 let config = current_config();
                 let sender = sender.clone();
                 let rejection_log = Arc::clone(&rejection_log);
@@ -101,6 +104,7 @@ impl TlsListener {
                 handshakes.push_back((task, peer));
             }
         });
+
         Ok(Self { ready, accept_task, address })
     }
 
@@ -157,15 +161,17 @@ impl From<io::Error> for HandshakeError {
 async fn handshake(mut stream: TcpStream, config: Arc<ServerConfig>) -> Result<TlsStream<TcpStream>, HandshakeError> {
     // Responses are small and written at once, so Nagle's algorithm would only delay them.
     drop(stream.set_nodelay(true));
+
     let mut first_byte = [0_u8];
-    match stream.peek(&mut first_byte).await? {
-        0 => Err(HandshakeError::Closed),
-        _ if first_byte[0] == HANDSHAKE_RECORD => Ok(TlsAcceptor::from(config).accept(stream).await?),
-        _ => {
-            reject_plaintext(&mut stream).await?;
-            Err(HandshakeError::Rejected("the client did not use TLS: this port accepts only https://".into()))
-        }
+    if stream.peek(&mut first_byte).await? == 0 {
+        return Err(HandshakeError::Closed);
     }
+    if first_byte[0] != HANDSHAKE_RECORD {
+        reject_plaintext(&mut stream).await?;
+        return Err(HandshakeError::Rejected("the client did not use TLS: this port accepts only https://".into()));
+    }
+
+    Ok(TlsAcceptor::from(config).accept(stream).await?)
 }
 
 /// Responds to a plaintext HTTP request with a problem document that asks for `https://`.
@@ -178,8 +184,10 @@ async fn reject_plaintext(stream: &mut TcpStream) -> io::Result<()> {
         problem.status,
         body.len()
     );
+
     stream.write_all(format!("{head}{body}").as_bytes()).await?;
     stream.shutdown().await?;
+
     // Drain the request. Closing a socket with unread data resets the connection, which could
     // discard the response.
     tokio::io::copy(&mut stream.take(MAX_PLAINTEXT_BYTES), &mut tokio::io::sink()).await.map(drop)
@@ -204,6 +212,7 @@ impl RejectionLog {
                 return;
             }
         }
+
         tracing::debug!(%listener, %peer, reason, "rejected a connection");
     }
 }

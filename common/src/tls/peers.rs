@@ -58,17 +58,20 @@ impl PeerTls {
         let PeerTlsFiles { ca_file, cert_file, key_file } = files;
         let (roots, ca_expires_at) = read_ca_file(&format!("{SECTION}.ca_file"), ca_file)?;
         let identity = TlsIdentity::read(SECTION, cert_file, key_file)?;
+
         let invalid_certificate = |detail: String| TlsError::InvalidContent {
             setting: format!("{SECTION}.cert_file"),
             path: cert_file.clone(),
             detail: format!("would be rejected by peers: {detail}"),
         };
         verify_server_certificate(&identity, &roots, host).map_err(invalid_certificate)?;
+
         let verifier = client_verifier(&roots).map_err(|error| invalid_certificate(error.to_string()))?;
         let (leaf, intermediates) = identity.chain();
         let client_check = verifier.verify_client_cert(leaf, intermediates, UnixTime::now());
         client_check
             .map_err(|error| invalid_certificate(describe_error(&error).unwrap_or_else(|| error.to_string())))?;
+
         Ok(Self {
             server: Arc::new(server_config(&identity, Some(verifier))),
             client: Arc::new(client_config(roots, Some(&identity))),

@@ -11,14 +11,20 @@ use std::path::Path;
 pub(crate) fn read_certificates(setting: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read_pem(setting, path)?;
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    let parsed = parsed.and_then(|parsed| if parsed.is_empty() { Err(PemError::NoItemsFound) } else { Ok(parsed) });
-    parsed.map_err(|error| invalid_content(setting, path, describe_pem_error("certificate", &error)))
+
+    let error = match parsed {
+        Ok(certificates) if !certificates.is_empty() => return Ok(certificates),
+        Ok(_) => PemError::NoItemsFound,
+        Err(error) => error,
+    };
+    Err(invalid_content(setting, path, describe_pem_error("certificate", &error)))
 }
 
 /// Returns the first private key in a file. Logs a warning if other users can access the file.
 pub(crate) fn read_private_key(setting: &str, path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     warn_if_accessible_to_others(setting, path);
     let text = read_pem(setting, path)?;
+
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
         // PKCS #8 has this word in its label, and older formats have it in a header.
         let detail = if text.contains("ENCRYPTED") {
@@ -31,18 +37,16 @@ pub(crate) fn read_private_key(setting: &str, path: &Path) -> Result<PrivateKeyD
 }
 
 fn read_pem(setting: &str, path: &Path) -> Result<String, TlsError> {
-    let bytes = std::fs::read(path);
-    let bytes =
-        bytes.map_err(|source| TlsError::Read { setting: setting.to_owned(), path: path.to_owned(), source })?;
+    let read_error = |source| TlsError::Read { setting: setting.to_owned(), path: path.to_owned(), source };
+    let bytes = std::fs::read(path).map_err(read_error)?;
     let text = String::from_utf8_lossy(&bytes);
+
     // Two blocks were concatenated without a newline. The parser would silently skip the second.
     if text.contains("----------BEGIN ") {
-        return Err(invalid_content(
-            setting,
-            path,
-            "has an END and a BEGIN marker on the same line: insert a line break between them".to_owned(),
-        ));
+        let detail = "has an END and a BEGIN marker on the same line: insert a line break between them";
+        return Err(invalid_content(setting, path, detail.to_owned()));
     }
+
     // The parser would also skip a block that follows a byte order mark, although OpenSSL accepts
     // it.
     Ok(text.trim_start_matches('\u{feff}').to_owned())
@@ -63,6 +67,7 @@ fn invalid_content(setting: &str, path: &Path, detail: String) -> TlsError {
 fn warn_if_accessible_to_others(setting: &str, path: &Path) {
     // If this fails, reading the file fails too and reports the error.
     let Ok(metadata) = std::fs::metadata(path) else { return };
+
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         tracing::warn!(

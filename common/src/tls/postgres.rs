@@ -61,10 +61,9 @@ impl PostgresTls {
             let client = client_config(Arc::new(RootCertStore::empty()), None);
             Ok(TrustConfig { client, ca_expires_at: None })
         };
-        Self {
-            mode: PostgresTlsMode::Off,
-            trust: Reloadable::new(trust_nothing).expect("an empty configuration always loads"),
-        }
+        let trust = Reloadable::new(trust_nothing).expect("an empty configuration always loads");
+
+        Self { mode: PostgresTlsMode::Off, trust }
     }
 
     /// Returns a connector that verifies servers against the CA certificates in `ca_file`.
@@ -78,6 +77,7 @@ impl PostgresTls {
             let (roots, ca_expires_at) = read_ca_file("postgres.ca_file", &ca_file)?;
             Ok(TrustConfig { client: client_config(roots, None), ca_expires_at })
         })?;
+
         Ok(Self { mode: PostgresTlsMode::VerifyFull, trust })
     }
 
@@ -89,8 +89,10 @@ impl PostgresTls {
     /// Fails if the CA certificates cannot be loaded.
     pub fn with_roots(roots: TrustRoots, setting: &'static str) -> Result<Self, TlsError> {
         let trust = Reloadable::new(move || {
-            Ok(TrustConfig { client: client_config(roots.read(setting)?, None), ca_expires_at: None })
+            let client = client_config(roots.read(setting)?, None);
+            Ok(TrustConfig { client, ca_expires_at: None })
         })?;
+
         Ok(Self { mode: PostgresTlsMode::VerifyFull, trust })
     }
 
