@@ -37,9 +37,8 @@ impl ParsedQuery {
 
         // A query such as `IT` or `how-to` is ranked by its stop words.
         let mut tokens = tokenize(tokenizer, text);
-        if query.required.is_empty()
-            && !tokens.iter().any(|token| matches!(token.kind, TokenKind::Word | TokenKind::Bigram))
-        {
+        let has_words = tokens.iter().any(|token| matches!(token.kind, TokenKind::Word | TokenKind::Bigram));
+        if query.required.is_empty() && !has_words {
             for token in tokens.iter_mut().filter(|token| token.kind == TokenKind::StopWord) {
                 token.kind = TokenKind::Word;
             }

@@ -106,7 +106,9 @@ impl Tokenizer {
             }
 
             let normalized = normalize(word);
-            stop_words.extend(settings.fold_accents.then(|| fold_accents(&normalized).into()));
+            if settings.fold_accents {
+                stop_words.insert(fold_accents(&normalized).into());
+            }
             stop_words.insert(normalized.into());
         }
 
@@ -228,6 +230,7 @@ impl Tokenizer {
         if normalized.contains('.') && !normalized.contains(char::is_numeric) {
             normalized.retain(|character| character != '.');
         }
+
         normalized.into()
     }
 

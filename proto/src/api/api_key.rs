@@ -27,7 +27,11 @@ impl KeyId {
     pub fn parse(text: &str) -> Option<Self> {
         let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
         let is_id = text.len() == ID_HEX_DIGITS && text.bytes().all(is_digit);
-        is_id.then(|| u64::from_str_radix(text, 16).ok().map(Self)).flatten()
+        if !is_id {
+            return None;
+        }
+
+        u64::from_str_radix(text, 16).ok().map(Self)
     }
 
     /// Creates an ID from the low 48 bits of `number`.

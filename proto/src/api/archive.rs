@@ -37,7 +37,11 @@ impl RestorePointId {
             && name != "latest"
             && name.starts_with(|first: char| first.is_ascii_lowercase())
             && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'));
-        is_valid.then(|| Self { unix_ms, name: name.to_owned() }).ok_or(RestorePointNameError)
+        if !is_valid {
+            return Err(RestorePointNameError);
+        }
+
+        Ok(Self { unix_ms, name: name.to_owned() })
     }
 
     /// Parses an ID.
@@ -47,7 +51,8 @@ impl RestorePointId {
     /// Fails if the text is not a time and a valid name.
     pub fn parse(text: &str) -> Result<Self, RestorePointNameError> {
         let (unix_ms, name) = text.split_once('-').ok_or(RestorePointNameError)?;
-        Self::new(unix_ms.parse().map_err(|_| RestorePointNameError)?, name)
+        let unix_ms = unix_ms.parse().map_err(|_| RestorePointNameError)?;
+        Self::new(unix_ms, name)
     }
 
     pub fn unix_ms(&self) -> i64 {

@@ -204,6 +204,7 @@ impl CollectionSettings {
             ttl_seconds: _,
             namespace_quota: _,
         } = self;
+
         if *dimensions != requested.dimensions {
             return Some("dimensions");
         }
@@ -216,6 +217,7 @@ impl CollectionSettings {
         if *distribution != requested.distribution {
             return Some("distribution");
         }
+
         None
     }
 
@@ -255,6 +257,7 @@ impl CollectionSettings {
         if self.index_kind() == IndexKind::Vchordrq && self.durability == Durability::Ephemeral {
             return Err(CollectionSettingsError::EphemeralVchordrq);
         }
+
         if let Some(schedule) = &self.index.reindex_schedule {
             CronSchedule::parse(schedule)?;
         }
@@ -264,9 +267,11 @@ impl CollectionSettings {
         if self.embedder.is_some() && self.dimensions.is_none() {
             return Err(CollectionSettingsError::EmbedderWithoutDimensions);
         }
+
         if let Some(text_index) = &self.text_index {
             text_index.validate().map_err(CollectionSettingsError::TextFields)?;
         }
+
         Ok(())
     }
 
@@ -274,6 +279,7 @@ impl CollectionSettings {
         if !(1..=limits::MAX_DIMENSIONS).contains(&given) {
             return Err(CollectionSettingsError::Dimensions { given });
         }
+
         let max = match self.vector_type {
             VectorType::Float32 => limits::MAX_HNSW_DIMENSIONS_FLOAT32,
             VectorType::Float16 => limits::MAX_HNSW_DIMENSIONS_FLOAT16,
@@ -281,6 +287,7 @@ impl CollectionSettings {
         if self.index.kind != IndexKind::Hnsw || given <= max {
             return Ok(());
         }
+
         if given <= limits::MAX_HNSW_DIMENSIONS_FLOAT16 {
             return Err(CollectionSettingsError::HnswNeedsFloat16 { given });
         }

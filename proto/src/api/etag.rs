@@ -47,10 +47,10 @@ impl FromStr for ETag {
     fn from_str(text: &str) -> Result<Self, ParseETagError> {
         let unquoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
         let (version, time) = unquoted.rsplit_once('-').ok_or(ParseETagError)?;
-        Ok(Self {
-            version: version.parse().map_err(|_| ParseETagError)?,
-            updated_at_us: u64::from_str_radix(time, 16).map_err(|_| ParseETagError)?.cast_signed(),
-        })
+
+        let version = version.parse().map_err(|_| ParseETagError)?;
+        let updated_at_us = u64::from_str_radix(time, 16).map_err(|_| ParseETagError)?.cast_signed();
+        Ok(Self { version, updated_at_us })
     }
 }
 

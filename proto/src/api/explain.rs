@@ -270,6 +270,7 @@ impl<'de> Visitor<'de> for ExplainRequestVisitor {
         let mut pg_plan = None;
         let search_fields = SearchFieldsAccess { fields, analyze: &mut analyze, pg_plan: &mut pg_plan };
         let search = SearchRequest::from_members(MapAccessDeserializer::new(search_fields))?;
+
         Ok(ExplainRequest { search, analyze: analyze.unwrap_or(false), pg_plan: pg_plan.unwrap_or(false) })
     }
 }
@@ -291,10 +292,13 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for SearchFieldsAccess<'_, A> {
                 "pg_plan" => (&mut *self.pg_plan, "pg_plan"),
                 _ => return seed.deserialize(name.into_deserializer()).map(Some),
             };
-            if flag.replace(self.fields.next_value()?).is_some() {
+
+            let value = self.fields.next_value::<bool>()?;
+            if flag.replace(value).is_some() {
                 return Err(A::Error::duplicate_field(flag_name));
             }
         }
+
         Ok(None)
     }
 

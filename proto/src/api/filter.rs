@@ -120,7 +120,9 @@ fn should_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<
 /// Counts a clause and all clauses nested in it.
 fn count_clauses(clause: &FilterClause) -> usize {
     let Some(Filter { must, should, must_not }) = clause.filter.as_deref() else { return 1 };
-    1 + must.iter().chain(should.iter().flatten()).chain(must_not).map(count_clauses).sum::<usize>()
+
+    let nested = must.iter().chain(should.iter().flatten()).chain(must_not);
+    1 + nested.map(count_clauses).sum::<usize>()
 }
 
 /// Deserializes a list, aborting once it exceeds 4 times `limit`. `weight` returns how many items
@@ -151,6 +153,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedSeqVisitor<T> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
         let mut list = Vec::new();
         let mut total_weight = 0;
+
         while let Some(element) = elements.next_element::<T>()? {
             total_weight += (self.weight)(&element);
             if total_weight > 4 * self.limit {
@@ -158,6 +161,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedSeqVisitor<T> {
             }
             list.push(element);
         }
+
         Ok(list)
     }
 }

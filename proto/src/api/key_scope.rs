@@ -157,15 +157,18 @@ impl TryFrom<Vec<NamespacePattern>> for KeyNamespaces {
         if patterns.len() > MAX_KEY_NAMESPACES {
             return Err(TooManyPatternsError(patterns.len()));
         }
+
         let mut sorted = patterns;
         // Sort a prefix before the identical exact name, so that it precedes everything it covers.
         sorted.sort_by_key(|pattern| (pattern.name().clone(), matches!(pattern, NamespacePattern::Exact(_))));
+
         let mut minimal: Vec<NamespacePattern> = Vec::with_capacity(sorted.len());
         for pattern in sorted {
             if !minimal.iter().any(|other| other.covers(&pattern)) {
                 minimal.push(pattern);
             }
         }
+
         Ok(Self(minimal.into()))
     }
 }
@@ -181,6 +184,7 @@ impl fmt::Display for KeyNamespaces {
         if self.is_unrestricted() {
             return f.write_str("all");
         }
+
         let patterns: Vec<String> = self.0.iter().map(ToString::to_string).collect();
         f.write_str(&patterns.join(", "))
     }
@@ -190,6 +194,7 @@ impl fmt::Display for KeyNamespaces {
 impl utoipa::PartialSchema for KeyNamespaces {
     fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::schema::Schema> {
         use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
+
         let pattern = ObjectBuilder::new().schema_type(Type::String).pattern(Some("^[^\\x00-\\x1f\\x7f-\\x9f]+$"));
         ArrayBuilder::new().items(pattern).max_items(Some(MAX_KEY_NAMESPACES)).into()
     }

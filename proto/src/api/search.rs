@@ -191,7 +191,12 @@ pub struct PartialResultPolicy {
 impl PartialResultPolicy {
     /// Returns whether a result from `ok` out of `total` shards is acceptable.
     pub fn accepts(self, ok: usize, total: usize) -> bool {
-        ok == total || (self.allow && ok > 0 && ok as f64 / total as f64 >= self.min_coverage.unwrap_or(0.0))
+        if ok == total {
+            return true;
+        }
+
+        let coverage = ok as f64 / total as f64;
+        self.allow && ok > 0 && coverage >= self.min_coverage.unwrap_or(0.0)
     }
 }
 

@@ -33,6 +33,7 @@ impl Stanza {
         let (group, group_name) = rest.split_once('-')?;
         let group = GroupId(group.parse().ok()?);
         let group_name = GroupName::parse(group_name).ok()?;
+
         let is_cluster_id = !cluster_id.is_empty() && cluster_id.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_cluster_id.then(|| Self { cluster_id: cluster_id.to_owned(), group, group_name })
     }

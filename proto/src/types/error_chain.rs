@@ -15,6 +15,7 @@ pub fn error_chain(error: &dyn Error) -> String {
             text.push_str(&message);
         }
     }
+
     text
 }
 

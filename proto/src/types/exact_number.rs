@@ -19,6 +19,7 @@ pub fn find_in_metadata(json: &[u8]) -> Option<usize> {
     let mut offset = 0;
     while let Some(found) = memmem::find(&json[offset..], METADATA_NAME) {
         offset += found + METADATA_NAME.len();
+
         let value = json[offset..].trim_ascii_start().strip_prefix(b":").map(<[u8]>::trim_ascii_start);
         if let Some(object) = value.filter(|value| value.starts_with(b"{")) {
             let start = json.len() - object.len();
@@ -28,6 +29,7 @@ pub fn find_in_metadata(json: &[u8]) -> Option<usize> {
             }
         }
     }
+
     None
 }
 
@@ -42,6 +44,7 @@ fn scan_object(json: &[u8]) -> Result<usize, usize> {
     let mut offset = 0;
     let mut depth = 0_usize;
     let mut in_string = false;
+
     while let Some(byte) = json.get(offset) {
         let mut length = 1;
         match byte {
@@ -53,7 +56,8 @@ fn scan_object(json: &[u8]) -> Result<usize, usize> {
             b'}' => depth -= 1,
             b'-' | b'0'..=b'9' => {
                 length = json[offset..].iter().take_while(|byte| b"0123456789+-.eE".contains(byte)).count();
-                if !str::from_utf8(&json[offset..offset + length]).is_ok_and(is_exact) {
+                let number = str::from_utf8(&json[offset..offset + length]);
+                if !number.is_ok_and(is_exact) {
                     return Err(offset);
                 }
             }
@@ -61,6 +65,7 @@ fn scan_object(json: &[u8]) -> Result<usize, usize> {
         }
         offset += length;
     }
+
     Ok(json.len())
 }
 
@@ -70,12 +75,14 @@ fn is_exact(number: &str) -> bool {
     if number.len() <= SAFE_DIGITS && !number.contains(['e', 'E']) {
         return true;
     }
+
     let Ok(parsed) = number.parse::<serde_json::Number>() else { return false };
     let digits = significant_digits(number);
     // Rounding cannot change the exponent without changing the digits.
     if significant_digits(&parsed.to_string()) == digits {
         return true;
     }
+
     let prints_alike = |double: f64| significant_digits(&format!("{double:.*e}", digits.len() - 1)) == digits;
     number.contains(['.', 'e', 'E'])
         && (1..=ROUND_TRIP_DIGITS).contains(&digits.len())

@@ -74,6 +74,7 @@ impl<'de> Visitor<'de> for PlainObjectVisitor {
                 Entry::Occupied(member) => return Err(A::Error::custom(format!("duplicate key `{}`", member.key()))),
             };
         }
+
         Ok(object)
     }
 }

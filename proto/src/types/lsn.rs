@@ -39,7 +39,10 @@ impl FromStr for Lsn {
     fn from_str(text: &str) -> Result<Self, ParseLsnError> {
         let (high, low) = text.split_once('/').ok_or(ParseLsnError)?;
         let parse_hex = |part: &str| u32::from_str_radix(part, 16).map_err(|_| ParseLsnError);
-        Ok(Self(u64::from(parse_hex(high)?) << 32 | u64::from(parse_hex(low)?)))
+
+        let high = u64::from(parse_hex(high)?);
+        let low = u64::from(parse_hex(low)?);
+        Ok(Self(high << 32 | low))
     }
 }
 

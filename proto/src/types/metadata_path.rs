@@ -37,13 +37,15 @@ pub fn parse_member_path(field: &str) -> Result<Vec<String>, String> {
 pub fn parse_path(field: &str) -> Result<MetadataPath, String> {
     let mut rest = field.strip_prefix("metadata.").ok_or("the path must start with `metadata.`")?;
     let mut path = Vec::new();
+
     loop {
-        let name;
-        (name, rest) = split_name(rest)?;
+        let (name, after_name) = split_name(rest)?;
         if name.contains('\0') {
             return Err("a path must not contain NUL".to_owned());
         }
         path.push(PathSegment::Member(name));
+        rest = after_name;
+
         while path.len() <= MAX_PATH_SEGMENTS
             && let Some(after) = rest.strip_prefix("[]")
         {
@@ -53,6 +55,7 @@ pub fn parse_path(field: &str) -> Result<MetadataPath, String> {
         if path.len() > MAX_PATH_SEGMENTS {
             return Err(format!("a path may have at most {MAX_PATH_SEGMENTS} segments"));
         }
+
         if rest.is_empty() {
             return Ok(path);
         }
@@ -69,10 +72,12 @@ fn split_name(text: &str) -> Result<(String, &str), String> {
         let name = strings.next().and_then(Result::ok).ok_or("a quoted name must be a valid JSON string")?;
         return Ok((name, &text[strings.byte_offset()..]));
     }
+
     let (name, rest) = text.split_at(text.find(['.', '[', '"']).unwrap_or(text.len()));
     if name.is_empty() {
         return Err("the path has an empty name".to_owned());
     }
+
     Ok((name.to_owned(), rest))
 }
 

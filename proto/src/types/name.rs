@@ -53,10 +53,12 @@ macro_rules! name {
                 if text.len() > $max {
                     return Err(NameError::TooLong { kind: $kind, bytes: text.len(), max: $max });
                 }
+
                 let valid: fn(&str) -> bool = $valid;
                 if !valid(text) {
                     return Err(NameError::Pattern { kind: $kind, pattern: $pattern });
                 }
+
                 Ok(Self(Arc::from(text)))
             }
 
@@ -171,6 +173,7 @@ pub fn namespace_prefix_end(prefix: &str) -> String {
             return end;
         }
     }
+
     // No character can be incremented. This text is longer than any namespace, and sorts after all.
     char::MAX.to_string().repeat(limits::MAX_NAMESPACE_BYTES / char::MAX.len_utf8() + 1)
 }

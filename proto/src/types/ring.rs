@@ -25,11 +25,14 @@ pub struct ShardRing {
 impl ShardRing {
     /// Builds the ring for `shard_count` shards. A count of 0 is treated as 1.
     pub fn new(shard_count: u32) -> Self {
-        let mut ring = HashRing::with_hasher(Xxh3BuildHasher);
-        let vnodes = (0..shard_count.max(1))
+        let shard_count = shard_count.max(1);
+        let vnodes = (0..shard_count)
             .flat_map(|shard| (0..RING_POINTS).map(move |index| RingPoint { origin: ShardId(shard), index }));
+
+        let mut ring = HashRing::with_hasher(Xxh3BuildHasher);
         ring.batch_add(vnodes.collect());
-        Self { ring, shard_count: shard_count.max(1) }
+
+        Self { ring, shard_count }
     }
 
     pub fn shard_count(&self) -> u32 {

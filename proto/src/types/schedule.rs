@@ -28,14 +28,17 @@ impl CronSchedule {
         if text.len() > limits::MAX_SCHEDULE_BYTES {
             return Err(ScheduleError::TooLong);
         }
+
         let fields: Vec<&str> = text.split_whitespace().collect();
         // `cronexpr` would accept a sixth field as a time zone, but schedules are always in UTC.
         if fields.len() != 5 {
             return Err(ScheduleError::FieldCount { given: fields.len() });
         }
+
         let mut options = ParseOptions::default();
         options.fallback_timezone_option = FallbackTimezoneOption::UTC;
         let parsed = cronexpr::parse_crontab_with(&fields.join(" "), options);
+
         // `cronexpr` marks the error's position in a multi-line message. The last line has the
         // reason.
         let extract_reason = |text: String| text.lines().last().unwrap_or_default().trim_matches([' ', '^']).to_owned();

@@ -45,12 +45,16 @@ impl ShardRange {
     /// Splits the range in half. Returns `None` if it has only one ring point or key bucket.
     pub fn halves(&self) -> Option<[Self; 2]> {
         let (Self::Ring { points: range, .. } | Self::Namespace { buckets: range, .. }) = self;
+        if range.len() <= 1 {
+            return None;
+        }
+
         let middle = range.start.midpoint(range.end);
         let with_range = |range| match self {
             Self::Ring { origin, .. } => Self::Ring { origin: *origin, points: range },
             Self::Namespace { namespace, .. } => Self::Namespace { namespace: namespace.clone(), buckets: range },
         };
-        (range.len() > 1).then(|| [range.start..middle, middle..range.end].map(with_range))
+        Some([range.start..middle, middle..range.end].map(with_range))
     }
 
     /// Returns the namespace of a dedicated shard.
@@ -96,6 +100,7 @@ impl ShardMap {
                 }
             }
         }
+
         map
     }
 

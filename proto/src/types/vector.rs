@@ -90,6 +90,7 @@ impl Vector {
         if bytes.len() % 4 != 0 {
             return Err(VectorError::Base64);
         }
+
         let components = bytes.chunks_exact(4).map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]])).collect();
         Self::new(components)
     }
@@ -129,6 +130,7 @@ impl<'de> Visitor<'de> for VectorVisitor {
         while let Some(component) = seq.next_element::<f64>()? {
             components.push(component as f32);
         }
+
         Vector::new(components).map_err(de::Error::custom)
     }
 
@@ -138,9 +140,11 @@ impl<'de> Visitor<'de> for VectorVisitor {
             if field != "b64" {
                 return Err(de::Error::unknown_field(&field, &["b64"]));
             }
+
             let text: String = map.next_value()?;
             vector = Some(Vector::from_b64(&text).map_err(de::Error::custom)?);
         }
+
         vector.ok_or_else(|| de::Error::missing_field("b64"))
     }
 }

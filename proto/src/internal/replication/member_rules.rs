@@ -154,17 +154,17 @@ pub fn should_accept_state(
     received: &ReplicationState,
     replica: ReplicaId,
 ) -> bool {
-    current.is_none_or(|current| {
-        let has_newer_nonce =
-            received.recorded_nonce(replica).is_some_and(|nonce| current.is_newer_nonce(replica, nonce));
-        received.changed_at > current.changed_at || (received.changed_at == current.changed_at && has_newer_nonce)
-    })
+    let Some(current) = current else { return true };
+
+    let has_newer_nonce = received.recorded_nonce(replica).is_some_and(|nonce| current.is_newer_nonce(replica, nonce));
+    received.changed_at > current.changed_at || (received.changed_at == current.changed_at && has_newer_nonce)
 }
 
 /// Returns the next action that moves a member towards its role in `state`.
 pub fn next_action(state: &ReplicationState, local: &LocalState) -> MemberAction {
     let at_generation = local.position.is_some_and(|position| position.generation == state.generation);
     let lease_expired = local.lease_expired;
+
     match (assigned_role(state, local), local.server) {
         (MemberRole::Primary, PostgresState::Primary) if lease_expired || !at_generation => MemberAction::Stop,
         (MemberRole::Primary, PostgresState::Primary)
@@ -265,6 +265,7 @@ fn assigned_role(state: &ReplicationState, LocalState { replica, restored, .. }:
         GroupPhase::Promoting { candidate } if candidate == *replica => MemberRole::Candidate,
         GroupPhase::Promoting { .. } | GroupPhase::Fencing { .. } => MemberRole::Fenced,
     };
+
     match role {
         // A restored replica may lack acknowledged writes, so it must not become or remain the
         // primary.

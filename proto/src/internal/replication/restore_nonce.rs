@@ -46,8 +46,12 @@ impl LocalNonces {
     #[must_use]
     pub fn advance(self, state: &ReplicationState, replica: ReplicaId, random: u64) -> Self {
         let is_recorded = state.restore_nonces.get(&replica.worker) == Some(&self.current);
+        if !is_recorded {
+            return self;
+        }
+
         let next = RestoreNonce { count: self.current.count + 1, random, ..self.current };
-        if is_recorded { Self { current: next, previous: Some(self.current) } } else { self }
+        Self { current: next, previous: Some(self.current) }
     }
 
     /// Returns true if `nonce` is the current or the previous nonce.
