@@ -29,17 +29,17 @@ pub struct ArchiveHealth {
 
 pub(super) fn archive_findings(groups: &[ArchiveHealth]) -> Vec<Finding> {
     let cluster_archives = groups.iter().any(|group| group.has_data && group.archives);
-    let findings = groups.iter().flat_map(|group| {
-        [
-            failure_finding(group),
-            backup_finding(group),
-            corrupt_backup_finding(group),
-            lost_backups_finding(group),
-            wal_gap_finding(group),
-            incomplete_finding(group, cluster_archives),
-        ]
-    });
-    findings.flatten().collect()
+
+    let mut findings = Vec::new();
+    for group in groups {
+        findings.extend(failure_finding(group));
+        findings.extend(backup_finding(group));
+        findings.extend(corrupt_backup_finding(group));
+        findings.extend(lost_backups_finding(group));
+        findings.extend(wal_gap_finding(group));
+        findings.extend(incomplete_finding(group, cluster_archives));
+    }
+    findings
 }
 
 /// Reports the groups that a restored cluster waits for before it places its shards.
@@ -59,6 +59,7 @@ fn failure_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Optio
     let status = status.as_ref()?;
     let error = status.archive_error.as_ref()?;
     let pending = status.pending_segments;
+
     Some(Finding {
         severity: Severity::Error,
         code: FindingCode::ArchiveFailing,
@@ -73,6 +74,7 @@ fn failure_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Optio
 fn backup_finding(ArchiveHealth { group, status, seconds_without_backup, .. }: &ArchiveHealth) -> Option<Finding> {
     let status = status.as_ref()?;
     let interval = status.backup_interval_seconds;
+
     let detail = match (&status.backup_error, status.backup_age_seconds) {
         (Some(error), _) => format!("the last base backup of group {group} failed: {error}"),
         (None, Some(age)) if age > interval.saturating_mul(MAX_BACKUP_AGE_INTERVALS) => {
@@ -83,11 +85,13 @@ fn backup_finding(ArchiveHealth { group, status, seconds_without_backup, .. }: &
         }
         (None, Some(_) | None) => return None,
     };
+
     let action = if status.backup_running {
         "a base backup is in progress; follow it with `atoll backup status`"
     } else {
         "check the agent's log and the repository, then run `atoll backup base`"
     };
+
     Some(Finding {
         severity: Severity::Warning,
         code: FindingCode::BaseBackupOld,
@@ -115,6 +119,7 @@ fn corrupt_backup_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -
 fn lost_backups_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Option<Finding> {
     let status = status.as_ref().filter(|status| !status.lost_backups.is_empty())?;
     let labels = format_name_list(status.lost_backups.iter().cloned());
+
     Some(Finding {
         severity: if status.restorable_from_unix_ms().is_some() { Severity::Warning } else { Severity::Error },
         code: FindingCode::BaseBackupDamaged,
@@ -153,16 +158,17 @@ fn wal_gap_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Optio
 
 fn incomplete_finding(health: &ArchiveHealth, cluster_archives: bool) -> Option<Finding> {
     let ArchiveHealth { group, has_data, archives, unarchived_workers, .. } = health;
-    let detail = match archives {
-        true if !unarchived_workers.is_empty() => format!(
+    let detail = if *archives && !unarchived_workers.is_empty() {
+        format!(
             "in group {group}, {} would not archive WAL as the primary, although other members do",
             unarchived_workers.join(", ")
-        ),
-        false if *has_data && cluster_archives => {
-            format!("group {group} does not archive although other groups do, so the cluster cannot be restored")
-        }
-        true | false => return None,
+        )
+    } else if !archives && *has_data && cluster_archives {
+        format!("group {group} does not archive although other groups do, so the cluster cannot be restored")
+    } else {
+        return None;
     };
+
     Some(Finding {
         severity: Severity::Warning,
         code: FindingCode::ArchiveIncomplete,

@@ -7,74 +7,9 @@ use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 /// Appends the findings for one group. Workers that are down are reported separately, by
 /// `check_worker`.
 pub(super) fn check_group(group: &GroupHealth, findings: &mut Vec<Finding>) {
-    let GroupHealth { name, has_primary, write_quorum, owns_shards, members, .. } = group;
-    let in_sync = members.iter().filter(|member| member.in_sync);
-    let down: Vec<&str> = in_sync.clone().filter(|member| !member.up).map(|member| member.name.as_str()).collect();
-    let available = group.available_in_sync();
-    let in_sync_count = in_sync.count();
-    let write_quorum = *write_quorum as usize;
-    let group_finding = |severity, code, detail: String, action: String| {
-        let subject = format!("group {name}");
-        Finding { severity, code, subject, detail, action }
-    };
-    if !has_primary {
-        // A promotion requires N - W + 1 in-sync replicas, so that one of them has every
-        // acknowledged write.
-        let fencing_quorum =
-            if in_sync_count < write_quorum { in_sync_count } else { in_sync_count - write_quorum + 1 };
-        let action = if group.is_unverified {
-            "start the group's other workers: since the coordinators restarted, too few of them have \
-             confirmed that the catalog knows the last failover. If the coordinators were not restored from a \
-             backup, `atoll coordinator recover --allow-missing` safely continues without them"
-                .to_owned()
-        } else if available >= fencing_quorum {
-            "a standby is promoted automatically within seconds if the catalog has a leader; if this \
-             persists, check the leader's log"
-                .to_owned()
-        } else if down.is_empty() {
-            format!(
-                "failover requires {fencing_quorum} in-sync replicas with intact data, and has {available}. \
-                 Reattach the most recent data directories of the restored workers; if those are lost, see \
-                 `atoll group accept-loss --help`"
-            )
-        } else {
-            format!(
-                "start {}: failover requires {fencing_quorum} in-sync replicas, and has {available}. If a \
-                 worker is already running, check its agent's log. If the workers are permanently lost, see \
-                 `atoll group accept-loss --help`",
-                down.join(" or ")
-            )
-        };
-        let detail = format!("group {name} has no primary, so it accepts no writes");
-        findings.push(group_finding(Severity::Error, FindingCode::NoPrimary, detail, action));
-    } else if *owns_shards && available < write_quorum {
-        let detail = format!(
-            "group {name} cannot acknowledge writes: its write quorum is {write_quorum}, and the number of \
-             available in-sync replicas is {available}"
-        );
-        let action = if members.iter().all(|member| member.up) {
-            "all workers are up: check that the standbys can connect to the primary's PostgreSQL, and check \
-             their agents' logs"
-        } else if down.is_empty() {
-            "start the workers that are down, or replace them with agents that have the same names and \
-             empty data directories"
-        } else {
-            "start the workers that are down; if their data is lost, see `atoll group accept-loss --help`"
-        };
-        findings.push(group_finding(Severity::Error, FindingCode::WritesBlocked, detail, action.to_owned()));
-    } else if available == write_quorum && available < group.size() {
-        let detail = format!(
-            "group {name} has {available} of {} workers in sync: losing one more blocks its writes",
-            group.size()
-        );
-        let remedy = if available < members.len() {
-            "recover the other workers"
-        } else {
-            "start the agents that have not registered"
-        };
-        let action = format!("{remedy} before you restart anything else (see `atoll group list`)");
-        findings.push(group_finding(Severity::Warning, FindingCode::GroupDegraded, detail, action));
-    }
+    findings.extend(availability_finding(group));
+
+    let GroupHealth { name, members, .. } = group;
     for MemberHealth { name: worker, .. } in members.iter().filter(|member| member.restored) {
         findings.push(Finding {
             severity: Severity::Warning,
@@ -89,6 +24,7 @@ pub(super) fn check_group(group: &GroupHealth, findings: &mut Vec<Finding>) {
                 .to_owned(),
         });
     }
+
     for member in members.iter().filter(|member| member.up && !member.in_sync && !member.restored) {
         let worker = &member.name;
         findings.push(Finding {
@@ -101,6 +37,99 @@ pub(super) fn check_group(group: &GroupHealth, findings: &mut Vec<Finding>) {
                 .to_owned(),
         });
     }
+}
+
+/// Reports a missing primary, or a write quorum that is lost or barely met.
+fn availability_finding(group: &GroupHealth) -> Option<Finding> {
+    let GroupHealth { name, has_primary, write_quorum, owns_shards, members, .. } = group;
+    let write_quorum = *write_quorum as usize;
+    let available = group.available_in_sync();
+    let group_finding = |severity, code, detail: String, action: String| {
+        let subject = format!("group {name}");
+        Finding { severity, code, subject, detail, action }
+    };
+
+    if !has_primary {
+        let detail = format!("group {name} has no primary, so it accepts no writes");
+        return Some(group_finding(Severity::Error, FindingCode::NoPrimary, detail, no_primary_action(group)));
+    }
+
+    if *owns_shards && available < write_quorum {
+        let detail = format!(
+            "group {name} cannot acknowledge writes: its write quorum is {write_quorum}, and the number of \
+             available in-sync replicas is {available}"
+        );
+        let action = writes_blocked_action(group).to_owned();
+        return Some(group_finding(Severity::Error, FindingCode::WritesBlocked, detail, action));
+    }
+
+    if available == write_quorum && available < group.size() {
+        let detail = format!(
+            "group {name} has {available} of {} workers in sync: losing one more blocks its writes",
+            group.size()
+        );
+        let remedy = if available < members.len() {
+            "recover the other workers"
+        } else {
+            "start the agents that have not registered"
+        };
+        let action = format!("{remedy} before you restart anything else (see `atoll group list`)");
+        return Some(group_finding(Severity::Warning, FindingCode::GroupDegraded, detail, action));
+    }
+
+    None
+}
+
+fn no_primary_action(group: &GroupHealth) -> String {
+    let write_quorum = group.write_quorum as usize;
+    let in_sync_count = group.members.iter().filter(|member| member.in_sync).count();
+    let available = group.available_in_sync();
+    let down = in_sync_members_down(group);
+
+    // A promotion requires N - W + 1 in-sync replicas, so that one of them has every
+    // acknowledged write.
+    let fencing_quorum = if in_sync_count < write_quorum { in_sync_count } else { in_sync_count - write_quorum + 1 };
+
+    if group.is_unverified {
+        "start the group's other workers: since the coordinators restarted, too few of them have \
+         confirmed that the catalog knows the last failover. If the coordinators were not restored from a \
+         backup, `atoll coordinator recover --allow-missing` safely continues without them"
+            .to_owned()
+    } else if available >= fencing_quorum {
+        "a standby is promoted automatically within seconds if the catalog has a leader; if this \
+         persists, check the leader's log"
+            .to_owned()
+    } else if down.is_empty() {
+        format!(
+            "failover requires {fencing_quorum} in-sync replicas with intact data, and has {available}. \
+             Reattach the most recent data directories of the restored workers; if those are lost, see \
+             `atoll group accept-loss --help`"
+        )
+    } else {
+        format!(
+            "start {}: failover requires {fencing_quorum} in-sync replicas, and has {available}. If a \
+             worker is already running, check its agent's log. If the workers are permanently lost, see \
+             `atoll group accept-loss --help`",
+            down.join(" or ")
+        )
+    }
+}
+
+fn writes_blocked_action(group: &GroupHealth) -> &'static str {
+    if group.members.iter().all(|member| member.up) {
+        "all workers are up: check that the standbys can connect to the primary's PostgreSQL, and check \
+         their agents' logs"
+    } else if in_sync_members_down(group).is_empty() {
+        "start the workers that are down, or replace them with agents that have the same names and \
+         empty data directories"
+    } else {
+        "start the workers that are down; if their data is lost, see `atoll group accept-loss --help`"
+    }
+}
+
+fn in_sync_members_down(group: &GroupHealth) -> Vec<&str> {
+    let down = group.members.iter().filter(|member| member.in_sync && !member.up);
+    down.map(|member| member.name.as_str()).collect()
 }
 
 #[cfg(test)]

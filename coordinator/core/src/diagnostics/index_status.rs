@@ -76,6 +76,7 @@ impl CollectionTotals {
             let totals = Self::for_agent_index(indexes, report.shard, collection);
             if report.is_up { totals } else { Self { state: IndexState::Unavailable, ..totals } }
         });
+
         Self { text_index: Some(text.index_status()), ..self }
     }
 
@@ -89,6 +90,7 @@ impl CollectionTotals {
         for (position, report) in tables.iter().enumerate() {
             let table = for_table(report);
             totals.state = totals.state.max(table.state);
+
             if report.shard.is_some() || position == 0 {
                 totals.entries += table.entries;
                 totals.bytes += table.bytes;
@@ -96,6 +98,7 @@ impl CollectionTotals {
                 totals.index_bytes += table.index_bytes;
             }
         }
+
         totals
     }
 
@@ -110,8 +113,13 @@ impl CollectionTotals {
                 (IndexKind::Hnsw | IndexKind::Vchordrq, None) => Self { state: IndexState::Building, ..totals },
                 (IndexKind::None, _) => totals,
             };
-            (totals.entries, totals.bytes) = stats.map_or((0, 0), |stats| (stats.rows, stats.bytes));
+
+            if let Some(stats) = stats {
+                totals.entries = stats.rows;
+                totals.bytes = stats.bytes;
+            }
         }
+
         if kind != IndexKind::None && !report.is_up {
             totals.state = IndexState::Unavailable;
         }
@@ -122,6 +130,7 @@ impl CollectionTotals {
         let Some(index) = indexes.iter().find(|index| index.shard == shard && index.collection == *collection) else {
             return Self { state: IndexState::Building, ..Self::default() };
         };
+
         let state = match index.state {
             AgentIndexState::Ready if index.lag_seconds <= MAX_READY_LAG_SECONDS => IndexState::Ready,
             AgentIndexState::Ready | AgentIndexState::Building => IndexState::Building,
@@ -136,11 +145,13 @@ impl CollectionTotals {
         let build =
             status.builds.iter().find(|build| build.shard == table.shard && build.collection == table.collection);
         let is_covered = table.hnsw_ready || (table.rows < HNSW_MIN_ROWS && !status.stats_pending);
+
         let state = match build {
             Some(build) if build.state == HnswBuildState::Failed && !table.hnsw_ready => IndexState::Unavailable,
             None if is_covered => IndexState::Ready,
             Some(_) | None => IndexState::Building,
         };
+
         let built_fraction = build.and_then(|build| build.progress).unwrap_or(0.0);
         let indexed_entries = if is_covered { table.rows } else { (table.rows as f64 * built_fraction) as u64 };
         Self { state, indexed_entries, index_bytes: table.vector_index_bytes, ..Self::default() }

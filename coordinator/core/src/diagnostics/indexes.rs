@@ -29,12 +29,15 @@ pub(super) fn index_findings(worker: &WorkerHealth) -> Vec<Finding> {
     if !worker.up {
         return Vec::new();
     }
+
     let checks = [unavailable_finding, lag_finding, stuck_build_finding, extension_finding];
     checks.into_iter().filter_map(|check| check(worker)).collect()
 }
 
 fn extension_finding(worker: &WorkerHealth) -> Option<Finding> {
-    let collections = format_names(worker.indexes.missing_vectorchord.iter().map(ToString::to_string).collect())?;
+    let names = worker.indexes.missing_vectorchord.iter().map(ToString::to_string).collect();
+    let collections = format_names(names)?;
+
     Some(Finding {
         severity: Severity::Warning,
         code: FindingCode::ExtensionMissing,
@@ -65,8 +68,10 @@ fn unavailable_finding(worker: &WorkerHealth) -> Option<Finding> {
 }
 
 fn lag_finding(worker: &WorkerHealth) -> Option<Finding> {
-    let tables =
-        matching_tables(worker, |index| index.state == AgentIndexState::Ready && index.lag_seconds >= MAX_LAG_SECONDS)?;
+    let is_lagging =
+        |index: &AgentIndexStatus| index.state == AgentIndexState::Ready && index.lag_seconds >= MAX_LAG_SECONDS;
+    let tables = matching_tables(worker, is_lagging)?;
+
     Some(Finding {
         severity: Severity::Warning,
         code: FindingCode::IndexLag,
@@ -89,6 +94,7 @@ fn stuck_build_finding(worker: &WorkerHealth) -> Option<Finding> {
         }
     };
     let builds = format_names(worker.indexes.hnsw_builds.iter().filter_map(describe).collect())?;
+
     Some(Finding {
         severity: Severity::Warning,
         code: FindingCode::IndexBuildStuck,
@@ -107,6 +113,7 @@ fn matching_tables(worker: &WorkerHealth, matches: impl Fn(&AgentIndexStatus) ->
         let indexes = indexes.iter().filter(|index| matches(index));
         names.extend(indexes.map(|index| format!("{} ({kind})", table_name(&index.collection, index.shard))));
     }
+
     format_names(names)
 }
 

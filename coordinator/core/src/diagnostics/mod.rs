@@ -204,8 +204,11 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     findings.extend(catalog_copies::outdated_catalog_finding(&cluster.catalog_status));
     findings.extend(cluster.foreign_workers.iter().map(catalog_copies::foreign_worker_finding));
     check_catalog(cluster, &mut findings);
+    check_placement(cluster, &mut findings);
+    check_convergence(cluster, &mut findings);
     findings.extend(cluster.stalled_coordinators.iter().copied().map(resources::stalled_coordinator_finding));
     findings.extend(cluster.partitions.iter().map(partitions::partition_finding));
+
     // Skip the workers that this coordinator is partitioned from. They are not down, and the local
     // copy of their status is stale.
     let is_partitioned = |worker: &&WorkerHealth| {
@@ -223,24 +226,31 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
         findings.extend(resources::disk_finding(worker));
         findings.extend(indexes::index_findings(worker));
     }
+
     findings.extend(cluster.unreachable_servers.iter().map(|(name, reason)| unreachable_server_finding(name, reason)));
+
     let is_primary_visible =
         |group: &&GroupHealth| partitioned.iter().all(|worker| worker.is_standby || worker.group != group.name);
     for group in cluster.replicated_groups.iter().filter(is_primary_visible) {
         groups::check_group(group, &mut findings);
     }
+
     check_data(cluster, &mut findings);
     findings.extend(archives::archive_findings(&cluster.archives));
     findings.extend(cluster.losses.iter().map(|(group, loss)| losses::loss_finding(group, loss)));
     findings.extend(cluster.stale_copies.iter().filter_map(reference_copies::stale_copy_finding));
+
     for shard_move in &cluster.moves {
         findings.extend(moves::move_finding(shard_move));
     }
+
     for (setting, seconds_left) in &cluster.certificates {
         findings.extend(resources::certificate_finding(setting, *seconds_left));
     }
+
     findings.extend(cluster.coordinator_disk.and_then(resources::coordinator_disk_finding));
     findings.extend(cluster.shared_cache_failure.as_deref().map(unused_cache_finding));
+
     findings.sort_by_key(|finding| finding.severity);
     findings
 }
@@ -289,6 +299,7 @@ fn check_catalog(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
                 .to_owned(),
         });
     }
+
     for (id, url) in &cluster.coordinators_down {
         findings.push(Finding {
             severity: Severity::Error,
@@ -301,7 +312,12 @@ fn check_catalog(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
                 .to_owned(),
         });
     }
-    let ((registered, required), (placed, shards)) = (cluster.groups, cluster.placed_shards);
+}
+
+fn check_placement(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
+    let (registered, required) = cluster.groups;
+    let (placed, shards) = cluster.placed_shards;
+
     // Too few groups matter only before the initial placement, because groups may be removed later.
     // The shard count is 0 while there is no catalog.
     if !cluster.restore_waits_for.is_empty() {
@@ -324,6 +340,9 @@ fn check_catalog(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
             action: "wait for the placement to finish; if this persists, check the leader's log".to_owned(),
         });
     }
+}
+
+fn check_convergence(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
     for (name, state) in &cluster.unconverged_collections {
         let activity = match state {
             CollectionState::Active => "being altered",
@@ -345,6 +364,7 @@ fn check_catalog(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
 fn check_worker(worker: &WorkerHealth, findings: &mut Vec<Finding>) {
     let WorkerHealth { name, group, is_standby, up, pgvector, config_problem, statistics_age_seconds, .. } = worker;
     let subject = || format!("worker {name}");
+
     if !up {
         let (severity, impact) = if *is_standby {
             (Severity::Warning, "it is a standby, and the group's other workers keep running")
@@ -362,6 +382,7 @@ fn check_worker(worker: &WorkerHealth, findings: &mut Vec<Finding>) {
                 .to_owned(),
         });
     }
+
     if let Some(config_problem) = config_problem {
         findings.push(Finding {
             severity: Severity::Error,
@@ -371,6 +392,7 @@ fn check_worker(worker: &WorkerHealth, findings: &mut Vec<Finding>) {
             action: "correct the reported problem; the agent retries automatically".to_owned(),
         });
     }
+
     if parse_version(pgvector).is_none_or(|version| version < MIN_PGVECTOR_VERSION) {
         let (major, minor, patch) = MIN_PGVECTOR_VERSION;
         findings.push(Finding {
@@ -386,6 +408,7 @@ fn check_worker(worker: &WorkerHealth, findings: &mut Vec<Finding>) {
                 .to_owned(),
         });
     }
+
     // Stale statistics are expected while a worker is down.
     if let Some(age) = statistics_age_seconds.filter(|age| *up && *age > MAX_STATISTICS_AGE_SECONDS) {
         findings.push(Finding {
@@ -419,9 +442,8 @@ fn check_data(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
                 .to_owned(),
         });
     }
-    if let Some(finding) = skew_finding(&cluster.shard_rows) {
-        findings.push(finding);
-    }
+
+    findings.extend(skew_finding(&cluster.shard_rows));
     findings.extend(cluster.oversized_shards.iter().filter_map(namespaces::oversized_finding));
     findings.extend(cluster.hot_namespace.as_ref().and_then(|hot| namespaces::hot_finding(hot, cluster.groups.0)));
 }
@@ -429,7 +451,9 @@ fn check_data(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
 fn skew_finding(shard_rows: &[(u32, u64)]) -> Option<Finding> {
     let (shard, rows) = *shard_rows.iter().max_by_key(|(_, rows)| *rows)?;
     let mean = shard_rows.iter().map(|(_, rows)| *rows as f64).sum::<f64>() / shard_rows.len() as f64;
-    (rows >= MIN_SKEW_ROWS && rows as f64 > mean * SKEW_FACTOR).then(|| Finding {
+
+    let is_skewed = rows >= MIN_SKEW_ROWS && rows as f64 > mean * SKEW_FACTOR;
+    is_skewed.then(|| Finding {
         severity: Severity::Info,
         code: FindingCode::ShardSkew,
         subject: format!("shard {shard}"),
@@ -445,7 +469,11 @@ fn skew_finding(shard_rows: &[(u32, u64)]) -> Option<Finding> {
 /// other format.
 fn parse_version(text: &str) -> Option<(u32, u32, u32)> {
     let mut numbers = text.split('.').map(|part| part.parse().ok());
-    Some((numbers.next()??, numbers.next()??, numbers.next().unwrap_or(Some(0))?))
+    let major = numbers.next()??;
+    let minor = numbers.next()??;
+    let patch = numbers.next().unwrap_or(Some(0))?;
+
+    Some((major, minor, patch))
 }
 
 #[cfg(test)]

@@ -33,6 +33,7 @@ pub struct MoveHealth {
 pub(super) fn move_finding(health: &MoveHealth) -> Option<Finding> {
     let MoveHealth { id, shard, attempts, stall, is_terminal } = health;
     let subject = format!("move {id}");
+
     if *is_terminal {
         return Some(Finding {
             severity: Severity::Warning,
@@ -47,6 +48,7 @@ pub(super) fn move_finding(health: &MoveHealth) -> Option<Finding> {
             ),
         });
     }
+
     if let Some(MoveStall { wait_reason, seconds }) = stall
         && *seconds >= STALL_THRESHOLD_SECONDS
     {
@@ -58,6 +60,7 @@ pub(super) fn move_finding(health: &MoveHealth) -> Option<Finding> {
             action: format!("remove the cause (see docs/how-to/runbooks/moves.md), or run `atoll move cancel {id}`"),
         });
     }
+
     (*attempts >= STUCK_ATTEMPTS_THRESHOLD).then(|| Finding {
         severity: Severity::Warning,
         code: FindingCode::MoveStuck,
@@ -76,7 +79,8 @@ pub(super) fn move_finding(health: &MoveHealth) -> Option<Finding> {
 /// Applies [`move_capability_finding`] to a worker. Skips a worker that is down, because its status
 /// is stale.
 pub(super) fn worker_capability_finding(worker: &WorkerHealth) -> Option<Finding> {
-    move_capability_finding(&worker.name, worker.move_capabilities.filter(|_| worker.up)?)
+    let capabilities = worker.move_capabilities.filter(|_| worker.up)?;
+    move_capability_finding(&worker.name, capabilities)
 }
 
 /// Returns a finding that lists the settings and privileges that the server of `worker` lacks for
@@ -88,6 +92,7 @@ pub fn move_capability_finding(worker: &str, capabilities: MoveCapabilities) -> 
         (true, false) => "to",
         (false, false) => "from or to",
     };
+
     let MoveCapabilities {
         logical_wal,
         has_move_role,
@@ -117,9 +122,11 @@ pub fn move_capability_finding(worker: &str, capabilities: MoveCapabilities) -> 
             "grant pg_read_all_stats to the agent's user",
         ),
     ];
+
     let missing = || requirements.iter().filter(|(is_met, _, _)| !is_met);
     let problems: Vec<&str> = missing().map(|(_, problem, _)| *problem).collect();
     let actions: Vec<&str> = missing().map(|(_, _, action)| *action).collect();
+
     Some(Finding {
         severity: Severity::Info,
         code: FindingCode::CannotMoveShards,
@@ -133,18 +140,19 @@ pub fn move_capability_finding(worker: &str, capabilities: MoveCapabilities) -> 
 /// value to the operator, because it also applies to the slots of the operator's own standbys.
 pub(super) fn unbounded_slots_finding(worker: &WorkerHealth) -> Option<Finding> {
     let WorkerHealth { name, up, move_capabilities, .. } = worker;
-    move_capabilities
-        .is_some_and(|capabilities| *up && capabilities.can_be_source() && capabilities.slots_unbounded)
-        .then(|| Finding {
-            severity: Severity::Info,
-            code: FindingCode::SlotsUnbounded,
-            subject: format!("worker {name}"),
-            detail: format!("a stalled move from {name} would retain WAL until the disk is full"),
-            action: "set max_slot_wal_keep_size to a size that the disk can hold, such as 4GB, and reload the \
-             server; a stalled move then fails and the shard stays on its source. The limit also applies to \
-             your own replication slots"
-                .to_owned(),
-        })
+    let capabilities = move_capabilities.filter(|_| *up)?;
+
+    let is_at_risk = capabilities.can_be_source() && capabilities.slots_unbounded;
+    is_at_risk.then(|| Finding {
+        severity: Severity::Info,
+        code: FindingCode::SlotsUnbounded,
+        subject: format!("worker {name}"),
+        detail: format!("a stalled move from {name} would retain WAL until the disk is full"),
+        action: "set max_slot_wal_keep_size to a size that the disk can hold, such as 4GB, and reload the \
+                 server; a stalled move then fails and the shard stays on its source. The limit also applies to \
+                 your own replication slots"
+            .to_owned(),
+    })
 }
 
 pub(super) fn orphaned_rows_finding(worker: &WorkerHealth) -> Option<Finding> {
@@ -167,6 +175,7 @@ pub(super) fn orphaned_rows_finding(worker: &WorkerHealth) -> Option<Finding> {
 pub(super) fn emptied_shards_finding(worker: &WorkerHealth) -> Option<Finding> {
     let WorkerHealth { name, emptied_schemas, .. } = worker;
     let first_schema = emptied_schemas.first()?;
+
     Some(Finding {
         severity: Severity::Error,
         code: FindingCode::ShardEmptied,

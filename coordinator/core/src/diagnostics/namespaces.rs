@@ -50,6 +50,7 @@ impl RequestCounter {
         let total: u64 = self.counts.iter().map(|(_, count)| count).sum();
         let requests_per_second = count / seconds.max(1);
         let percent = count * 100 / total.max(1);
+
         let is_hot = requests_per_second >= MIN_HOT_REQUESTS_PER_SECOND
             && percent >= 50
             && self.counts.len() >= MIN_ACTIVE_NAMESPACES;
@@ -76,12 +77,16 @@ pub(super) fn oversized_finding(suggestion: &ReshardSuggestion) -> Option<Findin
 /// Reports a hot namespace, unless it is already spread or there is no other group to take load.
 pub(super) fn hot_finding(hot: &HotNamespace, groups: u32) -> Option<Finding> {
     let HotNamespace { namespace, requests_per_second, percent, dedicated_shards } = hot;
+    if groups < 2 {
+        return None;
+    }
+
     let command = match dedicated_shards {
-        _ if groups < 2 => return None,
         0 => isolate_command(namespace),
         1 => spread_command(namespace, groups.into()),
         _ => return None,
     };
+
     Some(Finding {
         severity: Severity::Info,
         code: FindingCode::NamespaceHot,

@@ -27,6 +27,7 @@ pub(super) fn partition_finding(partition: &CoordinatorPartition) -> Finding {
             (Severity::Error, "it is not ready, and because it is the leader, moves and collection changes are blocked")
         }
     };
+
     let mut action =
         "repair the network between the coordinator and these workers (its log shows the errors), or stop \
          the coordinator"
@@ -34,6 +35,7 @@ pub(super) fn partition_finding(partition: &CoordinatorPartition) -> Finding {
     if *is_local {
         action.push_str("; query another coordinator for the state of these workers");
     }
+
     Finding {
         severity,
         code: FindingCode::CoordinatorPartitioned,

@@ -24,11 +24,15 @@ pub fn find_partitions(
     reports: &BTreeMap<CoordinatorId, AgentReachability>,
 ) -> BTreeMap<CoordinatorId, BTreeSet<WorkerId>> {
     let is_reachable = |worker: &WorkerId| reports.values().any(|report| report.reachable.contains(worker));
-    let partition_of = |(id, report): (&CoordinatorId, &AgentReachability)| {
+
+    let mut partitions = BTreeMap::new();
+    for (id, report) in reports {
         let workers: BTreeSet<WorkerId> = report.unreachable.iter().copied().filter(is_reachable).collect();
-        (!workers.is_empty()).then_some((*id, workers))
-    };
-    reports.iter().filter_map(partition_of).collect()
+        if !workers.is_empty() {
+            partitions.insert(*id, workers);
+        }
+    }
+    partitions
 }
 
 /// The reason why the catalog leader cannot send commands to a worker.
@@ -52,8 +56,14 @@ pub fn unreachable_cause(
     partitions: &BTreeMap<CoordinatorId, BTreeSet<WorkerId>>,
 ) -> Option<UnreachableCause> {
     let is_partitioned = |id: &CoordinatorId| partitions.get(id).is_some_and(|workers| workers.contains(&worker));
+    if let Some(leader) = leader
+        && is_partitioned(&leader)
+    {
+        return Some(UnreachableCause::LeaderPartitioned(leader));
+    }
+
     let is_down = !is_up && !is_partitioned(&local);
-    leader.filter(is_partitioned).map(UnreachableCause::LeaderPartitioned).or(is_down.then_some(UnreachableCause::Down))
+    is_down.then_some(UnreachableCause::Down)
 }
 
 #[cfg(test)]

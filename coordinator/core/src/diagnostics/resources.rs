@@ -28,6 +28,7 @@ pub(super) fn disk_finding(worker: &WorkerHealth) -> Option<Finding> {
     } else {
         format!("it is below its reserve of {reserve_mib} MiB, so its group accepts only reads and deletes")
     };
+
     Some(Finding {
         severity: Severity::Error,
         code: FindingCode::DiskFilling,
@@ -77,6 +78,7 @@ pub(super) fn certificate_finding(setting: &str, seconds_left: u64) -> Option<Fi
         1 => "less than two days".to_owned(),
         days => format!("{days} days"),
     };
+
     (seconds_left < EXPIRY_THRESHOLD_SECONDS).then(|| Finding {
         severity: Severity::Info,
         code: FindingCode::CertificateExpiring,

@@ -20,6 +20,7 @@ struct IssueDescription {
 pub(super) fn server_finding(worker: &str, issue: &ServerIssue) -> Finding {
     let IssueDescription { severity, code, detail, action } =
         describe(&issue.kind, issue.corrected_seconds_ago.is_some());
+
     let (severity, detail) = match issue.corrected_seconds_ago {
         None => (severity, detail),
         Some(seconds) => {
@@ -27,6 +28,7 @@ pub(super) fn server_finding(worker: &str, issue: &ServerIssue) -> Finding {
             (severity, format!("{detail}; the agent corrected this {seconds} s ago"))
         }
     };
+
     Finding {
         severity,
         code,
@@ -185,6 +187,7 @@ fn describe_pinned_shards(shards: &[PinnedShard]) -> IssueDescription {
     if shards.len() > MAX_LISTED_SHARDS {
         listed.push(format!("and {} more", shards.len() - MAX_LISTED_SHARDS));
     }
+
     IssueDescription {
         severity: Severity::Info,
         code: FindingCode::ShardPinned,
@@ -202,6 +205,7 @@ fn describe_stale_schema(schema: &str, objects: &str, stale_tables: usize) -> Is
         0 => String::new(),
         count => format!("; {count} of its tables hold old entries, which no longer receive writes or deletes"),
     };
+
     IssueDescription {
         severity: Severity::Warning,
         code: FindingCode::StaleSchema,
@@ -217,6 +221,7 @@ fn describe_lock(lock: &TableLock) -> IssueDescription {
     let TableLock { table, mode, pid, user, application, state, age_seconds } = lock;
     let state = state.as_deref().unwrap_or("state hidden");
     let age = age_seconds.map(|seconds| format!(", in its transaction for {seconds} s")).unwrap_or_default();
+
     IssueDescription {
         severity: Severity::Warning,
         code: FindingCode::TableLocked,

@@ -58,19 +58,25 @@ impl StallTracker {
     /// Any progress resets a move's stall time, because an agent keeps reporting an earlier failure
     /// while the retry runs, possibly for hours.
     pub fn advance(&self, elapsed_seconds: u64, observations: impl IntoIterator<Item = MoveObservation>) -> Self {
-        let track = |MoveObservation { id, phase, changed_at, source, target }| {
+        let mut waiting = BTreeMap::new();
+        for MoveObservation { id, phase, changed_at, source, target } in observations {
             let target_counters = target.as_ref().map(|report| (report.rows, report.indexes));
             // In other phases, lag fluctuates with the source's writes while the move waits for
             // something else.
             let lag_bytes =
                 source.as_ref().and_then(|report| report.lag_bytes).filter(|_| phase == MovePhase::CatchingUp);
             let progress = ProgressMarker { changed_at, target_counters, lag_bytes };
-            let wait_reason = source.into_iter().chain(target).find_map(|report| report.wait_reason)?;
+
+            let Some(wait_reason) = source.into_iter().chain(target).find_map(|report| report.wait_reason) else {
+                continue;
+            };
+
             let earlier = self.0.get(&id).filter(|(previous, _)| !progress.has_advanced_since(previous));
             let seconds = earlier.map_or(0, |(_, earlier)| earlier.seconds + elapsed_seconds);
-            Some((id, (progress, MoveStall { wait_reason, seconds })))
-        };
-        Self(observations.into_iter().filter_map(track).collect())
+            waiting.insert(id, (progress, MoveStall { wait_reason, seconds }));
+        }
+
+        Self(waiting)
     }
 
     /// Returns the move's stall, or `None` if the move was not waiting at the last poll.
