@@ -41,7 +41,8 @@ pub fn check(filter: &Filter, pointer: &str) -> Result<Expr, Vec<FieldError>> {
     let mut checker =
         FilterChecker { conditions: 0, nested: 0, values: 0, bytes: 0, path_segments: 0, errors: Vec::new() };
     let expr = checker.check_filter(filter, pointer, 1);
-    for (count, max, unit) in [
+
+    let totals = [
         (checker.conditions, limits::MAX_FILTER_CONDITIONS, "conditions"),
         (checker.nested, MAX_NESTED_FILTERS, "nested filters"),
         (checker.values, limits::MAX_FILTER_TOTAL_VALUES, "values across all metadata lists"),
@@ -55,12 +56,14 @@ pub fn check(filter: &Filter, pointer: &str) -> Result<Expr, Vec<FieldError>> {
             limits::MAX_FILTER_PATH_SEGMENTS,
             "path segments across all exists, prefix, contains and range bounds",
         ),
-    ] {
+    ];
+    for (count, max, unit) in totals {
         if count > max {
             let detail = format!("at most {max} {unit} are allowed");
             checker.errors.push(FieldError { pointer: pointer.to_owned(), detail });
         }
     }
+
     if checker.errors.is_empty() { Ok(expr) } else { Err(checker.errors) }
 }
 
@@ -93,12 +96,16 @@ impl FilterChecker {
             self.reject(pointer, format!("filters may be nested at most {} levels deep", limits::MAX_FILTER_DEPTH));
             return Expr::All(Vec::new());
         }
+
         let mut conjuncts = self.check_clauses(&filter.must, &format!("{pointer}/must"), depth);
         if let Some(should) = &filter.should {
-            conjuncts.push(Expr::Any(self.check_clauses(should, &format!("{pointer}/should"), depth)));
+            let alternatives = self.check_clauses(should, &format!("{pointer}/should"), depth);
+            conjuncts.push(Expr::Any(alternatives));
         }
+
         let excluded = self.check_clauses(&filter.must_not, &format!("{pointer}/must_not"), depth);
-        conjuncts.extend(excluded.into_iter().map(|expr| Expr::Not(Box::new(expr))));
+        conjuncts.extend(excluded.into_iter().map(negate));
+
         Expr::All(conjuncts)
     }
 
@@ -112,29 +119,18 @@ impl FilterChecker {
         if self.conditions > limits::MAX_FILTER_CONDITIONS || self.nested > MAX_NESTED_FILTERS {
             return Expr::All(Vec::new());
         }
-        let FilterClause { filter, field, eq, ne, one_of, not_in, range, exists, any, all, prefix, contains } = clause;
-        let operators = [
-            eq.is_some(),
-            ne.is_some(),
-            one_of.is_some(),
-            not_in.is_some(),
-            range.is_some(),
-            exists.is_some(),
-            any.is_some(),
-            all.is_some(),
-            prefix.is_some(),
-            contains.is_some(),
-        ];
-        let operators = operators.into_iter().filter(|is_set| *is_set).count();
-        if let Some(filter) = filter {
+
+        let operators = count_operators(clause);
+        if let Some(filter) = &clause.filter {
             self.nested += 1;
-            if field.is_some() || operators > 0 {
+            if clause.field.is_some() || operators > 0 {
                 self.reject(pointer, "a nested filter cannot be combined with a field or an operator");
             }
             return self.check_filter(filter, &format!("{pointer}/filter"), depth + 1);
         }
+
         self.conditions += 1;
-        let Some(field) = field else {
+        let Some(field) = &clause.field else {
             return self.reject_expr(pointer, "a condition needs a field");
         };
         if operators != 1 {
@@ -143,19 +139,28 @@ impl FilterChecker {
                 "a condition needs exactly one of eq, ne, in, not_in, range, exists, any, all, prefix, contains",
             );
         }
+
         let field_bytes = json_bytes(field);
         let field = match parse_field(field) {
             Ok(field) => field,
             Err(detail) => return self.reject_expr(&format!("{pointer}/field"), &detail),
         };
+
         self.bytes += json_bytes(clause);
-        if let (FilterField::Metadata(_), Some(values)) =
-            (&field, [one_of, not_in, any, all].into_iter().flatten().next())
-        {
+        let list = [&clause.one_of, &clause.not_in, &clause.any, &clause.all].into_iter().flatten().next();
+        if let (FilterField::Metadata(_), Some(values)) = (&field, list) {
             self.values += values.len();
             self.bytes += values.len() * field_bytes;
         }
+
+        self.check_operator(field, clause, pointer)
+    }
+
+    /// Builds the expression for a condition that has exactly one operator.
+    fn check_operator(&mut self, field: FilterField, clause: &FilterClause, pointer: &str) -> Expr {
+        let FilterClause { eq, ne, one_of, not_in, range, exists, any, all, prefix, contains, .. } = clause;
         let pointer_to = |operator: &str| format!("{pointer}/{operator}");
+
         if let Some(value) = eq {
             return self.check_equality(&field, std::slice::from_ref(value), &pointer_to("eq"));
         }
@@ -168,18 +173,15 @@ impl FilterChecker {
         if let Some(values) = not_in {
             return negate(self.check_equality(&field, values, &pointer_to("not_in")));
         }
+
         if let Some(range) = range {
             return self.check_range(&field, range, &pointer_to("range"));
         }
         if let Some(should_exist) = exists {
-            let expr = match field {
-                FilterField::Metadata(path) => Expr::Predicate(Predicate::MetadataExists(self.count_segments(&path))),
-                FilterField::Tags => Expr::Predicate(Predicate::TagsExist),
-                FilterField::Value => Expr::Predicate(Predicate::ValueExists),
-                FilterField::Key | FilterField::Time(_) => Expr::All(Vec::new()),
-            };
+            let expr = self.check_exists(field);
             return if *should_exist { expr } else { negate(expr) };
         }
+
         // A path with `[]` leads to a list of values, which `any` and `all` treat like an array.
         if matches!(&field, FilterField::Metadata(path) if path.contains(&PathSegment::AnyElement)) {
             if let Some(values) = any {
@@ -199,11 +201,21 @@ impl FilterChecker {
                 self.check_containment(&field, values, &pointer_to("all"), Predicate::MetadataAll, Predicate::TagsAll);
             return if values.is_empty() { Expr::All(Vec::new()) } else { expr };
         }
+
         if let Some(text) = contains {
             return self.check_contains(field, text.clone(), &pointer_to("contains"));
         }
         let text = prefix.clone().unwrap_or_default();
         self.check_prefix(field, text, &pointer_to("prefix"))
+    }
+
+    fn check_exists(&mut self, field: FilterField) -> Expr {
+        match field {
+            FilterField::Metadata(path) => Expr::Predicate(Predicate::MetadataExists(self.count_segments(&path))),
+            FilterField::Tags => Expr::Predicate(Predicate::TagsExist),
+            FilterField::Value => Expr::Predicate(Predicate::ValueExists),
+            FilterField::Key | FilterField::Time(_) => Expr::All(Vec::new()),
+        }
     }
 
     /// Builds the expression for `eq` and `in`. The caller negates it for `ne` and `not_in`.
@@ -214,6 +226,7 @@ impl FilterChecker {
         if !self.check_list_length(values, pointer) {
             return Expr::All(Vec::new());
         }
+
         match field {
             FilterField::Metadata(path) => {
                 self.check_scalars(values, pointer);
@@ -227,6 +240,7 @@ impl FilterChecker {
             FilterField::Value => Expr::Predicate(Predicate::ValueIn(self.sorted_strings(values, pointer))),
             FilterField::Time(time) => {
                 let times = values.iter().filter_map(|value| self.check_time(value, pointer));
+
                 let mut times: Vec<i64> = times.filter(|time| !time.has_sub_micros).map(|time| time.micros).collect();
                 times.sort_unstable();
                 Expr::Predicate(Predicate::TimeIn(*time, times))
@@ -240,6 +254,7 @@ impl FilterChecker {
         if self.conditions > limits::MAX_FILTER_CONDITIONS || self.bytes > limits::MAX_FILTER_BYTES {
             return Expr::All(Vec::new());
         }
+
         Expr::All(values.chunks(1).map(|value| self.check_equality(field, value, pointer)).collect())
     }
 
@@ -251,6 +266,7 @@ impl FilterChecker {
             ("lt", Comparison::Less, lt),
             ("lte", Comparison::LessOrEqual, lte),
         ];
+
         let mut conjuncts = Vec::new();
         let mut metadata_bounds = Vec::new();
         for (name, comparison, bound) in bounds {
@@ -264,6 +280,7 @@ impl FilterChecker {
                 conjuncts.push(self.check_column_bound(field, comparison, bound, &pointer));
             }
         }
+
         // The bounds form one predicate, because the same array element must satisfy them all.
         if let FilterField::Metadata(path) = field
             && !metadata_bounds.is_empty()
@@ -273,6 +290,7 @@ impl FilterChecker {
         if conjuncts.is_empty() {
             return self.reject_expr(pointer, "a range needs at least one of gt, gte, lt, lte");
         }
+
         Expr::All(conjuncts)
     }
 
@@ -293,6 +311,7 @@ impl FilterChecker {
                 let Some(FilterTime { micros, has_sub_micros }) = self.check_time(bound, pointer) else {
                     return Expr::All(Vec::new());
                 };
+
                 let comparison = match comparison {
                     // The bound was rounded down to a whole microsecond. Adjust the operator so
                     // that the same entries match.
@@ -340,6 +359,7 @@ impl FilterChecker {
         if !self.check_list_length(values, pointer) {
             return Expr::All(Vec::new());
         }
+
         match field {
             FilterField::Metadata(path) => {
                 self.check_scalars(values, pointer);
@@ -354,6 +374,7 @@ impl FilterChecker {
 
     fn check_prefix(&mut self, field: FilterField, text: String, pointer: &str) -> Expr {
         self.check_no_nul(&text, pointer);
+
         match field {
             FilterField::Metadata(path) => Expr::Predicate(Predicate::MetadataPrefix(self.count_segments(&path), text)),
             FilterField::Tags => Expr::Predicate(Predicate::TagsPrefix(text)),
@@ -365,6 +386,7 @@ impl FilterChecker {
 
     fn check_contains(&mut self, field: FilterField, text: String, pointer: &str) -> Expr {
         self.check_no_nul(&text, pointer);
+
         Expr::Predicate(match field {
             FilterField::Metadata(path) => Predicate::MetadataContains(self.count_segments(&path), text),
             FilterField::Tags => Predicate::TagsContains(text),
@@ -377,10 +399,9 @@ impl FilterChecker {
     fn check_list_length(&mut self, values: &[Value], pointer: &str) -> bool {
         let fits = values.len() <= limits::MAX_FILTER_LIST_VALUES;
         if !fits {
-            self.reject(
-                pointer,
-                format!("at most {} values are allowed, {} given", limits::MAX_FILTER_LIST_VALUES, values.len()),
-            );
+            let detail =
+                format!("at most {} values are allowed, {} given", limits::MAX_FILTER_LIST_VALUES, values.len());
+            self.reject(pointer, detail);
         }
         fits
     }
@@ -409,6 +430,7 @@ impl FilterChecker {
                 None => self.reject(pointer, "expected a string"),
             }
         }
+
         texts.sort_unstable();
         texts.dedup();
         texts
@@ -434,6 +456,25 @@ impl FilterChecker {
     }
 }
 
+fn count_operators(clause: &FilterClause) -> usize {
+    let FilterClause { filter: _, field: _, eq, ne, one_of, not_in, range, exists, any, all, prefix, contains } =
+        clause;
+    let operators = [
+        eq.is_some(),
+        ne.is_some(),
+        one_of.is_some(),
+        not_in.is_some(),
+        range.is_some(),
+        exists.is_some(),
+        any.is_some(),
+        all.is_some(),
+        prefix.is_some(),
+        contains.is_some(),
+    ];
+
+    operators.into_iter().filter(|is_set| *is_set).count()
+}
+
 fn json_bytes(part: &impl Serialize) -> usize {
     serde_json::to_vec(part).expect("a filter that was parsed from JSON can be serialized").len()
 }
@@ -447,6 +488,7 @@ fn metadata_bound(bound: &Value) -> Option<Bound> {
     if let Value::Number(number) = bound {
         return Some(Bound::Number(number.to_string()));
     }
+
     let text = bound.as_str()?.to_owned();
     Some(match parse_instant(&text) {
         Some(nanos) => Bound::Timestamp { text, nanos },

@@ -30,6 +30,7 @@ fn fold(parts: &[Expr], absorbing: bool) -> Option<bool> {
             None => result = None,
         }
     }
+
     result
 }
 

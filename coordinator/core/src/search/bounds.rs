@@ -20,6 +20,7 @@ const SQL_DISTANCE_ERROR: f64 = 1e-4;
 pub fn fetch_threshold<'a>(responses: impl Iterator<Item = &'a CandidateResponse>, neighbours: u32) -> f64 {
     let mut upper_bounds: Vec<f64> =
         responses.flat_map(|response| &response.candidates).map(|candidate| candidate.upper_bound).collect();
+
     match (neighbours as usize).checked_sub(1).filter(|last| *last < upper_bounds.len()) {
         Some(last) => *upper_bounds.select_nth_unstable_by(last, f64::total_cmp).1,
         None => f64::INFINITY,
@@ -66,6 +67,7 @@ pub fn is_complete(merged: &MergeResult<impl MergeCandidate>, limits: MergeLimit
     if bound == f64::INFINITY {
         return true;
     }
+
     // A row at the same distance as the last hit could precede it by its key.
     let bound = bound - bound.abs() * 1e-9 - 1e-15;
     match merged.hits.get(limits.k.saturating_sub(1)) {
@@ -85,9 +87,10 @@ pub fn ends_at_or_before(
     limits: MergeLimits,
     candidate: &Candidate,
 ) -> bool {
+    let Some(last) = merged.hits.get(limits.k.saturating_sub(1)) else { return false };
+
     let boundary = (candidate.lower_bound, candidate.namespace.as_str(), candidate.key.as_str());
-    let last = merged.hits.get(limits.k.saturating_sub(1));
-    last.is_some_and(|last| (last.distance(), last.namespace(), last.key()) <= boundary)
+    (last.distance(), last.namespace(), last.key()) <= boundary
 }
 
 /// A round with the agent's index that did not prove its result complete.
@@ -108,7 +111,9 @@ pub fn widen(round: IncompleteRound) -> Option<u32> {
     let factor = (2.0 / round.proven_share).clamp(4.0, 32.0);
     let neighbours = ((f64::from(round.neighbours) * factor) as u32).min(MAX_NEIGHBOURS);
     let is_cheaper = round.exact_cost_us.is_none_or(|exact| f64::from(neighbours) * CANDIDATE_COST < exact);
-    (round.number < MAX_INDEX_ROUNDS && neighbours > round.neighbours && is_cheaper).then_some(neighbours)
+
+    let can_widen = round.number < MAX_INDEX_ROUNDS && neighbours > round.neighbours;
+    (can_widen && is_cheaper).then_some(neighbours)
 }
 
 #[cfg(test)]

@@ -66,11 +66,13 @@ fn dot(a: &[f32], b: &[f32]) -> f64 {
     let mut sums = [0.0_f64; LANES];
     let (a_chunks, a_rest) = a.as_chunks::<LANES>();
     let (b_chunks, b_rest) = b.as_chunks::<LANES>();
+
     for i in 0..a_chunks.len().min(b_chunks.len()) {
         for lane in 0..LANES {
             sums[lane] += f64::from(a_chunks[i][lane]) * f64::from(b_chunks[i][lane]);
         }
     }
+
     let rest: f64 = a_rest.iter().zip(b_rest).map(|(x, y)| f64::from(*x) * f64::from(*y)).sum();
     sums.iter().sum::<f64>() + rest
 }
@@ -79,11 +81,13 @@ fn dot(a: &[f32], b: &[f32]) -> f64 {
 fn squared_norm(a: &[f32]) -> f64 {
     let mut sums = [0.0_f64; LANES];
     let (chunks, rest) = a.as_chunks::<LANES>();
+
     for x in chunks {
         for lane in 0..LANES {
             sums[lane] += f64::from(x[lane]) * f64::from(x[lane]);
         }
     }
+
     let rest: f64 = rest.iter().map(|x| f64::from(*x) * f64::from(*x)).sum();
     sums.iter().sum::<f64>() + rest
 }
@@ -93,12 +97,14 @@ fn squared_l2(a: &[f32], b: &[f32]) -> f64 {
     let mut sums = [0.0_f64; LANES];
     let (a_chunks, a_rest) = a.as_chunks::<LANES>();
     let (b_chunks, b_rest) = b.as_chunks::<LANES>();
+
     for i in 0..a_chunks.len().min(b_chunks.len()) {
         for lane in 0..LANES {
             let difference = f64::from(a_chunks[i][lane]) - f64::from(b_chunks[i][lane]);
             sums[lane] += difference * difference;
         }
     }
+
     let pairs = a_rest.iter().zip(b_rest);
     let rest: f64 = pairs.map(|(x, y)| (f64::from(*x) - f64::from(*y)).powi(2)).sum();
     sums.iter().sum::<f64>() + rest

@@ -32,15 +32,18 @@ impl GroupBy {
 /// of fractions are removed. Parsing the numbers instead would round the long ones.
 pub fn group_key(jsonb_text: &str) -> String {
     let trim_fraction = |key: &mut String| key.truncate(key.trim_end_matches('0').trim_end_matches('.').len());
+
     let mut key = String::with_capacity(jsonb_text.len());
     let mut in_string = false;
     let mut is_escaped = false;
     let mut in_fraction = false;
+
     for character in jsonb_text.chars() {
         if in_fraction && !character.is_ascii_digit() {
             trim_fraction(&mut key);
             in_fraction = false;
         }
+
         match character {
             _ if is_escaped => is_escaped = false,
             '\\' => is_escaped = true,
@@ -50,6 +53,7 @@ pub fn group_key(jsonb_text: &str) -> String {
         }
         key.push(character);
     }
+
     if in_fraction {
         trim_fraction(&mut key);
     }

@@ -57,6 +57,7 @@ pub fn merge<T: MergeCandidate>(mut candidates: Vec<T>, limits: MergeLimits) -> 
     candidates.retain(|candidate| !candidate.distance().is_nan());
     candidates.sort_unstable_by(compare_candidates);
     candidates.dedup_by(|a, b| compare_candidates(a, b).is_eq());
+
     let mut hits = Vec::with_capacity(limits.k.min(candidates.len()));
     let mut cut_by_score = false;
     let mut group_counts: HashMap<Box<str>, usize> = HashMap::new();
@@ -71,17 +72,20 @@ pub fn merge<T: MergeCandidate>(mut candidates: Vec<T>, limits: MergeLimits) -> 
             }
             *count += 1;
         }
+
         // Compare the score that the client sees, so that a hit at exactly `min_score` is returned.
         // Scores fall as distances grow, so no later candidate can qualify.
         if limits.min_score.is_some_and(|threshold| score(limits.metric, candidate.distance()) < threshold) {
             cut_by_score = true;
             break;
         }
+
         hits.push(candidate);
         if hits.len() == limits.k {
             break;
         }
     }
+
     MergeResult { hits, cut_by_score }
 }
 

@@ -48,7 +48,8 @@ impl SearchParams {
 
     /// Returns the profile, unless another setting takes precedence.
     pub fn profile_used(&self) -> Option<SearchProfile> {
-        (!self.exact && self.ef.is_none() && self.target_recall.is_none()).then_some(self.profile)
+        let is_overridden = self.exact || self.ef.is_some() || self.target_recall.is_some();
+        (!is_overridden).then_some(self.profile)
     }
 
     /// Returns the width of the error bounds in standard deviations (RaBitQ's ε), for the quantized
@@ -83,7 +84,9 @@ impl SearchParams {
             ..=0.99 => 250,
             _ => 500,
         };
-        self.ef.unwrap_or(for_recall).max((f64::from(self.k) * self.overfetch).ceil() as u32)
+        let min_ef = (f64::from(self.k) * self.overfetch).ceil() as u32;
+
+        self.ef.unwrap_or(for_recall).max(min_ef)
     }
 
     /// Returns the `LIMIT` of a statement that orders by distance. In a grouped search, it leaves
@@ -91,6 +94,7 @@ impl SearchParams {
     pub fn row_limit(&self, strategy: SearchStrategy) -> u32 {
         let rows_per_hit = self.per_group.map_or(1, |max_hits| (max_hits + NEAR_TIES_PER_GROUP).div_ceil(max_hits));
         let limit = self.k * rows_per_hit + NEAR_TIES;
+
         match strategy {
             // An HNSW scan cannot skip the rows of a full group, so it returns more of what it found.
             SearchStrategy::Hnsw { ef } if self.per_group.is_some() => limit.max(ef / 2),

@@ -26,19 +26,20 @@ pub struct ExpectedPlan {
 pub fn warnings(expected: ExpectedPlan, plan: &Value) -> Vec<SearchWarning> {
     let mut summary = PlanSummary::default();
     summary.visit(&plan["Plan"]);
+
     let mut warnings = Vec::new();
     let mut warn = |code, detail| warnings.push(SearchWarning { code, shards: vec![expected.shard], detail });
     if expected.uses_hnsw && !summary.uses_hnsw {
         warn(WarningCode::IndexNotUsed, "PostgreSQL sorts the rows instead of scanning the vector index".to_owned());
     }
+
     let is_large = expected.table_rows.is_some_and(|rows| rows >= MIN_SEQ_SCAN_WARNING_ROWS);
     if !expected.all_namespaces && is_large && !summary.sequential_scans.is_empty() {
         let tables = summary.sequential_scans.join(", ");
-        warn(
-            WarningCode::SequentialScan,
-            format!("PostgreSQL scans {tables} sequentially although only some rows are needed"),
-        );
+        let detail = format!("PostgreSQL scans {tables} sequentially although only some rows are needed");
+        warn(WarningCode::SequentialScan, detail);
     }
+
     warnings
 }
 
@@ -55,9 +56,12 @@ impl PlanSummary {
         if text("Node Type") == "Seq Scan" {
             push_unique(&mut self.sequential_scans, text("Relation Name"));
         }
+
         // The recursion is bounded, because Atoll generates the statements and so controls their
         // depth.
-        node["Plans"].as_array().into_iter().flatten().for_each(|child| self.visit(child));
+        for child in node["Plans"].as_array().into_iter().flatten() {
+            self.visit(child);
+        }
     }
 }
 

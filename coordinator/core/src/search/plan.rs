@@ -196,8 +196,11 @@ pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
     let exact_cost_us = input.rows.map(|_| exact_cost + tokenizing_cost(input));
     let exact =
         |reason| ShardPlan { strategy: SearchStrategy::Exact, reason, row_path, exact_cost_us, index_cost_us: None };
+    if params.exact {
+        return exact("the request asks for an exact search");
+    }
+
     let indexed = match input.index {
-        _ if params.exact => Err("the request asks for an exact search"),
         UsableIndex::None => Err("the table has no vector index"),
         UsableIndex::Quantized | UsableIndex::Text => agent_scan(params, input),
         UsableIndex::Hnsw => hnsw_scan(params, input),
@@ -207,6 +210,7 @@ pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
         Ok(indexed) => indexed,
         Err(reason) => return exact(reason),
     };
+
     let is_forced = match strategy {
         // Always use the index here: one statement then covers all of a worker's shards, and stale
         // row counts cannot cause a bad plan.
@@ -214,33 +218,52 @@ pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
         SearchStrategy::Hnsw { .. } => params.ef.is_some(),
         SearchStrategy::Exact | SearchStrategy::Vchordrq => false,
     };
-    let (strategy, reason) = match (row_path, exact_cost_us) {
-        (RowPath::Filter | RowPath::Both, Some(exact)) if exact < cost && !is_forced => {
+    let prefers_exact = !is_forced && exact_cost_us.is_some_and(|exact| exact < cost);
+
+    let (strategy, reason) = match row_path {
+        RowPath::Filter | RowPath::Both if prefers_exact => {
             (SearchStrategy::Exact, "few rows match, and a GIN index finds them")
         }
-        (RowPath::Namespaces | RowPath::Any, Some(exact)) if exact < cost && !is_forced => {
+        RowPath::Namespaces | RowPath::Any if prefers_exact => {
             (SearchStrategy::Exact, "scanning the rows costs less than using the index")
         }
-        _ if input.index == UsableIndex::Text => (strategy, "the text index is preferred to tokenizing the rows"),
-        _ => (strategy, "the vector index is preferred to scanning the rows"),
+        RowPath::Filter | RowPath::Both | RowPath::Namespaces | RowPath::Any => (strategy, index_reason(input.index)),
     };
+
     ShardPlan { strategy, reason, row_path, exact_cost_us, index_cost_us: Some(cost) }
+}
+
+fn index_reason(index: UsableIndex) -> &'static str {
+    if index == UsableIndex::Text {
+        "the text index is preferred to tokenizing the rows"
+    } else {
+        "the vector index is preferred to scanning the rows"
+    }
 }
 
 fn cheapest_exact_scan(input: &ShardInput) -> (RowPath, f64) {
     let rows = input.rows.unwrap_or_default() as f64;
     let scan = (RowPath::Namespaces, rows * EXACT_ROW_COST);
+
     let Some(filter) = input.filter else { return scan };
     let Some(Selectivity { matching, indexed }) = filter.selectivity else {
         return (RowPath::Any, scan.1 + rows * FILTER_ROW_COST);
     };
     let Some(indexed) = indexed else { return scan };
+
     let indexed_rows = indexed * input.table_rows as f64;
     let by_filter = (RowPath::Filter, GIN_SCAN_COST + indexed_rows * GIN_ROW_COST);
     let bitmaps = 2.0 * GIN_SCAN_COST + (indexed_rows + rows) * BITMAP_ROW_COST;
     let by_both = (RowPath::Both, bitmaps + rows * indexed.max(matching) * GIN_ROW_COST);
-    let paths = (input.scope == ScopeKind::One).then_some(by_both).into_iter().chain([by_filter]);
-    paths.fold(scan, |best, path| if path.1 < best.1 { path } else { best })
+
+    let mut cheapest = scan;
+    if input.scope == ScopeKind::One && by_both.1 < cheapest.1 {
+        cheapest = by_both;
+    }
+    if by_filter.1 < cheapest.1 {
+        cheapest = by_filter;
+    }
+    cheapest
 }
 
 /// Returns the cost that a keyword search adds to an exact scan.
@@ -258,11 +281,13 @@ fn agent_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrate
     if params.groups_by_namespace && input.scope != ScopeKind::Range && input.index == UsableIndex::Quantized {
         return Err("hits are limited per namespace");
     }
+
     // One extra neighbour makes up for a deleted row, or for the entry that `like` refers to.
     let neighbours = rows_needed(params.k, group_pass_rate(params)) + 1;
     if neighbours > MAX_NEIGHBOURS {
         return Err("too few candidates would pass the filter");
     }
+
     let shared = (QUANTIZED_SEARCH_COST + f64::from(neighbours) * CANDIDATE_COST) / input.shard_count as f64;
     let cost = shared + QUANTIZED_TABLE_COST + input.rows.unwrap_or_default() as f64 * QUANTIZED_ROW_COST;
     Ok((SearchStrategy::AgentIndex { neighbours }, cost))
@@ -281,8 +306,10 @@ fn hnsw_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStrateg
             EF_STEPS.into_iter().find(|ef| *ef >= needed).ok_or("hnsw.ef_search cannot be raised far enough")?
         }
     };
+
     let depth = (input.table_rows.max(2) as f64).log2();
-    Ok((SearchStrategy::Hnsw { ef }, 60.0 + f64::from(ef) * 0.045 * depth * depth))
+    let cost = 60.0 + f64::from(ef) * 0.045 * depth * depth;
+    Ok((SearchStrategy::Hnsw { ef }, cost))
 }
 
 /// Returns the strategy and cost of using the VectorChord index, or the reason why it cannot be
@@ -292,6 +319,7 @@ fn vchordrq_scan(params: &SearchParams, input: &ShardInput) -> Result<(SearchStr
     if rows > MAX_VCHORDRQ_ROWS {
         return Err("too few candidates would pass the filter");
     }
+
     let cost = VCHORDRQ_SCAN_COST + input.table_rows as f64 * VCHORDRQ_CODE_COST + f64::from(rows) * VCHORDRQ_ROW_COST;
     Ok((SearchStrategy::Vchordrq, cost))
 }
@@ -302,12 +330,14 @@ fn index_rows_needed(params: &SearchParams, input: &ShardInput) -> Result<u32, &
     if params.groups_by_namespace {
         return Err("hits are limited per namespace");
     }
+
     let matching = match input.filter.map(|filter| filter.selectivity) {
         None => 1.0,
         Some(Some(selectivity)) => selectivity.matching,
         Some(None) => UNKNOWN_PASS_RATE,
     };
     let in_scope = input.rows.map_or(1.0, |rows| (rows as f64 / input.table_rows.max(1) as f64).min(1.0));
+
     Ok(rows_needed(params.k, in_scope * matching * group_pass_rate(params)))
 }
 

@@ -21,6 +21,7 @@ impl RecallCounter {
     /// `max_hits` true hits is scaled down to that weight.
     pub fn add(&mut self, max_hits: u32, found: u32, expected: u32) {
         let weight = if expected > max_hits { f64::from(max_hits) / f64::from(expected) } else { 1.0 };
+
         self.searches += 1.0;
         self.found += weight * f64::from(found.min(expected));
         self.expected += weight * f64::from(expected);
@@ -48,10 +49,12 @@ impl RecallCounter {
     /// hits.
     pub fn upper_bound(&self) -> f64 {
         let Some(recall) = self.recall() else { return 1.0 };
+
         let trials = self.expected / HITS_PER_TRIAL;
         let z_squared = Z_SCORE * Z_SCORE;
         let center = recall + z_squared / (2.0 * trials);
         let spread = (recall * (1.0 - recall) / trials + z_squared / (4.0 * trials * trials)).sqrt();
+
         ((center + Z_SCORE * spread) / (1.0 + z_squared / trials)).clamp(0.0, 1.0)
     }
 }
@@ -73,9 +76,11 @@ impl HitDistances {
     /// Returns how many hits of the exact result `truth` this search found.
     pub fn count_found(&self, truth: &Self) -> u32 {
         let Some(farthest) = truth.0.last() else { return 0 };
+
         let count = |hits: &Self, order| {
             hits.0.iter().filter(|distance| (*distance).partial_cmp(farthest) == Some(order)).count()
         };
+
         // An extra hit that ties with the last true hit does not make up for a missed nearer hit.
         let tied = count(self, Ordering::Equal).min(count(truth, Ordering::Equal));
         (count(self, Ordering::Less) + tied).min(truth.count()) as u32

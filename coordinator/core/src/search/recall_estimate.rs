@@ -43,12 +43,14 @@ impl RecallTracker {
         self.counter.decay(DECAY_FACTOR);
         // Cap the weight, so that a few searches with a large k do not outweigh all others.
         self.counter.add(MAX_WEIGHTED_HITS, found, expected);
+
         let was_below_target = self.below_target;
         if self.counter.searches() >= MIN_SEARCHES && self.counter.upper_bound() < self.target_recall {
             self.below_target = true;
         } else if self.counter.recall().is_some_and(|recall| recall >= self.target_recall) {
             self.below_target = false;
         }
+
         match (was_below_target, self.below_target) {
             (false, true) => RecallTransition::FellBelowTarget,
             (true, false) => RecallTransition::Recovered,

@@ -48,8 +48,11 @@ impl TableSample {
             *row_counts.entry(namespace).or_default() += 1;
         }
         let namespaces: Arc<[(String, u32)]> = row_counts.into_iter().collect();
+
         let namespace_index = |row: &SampledRow| namespaces.partition_point(|(name, _)| *name < row.namespace);
-        Self { rows: rows.into_iter().map(|row| (namespace_index(&row), row)).collect(), namespaces }
+        let rows = rows.into_iter().map(|row| (namespace_index(&row), row)).collect();
+
+        Self { rows, namespaces }
     }
 
     /// Returns the approximate memory use, including the cached estimates of `cached_filters`
@@ -60,6 +63,7 @@ impl TableSample {
             let value = row.value.as_ref().map_or(0, String::len);
             size_of::<SampledRow>() + row.namespace.len() + row.key.len() + value + tags + map_bytes(&row.metadata)
         });
+
         let namespace_bytes = size_of::<(String, u32)>() + cached_filters * size_of::<MatchCount>();
         rows.chain(self.namespaces.iter().map(|(name, _)| namespace_bytes + name.len())).sum()
     }
@@ -72,16 +76,19 @@ impl TableSample {
     pub fn evaluate(&self, filter: Option<&Expr>, is_visible: impl Fn(&str) -> bool) -> SelectivityEstimate {
         let visible: Vec<bool> = self.namespaces.iter().map(|(name, _)| is_visible(name)).collect();
         let mut estimate = SelectivityEstimate::new(self.namespaces.clone());
+
         let mut total_comparisons = 0;
         for (namespace_index, row) in self.rows.iter().filter(|(namespace_index, _)| visible[*namespace_index]) {
             total_comparisons += filter.map_or(0, |filter| max_comparisons(filter, row));
             if total_comparisons > MAX_COMPARISONS {
                 break;
             }
+
             let indexed = filter.and_then(|filter| indexed_part_matches(filter, row));
             let matches = indexed != Some(false) && filter.is_none_or(|filter| row_matches(filter, row));
             estimate.record(*namespace_index, matches, indexed);
         }
+
         estimate
     }
 }
@@ -176,6 +183,7 @@ fn predicate_matches(predicate: &Predicate, row: &SampledRow) -> bool {
         TimeField::Created => row.created_micros,
         TimeField::Updated => row.updated_micros,
     };
+
     match predicate {
         Predicate::MetadataEq(path, value) => found(path).any(|actual| json_eq(actual, value)),
         Predicate::MetadataIn(path, values) => {
@@ -209,10 +217,15 @@ fn predicate_matches(predicate: &Predicate, row: &SampledRow) -> bool {
 /// Returns the values that `path` leads to. Names are object keys, never array indexes.
 fn values_at<'a>(metadata: &'a Map<String, Value>, path: &[PathSegment]) -> Vec<&'a Value> {
     let Some((PathSegment::Member(first), inner)) = path.split_first() else { return Vec::new() };
-    inner.iter().fold(Vec::from_iter(metadata.get(first)), |values, segment| match segment {
-        PathSegment::Member(name) => values.into_iter().filter_map(|value| value.get(name)).collect(),
-        PathSegment::AnyElement => values.into_iter().flat_map(elements).collect(),
-    })
+
+    let mut values = Vec::from_iter(metadata.get(first));
+    for segment in inner {
+        values = match segment {
+            PathSegment::Member(name) => values.into_iter().filter_map(|value| value.get(name)).collect(),
+            PathSegment::AnyElement => values.into_iter().flat_map(elements).collect(),
+        };
+    }
+    values
 }
 
 /// Returns the values that `path` leads to, each followed by its elements if it is an array.

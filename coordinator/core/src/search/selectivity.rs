@@ -39,8 +39,10 @@ impl SelectivityEstimate {
     /// Records an evaluated row. `indexed` is the result of the filter's GIN-indexable part, if
     /// any.
     pub(super) fn record(&mut self, namespace_index: usize, matches: bool, indexed: Option<bool>) {
-        self.matching[namespace_index] = self.matching[namespace_index].plus(MatchCount::new(1, matches));
-        self.table = self.table.plus(MatchCount::new(1, matches));
+        let row = MatchCount::new(1, matches);
+        self.matching[namespace_index] = self.matching[namespace_index].plus(row);
+        self.table = self.table.plus(row);
+
         if let Some(indexed) = indexed {
             self.indexed = self.indexed.plus(MatchCount::new(1, indexed));
         }
@@ -71,8 +73,10 @@ impl SelectivityEstimate {
         if scope.total >= MIN_SCOPE_ROWS {
             return scope.share();
         }
-        (f64::from(scope.matched) + self.table.share() * PRIOR_WEIGHT_ROWS)
-            / (f64::from(scope.total) + PRIOR_WEIGHT_ROWS)
+
+        let matched = f64::from(scope.matched) + self.table.share() * PRIOR_WEIGHT_ROWS;
+        let total = f64::from(scope.total) + PRIOR_WEIGHT_ROWS;
+        matched / total
     }
 
     /// Returns the share of the table's rows that the GIN indexes would return, or `None` if they

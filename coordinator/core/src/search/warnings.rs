@@ -49,38 +49,43 @@ pub fn warnings(evidence: &SearchEvidence<'_>) -> Vec<SearchWarning> {
         }
     };
     let is_large = |shard: &ShardEvidence<'_>| shard.explained.rows.is_some_and(|rows| rows >= LARGE_SCAN_ROWS);
-    warn(WarningCode::StatisticsMissing, "the agent has not counted the rows yet", &|shard| {
-        shard.explained.rows.is_none()
+
+    let detail = "the agent has not counted the rows yet";
+    warn(WarningCode::StatisticsMissing, detail, &|shard| shard.explained.rows.is_none());
+
+    let detail = "the row counts are old; check that the agent and its server are running";
+    warn(WarningCode::StatisticsOld, detail, &|shard| {
+        shard.statistics_age_seconds.is_some_and(|age| age > STALE_STATISTICS_SECONDS)
     });
-    warn(
-        WarningCode::StatisticsOld,
-        "the row counts are old; check that the agent and its server are running",
-        &|shard| shard.statistics_age_seconds.is_some_and(|age| age > STALE_STATISTICS_SECONDS),
-    );
-    warn(WarningCode::IndexMissing, "the vector index is not built; see `atoll status` and `atoll doctor`", &|shard| {
-        shard.lacks_hnsw_index && is_large(shard)
-    });
-    warn(WarningCode::FellBack, "an exact scan replaced the index; each shard's details have the cause", &|shard| {
-        shard.run().is_some_and(|run| run.fallback.is_some())
-    });
-    warn(WarningCode::IndexLagging, "many recent writes are not indexed yet, so PostgreSQL scanned them", &|shard| {
+
+    let detail = "the vector index is not built; see `atoll status` and `atoll doctor`";
+    warn(WarningCode::IndexMissing, detail, &|shard| shard.lacks_hnsw_index && is_large(shard));
+
+    let detail = "an exact scan replaced the index; each shard's details have the cause";
+    warn(WarningCode::FellBack, detail, &|shard| shard.run().is_some_and(|run| run.fallback.is_some()));
+
+    let detail = "many recent writes are not indexed yet, so PostgreSQL scanned them";
+    warn(WarningCode::IndexLagging, detail, &|shard| {
         shard.run().is_some_and(|run| run.tail_rows.is_some_and(|rows| rows >= LARGE_SCAN_ROWS))
     });
+
     let detail = "the filter keeps under 1 % of the scanned rows; a tag or a metadata equality would use an index";
     warn(WarningCode::FilterSelective, detail, &|shard| evidence.filtered && is_large(shard) && shard.keeps_few_rows());
+
     let slow_ms = slow_threshold_ms(evidence);
-    warn(WarningCode::ShardSlow, "the shard took over 3 times the median, and the search waited for it", &|shard| {
-        shard.run().is_some_and(|run| run.ms > slow_ms)
+    let detail = "the shard took over 3 times the median, and the search waited for it";
+    warn(WarningCode::ShardSlow, detail, &|shard| shard.run().is_some_and(|run| run.ms > slow_ms));
+
+    let detail = "most of the time was spent waiting for a connection to the worker";
+    warn(WarningCode::ConnectionsShort, detail, &|shard| {
+        shard.run().is_some_and(|run| run.queued_ms > SLOW_MS && run.queued_ms > run.ms / 2.0)
     });
-    warn(
-        WarningCode::ConnectionsShort,
-        "most of the time was spent waiting for a connection to the worker",
-        &|shard| shard.run().is_some_and(|run| run.queued_ms > SLOW_MS && run.queued_ms > run.ms / 2.0),
-    );
+
     if let Some(total_ms) = evidence.total_ms.filter(|ms| *ms > evidence.deadline_ms * CLOSE_TO_DEADLINE_SHARE) {
         let detail = format!("the search took {total_ms:.0} of its {:.0} ms", evidence.deadline_ms);
         warnings.push(SearchWarning { code: WarningCode::DeadlineClose, shards: Vec::new(), detail });
     }
+
     warnings
 }
 
@@ -94,17 +99,23 @@ impl ShardEvidence<'_> {
         let ShardExplain { run: Some(run), rows: Some(rows), rows_by, candidates_wanted, .. } = self.explained else {
             return false;
         };
-        rows_by.as_deref() == Some(RowPath::Namespaces.as_str())
-            && run.fetched < *candidates_wanted
-            && f64::from(run.fetched) < *rows as f64 * SELECTIVE_SHARE
+
+        let scans_scope = rows_by.as_deref() == Some(RowPath::Namespaces.as_str());
+        let returned_all_matches = run.fetched < *candidates_wanted;
+        scans_scope && returned_all_matches && f64::from(run.fetched) < *rows as f64 * SELECTIVE_SHARE
     }
 }
 
 /// Returns the duration above which a shard is slow. Infinite if fewer than 3 shards ran.
 fn slow_threshold_ms(evidence: &SearchEvidence<'_>) -> f64 {
     let mut times: Vec<f64> = evidence.shards.iter().filter_map(ShardEvidence::run).map(|run| run.ms).collect();
+    if times.len() < 3 {
+        return f64::INFINITY;
+    }
+
     times.sort_by(f64::total_cmp);
-    if times.len() < 3 { f64::INFINITY } else { (times[times.len() / 2] * SLOW_FACTOR).max(SLOW_MS) }
+    let median = times[times.len() / 2];
+    (median * SLOW_FACTOR).max(SLOW_MS)
 }
 
 #[cfg(test)]
