@@ -158,6 +158,8 @@ impl FilterChecker {
 
     /// Builds the expression for a condition that has exactly one operator.
     fn check_operator(&mut self, field: FilterField, clause: &FilterClause, pointer: &str) -> Expr {
+        debug_assert_eq!(count_operators(clause), 1, "any other condition was already rejected");
+
         let FilterClause { eq, ne, one_of, not_in, range, exists, any, all, prefix, contains, .. } = clause;
         let pointer_to = |operator: &str| format!("{pointer}/{operator}");
 

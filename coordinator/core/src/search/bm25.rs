@@ -26,6 +26,8 @@ impl KeywordSearch {
 
     /// Returns the query with the weights that follow from `statistics`.
     pub fn weighted(&self, statistics: &TermStatistics) -> KeywordQuery {
+        debug_assert_eq!(statistics.document_frequencies.len(), self.query.terms.len(), "each term has a frequency");
+
         let terms = self.query.terms.iter().zip(&statistics.document_frequencies);
         let terms =
             terms.map(|(term, frequency)| WeightedTerm { term: term.clone(), idf: idf(statistics, *frequency) });

@@ -108,6 +108,8 @@ pub struct IncompleteRound {
 
 /// Returns the neighbours to request in the next round, or `None` if an exact scan should follow.
 pub fn widen(round: IncompleteRound) -> Option<u32> {
+    debug_assert!((0.0..=1.0).contains(&round.proven_share), "a round proves at most `k` hits");
+
     let factor = (2.0 / round.proven_share).clamp(4.0, 32.0);
     let neighbours = ((f64::from(round.neighbours) * factor) as u32).min(MAX_NEIGHBOURS);
     let is_cheaper = round.exact_cost_us.is_none_or(|exact| f64::from(neighbours) * CANDIDATE_COST < exact);

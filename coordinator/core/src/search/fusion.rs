@@ -37,6 +37,8 @@ pub fn contributions(method: FusionMethod, weight: f64, scores: &[f64]) -> Vec<f
 /// Returns the score of the hit at `position`, which is at least [`FUSED_DEPTH`]. It is below the
 /// contributions of the same ranking. A hit gets the highest of its scores.
 pub fn unfused_score(method: FusionMethod, weight: f64, position: usize) -> f64 {
+    debug_assert!(position >= FUSED_DEPTH, "an earlier position has a fused score");
+
     match method {
         FusionMethod::Rrf => reciprocal_rank(weight, position),
         // The fused contributions end at 0.

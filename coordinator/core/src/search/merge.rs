@@ -54,6 +54,8 @@ pub fn compare_candidates<T: MergeCandidate>(a: &T, b: &T) -> Ordering {
 /// A row whose distance is NaN is dropped. Manual SQL can store a zero vector, whose cosine
 /// distance is NaN.
 pub fn merge<T: MergeCandidate>(mut candidates: Vec<T>, limits: MergeLimits) -> MergeResult<T> {
+    debug_assert!(limits.k > 0, "a search requests at least 1 hit");
+
     candidates.retain(|candidate| !candidate.distance().is_nan());
     candidates.sort_unstable_by(compare_candidates);
     candidates.dedup_by(|a, b| compare_candidates(a, b).is_eq());

@@ -192,6 +192,8 @@ impl RowPath {
 /// regardless of cost for a range of namespaces (agent's index), an explicit `ef` (HNSW), or uncounted
 /// rows.
 pub fn plan_shard(params: &SearchParams, input: &ShardInput) -> ShardPlan {
+    debug_assert!(input.shard_count > 0, "the shard count includes the planned shard");
+
     let (row_path, exact_cost) = cheapest_exact_scan(input);
     let exact_cost_us = input.rows.map(|_| exact_cost + tokenizing_cost(input));
     let exact =
@@ -249,6 +251,7 @@ fn cheapest_exact_scan(input: &ShardInput) -> (RowPath, f64) {
     let Some(Selectivity { matching, indexed }) = filter.selectivity else {
         return (RowPath::Any, scan.1 + rows * FILTER_ROW_COST);
     };
+    debug_assert!(0.0 < matching && matching < 1.0, "a sample never proves that no row or every row matches");
     let Some(indexed) = indexed else { return scan };
 
     let indexed_rows = indexed * input.table_rows as f64;
@@ -347,6 +350,8 @@ fn group_pass_rate(params: &SearchParams) -> f64 {
 
 /// Returns how many rows to examine so that `k` pass, with a margin of 2.5 standard deviations.
 fn rows_needed(k: u32, pass_rate: f64) -> u32 {
+    debug_assert!((0.0..=1.0).contains(&pass_rate), "a pass rate is a share of the rows");
+
     let margin = 2.5 * (f64::from(k) * (1.0 - pass_rate)).sqrt();
     ((f64::from(k) + margin) / pass_rate).ceil().min(1e9) as u32
 }

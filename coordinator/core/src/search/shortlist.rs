@@ -28,6 +28,8 @@ impl Shortlist {
     /// Returns false if the earlier rows prove that this row is not among the best. `score` is
     /// positive, and higher is better.
     pub fn admit(&mut self, score: f64, namespace: &str, key: &str, group: Option<&str>) -> bool {
+        debug_assert!(score > 0.0, "only positive scores have the same order as their bits");
+
         let rank = (Reverse(score.to_bits()), namespace.to_owned(), key.to_owned());
         if is_beyond(&self.best, self.limit, &rank) {
             return false;
