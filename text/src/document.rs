@@ -57,6 +57,8 @@ impl Document {
 
     /// Adds this document to `totals`, whose frequencies are those of the sorted `terms`.
     pub fn count(&self, terms: &[String], totals: &mut TermStatistics) {
+        debug_assert_eq!(totals.document_frequencies.len(), terms.len(), "each term has a frequency");
+
         totals.documents += u64::from(self.length() > 0);
         totals.total_length += u64::from(self.length());
 
@@ -74,6 +76,16 @@ impl Document {
     }
 
     pub(crate) fn push(&mut self, token: Token<'_>) {
+        debug_assert!(!token.term.is_empty(), "an empty term would be decoded as a gap");
+        debug_assert!(
+            !token.term.bytes().any(|byte| byte == NEXT_POSITION || byte == SAME_POSITION),
+            "a term contains no separator"
+        );
+        debug_assert!(
+            !token.is_at_next_position || token.width == 1,
+            "a token at the next position covers only that one"
+        );
+
         if token.is_at_next_position {
             self.encoded.push(char::from(NEXT_POSITION));
         } else {

@@ -72,6 +72,8 @@ pub(crate) fn identifier_parts(word: &str) -> Vec<Range<usize>> {
         start = end;
     }
 
+    debug_assert_eq!(parts.last().map(|part| part.end), Some(word.len()), "the parts cover the whole word");
+
     if parts.len() > 1 { parts } else { Vec::new() }
 }
 

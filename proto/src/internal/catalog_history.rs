@@ -41,7 +41,10 @@ impl CatalogHistory {
 
     /// Records a change, which must be newer than all recorded ones.
     pub fn record(&mut self, change: CatalogPosition) {
-        debug_assert!(self.latest().is_none_or(|latest| latest.version < change.version));
+        debug_assert!(
+            self.latest().is_none_or(|latest| latest.version < change.version),
+            "changes are recorded in the order of their versions"
+        );
 
         self.segments.pop_if(|latest| latest.timeline == change.timeline);
         self.segments.push(change);

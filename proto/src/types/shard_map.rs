@@ -37,6 +37,8 @@ impl ShardRange {
     /// Returns the ranges of `count` dedicated shards that hold a namespace in nearly equal parts.
     /// `count` must be 1 to [`KEY_BUCKETS`].
     pub fn spread(namespace: &Namespace, count: u32) -> Vec<Self> {
+        debug_assert!((1..=KEY_BUCKETS).contains(&count), "each shard needs at least 1 key bucket");
+
         let start = |part: u32| part * KEY_BUCKETS / count;
         let part = |part| Self::Namespace { namespace: namespace.clone(), buckets: start(part)..start(part + 1) };
         (0..count).map(part).collect()

@@ -228,6 +228,8 @@ pub fn stored_strings(mut encoded: &[u8], field: Field) -> impl Iterator<Item = 
 
 /// Encodes nanoseconds since the Unix epoch.
 pub fn encode_instant(nanos: i128) -> [u8; 12] {
+    debug_assert!(nanos.unsigned_abs() < (1 << 94), "the encoding keeps the order only within 95 bits");
+
     // 95 bits hold more than 10¹¹ years.
     let [_, _, _, _, low @ ..] = (nanos + (1 << 94)).to_be_bytes();
 

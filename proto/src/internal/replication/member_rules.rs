@@ -162,6 +162,22 @@ pub fn should_accept_state(
 
 /// Returns the next action that moves a member towards its role in `state`.
 pub fn next_action(state: &ReplicationState, local: &LocalState) -> MemberAction {
+    let action = choose_action(state, local);
+
+    let starts_writing =
+        matches!(action, MemberAction::StartPrimary | MemberAction::Promote | MemberAction::RecordGeneration);
+    debug_assert!(!(starts_writing && local.restored), "a restored replica never becomes the primary");
+
+    let discards_data = matches!(action, MemberAction::Rewind { .. } | MemberAction::BaseBackup { .. });
+    debug_assert!(
+        !(discards_data && local.wal_compatibility.must_keep_data()),
+        "only an operator discards data that the primary lacks"
+    );
+
+    action
+}
+
+fn choose_action(state: &ReplicationState, local: &LocalState) -> MemberAction {
     let at_generation = local.position.is_some_and(|position| position.generation == state.generation);
     let lease_expired = local.lease_expired;
 
