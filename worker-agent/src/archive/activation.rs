@@ -26,6 +26,7 @@ pub(super) async fn activate(archiver: &Archiver, stanza: &Stanza) -> Result<u32
     let session = archiver.worker.connect_options().connect(STATEMENT_TIMEOUT).await?;
     let timeline = sql::current_timeline(&session).await?;
     let command = archive_command(archiver, stanza);
+
     // Heartbeats normally complete the segments first. `archive_timeout` covers an agent that is down.
     let settings = format!(
         "# Written by atoll-agent on the active primary; changes here are lost.\n\
@@ -35,16 +36,19 @@ pub(super) async fn activate(archiver: &Archiver, stanza: &Stanza) -> Result<u32
         2 * archiver.section.timeout().as_secs()
     );
     let path = archiver.layout.archive_settings_file();
-    if std::fs::read_to_string(&path).ok().as_ref() != Some(&settings) {
+    let written = std::fs::read_to_string(&path).ok();
+    if written.as_ref() != Some(&settings) {
         join_archive(archiver, &session, stanza, timeline).await?;
         // An earlier primary may have left a gap, or archiving may have been off.
         gap::mark(archiver)?;
         if archiver.worker.is_passive() {
             return Err(ArchiveError::NotPrimary);
         }
+
         let set_owner = |path: &Path| archiver.account.as_ref().map_or(Ok(()), |account| account.chown(path));
         write_atomically_with(&path, settings.as_bytes(), 0o600, set_owner).map_err(file_error(&path))?;
     }
+
     sql::reload(&session).await?;
     let deadline = Instant::now() + RELOAD_TIMEOUT;
     while let Some(name) = sql::overridden_setting(&session, &command).await? {
@@ -54,6 +58,7 @@ pub(super) async fn activate(archiver: &Archiver, stanza: &Stanza) -> Result<u32
         }
         tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
     }
+
     gap::require_backup(archiver);
     Ok(timeline)
 }
@@ -78,21 +83,26 @@ async fn join_archive(
     if is_new_timeline && !wait_for_standbys(&archiver.worker.connect_options(), session).await? {
         return Err(ArchiveError::TimelineNotReplicated);
     }
+
     archiver.create_stanza(stanza).await?;
-    let archived = archiver.read_repository(stanza).await?.newest_segment.as_deref().and_then(WalSegment::parse);
+    let newest_segment = archiver.read_repository(stanza).await?.newest_segment;
+    let archived = newest_segment.as_deref().and_then(WalSegment::parse);
     // Only `atoll group accept-loss` can cause this.
     if is_new_timeline && archived.is_some_and(|archived| archived.timeline >= timeline) {
         return Err(ArchiveError::TimelineTaken { timeline });
     }
+
     // An empty archive has no base backup that could use earlier WAL.
     if let Some(archived) = archived.filter(|archived| archived.timeline < timeline) {
         push_inherited_segments(archiver, stanza, timeline, archived).await?;
     }
+
     // PostgreSQL archives the history file of a new timeline itself.
     let last_timeline = if is_new_timeline { timeline - 1 } else { timeline };
     for timeline in 2..=last_timeline {
         push_if_exists(archiver, stanza, &history_file_name(timeline)).await?;
     }
+
     Ok(())
 }
 
@@ -108,12 +118,14 @@ async fn push_inherited_segments(
 ) -> Result<(), ArchiveError> {
     let path = archiver.layout.data_dir().join("pg_wal").join(history_file_name(timeline));
     let history = std::fs::read_to_string(&path).map_err(file_error(&path))?;
+
     let mut missing = Vec::new();
     for segment in inherited_segments(&history, archived) {
         if !push_if_exists(archiver, stanza, &segment.to_string()).await? {
             missing.push(segment);
         }
     }
+
     if let (Some(first), Some(last)) = (missing.first(), missing.last()) {
         tracing::warn!(
             %first,
@@ -122,6 +134,7 @@ async fn push_inherited_segments(
              missing segment to the end of the next base backup cannot be restored"
         );
     }
+
     Ok(())
 }
 
@@ -131,6 +144,7 @@ async fn push_if_exists(archiver: &Archiver, stanza: &Stanza, name: &str) -> Res
     if !path.exists() {
         return Ok(false);
     }
+
     let path = path.to_string_lossy();
     archiver.pgbackrest.run_with_timeout(Some(stanza), &["archive-push", "--no-archive-async", &path]).await?;
     Ok(true)

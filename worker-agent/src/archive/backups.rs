@@ -27,6 +27,7 @@ const END_ROUNDING_DELAY: Duration = Duration::from_secs(1);
 pub(super) async fn run(archiver: &Archiver, stanza: &Stanza, timeline: u32) {
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     let mut failures = FailureStreak::default();
+
     loop {
         let delay = match Box::pin(update_repository(archiver, stanza, timeline)).await {
             Ok(()) => {
@@ -42,6 +43,7 @@ pub(super) async fn run(archiver: &Archiver, stanza: &Stanza, timeline: u32) {
                 backoff.next_delay()
             }
         };
+
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
             () = archiver.repository_work_requested.notified() => {}
@@ -54,20 +56,24 @@ async fn update_repository(archiver: &Archiver, stanza: &Stanza, timeline: u32) 
     let info = archiver.read_repository(stanza).await?;
     // A point that cannot be recorded must not prevent backups.
     let recorded = record_points(archiver, stanza, &info.listing.status.backups).await;
+
     let mut kind = due_backup(&info, timeline, jiff::Timestamp::now().as_second(), &archiver.section);
     archiver.state.send_modify(|state| {
         kind = kind.max(state.required_backup.take());
         state.backup_running = kind.is_some();
     });
     let Some(kind) = kind else { return recorded };
+
     let gap_marks = archiver.state.borrow().gap_marks;
     if let Err(error) = take_backup(archiver, stanza, kind).await {
         archiver.state.send_modify(|state| state.require_backup(kind));
         return Err(error);
     }
     gap::close(archiver, gap_marks)?;
+
     // The backup is restorable only once a later commit is archived.
     archiver.heartbeat_requested.notify_one();
+
     let mut status = archiver.read_repository(stanza).await?.listing.status;
     tracing::info!(label = status.backups.last().map(|backup| backup.label.as_str()), "base backup finished");
 
@@ -88,11 +94,12 @@ fn due_backup(info: &StanzaInfo, timeline: u32, now_unix_s: i64, section: &Archi
     let is_recent = |backup: &BaseBackup, interval: Duration| {
         u64::try_from(now_unix_s - backup.finished_unix_s).unwrap_or(0) < interval.as_secs()
     };
-    if info.is_newest_backup_lost
-        || !backups.iter().any(|backup| backup.full && is_recent(backup, section.full_backup_interval()))
-    {
+
+    let has_recent_full = backups.iter().any(|backup| backup.full && is_recent(backup, section.full_backup_interval()));
+    if info.is_newest_backup_lost || !has_recent_full {
         return Some(BackupKind::Full);
     }
+
     let newest_segment = info.newest_backup_segment.as_deref().and_then(WalSegment::parse);
     let is_current = newest_segment.is_some_and(|segment| segment.timeline == timeline)
         && !info.needs_replacement_backup()
@@ -102,15 +109,19 @@ fn due_backup(info: &StanzaInfo, timeline: u32, now_unix_s: i64, section: &Archi
 
 async fn take_backup(archiver: &Archiver, stanza: &Stanza, kind: BackupKind) -> Result<(), ArchiveError> {
     tracing::info!(?kind, "starting a base backup");
+
     // The repository may have been emptied or replaced since the activation.
     archiver.create_stanza(stanza).await?;
+
     let options = archiver.worker.connect_options();
-    let mut command = archiver.pgbackrest.command(Some(stanza));
-    command.args(["backup", "--no-expire-auto"]).arg(match kind {
+    let type_option = match kind {
         BackupKind::Incremental => "--type=incr",
         BackupKind::Full => "--type=full",
-    });
+    };
+    let mut command = archiver.pgbackrest.command(Some(stanza));
+    command.args(["backup", "--no-expire-auto", type_option]);
     command.arg(format!("--pg1-port={}", options.port)).arg(format!("--pg1-user={}", options.user));
+
     // pgBackRest has no options for these, but its libpq reads them. Only the agent's own user can
     // log in on the Unix socket.
     command.env("PGHOST", options.address.map_or(options.host, |address| address.to_string()));
@@ -118,6 +129,7 @@ async fn take_backup(archiver: &Archiver, stanza: &Stanza, kind: BackupKind) -> 
         command.env("PGPASSWORD", password.current().expose());
     }
     command.env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0 -c idle_session_timeout=0");
+
     archiver.pgbackrest.output(&mut command).await?;
     tokio::time::sleep(END_ROUNDING_DELAY).await;
     Ok(())
@@ -139,6 +151,7 @@ async fn record_points(archiver: &Archiver, stanza: &Stanza, backups: &[BaseBack
             archiver.pgbackrest.run_with_timeout(Some(stanza), &["annotate", &set, &annotation]).await?;
             archiver.read_repository(stanza).await?;
         }
+
         archiver.state.send_if_modified(|state| state.unrecorded_points.remove(&point));
     }
     Ok(())

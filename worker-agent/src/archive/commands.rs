@@ -25,16 +25,10 @@ pub(super) struct WriteBlock {
 
 pub(super) async fn execute(archiver: &Archiver, command: ArchiveCommand) -> Result<ArchiveResponse, ArchiveError> {
     archiver.active_stanza()?;
+
     match command {
         ArchiveCommand::StartBackup { full } => {
-            archiver.state.send_modify(|state| {
-                if !state.backup_running {
-                    state.require_backup(if full { BackupKind::Full } else { BackupKind::Incremental });
-                    state.backup_running = true;
-                    state.backup_error = None;
-                    archiver.repository_work_requested.notify_one();
-                }
-            });
+            request_backup(archiver, if full { BackupKind::Full } else { BackupKind::Incremental });
             Ok(ArchiveResponse::Done)
         }
         ArchiveCommand::BlockWrites { point } => block_writes(archiver, point).await,
@@ -50,18 +44,33 @@ pub(super) async fn execute(archiver: &Archiver, command: ArchiveCommand) -> Res
     }
 }
 
+/// Requests a base backup, unless one is running.
+fn request_backup(archiver: &Archiver, kind: BackupKind) {
+    archiver.state.send_modify(|state| {
+        if state.backup_running {
+            return;
+        }
+
+        state.require_backup(kind);
+        state.backup_running = true;
+        state.backup_error = None;
+        archiver.repository_work_requested.notify_one();
+    });
+}
+
 async fn block_writes(archiver: &Archiver, point: RestorePointId) -> Result<ArchiveResponse, ArchiveError> {
     if archiver.state.borrow().gap_marks > 0 {
         return Err(ArchiveError::PossibleGap);
     }
+
     let mut current = archiver.write_block.lock().await;
     if let Some(block) = current.as_ref().filter(|block| !block.session.is_closed()) {
-        return Ok(if block.point == point {
-            ArchiveResponse::Done
-        } else {
-            pending("another restore point is being created")
-        });
+        if block.point != point {
+            return Ok(pending("another restore point is being created"));
+        }
+        return Ok(ArchiveResponse::Done);
     }
+
     let session = archiver.worker.connect_options().connect(WRITE_BLOCK_TIMEOUT).await?;
     let tables = sql::writable_tables(&session).await?;
     // The build would hold its lock for longer than the request waits, so spare the writers the wait.
@@ -69,6 +78,7 @@ async fn block_writes(archiver: &Archiver, point: RestorePointId) -> Result<Arch
         let name = &table.name;
         return Ok(pending(&format!("an index is being built on {name}; retry once the build has finished")));
     }
+
     let tables: Vec<String> = tables.into_iter().map(|table| table.name).collect();
     match sql::block_writes(&session, &tables).await {
         Ok(()) => {}
@@ -77,6 +87,7 @@ async fn block_writes(archiver: &Archiver, point: RestorePointId) -> Result<Arch
         }
         Err(error) => return Err(error.into()),
     }
+
     *current = Some(WriteBlock { point, session, tables });
     Ok(ArchiveResponse::Done)
 }
@@ -90,18 +101,23 @@ fn is_lock_conflict(error: &PgError) -> bool {
 async fn create_point(archiver: &Archiver, point: RestorePointId) -> Result<ArchiveResponse, ArchiveError> {
     let block = take_block(archiver, &point).await.filter(|block| !block.session.is_closed());
     let WriteBlock { session, tables, .. } = block.ok_or(ArchiveError::BlockInterrupted)?;
+
     let lsn = sql::create_restore_point(&session, &point).await?;
     sql::unblock_writes(&session).await?;
+
     // A table that was created or taken over since the locks were granted could accept writes.
-    if sql::writable_tables(&session).await?.iter().any(|table| !tables.contains(&table.name)) {
+    let current_tables = sql::writable_tables(&session).await?;
+    if current_tables.iter().any(|table| !tables.contains(&table.name)) {
         return Err(ArchiveError::BlockInterrupted);
     }
+
     archiver.state.send_modify(|state| {
         state.created_points.insert(point);
         if state.created_points.len() > MAX_CREATED_POINTS {
             state.created_points.pop_first();
         }
     });
+
     // The heartbeat completes the point's WAL segment.
     archiver.heartbeat_requested.notify_one();
     Ok(ArchiveResponse::PointCreated { lsn })
@@ -120,9 +136,11 @@ async fn wait_for_archive(
 ) -> Result<ArchiveResponse, ArchiveError> {
     let deadline = Instant::now() + ARCHIVE_WAIT_TIMEOUT;
     let mut states = archiver.state.subscribe();
+
     let is_archived = |state: &ArchiveState| state.archived.is_some_and(|heartbeat| heartbeat.lsn >= lsn);
-    let _ = timeout_at(deadline, states.wait_for(|state| is_archived(state) || !state.created_points.contains(point)))
-        .await;
+    let is_decided = |state: &ArchiveState| is_archived(state) || !state.created_points.contains(point);
+    let _ = timeout_at(deadline, states.wait_for(is_decided)).await;
+
     {
         let state = archiver.state.borrow();
         if state.listing.restore_points.contains(point) {
@@ -138,17 +156,19 @@ async fn wait_for_archive(
             return Ok(pending(state.archive_error.as_deref().unwrap_or("the WAL is not archived yet")));
         }
     }
+
     archiver.state.send_if_modified(|state| state.unrecorded_points.insert(point.clone()));
     archiver.repository_work_requested.notify_one();
-    if timeout_at(deadline, states.wait_for(|state| state.listing.restore_points.contains(point))).await.is_ok() {
+    let is_listed = |state: &ArchiveState| state.listing.restore_points.contains(point);
+    if timeout_at(deadline, states.wait_for(is_listed)).await.is_ok() {
         return Ok(ArchiveResponse::Done);
     }
+
     let state = archiver.state.borrow();
-    Ok(pending(if state.backup_running {
-        "a base backup is running, and the repository cannot list the point until it ends"
-    } else {
-        state.backup_error.as_deref().unwrap_or("the repository does not list the restore point yet")
-    }))
+    if state.backup_running {
+        return Ok(pending("a base backup is running, and the repository cannot list the point until it ends"));
+    }
+    Ok(pending(state.backup_error.as_deref().unwrap_or("the repository does not list the restore point yet")))
 }
 
 fn pending(reason: &str) -> ArchiveResponse {

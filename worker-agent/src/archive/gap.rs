@@ -11,6 +11,7 @@ use atoll_common::fs::write_atomically;
 /// Records that WAL up to now may be missing from the archive.
 pub(super) fn mark(archiver: &Archiver) -> Result<(), ArchiveError> {
     archiver.state.send_modify(|state| state.gap_marks += 1);
+
     let path = archiver.layout.archive_gap_file();
     if !path.exists() {
         write_atomically(&path, b"", 0o600).map_err(file_error(&path))?;
@@ -21,13 +22,16 @@ pub(super) fn mark(archiver: &Archiver) -> Result<(), ArchiveError> {
 /// Requires a base backup that begins from now on, if a gap is marked. Call this when PostgreSQL
 /// starts to use the agent's `archive_command`.
 pub(super) fn require_backup(archiver: &Archiver) {
-    if archiver.state.borrow().gap_marks > 0 || archiver.layout.archive_gap_file().exists() {
-        archiver.state.send_modify(|state| {
-            state.gap_marks += 1;
-            state.require_backup(BackupKind::Incremental);
-        });
-        archiver.repository_work_requested.notify_one();
+    let is_marked = archiver.state.borrow().gap_marks > 0 || archiver.layout.archive_gap_file().exists();
+    if !is_marked {
+        return;
     }
+
+    archiver.state.send_modify(|state| {
+        state.gap_marks += 1;
+        state.require_backup(BackupKind::Incremental);
+    });
+    archiver.repository_work_requested.notify_one();
 }
 
 /// Removes the marker after a successful base backup, unless a gap was marked since its start.

@@ -78,15 +78,18 @@ impl Archiver {
         let (Some(section), Some(data_dir)) = (&worker.config.archive, worker.config.data_dir()) else {
             return Ok(None);
         };
+
         let layout = ServerLayout::new(data_dir);
         let account = ServerAccount::for_data_dir(&layout)?;
         let pgbackrest = PgBackRest::new(section, &layout, account.as_ref(), layout.data_dir())?;
         setup::check_version(&pgbackrest).await?;
         setup::create_repository_dir(section, account.as_ref());
+
         // A new or restored data directory must not archive to its predecessor's stanza.
         if worker.membership().is_none() {
             crate::server::init::remove_file(&layout.archive_settings_file())?;
         }
+
         Ok(Some(Arc::new(Self {
             worker: Arc::clone(worker),
             section: section.clone(),
@@ -108,6 +111,7 @@ impl Archiver {
             () = Box::pin(self.archive_while_primary()) => {}
             () = stop.cancelled() => {}
         }
+
         if self.active_stanza().is_ok() {
             // The shutdown archives this commit, which makes every earlier time restorable.
             let commit = async {
@@ -136,6 +140,7 @@ impl Archiver {
                 self.repository_work_requested.notify_one();
             }
         }
+
         Ok(self.status())
     }
 
@@ -158,6 +163,7 @@ impl Archiver {
             (&metrics.base_backup_finished_at, status.backups.last().map_or(0, |backup| backup.finished_unix_s)),
             (&metrics.base_backup_interval, status.backup_interval_seconds as i64),
         ];
+
         for (gauge, value) in values {
             match &status.stanza {
                 Some(stanza) => gauge.with_label_values(&[stanza.as_str()]).set(value),
@@ -175,6 +181,7 @@ impl Archiver {
                 tokio::time::sleep(ROLE_POLL_INTERVAL).await;
                 continue;
             };
+
             self.state.send_replace(ArchiveState::activating(stanza.clone()));
             let role_lost = async {
                 while !self.worker.is_passive() {
@@ -185,6 +192,7 @@ impl Archiver {
                 () = Box::pin(self.archive(stanza)) => {}
                 () = role_lost => {}
             }
+
             self.state.send_replace(ArchiveState::default());
         }
     }
@@ -203,6 +211,7 @@ impl Archiver {
             }
             tokio::time::sleep(backoff.next_delay()).await;
         };
+
         tracing::info!(%stanza, timeline, "archiving WAL");
         tokio::join!(Box::pin(monitor::run(self, stanza)), Box::pin(backups::run(self, stanza, timeline)));
     }
@@ -244,6 +253,7 @@ impl ArchiveFailures {
         if self.since.get_or_insert_with(Instant::now).elapsed() < error.grace_period() {
             return false;
         }
+
         let message = error_chain(error);
         log_failure!(self.streak, message, "WAL is not being archived");
         archiver.state.send_modify(|state| state.archive_error = Some(message));

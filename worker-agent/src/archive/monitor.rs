@@ -50,6 +50,7 @@ pub(super) async fn run(archiver: &Archiver, stanza: &Stanza) {
         was_overridden: false,
     };
     let mut failures = ArchiveFailures::default();
+
     loop {
         let delay = match monitor.check().await {
             Ok(()) => {
@@ -63,6 +64,7 @@ pub(super) async fn run(archiver: &Archiver, stanza: &Stanza) {
                 POLL_INTERVAL
             }
         };
+
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
             () = archiver.heartbeat_requested.notified() => monitor.next_heartbeat_at = None,
@@ -79,18 +81,23 @@ impl WalMonitor<'_> {
             None => archiver.worker.connect_options().connect(STATEMENT_TIMEOUT).await?,
         };
         let session = &*self.session.insert(session);
+
         if self.next_heartbeat_at.is_none_or(|at| at <= Instant::now()) {
-            let is_requested = self.next_heartbeat_at.replace(Instant::now() + archiver.section.timeout()).is_none();
+            let is_requested = self.next_heartbeat_at.is_none();
+            self.next_heartbeat_at = Some(Instant::now() + archiver.section.timeout());
             if is_requested || self.unarchived.is_empty() {
-                self.unarchived.push_back(sql::commit_heartbeat(session).await?);
+                let heartbeat = sql::commit_heartbeat(session).await?;
+                self.unarchived.push_back(heartbeat);
             } else {
                 // Another heartbeat would retain another 16 MiB of WAL. A reload also makes
                 // PostgreSQL retry at once.
                 sql::reload(session).await?;
             }
         }
+
         let queue = ArchiveQueue::read(archiver.layout.data_dir())?;
         archiver.state.send_modify(|state| state.pending_segments = queue.segments().count() as u64);
+
         // Check after reading the queue, because another command can empty it without archiving.
         if let Some(name) = sql::overridden_setting(session, &self.archive_command).await? {
             self.was_overridden = true;
@@ -103,14 +110,19 @@ impl WalMonitor<'_> {
             gap::require_backup(archiver);
             marked?;
         }
+
         while let Some(heartbeat) = self.unarchived.front().copied().filter(|next| queue.is_archived(next.lsn)) {
             self.unarchived.pop_front();
             archiver.state.send_modify(|state| state.archived = Some(heartbeat));
         }
+
         let Some(oldest) = queue.oldest() else { return Ok(()) };
-        if let Some(file) = sql::last_failed_file(session).await?.filter(|file| queue.contains(file)) {
-            return Err(ArchiveError::PushFailed { file, message: read_error(&archiver.layout.archive_error_file()) });
+        let failed_file = sql::last_failed_file(session).await?;
+        if let Some(file) = failed_file.filter(|file| queue.contains(file)) {
+            let message = read_error(&archiver.layout.archive_error_file());
+            return Err(ArchiveError::PushFailed { file, message });
         }
+
         self.check_progress(oldest, Instant::now())
     }
 
@@ -118,11 +130,11 @@ impl WalMonitor<'_> {
         let previous = self.oldest_file.take().filter(|(file, _)| file == oldest);
         let since = previous.map_or(now, |(_, since)| since);
         self.oldest_file = Some((oldest.to_owned(), since));
+
         if now - since >= STALL_TIMEOUT {
-            Err(ArchiveError::Stalled { file: oldest.to_owned(), minutes: STALL_TIMEOUT.as_secs() / 60 })
-        } else {
-            Ok(())
+            return Err(ArchiveError::Stalled { file: oldest.to_owned(), minutes: STALL_TIMEOUT.as_secs() / 60 });
         }
+        Ok(())
     }
 
     /// Forgets the heartbeats and restore points that a crash or an override may have kept out of
@@ -134,6 +146,7 @@ impl WalMonitor<'_> {
         } else if !self.was_overridden {
             return;
         }
+
         self.unarchived.clear();
         self.archiver.state.send_modify(|state| state.created_points.clear());
     }
@@ -148,6 +161,7 @@ fn read_error(path: &Path) -> String {
         // An unreadable file is treated as an empty one.
         let _ = File::from(file).take(MAX_ERROR_BYTES).read_to_end(&mut bytes);
     }
+
     let message = error_message(&String::from_utf8_lossy(&bytes));
     if message.is_empty() { "see PostgreSQL's log".to_owned() } else { message }
 }

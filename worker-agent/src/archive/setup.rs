@@ -26,7 +26,9 @@ pub(super) async fn check_version(pgbackrest: &PgBackRest) -> Result<(), Archive
 
 fn parse_version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.trim().strip_prefix("pgBackRest ")?.split(|c: char| !c.is_ascii_digit());
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some((major, minor))
 }
 
 /// Creates a missing repository directory for PostgreSQL's user. A failure is ignored, because
@@ -49,7 +51,8 @@ pub async fn list_repository(config: &AgentConfig) -> Result<String, ArchiveErro
     with_repository(config, async |pgbackrest: &PgBackRest| {
         let mut listings = Vec::new();
         for listing in pgbackrest.list().await? {
-            listings.push(pgbackrest.inspect(&listing.stanza, None).await?.listing);
+            let info = pgbackrest.inspect(&listing.stanza, None).await?;
+            listings.push(info.listing);
         }
         Ok(describe(listings))
     })
@@ -64,10 +67,12 @@ pub(crate) async fn with_repository<T>(
     let (Some(section), Some(data_dir)) = (&config.archive, config.data_dir()) else {
         return Err(ArchiveError::NotConfigured);
     };
+
     let account = ServerAccount::for_data_dir(&ServerLayout::new(data_dir))?;
     // A temporary configuration leaves that of a running agent unchanged.
     let layout = ServerLayout::new(&std::env::temp_dir().join(format!("atoll-{}", random_hex::<8>())));
     let result = operation(&PgBackRest::new(section, &layout, account.as_ref(), data_dir)?).await;
+
     remove_tree(&layout.pgbackrest_dir())?;
     result
 }
@@ -76,18 +81,22 @@ fn describe(mut stanzas: Vec<StanzaListing>) -> String {
     if stanzas.is_empty() {
         return "The repository has no Atoll clusters.\n".to_owned();
     }
+
     stanzas.sort_by(|left, right| left.stanza.cmp(&right.stanza));
     let time = |unix_ms| Timestamp::from_millisecond(unix_ms).unwrap_or_default();
     let mut text = String::new();
     let mut cluster = None;
+
     for StanzaListing { stanza, status } in &stanzas {
         if cluster.replace(&stanza.cluster_id) != Some(&stanza.cluster_id) {
             text.push_str(&format!("cluster {}\n", stanza.cluster_id));
         }
+
         text.push_str(&format!("  group {} (stanza {stanza})\n", stanza.group_name));
         if status.backups.is_empty() {
             text.push_str("    no base backup\n");
         }
+
         for backup in &status.backups {
             let kind = if backup.full { "full" } else { "incremental" };
             let ended = time(backup.finished_unix_s * 1000);
@@ -95,6 +104,7 @@ fn describe(mut stanzas: Vec<StanzaListing>) -> String {
             let damage = if backup.has_corrupt_pages { ", has corrupt pages" } else { "" };
             text.push_str(&format!("    {kind} backup {}, ended {ended}, {mebibytes:.1} MiB{damage}\n", backup.label));
         }
+
         for label in &status.lost_backups {
             text.push_str(&format!("    backup {label} lacks files and cannot be restored\n"));
         }
@@ -102,6 +112,7 @@ fn describe(mut stanzas: Vec<StanzaListing>) -> String {
             text.push_str(&format!("    restore point {point}, at {}\n", time(point.unix_ms())));
         }
     }
+
     text
 }
 

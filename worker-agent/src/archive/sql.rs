@@ -36,13 +36,15 @@ pub(super) async fn commit_heartbeat(session: &PgSession) -> Result<Heartbeat, P
     // Only a transaction with an ID writes a commit record.
     let statement = "select floor(extract(epoch from clock_timestamp()) * 1000)::bigint, pg_current_xact_id()::text";
     let unix_ms = session.query_one("commit a heartbeat", statement, &[]).await?.get(0);
+
     let row = session.query_one("switch to a new WAL segment", "select pg_switch_wal()", &[]).await?;
     Ok(Heartbeat { unix_ms, lsn: Lsn(row.get::<_, PgLsn>(0).into()) })
 }
 
 pub(super) async fn current_timeline(session: &PgSession) -> Result<u32, PgError> {
     let statement = "select ('x' || left(pg_walfile_name(pg_current_wal_flush_lsn()), 8))::bit(32)::integer";
-    Ok(session.query_one("report its timeline", statement, &[]).await?.get::<_, i32>(0).unsigned_abs())
+    let row = session.query_one("report its timeline", statement, &[]).await?;
+    Ok(row.get::<_, i32>(0).unsigned_abs())
 }
 
 pub(super) async fn reload(session: &PgSession) -> Result<(), PgError> {
@@ -84,6 +86,7 @@ pub(super) async fn block_writes(session: &PgSession, tables: &[String]) -> Resu
         [] => String::new(),
         tables => format!("lock table {} in share mode", tables.join(", ")),
     };
+
     // PostgreSQL cancels an autovacuum that blocks a lock only after `deadlock_timeout`.
     let statements = format!(
         "begin;

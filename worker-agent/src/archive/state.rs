@@ -86,9 +86,13 @@ impl ArchiveState {
         let Some(stanza) = &self.stanza else {
             return ArchiveStatus { backup_interval_seconds, ..ArchiveStatus::default() };
         };
+
         let archived = self.archived.filter(|_| self.gap_marks == 0);
         let newest_backup = self.listing.backups.last();
+        let backup_age_seconds =
+            newest_backup.map(|backup| u64::try_from(now_unix_s - backup.finished_unix_s).unwrap_or(0));
         let lost = self.lost_backups.iter().filter(|(_, found)| now_unix_s - **found < LOST_BACKUP_REPORT_SECONDS);
+
         ArchiveStatus {
             stanza: Some(stanza.to_string()),
             backups: self.listing.backups.clone(),
@@ -100,8 +104,7 @@ impl ArchiveState {
             archive_error: self.archive_error.clone(),
             backup_running: self.backup_running,
             backup_error: self.backup_error.clone(),
-            backup_age_seconds: newest_backup
-                .map(|backup| u64::try_from(now_unix_s - backup.finished_unix_s).unwrap_or(0)),
+            backup_age_seconds,
             backup_interval_seconds,
         }
     }

@@ -20,9 +20,13 @@ pub(super) struct WalSegment {
 impl WalSegment {
     /// Parses a segment's file name. Returns `None` for any other file, such as a partial segment.
     pub(super) fn parse(name: &str) -> Option<Self> {
+        if name.len() != 24 {
+            return None;
+        }
+
         let part = |start: usize| u32::from_str_radix(name.get(start..start + 8)?, 16).ok();
         let number = u64::from(part(8)?) * SEGMENTS_PER_4_GIB + u64::from(part(16)?);
-        (name.len() == 24).then_some(Self { timeline: part(0)?, number })
+        Some(Self { timeline: part(0)?, number })
     }
 }
 
@@ -55,13 +59,16 @@ pub(super) fn inherited_segments(history: &str, archived: WalSegment) -> Vec<Wal
         }
         first_number = end_number;
     }
+
     segments
 }
 
 /// Returns a timeline and the LSN at which it ended.
 fn parse_history_line(line: &str) -> Option<(u32, Lsn)> {
     let mut fields = line.split_whitespace();
-    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+    let timeline = fields.next()?.parse().ok()?;
+    let end = fields.next()?.parse().ok()?;
+    Some((timeline, end))
 }
 
 /// The names of the files that PostgreSQL has completed and not archived yet.
@@ -74,8 +81,11 @@ impl ArchiveQueue {
         let mut names = BTreeSet::new();
         for entry in std::fs::read_dir(&directory).map_err(file_error(&directory))? {
             let name = entry.map_err(file_error(&directory))?.file_name();
-            names.extend(name.to_str().and_then(|name| name.strip_suffix(".ready")).map(str::to_owned));
+            if let Some(name) = name.to_str().and_then(|name| name.strip_suffix(".ready")) {
+                names.insert(name.to_owned());
+            }
         }
+
         Ok(Self(names))
     }
 

@@ -51,10 +51,12 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
 ) -> Result<ControlFlow<()>, RestoreError> {
     let Some(layout) = config.data_dir().map(ServerLayout::new) else { return Ok(ControlFlow::Continue(())) };
+
     let account = ServerAccount::for_data_dir(&layout)?;
     let mut staging = StagingArea::new(&layout, account.clone());
     // A killed agent may have left a server or pgBackRest running.
     staging.stop_processes().await;
+
     if let Some(section) = &config.archive
         && needs_data(&layout)?
     {
@@ -62,8 +64,10 @@ pub async fn run(
         if let Some(account) = &account {
             account.check_path_access(layout.data_dir())?;
         }
+
         tracing::info!("the data directory is empty: asking a coordinator whether to restore it from the archive");
         let pgbackrest = PgBackRest::new(section, &layout, account.as_ref(), staging.data_dir())?;
+
         let default_group = || GroupName::parse(config.name.as_str()).expect("worker and group names have one syntax");
         let report = watch::Sender::new(RestoreReport {
             worker: config.name.clone(),
@@ -71,23 +75,27 @@ pub async fn run(
             listing: None,
             recovery: staging.load_record().map(|record| record.to_recovery()),
         });
+
         let reporter = Reporter::new(config, credentials);
         let listings = reporter.watch_listings();
         let commands = reporter.watch_commands();
         let mut restorer =
             Restorer { config, identity_file, pgbackrest: &pgbackrest, staging: &mut staging, report: &report };
+
         let flow = tokio::select! {
             () = shutdown => ControlFlow::Break(()),
             () = Box::pin(reporter.report_until_initialize(&report)) => ControlFlow::Continue(()),
             () = Box::pin(restorer.execute_until_activated(commands)) => ControlFlow::Continue(()),
             () = Box::pin(list_on_request(&pgbackrest, listings, &report)) => ControlFlow::Break(()),
         };
+
         staging.stop_processes().await;
         if flow.is_break() {
             tracing::info!("agent is shutting down before it has a data directory");
             return Ok(flow);
         }
     }
+
     staging.remove()?;
     Ok(ControlFlow::Continue(()))
 }
@@ -98,7 +106,9 @@ fn needs_data(layout: &ServerLayout) -> Result<bool, RestoreError> {
     if init::data_major(layout)?.is_some() {
         return Ok(false);
     }
-    Ok(PersistedMemberState::load(&layout.group_file())?.is_none_or(|persisted| persisted.unusable.is_none()))
+
+    let persisted = PersistedMemberState::load(&layout.group_file())?;
+    Ok(persisted.is_none_or(|persisted| persisted.unusable.is_none()))
 }
 
 /// Lists the repository once for each attempt in `attempts`, until its sender is dropped.

@@ -26,9 +26,13 @@ pub(super) struct Segment {
 impl Segment {
     /// Returns `None` unless `name` has exactly 24 hexadecimal digits.
     pub(super) fn parse(name: &str) -> Option<Self> {
+        if name.len() != 24 {
+            return None;
+        }
+
         let field = |start: usize| u32::from_str_radix(name.get(start..start + 8)?, 16).ok();
         let number = u64::from(field(8)?) * SEGMENTS_PER_LOG + u64::from(field(16)?);
-        (name.len() == 24).then_some(Self { timeline: field(0)?, number })
+        Some(Self { timeline: field(0)?, number })
     }
 }
 
@@ -112,6 +116,7 @@ pub(super) fn plan(job: &RecoveryJob, contents: &StanzaContents) -> Result<Recov
             || contents.switch_points.get(&backup_timeline).is_some_and(|end| backup.stop_lsn <= *end)
     };
     let ancestors: Vec<&Backup> = contents.backups.iter().filter(is_ancestor).collect();
+
     let time = target_time(&job.target)?;
     let Some(backup) = choose_backup(&ancestors, &job.target, time) else {
         let stanza = job.stanza.to_string();
@@ -119,6 +124,7 @@ pub(super) fn plan(job: &RecoveryJob, contents: &StanzaContents) -> Result<Recov
         if has_earlier_backup && !contents.history_files.contains(&timeline) {
             return Err(RestoreError::MissingHistory { stanza, file: history_file(timeline) });
         }
+
         return Err(match ancestors.first() {
             Some(oldest) => RestoreError::TargetTooEarly { earliest: oldest.restorable_from() },
             None => RestoreError::NoBackup { stanza },
@@ -149,12 +155,14 @@ pub(super) fn plan(job: &RecoveryJob, contents: &StanzaContents) -> Result<Recov
         .map(|segment| segment.number)
         .chain(contents.switch_points.values().map(|end| end.0 / SEGMENT_BYTES))
         .chain(ancestors.iter().map(|backup| backup.stop_lsn.0.saturating_sub(1) / SEGMENT_BYTES));
+    let has_gap = known_to_exist.any(|number| number >= next_segment.number);
+
     Ok(RecoveryPlan {
         backup: backup.clone(),
         timeline: (backup.first_segment.timeline != timeline).then_some(timeline),
         segments,
         next_segment,
-        has_gap: known_to_exist.any(|number| number >= next_segment.number),
+        has_gap,
     })
 }
 

@@ -48,23 +48,23 @@ pub(super) fn settings(
         // Prefetching would request segments beyond the target.
         "recovery_prefetch=off".to_owned(),
     ];
-    settings.extend(match target {
+
+    match target {
         RecoveryTarget::Time { .. } => {
-            Some(format!("recovery_target_time={}+00", target_time(target)?.strftime("%Y-%m-%d %H:%M:%S%.6f")))
+            let time = target_time(target)?;
+            settings.push(format!("recovery_target_time={}+00", time.strftime("%Y-%m-%d %H:%M:%S%.6f")));
         }
-        RecoveryTarget::Point(point) => Some(format!("recovery_target_name={point}")),
-        RecoveryTarget::Latest => None,
-    });
+        RecoveryTarget::Point(point) => settings.push(format!("recovery_target_name={point}")),
+        RecoveryTarget::Latest => {}
+    }
     Ok(settings)
 }
 
 /// Returns the number of planned segments up to the last one in `requested`.
 pub(super) fn segments_read(plan: &RecoveryPlan, requested: &str) -> usize {
     let requested: BTreeSet<&str> = requested.lines().collect();
-    plan.segments
-        .iter()
-        .rposition(|segment| requested.contains(segment.to_string().as_str()))
-        .map_or(0, |last| last + 1)
+    let last_read = plan.segments.iter().rposition(|segment| requested.contains(segment.to_string().as_str()));
+    last_read.map_or(0, |last| last + 1)
 }
 
 /// The traces of a recovery that has ended.
@@ -84,10 +84,12 @@ pub(super) fn verify(job: &RecoveryJob, plan: &RecoveryPlan, traces: &ReplayTrac
     if is_promoted && job.target != RecoveryTarget::Latest {
         return Ok(());
     }
+
     let stanza = job.stanza.to_string();
     let next_segment = plan.next_segment.to_string();
     let last_commit = last_commit(log);
     let read_all_segments = requested.lines().any(|name| name == next_segment);
+
     if read_all_segments && plan.has_gap {
         return Err(RestoreError::MissingSegment { stanza, segment: next_segment, last_commit });
     }
@@ -99,6 +101,7 @@ pub(super) fn verify(job: &RecoveryJob, plan: &RecoveryPlan, traces: &ReplayTrac
         let segment = last_read.map_or(next_segment, ToString::to_string);
         return Err(RestoreError::CorruptSegment { stanza, segment, reason: end_of_redo_reason(log), last_commit });
     }
+
     match &job.target {
         RecoveryTarget::Time { .. } => {
             Err(RestoreError::TargetTooLate { stanza, end: last_commit.unwrap_or(plan.backup.stopped_at) })
@@ -118,6 +121,7 @@ pub(super) fn errors_in(log: &str) -> String {
     if lines.is_empty() {
         lines.extend(log.lines());
     }
+
     lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join(" | ")
 }
 

@@ -56,12 +56,14 @@ impl<'a> Reporter<'a> {
         let mut index = 0;
         let mut failures = FailureStreak::default();
         let mut has_logged_wait = false;
+
         loop {
             let url = self.coordinators[index].trim_end_matches('/');
             let body = report.borrow().clone();
             let deadline = Instant::now() + REQUEST_TIMEOUT;
             let result: Result<RestoreInstruction, CallError> =
                 self.client.post(url, RESTORE_PATH, &body, deadline).await;
+
             match result {
                 Ok(RestoreInstruction::Initialize) => return,
                 Ok(RestoreInstruction::List { attempt }) => publish(&self.listings, attempt),
@@ -81,11 +83,13 @@ impl<'a> Reporter<'a> {
                     } else if failures.record(&error_chain(&error), Instant::now().into_std()).is_some() {
                         tracing::info!(reason = error_chain(&error), "waiting for a coordinator before initdb");
                     }
+
                     index = (index + 1) % self.coordinators.len();
                     tokio::time::sleep(if index == 0 { REPORT_INTERVAL } else { NEXT_COORDINATOR_DELAY }).await;
                     continue;
                 }
             }
+
             failures.reset();
             tokio::time::sleep(REPORT_INTERVAL).await;
         }

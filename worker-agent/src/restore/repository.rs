@@ -60,25 +60,31 @@ pub(super) async fn read(pgbackrest: &PgBackRest, stanza: &Stanza) -> Result<Sta
     contents.backups.retain(|backup| !lost_backups.contains(&backup.label));
 
     let directory = format!("archive/{stanza}/{archive_id}");
-    add_files(&mut contents, &pgbackrest.run(Some(stanza), &["repo-ls", "--recurse", &directory]).await?);
+    let listing = pgbackrest.run(Some(stanza), &["repo-ls", "--recurse", &directory]).await?;
+    add_files(&mut contents, &listing);
+    drop(listing);
+
     let timeline = contents.newest_timeline();
     if contents.history_files.contains(&timeline) {
         let path = format!("{directory}/{}", history_file(timeline));
-        contents.switch_points = parse_history(&pgbackrest.run(Some(stanza), &["repo-get", &path]).await?);
+        let history = pgbackrest.run(Some(stanza), &["repo-get", &path]).await?;
+        contents.switch_points = parse_history(&history);
     }
+
     Ok(contents)
 }
 
 /// Returns the name of the WAL's directory and the backups, or `None` if there is no such stanza.
 fn parse_info(json: &str) -> Result<Option<(String, StanzaContents)>, PgBackRestError> {
     let stanzas: Vec<StanzaJson> = serde_json::from_str(json)?;
-    Ok(stanzas.first().and_then(|stanza| {
-        let database = stanza.db.iter().max_by_key(|database| database.id)?;
-        let backups = stanza.backup.iter().filter(|backup| backup.database.id == database.id).filter_map(to_backup);
-        let major = database.version.parse().ok()?;
-        let backups = backups.collect();
-        Some((format!("{major}-{}", database.id), StanzaContents { major, backups, ..StanzaContents::default() }))
-    }))
+    let Some(stanza) = stanzas.first() else { return Ok(None) };
+    let Some(database) = stanza.db.iter().max_by_key(|database| database.id) else { return Ok(None) };
+    let Ok(major) = database.version.parse::<u32>() else { return Ok(None) };
+
+    let archive_id = format!("{major}-{}", database.id);
+    let backups =
+        stanza.backup.iter().filter(|backup| backup.database.id == database.id).filter_map(to_backup).collect();
+    Ok(Some((archive_id, StanzaContents { major, backups, ..StanzaContents::default() })))
 }
 
 fn to_backup(backup: &BackupJson) -> Option<Backup> {

@@ -51,15 +51,18 @@ impl Restorer<'_> {
     /// Completes only after an activation.
     async fn execute(&mut self, command: Option<RestoreCommand>) {
         let Some(command) = command else { return pending().await };
+
         loop {
             let error = match Box::pin(self.try_execute(&command)).await {
                 Ok(ControlFlow::Break(())) => return,
                 Ok(ControlFlow::Continue(())) => return pending().await,
                 Err(error) => error_chain(&error),
             };
+
             self.staging.stop_processes().await;
             tracing::warn!(stanza = %command.job.stanza, error, "failed to restore the stanza");
             self.set_state(&command.job, RecoveryState::Failed { error });
+
             if command.repairs.is_none() {
                 return pending().await;
             }
@@ -74,9 +77,11 @@ impl Restorer<'_> {
             Some(record) => record,
             None => Box::pin(self.recover(job)).await?,
         };
+
         let record = RecoveryRecord { job: job.clone(), modified: record.modified || repairs.is_some(), ..record };
         self.staging.save_record(&record)?;
         self.report.send_modify(|report| report.recovery = Some(record.to_recovery()));
+
         let Some(repairs) = repairs else { return Ok(ControlFlow::Continue(())) };
         Box::pin(self.activate(record.major, repairs)).await?;
         tracing::info!(stanza = %job.stanza, "activated the restored data directory");
@@ -95,6 +100,7 @@ impl Restorer<'_> {
         if plan.backup.has_corrupt_pages {
             tracing::warn!(backup = label, "the base backup has corrupt pages, and no clean one leads to the target");
         }
+
         self.set_progress(job, format!("restoring base backup {label}"));
         self.staging.clear()?;
         // The explicit path lets the next agent process find a restore that outlived this one.
@@ -105,11 +111,13 @@ impl Restorer<'_> {
 
         self.staging.prepare_recovery(self.config, &replay::allowed_files(&plan))?;
         self.replay_wal(job, &plan, &install).await?;
+
         let session = self.staging.connect(self.config).await?;
         let archive_timeout = self.config.archive.as_ref().map_or(Duration::ZERO, |section| section.timeout());
         let data = sql::read_recovered_data(&session, archive_timeout.as_secs()).await?;
         sql::checkpoint(session).await?;
         self.staging.stop_processes().await;
+
         tracing::info!(stanza = %job.stanza, "recovered the stanza");
         Ok(RecoveryRecord { job: job.clone(), major: contents.major, data, modified: false })
     }
@@ -124,6 +132,7 @@ impl Restorer<'_> {
         let settings = replay::settings(plan, &job.target, &self.pgbackrest.shell_prefix(&job.stanza))?;
         self.staging.start_server(install, settings)?;
         failpoint::pause_at(|| "restore-replay".to_owned()).await;
+
         let is_promoted = loop {
             let read = replay::segments_read(plan, &self.staging.requested_files());
             self.set_progress(job, format!("replaying WAL, segment {read} of at most {}", plan.segments.len()));
@@ -131,6 +140,7 @@ impl Restorer<'_> {
                 break is_ready;
             }
         };
+
         let requested = self.staging.requested_files();
         let log = self.staging.server_log();
         replay::verify(job, plan, &ReplayTraces { is_promoted, requested: &requested, log: &log })
@@ -143,11 +153,13 @@ impl Restorer<'_> {
         if !self.staging.wait_until_ready().await {
             return Err(RestoreError::ServerExited { log: replay::errors_in(&self.staging.server_log()) });
         }
+
         let session = self.staging.connect(self.config).await?;
         let owner_password = Secret::random();
         sql::detach(&session, &owner_password).await?;
         sql::repair_schemas(&session, repairs).await?;
         sql::checkpoint(session).await?;
+
         failpoint::pause_at(|| "restore-activate".to_owned()).await;
         self.staging.stop_processes().await;
         self.staging.move_into_place(self.identity_file, &owner_password)

@@ -109,7 +109,8 @@ impl StagingArea {
 
     /// Returns `None` unless the staged data directory holds a finished recovery.
     pub(super) fn load_record(&self) -> Option<RecoveryRecord> {
-        let record = serde_json::from_slice(&std::fs::read(self.record_file()).ok()?).ok();
+        let json = std::fs::read(self.record_file()).ok()?;
+        let record = serde_json::from_slice(&json).ok();
         record.filter(|_| self.staged.version_file().exists())
     }
 
@@ -142,14 +143,17 @@ impl StagingArea {
         for path in [staged.standby_signal(), staged.replica_settings_file(), staged.restore_nonce_file()] {
             init::remove_file(&path)?;
         }
+
         let machine = MachineResources::detect().shared_by(postgres.servers_on_machine);
         let host = Ipv4Addr::LOCALHOST.into();
         let settings =
             ServerSettings::for_machine(host, SOCKET_PORT, postgres.shared_buffers_mb, postgres.fsync, machine);
         init::write_settings(staged, self.account(), &settings)?;
+
         let auto_conf = self.data_dir().join("postgresql.auto.conf");
         let overrides = files::read(&auto_conf).map_err(file_error(&auto_conf))?;
         self.write_file("postgresql.auto.conf", &without_cluster_settings(&overrides))?;
+
         self.write_file(ALLOWED_FILE, allowed_files.as_bytes())?;
         self.write_file(REQUESTED_FILE, b"")?;
         self.write_file("recovery.signal", b"")
@@ -161,11 +165,15 @@ impl StagingArea {
         create_dir(&sockets, 0o700)?;
         init::set_owner(self.account(), &sockets)?;
         init::remove_file(&self.staged.start_log())?;
+
         let mut settings = extra;
         settings.extend(SERVER_SETTINGS.map(str::to_owned));
-        settings.extend(install.has_vectorchord().then(|| "shared_preload_libraries=vchord".to_owned()));
+        if install.has_vectorchord() {
+            settings.push("shared_preload_libraries=vchord".to_owned());
+        }
         settings.push(format!("port={SOCKET_PORT}"));
         settings.push(format!("unix_socket_directories={}", escape_identifier(&sockets.to_string_lossy())));
+
         let started = Postmaster::start(&self.staged, install, self.account(), &settings);
         self.server = Some(started.map_err(file_error(&install.bin))?);
         Ok(())
@@ -182,6 +190,7 @@ impl StagingArea {
                 self.server = None;
             }
         }
+
         false
     }
 
@@ -205,10 +214,12 @@ impl StagingArea {
         if !self.data_dir().exists() {
             return;
         }
+
         let adopt = || Postmaster::find_running(&self.staged).map(|(server, _)| server);
         if let Some(server) = self.server.take().or_else(adopt) {
             server.stop().await;
         }
+
         stale_processes::terminate_all(&self.staged).await;
     }
 
@@ -247,9 +258,8 @@ impl StagingArea {
 }
 
 fn create_dir(path: &Path, mode: u32) -> Result<(), InitError> {
-    std::fs::create_dir_all(path)
-        .and_then(|()| std::fs::set_permissions(path, Permissions::from_mode(mode)))
-        .map_err(file_error(path))
+    std::fs::create_dir_all(path).map_err(file_error(path))?;
+    std::fs::set_permissions(path, Permissions::from_mode(mode)).map_err(file_error(path))
 }
 
 /// Returns an empty string for an unreadable file.

@@ -24,10 +24,13 @@ pub async fn verify_repository(config: &AgentConfig) -> Result<Vec<String>, Arch
             let path = config.archive.as_ref().map(|section| section.path.clone()).unwrap_or_default();
             return Err(ArchiveError::EmptyRepository { path });
         }
+
         let mut problems = Vec::new();
         for stanza in listings.iter().map(|listing| &listing.stanza) {
             let problem = find_problem(pgbackrest, stanza).await.unwrap_or_else(|error| Some(error_chain(&error)));
-            problems.extend(problem.map(|problem| format!("group {}: {problem}", stanza.group_name)));
+            if let Some(problem) = problem {
+                problems.push(format!("group {}: {problem}", stanza.group_name));
+            }
         }
         Ok(problems)
     })

@@ -28,6 +28,7 @@ pub(super) async fn read_recovered_data(
     let server = session.query_one("describe the recovered server", statement, &[]).await?;
     let catalog = if server.get(1) { catalog_copy::read(session).await? } else { None };
     let schemas = list_schemas(session).await?;
+
     Ok(RecoveredData {
         system_identifier: server.get(0),
         catalog,
@@ -42,6 +43,7 @@ pub(super) async fn read_recovered_data(
 pub(super) async fn detach(session: &PgSession, owner_password: &Secret) -> Result<(), PgError> {
     let statements = include_str!("detach.sql").replace("ROLE", MOVE_ROLE);
     session.run("detach the restored database from its original cluster", &statements).await?;
+
     let verifier = escape_literal(&scram_sha_256(owner_password.expose().as_bytes()));
     session.run("set the superuser's password", &format!("alter role {OWNER_ROLE} password {verifier}")).await
 }
@@ -49,7 +51,9 @@ pub(super) async fn detach(session: &PgSession, owner_password: &Secret) -> Resu
 /// Drops and renames schemas. As in a move, objects that Atoll did not create stay in a stale schema.
 /// Idempotent.
 pub(super) async fn repair_schemas(session: &PgSession, repairs: &SchemaRepairs) -> Result<(), RestoreError> {
-    let SchemaRepairs { drop, rename } = remaining_repairs(repairs, &list_schemas(session).await?)?;
+    let schemas = list_schemas(session).await?;
+    let SchemaRepairs { drop, rename } = remaining_repairs(repairs, &schemas)?;
+
     for schema in drop {
         // The current time takes the place of the move's ID, and is unique across restores.
         let id = MoveId(from_bigint(Timestamp::now().as_microsecond()));
@@ -57,10 +61,12 @@ pub(super) async fn repair_schemas(session: &PgSession, repairs: &SchemaRepairs)
         let stale_name = stale_schema(id, without_retired_prefix);
         discard::drop_schema(session, schema, &stale_name, "").await?;
     }
+
     for (from, to) in rename {
         let statement = format!("alter schema {} rename to {}", escape_identifier(&from), escape_identifier(&to));
         session.run("rename a retired schema back", &statement).await?;
     }
+
     Ok(())
 }
 
@@ -87,6 +93,7 @@ fn remaining_repairs(repairs: &SchemaRepairs, schemas: &BTreeSet<String>) -> Res
             return Err(RestoreError::SchemaNotFound { schema: from.clone() });
         }
     }
+
     Ok(remaining)
 }
 
