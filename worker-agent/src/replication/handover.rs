@@ -27,6 +27,7 @@ impl GroupMember {
             |state: &ReplicationState| state.phase == GroupPhase::Steady && state.primary.worker == worker;
         let has_standbys =
             |report: MemberReport| report.server == PostgresState::Primary && !report.streaming.is_empty();
+
         let timing = self.replica.timing();
         let mut state_rx = self.replication.subscribe();
         let is_primary = state_rx.borrow_and_update().as_ref().is_some_and(is_steady_primary);
@@ -36,6 +37,7 @@ impl GroupMember {
             self.shutting_down.store(true, Ordering::Relaxed);
             return;
         }
+
         tracing::info!("handing over the primary role before shutdown");
         if let Err(error) = self.replica.checkpoint().await {
             tracing::info!(
@@ -43,12 +45,14 @@ impl GroupMember {
                 "failed to write a checkpoint: the server will take longer to stop"
             );
         }
+
         self.shutting_down.store(true, Ordering::Relaxed);
         let started = state_rx.wait_for(|state| state.as_ref().is_some_and(|state| !is_steady_primary(state)));
         if tokio::time::timeout(timing.scale(SWITCHOVER_START_TIMEOUT), started).await.is_err() {
             tracing::warn!("no switchover started; stopping the server anyway");
             return;
         }
+
         let is_replaced =
             |state: &ReplicationState| state.phase == GroupPhase::Steady && state.primary.worker != worker;
         let finished = state_rx.wait_for(|state| state.as_ref().is_some_and(is_replaced));

@@ -34,6 +34,7 @@ impl LagTracker {
     /// Records the primary's LSN and the replay LSN of each connected standby.
     pub(super) fn record(&mut self, at: Instant, primary_lsn: Lsn, replayed: impl Iterator<Item = (ReplicaId, Lsn)>) {
         self.primary_lsn = primary_lsn;
+
         let is_due = |(sampled_at, sampled_lsn): &(Instant, Lsn)| {
             at.duration_since(*sampled_at) >= SAMPLE_INTERVAL && *sampled_lsn < primary_lsn
         };
@@ -43,6 +44,7 @@ impl LagTracker {
         if self.samples.len() > MAX_SAMPLES {
             self.samples.pop_front();
         }
+
         for (id, lsn) in replayed {
             // A new incarnation (data directory) replaces the worker's previous replica.
             self.replayed.retain(|other, _| other.worker != id.worker || *other == id);
@@ -57,10 +59,12 @@ impl LagTracker {
 
     fn lag(&self, replayed: Lsn, now: Instant) -> ReplayLag {
         let bytes = self.primary_lsn.0.saturating_sub(replayed.0);
+
         // Find the first sample beyond the standby's position. WAL written after the last sample
         // counts as no time lag.
         let next = self.samples.partition_point(|(_, lsn)| *lsn <= replayed);
         let age = self.samples.get(next).map_or(Duration::ZERO, |(at, _)| now.saturating_duration_since(*at));
+
         ReplayLag { bytes, ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX) }
     }
 }

@@ -92,22 +92,16 @@ pub struct GroupMember {
 impl GroupMember {
     /// Creates a member from the `persisted` state that was loaded from `state_file`.
     pub fn new(replica: ReplicaServer, state_file: PathBuf, persisted: PersistedMemberState) -> Self {
-        let replication = watch::Sender::new(persisted.replication.clone());
-        let cached_report = watch::Sender::new(None);
-        let last_leader_contact = Mutex::default();
-        let lags = Mutex::default();
-        let shutting_down = AtomicBool::new(false);
-        let nonce_warning_logged = AtomicBool::new(false);
         Self {
             replica,
             state_file,
+            replication: watch::Sender::new(persisted.replication.clone()),
             persisted: Mutex::new(persisted),
-            replication,
-            cached_report,
-            last_leader_contact,
-            lags,
-            shutting_down,
-            nonce_warning_logged,
+            cached_report: watch::Sender::new(None),
+            last_leader_contact: Mutex::default(),
+            lags: Mutex::default(),
+            shutting_down: AtomicBool::new(false),
+            nonce_warning_logged: AtomicBool::new(false),
         }
     }
 
@@ -133,6 +127,7 @@ impl GroupMember {
         let member = Arc::clone(self);
         let accepting = tokio::task::spawn_blocking(move || member.accept_update(update));
         let version = accepting.await.map_err(|_| MemberError::NotObserved(None))??;
+
         let mut report_rx = self.cached_report.subscribe();
         let fresh = report_rx.wait_for(|cached| cached.as_ref().is_some_and(|cached| cached.state_version >= version));
         // An older report is also safe to return: it claims only the generation under which it was
@@ -161,6 +156,7 @@ impl GroupMember {
         if self.has_replication_state() {
             return self.latest_report();
         }
+
         let observed = self.replica.observe().await.map_err(|error| MemberError::NotObserved(Some(error)))?;
         let replica_id = ReplicaId { worker, incarnation: self.incarnation() };
         Ok(MemberReport::new(replica_id, Generation(0), observed.server, observed.position))
@@ -168,11 +164,8 @@ impl GroupMember {
 
     /// Stores a report. `state` must have been read before the server was observed.
     pub(super) fn cache_report(&self, state: &ReplicationState, report: MemberReport) {
-        self.cached_report.send_replace(Some(CachedReport {
-            state_version: state.changed_at,
-            report,
-            created_at: Instant::now(),
-        }));
+        let cached = CachedReport { state_version: state.changed_at, report, created_at: Instant::now() };
+        self.cached_report.send_replace(Some(cached));
     }
 
     pub(super) fn latest_report(&self) -> Result<MemberReport, MemberError> {
@@ -191,13 +184,14 @@ impl GroupMember {
     /// primary.
     pub(super) fn update_lags(&self, observed: Option<&ServerObservation>) {
         let mut lags = self.lags.lock();
-        match observed.and_then(|observed| Some((observed.position?, observed))) {
-            Some((position, ServerObservation { server: PostgresState::Primary, streaming, .. })) => {
-                let replayed = streaming.iter().map(|(replica_id, progress)| (*replica_id, progress.replayed));
-                lags.record(Instant::now(), position.lsn, replayed);
-            }
-            Some(_) | None => *lags = LagTracker::default(),
-        }
+        let primary = observed.filter(|observed| observed.server == PostgresState::Primary);
+        let Some(ServerObservation { position: Some(position), streaming, .. }) = primary else {
+            *lags = LagTracker::default();
+            return;
+        };
+
+        let replayed = streaming.iter().map(|(replica_id, progress)| (*replica_id, progress.replayed));
+        lags.record(Instant::now(), position.lsn, replayed);
     }
 
     pub(super) fn is_shutting_down(&self) -> bool {
@@ -214,6 +208,7 @@ impl GroupMember {
         let is_newer = should_accept_state(current, &update.state, replica_id);
         let is_stale = current.is_some_and(|current| update.state.changed_at < current.changed_at);
         let is_nonce_only = is_newer && current.is_some_and(|current| current.changed_at == update.state.changed_at);
+
         // A server's address can change without a new version of the state.
         if is_newer || (!is_stale && persisted.servers != update.servers) {
             let data_nonce = restore_nonce::read(&self.replica).map_err(MemberError::ReadNonce)?;
@@ -223,6 +218,7 @@ impl GroupMember {
             if state.in_sync.contains(&replica_id) {
                 self.replica.mark_used().map_err(MemberError::MarkUsed)?;
             }
+
             let updated = persisted.with_update(update.worker, state, update.servers, data_nonce);
             match updated.save(&self.state_file) {
                 Ok(()) => {
@@ -237,13 +233,16 @@ impl GroupMember {
                 Err(error) => return Err(error.into()),
             }
         }
+
         if let Err(error) = restore_nonce::refresh(&self.replica, &persisted, update.worker) {
             self.warn_nonce_failure(&error);
         }
+
         if update.leader_confirmed && !is_stale {
             self.replica.timing.send_replace(update.timing);
             *self.last_leader_contact.lock() = Some(Instant::now());
         }
+
         let state = persisted.replication.clone();
         let version = state.as_ref().map_or(CatalogVersion(0), |state| state.changed_at);
         if *self.replication.borrow() != state {
@@ -282,8 +281,8 @@ impl GroupMember {
 
     /// Durably records that the data must not be started until `method` has repaired it.
     pub(super) fn mark_unusable(&self, method: RepairMethod) -> Result<(), IdentityError> {
-        self.update_persisted(|persisted| PersistedMemberState { unusable: Some(method), ..persisted.clone() })
-            .map(|_| ())
+        self.update_persisted(|persisted| PersistedMemberState { unusable: Some(method), ..persisted.clone() })?;
+        Ok(())
     }
 
     /// Durably records that a repair has finished. First writes this replica's nonce to the data
@@ -294,6 +293,7 @@ impl GroupMember {
         if let Some(nonce) = usable.current_nonce() {
             restore_nonce::write(&self.replica, nonce).map_err(MemberError::WriteNonce)?;
         }
+
         usable.save(&self.state_file)?;
         *persisted = usable;
         Ok(())
@@ -301,7 +301,8 @@ impl GroupMember {
 
     /// Durably sets [`PersistedMemberState::ahead_of`].
     pub(super) fn set_ahead_of(&self, ahead_of: Option<ReplicaId>) -> Result<(), IdentityError> {
-        self.update_persisted(|persisted| PersistedMemberState { ahead_of, ..persisted.clone() }).map(|_| ())
+        self.update_persisted(|persisted| PersistedMemberState { ahead_of, ..persisted.clone() })?;
+        Ok(())
     }
 
     /// Durably starts a new incarnation, which is unusable until a base backup completes.

@@ -61,13 +61,15 @@ impl PersistedMemberState {
     ///
     /// Fails if the file is unreadable or corrupt.
     pub fn load(path: &Path) -> Result<Option<Self>, IdentityError> {
-        match std::fs::read(path) {
-            Ok(bytes) => serde_json::from_slice(&bytes)
-                .map(Some)
-                .map_err(|source| IdentityError::Corrupt { path: path.to_owned(), source }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(IdentityError::File { path: path.to_owned(), source }),
-        }
+        let bytes = match std::fs::read(path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(source) => return Err(IdentityError::File { path: path.to_owned(), source }),
+        };
+
+        serde_json::from_slice(&bytes)
+            .map(Some)
+            .map_err(|source| IdentityError::Corrupt { path: path.to_owned(), source })
     }
 
     /// Reads the file, or creates it with a new incarnation if it does not exist.
@@ -75,6 +77,7 @@ impl PersistedMemberState {
         if let Some(persisted) = Self::load(path)? {
             return Ok(persisted);
         }
+
         let incarnation = next_incarnation(None);
         let nonces = Some(LocalNonces::first(incarnation, rand::random()));
         let persisted = Self {
@@ -86,6 +89,7 @@ impl PersistedMemberState {
             ahead_of: None,
             primaries: BTreeMap::new(),
         };
+
         persisted.save(path)?;
         Ok(persisted)
     }
@@ -113,13 +117,14 @@ impl PersistedMemberState {
         let is_foreign =
             self.replication.is_none() && state.primary != replica_id && !state.in_sync.contains(&replica_id);
         let unusable = if is_foreign { Some(RepairMethod::BaseBackup) } else { self.unusable };
+
+        let ahead_of = self.ahead_of.filter(|_| state.primary != replica_id);
         let random = rand::random();
         let nonces = self
             .restore_nonces
             .or_else(|| recover_nonces(&state, replica_id, data_nonce))
             .unwrap_or_else(|| LocalNonces::first(replica_id.incarnation, random));
         let nonces = nonces.advance(&state, replica_id, random);
-        let ahead_of = self.ahead_of.filter(|_| state.primary != replica_id);
 
         let mut primaries = self.primaries.clone();
         if state.phase == GroupPhase::Steady {
@@ -152,6 +157,7 @@ impl PersistedMemberState {
     /// unusable data, which counts toward no quorum anyway.
     pub fn is_restored(&self, worker: WorkerId, data_nonce: Option<RestoreNonce>) -> bool {
         let (None, Some(state)) = (self.unusable, &self.replication) else { return false };
+
         let is_local = |nonce| self.restore_nonces.is_some_and(|nonces| nonces.contains(nonce));
         let replica_id = ReplicaId { worker, incarnation: self.incarnation };
         let matches_catalog = self.restore_nonces.is_some_and(|nonces| !state.indicates_restore(replica_id, &nonces));

@@ -28,14 +28,17 @@ pub(super) fn refresh(
     worker: WorkerId,
 ) -> Result<(), ReplicaError> {
     let Some(nonce) = persisted.current_nonce() else { return Ok(()) };
+
     let data_nonce = read(replica)?;
-    if data_nonce != Some(nonce) && !persisted.is_restored(worker, data_nonce) { write(replica, nonce) } else { Ok(()) }
+    if data_nonce == Some(nonce) || persisted.is_restored(worker, data_nonce) {
+        return Ok(());
+    }
+
+    write(replica, nonce)
 }
 
 /// Overwrites the nonce unconditionally.
 pub(super) fn write(replica: &ReplicaServer, nonce: RestoreNonce) -> Result<(), ReplicaError> {
-    replica.write_file(
-        replica.layout.restore_nonce_file(),
-        &serde_json::to_string(&nonce).expect("a nonce always serializes"),
-    )
+    let json = serde_json::to_string(&nonce).expect("a nonce always serializes");
+    replica.write_file(replica.layout.restore_nonce_file(), &json)
 }

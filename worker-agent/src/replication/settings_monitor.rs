@@ -61,6 +61,7 @@ pub async fn monitor(
         backlog: None,
         last_clean: None,
     };
+
     let checks = async {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -74,6 +75,7 @@ pub async fn monitor(
             }
         }
     };
+
     tokio::select! {
         () = checks => {}
         () = stop.cancelled() => {}
@@ -88,25 +90,27 @@ impl SettingsMonitor<'_> {
             Some(session) => session,
             // A standby has its primary's passwords, so the agent prefers the Unix socket.
             None => {
-                self.replica
-                    .owner_options()
-                    .unwrap_or_else(|_| self.worker.connect_options())
-                    .connect(STATEMENT_TIMEOUT)
-                    .await?
+                let options = self.replica.owner_options().unwrap_or_else(|_| self.worker.connect_options());
+                options.connect(STATEMENT_TIMEOUT).await?
             }
         };
+
         let (overrides, mut found) = self.read_settings(&session).await?;
         let replay = effective::replay(&session).await?;
 
         self.correct_files(&overrides);
         let (mut uncorrected, corrected): (Vec<_>, Vec<_>) =
             self.previous.drain(..).partition(|one| overrides.contains(one));
-        corrected.iter().for_each(|one| issues.record_correction(one.issue()));
+        for one in &corrected {
+            issues.record_correction(one.issue());
+        }
+
         if self.last_check_failed {
             uncorrected.clear();
         }
         found.extend(uncorrected.iter().map(OverriddenSetting::issue));
         self.previous = overrides;
+
         if replay.is_none() {
             for statement in self.previous.iter().filter_map(|one| one.reset_statement.as_ref()) {
                 session.run("reset a role's or database's setting", statement).await?;
@@ -124,6 +128,7 @@ impl SettingsMonitor<'_> {
                 found.extend(checksums::failure_issue(&session).await?);
             }
         }
+
         issues.set(IssueSource::Settings, found);
         self.session = Some(session);
         Ok(())
@@ -135,16 +140,16 @@ impl SettingsMonitor<'_> {
         session: &PgSession,
     ) -> Result<(Vec<OverriddenSetting>, Vec<IssueKind>), PgError> {
         let loaded_at = effective::load_time(session).await?;
-        if self
-            .last_clean
-            .as_ref()
-            .is_some_and(|(loaded, at)| *loaded == loaded_at && at.elapsed() < FULL_CHECK_INTERVAL)
-        {
+        let is_fresh = |(loaded, at): &(String, Instant)| *loaded == loaded_at && at.elapsed() < FULL_CHECK_INTERVAL;
+        if self.last_clean.as_ref().is_some_and(is_fresh) {
             return Ok(Default::default());
         }
+
         let overrides = effective::overrides(session, &self.enforcer.required()).await?;
         let errors = effective::file_errors(session).await?;
-        self.last_clean = (overrides.is_empty() && errors.is_empty()).then(|| (loaded_at, Instant::now()));
+
+        let is_clean = overrides.is_empty() && errors.is_empty();
+        self.last_clean = is_clean.then(|| (loaded_at, Instant::now()));
         Ok((overrides, errors))
     }
 
@@ -153,19 +158,25 @@ impl SettingsMonitor<'_> {
             tracing::debug!(error = error_chain(&error), "failed to restore atoll.replica.conf");
             false
         });
+
         let standbys_overridden = restored || overrides.iter().any(|one| one.name == "synchronous_standby_names");
-        match self.enforcer.correct_files(&self.enforcer.required(), ReloadMode::Running { standbys_overridden }) {
-            Ok(corrections) => {
-                if restored || corrections.changed || !overrides.is_empty() {
-                    self.replica.reload();
-                }
-                // An effective override counts as corrected only when the next check confirms it.
-                let pending =
-                    corrections.removed.into_iter().filter(|issue| overrides.iter().all(|one| one.issue() != *issue));
-                pending.for_each(|issue| self.worker.status.issues.record_correction(issue));
-            }
+        let mode = ReloadMode::Running { standbys_overridden };
+        let corrections = match self.enforcer.correct_files(&self.enforcer.required(), mode) {
+            Ok(corrections) => corrections,
             Err(error) => {
-                tracing::debug!(error = error_chain(&error), "failed to correct PostgreSQL's configuration files")
+                tracing::debug!(error = error_chain(&error), "failed to correct PostgreSQL's configuration files");
+                return;
+            }
+        };
+
+        if restored || corrections.changed || !overrides.is_empty() {
+            self.replica.reload();
+        }
+
+        // An effective override counts as corrected only when the next check confirms it.
+        for issue in corrections.removed {
+            if overrides.iter().all(|one| one.issue() != issue) {
+                self.worker.status.issues.record_correction(issue);
             }
         }
     }
@@ -180,10 +191,12 @@ impl SettingsMonitor<'_> {
         if !self.enforcer.layout.standby_signal().exists() || !self.enforcer.layout.replica_settings_file().exists() {
             return Ok(false);
         }
+
         // Role settings come from the primary, whose agent resets them.
         if uncorrected.iter().any(|one| one.reset_statement.is_none()) {
             return Ok(true);
         }
+
         Ok(replay.paused && effective::is_below(session, self.enforcer.primary_limits().await).await?)
     }
 
@@ -193,6 +206,7 @@ impl SettingsMonitor<'_> {
         if paused {
             return Some(IssueKind::ReplayPaused);
         }
+
         let lsn = backlog_at?;
         let since = previous.filter(|(before, _)| *before == lsn).map_or_else(Instant::now, |(_, since)| since);
         self.backlog = Some((lsn, since));

@@ -32,6 +32,7 @@ pub async fn monitor(worker: Arc<WorkerContext>, layout: ServerLayout, stop: Can
             problem = check => problem,
             () = stop.cancelled() => return,
         };
+
         // Report only consecutive failures, because a new password may still be replicating.
         let is_persistent = std::mem::replace(&mut had_problem, problem.is_some());
         worker.status.set_standby_problem(problem.filter(|_| is_persistent));
@@ -46,6 +47,7 @@ async fn check_password(worker: &WorkerContext) -> Option<String> {
         Ok(password) => password,
         Err(error) => return Some(format!("it would be unable to take over: {}", error_chain(&error))),
     };
+
     let as_coordinator =
         ConnectOptions { user: COORDINATOR_ROLE.to_owned(), password: Some(password), ..worker.connect_options() };
     let error = as_coordinator.try_login().await.err()?;

@@ -76,9 +76,8 @@ pub enum InitError {
 /// start and stop the same server against each other.
 pub fn lock_data_dir(layout: &ServerLayout) -> Result<File, InitError> {
     let path = layout.lock_file();
-    try_lock_file(&path)
-        .map_err(file_error(&path))?
-        .ok_or_else(|| InitError::Locked { path: layout.data_dir().to_owned() })
+    let lock = try_lock_file(&path).map_err(file_error(&path))?;
+    lock.ok_or_else(|| InitError::Locked { path: layout.data_dir().to_owned() })
 }
 
 /// Creates the data directory if necessary, writes the configuration files, and returns the
@@ -101,6 +100,7 @@ pub fn prepare_data_dir(
     if let Some(account) = account {
         account.check_path_access(data_dir)?;
     }
+
     match data_major(layout)? {
         Some(major) if major == install.major => {}
         Some(major) => {
@@ -112,6 +112,7 @@ pub fn prepare_data_dir(
         }
         None => create_data_dir(layout, identity_file, install, account)?,
     }
+
     write_settings(layout, account, settings)?;
     Ok(Secret::read(&layout.owner_password_file())?)
 }
@@ -127,10 +128,12 @@ pub(crate) fn check_vacant(layout: &ServerLayout) -> Result<(), InitError> {
     if data_dir.is_symlink() {
         return Err(InitError::SymlinkWithoutData { path: data_dir.to_owned() });
     }
+
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     if data_dir.exists() && data_dir.parent().is_some_and(|parent| device(parent) != device(data_dir)) {
         return Err(InitError::MountPoint { path: data_dir.to_owned() });
     }
+
     match std::fs::read_dir(data_dir).map(|mut entries| entries.next().is_some()) {
         Ok(true) => Err(InitError::NotEmpty { path: data_dir.to_owned() }),
         Ok(false) => Ok(()),
@@ -147,15 +150,14 @@ fn create_data_dir(
 ) -> Result<(), InitError> {
     check_vacant(layout)?;
     tracing::info!(data_dir = %layout.data_dir().display(), postgres = install.major, "creating the data directory");
+
     // An initdb that outlived a killed agent may still be writing. Remove its directory, and use a
     // new random name.
     let parent = layout.staging_dir();
     remove_tree(&parent)?;
-    std::fs::create_dir(&parent).map_err(file_error(&parent))?;
-    std::fs::set_permissions(&parent, Permissions::from_mode(0o755)).map_err(file_error(&parent))?;
+    create_dir_with_mode(&parent, 0o755)?;
     let staging_dir = parent.join(random_hex::<8>());
-    std::fs::create_dir(&staging_dir).map_err(file_error(&staging_dir))?;
-    std::fs::set_permissions(&staging_dir, Permissions::from_mode(0o700)).map_err(file_error(&staging_dir))?;
+    create_dir_with_mode(&staging_dir, 0o700)?;
     set_owner(account, &staging_dir)?;
 
     let password = Secret::random();
@@ -191,8 +193,9 @@ pub(crate) fn install_data_dir(
     // The file names the previous worker's stanza, which would accept the WAL of a restored server.
     remove_file(&layout.archive_settings_file())?;
     archive_previous_identity(layout, identity_file)?;
-    write_atomically(&layout.owner_password_file(), password.expose().as_bytes(), 0o600)
-        .map_err(file_error(&layout.owner_password_file()))?;
+
+    let password_file = layout.owner_password_file();
+    write_atomically(&password_file, password.expose().as_bytes(), 0o600).map_err(file_error(&password_file))?;
     rename_durably(staged, layout.data_dir()).map_err(file_error(layout.data_dir()))
 }
 
@@ -216,6 +219,7 @@ fn archive_previous_identity(layout: &ServerLayout, identity_file: &Path) -> Res
     if !identity_file.exists() {
         return remove_file(&layout.group_file());
     }
+
     for path in [layout.owner_password_file(), layout.group_file(), identity_file.to_owned()] {
         let archived = unused_archive_path(&path);
         match std::fs::rename(&path, &archived) {
@@ -231,6 +235,7 @@ fn archive_previous_identity(layout: &ServerLayout, identity_file: &Path) -> Res
             Err(error) => return Err(file_error(&path)(error)),
         }
     }
+
     Ok(())
 }
 
@@ -273,14 +278,17 @@ fn run_initdb_with_ctype(
     command.arg(format!("--lc-ctype={ctype}"));
     command.arg(format!("--username={OWNER_ROLE}"));
     command.arg("--pwfile").arg(password_file).arg("--pgdata").arg(data_dir);
+
     clean_environment(&mut command);
     if let Some(account) = account {
         account.apply_to(&mut command);
     }
+
     let output = command.stdin(Stdio::null()).output().map_err(file_error(&binary))?;
     if output.status.success() {
         return Ok(());
     }
+
     let details = format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
     Err(InitError::Initdb { details })
 }
@@ -295,12 +303,14 @@ pub(crate) fn write_settings(
     let logs = layout.log_dir();
     std::fs::create_dir_all(&logs).map_err(file_error(&logs))?;
     set_owner(account, &logs)?;
+
     let sockets = layout.socket_dir();
     if let Some(directory) = &sockets {
         std::fs::create_dir_all(directory).map_err(file_error(directory))?;
         std::fs::set_permissions(directory, Permissions::from_mode(0o700)).map_err(file_error(directory))?;
         set_owner(account, directory)?;
     }
+
     let in_data_dir = |name| layout.data_dir().join(name);
     let files = [
         (layout.settings_file(), settings.atoll_conf(&logs, sockets.as_deref())),
@@ -311,10 +321,12 @@ pub(crate) fn write_settings(
         write_atomically(&path, text.as_bytes(), 0o600).map_err(file_error(&path))?;
         set_owner(account, &path)?;
     }
+
     // If archiving is enabled again later, it must start with a new base backup.
     if settings.archive_file.is_none() {
         remove_file(&layout.archive_settings_file())?;
     }
+
     // Only standbys have a passfile. The data directory's owner may have changed since the file was
     // written.
     let passfile = layout.passfile();
@@ -329,9 +341,16 @@ pub(crate) fn clean_environment(command: &mut Command) {
             command.env_remove(name);
         }
     }
+
     // As a logical replication subscriber, PostgreSQL looks for a client certificate in `$HOME`. It
     // may have no access to the agent user's home directory.
     command.env("LC_ALL", "C").env("HOME", "/").current_dir("/");
+}
+
+/// Creates a directory with `mode`, regardless of the umask. Fails if it exists.
+pub(crate) fn create_dir_with_mode(path: &Path, mode: u32) -> Result<(), InitError> {
+    std::fs::create_dir(path).map_err(file_error(path))?;
+    std::fs::set_permissions(path, Permissions::from_mode(mode)).map_err(file_error(path))
 }
 
 /// Makes `account` the owner of `path`. Does nothing if PostgreSQL runs as the agent's user.

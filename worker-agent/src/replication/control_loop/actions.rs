@@ -9,6 +9,7 @@ use crate::replication::persisted::{PersistedMemberState, RepairMethod};
 use crate::replication::replica::ReplicaError;
 use crate::replication::retry_policy::{backup_delay, count_failed_start};
 use crate::server::supervisor::exited_due_to_bad_data;
+use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::{
     GroupPhase, LocalState, MemberAction, MemberReport, PostgresState, ReplicaId, ReplicationState,
 };
@@ -33,6 +34,7 @@ impl ControlLoop<'_> {
                     // Draining is best effort. The shutdown aborts the remaining transactions.
                     let _ = replica.drain(replica_id, &state.synchronous_set, state.write_quorum).await;
                 }
+
                 if state.phase == GroupPhase::Steady {
                     replica.stop().await;
                 } else {
@@ -53,59 +55,90 @@ impl ControlLoop<'_> {
             MemberAction::ApplySynchronousSet { .. } => {
                 replica.apply_synchronous_set(replica_id, state, local.synchronous_set.is_none()).await?
             }
-            MemberAction::Rewind { from } => {
-                // Leave the data usable until the primary is ready for a rewind.
-                self.until_generation_changes(state, replica.check_rewind_source(from.worker, &persisted.servers))
-                    .await?;
-                // Record first that only a base backup can repair the data, because an interrupted
-                // rewind cannot be resumed. A second `pg_rewind` would mistake what the first had
-                // copied from another primary, and not yet replayed, for common history.
-                self.member.mark_unusable(RepairMethod::BaseBackup)?;
-                self.report_unusable(state, replica_id, true);
-                let rewound = self
-                    .until_generation_changes(state, replica.rewind(replica_id, from.worker, &persisted.servers))
-                    .await;
-                // If `pg_rewind` could not connect, it changed nothing and can be retried.
-                if let Err(ControlLoopError::Replica(ReplicaError::SourceUnreachable { .. })) = rewound {
-                    self.member.mark_unusable(RepairMethod::Rewind)?;
-                }
-                rewound?;
-                self.member.mark_usable()?;
-            }
+            MemberAction::Rewind { from } => self.rewind(persisted, state, replica_id, from.worker).await?,
             MemberAction::BaseBackup { from } => {
-                if persisted.unusable.is_none() {
-                    // Keep the current incarnation until the primary is ready for a base backup.
-                    self.until_generation_changes(state, replica.check_backup_source(from.worker, &persisted.servers))
-                        .await?;
-                }
-                if local.damaged {
-                    tracing::warn!(
-                        "PostgreSQL crashes at every start: the data directory appears to be corrupt, and a \
-                         base backup will replace it"
-                    );
-                    self.failed_starts = 0;
-                }
-                let replica_id = ReplicaId { incarnation: self.member.start_new_incarnation()?, ..replica_id };
-                self.report_unusable(state, replica_id, false);
-                let delay = backup_delay(self.backups_failing_since.get_or_insert_with(Instant::now).elapsed());
-                let backup = async {
-                    tokio::time::sleep(delay).await;
-                    replica.base_backup(replica_id, from.worker, &persisted.servers).await
-                };
-                let backup_result = self.until_generation_changes(state, backup).await;
-                // The backoff only protects the primary from load. An unreachable primary had none,
-                // and neither has a new one.
-                if let Err(
-                    ControlLoopError::GenerationChanged
-                    | ControlLoopError::Replica(ReplicaError::SourceUnreachable { .. }),
-                ) = backup_result
-                {
-                    self.backups_failing_since = None;
-                }
-                backup_result?;
-                self.member.mark_usable()?;
+                self.base_backup(persisted, state, replica_id, from.worker, local.damaged).await?
             }
         }
+
+        Ok(())
+    }
+
+    async fn rewind(
+        &self,
+        persisted: &PersistedMemberState,
+        state: &ReplicationState,
+        replica_id: ReplicaId,
+        source: WorkerId,
+    ) -> Result<(), ControlLoopError> {
+        let replica = &self.member.replica;
+        let servers = &persisted.servers;
+
+        // Leave the data usable until the primary is ready for a rewind.
+        self.until_generation_changes(state, replica.check_rewind_source(source, servers)).await?;
+
+        // Record first that only a base backup can repair the data, because an interrupted rewind cannot
+        // be resumed. A second `pg_rewind` would mistake what the first had copied from another primary,
+        // and not yet replayed, for common history.
+        self.member.mark_unusable(RepairMethod::BaseBackup)?;
+        self.report_unusable(state, replica_id, true);
+
+        let rewound = self.until_generation_changes(state, replica.rewind(replica_id, source, servers)).await;
+        // If `pg_rewind` could not connect, it changed nothing and can be retried.
+        if let Err(ControlLoopError::Replica(ReplicaError::SourceUnreachable { .. })) = rewound {
+            self.member.mark_unusable(RepairMethod::Rewind)?;
+        }
+        rewound?;
+
+        self.member.mark_usable()?;
+        Ok(())
+    }
+
+    async fn base_backup(
+        &mut self,
+        persisted: &PersistedMemberState,
+        state: &ReplicationState,
+        replica_id: ReplicaId,
+        source: WorkerId,
+        is_damaged: bool,
+    ) -> Result<(), ControlLoopError> {
+        let replica = &self.member.replica;
+        let servers = &persisted.servers;
+
+        if persisted.unusable.is_none() {
+            // Keep the current incarnation until the primary is ready for a base backup.
+            self.until_generation_changes(state, replica.check_backup_source(source, servers)).await?;
+        }
+        if is_damaged {
+            tracing::warn!(
+                "PostgreSQL crashes at every start: the data directory appears to be corrupt, and a base backup will \
+                 replace it"
+            );
+            self.failed_starts = 0;
+        }
+
+        let incarnation = self.member.start_new_incarnation()?;
+        let replica_id = ReplicaId { incarnation, ..replica_id };
+        self.report_unusable(state, replica_id, false);
+
+        let failing_for = self.backups_failing_since.get_or_insert_with(Instant::now).elapsed();
+        let backup = async {
+            tokio::time::sleep(backup_delay(failing_for)).await;
+            replica.base_backup(replica_id, source, servers).await
+        };
+        let backup_result = self.until_generation_changes(state, backup).await;
+
+        // The backoff only protects the primary from load. An unreachable primary had none, and neither
+        // has a new one.
+        if let Err(
+            ControlLoopError::GenerationChanged | ControlLoopError::Replica(ReplicaError::SourceUnreachable { .. }),
+        ) = backup_result
+        {
+            self.backups_failing_since = None;
+        }
+        backup_result?;
+
+        self.member.mark_usable()?;
         Ok(())
     }
 
@@ -126,6 +159,7 @@ impl ControlLoop<'_> {
         let mut state_rx = self.member.replication.subscribe();
         let generation_changed =
             state_rx.wait_for(|latest| latest.as_ref().is_some_and(|latest| latest.generation != state.generation));
+
         tokio::select! {
             result = operation => Ok(result?),
             _ = generation_changed => Err(ControlLoopError::GenerationChanged),

@@ -125,11 +125,13 @@ impl GroupMember {
             was_restored: false,
             keeps_data: false,
         };
+
         loop {
             let delay = tokio::select! {
                 delay = control_loop.tick() => delay,
                 () = stop.cancelled() => return,
             };
+
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
                 Ok(()) = state_rx.changed() => {}
@@ -148,6 +150,7 @@ impl ControlLoop<'_> {
         let (Some(state), Some(membership)) = (&persisted.replication, self.worker.membership()) else {
             return POLL_INTERVAL;
         };
+
         let replica_id = ReplicaId { worker: membership.worker, incarnation: persisted.incarnation };
         match self.observe_and_act(&persisted, nonce, state, replica_id).await {
             Ok(MemberAction::Nothing) => {
@@ -185,11 +188,13 @@ impl ControlLoop<'_> {
             Ok(nonce) => (nonce, None),
             Err(error) => (None, Some(error)),
         };
+
         let restored = nonce_error.is_none() && persisted.is_restored(replica_id.worker, nonce);
         let observed = match persisted.unusable {
             Some(method) => Err(PostgresState::Unusable { can_rewind: method == RepairMethod::Rewind }),
             None => Ok(self.observe_or_stop(state, replica_id, restored).await?),
         };
+
         let is_running =
             !matches!(observed, Err(_) | Ok(ServerObservation { server: PostgresState::Stopped { .. }, .. }));
         self.is_running = is_running;
@@ -197,7 +202,10 @@ impl ControlLoop<'_> {
             self.failed_starts = 0;
             self.refresh_server_info(replica_id).await;
         }
-        self.track_streaming(observed.as_ref().is_ok_and(|observed| observed.connected));
+
+        let is_streaming = observed.as_ref().is_ok_and(|observed| observed.connected);
+        self.track_streaming(is_streaming);
+
         let mut local = LocalState {
             replica: replica_id,
             server: observed.as_ref().map_or_else(|server| *server, |observed| observed.server),
@@ -209,14 +217,8 @@ impl ControlLoop<'_> {
             lease_expired: self.is_lease_expired(state, is_running),
             has_leader_contact: self.member.has_leader_contact(),
         };
-        if local.restored && !self.was_restored {
-            tracing::warn!(
-                "the data directory was restored from an older snapshot or backup and lacks writes that it \
-                 confirmed: it counts toward no quorum, and a base backup will replace it once another \
-                 worker is the primary"
-            );
-        }
-        self.was_restored = local.restored;
+        self.report_restore(local.restored);
+
         let mut action = next_action(state, &local);
         if let Some(error) = nonce_error {
             // Without the nonce, the data directory may not be the one that the persisted state
@@ -226,34 +228,19 @@ impl ControlLoop<'_> {
             }
             return Err(error.into());
         }
+
         let is_active = state.phase == GroupPhase::Steady
             && state.primary == replica_id
             && local.server == PostgresState::Primary
             && local.position.is_some_and(|position| position.generation == state.generation);
         self.worker.status.set_postgres_up(is_running);
         self.worker.set_passive(!is_active || action == MemberAction::Stop);
+
         // Report a nonce only once it is stored both inside and next to the data directory.
         let nonce = nonce.filter(|nonce| persisted.current_nonce() == Some(*nonce));
+
         if let Ok(observed) = &observed {
-            // Compare WAL with the primary before following it or discarding data. A server that
-            // does not start has no position to compare.
-            local.wal_compatibility = if is_running
-                && matches!(action, MemberAction::Follow { .. } | MemberAction::BaseBackup { .. })
-            {
-                // Report first. If the primary is unreachable, the comparison fails and ends this
-                // iteration, so the member neither follows it nor discards data.
-                self.publish_report(state, &local, Some(observed), nonce);
-                let comparison = timeout(WAL_COMPARE_TIMEOUT, self.compare_wal(persisted, state, observed)).await;
-                comparison.map_err(|_| ReplicaError::NotReady("timed out comparing WAL history with the primary"))??
-            } else if self.is_streaming_stalled(observed) {
-                // An unreachable primary explains the stall, so a failed comparison counts as
-                // compatible.
-                let comparison = timeout(WAL_COMPARE_TIMEOUT, self.compare_wal(persisted, state, observed)).await;
-                self.stall_timer_start = Instant::now();
-                comparison.ok().and_then(Result::ok).unwrap_or(WalCompatibility::Compatible)
-            } else {
-                WalCompatibility::Compatible
-            };
+            local.wal_compatibility = self.check_wal(persisted, state, &local, observed, &action, nonce).await?;
             action = next_action(state, &local);
         }
 
@@ -272,7 +259,9 @@ impl ControlLoop<'_> {
                  contact: this server will not run as the primary until the leader is in contact again"
             );
         }
+
         self.execute(&action, persisted, state, replica_id, &local).await?;
+
         if let (MemberAction::Nothing, Ok(observed)) = (&action, &observed)
             && let PostgresState::Following { worker } = observed.server
             && self.is_upstream_refresh_due(observed.connected)
@@ -280,7 +269,52 @@ impl ControlLoop<'_> {
             self.upstream_refreshed_at = Some(Instant::now());
             self.member.replica.refresh_upstream(replica_id, worker, &persisted.servers, observed.connected).await?;
         }
+
         Ok(action)
+    }
+
+    /// Logs a restore when it is first detected.
+    fn report_restore(&mut self, is_restored: bool) {
+        if is_restored && !self.was_restored {
+            tracing::warn!(
+                "the data directory was restored from an older snapshot or backup and lacks writes that it \
+                 confirmed: it counts toward no quorum, and a base backup will replace it once another \
+                 worker is the primary"
+            );
+        }
+        self.was_restored = is_restored;
+    }
+
+    /// Compares the WAL with the primary's if `action` or a stall requires it. Otherwise the WAL counts
+    /// as compatible.
+    async fn check_wal(
+        &mut self,
+        persisted: &PersistedMemberState,
+        state: &ReplicationState,
+        local: &LocalState,
+        observed: &ServerObservation,
+        action: &MemberAction,
+        nonce: Option<RestoreNonce>,
+    ) -> Result<WalCompatibility, ControlLoopError> {
+        // Compare WAL with the primary before following it or discarding data. A server that does not
+        // start has no position to compare.
+        if self.is_running && matches!(action, MemberAction::Follow { .. } | MemberAction::BaseBackup { .. }) {
+            // Report first. If the primary is unreachable, the comparison fails and ends this iteration,
+            // so the member neither follows it nor discards data.
+            self.publish_report(state, local, Some(observed), nonce);
+            let comparison = timeout(WAL_COMPARE_TIMEOUT, self.compare_wal(persisted, state, observed)).await;
+            return comparison
+                .map_err(|_| ReplicaError::NotReady("timed out comparing WAL history with the primary"))?;
+        }
+
+        if !self.is_streaming_stalled(observed) {
+            return Ok(WalCompatibility::Compatible);
+        }
+
+        // An unreachable primary explains the stall, so a failed comparison counts as compatible.
+        let comparison = timeout(WAL_COMPARE_TIMEOUT, self.compare_wal(persisted, state, observed)).await;
+        self.stall_timer_start = Instant::now();
+        Ok(comparison.ok().and_then(Result::ok).unwrap_or(WalCompatibility::Compatible))
     }
 
     fn is_upstream_refresh_due(&self, is_connected: bool) -> bool {
@@ -311,6 +345,7 @@ impl ControlLoop<'_> {
         // A server that is starting up serves no clients. Ignore its lease until it is up, so that
         // crash recovery is not interrupted.
         let lease_expired = !observed.as_ref().is_err_and(is_starting) && self.is_lease_expired(state, true);
+
         if let Err(error) = &observed
             && !replica.layout.standby_signal().exists()
             && unresponsive::must_stop(state, replica_id, restored, lease_expired)
@@ -322,6 +357,7 @@ impl ControlLoop<'_> {
             self.worker.set_passive(true);
             replica.stop().await;
         }
+
         observed
     }
 
@@ -360,6 +396,7 @@ impl ControlLoop<'_> {
         let disconnected = observed
             .is_some_and(|observed| matches!(observed.server, PostgresState::Following { .. }) && !observed.connected);
         let observed = observed.filter(|observed| observed.server == PostgresState::Primary);
+
         let active_set = local.synchronous_set.as_ref().filter(|_| observed.is_some());
         let lsn = local.position.map_or(Lsn(0), |position| position.lsn);
         match active_set {
@@ -370,12 +407,14 @@ impl ControlLoop<'_> {
             }
             Some(_) | None => self.barrier = None,
         }
+
         let barrier = self.barrier.as_ref().filter(|(set, _)| *set == state.synchronous_set).map(|(_, lsn)| *lsn);
         let streaming = observed.map(|observed| &observed.streaming);
         let standbys_where = |has_flushed: &dyn Fn(Lsn) -> bool| {
             let all = streaming.into_iter().flatten();
             all.filter(|(_, progress)| has_flushed(progress.flushed)).map(|(id, _)| *id).collect()
         };
+
         MemberReport {
             replica: local.replica,
             generation: state.generation,
@@ -429,10 +468,12 @@ impl ControlLoop<'_> {
         {
             return Ok(compatibility);
         }
+
         let address = persisted.servers.get(&state.primary.worker);
         let address = address.ok_or(ReplicaError::NotReady("the primary's address is not known yet"))?;
         let is_same_primary = persisted.primaries.get(&position.generation) == Some(&state.primary);
         let compatibility = self.member.replica.compare_wal(observed, address, is_same_primary).await?;
+
         self.last_comparison = Some((state.primary, position, compatibility, Instant::now()));
         Ok(compatibility)
     }

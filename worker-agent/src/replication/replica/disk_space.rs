@@ -23,16 +23,17 @@ pub(super) async fn database_size(session: &PgSession) -> Option<u64> {
 /// from the source, which shows that a replacement is available.
 pub(super) fn make_room(layout: &ServerLayout, directory: &Path, backup_bytes: u64) -> Result<(), InitError> {
     let Some(disk) = disk_space(directory) else { return Ok(()) };
-    if !fits(backup_bytes, disk.free_bytes) && layout.data_dir().exists() {
-        let free_bytes = disk.free_bytes;
-        tracing::info!(
-            backup_bytes,
-            free_bytes,
-            "deleting the obsolete data directory's content to make room for a base backup"
-        );
-        clear_data_dir(layout)?;
+    let free_bytes = disk.free_bytes;
+    if fits(backup_bytes, free_bytes) || !layout.data_dir().exists() {
+        return Ok(());
     }
-    Ok(())
+
+    tracing::info!(
+        backup_bytes,
+        free_bytes,
+        "deleting the obsolete data directory's content to make room for a base backup"
+    );
+    clear_data_dir(layout)
 }
 
 /// Requires 25 % headroom, because a backup includes the WAL written while it runs.
@@ -54,6 +55,7 @@ fn clear_data_dir(layout: &ServerLayout) -> Result<(), InitError> {
             init::remove_file(&path)?;
         }
     }
+
     Ok(())
 }
 

@@ -73,12 +73,14 @@ impl ReplicaServer {
         let Some(position) = observed.position else {
             return Err(ReplicaError::NotReady("the local WAL position is not known"));
         };
+
         let generation = i64::try_from(position.generation.0).unwrap_or(i64::MAX);
         let last_generation = observed.timeline.map(|timeline| (generation, timeline));
         let history = self.read_history()?;
         let primary = self.query_primary(address, position.lsn).await?;
-        let timeline =
-            history.timeline_at(position.lsn, &primary).max(last_generation.map_or(1, |(_, timeline)| timeline));
+
+        let recorded_timeline = last_generation.map_or(1, |(_, timeline)| timeline);
+        let timeline = history.timeline_at(position.lsn, &primary).max(recorded_timeline);
         let local = LocalWalEnd { timeline, lsn: position.lsn, last_generation };
 
         if is_ahead(local, &primary, is_same_primary) {
@@ -109,29 +111,30 @@ impl ReplicaServer {
     /// Reads the newest timeline history file. Timeline 1 has none.
     fn read_history(&self) -> Result<TimelineHistory, ReplicaError> {
         let wal_dir = self.layout.data_dir().join("pg_wal");
-        let names =
-            std::fs::read_dir(&wal_dir).map_err(init::file_error(&wal_dir))?.flatten().map(|entry| entry.file_name());
+        let entries = std::fs::read_dir(&wal_dir).map_err(init::file_error(&wal_dir))?;
+        let names = entries.flatten().map(|entry| entry.file_name());
         let parse_timeline =
             |name: std::ffi::OsString| i32::from_str_radix(name.to_str()?.strip_suffix(".history")?, 16).ok();
         let Some(timeline) = names.filter_map(parse_timeline).max() else {
             return Ok(TimelineHistory { timeline: 1, switch_points: BTreeMap::new() });
         };
+
         let file = wal_dir.join(format!("{timeline:08X}.history"));
-        Ok(TimelineHistory {
-            timeline,
-            switch_points: parse_history(&std::fs::read_to_string(&file).map_err(init::file_error(&file))?),
-        })
+        let text = std::fs::read_to_string(&file).map_err(init::file_error(&file))?;
+        Ok(TimelineHistory { timeline, switch_points: parse_history(&text) })
     }
 
     /// Connects to another server of the group as the replication role.
     pub(super) async fn connect_to_peer(&self, address: &PostgresAddress) -> Result<PgSession, ReplicaError> {
         let file = self.password_file.clone();
+        let password = atoll_common::Reloadable::new(move || Secret::read(&file))?;
+
         let options = ConnectOptions {
             host: address.host.clone(),
             address: None,
             port: address.port,
             user: REPLICA_ROLE.to_owned(),
-            password: Some(atoll_common::Reloadable::new(move || Secret::read(&file))?),
+            password: Some(password),
             database: address.database.clone(),
             maintenance_database: None,
             tls: self.tls.clone(),
@@ -141,26 +144,30 @@ impl ReplicaServer {
 
     async fn query_primary(&self, address: &PostgresAddress, from: Lsn) -> Result<PrimaryWal, ReplicaError> {
         let session = self.connect_to_peer(address).await?;
+
         let statement = format!("select {CURRENT_TIMELINE_SQL}, pg_current_wal_flush_lsn()");
         let row = session.query_one("report its WAL position", &statement, &[]).await?;
         let mut primary =
             PrimaryWal { timeline: row.get(0), lsn: row.get::<_, PgLsn>(1).into(), ..PrimaryWal::default() };
+
         if primary.timeline > 1 {
             let statement = "select convert_from(pg_read_binary_file(
                                  'pg_wal/' || lpad(upper(to_hex($1::integer)), 8, '0') || '.history'), 'UTF8')";
-            let text: String =
-                session.query_one("read its timeline history", statement, &[&primary.timeline]).await?.get(0);
-            primary.switch_points = parse_history(&text);
+            let row = session.query_one("read its timeline history", statement, &[&primary.timeline]).await?;
+            primary.switch_points = parse_history(row.get(0));
         }
+
         let statement = "select generation, timeline from atoll.generation";
         let rows = session.query("list its generation records", statement, &[]).await?;
         primary.generations = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+
         // Skip the first 8 digits of a segment's name, which are the timeline ID.
         let statement =
             "select coalesce(substr(pg_walfile_name($1), 9) collate \"C\" < min(substr(name, 9) collate \"C\"), false)
                            from pg_ls_dir('pg_wal', true, false) as name where name ~ '^[0-9A-F]{24}$'";
-        primary.next_segment_removed =
-            session.query_one("list its WAL segments", statement, &[&PgLsn::from(from.0)]).await?.get(0);
+        let row = session.query_one("list its WAL segments", statement, &[&PgLsn::from(from.0)]).await?;
+        primary.next_segment_removed = row.get(0);
+
         Ok(primary)
     }
 }
@@ -175,6 +182,7 @@ impl TimelineHistory {
     fn timeline_at(&self, lsn: Lsn, primary: &PrimaryWal) -> i32 {
         let is_known = self.timeline == primary.timeline || primary.switch_points.contains_key(&self.timeline);
         let is_shared = is_known && primary.switch_points.range(..self.timeline).eq(&self.switch_points);
+
         let ancestor = self.switch_points.iter().find(|(_, end)| is_shared && lsn <= **end);
         ancestor.map_or(self.timeline, |(timeline, _)| *timeline)
     }

@@ -19,8 +19,10 @@ impl ReplicaServer {
         servers: &BTreeMap<WorkerId, PostgresAddress>,
     ) -> Result<PgSession, ReplicaError> {
         let session = self.connect_to_peer(settings::address_of(servers, from)?).await?;
+
         let statement = "select current_setting('server_version_num')::integer";
         let version_num: i32 = session.query_one("report its version", statement, &[]).await?.get(0);
+
         check_major_version(self.install.major, version_num)?;
         Ok(session)
     }

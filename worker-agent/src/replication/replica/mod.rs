@@ -186,6 +186,7 @@ impl ReplicaServer {
         write_quorum: u32,
     ) -> Result<(), ReplicaError> {
         self.apply_config(&ReplicaConfig::Draining { primary: replica_id, synchronous_set, write_quorum }).await?;
+
         let session = self.owner_options()?.connect(QUERY_TIMEOUT).await?;
         let statement = "select exists (select from pg_stat_activity
                                          where backend_type = 'client backend' and backend_xid is not null)";
@@ -195,6 +196,7 @@ impl ReplicaServer {
         {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
+
         // Shutdown waits for logical subscribers to catch up, which takes long if one is building
         // indexes. Drop the moves' slots, because a switchover aborts those moves anyway.
         Ok(move_slots::drop_all_slots(&session).await?)
@@ -223,7 +225,9 @@ impl ReplicaServer {
         servers: &BTreeMap<WorkerId, PostgresAddress>,
     ) -> Result<(), ReplicaError> {
         let address = settings::address_of(servers, worker)?;
-        let conninfo = self.primary_conninfo(replica_id, address, &self.resolve(address).await)?;
+        let ips = self.resolve(address).await;
+        let conninfo = self.primary_conninfo(replica_id, address, &ips)?;
+
         move_slots::drop_all_slots(&self.owner_options()?.connect(QUERY_TIMEOUT).await?).await?;
         self.apply_config(&ReplicaConfig::Following { worker, conninfo: &conninfo }).await
     }
@@ -246,6 +250,7 @@ impl ReplicaServer {
         if ips.is_empty() {
             return Ok(());
         }
+
         let conninfo = self.primary_conninfo(replica_id, address, &ips)?;
         let config = ReplicaConfig::Following { worker, conninfo: &conninfo };
         let text = config.render(self.timing(), self.settings.wal_keep_mb());
@@ -256,9 +261,11 @@ impl ReplicaServer {
         }
 
         let path = self.layout.replica_settings_file();
-        if std::fs::read_to_string(&path).map_err(init::file_error(&path))? != text {
+        let on_disk = std::fs::read_to_string(&path).map_err(init::file_error(&path))?;
+        if on_disk != text {
             return self.apply_config(&config).await;
         }
+
         if !is_connected {
             self.reload();
         }
@@ -280,8 +287,9 @@ impl ReplicaServer {
     /// flush. It also resets the owner's password, because copied data has the source server's.
     pub async fn record_generation(&self, generation: Generation) -> Result<(), ReplicaError> {
         let session = self.owner_options()?.connect(QUERY_TIMEOUT).await?;
-        let verifier =
-            escape_literal(&scram_sha_256(Secret::read(&self.layout.owner_password_file())?.expose().as_bytes()));
+        let password = Secret::read(&self.layout.owner_password_file())?;
+        let verifier = escape_literal(&scram_sha_256(password.expose().as_bytes()));
+
         let generation = generation.0;
         let statements = format!(
             "begin; set local synchronous_commit = local;
@@ -296,6 +304,7 @@ impl ReplicaServer {
              commit"
         );
         session.run("record the generation", &statements).await?;
+
         terminate_clients(&session).await?;
         self.terminated_generation.store(generation, Ordering::Relaxed);
         Ok(())
@@ -322,14 +331,13 @@ impl ReplicaServer {
             if self.terminated_generation.load(Ordering::Relaxed) != generation.0 {
                 terminate_clients(&session).await?;
             }
-            bootstrap::grant_replication_access(&session, &self.database, &Secret::read(&self.password_file)?).await?;
+            let password = Secret::read(&self.password_file)?;
+            bootstrap::grant_replication_access(&session, &self.database, &password).await?;
         }
-        self.apply_config(&ReplicaConfig::Primary {
-            primary: replica_id,
-            synchronous_set,
-            write_quorum: *write_quorum,
-        })
-        .await?;
+
+        let config = ReplicaConfig::Primary { primary: replica_id, synchronous_set, write_quorum: *write_quorum };
+        self.apply_config(&config).await?;
+
         if is_activating {
             let options = self.owner_options()?;
             tokio::spawn(async move {
@@ -341,6 +349,7 @@ impl ReplicaServer {
                 }
             });
         }
+
         Ok(())
     }
 
@@ -355,6 +364,7 @@ impl ReplicaServer {
         let sockets = sockets.ok_or(ReplicaError::NotReady(
             "the data directory's path is too long for a Unix socket next to it: choose a shorter path",
         ))?;
+
         Ok(ConnectOptions {
             host: sockets.display().to_string(),
             address: None,
@@ -376,14 +386,15 @@ impl ReplicaServer {
         ips: &[IpAddr],
     ) -> Result<String, ReplicaError> {
         let passfile = self.layout.passfile();
-        let text = settings::passfile_content(&Secret::read_without_warning(&self.password_file)?);
+        let password = Secret::read_without_warning(&self.password_file)?;
+        let text = settings::passfile_content(&password);
         // This runs every second while the primary is unreachable, so avoid a needless fsync.
         if std::fs::read_to_string(&passfile).ok().as_ref() != Some(&text) {
             self.write_file(passfile.clone(), &text)?;
         }
-        let ca_file = self.ca_file.as_deref();
-        let conninfo =
-            settings::build_conninfo(address, ips, &settings::replica_name(replica_id), Some(&passfile), ca_file);
+
+        let name = settings::replica_name(replica_id);
+        let conninfo = settings::build_conninfo(address, ips, &name, Some(&passfile), self.ca_file.as_deref());
         Ok(format!("{conninfo} {}", settings::wal_sender_timeout_option(self.timing())))
     }
 
@@ -418,6 +429,7 @@ impl ReplicaServer {
         let mut written = self.written_config.lock();
         // After a failed write the file may have either content, and neither may be restored.
         *written = None;
+
         let text = config.render(self.timing(), self.settings.wal_keep_mb());
         self.write_file(self.layout.replica_settings_file(), &text)?;
         *written = Some(text);
@@ -428,13 +440,15 @@ impl ReplicaServer {
     /// until this process has written the file.
     pub(crate) fn restore_config(&self) -> Result<bool, ReplicaError> {
         let written = self.written_config.lock();
+        let Some(text) = &*written else { return Ok(false) };
+
         let path = self.layout.replica_settings_file();
-        match &*written {
-            Some(text) if std::fs::read(&path).ok().as_deref() != Some(text.as_bytes()) => {
-                self.write_file(path, text).map(|()| true)
-            }
-            Some(_) | None => Ok(false),
+        if std::fs::read(&path).is_ok_and(|on_disk| on_disk == text.as_bytes()) {
+            return Ok(false);
         }
+
+        self.write_file(path, text)?;
+        Ok(true)
     }
 
     /// Signals the server to reload its configuration, if it is running.
@@ -468,16 +482,18 @@ async fn terminate_clients(session: &PgSession) -> Result<(), ReplicaError> {
                         and not (application_name = $1 and usename = current_user)";
     let rows = session.query("terminate client connections", statement, &[&change_feed::APPLICATION_NAME]).await?;
     let pids: Vec<i32> = rows.iter().map(|row| row.get(0)).collect();
+
     let deadline = tokio::time::Instant::now() + TERMINATE_TIMEOUT;
     loop {
         let statement = "select exists (select from pg_stat_activity where pid = any ($1))";
         let any_alive: bool = session.query_one("check for terminated backends", statement, &[&pids]).await?.get(0);
-        match any_alive {
-            false => return Ok(()),
-            true if tokio::time::Instant::now() >= deadline => {
-                return Err(ReplicaError::NotReady("terminated client backends have not exited yet"));
-            }
-            true => tokio::time::sleep(TERMINATE_POLL_INTERVAL).await,
+        if !any_alive {
+            return Ok(());
         }
+        if tokio::time::Instant::now() >= deadline {
+            return Err(ReplicaError::NotReady("terminated client backends have not exited yet"));
+        }
+
+        tokio::time::sleep(TERMINATE_POLL_INTERVAL).await;
     }
 }

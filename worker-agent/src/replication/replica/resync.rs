@@ -16,8 +16,6 @@ use atoll_proto::internal::agent::PostgresAddress;
 use atoll_proto::internal::replication::{PostgresState, ReplicaId};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -48,11 +46,13 @@ impl ReplicaServer {
     ) -> Result<(), ReplicaError> {
         let session = self.connect_to_peer(settings::address_of(servers, from)?).await?;
         let statement = format!("select {CURRENT_TIMELINE_SQL} = timeline_id from pg_control_checkpoint()");
-        if session.query_one("report its last checkpoint", &statement, &[]).await?.get::<_, bool>(0) {
-            Ok(())
-        } else {
-            Err(ReplicaError::NotReady("the primary has not completed a checkpoint since its promotion"))
+        let row = session.query_one("report its last checkpoint", &statement, &[]).await?;
+
+        let has_checkpoint: bool = row.get(0);
+        if !has_checkpoint {
+            return Err(ReplicaError::NotReady("the primary has not completed a checkpoint since its promotion"));
         }
+        Ok(())
     }
 
     /// Rewinds the data directory to the history of worker `from`, and waits until the server is a
@@ -72,6 +72,7 @@ impl ReplicaServer {
         self.stop().await;
         // `pg_rewind` runs crash recovery in single-user mode, which does not support standby mode.
         init::remove_file(&self.layout.standby_signal())?;
+
         let source =
             settings::build_conninfo(address, &[], settings::REPAIR_APPLICATION_NAME, None, self.ca_file.as_deref());
         let arguments = [
@@ -84,6 +85,7 @@ impl ReplicaServer {
         if stderr.contains(NO_REWIND_MESSAGE) {
             return Err(ReplicaError::ToolFailed { program: "pg_rewind", stderr });
         }
+
         let timed_out = |_| ReplicaError::NotReady("the rewound server did not reach a consistent state in time");
         timeout(REWIND_RECOVERY_TIMEOUT, self.start_and_recover(replica_id, from, address)).await.map_err(timed_out)?
     }
@@ -105,6 +107,7 @@ impl ReplicaServer {
         let staging_dir = self.layout.staging_dir();
         let data_dir = self.layout.data_dir();
         self.stop().await;
+
         let backup_bytes = match self.wait_for_backup_source(from, servers).await {
             Ok(session) => disk_space::database_size(&session).await,
             Err(error @ ReplicaError::MajorVersionMismatch { primary, .. }) => {
@@ -117,18 +120,17 @@ impl ReplicaServer {
             // `pg_basebackup` will report any other problem.
             Err(_) => None,
         };
+
         init::remove_tree(&staging_dir)?;
-        std::fs::create_dir(&staging_dir).map_err(init::file_error(&staging_dir))?;
-        std::fs::set_permissions(&staging_dir, Permissions::from_mode(0o755))
-            .map_err(init::file_error(&staging_dir))?;
+        init::create_dir_with_mode(&staging_dir, 0o755)?;
         if let Some(backup_bytes) = backup_bytes {
             disk_space::make_room(&self.layout, &staging_dir, backup_bytes)?;
         }
+
         let backup_dir = staging_dir.join("copy");
-        let old_dir = staging_dir.join("old");
-        std::fs::create_dir(&backup_dir).map_err(init::file_error(&backup_dir))?;
-        std::fs::set_permissions(&backup_dir, Permissions::from_mode(0o700)).map_err(init::file_error(&backup_dir))?;
+        init::create_dir_with_mode(&backup_dir, 0o700)?;
         init::set_owner(self.account.as_ref(), &backup_dir)?;
+
         let source =
             settings::build_conninfo(address, &[], settings::REPAIR_APPLICATION_NAME, None, self.ca_file.as_deref());
         let arguments = [
@@ -140,11 +142,13 @@ impl ReplicaServer {
             OsStr::new(&source),
         ];
         self.run_tool("pg_basebackup", &arguments).await?;
+
         if data_dir.exists() {
-            std::fs::rename(data_dir, &old_dir).map_err(init::file_error(data_dir))?;
+            std::fs::rename(data_dir, staging_dir.join("old")).map_err(init::file_error(data_dir))?;
         }
         rename_durably(&backup_dir, data_dir).map_err(init::file_error(data_dir))?;
         init::remove_tree(&staging_dir)?;
+
         self.start_and_recover(replica_id, from, address).await
     }
 
@@ -176,10 +180,12 @@ impl ReplicaServer {
         from: WorkerId,
         address: &PostgresAddress,
     ) -> Result<(), ReplicaError> {
-        let conninfo = self.primary_conninfo(replica_id, address, &self.resolve(address).await)?;
+        let ips = self.resolve(address).await;
+        let conninfo = self.primary_conninfo(replica_id, address, &ips)?;
         self.configure_standby(&ReplicaConfig::Following { worker: from, conninfo: &conninfo })?;
         init::write_settings(&self.layout, self.account.as_ref(), &self.settings)?;
         self.run_control.start();
+
         let mut last_response = Instant::now();
         loop {
             match self.observe().await {
@@ -195,6 +201,7 @@ impl ReplicaServer {
                 }
                 Ok(_) | Err(_) => {}
             }
+
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -206,6 +213,7 @@ impl ReplicaServer {
     /// password is passed in the environment, which other users cannot read.
     async fn run_tool(&self, program: &'static str, arguments: &[&OsStr]) -> Result<String, ReplicaError> {
         stale_processes::terminate_all(&self.layout).await;
+
         let path = self.install.bin.join(program);
         let password = Secret::read(&self.password_file)?;
         let mut command = std::process::Command::new(&path);
@@ -216,15 +224,18 @@ impl ReplicaServer {
         if let Some(account) = &self.account {
             account.apply_to(&mut command);
         }
+
         let mut command = tokio::process::Command::from(command);
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.map_err(init::file_error(&path))?;
         let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+
         if output.status.success() {
             return Ok(stderr);
         }
         if is_source_unreachable(program, &stderr) {
             return Err(ReplicaError::SourceUnreachable { program, stderr });
         }
+
         let stderr = format!("{}: {stderr}", output.status);
         Err(ReplicaError::ToolFailed { program, stderr })
     }

@@ -37,7 +37,9 @@ pub(super) fn replica_name(replica: ReplicaId) -> String {
 /// The inverse of [`replica_name`]. Returns `None` for any other name.
 pub(super) fn parse_replica_name(name: &str) -> Option<ReplicaId> {
     let (worker, incarnation) = name.strip_prefix('w')?.split_once("_i")?;
-    Some(ReplicaId { worker: WorkerId(worker.parse().ok()?), incarnation: Incarnation(incarnation.parse().ok()?) })
+    let worker = WorkerId(worker.parse().ok()?);
+    let incarnation = Incarnation(incarnation.parse().ok()?);
+    Some(ReplicaId { worker, incarnation })
 }
 
 /// Returns a `primary_conninfo` option that makes the primary drop an unresponsive standby within
@@ -65,6 +67,7 @@ impl ReplicaConfig<'_> {
             Self::Following { worker, conninfo } => (worker.0.to_string(), quote_conf_value(conninfo)),
             Self::Detached | Self::Primary { .. } | Self::Draining { .. } => (String::new(), quote_conf_value("")),
         };
+
         let (set_names, standby_names) = match self {
             Self::Primary { primary, synchronous_set, write_quorum }
             | Self::Draining { primary, synchronous_set, write_quorum } => (
@@ -73,11 +76,13 @@ impl ReplicaConfig<'_> {
             ),
             Self::Detached | Self::Following { .. } => (String::new(), BLOCK_ALL_COMMITS.to_owned()),
         };
+
         // Agents and coordinators compare this checksum with that of the effective
         // `synchronous_standby_names`, to detect an override.
         let checksum: String = Sha256::digest(&standby_names).iter().map(|byte| format!("{byte:02x}")).collect();
         let standby_names = quote_conf_value(&standby_names);
         let read_only = matches!(self, Self::Draining { .. });
+
         // On a standby, a short `wal_receiver_timeout` detects an unresponsive primary quickly. On
         // a primary, it applies to the logical replication workers of incoming shard moves. When
         // idle, they wake only once per second, and a move's source may be busy for a long time.
@@ -85,6 +90,7 @@ impl ReplicaConfig<'_> {
             Self::Detached | Self::Following { .. } => format!("{}ms", timing.wal_receiver_timeout_ms()),
             Self::Primary { .. } | Self::Draining { .. } => "60s".to_owned(),
         };
+
         // Standbys serve reads, so `hot_standby_feedback` retains the rows that their queries need.
         // For other conflicts, such as locks and dropped tables, replay waits at most 500 ms,
         // because a promotion waits for replay. Coordinators retry a cancelled query on another
@@ -159,10 +165,12 @@ pub(super) fn build_conninfo(
         Some(file) => format!("verify-full sslrootcert={}", conninfo_value(&file.to_string_lossy())),
         None => "disable".to_owned(),
     };
+
     // libpq requires one `host` entry for each `hostaddr` entry.
     let hosts = vec![address.host.as_str(); ips.len().max(1)].join(",");
     let ips = ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let ips = if ips.is_empty() { ips } else { format!(" hostaddr={}", conninfo_value(&ips)) };
+
     format!(
         "host={}{ips} port={} dbname={} user={REPLICA_ROLE} application_name={} connect_timeout=5 keepalives_idle=10 \
          sslmode={tls}{passfile}",

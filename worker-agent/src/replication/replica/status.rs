@@ -74,12 +74,14 @@ impl ReplicaServer {
                 streaming: BTreeMap::new(),
             });
         }
+
         let mut cached = self.status_session.lock().await;
         let session = match cached.take().filter(|session| !session.is_closed()) {
             Some(session) => session,
             None => self.owner_options()?.connect(QUERY_TIMEOUT).await?,
         };
         let result = query_status(&session).await?;
+
         // Keep the connection only after a complete observation. Each backend reloads the
         // configuration files itself, so one that read a half-written file can report wrong
         // settings indefinitely. A new backend inherits the postmaster's.
@@ -95,12 +97,14 @@ impl ReplicaServer {
         if observed.server != PostgresState::Detached {
             return Ok(observed);
         }
+
         let path = self.layout.replica_settings_file();
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(observed),
             Err(error) => return Err(init::file_error(&path)(error).into()),
         };
+
         let server =
             settings::parse_upstream(&text).map_or(observed.server, |worker| PostgresState::Following { worker });
         Ok(ServerObservation { server, ..observed })
@@ -112,14 +116,14 @@ impl ReplicaServer {
 async fn query_status(session: &PgSession) -> Result<Result<ServerObservation, ReplicaError>, PgError> {
     let row = session.query_one("report its replication status", include_str!("status.sql"), &[]).await?;
     let lsn = |name: &str| row.get::<_, Option<PgLsn>>(name).map_or(Lsn(0), |lsn| Lsn(lsn.into()));
-    let complete = lsn("complete_lsn");
-    let received = lsn("received");
+
     let last_generation = if row.get("has_generations") {
         let statement = "select generation, timeline from atoll.generation order by generation desc limit 1";
         session.query_opt("read its generation record", statement, &[]).await?
     } else {
         None
     };
+
     let upstream = row.get::<_, Option<String>>("follows").and_then(|text| text.parse().ok()).map(WorkerId);
     let server = match (row.get("in_recovery"), row.get("receives"), upstream) {
         (false, _, _) => PostgresState::Primary,
@@ -135,12 +139,17 @@ async fn query_status(session: &PgSession) -> Result<Result<ServerObservation, R
             return Ok(Err(ReplicaError::NotReady("the standby is still replaying received WAL")));
         }
     };
+
     // A detached standby has replayed every complete record. Anything received beyond that is a
     // partial record, which cannot contain an acknowledged commit.
+    let complete = lsn("complete_lsn");
+    let received = lsn("received");
     let lsn = if matches!(server, PostgresState::Following { .. }) { complete.max(received) } else { complete };
-    let generation = last_generation
-        .as_ref()
-        .map_or(FIRST_GENERATION, |row| Generation(u64::try_from(row.get::<_, i64>(0)).unwrap_or(0)));
+    let generation = match &last_generation {
+        Some(record) => Generation(u64::try_from(record.get::<_, i64>(0)).unwrap_or(0)),
+        None => FIRST_GENERATION,
+    };
+
     let streaming = match server {
         PostgresState::Primary => streaming_standbys(session).await?,
         PostgresState::Stopped { .. }
@@ -148,14 +157,14 @@ async fn query_status(session: &PgSession) -> Result<Result<ServerObservation, R
         | PostgresState::Following { .. }
         | PostgresState::Unusable { .. } => BTreeMap::new(),
     };
+
+    let set_names: Option<String> = row.get("synchronous_set");
     Ok(Ok(ServerObservation {
         server,
         position: Some(WalPosition { generation, lsn }),
         connected: row.get("connected"),
         timeline: last_generation.map(|row| row.get(1)),
-        synchronous_set: row
-            .get::<_, Option<String>>("synchronous_set")
-            .and_then(|text| settings::parse_synchronous_set(&text)),
+        synchronous_set: set_names.as_deref().and_then(settings::parse_synchronous_set),
         streaming,
     }))
 }
@@ -165,6 +174,7 @@ async fn streaming_standbys(session: &PgSession) -> Result<BTreeMap<ReplicaId, S
     let statement = "select application_name, flush_lsn, replay_lsn, reply_time from pg_stat_replication
                       where state = 'streaming' order by reply_time nulls first";
     let rows = session.query("list its streaming standbys", statement, &[]).await?;
+
     let parse_row = |row: &Row| {
         let lsn = |column: usize| row.get::<_, Option<PgLsn>>(column).map_or(Lsn(0), |lsn| Lsn(lsn.into()));
         let progress = StandbyProgress { flushed: lsn(1), replayed: lsn(2), reply_time: row.get(3) };
