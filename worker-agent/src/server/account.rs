@@ -44,6 +44,7 @@ impl ServerAccount {
         if !rustix::process::geteuid().is_root() {
             return Ok(None);
         }
+
         let passwd =
             std::fs::read_to_string("/etc/passwd").map_err(|source| AccountError::PasswdUnreadable { source })?;
         let account = ["postgres", "nobody"].iter().find_map(|name| Self::from_passwd(&passwd, name));
@@ -53,11 +54,9 @@ impl ServerAccount {
     /// Like [`Self::default_for_server`], but prefers the owner of an existing data directory. A
     /// `postgres` user that was created after the data would not be able to read it.
     pub fn for_data_dir(layout: &ServerLayout) -> Result<Option<Self>, AccountError> {
-        let default = Self::default_for_server()?;
-        Ok(default.map(|default| match Self::data_owner(layout) {
-            Some(owner) if owner.uid != default.uid => owner,
-            Some(_) | None => default,
-        }))
+        let Some(default) = Self::default_for_server()? else { return Ok(None) };
+        let owner = Self::data_owner(layout).filter(|owner| owner.uid != default.uid);
+        Ok(Some(owner.unwrap_or(default)))
     }
 
     /// Returns the name of the agent's own user, if it has one. Runs `id`, which consults all of
@@ -90,6 +89,7 @@ impl ServerAccount {
             let Ok(metadata) = std::fs::metadata(directory) else {
                 continue;
             };
+
             let search_bit = if metadata.uid() == self.uid {
                 0o100
             } else if metadata.gid() == self.gid {
@@ -104,6 +104,7 @@ impl ServerAccount {
                 });
             }
         }
+
         Ok(())
     }
 
@@ -122,6 +123,7 @@ impl ServerAccount {
             if fields.next() != Some(name) {
                 return None;
             }
+
             let uid = fields.nth(1)?.parse().ok()?;
             let gid = fields.next()?.parse().ok()?;
             Some(Self { name: name.to_owned(), uid, gid })

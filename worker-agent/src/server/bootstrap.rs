@@ -7,6 +7,7 @@
 //! created.
 
 use crate::config::secret::Secret;
+use crate::postgres::Row;
 use crate::postgres::connect::{ConnectOptions, PgError};
 use crate::postgres::session::PgSession;
 use crate::server::init::REPLICA_ROLE;
@@ -25,11 +26,14 @@ pub async fn ensure_database(options: &ConnectOptions) -> Result<(), PgError> {
     let Some(maintenance_database) = &options.maintenance_database else {
         return Ok(());
     };
+
     let session = options.connect_to(maintenance_database, STATEMENT_TIMEOUT).await?;
     if query_exists(&session, "select exists (select from pg_database where datname = $1)", &options.database).await? {
         return Ok(());
     }
-    session.run("create the database", &format!("create database {}", escape_identifier(&options.database))).await
+
+    let statement = format!("create database {}", escape_identifier(&options.database));
+    session.run("create the database", &statement).await
 }
 
 /// Creates or updates the extension, the bookkeeping schema, the roles and their privileges.
@@ -43,6 +47,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
     let session = options.connect(STATEMENT_TIMEOUT).await?;
     // A promoted standby repeats these steps, so the commits need not wait for standbys.
     session.run("set synchronous_commit", "set synchronous_commit = local").await?;
+
     ensure_extension(&session).await?;
     // `bookkeeping.sql` runs in one transaction, so any of its tables stands for all.
     if !query_exists(&session, "select to_regclass($1) is not null", "atoll.index_markers").await? {
@@ -51,6 +56,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
         session.run(operation, include_str!("bookkeeping.sql")).await?;
     }
     session.run("upgrade the tables for resharding", include_str!("upgrade_for_resharding.sql")).await?;
+
     ensure_role(&session, COORDINATOR_ROLE, "", password).await?;
     match ensure_role(&session, MOVE_ROLE, " replication", password).await {
         Err(error) if error.is_permission_denied() => {
@@ -58,20 +64,24 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
         }
         result => result?,
     }
+
     grant_database_privileges(&session, options).await?;
     grant_extension_schema(&session).await?;
     grant_deleted_rows(&session).await?;
     disable_role_timeouts(&session).await?;
+
     if options.maintenance_database.is_some() {
         grant_reserved_connections(&session).await?;
         // Coordinators bind their values. Other roles' statements can contain passwords or entries.
         let statement = format!("alter role {COORDINATOR_ROLE} set log_min_duration_statement = '1s'");
         session.run("enable the logging of slow statements", &statement).await?;
     }
+
     // Only a managed server has a maintenance database, and only a replicated one has this role.
     if options.maintenance_database.is_some() && query_exists(&session, ROLE_EXISTS_SQL, REPLICA_ROLE).await? {
         grant_replication_access(&session, &options.database, password).await?;
     }
+
     Ok(())
 }
 
@@ -84,9 +94,11 @@ pub(crate) async fn grant_replication_access(
     password: &Secret,
 ) -> Result<(), PgError> {
     ensure_role(session, REPLICA_ROLE, " replication", password).await?;
+
     let statements = include_str!("replication_privileges.sql");
     let statements = statements.replace("DATABASE", &escape_identifier(database)).replace("ROLE", REPLICA_ROLE);
     session.run("grant privileges to the replication role", &statements).await?;
+
     // On a new group's first primary, the coordinators' role may not exist yet. `prepare_database`
     // creates it and then calls this function again.
     if query_exists(session, ROLE_EXISTS_SQL, COORDINATOR_ROLE).await? {
@@ -101,6 +113,7 @@ async fn ensure_extension(session: &PgSession) -> Result<(), PgError> {
     let row = session.query_one("read the server information", include_str!("info.sql"), &[]).await?;
     let installed: Option<String> = row.get("pgvector_installed");
     let available: Option<String> = row.get("pgvector_available");
+
     match (installed, available) {
         (None, _) => {
             let operation = "create the extension; run `create extension vector` as a superuser";
@@ -134,6 +147,7 @@ async fn ensure_role(session: &PgSession, role: &str, extra_attribute: &str, pas
     let statement = "select rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolreplication
                        from pg_roles where rolname = $1";
     let existing = session.query_opt("look up a role", statement, &[&role]).await?;
+
     let (verb, attributes) = match &existing {
         None => ("create", format!(" login{extra_attribute}")),
         Some(row) => {
@@ -143,19 +157,16 @@ async fn ensure_role(session: &PgSession, role: &str, extra_attribute: &str, pas
                 // able to set the password.
                 grant_or_warn(session, &format!("alter role {}{extra_attribute}", escape_identifier(role))).await?;
             }
-            let is_excess_replication = has_replication && extra_attribute.is_empty();
-            let [can_login, is_granted @ ..] =
-                [row.get::<_, bool>(0), row.get(1), row.get(2), row.get(3), is_excess_replication];
-            let login = if can_login { "" } else { " login" };
-            let revocations = [" nosuperuser", " nocreatedb", " nocreaterole", " noreplication"];
-            let excess = revocations.into_iter().zip(is_granted);
-            ("alter", excess.filter(|(_, is_set)| *is_set).fold(login.to_owned(), |text, (keyword, _)| text + keyword))
+
+            ("alter", attribute_corrections(row, has_replication && extra_attribute.is_empty()))
         }
     };
+
     // PostgreSQL logs failed statements verbatim, so send the SCRAM verifier instead of the
     // password.
     let verifier = escape_literal(&scram_sha_256(password.expose().as_bytes()));
     let statement = format!("{verb} role {}{attributes} password {verifier}", escape_identifier(role));
+
     let operation =
         format!("{verb} the role `{role}` with its password; grant `createrole`, or {verb} the role manually");
     match session.run(operation, &statement).await {
@@ -167,10 +178,25 @@ async fn ensure_role(session: &PgSession, role: &str, extra_attribute: &str, pas
     }
 }
 
+/// Returns the `ALTER ROLE` options that correct the role in `row`, each with a leading space.
+fn attribute_corrections(row: &Row, has_excess_replication: bool) -> String {
+    let can_login: bool = row.get(0);
+    let corrections = [
+        (" login", !can_login),
+        (" nosuperuser", row.get::<_, bool>(1)),
+        (" nocreatedb", row.get::<_, bool>(2)),
+        (" nocreaterole", row.get::<_, bool>(3)),
+        (" noreplication", has_excess_replication),
+    ];
+
+    corrections.into_iter().filter(|(_, is_needed)| *is_needed).map(|(option, _)| option).collect()
+}
+
 async fn grant_database_privileges(session: &PgSession, options: &ConnectOptions) -> Result<(), PgError> {
     let database = escape_identifier(&options.database);
     let role = escape_identifier(COORDINATOR_ROLE);
     let move_role = escape_identifier(MOVE_ROLE);
+
     // The extension's types and operators are in `public`, so the roles get `usage` on that schema,
     // but not `create`.
     let statements = [
@@ -181,6 +207,7 @@ async fn grant_database_privileges(session: &PgSession, options: &ConnectOptions
         format!("grant connect on database {database} to {move_role}"),
         format!("grant usage on schema public to {move_role}"),
     ];
+
     let is_managed = options.maintenance_database.is_some();
     if !is_managed {
         // An external database may have other users, so only grant and never revoke.
@@ -191,7 +218,9 @@ async fn grant_database_privileges(session: &PgSession, options: &ConnectOptions
         }
         return Ok(());
     }
+
     session.run("grant privileges on the database", &statements.join(";\n")).await?;
+
     // Revoke default privileges that Atoll does not need: creating large objects, and accessing the
     // built-in databases.
     let statement =
@@ -205,12 +234,11 @@ async fn grant_database_privileges(session: &PgSession, options: &ConnectOptions
 async fn grant_extension_schema(session: &PgSession) -> Result<(), PgError> {
     let inaccessible_schema_sql = "select extnamespace::regnamespace::text from pg_extension
                    where extname = 'vector' and not has_schema_privilege($1::text::name, extnamespace, 'usage')";
-    let Some(row) = session
-        .query_opt("look up the schema of the vector extension", inaccessible_schema_sql, &[&COORDINATOR_ROLE])
-        .await?
-    else {
+    let operation = "look up the schema of the vector extension";
+    let Some(row) = session.query_opt(operation, inaccessible_schema_sql, &[&COORDINATOR_ROLE]).await? else {
         return Ok(());
     };
+
     let schema: String = row.get(0);
     grant_or_warn(session, &format!("grant usage on schema {schema} to {}", escape_identifier(COORDINATOR_ROLE))).await
 }
@@ -223,6 +251,7 @@ async fn grant_deleted_rows(session: &PgSession) -> Result<(), PgError> {
     if query_exists(session, is_granted_sql, COORDINATOR_ROLE).await? {
         return Ok(());
     }
+
     let role = escape_identifier(COORDINATOR_ROLE);
     grant_or_warn(session, &format!("grant usage on schema atoll to {role}")).await?;
     grant_or_warn(session, &format!("grant select on atoll.deleted_rows to {role}")).await
@@ -233,8 +262,9 @@ async fn grant_reserved_connections(session: &PgSession) -> Result<(), PgError> 
     if !query_exists(session, ROLE_EXISTS_SQL, "pg_use_reserved_connections").await? {
         return Ok(());
     }
-    grant_or_warn(session, &format!("grant pg_use_reserved_connections to {}", escape_identifier(COORDINATOR_ROLE)))
-        .await
+
+    let statement = format!("grant pg_use_reserved_connections to {}", escape_identifier(COORDINATOR_ROLE));
+    grant_or_warn(session, &statement).await
 }
 
 /// Disables timeouts for Atoll's roles. A database-wide or server-wide timeout would abort long
@@ -253,8 +283,11 @@ async fn disable_role_timeouts(session: &PgSession) -> Result<(), PgError> {
                       join pg_roles on rolname::text = role
                      where current_setting(setting, true) is not null \
                      and setting || '=0' <> all (coalesce(rolconfig, '{}'))";
-    for row in session.query("read the role settings", missing_overrides_sql, &[&COORDINATOR_ROLE, &MOVE_ROLE]).await? {
-        let (role, setting): (&str, &str) = (row.get(0), row.get(1));
+    let rows = session.query("read the role settings", missing_overrides_sql, &[&COORDINATOR_ROLE, &MOVE_ROLE]).await?;
+
+    for row in rows {
+        let role: &str = row.get(0);
+        let setting: &str = row.get(1);
         grant_or_warn(session, &format!("alter role {} set {setting} = 0", escape_identifier(role))).await?;
     }
     Ok(())

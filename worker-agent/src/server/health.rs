@@ -57,6 +57,7 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
     };
     let mut outage = FailureStreak::default();
     let mut pooler_backoff = Backoff::new(MIN_POOLER_RETRY_DELAY, MAX_POOLER_RETRY_DELAY);
+
     loop {
         if worker.is_passive() {
             outage.reset();
@@ -66,6 +67,7 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
                 () = stop.cancelled() => return,
             }
         }
+
         let reason = tokio::select! {
             reason = monitor_until_unready(&worker, &mut endpoints, &mut last_logged, &mut outage) => reason,
             () = stop.cancelled() => return,
@@ -75,54 +77,67 @@ pub async fn run(worker: Arc<WorkerContext>, stop: CancellationToken) {
         } else {
             reason
         };
-        let message = error_chain(&reason);
-        worker.status.issues.set(IssueSource::Connection, reason.connection_issue().into_iter().collect());
-        let retry_delay = match &reason {
-            NotReadyReason::Rejected(rejection) => {
-                log_if_changed(
-                    &mut last_logged,
-                    &message,
-                    || tracing::error!(reason = %rejection, "the server does not meet the requirements for a worker"),
-                );
-                worker.server.set(ServerState::Rejected { reason: rejection.to_string() });
-                if *rejection == ServerRejection::BehindPooler {
-                    worker.status.set_rejection(rejection.to_string());
-                    pooler_backoff.next_delay()
-                } else {
-                    worker.config.poll_interval()
-                }
-            }
-            NotReadyReason::NoPrimary(NoPrimaryError::ForeignServers { details }) => {
-                log_if_changed(&mut last_logged, &message, || {
-                    tracing::error!(reason = details, "no usable PostgreSQL endpoint")
-                });
-                worker.status.set_postgres_up(false);
-                worker.status.set_rejection(message.clone());
-                worker.server.set(ServerState::Rejected { reason: message.clone() });
-                RECONNECT_DELAY
-            }
-            NotReadyReason::Postgres(_)
-            | NotReadyReason::NoPrimary(NoPrimaryError::NoneWritable { .. })
-            | NotReadyReason::PrimaryChanged => {
-                if reason.is_postgres_down() {
-                    worker.status.set_postgres_up(false);
-                }
-                log_failure!(outage, message, "PostgreSQL is unavailable");
-                worker.server.set(ServerState::Down { reason: message.clone() });
-                RECONNECT_DELAY
-            }
-            NotReadyReason::Standby => STATE_POLL_INTERVAL,
-            NotReadyReason::Password(_) => {
-                log_if_changed(&mut last_logged, &message, || {
-                    tracing::error!(error = message, "failed to bootstrap PostgreSQL")
-                });
-                worker.server.set(ServerState::Down { reason: message.clone() });
-                worker.config.poll_interval()
-            }
-        };
+
+        let retry_delay = report_unready(&worker, &reason, &mut last_logged, &mut outage, &mut pooler_backoff);
         tokio::select! {
             _ = tokio::time::sleep(retry_delay) => {}
             () = stop.cancelled() => return,
+        }
+    }
+}
+
+/// Logs and publishes the reason that the server is not ready. Returns the delay before the next attempt.
+fn report_unready(
+    worker: &WorkerContext,
+    reason: &NotReadyReason,
+    last_logged: &mut String,
+    outage: &mut FailureStreak,
+    pooler_backoff: &mut Backoff,
+) -> Duration {
+    let message = error_chain(reason);
+    worker.status.issues.set(IssueSource::Connection, reason.connection_issue().into_iter().collect());
+
+    match reason {
+        NotReadyReason::Rejected(rejection) => {
+            log_if_changed(
+                last_logged,
+                &message,
+                || tracing::error!(reason = %rejection, "the server does not meet the requirements for a worker"),
+            );
+            worker.server.set(ServerState::Rejected { reason: rejection.to_string() });
+            if *rejection == ServerRejection::BehindPooler {
+                worker.status.set_rejection(rejection.to_string());
+                pooler_backoff.next_delay()
+            } else {
+                worker.config.poll_interval()
+            }
+        }
+        NotReadyReason::NoPrimary(NoPrimaryError::ForeignServers { details }) => {
+            log_if_changed(last_logged, &message, || {
+                tracing::error!(reason = details, "no usable PostgreSQL endpoint")
+            });
+            worker.status.set_postgres_up(false);
+            worker.status.set_rejection(message.clone());
+            worker.server.set(ServerState::Rejected { reason: message.clone() });
+            RECONNECT_DELAY
+        }
+        NotReadyReason::Postgres(_)
+        | NotReadyReason::NoPrimary(NoPrimaryError::NoneWritable { .. })
+        | NotReadyReason::PrimaryChanged => {
+            if reason.is_postgres_down() {
+                worker.status.set_postgres_up(false);
+            }
+            log_failure!(outage, message, "PostgreSQL is unavailable");
+            worker.server.set(ServerState::Down { reason: message.clone() });
+            RECONNECT_DELAY
+        }
+        NotReadyReason::Standby => STATE_POLL_INTERVAL,
+        NotReadyReason::Password(_) => {
+            log_if_changed(last_logged, &message, || {
+                tracing::error!(error = message, "failed to bootstrap PostgreSQL")
+            });
+            worker.server.set(ServerState::Down { reason: message.clone() });
+            worker.config.poll_interval()
         }
     }
 }
@@ -140,26 +155,26 @@ async fn monitor_until_unready(
     {
         return reason.into();
     }
-    match prepare_server(worker).await {
-        Ok((session, server_info)) => {
-            tracing::info!(
-                version = server_info.version,
-                pgvector = server_info.pgvector().unwrap_or_default(),
-                port = worker.connect_options().port,
-                "PostgreSQL is ready"
-            );
-            last_logged.clear();
-            worker.status.issues.set(IssueSource::Connection, Vec::new());
-            outage.reset();
-            worker.server.set(ServerState::Ready(Box::new(server_info)));
-            let selector = endpoints.as_mut().filter(|endpoints| endpoints.has_multiple());
-            match check_periodically(worker, &session, selector).await {
-                Ok(never) => match never {},
-                Err(reason) => reason,
-            }
-        }
-        Err(reason) => reason,
-    }
+
+    let (session, server_info) = match prepare_server(worker).await {
+        Ok(prepared) => prepared,
+        Err(reason) => return reason,
+    };
+    tracing::info!(
+        version = server_info.version,
+        pgvector = server_info.pgvector().unwrap_or_default(),
+        port = worker.connect_options().port,
+        "PostgreSQL is ready"
+    );
+
+    last_logged.clear();
+    worker.status.issues.set(IssueSource::Connection, Vec::new());
+    outage.reset();
+    worker.server.set(ServerState::Ready(Box::new(server_info)));
+
+    let selector = endpoints.as_mut().filter(|endpoints| endpoints.has_multiple());
+    let Err(reason) = check_periodically(worker, &session, selector).await;
+    reason
 }
 
 async fn prepare_server(worker: &WorkerContext) -> Result<(PgSession, ServerInfo), NotReadyReason> {
@@ -174,14 +189,18 @@ async fn prepare_server(worker: &WorkerContext) -> Result<(PgSession, ServerInfo
     drop(first_session);
 
     bootstrap::ensure_database(options).await?;
-    bootstrap::prepare_database(options, &Secret::read(&worker.config.postgres_password_file)?).await?;
+    let password = Secret::read(&worker.config.postgres_password_file)?;
+    bootstrap::prepare_database(options, &password).await?;
     let session = options.connect(STATEMENT_TIMEOUT).await?;
+
     // Validate again, now that the installed pgvector version is known.
     let server_info = validate(worker, &session, ValidationStage::AfterBootstrap).await?;
     if let (WorkerMode::Managed, Some(settings)) = (worker.config.mode, &server_info.pending_restart) {
         tracing::warn!(settings, "some PostgreSQL settings take effect only after a restart");
     }
-    worker.status.set_applied_version(applied_version::read(&session).await?.and_then(|row| row.applied));
+
+    let version_row = applied_version::read(&session).await?;
+    worker.status.set_applied_version(version_row.and_then(|row| row.applied));
     worker.status.wal.add(wal_position::flush_position(&session).await);
     Ok((session, server_info))
 }
@@ -200,6 +219,7 @@ async fn validate(
 ) -> Result<ServerInfo, NotReadyReason> {
     let mut server_info = info::read(session, &worker.identity()).await?;
     worker.status.set_postgres_up(true);
+
     let pgvector = match stage {
         ValidationStage::AfterBootstrap => server_info.pgvector(),
         ValidationStage::BeforeBootstrap => {
@@ -207,6 +227,7 @@ async fn validate(
             server_info.pgvector_after_update()
         }
     };
+
     let result = validate_server(&server_info, pgvector, worker.config.allow_old_pgvector);
     worker.status.set_server_info(&server_info, result.as_ref().err().map(ToString::to_string));
     result?;
@@ -229,17 +250,20 @@ async fn check_periodically(
             while !session.is_closed() && waiting_since.elapsed() < HEALTH_CHECK_INTERVAL {
                 tokio::time::sleep(STATE_POLL_INTERVAL).await;
             }
+
             if worker.is_passive() {
                 return Err(NotReadyReason::Standby);
             }
             if selector.is_some() && !endpoints::accepts_writes(session).await? {
                 return Err(NotReadyReason::PrimaryChanged);
             }
+
             let visible_lsn = wal_position::visible_lsn(session).await?;
             worker.status.set_postgres_up(true);
             worker.status.set_visible_lsn(visible_lsn);
             worker.status.wal.add(wal_position::flush_position(session).await);
         }
+
         validate(worker, session, ValidationStage::AfterBootstrap).await?;
         // After a failover, the old primary may still accept writes, so probe the other endpoints
         // too.

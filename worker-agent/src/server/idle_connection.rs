@@ -44,6 +44,7 @@ impl IdleConnection {
         {
             return Ok(session);
         }
+
         self.server_state = Some(worker.server.watch());
         connect.await
     }

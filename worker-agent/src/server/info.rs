@@ -14,6 +14,7 @@ pub async fn read(session: &PgSession, identity: &WorkerIdentity) -> Result<Serv
         Some(saved) => Some(saved.clone()),
         None => read_system_identifier(session).await?,
     };
+
     let row = session.query_one("read the server information", include_str!("info.sql"), &[]).await?;
     let get_u32 = |name: &str| u32::try_from(row.get::<_, i32>(name)).unwrap_or(0);
     Ok(ServerInfo {

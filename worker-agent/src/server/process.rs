@@ -47,6 +47,7 @@ impl Postmaster {
             std::fs::rename(&log_path, log_path.with_extension("log.1"))?;
         }
         let log = OpenOptions::new().create(true).append(true).open(&log_path)?;
+
         let mut command = std::process::Command::new(install.bin.join("postgres"));
         command.arg("-D").arg(layout.data_dir());
         command.args(settings.iter().flat_map(|setting| ["-c", setting]));
@@ -56,6 +57,7 @@ impl Postmaster {
         if let Some(account) = account {
             account.apply_to(&mut command);
         }
+
         let mut command = tokio::process::Command::from(command);
         // The postmaster survives if the agent is killed, and the next agent adopts it.
         let child = command.process_group(0).kill_on_drop(false).spawn()?;
@@ -66,8 +68,11 @@ impl Postmaster {
     /// Returns the postmaster that is already running on the data directory, and its port.
     pub fn find_running(layout: &ServerLayout) -> Option<(Self, u16)> {
         let pid_file = PidFile::read(layout)?;
-        is_postmaster_of(pid_file.pid, layout.data_dir())
-            .then(|| (Self::Adopted { pid: pid_file.pid, layout: layout.clone() }, pid_file.port))
+        if !is_postmaster_of(pid_file.pid, layout.data_dir()) {
+            return None;
+        }
+
+        Some((Self::Adopted { pid: pid_file.pid, layout: layout.clone() }, pid_file.port))
     }
 
     /// Returns the PID in `postmaster.pid` if that process is not a running postmaster of the data
@@ -110,11 +115,13 @@ impl Postmaster {
     /// shutdown then completes cleanly without archiving. Does nothing on systems without `/proc`.
     pub fn terminate_archiver(&self) {
         for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
+            let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw)
+            else {
+                continue;
+            };
+
             let read = |name: &str| std::fs::read_to_string(process.path().join(name)).unwrap_or_default();
-            if let Some(pid) = process.file_name().to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw)
-                && parent_pid(&read("stat")) == Some(self.pid())
-                && is_archiver_title(&read("cmdline"))
-            {
+            if parent_pid(&read("stat")) == Some(self.pid()) && is_archiver_title(&read("cmdline")) {
                 // An error means that the archiver has exited in the meantime.
                 let _ = rustix::process::kill_process_group(pid, Signal::TERM);
             }
@@ -131,6 +138,7 @@ impl Postmaster {
             }
             tracing::warn!(pid = self.pid(), waited_seconds = timeout.as_secs(), "PostgreSQL has not stopped yet");
         }
+
         self.signal(Signal::KILL);
     }
 
@@ -138,6 +146,7 @@ impl Postmaster {
         let Some(pid) = i32::try_from(self.pid()).ok().and_then(Pid::from_raw) else {
             return;
         };
+
         if let Err(error) = rustix::process::kill_process(pid, signal) {
             tracing::debug!(pid = self.pid(), %error, "failed to signal the postmaster");
         }
@@ -188,11 +197,13 @@ fn is_postmaster_of(pid: u32, data_dir: &Path) -> bool {
     if !Path::new("/proc/self/cmdline").exists() {
         return rustix::process::test_kill_process(process).is_ok();
     }
+
     let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let mut arguments = cmdline.split(|byte| *byte == 0);
     let Some(process_data_dir) = arguments.find(|argument| *argument == b"-D").and_then(|_| arguments.next()) else {
         return false;
     };
+
     let process_data_dir = Path::new(OsStr::from_bytes(process_data_dir));
     process_data_dir == data_dir
         || matches!((process_data_dir.canonicalize(), data_dir.canonicalize()), (Ok(a), Ok(b)) if a == b)

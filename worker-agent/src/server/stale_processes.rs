@@ -34,11 +34,13 @@ pub(crate) async fn terminate_all(layout: &ServerLayout) {
     if remaining.is_empty() {
         return;
     }
+
     tracing::warn!(processes = ?remaining, "killing leftover processes of a dead PostgreSQL server");
     for pid in remaining {
         // An error means that the process has exited in the meantime.
         let _ = kill_process(pid, Signal::KILL);
     }
+
     let remaining = wait_for_exit(KILL_TIMEOUT, layout).await;
     if !remaining.is_empty() {
         tracing::error!(
@@ -75,7 +77,7 @@ fn find_processes(layout: &ServerLayout) -> Vec<Pid> {
     let data_dir = layout.data_dir();
     let staging_dir = layout.staging_dir();
     let canonical_dir = data_dir.canonicalize().ok();
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+
     let is_stale = |process: &Path| match std::fs::read(process.join("comm")).unwrap_or_default().as_slice() {
         b"postgres\n" => canonical_dir.is_some() && std::fs::read_link(process.join("cwd")).ok() == canonical_dir,
         b"pg_rewind\n" | b"pg_basebackup\n" => {
@@ -92,6 +94,8 @@ fn find_processes(layout: &ServerLayout) -> Vec<Pid> {
         }
         _ => false,
     };
+
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     processes
         .filter_map(|process| {
             let pid = process.file_name().to_str()?.parse().ok().and_then(Pid::from_raw)?;

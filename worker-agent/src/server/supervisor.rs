@@ -43,11 +43,13 @@ impl ServerSupervisor {
     pub async fn run(self, worker: Arc<WorkerContext>, stop: CancellationToken) {
         let status = &worker.status;
         let mut backoff = Backoff::new(MIN_RESTART_DELAY, worker.config.poll_interval());
+
         let mut running = self.adopt().await;
         if running.is_none() {
             self.terminate_stale_processes().await;
             self.run_control.record_exit();
         }
+
         loop {
             if stop.is_cancelled() {
                 if let Some(postmaster) = running {
@@ -55,6 +57,7 @@ impl ServerSupervisor {
                 }
                 return;
             }
+
             if running.is_none() && self.run_control.confirm_not_running() == ServerRunState::Stopped {
                 tokio::select! {
                     () = self.run_control.wait_for_request() => {}
@@ -62,6 +65,7 @@ impl ServerSupervisor {
                 }
                 continue;
             }
+
             let started_at = Instant::now();
             let mut postmaster = match running.take() {
                 Some(adopted) => adopted,
@@ -78,6 +82,7 @@ impl ServerSupervisor {
                     }
                 },
             };
+
             status.set_postgres_pid(Some(postmaster.pid()));
             let exit_status = tokio::select! {
                 exit_status = postmaster.wait() => exit_status,
@@ -92,11 +97,13 @@ impl ServerSupervisor {
                     return;
                 }
             };
+
             status.set_postgres_pid(None);
             self.terminate_stale_processes().await;
             let log = self.exit_reason();
             status.issues.set(IssueSource::Exit, vec![IssueKind::ServerExited { log: log.clone() }]);
             self.run_control.record_exit();
+
             let delay = restart_delay(&mut backoff, started_at.elapsed());
             tracing::error!(
                 pid = postmaster.pid(),
@@ -129,6 +136,7 @@ impl ServerSupervisor {
             postmaster.stop().await;
             return None;
         }
+
         tracing::info!(pid = postmaster.pid(), port, "adopting the server that is running on the data directory");
         postmaster.reload();
         Some(postmaster)
@@ -181,6 +189,7 @@ fn summarize_failure(log: &str) -> String {
         let fatal = line.contains("PANIC:") || line.contains("FATAL:");
         fatal && !["the database system is", "terminating connection"].iter().any(|pattern| line.contains(pattern))
     };
+
     let lines: Vec<&str> = log.lines().collect();
     let last_lines = &lines[lines.len().saturating_sub(3)..];
     let failure = lines.iter().rev().copied().find(is_server_failure).filter(|line| !last_lines.contains(line));
@@ -192,6 +201,7 @@ fn read_tail(log: &Path) -> io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))?;
+
     let mut bytes = Vec::new();
     file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

@@ -69,18 +69,20 @@ impl ServerTls {
         let identity = TlsIdentity::read("postgres", cert_file, key_file)?;
         verify_server_certificate(&identity, &roots, host)
             .map_err(|reason| ServerTlsError::InvalidCertificate { path: cert_file.clone(), reason })?;
+
         let directory = layout.tls_dir();
         std::fs::create_dir_all(&directory).map_err(copy_error(&directory))?;
         std::fs::set_permissions(&directory, Permissions::from_mode(0o700)).map_err(copy_error(&directory))?;
         let set_owner = |path: &Path| account.as_ref().map_or(Ok(()), |account| account.chown(path));
         set_owner(&directory).map_err(copy_error(&directory))?;
+
         for (from, to) in [(ca_file, CA_FILE), (cert_file, CERTIFICATE_FILE), (key_file, KEY_FILE)] {
             let to = directory.join(to);
-            let copied = std::fs::read(from)
-                .and_then(|bytes| write_atomically(&to, &bytes, 0o600))
-                .and_then(|()| set_owner(&to));
-            copied.map_err(copy_error(&to))?;
+            let bytes = std::fs::read(from).map_err(copy_error(&to))?;
+            write_atomically(&to, &bytes, 0o600).map_err(copy_error(&to))?;
+            set_owner(&to).map_err(copy_error(&to))?;
         }
+
         Ok(())
     }
 
@@ -111,6 +113,7 @@ impl ServerTls {
         // PostgreSQL allows root to run it only if `-C` is the first argument.
         command.args(["-C", "ssl_library", "-D"]).arg(self.layout.data_dir()).stdin(Stdio::null());
         clean_environment(&mut command);
+
         let output = command.output().map_err(copy_error(&binary))?;
         if output.status.success() && !output.stdout.trim_ascii().is_empty() {
             return Ok(());

@@ -72,6 +72,7 @@ pub fn validate_server(
     if !info.accepts_startup_options {
         return Err(ServerRejection::BehindPooler);
     }
+
     if !info.fsync {
         return Err(ServerRejection::FsyncOff);
     }
@@ -82,17 +83,20 @@ pub fn validate_server(
     if !["UTF8", "SQL_ASCII"].contains(&info.encoding.as_str()) {
         return Err(ServerRejection::UnsupportedEncoding { encoding: info.encoding.clone() });
     }
+
     if let Some(schema) = &info.pgvector_inaccessible_schema {
         return Err(ServerRejection::PgvectorInaccessible { schema: schema.clone() });
     }
     let Some(version) = pgvector else {
         return Err(ServerRejection::PgvectorMissing);
     };
+
     // An unparsable version, such as a development build's, is not known to be safe.
     let safe = version.parse::<PgvectorVersion>().is_ok_and(|version| version >= PgvectorVersion::MIN_SAFE);
     if !safe && !allow_old_pgvector {
         return Err(ServerRejection::PgvectorTooOld { version: version.to_owned() });
     }
+
     Ok(())
 }
 

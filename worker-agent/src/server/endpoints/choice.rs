@@ -61,16 +61,19 @@ pub(super) fn choose_primary(
         let rejected = probes.keys().map(|index| (*index, EndpointRejection::EndpointsDisagree)).collect();
         return PrimaryChoice { rejected, ..PrimaryChoice::default() };
     };
+
     let rejected: BTreeMap<_, _> = probes
         .iter()
         .filter_map(|(index, probe)| Some((*index, check_endpoint(probe, identity, &expected)?)))
         .collect();
+
     let is_candidate =
         |(index, probe): &(&usize, &EndpointProbe)| probe.accepts_writes && !rejected.contains_key(index);
     let mut primaries: Vec<_> = probes.iter().filter(is_candidate).collect();
     // Each promotion starts a new timeline. Two primaries on one timeline are presumably two
     // addresses of one server, so prefer the previous endpoint, then the first one listed.
     primaries.sort_by_key(|(index, probe)| Reverse((probe.timeline, Some(**index) == previous, Reverse(**index))));
+
     let mut primaries = primaries.into_iter().map(|(index, _)| *index);
     PrimaryChoice { primary: primaries.next(), other_primaries: primaries.collect(), rejected }
 }
@@ -90,13 +93,17 @@ fn expected_data(probes: &BTreeMap<usize, EndpointProbe>, identity: &WorkerIdent
     if let Some(identifier) = &identity.system_identifier {
         return Some(ExpectedData::Identifier(identifier.clone()));
     }
+
     let is_claimed = |probe: &&EndpointProbe| probe.claimed_by.as_ref() == Some(&identity.uid);
     let any_claimed = probes.values().any(|probe| is_claimed(&probe));
     let candidates: Vec<_> = probes.values().filter(|probe| !any_claimed || is_claimed(probe)).collect();
     let identifiers: BTreeSet<_> = candidates.iter().map(|probe| &probe.system_identifier).collect();
+    if identifiers.len() > 1 {
+        return None;
+    }
+
     let primaries = candidates.iter().filter(|probe| probe.accepts_writes).count();
     match identifiers.first() {
-        _ if identifiers.len() > 1 => None,
         Some(Some(identifier)) if any_claimed => Some(ExpectedData::Identifier(identifier.clone())),
         Some(None) if any_claimed => Some(ExpectedData::Identifier(identity.uid.clone())),
         Some(None) if primaries > 1 => None,
@@ -114,6 +121,7 @@ fn check_endpoint(
     if probe.claimed_by.is_some() && !is_claimed {
         return Some(EndpointRejection::OtherWorker);
     }
+
     let ExpectedData::Identifier(expected) = expected_data else { return None };
     match &probe.system_identifier {
         Some(actual) if actual == expected => None,

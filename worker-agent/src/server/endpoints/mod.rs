@@ -83,14 +83,16 @@ impl EndpointSelector {
     /// Fails if no acceptable endpoint is writable.
     pub async fn select_primary(&mut self, worker: &WorkerContext) -> Result<(), NoPrimaryError> {
         let ProbeRound { choice, details, .. } = self.probe_all(worker).await;
-        let any_rejected = !choice.rejected.is_empty();
         let Some(primary) = choice.primary else {
-            return match any_rejected {
-                true => Err(NoPrimaryError::ForeignServers { details }),
-                false if self.has_multiple() => Err(NoPrimaryError::NoneWritable { details }),
-                false => Ok(()),
-            };
+            if !choice.rejected.is_empty() {
+                return Err(NoPrimaryError::ForeignServers { details });
+            }
+            if self.has_multiple() {
+                return Err(NoPrimaryError::NoneWritable { details });
+            }
+            return Ok(());
         };
+
         if self.current != Some(primary) {
             let endpoint = &self.endpoints[primary];
             if let Some(previous) = self.current {
@@ -112,10 +114,12 @@ impl EndpointSelector {
         if !self.has_multiple() {
             return false;
         }
+
         let round = self.probe_all(worker).await;
         if round.choice.primary != self.current {
             return round.choice.primary.is_some();
         }
+
         let options = worker.connect_options();
         for index in round.with_abandoned_slots {
             Box::pin(abandoned_slots::drop_on(&options, &self.endpoints[index])).await;
@@ -131,6 +135,7 @@ impl EndpointSelector {
             let options = options.with_endpoint(endpoint);
             tasks.spawn(async move { (index, EndpointProbe::run(&options).await) });
         }
+
         let mut probes = BTreeMap::new();
         let mut errors = BTreeMap::new();
         let mut deadline = Instant::now() + PROBE_TIMEOUT;
@@ -145,8 +150,25 @@ impl EndpointSelector {
                 Err(error) => drop(errors.insert(index, error_chain(&error))),
             }
         }
+
         let choice = choose_primary(&probes, &worker.identity(), self.current);
-        let details = self.endpoints.iter().enumerate().map(|(index, endpoint)| {
+        let details = self.describe(&choice, &probes, &errors);
+        let claim_only = choice.primary.is_some_and(|primary| probes[&primary].system_identifier.is_none());
+        self.log_changes(&choice, claim_only);
+
+        probes.retain(|index, probe| probe.has_abandoned_slots && !choice.rejected.contains_key(index));
+        ProbeRound { choice, details, with_abandoned_slots: probes.into_keys().collect() }
+    }
+
+    /// Returns each endpoint's state, for an error message.
+    fn describe(
+        &self,
+        choice: &PrimaryChoice,
+        probes: &BTreeMap<usize, EndpointProbe>,
+        errors: &BTreeMap<usize, String>,
+    ) -> String {
+        let mut details = Vec::new();
+        for (index, endpoint) in self.endpoints.iter().enumerate() {
             let detail = match (choice.rejected.get(&index), probes.get(&index), errors.get(&index)) {
                 (Some(rejection), _, _) => rejection.to_string(),
                 (None, Some(EndpointProbe { accepts_writes: true, .. }), _) => "accepts writes".to_owned(),
@@ -154,13 +176,10 @@ impl EndpointSelector {
                 (None, None, Some(error)) => error.clone(),
                 (None, None, None) => "timed out".to_owned(),
             };
-            format!("{endpoint}: {detail}")
-        });
-        let details = details.collect::<Vec<_>>().join("; ");
-        let claim_only = choice.primary.is_some_and(|primary| probes[&primary].system_identifier.is_none());
-        self.log_changes(&choice, claim_only);
-        probes.retain(|index, probe| probe.has_abandoned_slots && !choice.rejected.contains_key(index));
-        ProbeRound { choice, details, with_abandoned_slots: probes.into_keys().collect() }
+            details.push(format!("{endpoint}: {detail}"));
+        }
+
+        details.join("; ")
     }
 
     /// Logs newly rejected endpoints and additional primaries. Warns once if the primary is
@@ -175,16 +194,19 @@ impl EndpointSelector {
                 );
             }
         }
+
         if self.logged.choice.other_primaries != choice.other_primaries {
             for index in &choice.other_primaries {
                 tracing::error!(server = %self.endpoints[*index], "ignoring an additional endpoint that accepts writes");
             }
         }
+
         if claim_only && !self.logged.claim_only {
             tracing::warn!(
                 "pg_control_system() is not accessible: the server is identified only by the claim in atoll.worker"
             );
         }
+
         // Keep earlier rejections, so that a server is not logged again after a missed probe.
         self.logged.choice.rejected.extend(choice.rejected.clone());
         self.logged.choice.other_primaries.clone_from(&choice.other_primaries);

@@ -30,22 +30,20 @@ impl EndpointProbe {
         let session = options.connect(STATEMENT_TIMEOUT).await?;
         let row = session.query_one("check whether it accepts writes", include_str!("probe.sql"), &[]).await?;
         let accepts_writes = row.get("accepts_writes");
-        Ok(Self {
-            accepts_writes,
-            system_identifier: info::read_system_identifier(&session).await?,
-            claimed_by: if row.get("has_claim") { claim::read(&session).await? } else { None },
-            timeline: if accepts_writes { read_timeline(&session).await? } else { None },
-            has_abandoned_slots: row.get("has_abandoned_slots"),
-        })
+
+        let system_identifier = info::read_system_identifier(&session).await?;
+        let claimed_by = if row.get("has_claim") { claim::read(&session).await? } else { None };
+        let timeline = if accepts_writes { read_timeline(&session).await? } else { None };
+
+        let has_abandoned_slots = row.get("has_abandoned_slots");
+        Ok(Self { accepts_writes, system_identifier, claimed_by, timeline, has_abandoned_slots })
     }
 }
 
 /// Returns true if the session's server accepts writes.
 pub async fn accepts_writes(session: &PgSession) -> Result<bool, PgError> {
-    Ok(session
-        .query_one("check whether it accepts writes", include_str!("probe.sql"), &[])
-        .await?
-        .get("accepts_writes"))
+    let row = session.query_one("check whether it accepts writes", include_str!("probe.sql"), &[]).await?;
+    Ok(row.get("accepts_writes"))
 }
 
 /// Reads the timeline from the name of the current WAL segment. `pg_control_checkpoint()` shows a

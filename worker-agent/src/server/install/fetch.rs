@@ -101,6 +101,7 @@ impl PostgresBundle {
         // pip runs in a different working directory.
         let cache = &std::path::absolute(cache).map_err(cache_error(cache))?;
         create_public_dir(cache)?;
+
         let lock_path = cache.join(".lock");
         let lock = File::create(&lock_path).map_err(cache_error(&lock_path))?;
         rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)
@@ -108,19 +109,23 @@ impl PostgresBundle {
         if let Some(bin) = self.cached_bin_dir(cache) {
             return Ok(bin);
         }
+
         // The lock is held, so an existing staging directory is left over from a crash.
         let staging_dir = cache.join(format!(".{}.new", self.dir_name()));
         remove_dir_if_exists(&staging_dir)?;
         let download = staging_dir.join("download");
         create_public_dir(&staging_dir)?;
         create_public_dir(&download)?;
+
         tracing::info!(
             package = PACKAGE, version = VERSION, cache = %cache.display(), "downloading PostgreSQL with pgvector"
         );
         let wheel = self.download(&download)?;
         self.verify_checksum(&wheel)?;
+
         let tree = staging_dir.join("tree");
         unpack(&wheel, &tree)?;
+
         // Sync before the rename, so that a power loss cannot leave empty files under the final
         // name.
         rustix::fs::sync();
@@ -172,11 +177,13 @@ impl PostgresBundle {
             }
             attempts.push_str(&format!("  {}: {output}\n", client.join(" ")));
         }
+
         // A Python without pip can install it into a virtual environment if it has `ensurepip`.
         let venv = directory.join("venv");
         let mut command = Command::new("python3");
         let (status, output) = run_logged(command.args(["-m", "venv"]).arg(&venv), directory, VENV_TIMEOUT)?;
         attempts.push_str(&format!("  python3 -m venv: {status} {}\n", last_line(&output)));
+
         let python = venv.join("bin/python3");
         if python.is_file() {
             let output = self.run_pip(Command::new(&python).args(["-m", "pip", "download"]), directory)?;
@@ -185,6 +192,7 @@ impl PostgresBundle {
             }
             attempts.push_str(&format!("  {} -m pip download: {output}\n", python.display()));
         }
+
         Err(FetchError::Download { attempts })
     }
 
@@ -194,6 +202,7 @@ impl PostgresBundle {
     fn run_pip(self, client: &mut Command, directory: &Path) -> Result<String, FetchError> {
         client.args(["--no-deps", "--only-binary=:all:", "--python-version", "3.12", "--platform", self.platform]);
         client.arg(format!("{PACKAGE}=={VERSION}")).arg("-d").arg(directory);
+
         let (status, output) = run_logged(client, directory, DOWNLOAD_TIMEOUT)?;
         match output.lines().rfind(|line| CONNECTION_ERROR_PATTERNS.iter().any(|pattern| line.contains(pattern))) {
             Some(line) if find_wheel(directory).is_none() => {
@@ -209,6 +218,7 @@ impl PostgresBundle {
         if actual == self.sha256 {
             return Ok(());
         }
+
         std::fs::remove_file(wheel).map_err(cache_error(wheel))?;
         Err(FetchError::Checksum { actual, expected: self.sha256 })
     }
@@ -227,6 +237,7 @@ pub fn cache_dir() -> PathBuf {
     if let Some(directory) = env_path("XDG_CACHE_HOME") {
         return directory.join("atoll");
     }
+
     // Never fall back to a temporary directory: the cached files are executed, and any user could
     // plant them there.
     std::env::home_dir().map_or_else(|| PathBuf::from(SYSTEM_CACHE_DIR), |home| home.join(".cache/atoll"))
@@ -235,6 +246,7 @@ pub fn cache_dir() -> PathBuf {
 fn unpack(wheel: &Path, tree: &Path) -> Result<(), FetchError> {
     let file = File::open(wheel).map_err(cache_error(wheel))?;
     let mut archive = zip::ZipArchive::new(file).map_err(|source| FetchError::Archive { source })?;
+
     for index in 0..archive.len() {
         let mut entry = archive.by_index(index).map_err(|source| FetchError::Archive { source })?;
         // Skip entries whose path would escape the target directory.
@@ -245,14 +257,17 @@ fn unpack(wheel: &Path, tree: &Path) -> Result<(), FetchError> {
         if entry.is_dir() || !is_needed {
             continue;
         }
+
         let path = tree.join(&name);
         create_public_dir(path.parent().unwrap_or(tree))?;
         let mut out = File::create(&path).map_err(cache_error(&path))?;
         io::copy(&mut entry, &mut out).map_err(cache_error(&path))?;
+
         // Wheels do not preserve the executable bits.
         let mode = if name.starts_with(BIN_DIR) || is_library(&name) { 0o755 } else { 0o644 };
         std::fs::set_permissions(&path, Permissions::from_mode(mode)).map_err(cache_error(&path))?;
     }
+
     Ok(())
 }
 
@@ -274,10 +289,12 @@ fn run_logged(command: &mut Command, directory: &Path, timeout: Duration) -> Res
     let log_path = directory.join("client.log");
     let log = File::create(&log_path).map_err(cache_error(&log_path))?;
     let stderr_log = log.try_clone().map_err(cache_error(&log_path))?;
+
     // `python3 -m` imports from the working directory, and the agent's could be world-writable,
     // such as `/tmp`.
     command.current_dir(directory).stdin(Stdio::null()).stdout(log).stderr(stderr_log);
     let status = run_with_timeout(command, timeout);
+
     let output = std::fs::read(&log_path).unwrap_or_default();
     Ok((status, String::from_utf8_lossy(&output).into_owned()))
 }
@@ -291,6 +308,7 @@ fn run_with_timeout(command: &mut Command, timeout: Duration) -> String {
         Ok(child) => child,
         Err(error) => return format!("failed to start ({error})"),
     };
+
     let deadline = Instant::now() + timeout;
     loop {
         match child.try_wait() {
@@ -309,6 +327,7 @@ fn create_public_dir(path: &Path) -> Result<(), FetchError> {
     if path.is_dir() {
         return Ok(());
     }
+
     if let Some(parent) = path.parent() {
         create_public_dir(parent)?;
     }

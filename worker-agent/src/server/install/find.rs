@@ -98,13 +98,11 @@ impl InstallCriteria {
     ///
     /// Fails if no installation qualifies. The error lists the locations that were checked.
     pub fn find(&self) -> Result<PostgresInstall, FindInstallError> {
-        let configured = self
-            .bin
-            .clone()
-            .or_else(|| std::env::var_os("ATOLL_PG_BIN").filter(|value| !value.is_empty()).map(PathBuf::from));
-        if let Some(bin) = configured {
+        let from_environment = || std::env::var_os("ATOLL_PG_BIN").filter(|value| !value.is_empty()).map(PathBuf::from);
+        if let Some(bin) = self.bin.clone().or_else(from_environment) {
             return self.inspect(&bin).map_err(|reason| FindInstallError::ConfiguredUnusable { bin, reason });
         }
+
         let mut attempts = String::new();
         let mut found = Vec::new();
         for bin in system_bin_dirs() {
@@ -116,10 +114,12 @@ impl InstallCriteria {
         if let Some(newest) = found.into_iter().max_by_key(|install| (install.major, install.pgvector)) {
             return Ok(newest);
         }
+
         if let Some(major) = self.major.filter(|major| *major != BUNDLE_MAJOR) {
             attempts.push_str(&format!("  the bundle: contains PostgreSQL {BUNDLE_MAJOR}\n"));
             return Err(FindInstallError::NoMatchingMajor { major, attempts });
         }
+
         match self.bundle_bin_dir() {
             Ok(Some(bin)) => match self.inspect(&bin) {
                 Ok(install) => return Ok(install),
@@ -132,6 +132,7 @@ impl InstallCriteria {
                 return Err(FindInstallError::NotFound { attempts, source: Some(error) });
             }
         }
+
         Err(FindInstallError::NotFound { attempts, source: None })
     }
 
@@ -155,6 +156,7 @@ impl InstallCriteria {
                 return Err(format!("`{binary}` not found"));
             }
         }
+
         let version_output =
             command_output(&bin.join("postgres"), "--version").ok_or("failed to run `postgres --version`")?;
         let major =
@@ -167,6 +169,7 @@ impl InstallCriteria {
         {
             return Err(format!("PostgreSQL {major} cannot read data initialized by {data_major}"));
         }
+
         let control_files = share_dirs(bin).into_iter().map(|share| share.join("extension/vector.control"));
         let text = control_files.filter_map(|path| std::fs::read_to_string(path).ok()).next();
         let text = text.ok_or("pgvector is not installed (extension/vector.control is missing)")?;
@@ -174,10 +177,12 @@ impl InstallCriteria {
         if pgvector < self.min_pgvector {
             return Err(format!("pgvector {pgvector} is older than {}", self.min_pgvector));
         }
+
         if let Some(account) = &self.account {
             let canonical = bin.canonicalize().unwrap_or_else(|_| bin.to_owned());
             account.check_path_access(&canonical.join("postgres")).map_err(|error| error.to_string())?;
         }
+
         Ok(PostgresInstall { bin: bin.clone(), major, pgvector })
     }
 }
@@ -187,6 +192,7 @@ fn system_bin_dirs() -> Vec<PathBuf> {
     if let Some(bin) = command_output(Path::new("pg_config"), "--bindir") {
         directories.push(PathBuf::from(bin));
     }
+
     for (parent, prefix, bin_name) in SYSTEM_INSTALL_DIRS {
         let Ok(entries) = std::fs::read_dir(parent) else {
             continue;
@@ -198,6 +204,7 @@ fn system_bin_dirs() -> Vec<PathBuf> {
             }
         }
     }
+
     directories.sort();
     directories.dedup();
     directories
@@ -210,6 +217,7 @@ fn share_dirs(bin: &Path) -> Vec<PathBuf> {
     if let Some(share) = command_output(&bin.join("pg_config"), "--sharedir") {
         directories.push(PathBuf::from(share));
     }
+
     if let Some(root) = bin.parent() {
         directories.push(root.join("share/postgresql"));
         directories.push(root.join("share"));
@@ -219,6 +227,7 @@ fn share_dirs(bin: &Path) -> Vec<PathBuf> {
             directories.push(Path::new("/usr/share/postgresql").join(version));
         }
     }
+
     directories
 }
 

@@ -52,6 +52,7 @@ impl FromStr for PgvectorVersion {
         for part in text.split('.') {
             numbers.push(part.parse::<u32>().map_err(|_| invalid())?);
         }
+
         match numbers[..] {
             [major, minor] => Ok(Self { major, minor, patch: 0 }),
             [major, minor, patch] => Ok(Self { major, minor, patch }),

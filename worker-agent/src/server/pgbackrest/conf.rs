@@ -13,6 +13,7 @@ pub(super) const FILE_NAME: &str = "pgbackrest.conf";
 pub(super) fn render(section: &ArchiveSection, directory: &Path) -> Result<String, PgBackRestError> {
     let mut options = BTreeMap::new();
     let mut set = |name: &str, value: &str| drop(options.insert(name.replace('_', "-"), value.to_owned()));
+
     // pgBackRest rejects a path with `//`.
     set("repo1-path", &section.path.components().collect::<PathBuf>().to_string_lossy());
     set("repo1-retention-full-type", "time");
@@ -22,6 +23,7 @@ pub(super) fn render(section: &ArchiveSection, directory: &Path) -> Result<Strin
     set("repo1-block", "y");
     set("compress-type", "zst");
     set("start-fast", "y");
+
     set("lock-path", &directory.join("lock").to_string_lossy());
     set("spool-path", &directory.join("spool").to_string_lossy());
     set("log-path", &directory.to_string_lossy());
@@ -29,10 +31,12 @@ pub(super) fn render(section: &ArchiveSection, directory: &Path) -> Result<Strin
     set("log-level-console", "off");
     set("log-level-stderr", "warn");
     set("log-timestamp", "n");
+
     if let Some(file) = &section.cipher_pass_file {
         set("repo1-cipher-type", "aes-256-cbc");
         set("repo1-cipher-pass", Secret::read(file)?.expose());
     }
+
     if let Some(s3) = &section.s3 {
         set("repo1-type", "s3");
         set("repo1-s3-bucket", &s3.bucket);
@@ -52,9 +56,11 @@ pub(super) fn render(section: &ArchiveSection, directory: &Path) -> Result<Strin
             set("repo1-storage-ca-file", &file.to_string_lossy());
         }
     }
+
     for (name, value) in &section.options {
         set(name, value);
     }
+
     let mut text = "# Written by atoll-agent at each start; changes here are lost.\n[global]\n".to_owned();
     for (name, value) in options {
         if name.contains('\n') || value.contains('\n') {

@@ -50,7 +50,8 @@ impl StanzaFiles {
     pub(super) fn parse(backup_listing: &str, archive_listing: &str) -> Result<Self, PgBackRestError> {
         let mut files = Self::default();
 
-        for (path, file) in serde_json::from_str::<BTreeMap<String, FileJson>>(backup_listing)? {
+        let backup_files: BTreeMap<String, FileJson> = serde_json::from_str(backup_listing)?;
+        for (path, file) in backup_files {
             let Some((label, name)) = path.split_once('/') else { continue };
             *files.backup_bytes.entry(label.to_owned()).or_default() += file.size.unwrap_or(0);
             if name == MANIFEST_FILE {
@@ -59,10 +60,12 @@ impl StanzaFiles {
         }
 
         // A segment's file is named `<segment>-<checksum>`, with an extension if it is compressed.
-        for path in serde_json::from_str::<BTreeMap<String, FileJson>>(archive_listing)?.keys() {
+        let archive_files: BTreeMap<String, FileJson> = serde_json::from_str(archive_listing)?;
+        for path in archive_files.keys() {
             let name = path.rsplit('/').next().filter(|name| !name.ends_with(".pgbackrest.tmp"));
             files.segments.extend(name.and_then(|name| segment_number(name.split_once('-')?.0)));
         }
+
         Ok(files)
     }
 

@@ -111,18 +111,21 @@ struct RepositorySizesJson {
 /// Returns Atoll's stanzas. An unreadable stanza is skipped if another one is readable, because
 /// clusters with different passphrases can share a repository.
 pub(super) fn parse(json: &str) -> Result<Vec<StanzaInfo>, PgBackRestError> {
-    let mut stanzas = Vec::new();
-    let mut failure = None;
     // pgBackRest does not escape all control characters in its messages.
     let json = json.replace(char::is_control, " ");
-    for entry in serde_json::from_str::<Vec<StanzaJson>>(&json)? {
-        if let Some(repository) = entry.repo.iter().find(|repository| repository.status.code == UNREADABLE_STATUS_CODE)
-        {
+    let entries: Vec<StanzaJson> = serde_json::from_str(&json)?;
+
+    let mut stanzas = Vec::new();
+    let mut failure = None;
+    for entry in entries {
+        let unreadable = entry.repo.iter().find(|repository| repository.status.code == UNREADABLE_STATUS_CODE);
+        if let Some(repository) = unreadable {
             failure = Some(describe_failure(&repository.status.message));
         } else if let Some(stanza) = Stanza::parse(&entry.name) {
             stanzas.push(stanza_info(stanza, entry));
         }
     }
+
     match failure {
         Some(message) if stanzas.is_empty() => Err(PgBackRestError::Failed { code: None, message }),
         Some(_) | None => Ok(stanzas),
@@ -154,6 +157,7 @@ fn stanza_info(stanza: Stanza, entry: StanzaJson) -> StanzaInfo {
         restore_points: points.into_iter().collect(),
         ..ArchiveStatus::default()
     };
+
     StanzaInfo {
         listing: StanzaListing { stanza, status },
         newest_backup_segment: entry.backup.last().and_then(|backup| backup.archive.stop.clone()),

@@ -80,12 +80,14 @@ impl PgBackRest {
     ) -> Result<Self, PgBackRestError> {
         let directory = layout.pgbackrest_dir();
         let text = conf::render(section, &directory)?;
+
         let set_owner = |path: &Path| account.map_or(Ok(()), |account| account.chown(path));
         std::fs::create_dir_all(&directory)
             .and_then(|()| std::fs::set_permissions(&directory, Permissions::from_mode(0o700)))
             .and_then(|()| set_owner(&directory))
             .and_then(|()| write_atomically_with(&directory.join(conf::FILE_NAME), text.as_bytes(), 0o600, set_owner))
             .map_err(|source| PgBackRestError::File { path: directory.clone(), source })?;
+
         Ok(Self { binary: section.binary.clone(), directory, data_dir: data_dir.to_owned(), account: account.cloned() })
     }
 
@@ -106,6 +108,7 @@ impl PgBackRest {
         if let Some(account) = &self.account {
             account.apply_to(&mut command);
         }
+
         let mut command = Command::from(command);
         command.kill_on_drop(true);
         command
@@ -134,6 +137,7 @@ impl PgBackRest {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
+
         let message = error_message(&String::from_utf8_lossy(&output.stderr));
         let message = if message.is_empty() { output.status.to_string() } else { message };
         Err(PgBackRestError::Failed { code: output.status.code(), message })
@@ -155,7 +159,8 @@ impl PgBackRest {
 
     /// Like [`Self::list`], with more detail, and optionally for only one stanza.
     pub async fn info(&self, stanza: Option<&Stanza>) -> Result<Vec<StanzaInfo>, PgBackRestError> {
-        info::parse(&self.run_with_timeout(stanza, &["info", "--output=json"]).await?)
+        let json = self.run_with_timeout(stanza, &["info", "--output=json"]).await?;
+        info::parse(&json)
     }
 
     /// Like [`Self::info`], but checks that the files of the stanza's backups and WAL exist. A missing
@@ -202,7 +207,9 @@ impl PgBackRest {
             format!("--config={}", self.directory.join(conf::FILE_NAME).display()),
             format!("--config-path={}", self.directory.display()),
         ];
-        arguments.extend(stanza.map(|stanza| format!("--stanza={stanza}")));
+        if let Some(stanza) = stanza {
+            arguments.push(format!("--stanza={stanza}"));
+        }
         arguments
     }
 }

@@ -61,6 +61,7 @@ impl ServerSettings {
             configured => u64::from(configured),
         };
         let maintenance_work_mem_mb = (memory_mb / 8).clamp(64, 1024);
+
         // A parallel index build allocates its memory in /dev/shm and fails if that is too small,
         // as it is by default in containers.
         let needed_bytes = maintenance_work_mem_mb * MEBIBYTE;
@@ -72,6 +73,7 @@ impl ServerSettings {
             // parallel workers in total.
             Some(_) | None => (4 * machine.cores).min(7),
         };
+
         Self {
             host,
             port,
@@ -97,6 +99,7 @@ impl ServerSettings {
             self;
         let effective_cache_size_mb = self.effective_cache_size_mb;
         let worker_name = quote_conf_value(&self.worker_name);
+
         // These connections are kept for the coordinators' role. PostgreSQL 15 lacks the setting.
         let reserved = if self.major >= 16 { "reserved_connections = 20\n" } else { "" };
         let archive = self.archive_file.as_deref().map(archive_conf_lines).unwrap_or_default();
@@ -106,6 +109,7 @@ impl ServerSettings {
         let fsync = if *fsync { "on" } else { "off" };
         let log_dir = quote_conf_value(&log_dir.to_string_lossy());
         let socket_dir = quote_conf_value(&socket_dir.map(directory_list).unwrap_or_default());
+
         format!(
             "# Written by atoll-agent at each start; changes here are lost.\n\
              listen_addresses = '{host}'\n\
@@ -208,10 +212,12 @@ impl ServerSettings {
              {host} all all ::1/128 scram-sha-256\n\
              {host} replication all samehost scram-sha-256\n"
         );
+
         if !self.host.is_loopback() {
             text.push_str(&format!("{host} replication {REPLICA_ROLE} all scram-sha-256\n"));
             text.push_str(&format!("{host} all all all scram-sha-256\n"));
         }
+
         text
     }
 

@@ -33,7 +33,8 @@ pub(crate) struct ReplayState {
 
 /// Returns when the session last loaded the configuration files. Every reload changes the value.
 pub(crate) async fn load_time(session: &PgSession) -> Result<String, PgError> {
-    Ok(session.query_one("report its last reload", "select pg_conf_load_time()::text", &[]).await?.get(0))
+    let row = session.query_one("report its last reload", "select pg_conf_load_time()::text", &[]).await?;
+    Ok(row.get(0))
 }
 
 /// Returns the overrides of the `required` settings, including role and database settings.
@@ -45,10 +46,10 @@ pub(crate) async fn overrides(
         required.iter().map(|setting| (setting.name, setting.value)).unzip();
     let statement = include_str!("overrides.sql").replace("STANDBYS_CHECKSUM", STANDBYS_CHECKSUM_SQL);
     let rows = session.query("list its settings", &statement, &[&names, &values, &STANDBYS_CHECKSUM_SETTING]).await?;
-    Ok(rows
-        .iter()
-        .map(|row| OverriddenSetting { name: row.get(0), source: row.get(1), reset_statement: row.get(2) })
-        .collect())
+
+    let overrides =
+        rows.iter().map(|row| OverriddenSetting { name: row.get(0), source: row.get(1), reset_statement: row.get(2) });
+    Ok(overrides.collect())
 }
 
 /// Returns the errors that make a reload or the next start fail.
@@ -58,13 +59,17 @@ pub(crate) async fn file_errors(session: &PgSession) -> Result<Vec<IssueKind>, P
                             error || coalesce(' (`' || name || '`)', ''), coalesce(name, '')
                        from pg_file_settings where error not like '%without restarting the server'";
     let mut errors = session.query(operation, statement, &[]).await?;
+
     if !errors.is_empty() {
         // A valid value that needs a restart has the same error. The first query sets its flag.
         let pending =
             session.query(operation, "select lower(name) from pg_settings where pending_restart", &[]).await?;
-        errors
-            .retain(|error| pending.iter().all(|row| row.get::<_, &str>(0) != error.get::<_, &str>(2).to_lowercase()));
+        errors.retain(|error| {
+            let name = error.get::<_, &str>(2).to_lowercase();
+            pending.iter().all(|row| row.get::<_, &str>(0) != name)
+        });
     }
+
     Ok(errors.iter().map(|row| IssueKind::ConfigFileError { source: row.get(0), error: row.get(1) }).collect())
 }
 
@@ -79,5 +84,6 @@ pub(crate) async fn is_below(session: &PgSession, limits: Vec<(&str, u32)>) -> R
     let (names, minimums): (Vec<&str>, Vec<i64>) = limits.into_iter().map(|(name, min)| (name, i64::from(min))).unzip();
     let statement =
         "select exists (select from unnest($1, $2) as l (name, minimum) where current_setting(name)::int8 < minimum)";
-    Ok(session.query_one("compare its limits with the primary's", statement, &[&names, &minimums]).await?.get(0))
+    let row = session.query_one("compare its limits with the primary's", statement, &[&names, &minimums]).await?;
+    Ok(row.get(0))
 }

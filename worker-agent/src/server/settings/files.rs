@@ -51,6 +51,7 @@ impl SettingsEnforcer {
         let path = self.layout.data_dir().join("postgresql.auto.conf");
         let set_owner = |path: &Path| self.account.as_ref().map_or(Ok(()), |account| account.chown(path));
         let rewritten = remove_overrides(&path, required, reload, set_owner).map_err(init::file_error(&path))?;
+
         let mut changed = rewritten.is_some();
         let names = rewritten.unwrap_or_default();
         let source = path.display().to_string();
@@ -61,6 +62,7 @@ impl SettingsEnforcer {
             // An override that this leaves in effect is reported as uncorrected.
             Err(error) => tracing::debug!(%error, "failed to correct postgresql.conf"),
         }
+
         Ok(FileCorrections { removed: removed.collect(), changed })
     }
 
@@ -70,7 +72,9 @@ impl SettingsEnforcer {
         if !self.layout.replica_settings_file().exists() || agent_settings_are_last(&read(&path)?) {
             return Ok(false);
         }
-        init::append_line(&path, INCLUDE_REPLICA_CONF).map(|()| true)
+
+        init::append_line(&path, INCLUDE_REPLICA_CONF)?;
+        Ok(true)
     }
 }
 
@@ -92,11 +96,14 @@ fn remove_overrides(
         if after == before {
             return Ok(None);
         }
+
         let staged = StagedFile::create(path, &after, 0o600, &set_owner)?;
         if read(path)? == before {
-            return staged.commit().map(|()| Some(removed));
+            staged.commit()?;
+            return Ok(Some(removed));
         }
     }
+
     Err(io::Error::other("another process keeps changing the file"))
 }
 
@@ -121,18 +128,23 @@ fn without_overrides(text: &[u8], required: &[RequiredSetting], reload: ReloadMo
     let mut removed = Vec::new();
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         let name = setting_name(line);
-        if name.starts_with("atoll.") || required.iter().any(|setting| setting.name == name) {
-            removed.extend((name != RESTORING_STANDBYS_SETTING).then_some(name));
-        } else {
+        let is_override = name.starts_with("atoll.") || required.iter().any(|setting| setting.name == name);
+        if !is_override {
             output.extend(line);
+        } else if name != RESTORING_STANDBYS_SETTING {
+            removed.push(name);
         }
     }
+
     if let ReloadMode::Running { standbys_overridden } = reload
         && (standbys_overridden || removed.iter().any(|name| name == STANDBY_NAMES))
     {
-        output.extend(output.last().is_some_and(|byte| *byte != b'\n').then_some(b'\n'));
+        if output.last().is_some_and(|byte| *byte != b'\n') {
+            output.push(b'\n');
+        }
         output.extend(format!("{RESTORING_STANDBYS_SETTING} = 'on'\n").bytes());
     }
+
     (output, removed)
 }
 

@@ -44,6 +44,7 @@ impl SettingsEnforcer {
                 tracing::error!(error = error_chain(&error), "failed to correct PostgreSQL's configuration files")
             }
         }
+
         let mut arguments: Vec<String> =
             required.iter().filter_map(|setting| Some(format!("{}={}", setting.name, setting.value?))).collect();
         let mut raised = Vec::new();
@@ -52,6 +53,7 @@ impl SettingsEnforcer {
             let name = limit.name.to_owned();
             raised.push(IssueKind::SettingRaised { name, configured: limit.configured, effective: limit.primary });
         }
+
         issues.set(IssueSource::Startup, raised);
         arguments
     }

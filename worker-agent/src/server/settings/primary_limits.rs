@@ -35,6 +35,7 @@ impl SettingsEnforcer {
         if !self.layout.standby_signal().exists() {
             return Vec::new();
         }
+
         let control = self.output_of("pg_controldata", &[]).await.unwrap_or_default();
         let value = |label: &str| control.lines().find_map(|line| line.strip_prefix(label)?.trim().parse().ok());
         LIMITS.into_iter().filter_map(|(name, label)| Some((name, value(label)?))).collect()
@@ -58,6 +59,7 @@ impl SettingsEnforcer {
         if let Some(account) = &self.account {
             account.apply_to(&mut command);
         }
+
         let running = tokio::process::Command::from(command).kill_on_drop(true).output();
         let output = tokio::time::timeout(COMMAND_TIMEOUT, running).await.ok()?.ok()?;
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())

@@ -63,10 +63,14 @@ const PROMOTION: [RequiredSetting; 11] = [
 pub(super) fn list(fsync: bool, is_member: bool, major_version: u32) -> Vec<RequiredSetting> {
     let mut required = vec![fixed("fsync", if fsync { "on" } else { "off" })];
     required.extend(DURABILITY);
+
     if is_member {
         required.extend(FENCING.into_iter().chain(PROMOTION));
         // PostgreSQL 16 removed this setting.
-        required.extend((major_version < 16).then_some(fixed("promote_trigger_file", "")));
+        if major_version < 16 {
+            required.push(fixed("promote_trigger_file", ""));
+        }
     }
+
     required
 }
