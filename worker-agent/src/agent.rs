@@ -22,7 +22,7 @@ use crate::schema::{DriftMonitor, expiry};
 use crate::server::account::{AccountError, ServerAccount};
 use crate::server::disk_monitor::DiskMonitor;
 use crate::server::init::{InitError, OWNER_ROLE, data_major, lock_data_dir, prepare_data_dir};
-use crate::server::install::find::{FindInstallError, InstallCriteria};
+use crate::server::install::find::{FindInstallError, InstallCriteria, PostgresInstall};
 use crate::server::install::version::PgvectorVersion;
 use crate::server::layout::ServerLayout;
 use crate::server::process::Postmaster;
@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -136,19 +136,22 @@ pub fn run(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()>) -> LocalBoxFut
 
 async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()>) -> Result<(), AgentError> {
     let credentials = AgentCredentials::read(&config)?;
-    let mut sighup = signal(SignalKind::hangup()).map_err(AgentError::Signals)?;
+    let sighup = signal(SignalKind::hangup()).map_err(AgentError::Signals)?;
     // Bind early, so that two agents with the same address do not both modify a data directory.
     let listener = bind_with_retry(config.listen).await?;
+
     let layout = config.data_dir().map(ServerLayout::new);
     // The locks on the data directory and the identity file are held until the agent exits.
     let data_dir_lock = layout.as_ref().map(lock_data_dir).transpose()?;
     let identity_file = config.identity_file.clone().or_else(|| layout.as_ref().map(ServerLayout::identity_file));
     let identity_file = identity_file.ok_or_else(|| missing_setting("identity_file"))?;
     let _identity_lock = WorkerIdentity::lock(&identity_file)?;
+
     tokio::pin!(shutdown);
     if Box::pin(restore::run(&config, &credentials, &identity_file, &mut shutdown)).await?.is_break() {
         return Ok(());
     }
+
     let preparation = tokio::task::spawn_blocking({
         let config = config.clone();
         let identity_file = identity_file.clone();
@@ -166,6 +169,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
             return Ok(());
         }
     };
+
     let PreparedServer { connect_options, supervised, member, server_tls } = prepared;
     let index_directory = config.index_directory(&identity_file);
     let worker = Arc::new(WorkerContext::new(config, credentials, connect_options, identity_file)?);
@@ -182,6 +186,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     // This token has no drop guard, because PostgreSQL keeps running if the agent fails.
     let stop_server = CancellationToken::new();
     let mut tasks = JoinSet::new();
+
     if let (Some(supervised), Some(member)) = (&supervised, member.clone()) {
         let enforcer = supervised.enforcer.clone();
         let worker = Arc::clone(&worker);
@@ -190,6 +195,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     }
     let supervisor_task =
         supervised.map(|supervised| tokio::spawn(supervised.run(Arc::clone(&worker), stop_server.clone())));
+
     tasks.spawn(health::run(Arc::clone(&worker), stop.clone()));
     tasks.spawn(registration::run_registration_loop(
         Arc::clone(&worker),
@@ -197,10 +203,12 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         member.clone(),
         stop.clone(),
     ));
+
     tasks.spawn(stats::run(Arc::clone(&worker), applier.current(), stop.clone()));
     tasks.spawn(stats::namespace_usage::run(Arc::clone(&worker), applier.current(), stop.clone()));
     tasks.spawn(postgres_metrics::run(Arc::clone(&worker), stop.clone()));
     tasks.spawn(hnsw::run(Arc::clone(&worker), applier.current(), stop.clone()));
+
     let socket = member.as_ref().and_then(|member| member.replica.owner_options().ok());
     let memory_bytes = MachineResources::detect().shared_by(worker.config.postgres.servers_on_machine).memory_bytes;
     tasks.spawn(segments::maintain(Arc::clone(&worker), index_directory, socket.clone(), memory_bytes, stop.clone()));
@@ -211,25 +219,13 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         let timing = member.as_ref().map(|member| member.replica.timing.clone()).unwrap_or_default().subscribe();
         async move { DiskMonitor { worker: &worker, socket, timing }.run(stop).await }
     });
+
     let access = Arc::new(AccessReconciler::new(Arc::clone(&worker), Arc::clone(&applier)));
     tasks.spawn(Arc::clone(&access).run(stop.clone()));
     tasks.spawn(watchdog::run(Arc::clone(&worker), socket.clone(), stop.clone()));
     tasks.spawn(expiry::run_expiry_loop(Arc::clone(&worker), Arc::clone(&applier), stop.clone()));
-    tasks.spawn({
-        let worker = Arc::clone(&worker);
-        let stop = stop.clone();
-        async move {
-            loop {
-                tokio::select! {
-                    Some(()) = sighup.recv() => {
-                        tracing::info!("SIGHUP received: reloading certificates, keys and secrets");
-                        credential_reload::reload_all(&worker, server_tls.as_ref()).await;
-                    }
-                    () = stop.cancelled() => return,
-                }
-            }
-        }
-    });
+    tasks.spawn(reload_on_sighup(sighup, Arc::clone(&worker), server_tls, stop.clone()));
+
     if let Some(layout) = layout {
         tasks.spawn(ballast::run(Arc::clone(&worker), layout.clone(), stop.clone()));
         tasks.spawn(standby_password::monitor(Arc::clone(&worker), layout, stop.clone()));
@@ -239,6 +235,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         let stop = stop.clone();
         tasks.spawn(async move { member.run(&worker, stop).await });
     }
+
     let drift = Arc::new(DriftMonitor::new(Arc::clone(&worker), Arc::clone(&applier)));
     tasks.spawn({
         let drift = Arc::clone(&drift);
@@ -248,22 +245,16 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     if let Some(archiver) = archiver.clone() {
         tasks.spawn(archiver.run(stop.clone()));
     }
+
     let leaving_member = member.clone();
     let mover = Arc::new(MoveExecutor::new(Arc::clone(&worker), Arc::clone(&applier), ca_file, archiver.clone()));
     let scanner = Arc::new(Scanner::new(Arc::clone(&worker), MachineResources::cores() as usize));
-    tasks.spawn({
-        let worker = Arc::clone(&worker);
-        let stop_signal = stop.clone().cancelled_owned();
-        async move {
-            if let Err(error) = http::serve(
-                listener,
-                http::AgentApiState { worker, applier, access, mover, member, drift, scanner, archiver },
-                stop_signal,
-            )
-            .await
-            {
-                tracing::error!(%error, "the agent's HTTP server failed");
-            }
+    let api =
+        http::AgentApiState { worker: Arc::clone(&worker), applier, access, mover, member, drift, scanner, archiver };
+    let stop_signal = stop.clone().cancelled_owned();
+    tasks.spawn(async move {
+        if let Err(error) = http::serve(listener, api, stop_signal).await {
+            tracing::error!(%error, "the agent's HTTP server failed");
         }
     });
     tracing::info!(name = %worker.config.name, listen = %worker.config.listen, "agent started");
@@ -273,24 +264,51 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
         // PostgreSQL keeps running, and the restarted agent adopts it.
         Some(task_result) = tasks.join_next() => return Err(AgentError::TaskExited { source: task_result.err() }),
     }
+
     // A switchover needs the tasks and the HTTP API, so it happens before they are stopped.
     if let (Some(member), Some(membership)) = (leaving_member, worker.membership()) {
         member.hand_over(membership.worker).await;
     }
+
     stop.cancel();
-    let all_finished = async { while tasks.join_next().await.is_some() {} };
-    if tokio::time::timeout(TASK_SHUTDOWN_TIMEOUT, all_finished).await.is_err() {
-        tracing::warn!("aborting the tasks that did not stop in time");
-        tasks.abort_all();
-    }
+    wait_for_tasks(&mut tasks).await;
+
     stop_server.cancel();
     if let Some(supervisor_task) = supervisor_task
         && let Err(error) = supervisor_task.await
     {
         tracing::error!(%error, "the PostgreSQL supervisor task failed");
     }
+
     drop(data_dir_lock);
     Ok(())
+}
+
+/// Reloads the credentials at each SIGHUP, until `stop` is cancelled.
+async fn reload_on_sighup(
+    mut sighup: Signal,
+    worker: Arc<WorkerContext>,
+    server_tls: Option<ServerTls>,
+    stop: CancellationToken,
+) {
+    loop {
+        tokio::select! {
+            Some(()) = sighup.recv() => {
+                tracing::info!("SIGHUP received: reloading certificates, keys and secrets");
+                credential_reload::reload_all(&worker, server_tls.as_ref()).await;
+            }
+            () = stop.cancelled() => return,
+        }
+    }
+}
+
+/// Waits for the tasks to finish, and aborts them after [`TASK_SHUTDOWN_TIMEOUT`].
+async fn wait_for_tasks(tasks: &mut JoinSet<()>) {
+    let all_finished = async { while tasks.join_next().await.is_some() {} };
+    if tokio::time::timeout(TASK_SHUTDOWN_TIMEOUT, all_finished).await.is_err() {
+        tracing::warn!("aborting the tasks that did not stop in time");
+        tasks.abort_all();
+    }
 }
 
 /// Prepares a managed server, or builds the connection options of an external one. This function
@@ -309,6 +327,7 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
     let host = config.postgres.host.parse().map_err(|_| missing_setting("postgres.host"))?;
     let layout = ServerLayout::new(data_dir);
     let account = ServerAccount::for_data_dir(&layout)?;
+
     let min_pgvector = if config.allow_old_pgvector { PgvectorVersion::ANY } else { PgvectorVersion::MIN_SAFE };
     let criteria = InstallCriteria {
         bin: config.postgres.bin.clone(),
@@ -317,15 +336,8 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
         ..InstallCriteria::new(account.clone())
     };
     let pending_repair = PersistedMemberState::load(&layout.group_file())?.and_then(|persisted| persisted.unusable);
-    let install = match criteria.find() {
-        // A pending base backup brings the primary's major version, so the version of the current
-        // data directory does not matter.
-        Err(_) if pending_repair == Some(RepairMethod::BaseBackup) => {
-            InstallCriteria { major: None, ..criteria }.find()?
-        }
-        found => found?,
-    };
-    tracing::info!(bin = %install.bin.display(), major = install.major, pgvector = %install.pgvector, "found PostgreSQL");
+    let install = find_install(criteria, pending_repair)?;
+
     let port = config.postgres.port;
     let fsync = config.postgres.fsync;
     let machine = MachineResources::detect().shared_by(config.postgres.servers_on_machine);
@@ -341,9 +353,11 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
         ..ServerSettings::for_machine(host, port, config.postgres.shared_buffers_mb, fsync, machine)
     };
     let local_address = settings.local_connect_host();
+
     if let Some(server_tls) = &server_tls {
         server_tls.install_files()?;
     }
+
     // A data directory under repair is configured when the repair finishes. Preparing it now could
     // mistake a partial base backup for a missing data directory, and discard the worker's
     // identity.
@@ -353,6 +367,7 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
             server_tls.check_tls_support(&install)?;
         }
     }
+
     let persisted = PersistedMemberState::load_or_create(&layout.group_file())?;
     let run_control = RunControl::new(persisted.replication.is_some());
     // If a registered worker's data directory has a restore nonce but no replication state, it was
@@ -361,6 +376,7 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
     let is_restored_backup = persisted.replication.is_none()
         && layout.restore_nonce_file().exists()
         && WorkerIdentity::load_or_create(identity_file)?.membership.is_some();
+
     let replica = ReplicaServer {
         layout: layout.clone(),
         install: install.clone(),
@@ -380,7 +396,9 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
     if is_restored_backup {
         replica.start_detached()?;
     }
+
     let member = Arc::new(GroupMember::new(replica, layout.group_file(), persisted));
+
     let password_file = layout.owner_password_file();
     // Verify the certificate against the advertised host, for which it was issued.
     let host = server_tls.as_ref().map_or_else(|| local_address.to_string(), |server_tls| server_tls.host.clone());
@@ -394,6 +412,7 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
         maintenance_database: Some("postgres".to_owned()),
         tls,
     };
+
     let enforcer =
         SettingsEnforcer { layout: layout.clone(), install: install.clone(), account: account.clone(), fsync };
     Ok(PreparedServer {
@@ -404,9 +423,27 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
     })
 }
 
+fn find_install(
+    criteria: InstallCriteria,
+    pending_repair: Option<RepairMethod>,
+) -> Result<PostgresInstall, FindInstallError> {
+    let install = match criteria.find() {
+        // A pending base backup brings the primary's major version, so the version of the current
+        // data directory does not matter.
+        Err(_) if pending_repair == Some(RepairMethod::BaseBackup) => {
+            InstallCriteria { major: None, ..criteria }.find()?
+        }
+        found => found?,
+    };
+
+    tracing::info!(bin = %install.bin.display(), major = install.major, pgvector = %install.pgvector, "found PostgreSQL");
+    Ok(install)
+}
+
 fn prepare_external(config: &AgentConfig, tls: PostgresTls) -> Result<PreparedServer, AgentError> {
     let password_file = config.postgres.password_file.clone();
     let password = password_file.map(|file| Reloadable::new(move || Secret::read(&file))).transpose()?;
+
     // Start with the first endpoint. The running agent finds the one that accepts writes.
     let Endpoint { host, port } =
         config.postgres.server_endpoints().into_iter().next().ok_or_else(|| missing_setting("postgres.host"))?;
@@ -420,6 +457,7 @@ fn prepare_external(config: &AgentConfig, tls: PostgresTls) -> Result<PreparedSe
         maintenance_database: None,
         tls,
     };
+
     Ok(PreparedServer { connect_options, supervised: None, member: None, server_tls: None })
 }
 

@@ -97,6 +97,7 @@ fn main() -> ExitCode {
 
 fn execute(cli: AgentCli) -> anyhow::Result<()> {
     logging::init(EnvFilter::try_new(&cli.log).with_context(|| format!("invalid log filter {:?}", cli.log))?);
+
     match cli.command {
         None => run_agent(load_config(cli.run)?),
         Some(AgentSubcommand::Config { schema: true }) => {
@@ -107,18 +108,7 @@ fn execute(cli: AgentCli) -> anyhow::Result<()> {
             print!("{}", toml::to_string(&load_config(cli.run)?)?);
             Ok(())
         }
-        Some(AgentSubcommand::Backups { verify }) => {
-            let runtime = tokio::runtime::Runtime::new().context("failed to start the async runtime")?;
-            let config = load_config(cli.run)?;
-            print!("{}", runtime.block_on(archive::list_repository(&config))?);
-            if verify {
-                let problems = runtime.block_on(restore::verify_repository(&config))?.join("\n");
-                let advice = "replace the files, or run `atoll backup base --full`";
-                anyhow::ensure!(problems.is_empty(), "the repository failed verification: {advice}\n{problems}");
-                println!("All files are valid.");
-            }
-            Ok(())
-        }
+        Some(AgentSubcommand::Backups { verify }) => list_backups(cli.run, verify),
         Some(AgentSubcommand::Pg { major, no_fetch, allow_old_pgvector }) => {
             let account = ServerAccount::default_for_server()?;
             let mut criteria = InstallCriteria {
@@ -130,10 +120,27 @@ fn execute(cli: AgentCli) -> anyhow::Result<()> {
             if allow_old_pgvector {
                 criteria.min_pgvector = PgvectorVersion::ANY;
             }
+
             println!("{}", criteria.find()?.bin.display());
             Ok(())
         }
     }
+}
+
+fn list_backups(arguments: RunArguments, verify: bool) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Runtime::new().context("failed to start the async runtime")?;
+    let config = load_config(arguments)?;
+
+    print!("{}", runtime.block_on(archive::list_repository(&config))?);
+    if !verify {
+        return Ok(());
+    }
+
+    let problems = runtime.block_on(restore::verify_repository(&config))?.join("\n");
+    let advice = "replace the files, or run `atoll backup base --full`";
+    anyhow::ensure!(problems.is_empty(), "the repository failed verification: {advice}\n{problems}");
+    println!("All files are valid.");
+    Ok(())
 }
 
 fn load_config(arguments: RunArguments) -> anyhow::Result<AgentConfig> {
@@ -145,6 +152,7 @@ fn load_config(arguments: RunArguments) -> anyhow::Result<AgentConfig> {
 fn run_agent(config: AgentConfig) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("failed to start the async runtime")?;
     let stop_on_stdin_eof = config.stop_on_stdin_eof;
+
     let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -156,8 +164,10 @@ fn run_agent(config: AgentConfig) -> anyhow::Result<()> {
                 () = stdin_eof => {}
             }
         };
+
         anyhow::Ok(agent::run(config, Box::pin(shutdown)).await?)
     });
+
     // An interrupted download or initdb may still block a thread. Abandoning it is safe, because
     // the next start repeats the work.
     runtime.shutdown_background();
@@ -169,6 +179,7 @@ async fn wait_for_stdin_eof(enabled: bool) {
     if !enabled {
         return std::future::pending().await;
     }
+
     let (eof_sender, eof_receiver) = oneshot::channel();
     // Read on a dedicated thread, because a blocked read cannot be cancelled and must not delay the
     // runtime's shutdown.
@@ -185,5 +196,6 @@ async fn wait_for_stdin_eof(enabled: bool) {
         // The send fails only if the agent is already shutting down.
         let _ = eof_sender.send(());
     });
+
     let _ = eof_receiver.await;
 }

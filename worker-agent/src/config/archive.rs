@@ -109,6 +109,7 @@ impl ArchiveSection {
         if !self.path.is_absolute() {
             return reject("archive.path", "must start with `/`, also in an S3 bucket");
         }
+
         let amounts = [
             ("archive.timeout_seconds", self.timeout_seconds),
             ("archive.backup_interval_hours", self.backup_interval_hours),
@@ -118,13 +119,16 @@ impl ArchiveSection {
         if let Some((key, _)) = amounts.into_iter().find(|(_, amount)| *amount == 0) {
             return reject(key, "must be at least 1");
         }
+
         if self.s3.as_ref().is_some_and(|s3| s3.key_file.is_some() != s3.secret_file.is_some()) {
             return reject("archive.s3.key_file", "requires both `key_file` and `secret_file`, or neither");
         }
+
         // With this option, pgBackRest reports success for WAL that it discards.
         if self.options.keys().any(|name| name.replace('_', "-") == "archive-push-queue-max") {
             return reject("archive.options", "remove `archive-push-queue-max`, which leaves gaps in the archive");
         }
+
         Ok(())
     }
 }

@@ -25,6 +25,7 @@ impl FromStr for Endpoint {
         let invalid = || ParseEndpointError(text.to_owned());
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(invalid)?;
+
         let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
         let is_hostname = |host: &str| !host.is_empty() && !host.contains([':', '/', '@', '[', ']', ' ']);
         match bracketed {

@@ -26,9 +26,12 @@ impl MachineResources {
     pub fn detect() -> Self {
         let shared_memory_bytes =
             rustix::fs::statvfs("/dev/shm").ok().map(|stats| stats.f_blocks.saturating_mul(stats.f_frsize));
+
         let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let cgroup_limit = cgroup_limit_bytes(&cgroups, Path::new("/sys/fs/cgroup"));
-        let memory_bytes = read_proc_bytes("/proc/meminfo", "MemTotal:").into_iter().chain(cgroup_limit).min();
+        let physical_bytes = read_proc_bytes("/proc/meminfo", "MemTotal:");
+        let memory_bytes = physical_bytes.into_iter().chain(cgroup_limit).min();
+
         Self { memory_bytes, shared_memory_bytes, cores: Self::cores() }
     }
 
@@ -96,9 +99,11 @@ fn cgroup_limit_bytes(cgroups: &str, root: &Path) -> Option<u64> {
         } else {
             continue;
         };
+
         let path = Path::new(path.trim_start_matches('/'));
         files.extend(path.ancestors().map(|group| hierarchy.join(group).join(file)));
     }
+
     // An unlimited cgroup contains `max`, which fails to parse and is skipped.
     files.iter().filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).min()
 }

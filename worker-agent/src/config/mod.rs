@@ -187,6 +187,7 @@ impl AgentConfig {
             .build()
             .and_then(config::Config::try_deserialize)
             .map_err(|source| ConfigError::Load { path: path.to_owned(), source: Box::new(source) })?;
+
         if let Some(bin) = &overrides.bin {
             config.postgres.bin = Some(bin.clone());
         }
@@ -194,6 +195,7 @@ impl AgentConfig {
         if config.mode == WorkerMode::External && config.identity_file.is_none() {
             config.identity_file = Some(path.with_extension("identity"));
         }
+
         config.make_paths_absolute().map_err(|error| invalid_setting("config", &error.to_string()))?;
         config.validate()?;
         Ok(config)
@@ -212,6 +214,7 @@ impl AgentConfig {
         if self.listen.ip().is_unspecified() && self.advertise.is_none() {
             return reject("advertise", "is required when `listen` is a wildcard address");
         }
+
         if self.coordinators.is_empty() {
             return reject("coordinators", "must list the internal URL of at least one coordinator");
         }
@@ -222,6 +225,7 @@ impl AgentConfig {
             }
         }
         self.parse_host("advertise", &self.agent_url())?;
+
         if self.capacity == 0 {
             return reject("capacity", "must be at least 1");
         }
@@ -230,6 +234,7 @@ impl AgentConfig {
         if self.stats.interval_seconds == 0 {
             return reject("stats.interval_seconds", "must be at least 1");
         }
+
         match self.mode {
             WorkerMode::Managed => self.validate_managed(),
             WorkerMode::External => self.validate_external(),
@@ -256,18 +261,16 @@ impl AgentConfig {
     fn parse_host(&self, key: &'static str, url: &str) -> Result<String, ConfigError> {
         let expected_scheme = self.scheme();
         let uri = url.parse::<http::Uri>().ok();
-        let (actual_scheme, host) = uri.as_ref().map_or((None, None), |uri| (uri.scheme_str(), uri.host()));
-        match (actual_scheme, host) {
-            (Some(scheme), Some(host)) if scheme == expected_scheme => Ok(host.to_owned()),
-            (Some("http"), Some(_)) => {
-                Err(invalid_setting(key, &format!("[tls] is configured: use https:// in {url:?}")))
-            }
-            (Some("https"), Some(_)) => Err(invalid_setting(key, &format!("use http:// in {url:?}, or set up [tls]"))),
-            (_, _) => Err(invalid_setting(
-                key,
-                &format!("invalid URL {url:?}: expected one like {expected_scheme}://127.0.0.1:7750"),
-            )),
-        }
+        let actual_scheme = uri.as_ref().and_then(|uri| uri.scheme_str());
+        let host = uri.as_ref().and_then(|uri| uri.host());
+
+        let detail = match (actual_scheme, host) {
+            (Some(scheme), Some(host)) if scheme == expected_scheme => return Ok(host.to_owned()),
+            (Some("http"), Some(_)) => format!("[tls] is configured: use https:// in {url:?}"),
+            (Some("https"), Some(_)) => format!("use http:// in {url:?}, or set up [tls]"),
+            (_, _) => format!("invalid URL {url:?}: expected one like {expected_scheme}://127.0.0.1:7750"),
+        };
+        Err(invalid_setting(key, &detail))
     }
 
     /// Returns the host to advertise to coordinators for a server that the agent reaches at `host`.
@@ -288,8 +291,8 @@ impl AgentConfig {
 
         // Any other extension stays, because it may be all that distinguishes two agents' files.
         let has_usual_extension = identity_file.extension().is_some_and(|extension| extension == "identity");
-        let mut path =
-            if has_usual_extension { identity_file.with_extension("") } else { identity_file.into() }.into_os_string();
+        let stem = if has_usual_extension { identity_file.with_extension("") } else { identity_file.to_owned() };
+        let mut path = stem.into_os_string();
         path.push(".index");
         path.into()
     }
@@ -316,6 +319,7 @@ impl AgentConfig {
             [&mut self.identity_file, &mut self.index.directory, bin, password_file, ca_file, cert_file, key_file];
         let tls_files = self.tls.iter_mut().flat_map(|tls| [&mut tls.ca_file, &mut tls.cert_file, &mut tls.key_file]);
         let archive_files = self.archive.iter_mut().flat_map(|archive| archive.local_paths());
+
         for path in required.into_iter().chain(optional.into_iter().flatten()).chain(tls_files).chain(archive_files) {
             *path = std::path::absolute(&*path)?;
         }
@@ -323,14 +327,16 @@ impl AgentConfig {
     }
 
     fn validate_managed(&self) -> Result<(), ConfigError> {
-        match &self.postgres.data_dir {
-            None => return reject("postgres.data_dir", "is required for a managed server"),
-            Some(path) if !path.is_absolute() => return reject("postgres.data_dir", "must be an absolute path"),
-            Some(path) if path.file_name().is_none() => {
-                return reject("postgres.data_dir", "must end in a directory name");
-            }
-            Some(_) => {}
+        let Some(data_dir) = &self.postgres.data_dir else {
+            return reject("postgres.data_dir", "is required for a managed server");
+        };
+        if !data_dir.is_absolute() {
+            return reject("postgres.data_dir", "must be an absolute path");
         }
+        if data_dir.file_name().is_none() {
+            return reject("postgres.data_dir", "must end in a directory name");
+        }
+
         if !self.postgres.endpoints.is_empty() {
             return reject(
                 "postgres.endpoints",
@@ -346,6 +352,7 @@ impl AgentConfig {
                 "the agent creates a managed server's owner role; remove `user` and `password_file`",
             );
         }
+
         let Ok(address) = self.postgres.host.parse::<IpAddr>() else {
             return reject("postgres.host", "must be an IP address for a managed server");
         };
@@ -354,9 +361,11 @@ impl AgentConfig {
         if !address.is_loopback() && !encrypted && !self.insecure {
             return reject("postgres.host", LOOPBACK_REQUIRED);
         }
+
         if address.is_unspecified() && self.postgres.advertise_host.is_none() {
             return reject("postgres.advertise_host", "is required when `postgres.host` is a wildcard address");
         }
+
         self.archive.as_ref().map_or(Ok(()), ArchiveSection::validate)
     }
 
@@ -367,6 +376,7 @@ impl AgentConfig {
         if self.postgres.user.is_none() {
             return reject("postgres.user", "is required for an external server");
         }
+
         self.postgres.check_tls(false)?;
         let encrypted = self.postgres.tls == PostgresTlsMode::VerifyFull;
         let key = if self.postgres.endpoints.is_empty() { "postgres.host" } else { "postgres.endpoints" };
@@ -378,16 +388,19 @@ impl AgentConfig {
                 return reject(key, LOOPBACK_REQUIRED);
             }
         }
+
         let advertises_remote_host = self.postgres.advertise_host.as_deref().is_some_and(|host| !is_local_host(host));
         if advertises_remote_host && !encrypted && !self.insecure {
             return reject("postgres.advertise_host", LOOPBACK_REQUIRED);
         }
+
         if self.postgres.data_dir.is_some() || self.postgres.bin.is_some() {
             return reject(
                 "postgres.data_dir",
                 "the agent does not manage an external server; remove `data_dir` and `bin`",
             );
         }
+
         Ok(())
     }
 }

@@ -119,20 +119,23 @@ impl PostgresSection {
     /// repeated.
     pub(super) fn check_endpoints(&self) -> Result<(), ConfigError> {
         if self.endpoints.is_empty() {
-            return match self.port {
-                0 => reject("postgres.port", "must be a fixed port, because coordinators store it"),
-                _ => Ok(()),
-            };
+            if self.port == 0 {
+                return reject("postgres.port", "must be a fixed port, because coordinators store it");
+            }
+            return Ok(());
         }
-        for (key, is_set) in [
+
+        let single_server_keys = [
             ("postgres.host", self.host != default_host()),
             ("postgres.port", self.port != 0),
             ("postgres.advertise_host", self.advertise_host.is_some()),
-        ] {
+        ];
+        for (key, is_set) in single_server_keys {
             if is_set {
                 return reject(key, "conflicts with postgres.endpoints, which coordinators also use; remove it");
             }
         }
+
         let mut unique = HashSet::new();
         match self.endpoints.iter().find(|endpoint| !unique.insert(*endpoint)) {
             Some(duplicate) => reject("postgres.endpoints", &format!("{duplicate} is listed twice")),
@@ -144,24 +147,28 @@ impl PostgresSection {
     /// certificate and key.
     pub(super) fn check_tls(&self, managed: bool) -> Result<(), ConfigError> {
         let PostgresSection { tls, ca_file, cert_file, key_file, .. } = self;
-        for (key, is_set, is_server_file) in [
+        let files = [
             ("postgres.ca_file", ca_file.is_some(), false),
             ("postgres.cert_file", cert_file.is_some(), true),
             ("postgres.key_file", key_file.is_some(), true),
-        ] {
-            match (tls, is_set) {
-                (PostgresTlsMode::Off, true) => {
+        ];
+
+        for (key, is_set, is_server_file) in files {
+            let is_needed = managed || !is_server_file;
+            match tls {
+                PostgresTlsMode::Off if is_set => {
                     return reject(key, "has no effect without postgres.tls = \"verify-full\"");
                 }
-                (PostgresTlsMode::VerifyFull, true) if is_server_file && !managed => {
+                PostgresTlsMode::VerifyFull if is_set && !is_needed => {
                     return reject(key, "is only for managed servers; remove it");
                 }
-                (PostgresTlsMode::VerifyFull, false) if managed || !is_server_file => {
+                PostgresTlsMode::VerifyFull if !is_set && is_needed => {
                     return reject(key, "is required for postgres.tls = \"verify-full\"");
                 }
-                (PostgresTlsMode::VerifyFull | PostgresTlsMode::Off, _) => {}
+                PostgresTlsMode::VerifyFull | PostgresTlsMode::Off => {}
             }
         }
+
         Ok(())
     }
 }

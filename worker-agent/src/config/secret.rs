@@ -47,6 +47,7 @@ impl Secret {
                 "secret file is accessible to other users: set its mode to 0600"
             );
         }
+
         Self::read_without_warning(path)
     }
 
@@ -58,6 +59,7 @@ impl Secret {
         if text.is_empty() {
             return Err(SecretError::Empty { path: path.to_owned() });
         }
+
         Ok(Self::new(text))
     }
 

@@ -111,12 +111,14 @@ pub async fn serve(
         .method_not_allowed_fallback(method_not_allowed)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .with_state(state);
+
     let Some(peer_tls) = peer_tls else {
         return axum::serve(listener, routes).with_graceful_shutdown(shutdown).await;
     };
+
     let server_config = move || Arc::clone(&peer_tls.current().server);
-    let listener = AgentTlsListener(TlsListener::new(listener, server_config, TLS_HANDSHAKE_TIMEOUT, LogLevel::Warn)?);
-    axum::serve(listener, routes).with_graceful_shutdown(shutdown).await
+    let listener = TlsListener::new(listener, server_config, TLS_HANDSHAKE_TIMEOUT, LogLevel::Warn)?;
+    axum::serve(AgentTlsListener(listener), routes).with_graceful_shutdown(shutdown).await
 }
 
 /// Adapts [`TlsListener`] to axum. Accepted connections have completed their TLS handshake.
@@ -152,6 +154,7 @@ fn full_status(state: &AgentApiState) -> AgentStatus {
     let member = state.member.as_ref().and_then(|member| member.status());
     let indexes = &state.worker.indexes;
     let is_primary = state.worker.server.check_ready().is_ok();
+
     AgentStatus {
         member,
         archive: state.archiver.as_ref().map(|archiver| archiver.status()),
@@ -178,13 +181,15 @@ async fn post_usage_request(
 /// Scans the indexes for a search. The request and the response are binary, not JSON.
 async fn find_candidates(State(state): State<AgentApiState>, body: Bytes) -> Result<Vec<u8>, ProblemResponse> {
     let request = index::decode(&body).ok_or_else(|| malformed_request("candidate"))?;
-    Ok(index::encode(&state.scanner.scan(request).await?))
+    let response = state.scanner.scan(request).await?;
+    Ok(index::encode(&response))
 }
 
 /// Counts terms in the text indexes. The request and the response are binary, not JSON.
 async fn count_terms(State(state): State<AgentApiState>, body: Bytes) -> Result<Vec<u8>, ProblemResponse> {
     let request = index::decode(&body).ok_or_else(|| malformed_request("statistics"))?;
-    Ok(index::encode(&state.scanner.statistics(request).await?))
+    let response = state.scanner.statistics(request).await?;
+    Ok(index::encode(&response))
 }
 
 /// Responds when a table's index has caught up. The request is binary, not JSON.
@@ -267,14 +272,10 @@ async fn get_member_report(State(state): State<AgentApiState>) -> Result<Json<Me
     let not_registered =
         || ProblemResponse(Problem::new(ProblemCode::ShardUnavailable, "the worker has not registered yet"));
     let membership = state.worker.membership().ok_or_else(not_registered)?;
-    state
-        .member
-        .as_ref()
-        .ok_or_else(not_a_managed_server)?
-        .report(membership.worker)
-        .await
-        .map(Json)
-        .map_err(|error| ProblemResponse(member_problem(&error)))
+    let member = state.member.as_ref().ok_or_else(not_a_managed_server)?;
+
+    let report = member.report(membership.worker).await;
+    report.map(Json).map_err(|error| ProblemResponse(member_problem(&error)))
 }
 
 fn not_a_managed_server() -> ProblemResponse {
@@ -298,7 +299,8 @@ async fn put_move_command(
     body: Result<Json<MoveCommand>, JsonRejection>,
 ) -> Result<Json<MoveResponse>, ProblemResponse> {
     let Json(command) = body?;
-    state.mover.execute(command).await.map(Json).map_err(|error| ProblemResponse(move_problem(&error)))
+    let response = state.mover.execute(command).await;
+    response.map(Json).map_err(|error| ProblemResponse(move_problem(&error)))
 }
 
 /// Reads the repository, and returns the archive's status.
@@ -324,6 +326,7 @@ async fn get_metrics(State(state): State<AgentApiState>) -> Response {
     if let Some(archiver) = &state.archiver {
         archiver.update_gauges();
     }
+
     let text = metrics.render(&postgres_metrics::scrape_time_samples(&state.worker));
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
 }
@@ -347,12 +350,12 @@ async fn require_cluster_secret(
     request: Request,
     next: Next,
 ) -> Response {
-    let header_value = headers.get(header::AUTHORIZATION);
-    if header_value
-        .is_some_and(|header_value| state.worker.credentials.cluster_secret.accepts_header(header_value.as_bytes()))
-    {
+    let secret = &state.worker.credentials.cluster_secret;
+    let authorization = headers.get(header::AUTHORIZATION);
+    if authorization.is_some_and(|value| secret.accepts_header(value.as_bytes())) {
         return next.run(request).await;
     }
+
     let problem =
         Problem::new(ProblemCode::Unauthenticated, "the request must carry the cluster secret as a bearer token");
     ProblemResponse(problem).into_response()

@@ -51,11 +51,13 @@ pub async fn run_registration_loop(
     };
     let mut server_state = registrar.worker.server.watch();
     let mut connect_options = registrar.worker.watch_connect_options();
+
     loop {
         let delay = tokio::select! {
             delay = registrar.attempt(&mut server_state) => delay,
             () = stop.cancelled() => return,
         };
+
         tokio::select! {
             _ = tokio::time::sleep(delay) => {}
             // Coordinators cannot reach the server until they have its new address.
@@ -101,9 +103,11 @@ impl WorkerRegistrar {
         let Some(request) = state.ok().and_then(|state| self.build_request(&state)) else {
             return RETRY_DELAY;
         };
+
         let urls = &self.worker.config.coordinators;
         let url = urls[self.coordinator_index % urls.len()].trim_end_matches('/').to_owned();
         let result = client::register(&self.http_client, &url, &request).await;
+
         match result.and_then(|response| self.check_cluster_id(response)) {
             Ok(response) => {
                 self.consecutive_failures = 0;
@@ -114,7 +118,8 @@ impl WorkerRegistrar {
             Err(error) => {
                 self.coordinator_index = (self.coordinator_index + 1) % urls.len();
                 self.consecutive_failures += 1;
-                self.handle_failure(&url, &error)
+                self.log_failed_attempt(&url, &error);
+                self.retry_delay(&error)
             }
         }
     }
@@ -135,6 +140,8 @@ impl WorkerRegistrar {
         let server_info = self.server_info(state)?;
         let config = &self.worker.config;
         let connect_options = self.worker.connect_options();
+        let host = config.advertised_host(&connect_options.host);
+
         let worker = WorkerRegistration {
             uid: self.worker.uid(),
             name: config.name.clone(),
@@ -142,25 +149,25 @@ impl WorkerRegistrar {
             mode: config.mode,
             agent_url: config.agent_url(),
             postgres: PostgresAddress {
-                host: config.advertised_host(&connect_options.host).to_owned(),
+                host: host.to_owned(),
                 port: connect_options.port,
                 database: config.postgres.database.clone(),
             },
-            pooler: config.postgres.pooler_address(config.advertised_host(&connect_options.host)),
+            pooler: config.postgres.pooler_address(host),
             server_info,
             capacity: config.capacity,
             incarnation: self.member.as_ref().map(|member| member.incarnation()),
             follows_primary: !config.postgres.endpoints.is_empty(),
             archives: config.archive.is_some(),
         };
+
+        let cluster_id = self.worker.membership().map(|membership| membership.cluster_id);
+        // Coordinators omit the catalog for a version that is reported as applied.
+        let applied_version =
+            self.worker.status.applied_version().filter(|applied| !self.applier.lacks_catalog_copy(*applied));
         Some(RegistrationRequest {
-            cluster_id: self.worker.membership().map(|membership| membership.cluster_id),
-            // Coordinators omit the catalog for a version that is reported as applied.
-            applied_version: self
-                .worker
-                .status
-                .applied_version()
-                .filter(|applied| !self.applier.lacks_catalog_copy(*applied)),
+            cluster_id,
+            applied_version,
             wal: self.worker.status.wal.report().filter(|_| matches!(state, ServerState::Ready(_))),
             stored_catalog: self.worker.catalog.position(),
             worker,
@@ -208,9 +215,8 @@ impl WorkerRegistrar {
             self.worker.set_passive(true);
         }
 
-        if let Err(error) =
-            self.worker.save_membership(ClusterMembership { cluster_id: cluster_id.clone(), worker, group })
-        {
+        let membership = ClusterMembership { cluster_id: cluster_id.clone(), worker, group };
+        if let Err(error) = self.worker.save_membership(membership) {
             tracing::error!(error = error_chain(&error), "failed to persist the cluster membership");
             return;
         }
@@ -226,9 +232,11 @@ impl WorkerRegistrar {
         if let Some(stanza) = stanza {
             self.worker.stanza.get_or_init(|| stanza);
         }
+
         self.has_registered = true;
         self.last_logged_error.clear();
         self.worker.indexes.set_desired(&desired);
+
         // Apply in the background, so that slow DDL does not delay the next heartbeat. If the
         // applier is busy, the next response carries the state again. A standby receives its schema
         // through replication.
@@ -239,9 +247,7 @@ impl WorkerRegistrar {
         }
     }
 
-    /// Logs a failed attempt, and returns the delay before the next one.
-    fn handle_failure(&mut self, url: &str, error: &RegistrationError) -> Duration {
-        let all_attempted = self.consecutive_failures.is_multiple_of(self.worker.config.coordinators.len());
+    fn log_failed_attempt(&mut self, url: &str, error: &RegistrationError) {
         let message = error.to_string();
         match error {
             RegistrationError::Unreachable { .. } | RegistrationError::UnexpectedResponse { .. } => {
@@ -271,9 +277,18 @@ impl WorkerRegistrar {
                 );
             }
         }
+
         self.last_logged_error = message;
+    }
+
+    /// Returns the delay before the attempt that follows a failed one.
+    fn retry_delay(&self, error: &RegistrationError) -> Duration {
+        let all_attempted = self.consecutive_failures.is_multiple_of(self.worker.config.coordinators.len());
+        if !all_attempted {
+            return NEXT_COORDINATOR_DELAY;
+        }
+
         match error {
-            _ if !all_attempted => NEXT_COORDINATOR_DELAY,
             RegistrationError::ClusterMismatch { .. } => self.worker.config.poll_interval(),
             RegistrationError::Rejected(problem) if !problem.retryable => self.worker.config.poll_interval(),
             RegistrationError::Rejected(_)

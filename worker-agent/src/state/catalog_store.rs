@@ -94,6 +94,7 @@ impl CatalogStore {
                 save(file, move || drop(header.send_replace(Some(offered)))).await;
             }
         }
+
         Ok(())
     }
 

@@ -71,6 +71,7 @@ impl WorkerIdentity {
     pub fn lock(path: &Path) -> Result<Option<File>, IdentityError> {
         let mut lock_path = path.as_os_str().to_owned();
         lock_path.push(".lock");
+
         match try_lock_file(Path::new(&lock_path)) {
             Ok(Some(file)) => Ok(Some(file)),
             Ok(None) => Err(IdentityError::InUse { path: path.to_owned() }),

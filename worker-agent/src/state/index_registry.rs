@@ -104,7 +104,9 @@ impl IndexRegistry {
         let mut wanted = Vec::new();
         for collection in collections {
             let definition = IndexDefinition::of(&collection.settings);
-            wanted.extend((!definition.is_empty()).then_some(collection.id));
+            if !definition.is_empty() {
+                wanted.push(collection.id);
+            }
         }
 
         for collection in wanted {
@@ -144,8 +146,8 @@ impl IndexRegistry {
                 let table = published.table(collection.id, schema).filter(|_| !published.disconnected);
                 let table = table.map(|table| table.published.borrow().clone()).unwrap_or_default();
                 let serving = table.version_with(part, definition);
-                let (rows, bytes) =
-                    part_size(serving.map_or(table.built, |version| version.index.size()), part, definition);
+                let size = serving.map_or(table.built, |version| version.index.size());
+                let (rows, bytes) = part_size(size, part, definition);
 
                 statuses.push(AgentIndexStatus {
                     shard: *shard,

@@ -84,10 +84,12 @@ impl IssueLog {
     pub fn report(&self) -> Vec<ServerIssue> {
         let Issues { current, corrected } = &mut *self.lock();
         corrected.retain(|_, at| at.elapsed() < CORRECTION_RETENTION);
+
         let current = || current.values().flatten();
         let corrected = corrected.iter().filter(|(kind, _)| !current().any(|other| other == *kind));
-        let all =
-            current().map(|kind| (kind, None)).chain(corrected.map(|(kind, at)| (kind, Some(at.elapsed().as_secs()))));
+        let corrected = corrected.map(|(kind, at)| (kind, Some(at.elapsed().as_secs())));
+
+        let all = current().map(|kind| (kind, None)).chain(corrected);
         all.take(MAX_REPORTED_ISSUES)
             .map(|(kind, corrected_seconds_ago)| ServerIssue { kind: kind.clone(), corrected_seconds_ago })
             .collect()

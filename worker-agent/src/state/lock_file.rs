@@ -12,6 +12,7 @@ pub(crate) fn try_lock_file(path: &Path) -> io::Result<Option<File>> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;
     }
+
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::from_raw_mode(0o644))?);
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {

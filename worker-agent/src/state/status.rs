@@ -110,6 +110,11 @@ impl ObservedStatus {
         let hnsw_ready = self.hnsw.ready.contains(&(table.shard, table.collection.clone()));
         TableStats { hnsw_ready, ..table.clone() }
     }
+
+    /// Returns the age of the oldest statistics, or `None` before the first count.
+    fn stats_age_seconds(&self) -> Option<u64> {
+        self.counted_at.iter().chain(&self.stats_failing_since).map(|at| at.elapsed().as_secs()).max()
+    }
 }
 
 impl StatusStore {
@@ -148,12 +153,7 @@ impl StatusStore {
             bytes: observed.bytes,
             tables: observed.tables.iter().map(|table| observed.with_hnsw_state(table)).collect(),
             tables_id: observed.tables_id,
-            stats_age_seconds: observed
-                .counted_at
-                .iter()
-                .chain(&observed.stats_failing_since)
-                .map(|at| at.elapsed().as_secs())
-                .max(),
+            stats_age_seconds: observed.stats_age_seconds(),
             query_loads: observed.query_loads.clone(),
             quantized_indexes: Vec::new(),
             text_indexes: Vec::new(),
@@ -216,6 +216,7 @@ impl StatusStore {
         if up {
             self.issues.set(IssueSource::Exit, Vec::new());
         }
+
         self.write(|observed| {
             observed.postgres_up = up;
             // The server that comes back may be a different one, so its LSN must be read again.
@@ -255,7 +256,10 @@ impl StatusStore {
 
     /// Sets the applied catalog version, as read from the server.
     pub fn set_applied_version(&self, version: Option<CatalogVersion>) {
-        self.write(|observed| (observed.applied_version, observed.partial_apply) = (version, None));
+        self.write(|observed| {
+            observed.applied_version = version;
+            observed.partial_apply = None;
+        });
     }
 
     /// Records that a desired state was applied, except to blocked collections. Clears the last error.
@@ -263,9 +267,10 @@ impl StatusStore {
         self.write(|observed| {
             observed.apply_error = None;
             if ack.blocked.is_empty() {
-                (observed.applied_version, observed.partial_apply) = (Some(ack.catalog_version), None)
+                observed.applied_version = Some(ack.catalog_version);
+                observed.partial_apply = None;
             } else {
-                observed.partial_apply = Some(ack.clone())
+                observed.partial_apply = Some(ack.clone());
             }
         });
     }
@@ -289,6 +294,7 @@ impl StatusStore {
     pub fn set_stats(&self, stats: StatsSnapshot) {
         let StatsSnapshot { started_at, lsn, database_bytes, tables, failing_since, unplaced_schemas, emptied_schemas } =
             stats;
+
         self.write(|observed| {
             if observed.tables != tables {
                 observed.tables_id = Some(rand::random());
@@ -335,6 +341,7 @@ impl StatusStore {
                 response.changed.push(TableUsage::clone(&report));
             }
         }
+
         response
     }
 

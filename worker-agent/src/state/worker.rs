@@ -232,6 +232,7 @@ impl WorkerContext {
         let mut identity = self.lock_identity();
         let mut updated = identity.clone();
         mutate(&mut updated);
+
         if updated != *identity {
             updated.save(&self.identity_file)?;
             *identity = updated;

@@ -233,6 +233,7 @@ impl AgentMetrics {
         let histogram = |name: &str, help: &str, buckets: &[f64]| {
             register(&registry, Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets.to_vec())))
         };
+
         Self {
             build_seconds: histogram(names::BUILD_SECONDS, "Duration of HNSW index builds.", &BUILD_BUCKETS_SECONDS),
             builds_active: plain_gauge(names::BUILDS_ACTIVE, "Running HNSW index builds."),
@@ -295,6 +296,7 @@ impl AgentMetrics {
         let mut families = self.registry.gather();
         families.extend(to_metric_families(extra_samples));
         families.extend(to_metric_families(&self.postgres_samples.lock()));
+
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&families, &mut text) {
             tracing::error!(%error, "failed to encode the metrics");
@@ -320,6 +322,7 @@ fn to_metric_families(samples: &[PgSample]) -> Vec<MetricFamily> {
             pair
         };
         let mut metric = Metric::from_label(label_names.iter().zip(labels).map(label).collect());
+
         let metric_type = match kind {
             PgMetricKind::Counter => {
                 let mut counter = Counter::default();
@@ -334,12 +337,14 @@ fn to_metric_families(samples: &[PgSample]) -> Vec<MetricFamily> {
                 MetricType::GAUGE
             }
         };
+
         let family = by_name.entry(name).or_default();
         family.set_name((*name).to_owned());
         family.set_help((*help).to_owned());
         family.set_field_type(metric_type);
         family.mut_metric().push(metric);
     }
+
     by_name.into_values().collect()
 }
 
