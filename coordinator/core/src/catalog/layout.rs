@@ -66,6 +66,7 @@ impl Catalog {
         let count = self.initial_shard_count();
         let ring = ring.filter(|ring| ring.shard_count() == count).cloned();
         let ring = ring.unwrap_or_else(|| Arc::new(ShardRing::new(count)));
+
         ShardMap::new(ring, self.placements.keys().map(|shard| (*shard, self.shard_range(*shard))))
     }
 }

@@ -80,6 +80,7 @@ impl Group {
         let (Some(replication), Some(report)) = (&self.replication, primary_report) else {
             return self.can_acknowledge();
         };
+
         let is_connected =
             |replica: &&ReplicaId| **replica == replication.primary || report.streaming.contains(*replica);
         replication.in_sync.iter().filter(is_connected).count() >= replication.write_quorum as usize

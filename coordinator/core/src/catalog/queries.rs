@@ -60,36 +60,37 @@ impl Catalog {
     /// Returns the desired state of a group's servers, or `None` before the cluster is initialized.
     pub fn desired_state(&self, group: GroupId) -> Option<DesiredState> {
         let cluster = self.cluster.as_ref()?;
-        let shards = self
-            .placements
-            .iter()
-            .filter(|(_, placement)| placement.group == group)
-            .map(|(shard, placement)| DesiredShard { shard: *shard, generation: placement.generation })
-            .collect();
-        let collections_where = |includes: fn(CollectionState) -> bool| {
-            self.collections
-                .iter()
-                .filter(|(_, collection)| includes(collection.state))
-                .map(|(id, collection)| DesiredCollection {
-                    id: *id,
-                    name: collection.name.clone(),
-                    settings: self.settings_for_group(&collection.settings, group),
-                    reindex_epoch: collection.reindex_epoch,
-                })
-                .collect()
-        };
+
+        let owned = self.placements.iter().filter(|(_, placement)| placement.group == group);
+        let shards =
+            owned.map(|(shard, placement)| DesiredShard { shard: *shard, generation: placement.generation }).collect();
+
         Some(DesiredState {
             cluster_id: cluster.id.clone(),
             catalog_version: self.version,
             group,
             shards,
             spread_namespaces: self.spread_namespaces(),
-            collections: collections_where(|state| state != CollectionState::Dropping),
-            dropping: collections_where(|state| state == CollectionState::Dropping),
+            collections: self.desired_collections(group, |state| state != CollectionState::Dropping),
+            dropping: self.desired_collections(group, |state| state == CollectionState::Dropping),
             moves: self.open_moves(group),
             catalog: None,
             sql_logins: self.sql_logins.clone(),
         })
+    }
+
+    /// Returns the collections in the selected states, with the settings that apply to a group.
+    fn desired_collections(&self, group: GroupId, includes: fn(CollectionState) -> bool) -> Vec<DesiredCollection> {
+        self.collections
+            .iter()
+            .filter(|(_, collection)| includes(collection.state))
+            .map(|(id, collection)| DesiredCollection {
+                id: *id,
+                name: collection.name.clone(),
+                settings: self.settings_for_group(&collection.settings, group),
+                reindex_epoch: collection.reindex_epoch,
+            })
+            .collect()
     }
 
     /// Returns the groups that can receive shards.
@@ -100,8 +101,9 @@ impl Catalog {
 
     /// Returns the name of a current or removed group, or an empty string for an unknown ID.
     pub fn group_name(&self, id: GroupId) -> String {
-        let removed = || self.removed_groups.get(&id).map(|removed| &removed.name);
-        self.groups.get(&id).map(|group| &group.name).or_else(removed).map(ToString::to_string).unwrap_or_default()
+        let current = self.groups.get(&id).map(|group| &group.name);
+        let name = current.or_else(|| self.removed_groups.get(&id).map(|removed| &removed.name));
+        name.map(ToString::to_string).unwrap_or_default()
     }
 
     /// Returns the oldest [`super::FORMAT`] that can express the catalog.
@@ -119,6 +121,7 @@ impl Catalog {
     pub fn move_spec(&self, id: MoveId, group: GroupId) -> Option<MoveSpec> {
         let job = self.moves.get(&id)?;
         let primary_of = |group: GroupId| self.groups.get(&group).map(|found| self.primary(found));
+
         let transport = if job.is_reshard() {
             MoveTransport::RoutedCopy { ring_shards: self.initial_shard_count() }
         } else {
@@ -127,17 +130,23 @@ impl Catalog {
                 subscription_oid: job.subscription,
             }
         };
+
+        let sources = job.sources.iter().filter(|source| self.groups.contains_key(&source.group)).copied().collect();
         let address_of = |group: GroupId| Some((group, primary_of(group)?.postgres.clone()));
-        let is_sharded = |collection: &DesiredCollection| collection.settings.distribution == Distribution::Hash;
+        let source_addresses = job.sources.iter().filter_map(|source| address_of(source.group)).collect();
+
+        let mut collections = self.desired_state(group)?.collections;
+        collections.retain(|collection| collection.settings.distribution == Distribution::Hash);
+
         Some(MoveSpec {
             id,
             group,
-            sources: job.sources.iter().filter(|source| self.groups.contains_key(&source.group)).copied().collect(),
+            sources,
             targets: job.targets.clone(),
-            source_addresses: job.sources.iter().filter_map(|source| address_of(source.group)).collect(),
+            source_addresses,
             copy_generation: job.copy_generation,
             target_generation: job.target_generation,
-            collections: self.desired_state(group)?.collections.into_iter().filter(is_sharded).collect(),
+            collections,
             transport,
             empties_ephemeral: job.empties_ephemeral,
             has_switched: job.phase.has_switched(),
@@ -198,6 +207,7 @@ impl Catalog {
             collection.settings.distribution == Distribution::Hash
                 || !self.groups.first_key_value().is_some_and(is_leaving)
         };
+
         let unconverged = self.unconverged_collections().map(|(_, collection)| collection);
         unconverged.filter(|collection| collection.state != CollectionState::Dropping).find(blocks_moves)
     }

@@ -217,12 +217,15 @@ pub enum CommandRejection {
     #[error("move {id} does not exist; see GET /v1/admin/moves")]
     NoSuchMove { id: MoveId },
     /// The target already owns the shard, or the move has finished.
-    #[error("move {id} is {phase} and can no longer be cancelled; {}", if *phase == MovePhase::Failed {
-"its shards are unchanged"
-} else {
-"a moved shard can be moved back, and `atoll namespace spread` changes a namespace's shards again, \
-                  but split shared shards cannot be merged"
-})]
+    #[error(
+        "move {id} is {phase} and can no longer be cancelled; {}",
+        if *phase == MovePhase::Failed {
+            "its shards are unchanged"
+        } else {
+            "a moved shard can be moved back, and `atoll namespace spread` changes a namespace's shards again, \
+             but split shared shards cannot be merged"
+        }
+    )]
     TooLateToCancel { id: MoveId, phase: MovePhase },
     #[error("plan {plan_id} is running or paused (see `atoll rebalance status`); wait for it, resume it, or cancel it")]
     RebalanceInProgress { plan_id: String },

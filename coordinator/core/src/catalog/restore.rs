@@ -151,18 +151,27 @@ impl Catalog {
 
     /// Describes each group that a pending restore waits for.
     pub fn restore_waits_for(&self) -> Vec<String> {
-        let describe = |restored: &RestoredGroup| match self.groups.get(&restored.id()) {
-            None => Some(format!("group {} (worker {} has its data)", restored.name(), restored.worker)),
-            Some(group) => (group.members.len() < self.replicas() as usize)
-                .then(|| format!("group {} ({} of {} workers)", group.name, group.members.len(), self.replicas())),
-        };
-        self.pending_restore().iter().flat_map(|pending| &pending.groups).filter_map(describe).collect()
+        let Some(pending) = self.pending_restore() else { return Vec::new() };
+        let replicas = self.replicas() as usize;
+
+        let mut awaited = Vec::new();
+        for restored in &pending.groups {
+            match self.groups.get(&restored.id()) {
+                None => awaited.push(format!("group {} (worker {} has its data)", restored.name(), restored.worker)),
+                Some(group) if group.members.len() < replicas => {
+                    awaited.push(format!("group {} ({} of {replicas} workers)", group.name, group.members.len()));
+                }
+                Some(_) => {}
+            }
+        }
+        awaited
     }
 
     /// Returns the instruction for an agent with an empty data directory, or `None` before the cluster
     /// is initialized.
     pub fn restore_instruction(&self, report: &RestoreReport) -> Option<RestoreInstruction> {
         self.cluster.as_ref()?;
+
         Some(match self.awaited_group(&report.group) {
             Some(restored) if restored.worker == report.worker => {
                 RestoreInstruction::Activate { job: restored.job.clone(), repairs: restored.repairs.clone() }
@@ -178,6 +187,7 @@ impl Catalog {
         let has_reference =
             self.collections.values().any(|collection| collection.settings.distribution == Distribution::Reference);
         let authoritative = self.groups.keys().next().copied().filter(|_| has_reference);
+
         self.placements.values().map(|placement| placement.group).chain(authoritative).collect()
     }
 
@@ -206,7 +216,9 @@ impl Catalog {
         let Some(mut cluster) = plan.catalog.cluster.clone() else {
             return CommandOutcome::Rejected(CommandRejection::NotInitialized);
         };
-        let summary = plan.summary(std::mem::replace(&mut cluster.id, settings.cluster_id));
+
+        let source_cluster = std::mem::replace(&mut cluster.id, settings.cluster_id);
+        let summary = plan.summary(source_cluster);
         let losses = plan.losses();
 
         let RestorePlan { catalog: mut archived, groups, .. } = plan;
@@ -215,6 +227,7 @@ impl Catalog {
         let placements = std::mem::take(&mut archived.placements);
         let layout = std::mem::take(&mut archived.layout);
         let pending = Some(PendingRestore { groups, placements, layout });
+
         // Every field that is not named here is restored.
         *self = Self {
             format: self.format,
@@ -231,12 +244,14 @@ impl Catalog {
             restore: Some(RestoreRecord { summary, pending }),
             ..archived
         };
+
         let changed_at = CatalogVersion(self.version_at(index));
         for collection in self.collections.values_mut() {
             collection.changed_at = changed_at;
             collection.converged = false;
             collection.copies.clear();
         }
+
         if let Some(schedule) = &mut self.schedule {
             schedule.handled_until_s = settings.now_s;
         }
@@ -258,9 +273,11 @@ impl Catalog {
         let restored = self.awaited_group(name)?;
         let has_data = restored.worker == registration.name
             && restored.system_identifier == registration.server_info.system_identifier;
-        let group = name.to_string();
-        let worker = restored.worker.to_string();
-        (!has_data).then_some(CommandRejection::RestoredWorkerExpected { group, worker })
+        if has_data {
+            return None;
+        }
+
+        Some(CommandRejection::RestoredWorkerExpected { group: name.to_string(), worker: restored.worker.to_string() })
     }
 
     /// Rejects a change that a pending restore does not allow.
@@ -274,8 +291,10 @@ impl Catalog {
             return;
         }
         let Some(pending) = self.restore.as_mut().and_then(|record| record.pending.take()) else { return };
+
         self.placements = pending.placements;
         self.layout = pending.layout;
+
         // The groups stopped at slightly different points, so only the authoritative copy is trusted.
         let stale = ReferenceCopyState::Stale(CatalogVersion(version));
         for collection in self.collections.values_mut() {

@@ -25,14 +25,18 @@ impl Catalog {
         includes: impl Fn(Durability) -> bool,
         table_size: impl Fn(&CollectionName) -> Option<(u64, u64)>,
     ) -> Option<ShardSize> {
-        let mut sharded = self.collections.values().filter(|collection| {
+        let sharded = self.collections.values().filter(|collection| {
             collection.state == CollectionState::Active
                 && collection.settings.distribution == Distribution::Hash
                 && includes(collection.settings.durability)
         });
-        sharded.try_fold(ShardSize::default(), |sum, collection| {
+
+        let mut size = ShardSize::default();
+        for collection in sharded {
             let (rows, bytes) = table_size(&collection.name)?;
-            Some(ShardSize { rows: sum.rows + rows, bytes: sum.bytes + bytes })
-        })
+            size.rows += rows;
+            size.bytes += bytes;
+        }
+        Some(size)
     }
 }

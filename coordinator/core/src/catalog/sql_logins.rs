@@ -17,9 +17,11 @@ impl Catalog {
             }
             Some(_) | None => {}
         }
+
         if self.sql_logins.values().filter(|other| !other.is_expired(now_s)).count() >= MAX_SQL_LOGINS {
             return CommandOutcome::Rejected(CommandRejection::TooManySqlLogins);
         }
+
         self.sql_logins.retain(|_, other| !other.is_expired(now_s));
         self.sql_logins.insert(name, login);
         CommandOutcome::Done

@@ -45,6 +45,7 @@ pub fn restore_command(archived: &Catalog, replicas: u32) -> CatalogCommand {
         }
     });
     let plan = RestorePlan { target: "latest".to_owned(), catalog: archived.clone(), groups: groups.collect() };
+
     let settings = RestoredClusterSettings {
         cluster_id: "restored".to_owned(),
         replicas,
@@ -52,6 +53,7 @@ pub fn restore_command(archived: &Catalog, replicas: u32) -> CatalogCommand {
         coordinator: archived.coordinators[&CoordinatorId(1)].clone(),
         now_s: 1_000,
     };
+
     CatalogCommand::RestoreCluster { settings, plan: Box::new(plan) }
 }
 
@@ -95,8 +97,9 @@ pub fn two_groups(workers: &[&str]) -> Catalog {
     for (index, command) in (1..).zip(std::iter::once(init(4, 2)).chain(registrations)) {
         catalog.apply(index, command);
     }
-    let (id, changed_at) =
-        catalog.collections.iter().map(|(id, collection)| (*id, collection.changed_at)).next().unwrap();
+
+    let (&id, collection) = catalog.collections.first_key_value().unwrap();
+    let changed_at = collection.changed_at;
     catalog.apply(workers.len() as u64 + 2, CatalogCommand::MarkCollectionConverged { id, changed_at });
     catalog
 }
@@ -140,6 +143,7 @@ pub fn advance_job(catalog: &mut Catalog, id: MoveId, phases: &[MovePhase]) {
         let rows = (job.phase == MovePhase::Verifying).then_some(0);
         let phase_result = PhaseResult { rows, ..PhaseResult::default() };
         let command = CatalogCommand::AdvanceMove { id, decided_at: job.changed_at, to, phase_result };
+
         assert_eq!(apply_next(catalog, command), CommandOutcome::Done, "{to}");
     }
 }
@@ -147,7 +151,9 @@ pub fn advance_job(catalog: &mut Catalog, id: MoveId, phases: &[MovePhase]) {
 /// Completes all cleanup items of a job.
 pub fn clean_up_job(catalog: &mut Catalog, id: MoveId) {
     let job = &catalog.moves[&id];
-    let (decided_at, cleanups): (_, Vec<CleanupItem>) = (job.changed_at, job.cleanups.iter().copied().collect());
+    let decided_at = job.changed_at;
+    let cleanups: Vec<CleanupItem> = job.cleanups.iter().copied().collect();
+
     for cleanup in cleanups {
         apply_next(catalog, CatalogCommand::CompleteCleanup { id, decided_at, cleanup });
     }

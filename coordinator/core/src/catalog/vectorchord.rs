@@ -25,6 +25,7 @@ impl Catalog {
         if worker.server_info.has_vectorchord {
             return Vec::new();
         }
+
         let collections = self.collections.values();
         let in_need = collections.filter(|collection| collection.settings.index_kind() == IndexKind::Vchordrq);
         in_need.map(|collection| collection.name.clone()).collect()

@@ -13,6 +13,7 @@ impl Catalog {
                 CollectionState::Creating | CollectionState::Active => CommandRejection::NameIsCollection { name },
             });
         }
+
         if let Some(target) = self.aliases.get(&collection) {
             return CommandOutcome::Rejected(CommandRejection::AliasOfAlias {
                 name: collection,
@@ -22,9 +23,11 @@ impl Catalog {
         if self.collection(&collection).is_none_or(|(_, target)| target.state == CollectionState::Dropping) {
             return CommandOutcome::Rejected(CommandRejection::NoSuchCollection { name: collection });
         }
+
         if self.aliases.get(&name) == Some(&collection) {
             return CommandOutcome::Unchanged;
         }
+
         self.aliases.insert(name, collection);
         CommandOutcome::Done
     }

@@ -8,11 +8,13 @@ impl Catalog {
         if self.cluster.is_none() {
             return CommandOutcome::Rejected(CommandRejection::NotInitialized);
         }
+
         let existing = self.coordinators.iter().find(|(_, existing)| existing.internal == coordinator.internal);
         let id = match existing {
             Some((id, _)) => *id,
             None => CoordinatorId(version),
         };
+
         self.coordinators.insert(id, coordinator);
         CommandOutcome::CoordinatorAdded { id }
     }

@@ -17,6 +17,7 @@ impl Catalog {
         if group.state == state {
             return CommandOutcome::Unchanged;
         }
+
         // A restored group owns no shards yet, so it could otherwise be drained and removed.
         if let Some(rejection) = self.check_not_restoring() {
             return CommandOutcome::Rejected(rejection);
@@ -25,6 +26,7 @@ impl Catalog {
         if state == GroupState::Draining && self.active_groups().all(|(other, _)| other == id) {
             return CommandOutcome::Rejected(CommandRejection::LastActiveGroup { group: group.name.to_string() });
         }
+
         let changed = Group { state, state_changed_at: CatalogVersion(version), ..group.clone() };
         self.groups.insert(id, changed);
         CommandOutcome::Done
@@ -35,21 +37,18 @@ impl Catalog {
             return CommandOutcome::Rejected(rejection);
         }
         let Some(group) = self.groups.remove(&id) else { return CommandOutcome::Unchanged };
+
         // Drop the cleanup tasks that no remaining group has. Only a lost group can still have any.
         // This never releases a retired schema early: an open job's shards cannot move, so every
         // target group of a job that has switched still owns a shard and cannot be removed.
         for job in self.moves.values_mut().filter(|job| job.phase.is_terminal()) {
             job.cleanups = cleanups_on(job, |group| self.groups.contains_key(&group)).collect();
         }
-        let members = group.members.iter().filter_map(|member| self.workers.remove(member));
-        let workers = members.map(|worker| RemovedWorker {
-            uid: worker.uid,
-            system_identifier: worker.server_info.system_identifier,
-            database: worker.postgres.database,
-        });
-        let removed =
-            RemovedGroup { name: group.name, workers: workers.collect(), removed_at: CatalogVersion(version) };
+
+        let workers = group.members.iter().filter_map(|member| self.workers.remove(member)).map(tombstone_of).collect();
+        let removed = RemovedGroup { name: group.name, workers, removed_at: CatalogVersion(version) };
         self.removed_groups.insert(id, removed);
+
         self.remove_group_copies(version, id);
         self.wal_histories.remove(&id);
         self.acknowledge_losses(id);
@@ -62,12 +61,14 @@ impl Catalog {
         let group = self.groups.get(&id)?;
         let name = group.name.to_string();
         let shards = self.placements.values().filter(|placement| placement.group == id).count() as u32;
+
         if group.state != GroupState::Draining {
             return Some(CommandRejection::GroupNotDraining { group: name });
         }
         if shards > 0 {
             return Some(CommandRejection::GroupHoldsShards { group: name, shards });
         }
+
         // Even a lost group must stay until a move's other group has cleaned up, because removing a
         // subscription needs both groups in the catalog. A resharding job's groups clean up alone.
         let needs_group = |job: &MoveJob| !job.is_reshard() && cleanups_on(job, |group| group != id).next().is_some();
@@ -76,6 +77,7 @@ impl Catalog {
         if let Some((id, job)) = self.moves.iter().find(|(_, job)| blocks_removal(job)) {
             return Some(CommandRejection::GroupHasMove { group: name, id: *id, shard: job.shard() });
         }
+
         // Every group has a copy of each reference collection, and the oldest group's is
         // authoritative. See `RoutingTable::reference`.
         if self.groups.keys().next() == Some(&id) { self.check_oldest_group_removal(lost) } else { None }
@@ -89,7 +91,8 @@ impl Catalog {
             let RemovedWorker { uid: _, system_identifier, database } = tombstone;
             *system_identifier == worker.server_info.system_identifier && *database == worker.postgres.database
         };
-        let is_match = |tombstone: &RemovedWorker| tombstone.uid == worker.uid || !is_member && same_data(tombstone);
+        let is_match = |tombstone: &RemovedWorker| tombstone.uid == worker.uid || (!is_member && same_data(tombstone));
+
         let removed = self.removed_groups.values().find(|removed| removed.workers.iter().any(is_match))?;
         Some(CommandRejection::WorkerRemoved { name: worker.name.to_string(), group: removed.name.to_string() })
     }
@@ -101,12 +104,21 @@ impl Catalog {
     /// The proposer must check this, as with [`Catalog::find_renamed_worker`]. [`Catalog::apply`]
     /// does not.
     pub fn find_worker_on_database(&self, registration: &WorkerRegistration) -> Option<&Worker> {
-        let check_applies = self.replicas() == 1 && self.worker(&registration.name).is_none();
+        if self.replicas() != 1 || self.worker(&registration.name).is_some() {
+            return None;
+        }
+
         // Compare the address too, because servers cloned from one image share a system identifier.
         let database = (&registration.server_info.system_identifier, &registration.postgres);
-        let mut workers = self.workers.values();
-        workers
-            .find(|existing| check_applies && database == (&existing.server_info.system_identifier, &existing.postgres))
+        self.workers.values().find(|existing| database == (&existing.server_info.system_identifier, &existing.postgres))
+    }
+}
+
+fn tombstone_of(worker: Worker) -> RemovedWorker {
+    RemovedWorker {
+        uid: worker.uid,
+        system_identifier: worker.server_info.system_identifier,
+        database: worker.postgres.database,
     }
 }
 

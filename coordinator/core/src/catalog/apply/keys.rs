@@ -69,6 +69,7 @@ impl TryFrom<String> for KeyDigest {
         if text.len() != 2 * bytes.len() || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
             return Err(malformed);
         }
+
         for (i, byte) in bytes.iter_mut().enumerate() {
             *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).map_err(|_| malformed)?;
         }
@@ -78,10 +79,11 @@ impl TryFrom<String> for KeyDigest {
 
 impl From<KeyDigest> for String {
     fn from(digest: KeyDigest) -> Self {
-        digest.0.iter().fold(Self::with_capacity(64), |mut digits, byte| {
+        let mut digits = Self::with_capacity(64);
+        for byte in digest.0 {
             write!(digits, "{byte:02x}").expect("writing to a String cannot fail");
-            digits
-        })
+        }
+        digits
     }
 }
 
@@ -94,6 +96,7 @@ impl Catalog {
             Some(_) => return CommandOutcome::Rejected(CommandRejection::KeyTaken { id }),
             None => {}
         }
+
         if !self.keys.is_empty() && !caller.is_some_and(|caller| self.can_manage_keys(caller)) {
             return CommandOutcome::Rejected(CommandRejection::KeyNotValid);
         }
@@ -103,6 +106,7 @@ impl Catalog {
         if self.keys.len() >= MAX_API_KEYS {
             return CommandOutcome::Rejected(CommandRejection::TooManyKeys);
         }
+
         self.keys.insert(id, key);
         CommandOutcome::Done
     }
@@ -129,6 +133,7 @@ impl Catalog {
         if !self.can_manage_keys(caller) {
             return CommandOutcome::Rejected(CommandRejection::KeyNotValid);
         }
+
         let mut others = self.keys.iter().filter(|(other, _)| **other != id).peekable();
         let is_last = others.peek().is_none();
         if is_last && !open {
@@ -137,12 +142,11 @@ impl Catalog {
         if !is_last && !others.any(|(_, key)| key.is_permanent_admin()) {
             return CommandOutcome::Rejected(CommandRejection::LastAdminKey { id });
         }
+
         self.keys.remove(&id);
         CommandOutcome::Done
     }
-}
 
-impl Catalog {
     /// Returns whether a key may create and remove keys. The request handler checks expiry, because
     /// the state machine has no clock.
     fn can_manage_keys(&self, id: KeyId) -> bool {

@@ -178,6 +178,7 @@ impl Catalog {
         if version > past.0 {
             return CommandOutcome::Unchanged;
         }
+
         self.version_offset += past.0 + 1 - version;
         CommandOutcome::Done
     }
@@ -192,8 +193,10 @@ impl Catalog {
         if let Some(cluster) = &self.cluster {
             return CommandOutcome::Rejected(CommandRejection::AlreadyInitialized { cluster_id: cluster.id.clone() });
         }
+
         self.cluster = Some(cluster);
         self.coordinators.insert(id, coordinator);
+
         let name = CollectionName::parse("memory_entries").expect("the default collection name is valid");
         self.put_collection(version, name, CollectionSettings::memory_entries())
     }
@@ -215,26 +218,35 @@ impl Catalog {
         if self.cluster.is_none() {
             return RegistrationEffect::Rejected(CommandRejection::NotInitialized);
         }
+
         // Check for a removal before the lookup by name, because another worker may have reused the
         // name.
         let rejection = self.check_not_removed(registration).or_else(|| self.check_replication_support(registration));
         if let Some(rejection) = rejection {
             return RegistrationEffect::Rejected(rejection);
         }
+
         let Some((worker, existing)) = self.worker(&registration.name) else {
-            let name = requested_group_name(registration);
-            let group = self.groups.values().find(|group| group.name == name);
-            let rejection = group.and_then(|group| self.check_group_capacity(group));
-            let rejection = rejection.or_else(|| self.check_restored_worker(&name, registration));
-            return rejection.map_or(RegistrationEffect::Admit, RegistrationEffect::Rejected);
+            return self.check_admission(registration).map_or(RegistrationEffect::Admit, RegistrationEffect::Rejected);
         };
         if let Some(rejection) = self.check_worker_update(worker, registration) {
             return RegistrationEffect::Rejected(rejection);
         }
+
         if *existing == updated_worker(existing, registration.clone()) {
             return RegistrationEffect::Unchanged { worker, group: existing.group };
         }
         RegistrationEffect::Update { worker }
+    }
+
+    /// Checks a registration under a new name.
+    fn check_admission(&self, registration: &WorkerRegistration) -> Option<CommandRejection> {
+        let name = requested_group_name(registration);
+        let group = self.groups.values().find(|group| group.name == name);
+
+        group
+            .and_then(|group| self.check_group_capacity(group))
+            .or_else(|| self.check_restored_worker(&name, registration))
     }
 
     /// Checks a registration under an existing name: a heartbeat, changed details, or a new agent
@@ -244,12 +256,14 @@ impl Catalog {
         let name = registration.name.to_string();
         let group = &self.groups[&before.group];
         let is_new_agent = before.uid != registration.uid;
+
         if before.replaced_uids.contains(&registration.uid) {
             return Some(CommandRejection::WorkerReplaced { name });
         }
         if is_new_agent && !self.is_replaceable(group, id) {
             return Some(CommandRejection::NameTaken { name });
         }
+
         let same_data = before.server_info.system_identifier == registration.server_info.system_identifier;
         if !same_data && !is_new_agent && !self.is_clone_of_member(group, id, &registration.server_info) {
             return Some(CommandRejection::DataDirectoryChanged {
@@ -258,9 +272,11 @@ impl Catalog {
                 actual: registration.server_info.system_identifier.clone(),
             });
         }
+
         if registration.group.as_ref().is_some_and(|requested| *requested != group.name) {
             return Some(CommandRejection::GroupMismatch { name, group: group.name.to_string() });
         }
+
         None
     }
 
@@ -268,8 +284,10 @@ impl Catalog {
         let before = &self.workers[&id];
         let group = before.group;
         let has_failed_over = registration.follows_primary && before.postgres != registration.postgres;
+
         let after = updated_worker(before, registration);
         self.workers.insert(id, after);
+
         if has_failed_over {
             self.record_external_failover(version, group);
         }
@@ -280,8 +298,9 @@ impl Catalog {
     fn admit_worker(&mut self, version: u64, registration: WorkerRegistration) -> CommandOutcome {
         let id = WorkerId(version);
         let group_name = requested_group_name(&registration);
-        let existing = self.groups.iter().find(|(_, group)| group.name == group_name);
-        let group = match existing.map(|(group, _)| *group) {
+        let existing = self.groups.iter().find(|(_, group)| group.name == group_name).map(|(group, _)| *group);
+
+        let group = match existing {
             Some(group) => {
                 self.join_group(version, group, id);
                 group
@@ -289,11 +308,13 @@ impl Catalog {
             None => self.create_group(version, group_name, id, &registration),
         };
         self.workers.insert(id, new_worker(registration, group));
+
         if self.is_restoring() {
-            self.place_restored_shards(version)
+            self.place_restored_shards(version);
         } else {
-            self.place_initial_shards()
+            self.place_initial_shards();
         }
+
         CommandOutcome::WorkerRegistered { worker: id, group }
     }
 
@@ -304,22 +325,20 @@ impl Catalog {
         id: WorkerId,
         first_member: &WorkerRegistration,
     ) -> GroupId {
-        let group = self.awaited_group(&name).map_or(GroupId(version), RestoredGroup::id);
-        let replication = self.initial_replication_state(version, id, first_member);
-        self.groups.insert(
-            group,
-            Group {
-                name,
-                primary: id,
-                generation: Generation(1),
-                members: vec![id],
-                in_sync: vec![id],
-                state: GroupState::Active,
-                state_changed_at: CatalogVersion(0),
-                replication,
-            },
-        );
-        group
+        let group_id = self.awaited_group(&name).map_or(GroupId(version), RestoredGroup::id);
+        let group = Group {
+            name,
+            primary: id,
+            generation: Generation(1),
+            members: vec![id],
+            in_sync: vec![id],
+            state: GroupState::Active,
+            state_changed_at: CatalogVersion(0),
+            replication: self.initial_replication_state(version, id, first_member),
+        };
+
+        self.groups.insert(group_id, group);
+        group_id
     }
 
     /// Places all shards once `initial_groups` groups have all their workers. Groups that join
@@ -329,6 +348,7 @@ impl Catalog {
         if !self.placements.is_empty() || (self.full_groups().count() as u32) < cluster.initial_groups {
             return;
         }
+
         let candidates = self.full_groups().filter(|(_, group)| group.state == GroupState::Active);
         let capacities = candidates.map(|(id, group)| (id, self.primary(group).capacity)).collect();
         for (shard, group) in initial_placement(cluster.shard_count, &capacities) {
@@ -343,35 +363,54 @@ impl Catalog {
         if let Some(collection) = self.aliases.get(&name).cloned() {
             return CommandOutcome::Rejected(CommandRejection::NameIsAlias { name, collection });
         }
-        let changed_at = CatalogVersion(version);
+
         let blocker = self.check_collections_mutable();
         let Some((id, existing)) = self.collections.iter_mut().find(|(_, existing)| existing.name == name) else {
-            if let Some(rejection) = blocker {
-                return CommandOutcome::Rejected(rejection);
-            }
-            let id = CollectionId(version);
-            let state = CollectionState::Creating;
-            let copies = BTreeMap::new();
-            let collection =
-                Collection { name, settings, state, changed_at, converged: false, reindex_epoch: 0, copies };
-            self.collections.insert(id, collection);
-            return CommandOutcome::CollectionPut { id, changed_at };
+            return match blocker {
+                Some(rejection) => CommandOutcome::Rejected(rejection),
+                None => self.create_collection(version, name, settings),
+            };
         };
+
         if existing.state == CollectionState::Dropping {
             return CommandOutcome::Rejected(CommandRejection::BeingDropped { name });
         }
         if let Some(field) = existing.settings.changed_immutable_field(&settings) {
             return CommandOutcome::Rejected(CommandRejection::SettingsConflict { name, field: field.to_owned() });
         }
+
         if existing.settings != settings {
             if let Some(rejection) = blocker {
                 return CommandOutcome::Rejected(rejection);
             }
             existing.settings = settings;
-            existing.changed_at = changed_at;
+            existing.changed_at = CatalogVersion(version);
             existing.converged = false;
         }
+
         CommandOutcome::CollectionPut { id: *id, changed_at: existing.changed_at }
+    }
+
+    fn create_collection(
+        &mut self,
+        version: u64,
+        name: CollectionName,
+        settings: CollectionSettings,
+    ) -> CommandOutcome {
+        let id = CollectionId(version);
+        let changed_at = CatalogVersion(version);
+        let collection = Collection {
+            name,
+            settings,
+            state: CollectionState::Creating,
+            changed_at,
+            converged: false,
+            reindex_epoch: 0,
+            copies: BTreeMap::new(),
+        };
+
+        self.collections.insert(id, collection);
+        CommandOutcome::CollectionPut { id, changed_at }
     }
 
     fn update_collection(
@@ -399,6 +438,7 @@ impl Catalog {
         if let Some(rejection) = blocker {
             return CommandOutcome::Rejected(rejection);
         }
+
         existing.reindex_epoch += 1;
         existing.changed_at = CatalogVersion(version);
         existing.converged = false;
@@ -408,6 +448,7 @@ impl Catalog {
     fn drop_collection(&mut self, version: u64, id: CollectionId) -> CommandOutcome {
         let blocker = self.check_not_aliased(id).or_else(|| self.check_collections_mutable());
         let Some(existing) = self.collections.get_mut(&id) else { return CommandOutcome::Unchanged };
+
         if existing.state != CollectionState::Dropping {
             if let Some(rejection) = blocker {
                 return CommandOutcome::Rejected(rejection);
@@ -416,6 +457,7 @@ impl Catalog {
             existing.changed_at = CatalogVersion(version);
             existing.converged = false;
         }
+
         CommandOutcome::CollectionPut { id, changed_at: existing.changed_at }
     }
 
@@ -424,6 +466,7 @@ impl Catalog {
         if collection.changed_at != changed_at || collection.converged {
             return CommandOutcome::Unchanged;
         }
+
         match collection.state {
             CollectionState::Dropping => {
                 self.collections.remove(&id);
@@ -446,7 +489,10 @@ fn requested_group_name(registration: &WorkerRegistration) -> GroupName {
 
 fn updated_worker(before: &Worker, registration: WorkerRegistration) -> Worker {
     let mut replaced_uids = before.replaced_uids.clone();
-    replaced_uids.extend((before.uid != registration.uid).then(|| before.uid.clone()));
+    if before.uid != registration.uid {
+        replaced_uids.insert(before.uid.clone());
+    }
+
     Worker { replaced_uids, ..new_worker(registration, before.group) }
 }
 
@@ -466,6 +512,7 @@ fn new_worker(registration: WorkerRegistration, group: GroupId) -> Worker {
         incarnation: _,
         follows_primary: _,
     } = registration;
+
     let capacity = capacity.max(1);
     let replaced_uids = BTreeSet::new();
     Worker { uid, name, group, mode, agent_url, postgres, pooler, server_info, capacity, archives, replaced_uids }

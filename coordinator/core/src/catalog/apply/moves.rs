@@ -30,6 +30,7 @@ impl Catalog {
             Ok(placement) => placement,
             Err(rejection) => return CommandOutcome::Rejected(rejection),
         };
+
         let sources = vec![MoveSource { shard, group, generation }];
         let targets = vec![MoveTarget { shard, group: to, range: self.shard_range(shard) }];
         let job = MoveJob {
@@ -37,6 +38,7 @@ impl Catalog {
             empties_ephemeral: self.empties_ephemeral(),
             ..MoveJob::new(token, sources, targets, generation, CatalogVersion(version), max_write_pause_ms)
         };
+
         self.insert_move(MoveId(version), job)
     }
 
@@ -46,6 +48,7 @@ impl Catalog {
         if placement.group == to {
             return Err(CommandRejection::AlreadyOwner { shard, group: self.group_name(to) });
         }
+
         self.check_target_group(to)?;
         self.check_no_open_move(shard)?;
         self.check_shards_movable().map_or(Ok(placement), Err)
@@ -58,10 +61,9 @@ impl Catalog {
     pub(super) fn check_target_group(&self, id: GroupId) -> Result<(), CommandRejection> {
         let group = self.groups.get(&id).ok_or_else(|| CommandRejection::NoSuchGroup { group: id.to_string() })?;
         if group.state == GroupState::Draining {
-            Err(CommandRejection::GroupDraining { group: group.name.to_string() })
-        } else {
-            Ok(())
+            return Err(CommandRejection::GroupDraining { group: group.name.to_string() });
         }
+        Ok(())
     }
 
     pub(super) fn check_no_open_move(&self, shard: ShardId) -> Result<(), CommandRejection> {
@@ -77,6 +79,7 @@ impl Catalog {
     pub(super) fn highest_generation(&self, shards: &[ShardId]) -> Generation {
         let jobs = self.moves.values().filter(|job| shards.iter().any(|shard| job.involves_shard(*shard)));
         let placed = shards.iter().filter_map(|shard| self.placements.get(shard)).map(|placement| placement.generation);
+
         jobs.map(|job| job.target_generation).chain(placed).max().unwrap_or(Generation(1))
     }
 
@@ -102,9 +105,11 @@ impl Catalog {
         let Some(next) = job.transition(to, CatalogVersion(version), phase_result) else {
             return CommandOutcome::Unchanged;
         };
+
         if to == MovePhase::Switching {
             self.switch_placements(&next);
         }
+
         self.record_move_in_run(id, &next);
         self.moves.insert(id, next);
         CommandOutcome::Done
@@ -118,6 +123,7 @@ impl Catalog {
         for target in &job.targets {
             self.placements.insert(target.shard, Placement { group: target.group, generation: job.target_generation });
         }
+
         if job.is_reshard() {
             self.layout.resharded.retain(|shard, _| !job.involves_shard(*shard));
             for MoveTarget { shard, range, .. } in job.targets.iter().cloned() {
@@ -133,6 +139,7 @@ impl Catalog {
         if matches!(job.phase, MovePhase::Cancelling | MovePhase::Cancelled) {
             return CommandOutcome::Unchanged;
         }
+
         match job.transition(MovePhase::Cancelling, CatalogVersion(version), PhaseResult::default()) {
             Some(next) => {
                 self.moves.insert(id, next);
@@ -179,6 +186,7 @@ impl Catalog {
         let Some(job) = self.moves.get_mut(&id).filter(|job| job.changed_at == decided_at) else {
             return CommandOutcome::Unchanged;
         };
+
         if job.cleanups.remove(&cleanup) { CommandOutcome::Done } else { CommandOutcome::Unchanged }
     }
 
@@ -193,6 +201,7 @@ impl Catalog {
         if let Some(rejection) = self.check_not_restoring() {
             return Some(rejection);
         }
+
         let (id, job) = self.moves.iter().find(|(_, job)| job.blocks_collection_changes())?;
         Some(CommandRejection::MoveInProgress { id: *id, shard: job.shard() })
     }
@@ -207,9 +216,9 @@ impl Catalog {
     /// Returns the sharded ephemeral collections, whose unlogged tables PostgreSQL does not
     /// replicate.
     pub fn ephemeral_collections(&self) -> impl Iterator<Item = &CollectionName> {
-        let sharded =
-            self.collections.values().filter(|collection| collection.settings.distribution == Distribution::Hash);
-        sharded
+        self.collections
+            .values()
+            .filter(|collection| collection.settings.distribution == Distribution::Hash)
             .filter(|collection| collection.state != CollectionState::Dropping)
             .filter(|collection| collection.settings.durability == Durability::Ephemeral)
             .map(|collection| &collection.name)
@@ -222,7 +231,9 @@ impl Catalog {
 
     fn prune_finished_moves(&mut self) {
         let finished: Vec<MoveId> = self.moves.iter().filter(|(_, job)| !job.is_open()).map(|(id, _)| *id).collect();
-        for id in finished.iter().take(finished.len().saturating_sub(MAX_FINISHED_MOVES)) {
+        let excess = finished.len().saturating_sub(MAX_FINISHED_MOVES);
+
+        for id in &finished[..excess] {
             self.moves.remove(id);
         }
     }

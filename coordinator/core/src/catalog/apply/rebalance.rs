@@ -23,9 +23,11 @@ impl Catalog {
         if run.moves_in_progress().count() >= self.max_parallel_moves(run) as usize {
             return None;
         }
+
         let planned @ ShardMove { shard, from, to } = run.moves[move_index].planned;
         let source = self.groups.get(&from);
         let target = self.groups.get(&to);
+
         // Moves off a draining group proceed even if they make the balance worse.
         let is_draining = source.is_some_and(|group| group.state == GroupState::Draining);
         if run.has_failed_dependency(move_index) && !is_draining {
@@ -34,21 +36,27 @@ impl Catalog {
         if run.has_pending_dependency(move_index) && !is_draining {
             return None;
         }
+
         let begin = CatalogCommand::BeginPlannedMove { run_began_at, move_index };
         // If the move will be skipped anyway, do not wait for its groups, which may never recover.
         let is_on_source = self.placements.get(&shard).is_some_and(|placement| placement.group == from);
         let is_blocked = self.check_shards_movable().is_some()
             || self.moves.values().any(|job| job.involves_shard(shard) && job.is_open());
-        if !is_on_source || is_blocked || target.is_none_or(|group| group.state == GroupState::Draining) {
+        let is_target_unavailable = target.is_none_or(|group| group.state == GroupState::Draining);
+        if !is_on_source || is_blocked || is_target_unavailable {
             return Some(begin);
         }
+
         // A change of primary would abort the move, and a group that cannot acknowledge writes
         // would stall it.
-        let may_begin =
-            [source, target].into_iter().flatten().all(|group| group.has_stable_primary() && can_acknowledge(group));
+        let is_ready = |group: &Group| group.has_stable_primary() && can_acknowledge(group);
+        if !source.is_none_or(is_ready) || !target.is_none_or(is_ready) {
+            return None;
+        }
+
         // Start only a move that can run at once. A queued move would start copying later on its
         // own, even after the run was paused or its window ended.
-        (may_begin && self.next_move_wait_reason(planned).is_none()).then_some(begin)
+        self.next_move_wait_reason(planned).is_none().then_some(begin)
     }
 
     /// Returns the run's limit on concurrent moves. A scheduled run also obeys the current policy,
@@ -76,10 +84,12 @@ impl Catalog {
                 });
             }
         }
+
         let changed_at = self.layout_changed_at();
         if changed_at > planned_at {
             return CommandOutcome::Rejected(CommandRejection::StalePlan { planned_at, changed_at });
         }
+
         let moves = moves.into_iter().map(|planned| RunMove { planned, status: RunMoveStatus::Waiting }).collect();
         let began_at = CatalogVersion(version);
         self.rebalance = Some(RebalanceRun {
@@ -104,6 +114,7 @@ impl Catalog {
         let run =
             self.rebalance.as_ref().filter(|run| run.began_at == run_began_at && run.next_move() == Some(move_index));
         let Some(run) = run else { return CommandOutcome::Unchanged };
+
         let ShardMove { shard, from, to } = run.moves[move_index].planned;
         let token = format!("{} {move_index}", run.plan_id);
         let outcome = match self.placements.get(&shard) {
@@ -112,6 +123,7 @@ impl Catalog {
             }
             Some(_) | None => CommandOutcome::Rejected(CommandRejection::NoSuchShard { shard }),
         };
+
         let (status, outcome) = if let CommandOutcome::MoveStarted { id } = outcome {
             (RunMoveStatus::InProgress(id), outcome)
         } else if let CommandOutcome::Rejected(rejection) = outcome {
@@ -119,6 +131,7 @@ impl Catalog {
         } else {
             return outcome;
         };
+
         if let Some(run) = &mut self.rebalance {
             run.moves[move_index].status = status;
         }
@@ -129,6 +142,7 @@ impl Catalog {
         let run =
             self.rebalance.as_mut().filter(|run| run.began_at == run_began_at && run.next_move() == Some(move_index));
         let Some(run) = run else { return CommandOutcome::Unchanged };
+
         run.moves[move_index].status = RunMoveStatus::DependencyFailed;
         CommandOutcome::Done
     }
@@ -146,13 +160,16 @@ impl Catalog {
         let Some(run) = self.rebalance.as_mut().filter(|run| run.is_active()) else {
             return CommandOutcome::Rejected(CommandRejection::NoRebalance);
         };
+
         // An operator has taken control, so the schedule no longer pauses or resumes this run.
         let was_scheduled = run.scheduled.take().is_some();
         if run.requested_state == requested {
             return if was_scheduled { CommandOutcome::Done } else { CommandOutcome::Unchanged };
         }
+
         run.requested_state = requested;
         run.failures = 0;
+
         if requested == RequestedRunState::Cancel {
             let in_progress: Vec<MoveId> = run.moves_in_progress().map(|(id, _)| id).collect();
             for id in in_progress {
@@ -180,6 +197,7 @@ impl Catalog {
             | MovePhase::Cleaning
             | MovePhase::Cancelling => return,
         };
+
         if let Some(run) = &mut self.rebalance {
             run.record_move_end(id, status);
         }
@@ -192,6 +210,7 @@ impl Catalog {
         let moves = self.moves.values().map(|job| job.changed_at);
         let groups = self.groups.iter().map(|(id, group)| CatalogVersion(id.0).max(group.state_changed_at));
         let removed = self.removed_groups.values().map(|group| group.removed_at);
+
         moves.chain(groups).chain(removed).max().unwrap_or(CatalogVersion(0))
     }
 }

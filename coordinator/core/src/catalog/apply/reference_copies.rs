@@ -66,6 +66,7 @@ impl Catalog {
         if self.groups.keys().next() == Some(&group) {
             return false;
         }
+
         match self.collections.get(&id).and_then(|collection| collection.copies.get(&group)) {
             Some(ReferenceCopyState::Stale(_)) => true,
             Some(ReferenceCopyState::InSync) => false,
@@ -80,6 +81,7 @@ impl Catalog {
         let mut by_age = self.groups.keys();
         let is_oldest = by_age.next() == Some(&removed);
         let next = by_age.next().filter(|_| is_oldest);
+
         self.secondary_copies().into_iter().filter(|(_, group)| Some(group) == next).collect()
     }
 
@@ -92,32 +94,36 @@ impl Catalog {
         let mut by_age = self.groups.keys();
         let is_oldest = by_age.next() == Some(&removed);
         let Some(&next) = by_age.next().filter(|_| is_oldest) else { return Vec::new() };
-        let reference = self
-            .unconverged_collections()
-            .filter(|(_, collection)| collection.settings.distribution == Distribution::Reference);
-        let unmarked = reference
-            .filter(|(id, collection)| !collection.copies.contains_key(&next) && self.is_copy_stale(*id, next));
-        unmarked.map(|(id, _)| (id, next)).collect()
+
+        self.unconverged_collections()
+            .filter(|(_, collection)| collection.settings.distribution == Distribution::Reference)
+            .filter(|(id, collection)| !collection.copies.contains_key(&next) && self.is_copy_stale(*id, next))
+            .map(|(id, _)| (id, next))
+            .collect()
     }
 
     /// Rejects removing the oldest group if that would make a stale copy authoritative while a
     /// complete one is still available.
     pub(super) fn check_oldest_group_removal(&self, is_lost: bool) -> Option<CommandRejection> {
         let mut by_age = self.groups.iter();
-        let ((_, oldest), (next, next_group)) = (by_age.next()?, by_age.next()?);
-        let reference = self
-            .collections
-            .iter()
-            .filter(|(_, collection)| collection.settings.distribution == Distribution::Reference);
-        for (id, collection) in reference.filter(|(id, _)| self.is_copy_stale(**id, *next)) {
+        let (_, oldest) = by_age.next()?;
+        let (next, next_group) = by_age.next()?;
+
+        for (id, collection) in &self.collections {
+            if collection.settings.distribution != Distribution::Reference || !self.is_copy_stale(*id, *next) {
+                continue;
+            }
+
             let name = collection.name.clone();
             let group = oldest.name.to_string();
             let next_name = next_group.name.to_string();
+
             // An unmarked stale copy blocks even the removal of a lost group, so that Raft logs
             // from before stale marks existed replay to the same state.
             if !is_lost || !collection.copies.contains_key(next) {
                 return Some(CommandRejection::NextCopyStale { group, name, next: next_name });
             }
+
             if let Some((_, in_sync)) = by_age.clone().find(|(other, _)| !self.is_copy_stale(*id, **other)) {
                 return Some(CommandRejection::LaterCopyInSync {
                     group,
@@ -127,6 +133,7 @@ impl Catalog {
                 });
             }
         }
+
         None
     }
 
@@ -139,13 +146,16 @@ impl Catalog {
     pub fn check_last_in_sync_copy(&self, removed: GroupId) -> Option<CommandRejection> {
         let (stale, in_sync): (Vec<_>, Vec<_>) =
             self.secondary_copies().into_iter().partition(|(id, group)| self.is_copy_stale(*id, *group));
+
         let holds_last_in_sync = |(id, _): &(CollectionId, GroupId)| {
             in_sync.iter().filter(|(other, _)| other == id).map(|(_, group)| *group).eq([removed])
         };
         let (id, stale_group) = stale.into_iter().find(holds_last_in_sync)?;
+
         let name = self.collections.get(&id)?.name.clone();
-        let [group, authoritative, stale] =
-            [removed, *self.groups.keys().next()?, stale_group].map(|id| self.group_name(id));
+        let group = self.group_name(removed);
+        let authoritative = self.group_name(*self.groups.keys().next()?);
+        let stale = self.group_name(stale_group);
         Some(CommandRejection::LastInSyncCopy { group, name, authoritative, stale })
     }
 
@@ -162,11 +172,14 @@ impl Catalog {
         if let Some((_, oldest)) = self.groups.iter().next().filter(|(oldest, _)| groups.contains(*oldest)) {
             return CommandOutcome::Rejected(CommandRejection::CopyIsAuthoritative { group: oldest.name.to_string() });
         }
+
         let existing: Vec<GroupId> = groups.iter().copied().filter(|group| self.groups.contains_key(group)).collect();
         let already_stale = existing.iter().all(|group| self.is_copy_stale(id, *group));
         let Some(collection) = self.collections.get_mut(&id) else { return CommandOutcome::Unchanged };
+
         let stale = ReferenceCopyState::Stale(CatalogVersion(version));
         collection.copies.extend(existing.into_iter().map(|group| (group, stale)));
+
         if already_stale { CommandOutcome::Unchanged } else { CommandOutcome::Done }
     }
 
@@ -180,6 +193,7 @@ impl Catalog {
         let Some(state) = state.filter(|state| **state == ReferenceCopyState::Stale(marked_at)) else {
             return CommandOutcome::Unchanged;
         };
+
         *state = ReferenceCopyState::InSync;
         CommandOutcome::Done
     }

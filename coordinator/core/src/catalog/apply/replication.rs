@@ -42,6 +42,7 @@ impl Catalog {
     ) -> Option<ReplicationState> {
         let replicas = self.replicas();
         let incarnation = first_member.incarnation.filter(|_| replicas > 1)?;
+
         let replica = ReplicaId { worker: id, incarnation };
         let write_quorum = replicas / 2 + 1;
         Some(ReplicationState::initial(replica, BTreeSet::from([id]), write_quorum, CatalogVersion(version)))
@@ -55,6 +56,7 @@ impl Catalog {
             let member = self.primary(group).name.to_string();
             return Some(CommandRejection::GroupTaken { group: name, member });
         }
+
         let is_full = group.members.len() >= replicas as usize;
         is_full.then_some(CommandRejection::GroupFull { group: name, replicas })
     }
@@ -63,6 +65,7 @@ impl Catalog {
     pub(super) fn join_group(&mut self, version: u64, group: GroupId, worker: WorkerId) {
         let Some(group) = self.groups.get_mut(&group) else { return };
         group.members.push(worker);
+
         if let Some(replication) = &mut group.replication {
             replication.workers.insert(worker);
             replication.changed_at = CatalogVersion(version);
@@ -72,10 +75,11 @@ impl Catalog {
     /// Returns whether `server_info` has another member's system identifier, as it does after the
     /// worker was initialized from a base backup.
     pub(super) fn is_clone_of_member(&self, group: &Group, worker: WorkerId, server_info: &PostgresInfo) -> bool {
-        let others = group.members.iter().filter(|member| **member != worker);
+        let mut others = group.members.iter().filter(|member| **member != worker);
         let has_same_data =
             |other: &WorkerId| self.workers[other].server_info.system_identifier == server_info.system_identifier;
-        group.replication.is_some() && others.into_iter().any(has_same_data)
+
+        group.replication.is_some() && others.any(has_same_data)
     }
 
     /// Returns whether a new agent may take over a lost member's name. This is safe only if no
@@ -92,6 +96,7 @@ impl Catalog {
     /// LSNs are not comparable. The group therefore gets a new generation.
     pub(super) fn record_external_failover(&mut self, version: u64, id: GroupId) {
         let Some(group) = self.groups.get_mut(&id).filter(|group| group.replication.is_none()) else { return };
+
         group.generation = Generation(group.generation.0 + 1);
         self.wal_histories.remove(&id);
         self.abort_moves_involving(version, id);
@@ -107,18 +112,21 @@ impl Catalog {
         change: ReplicationChange,
     ) -> CommandOutcome {
         let Some(group) = self.groups.get_mut(&id) else { return CommandOutcome::Unchanged };
-        let next = group.replication.as_ref();
-        let next = next
-            .and_then(|replication| failover::apply_change(replication, decided_at, change, CatalogVersion(version)));
-        let Some(next) = next else { return CommandOutcome::Unchanged };
+        let Some(current) = &group.replication else { return CommandOutcome::Unchanged };
+        let Some(next) = failover::apply_change(current, decided_at, change, CatalogVersion(version)) else {
+            return CommandOutcome::Unchanged;
+        };
+
         group.primary = next.primary.worker;
         group.in_sync = next.in_sync.iter().map(|replica| replica.worker).collect();
+
         // Until a new primary is activated, requests still go to the old one under its generation.
         let was_activated = next.phase == GroupPhase::Steady && group.generation != next.generation;
         if was_activated {
             group.generation = next.generation;
         }
         group.replication = Some(next);
+
         if was_activated {
             self.abort_moves_involving(version, id);
         }

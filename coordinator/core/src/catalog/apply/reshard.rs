@@ -36,21 +36,25 @@ impl Catalog {
             Ok(plan) => plan,
             Err(rejection) => return CommandOutcome::Rejected(rejection),
         };
+
         let source = |shard: &ShardId| {
             let placement = self.placements[shard];
             MoveSource { shard: *shard, group: placement.group, generation: placement.generation }
         };
         let sources: Vec<MoveSource> = plan.sources.iter().map(source).collect();
+
         let kept = plan.kept.map(|(shard, range)| MoveTarget { shard, group: self.placements[&shard].group, range });
         let mut targets = Vec::from_iter(kept);
         for range in plan.created {
             let Some(group) = plan.to.or_else(|| self.choose_group(&sources, &targets, &range)) else {
                 return CommandOutcome::Rejected(CommandRejection::NoActiveGroup);
             };
+
             let shard = ShardId(self.initial_shard_count() + self.layout.allocated_ids);
             self.layout.allocated_ids += 1;
             targets.push(MoveTarget { shard, group, range });
         }
+
         // A copy can be on its source's server, so it needs a generation of its own.
         let copy_generation = Generation(self.highest_generation(&plan.sources).0 + 1);
         let job = MoveJob::new(token, sources, targets, copy_generation, CatalogVersion(version), max_write_pause_ms);
@@ -70,12 +74,17 @@ impl Catalog {
             }
             ReshardRequest::Spread { shards, .. } => return Err(CommandRejection::InvalidSpread { shards: *shards }),
         };
+
         if let Some(to) = plan.to {
             self.check_target_group(to)?;
         }
-        plan.sources.iter().try_for_each(|shard| self.check_no_open_move(*shard))?;
+        for shard in &plan.sources {
+            self.check_no_open_move(*shard)?;
+        }
+
         let pending = self.pending_targets().filter(|target| !self.placements.contains_key(&target.shard)).count();
-        if !plan.created.is_empty() && self.placements.len() + pending + plan.created.len() > MAX_SHARDS as usize {
+        let shard_count = self.placements.len() + pending + plan.created.len();
+        if !plan.created.is_empty() && shard_count > MAX_SHARDS as usize {
             return Err(CommandRejection::TooManyShards);
         }
         Ok(plan)
@@ -86,6 +95,7 @@ impl Catalog {
             return Err(CommandRejection::NoSuchShard { shard });
         }
         let [kept, given] = self.shard_range(shard).halves().ok_or(CommandRejection::ShardIndivisible { shard })?;
+
         let namespace = given.namespace().cloned();
         let kept = Some((shard, kept));
         Ok(ReshardPlan { kind: MoveKind::Split, namespace, sources: vec![shard], kept, created: vec![given], to })
@@ -99,15 +109,17 @@ impl Catalog {
         count: u32,
     ) -> Result<ReshardPlan, CommandRejection> {
         let mut sources = self.dedicated_shards(namespace);
-        let mut kept = None;
         if sources.len() == count as usize {
             return Err(CommandRejection::AlreadyDedicated { namespace: namespace.clone(), shards: sources });
         }
+
+        let mut kept = None;
         if sources.is_empty() {
             let shard = self.ring_shard(namespace)?;
             sources = vec![shard];
             kept = Some((shard, self.shard_range(shard)));
         }
+
         let created = ShardRange::spread(namespace, count);
         Ok(ReshardPlan { kind, namespace: Some(namespace.clone()), sources, kept, created, to: None })
     }
@@ -119,6 +131,7 @@ impl Catalog {
         if sources.is_empty() {
             return Err(CommandRejection::NotDedicated { namespace: namespace.clone(), shard });
         }
+
         sources.push(shard);
         let namespace = Some(namespace.clone());
         let kept = Some((shard, self.shard_range(shard)));
@@ -142,11 +155,14 @@ impl Catalog {
         let staying = staying.map(|(shard, placement)| (placement.group, self.shard_range(*shard)));
         let arriving = self.pending_targets().chain(targets).map(|target| (target.group, target.range.clone()));
         let shards: Vec<(GroupId, ShardRange)> = staying.chain(arriving).collect();
+
         let is_sibling = |other: &ShardRange| range.namespace().is_some() && other.namespace() == range.namespace();
         let best = self.active_groups().min_by_key(|(id, group)| {
             let owned = || shards.iter().filter(|(owner, _)| owner == id);
+            let siblings = owned().filter(|(_, other)| is_sibling(other)).count();
             let capacity = u64::from(self.primary(group).capacity.max(1));
-            (owned().filter(|(_, other)| is_sibling(other)).count(), ((owned().count() as u64 + 1) << 32) / capacity)
+            let utilization = ((owned().count() as u64 + 1) << 32) / capacity;
+            (siblings, utilization)
         });
         best.map(|(id, _)| id)
     }

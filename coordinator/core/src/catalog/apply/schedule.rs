@@ -29,10 +29,12 @@ impl Catalog {
             Some(schedule) => schedule.handled_until_s.min(now_s + MAX_SCHEDULE_DELAY_SECONDS).max(now_s),
             None => now_s,
         };
+
         if let Some(run) = self.rebalance.as_mut().filter(|run| !policy.enabled && !run.is_awaiting_window()) {
             // No later window will resume the run, so let it run to completion.
             run.scheduled = None;
         }
+
         self.schedule = Some(ScheduleState { policy, handled_until_s });
         CommandOutcome::Done
     }
@@ -43,6 +45,7 @@ impl Catalog {
         let Some(schedule) = self.schedule.as_mut().filter(|schedule| schedule.is_ahead_of(now_s)) else {
             return CommandOutcome::Unchanged;
         };
+
         schedule.handled_until_s = now_s + MAX_SCHEDULE_DELAY_SECONDS;
         CommandOutcome::Done
     }
@@ -61,10 +64,12 @@ impl Catalog {
         let schedule =
             self.schedule.as_ref().filter(|schedule| schedule.policy.enabled && due_s > schedule.handled_until_s);
         let Some(ScheduleState { policy, .. }) = schedule else { return CommandOutcome::Unchanged };
+
         let until_s = policy.window_minutes.map(|minutes| due_s + 60 * i64::from(minutes));
         let scheduled = Some(ScheduleWindow { until_s });
         let parallel = policy.max_parallel_moves;
         let is_active = self.rebalance.as_ref().is_some_and(|run| run.is_active());
+
         if let Some(run) = self.rebalance.as_mut().filter(|run| run.is_awaiting_window()) {
             run.requested_state = RequestedRunState::Run;
             run.failures = 0;
@@ -80,6 +85,7 @@ impl Catalog {
                 run.scheduled = scheduled;
             }
         }
+
         if let Some(schedule) = &mut self.schedule {
             schedule.handled_until_s = due_s.max(now_s);
         }
@@ -91,13 +97,13 @@ impl Catalog {
     pub(super) fn pause_scheduled_run(&mut self, run_began_at: CatalogVersion, until_s: i64) -> CommandOutcome {
         let this_window = Some(ScheduleWindow { until_s: Some(until_s) });
         let run = self.rebalance.as_mut().filter(|run| run.began_at == run_began_at && run.is_active());
-        match run.filter(|run| run.requested_state == RequestedRunState::Run && run.scheduled == this_window) {
-            Some(run) => {
-                run.requested_state = RequestedRunState::Pause;
-                CommandOutcome::Done
-            }
-            None => CommandOutcome::Unchanged,
-        }
+        let Some(run) = run.filter(|run| run.requested_state == RequestedRunState::Run && run.scheduled == this_window)
+        else {
+            return CommandOutcome::Unchanged;
+        };
+
+        run.requested_state = RequestedRunState::Pause;
+        CommandOutcome::Done
     }
 }
 
