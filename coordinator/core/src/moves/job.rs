@@ -185,6 +185,7 @@ impl MoveJob {
         next.rows = rows.or(self.rows);
         next.subscription = subscription.or(self.subscription);
         next.error = error.or(next.error);
+
         match (self.phase, to) {
             (MovePhase::Planned, MovePhase::Preparing) => {
                 next.cleanups =
@@ -227,6 +228,7 @@ impl MoveJob {
             (MovePhase::Cancelling, MovePhase::Failed) if !self.may_be_retired() && self.error.is_some() => {}
             _ => return None,
         }
+
         Some(next)
     }
 
@@ -265,18 +267,19 @@ impl MoveJob {
     /// Returns true if the shard may currently have no writable table, because a cutover is in
     /// progress or is being rolled back.
     pub fn may_block_writes(&self) -> bool {
-        self.may_be_retired()
-            && match self.phase {
-                MovePhase::CatchingUp | MovePhase::Verifying | MovePhase::Fencing | MovePhase::Cancelling => true,
-                MovePhase::Planned
-                | MovePhase::Preparing
-                | MovePhase::Copying
-                | MovePhase::Indexing
-                | MovePhase::Switching
-                | MovePhase::Cleaning
-                | MovePhase::Done
-                | MovePhase::Cancelled
-                | MovePhase::Failed => false,
-            }
+        let may_be_in_cutover = match self.phase {
+            MovePhase::CatchingUp | MovePhase::Verifying | MovePhase::Fencing | MovePhase::Cancelling => true,
+            MovePhase::Planned
+            | MovePhase::Preparing
+            | MovePhase::Copying
+            | MovePhase::Indexing
+            | MovePhase::Switching
+            | MovePhase::Cleaning
+            | MovePhase::Done
+            | MovePhase::Cancelled
+            | MovePhase::Failed => false,
+        };
+
+        may_be_in_cutover && self.may_be_retired()
     }
 }

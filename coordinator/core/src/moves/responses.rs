@@ -27,14 +27,19 @@ impl SideResponse {
     /// Returns the first group's failure, or a description of a malformed checksum.
     pub fn combine(results: impl IntoIterator<Item = (GroupId, Result<MoveResponse, String>)>) -> Result<Self, String> {
         let mut side = Self { done: true, checksums: Some(Vec::new()), ..Self::default() };
+
         for (group, result) in results {
             let MoveResponse { done, marker, checksums, wait_reason, lock_held_ms: _, subscription_oid } = result?;
+
             side.done &= done;
-            side.markers.extend(marker.map(|marker| (group, marker)));
+            if let Some(marker) = marker {
+                side.markers.insert(group, marker);
+            }
             side.checksums = side.checksums.zip(checksums).map(|(earlier, later)| [earlier, later].concat());
             side.wait_reason = side.wait_reason.or(wait_reason);
             side.subscription_oid = side.subscription_oid.or(subscription_oid);
         }
+
         side.checksums = side.checksums.map(total_per_table).transpose()?;
         Ok(side)
     }
@@ -47,9 +52,12 @@ fn total_per_table(checksums: Vec<TableChecksum>) -> Result<Vec<TableChecksum>, 
         let Ok(hash_sum) = hash_sum.parse::<i128>() else {
             return Err(format!("an agent returned the malformed checksum {hash_sum:?} for table {table}"));
         };
-        let total = totals.entry(table).or_default();
-        *total = (total.0.wrapping_add(rows), total.1.wrapping_add(hash_sum));
+
+        let (total_rows, total_hash_sum) = totals.entry(table).or_default();
+        *total_rows = total_rows.wrapping_add(rows);
+        *total_hash_sum = total_hash_sum.wrapping_add(hash_sum);
     }
+
     let totals = totals.into_iter();
     Ok(totals.map(|(table, (rows, sum))| TableChecksum { table, rows, hash_sum: sum.to_string() }).collect())
 }

@@ -117,9 +117,11 @@ impl PhaseProgress {
     /// operation is still pending.
     pub fn record_response(&mut self, operation: MoveOperation, response: SideResponse, elapsed_ms: u64) {
         let SideResponse { done, markers, checksums, wait_reason, subscription_oid: subscription } = response;
+
         self.last_failure = wait_reason.or(self.last_failure.take());
         self.failures = 0;
         self.failing_ms = 0;
+
         if operation == MoveOperation::WaitForMarker {
             self.first_wait_ended_ms.get_or_insert(self.phase_ms + elapsed_ms);
         }
@@ -127,6 +129,7 @@ impl PhaseProgress {
             self.marker_was_late |= operation == MoveOperation::WaitForMarker;
             return;
         }
+
         match operation {
             MoveOperation::WriteMarker | MoveOperation::Fence { .. } => {
                 self.markers = markers;
@@ -139,7 +142,10 @@ impl PhaseProgress {
                 self.prompt_markers = if is_prompt { self.prompt_markers + 1 } else { 0 };
                 self.awaits_markers = false;
             }
-            MoveOperation::Checksum { .. } => (self.markers, self.source_checksums) = (markers, checksums),
+            MoveOperation::Checksum { .. } => {
+                self.markers = markers;
+                self.source_checksums = checksums;
+            }
             MoveOperation::ChecksumAt => self.target_checksums = checksums,
             MoveOperation::CreateSubscription => self.subscription = subscription,
             MoveOperation::CreatePublication
@@ -155,6 +161,7 @@ impl PhaseProgress {
             | MoveOperation::DropPublication
             | MoveOperation::DropRetiredSchema => {}
         }
+
         self.completed.push(operation);
     }
 
@@ -162,10 +169,23 @@ impl PhaseProgress {
     pub fn record_failure(&mut self, operation: MoveOperation, reason: String, elapsed_ms: u64) {
         self.failures += 1;
         self.failing_ms += elapsed_ms.min(MAX_MS_PER_FAILURE);
+
         self.marker_was_late |= operation == MoveOperation::WaitForMarker;
         // A routed copy falls behind until the retry.
         self.prompt_markers = 0;
         self.last_failure = Some(reason);
+    }
+
+    /// Returns the error that aborts a move before its switch, if there is one.
+    fn abort_reason(&self) -> Option<&str> {
+        if let Some(error) = &self.permanent_failure {
+            return Some(error.as_str());
+        }
+        if self.failures < MAX_FAILURES && self.failing_ms < FAILING_TIMEOUT_MS {
+            return None;
+        }
+
+        Some(self.last_failure.as_deref().unwrap_or("an agent repeatedly failed to execute a move command"))
     }
 
     fn should_defer_cleanup(&self) -> bool {
@@ -179,28 +199,16 @@ impl PhaseProgress {
 
 /// Returns the leader's next action for a move.
 pub fn next_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
-    if let Some(error) = progress.permanent_failure.as_ref().filter(|_| job.phase.is_cancellable()) {
-        return abort(error.clone());
+    if job.phase.is_cancellable()
+        && let Some(reason) = progress.abort_reason()
+    {
+        return abort(reason.to_owned());
     }
-    if job.phase.is_cancellable() && (progress.failures >= MAX_FAILURES || progress.failing_ms >= FAILING_TIMEOUT_MS) {
-        return abort(
-            progress
-                .last_failure
-                .clone()
-                .unwrap_or_else(|| "an agent repeatedly failed to execute a move command".to_owned()),
-        );
-    }
+
     match job.phase {
         MovePhase::Planned if progress.may_start => advance_to(MovePhase::Preparing),
         MovePhase::Planned => MoveStep::Wait { ms: 200 },
-        MovePhase::Preparing => {
-            let commands = [
-                (MoveSide::Source, MoveOperation::CreatePublication),
-                (MoveSide::Target, MoveOperation::CreateSubscription),
-            ];
-            let phase_result = PhaseResult { subscription: progress.subscription, ..PhaseResult::default() };
-            first_pending(progress, &commands).unwrap_or(MoveStep::Advance(MovePhase::Copying, phase_result))
-        }
+        MovePhase::Preparing => preparing_step(progress),
         MovePhase::Copying => first_pending(progress, &[(MoveSide::Target, MoveOperation::WaitForCopy)])
             .unwrap_or_else(|| advance_to(MovePhase::Indexing)),
         MovePhase::Indexing => first_pending(progress, &[(MoveSide::Target, MoveOperation::BuildIndexes)])
@@ -232,11 +240,20 @@ fn first_pending(progress: &PhaseProgress, commands: &[(MoveSide, MoveOperation)
         .map(|(side, operation)| MoveStep::Execute(*side, *operation))
 }
 
+fn preparing_step(progress: &PhaseProgress) -> MoveStep {
+    let commands =
+        [(MoveSide::Source, MoveOperation::CreatePublication), (MoveSide::Target, MoveOperation::CreateSubscription)];
+    let phase_result = PhaseResult { subscription: progress.subscription, ..PhaseResult::default() };
+
+    first_pending(progress, &commands).unwrap_or(MoveStep::Advance(MovePhase::Copying, phase_result))
+}
+
 /// Rolls back a failed cutover, if there was one. Then sends markers until they arrive promptly.
 fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     if job.may_be_retired() {
         return undo_cutover_step(job, progress);
     }
+
     if job.attempts >= MAX_ATTEMPTS {
         let attempts = job.attempts;
         let max_pause_ms = job.max_write_pause_ms;
@@ -246,11 +263,13 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
              pause would exceed {max_pause_ms} ms"
         ));
     }
+
     // A routed copy responds only once its first marker has arrived, however large the backlog is.
     let started_ms = if job.is_reshard() { progress.first_wait_ended_ms.unwrap_or(progress.phase_ms) } else { 0 };
     if progress.phase_ms.saturating_sub(started_ms) > CATCH_UP_TIMEOUT_MS {
         return abort("the target failed to catch up with the source; see the target's PostgreSQL log".to_owned());
     }
+
     // The backoff precedes the markers, so they also cover the changes that it lets accumulate.
     let backoff_ms = match job.attempts {
         0 => 0,
@@ -259,13 +278,16 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     if progress.phase_ms < backoff_ms {
         return MoveStep::Wait { ms: backoff_ms - progress.phase_ms };
     }
+
     if progress.awaits_markers {
         return MoveStep::Execute(MoveSide::Target, MoveOperation::WaitForMarker);
     }
+
     let required = if job.is_reshard() && job.verified { PROMPT_MARKERS_BEFORE_CUTOVER } else { 1 };
     if progress.prompt_markers < required {
         return MoveStep::Execute(MoveSide::Source, MoveOperation::WriteMarker);
     }
+
     advance_to(if job.verified { MovePhase::Fencing } else { MovePhase::Verifying })
 }
 
@@ -273,6 +295,7 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
 fn undo_cutover_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     let source = (MoveSide::Source, MoveOperation::UndoRetire);
     let target = (MoveSide::Target, MoveOperation::UndoTakeOver);
+
     let commands = if job.is_reshard() {
         // A routed copy runs only on command, so writes can resume before any target responds.
         [source, target]
@@ -286,6 +309,7 @@ fn undo_cutover_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
             "the target was lost in the cutover, so the move was aborted to unblock writes: {reason}"
         ));
     };
+
     first_pending(progress, &commands).unwrap_or(MoveStep::MarkCleaned(CleanupItem::RetiredSchema))
 }
 
@@ -296,6 +320,7 @@ fn verifying_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         // that all markers of this attempt have arrived before the next attempt starts.
         return advance_to(MovePhase::CatchingUp);
     }
+
     if !progress.is_completed(MoveOperation::PauseAtMarker) {
         return MoveStep::Execute(MoveSide::Target, MoveOperation::PauseAtMarker);
     }
@@ -305,17 +330,18 @@ fn verifying_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     let Some(target) = &progress.target_checksums else {
         return MoveStep::Execute(MoveSide::Target, MoveOperation::ChecksumAt);
     };
-    match describe_mismatch(source, target) {
-        None => {
-            // Exclude the idempotency table, as the agents' row counts do.
-            let entries = source.iter().filter(|table| table.table != IDEMPOTENCY_TABLE);
-            let rows = Some(entries.map(|table| table.rows).sum());
-            // A routed copy has fallen behind during verification, so it catches up again.
-            let next = if job.is_reshard() { MovePhase::CatchingUp } else { MovePhase::Fencing };
-            MoveStep::Advance(next, PhaseResult { rows, ..PhaseResult::default() })
-        }
-        Some(mismatch) => abort(mismatch),
+
+    if let Some(mismatch) = describe_mismatch(source, target) {
+        return abort(mismatch);
     }
+
+    // Exclude the idempotency table, as the agents' row counts do.
+    let entries = source.iter().filter(|table| table.table != IDEMPOTENCY_TABLE);
+    let rows = Some(entries.map(|table| table.rows).sum());
+
+    // A routed copy has fallen behind during verification, so it catches up again.
+    let next = if job.is_reshard() { MovePhase::CatchingUp } else { MovePhase::Fencing };
+    MoveStep::Advance(next, PhaseResult { rows, ..PhaseResult::default() })
 }
 
 /// Returns an error message for the first table that differs, or `None` if the checksums match.
@@ -324,13 +350,15 @@ fn describe_mismatch(source: &[TableChecksum], target: &[TableChecksum]) -> Opti
     let mut target = target.to_vec();
     source.sort();
     target.sort();
+
     if source == target {
         return None;
     }
-    let mismatched = source
-        .iter()
-        .find(|checksum| !target.contains(checksum))
-        .or(target.iter().find(|checksum| !source.contains(checksum)))?;
+
+    let only_on_source = source.iter().find(|checksum| !target.contains(checksum));
+    let only_on_target = target.iter().find(|checksum| !source.contains(checksum));
+    let mismatched = only_on_source.or(only_on_target)?;
+
     let rows = |checksums: &[TableChecksum]| {
         let found = checksums.iter().find(|checksum| checksum.table == mismatched.table);
         found.map_or_else(|| "no table".to_owned(), |checksum| format!("{} rows", checksum.rows))
@@ -351,6 +379,7 @@ fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         // `Switching` proposal that may still be in flight.
         return advance_to(MovePhase::CatchingUp);
     }
+
     let max_pause_ms = job.max_write_pause_ms;
     let commands = [
         (MoveSide::Source, MoveOperation::Fence { max_pause_ms }),
@@ -358,6 +387,7 @@ fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         (MoveSide::Source, MoveOperation::RetireSchema),
         (MoveSide::Target, MoveOperation::TakeOver { max_pause_ms }),
     ];
+
     first_pending(progress, &commands).unwrap_or_else(|| advance_to(MovePhase::Switching))
 }
 
@@ -370,10 +400,10 @@ fn cleanup_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
         // then, the retired schema may be the only surviving copy.
         on_source.push((CleanupItem::RetiredSchema, MoveOperation::DropRetiredSchema));
     }
+
     let step = next_cleanup(job, progress, &on_target, &on_source)?;
-    if step == MoveStep::Execute(MoveSide::Source, MoveOperation::DropRetiredSchema)
-        && progress.phase_ms < DROP_RETIRED_DELAY_MS
-    {
+    let drops_retired = step == MoveStep::Execute(MoveSide::Source, MoveOperation::DropRetiredSchema);
+    if drops_retired && progress.phase_ms < DROP_RETIRED_DELAY_MS {
         return Some(MoveStep::Wait { ms: DROP_RETIRED_DELAY_MS - progress.phase_ms });
     }
     Some(step)
@@ -385,11 +415,13 @@ fn cancelling_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         Some(_) => MovePhase::Failed,
         None => MovePhase::Cancelled,
     };
+
     if !job.may_be_retired() && progress.should_defer_cleanup() {
         // A server is unresponsive. End the move, so that nothing waits for it. Its cleanup items
         // stay on the job and are retried.
         return advance_to(terminal_phase);
     }
+
     rollback_step(job, progress).unwrap_or_else(|| advance_to(terminal_phase))
 }
 
@@ -397,17 +429,20 @@ fn cancelling_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
 /// back first, because writes are blocked until then.
 fn rollback_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
     let undo = job.may_be_retired().then(|| clean_up(progress, CleanupItem::RetiredSchema, MoveOperation::UndoRetire));
+
     // If a source of a resharding job stays down, every second attempt lets the other groups clean
     // up. None of those commands drops a retired schema or its record.
     let skips_undo = job.is_reshard() && progress.should_defer_cleanup() && progress.failures % 2 == 1;
     if undo.is_some() && !skips_undo {
         return undo;
     }
+
     // The subscription is dropped before the publication if possible, because it creates
     // replication slots for as long as it exists.
     let on_target =
         [(CleanupItem::Subscription, MoveOperation::DropSubscription), (CleanupItem::Copy, MoveOperation::DropCopy)];
-    next_cleanup(job, progress, &on_target, &[(CleanupItem::Publication, MoveOperation::DropPublication)]).or(undo)
+    let on_source = [(CleanupItem::Publication, MoveOperation::DropPublication)];
+    next_cleanup(job, progress, &on_target, &on_source).or(undo)
 }
 
 /// Returns the next cleanup action, for the target first and then for the source. Repeated failures
@@ -426,8 +461,10 @@ fn next_cleanup(
         .flat_map(|items| items.iter().filter(|(cleanup, _)| job.cleanups.contains(cleanup)).take(per_side))
         .map(|(cleanup, operation)| clean_up(progress, *cleanup, *operation))
         .collect();
+
     let position = ((progress.failures / FAILURES_PER_ITEM) as usize).checked_rem(steps.len())?;
-    steps.iter().find(|step| matches!(step, MoveStep::MarkCleaned(_))).or(steps.get(position)).cloned()
+    let finished = steps.iter().find(|step| matches!(step, MoveStep::MarkCleaned(_)));
+    finished.or(steps.get(position)).cloned()
 }
 
 fn clean_up(progress: &PhaseProgress, cleanup: CleanupItem, operation: MoveOperation) -> MoveStep {

@@ -72,7 +72,8 @@ impl MoveWorld {
             return true;
         }
 
-        let (Some(based_on), group) = (command.based_on, command.spec.group) else { return true };
+        let Some(based_on) = command.based_on else { return true };
+        let group = command.spec.group;
         if !self.copies.agents[&group].copy.history.includes(based_on) {
             self.send_copy(group);
         }
@@ -81,11 +82,13 @@ impl MoveWorld {
 
     /// Records a command that an agent has completed, if it is a takeover.
     pub(super) fn record_takeover(&mut self, command: &MoveCommand) {
-        if matches!(command.operation, MoveOperation::TakeOver { .. }) && self.bug != Some(MoveBug::TakeoverNotRecorded)
-        {
-            let takeover = Takeover { id: command.spec.id, phase_version: command.phase_version };
-            self.copies.agents.get_mut(&command.spec.group).unwrap().takeovers.push(takeover);
+        let is_takeover = matches!(command.operation, MoveOperation::TakeOver { .. });
+        if !is_takeover || self.bug == Some(MoveBug::TakeoverNotRecorded) {
+            return;
         }
+
+        let takeover = Takeover { id: command.spec.id, phase_version: command.phase_version };
+        self.copies.agents.get_mut(&command.spec.group).unwrap().takeovers.push(takeover);
     }
 
     /// Sends a copy, takes a backup or loses the catalog, or does nothing.

@@ -41,11 +41,13 @@ impl Clients {
         let (namespace, key) = row_name(row);
         let routes: Vec<&ShardRoute> =
             self.tables.iter().map(|routing| self.follow(servers, routing.route(namespace, key).unwrap())).collect();
+
         let writable = routes.iter().filter(|route| servers.is_writable(route, self.bug));
         let writable: BTreeSet<_> = writable.map(|route| (route.group, route.shard, route.generation)).collect();
         if writable.len() > 1 {
             return Err(format!("row {row} has several writable tables: {writable:?}"));
         }
+
         if servers.is_writable(routes[table], self.bug) {
             let value = (!deletes).then_some(self.last_write + 1);
             servers.write(routes[table], row, value);
@@ -63,12 +65,12 @@ impl Clients {
             let Some(rows) = servers.table(self.follow(servers, route)) else { return Ok(false) };
             found.extend(rows);
         }
+
         found.sort_unstable();
-        if found.iter().copied().eq(&self.acknowledged) {
-            Ok(true)
-        } else {
-            Err(format!("a read with routing table {table} found {found:?}, not {:?}", self.acknowledged))
+        if !found.iter().copied().eq(&self.acknowledged) {
+            return Err(format!("a read with routing table {table} found {found:?}, not {:?}", self.acknowledged));
         }
+        Ok(true)
     }
 
     /// Checks that the latest routing table reaches every acknowledged row in the row's own shard.
@@ -76,6 +78,7 @@ impl Clients {
         if !self.read(servers, self.tables.len() - 1)? {
             return Err("a shard has no table".to_owned());
         }
+
         for row in self.acknowledged.keys() {
             let (namespace, key) = row_name(*row);
             let rows = servers.table(self.latest().route(namespace, key).unwrap());
@@ -89,11 +92,12 @@ impl Clients {
     /// Returns the route that a request ends up with. If its table is missing, it follows the shard to
     /// its latest placement, provided that the shard's range is unchanged.
     fn follow<'a>(&'a self, servers: &Servers, route: &'a ShardRoute) -> &'a ShardRoute {
+        if servers.table(route).is_some() {
+            return route;
+        }
+
         let ignores_range = self.bug == Some(MoveBug::RequestIgnoresRange);
         let may_follow = |latest: &&ShardRoute| ignores_range || latest.range_version == route.range_version;
-        match servers.table(route) {
-            Some(_) => route,
-            None => self.latest().shard(route.shard).filter(may_follow).unwrap_or(route),
-        }
+        self.latest().shard(route.shard).filter(may_follow).unwrap_or(route)
     }
 }

@@ -34,6 +34,7 @@ const MAX_SEEDS_PER_BUG: u64 = 50_000;
 #[test]
 fn random_faults_lose_no_write_and_job_terminates() {
     let runs = seed_count().div_ceil(Scenario::ALL.len() as u64);
+
     for (offset, scenario) in (0..).zip(Scenario::ALL) {
         let mut completed = 0;
         for seed in (0..runs).map(|run| run * Scenario::ALL.len() as u64 + offset) {
@@ -42,6 +43,7 @@ fn random_faults_lose_no_write_and_job_terminates() {
                 Err(error) => panic!("seed {seed} ({scenario:?}): {error}"),
             }
         }
+
         // Guard against a vacuous pass: both outcomes must have occurred often enough.
         assert!(completed > runs / 4 && runs - completed > runs / 50, "{scenario:?}: {completed} of {runs} completed");
     }
@@ -60,6 +62,7 @@ fn every_injected_bug_is_detected() {
             None => undetected.push(bug),
         }
     }
+
     assert!(undetected.is_empty(), "{undetected:?}");
 }
 

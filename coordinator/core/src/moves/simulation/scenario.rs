@@ -53,6 +53,7 @@ impl Scenario {
         let route = &routing.namespace_routes(&namespace)[0];
         let shard = route.shard;
         let other = *routing.catalog.groups.keys().find(|id| **id != route.group).unwrap();
+
         let request = match self {
             Self::Move => return CatalogCommand::StartMove { token, shard, to: other, max_write_pause_ms: 500 },
             Self::RemoteSplit => ReshardRequest::Split { shard, to: Some(other) },
@@ -62,6 +63,7 @@ impl Scenario {
             Self::Respread => ReshardRequest::Spread { namespace, shards: 2 },
             Self::Merge => ReshardRequest::Spread { namespace, shards: 1 },
         };
+
         // The simulated network delivers one message at a time, so several groups need more time.
         CatalogCommand::StartReshard { token, request, max_write_pause_ms: 1_200 }
     }

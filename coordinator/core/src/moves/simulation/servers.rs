@@ -58,6 +58,7 @@ pub(super) fn checksum<'a>(rows: impl IntoIterator<Item = (&'a u8, &'a u64)>) ->
     let hash = |(row, value): (&u8, &u64)| i128::from(xxh3_64(&((*value << 8) | u64::from(*row)).to_le_bytes()));
     let hashes: Vec<i128> = rows.into_iter().map(hash).collect();
     let hash_sum = hashes.iter().sum::<i128>().to_string();
+
     TableChecksum { table: "t".to_owned(), rows: hashes.len() as u64, hash_sum }
 }
 
@@ -76,7 +77,9 @@ impl Servers {
         for (shard, placement) in &catalog.placements {
             hosts.get_mut(&placement.group).unwrap().shards.insert((*shard, placement.generation), Rows::new());
         }
-        Self { hosts, targets: catalog.groups.keys().map(|id| (*id, TargetModel::default())).collect() }
+
+        let targets = catalog.groups.keys().map(|id| (*id, TargetModel::default())).collect();
+        Self { hosts, targets }
     }
 
     pub(super) fn host(&mut self, group: GroupId) -> &mut Host {
@@ -118,6 +121,7 @@ impl Servers {
     pub(super) fn write(&mut self, route: &ShardRoute, row: u8, value: Option<u64>) {
         let host = self.host(route.group);
         let name = (route.shard, route.generation);
+
         if let Some(rows) = host.shards.get_mut(&name) {
             set_row(rows, row, value);
             if host.published.contains(&name) {
@@ -131,6 +135,7 @@ impl Servers {
     pub(super) fn execute(&mut self, side: MoveSide, command: &MoveCommand, bug: Option<MoveBug>) -> CommandResult {
         let host = self.hosts.get_mut(&command.spec.group).unwrap();
         let target = self.targets.get_mut(&command.spec.group).unwrap();
+
         if host.is_down {
             return Err("unreachable".to_owned());
         }
@@ -138,6 +143,7 @@ impl Servers {
             return Err("stale phase version".to_owned());
         }
         host.newest_version = host.newest_version.max(command.phase_version.0);
+
         match (command.operation, side) {
             // An agent undoes both kinds of rename for either command.
             (MoveOperation::UndoRetire | MoveOperation::UndoTakeOver, _) => {
@@ -158,13 +164,17 @@ impl Servers {
             if !host.published.is_empty() || !host.retired.is_empty() || host.fence.is_some() {
                 return Err(format!("group {group} still has a publication, a retired schema or a lock"));
             }
+
             let mut shards = std::mem::take(&mut host.shards);
-            shards.extend(std::mem::take(self.targets.get_mut(group).unwrap()).into_shards()?);
+            let target = std::mem::take(self.targets.get_mut(group).unwrap());
+            shards.extend(target.into_shards()?);
+
             let placed = catalog.placements.iter().filter(|(_, placement)| placement.group == *group);
             let placed: BTreeSet<SchemaName> = placed.map(|(id, placement)| (*id, placement.generation)).collect();
             if !shards.keys().eq(&placed) {
                 return Err(format!("group {group} has the schemas {:?} instead of {placed:?}", shards.keys()));
             }
+
             *host = Host { shards, ..Host::default() };
         }
         Ok(())
@@ -177,6 +187,7 @@ impl Host {
         if self.is_down || self.published.is_empty() {
             return Err("the source is unavailable".to_owned());
         }
+
         let mut rows = Rows::new();
         for name in &self.published {
             rows.extend(self.shards.get(name).ok_or("the source's schema is missing")?);
@@ -200,6 +211,7 @@ impl Host {
     fn execute(&mut self, command: &MoveCommand, bug: Option<MoveBug>) -> CommandResult {
         let mut response = MoveResponse::done();
         let version = command.phase_version.0;
+
         match command.operation {
             MoveOperation::CreatePublication => {
                 self.published = command.spec.local_sources().map(|source| (source.shard, source.generation)).collect();
@@ -220,30 +232,38 @@ impl Host {
                 response.marker = self.retired_marker.or(self.fence.map(|(_, marker)| marker));
             }
             MoveOperation::RetireSchema => self.retire(command, bug)?,
-            MoveOperation::DropPublication => (self.published, self.fence) = (Vec::new(), None),
+            MoveOperation::DropPublication => {
+                self.published.clear();
+                self.fence = None;
+            }
             MoveOperation::DropRetiredSchema => self.retired.clear(),
             other => panic!("not a source operation: {other:?}"),
         }
+
         Ok(response)
     }
 
     fn retire(&mut self, command: &MoveCommand, bug: Option<MoveBug>) -> Result<(), String> {
         let fence = self.fence.filter(|(locked_in, _)| *locked_in == command.phase_version.0);
         let marker = self.retired_marker.or(fence.map(|(_, marker)| marker)).ok_or("the lock was released")?;
+
         // A lock can be lost and taken again within a phase. The targets have received only the
         // changes up to the marker that the leader knows.
         if command.markers.get(&command.spec.group) != Some(&marker) && bug != Some(MoveBug::RetireIgnoresMarker) {
             return Err("the lock was released and taken again".to_owned());
         }
+
         if self.retired_marker.replace(marker).is_some() {
             return Ok(());
         }
+
         self.fence = None;
         for name in &self.published {
             let is_kept = command.spec.local_targets().any(|target| target.shard == name.0);
             if is_kept && bug == Some(MoveBug::KeptSourceNotRetired) {
                 continue;
             }
+
             self.retired.extend(self.shards.remove_entry(name));
             if bug == Some(MoveBug::RetiredSchemaRecreated) {
                 self.shards.insert(*name, Rows::new());

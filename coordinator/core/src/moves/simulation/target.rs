@@ -90,17 +90,23 @@ impl TargetModel {
         if is_subscribed || (generation.is_none() && !copies.is_empty()) {
             return Err("an orphaned subscription or copy remains".to_owned());
         }
+
         Ok(copies.into_iter().map(|(shard, rows)| ((shard, generation.unwrap()), rows)).collect())
     }
 
     /// Advances the subscription: performs the initial copy, or applies one change.
     pub(super) fn replicate(&mut self, hosts: &Hosts) {
         let CopyState { copies, generation, is_subscribed, arrived, publisher, applied, .. } = &mut self.memory;
-        let (true, Some(group), Some(rows)) = (*is_subscribed, *publisher, copies.values_mut().next()) else { return };
+        if !*is_subscribed {
+            return;
+        }
+        let (Some(group), Some(rows)) = (*publisher, copies.values_mut().next()) else { return };
+
         let source = &hosts[&group];
         if source.is_down || source.published.is_empty() {
             return;
         }
+
         let Some(position) = *applied else {
             if let Ok(source_rows) = source.source_rows() {
                 *rows = source_rows;
@@ -108,6 +114,7 @@ impl TargetModel {
             }
             return;
         };
+
         match source.wal.get(position).copied() {
             Some(LogicalChange::Marker(marker)) => {
                 let previous = arrived.insert(group, marker).unwrap_or(0);
@@ -119,6 +126,7 @@ impl TargetModel {
             // Logical replication maps tables by name, so it stalls while the copy has its new name.
             Some(LogicalChange::Write(..)) | None => return,
         }
+
         *applied = Some(position + 1);
     }
 
@@ -126,6 +134,7 @@ impl TargetModel {
         let spec = &command.spec;
         let is_routed = matches!(spec.transport, MoveTransport::RoutedCopy { .. });
         let mut done = true;
+
         match command.operation {
             MoveOperation::CreateSubscription => {
                 for target in spec.local_targets() {
@@ -166,6 +175,7 @@ impl TargetModel {
             MoveOperation::DropCopy => self.memory.copies.clear(),
             other => panic!("not a target operation: {other:?}"),
         }
+
         // Each remaining operation commits synchronously, which also flushes all earlier changes.
         self.flush();
         Ok(MoveResponse { done, ..MoveResponse::default() })
@@ -218,9 +228,12 @@ impl TargetModel {
     ) {
         let ranges = spec.targets.iter().map(|target| (target.shard, target.range.clone()));
         let shard_map = ShardMap::new(Arc::clone(&RING), ranges);
+
         for row in selected {
-            let ((namespace, key), value) = (row_name(row), rows.get(&row).copied());
+            let (namespace, key) = row_name(row);
             let owner = shard_map.shard_of(namespace.as_str(), key);
+            let value = rows.get(&row).copied();
+
             for (shard, copy) in &mut self.memory.copies {
                 let is_in_range = owner == Some(*shard) || bug == Some(MoveBug::CopyIgnoresRange);
                 if is_in_range && (value.is_some() || bug != Some(MoveBug::CopySkipsDeletes)) {
@@ -237,6 +250,7 @@ impl TargetModel {
             let (_, rows) = snapshot.ok_or("the snapshot no longer exists")?;
             self.catch_up(&command.spec, (*group, *marker), host, rows, bug);
         }
+
         self.is_checksummed = true;
         let checksums = Some(vec![checksum(self.memory.copies.values().flatten())]);
         Ok(MoveResponse { checksums, ..MoveResponse::done() })

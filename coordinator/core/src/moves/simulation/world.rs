@@ -88,6 +88,7 @@ impl MoveLeader {
             (Some(MoveBug::OneSourceAwaited), MovePhase::Fencing, MoveSide::Target) => 1,
             _ => usize::MAX,
         };
+
         let command = |group| MoveCommand {
             cluster_id: String::new(),
             phase_version: job.changed_at,
@@ -96,6 +97,7 @@ impl MoveLeader {
             operation,
             markers: self.progress.markers.clone().into_iter().take(awaited_groups).collect(),
         };
+
         let groups = self.catalog.move_groups(job, side);
         groups.into_iter().map(|group| MoveMessage::Command(side, Box::new(command(group)))).collect()
     }
@@ -108,6 +110,7 @@ impl MoveLeader {
             self.awaited = Some(call);
             return;
         }
+
         match SideResponse::combine(call.results) {
             Ok(response) => self.progress.record_response(command.operation, response, 5),
             Err(reason) => self.progress.record_failure(command.operation, reason, 5),
@@ -122,9 +125,10 @@ impl MoveWorld {
         for (index, name) in (2..).zip(WORKERS) {
             catalog.apply(index, CatalogCommand::RegisterWorker(worker(name)));
         }
-        catalog
-            .apply(5, CatalogCommand::MarkCollectionConverged { id: CollectionId(1), changed_at: CatalogVersion(1) });
+        let converge = CatalogCommand::MarkCollectionConverged { id: CollectionId(1), changed_at: CatalogVersion(1) };
+        catalog.apply(5, converge);
         let catalog = Arc::new(catalog);
+
         Self {
             rng_state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678_9abc_def1,
             bug,
@@ -152,11 +156,13 @@ impl MoveWorld {
         for _ in 0..ROW_COUNT {
             self.write()?;
         }
+
         if let Some(prerequisite) = scenario.prerequisite()
             && !self.run_job(prerequisite, 0)?
         {
             return Err(format!("{STUCK_PREFIX} without faults: {:?}", self.job()));
         }
+
         self.run_job(scenario, FAULT_STEPS)
     }
 
@@ -165,10 +171,12 @@ impl MoveWorld {
         let start = scenario.command(self.clients.latest());
         let outcome = self.apply(start);
         let CommandOutcome::MoveStarted { id } = outcome else { panic!("{scenario:?} did not start: {outcome:?}") };
+
         self.id = id;
         self.injects_faults = true;
         self.reset_copies();
         self.replace_leaders();
+
         for _ in 0..fault_steps {
             if self.job().is_open() {
                 self.step()?;
@@ -181,18 +189,24 @@ impl MoveWorld {
         if has_switched != (job.phase == MovePhase::Done) {
             return Err(format!("the job is {}, but the placements are {:?}", job.phase, self.catalog.placements));
         }
+
         if self.bug.is_none() && !self.is_corrupted && job.error.as_deref().is_some_and(is_mismatch) {
             return Err("an intact copy failed its verification".to_owned());
         }
+
         self.servers.finish_job(&self.catalog)?;
-        self.clients.check_final_state(&self.servers).map(|()| has_switched)
+        self.clients.check_final_state(&self.servers)?;
+        Ok(has_switched)
     }
 
     /// Ends all faults, and runs until the job has ended and every message has arrived.
     fn recover(&mut self) -> Result<(), String> {
         self.injects_faults = false;
-        self.servers.hosts.values_mut().for_each(|host| host.is_down = false);
+        for host in self.servers.hosts.values_mut() {
+            host.is_down = false;
+        }
         self.replace_leaders();
+
         for _ in 0..MAX_RECOVERY_STEPS {
             if !self.job().is_open() {
                 self.network.extend(self.delayed.drain(..).map(|message| Envelope { call: None, message }));
@@ -202,6 +216,7 @@ impl MoveWorld {
             }
             self.step()?;
         }
+
         Err(format!("{STUCK_PREFIX}: {:?}", self.job()))
     }
 
@@ -249,13 +264,7 @@ impl MoveWorld {
             }
             86 => self.servers.target(group).flush(),
             87..90 => self.servers.host(group).is_down = false,
-            90..94 if !self.delayed.is_empty() => {
-                // Some messages are late by one command, and others by several phases.
-                let position = self.random_index(self.delayed.len().max(3));
-                if position < self.delayed.len() {
-                    self.network.push(Envelope { call: None, message: self.delayed.remove(position) });
-                }
-            }
+            90..94 if !self.delayed.is_empty() => self.release_delayed_message(),
             94 if self.has_fault(30) => self.corrupt_copy(group),
             // The lock expires, or its session is terminated.
             95 if self.injects_faults => self.servers.host(group).fence = None,
@@ -278,7 +287,17 @@ impl MoveWorld {
         let table = if self.one_in(3) { self.random_index(tables) } else { tables - 1 };
         let row = self.random_below(u64::from(ROW_COUNT)) as u8;
         let deletes = self.one_in(5);
+
         self.clients.write(&mut self.servers, table, row, deletes)
+    }
+
+    /// Returns a delayed message to the network, or does nothing. Some messages are late by one
+    /// command, and others by several phases.
+    fn release_delayed_message(&mut self) {
+        let position = self.random_index(self.delayed.len().max(3));
+        if position < self.delayed.len() {
+            self.network.push(Envelope { call: None, message: self.delayed.remove(position) });
+        }
     }
 
     /// Inserts a stray row into a copy before verification, which must detect it.
@@ -314,10 +333,12 @@ impl MoveWorld {
         if let Some(old) = self.leaders.last_mut() {
             old.is_stale = true;
         }
+
         let catalog = self.catalog.clone();
         let phase_version = self.job().changed_at;
         let progress = PhaseProgress::default();
         self.leaders.push(MoveLeader { catalog, progress, phase_version, awaited: None, is_stale: false });
+
         if self.leaders.len() > 2 {
             self.leaders.remove(0);
         }
@@ -327,29 +348,35 @@ impl MoveWorld {
         let chosen = if self.one_in(3) { 0 } else { self.leaders.len() - 1 };
         let refreshes = !self.leaders[chosen].is_stale || self.one_in(5);
         let elapsed_ms = self.random_below(if self.injects_faults { 60 } else { 10 });
+
         let leader = &mut self.leaders[chosen];
         if refreshes {
             leader.catalog = self.catalog.clone();
         }
+
         let changed_at = leader.catalog.moves[&self.id].changed_at;
         if leader.phase_version != changed_at {
             leader.progress = PhaseProgress::default();
             leader.phase_version = changed_at;
             leader.awaited = None;
         }
+
         leader.progress.phase_ms += elapsed_ms;
         leader.progress.may_start = true;
+
         if leader.awaited.is_some() {
             return;
         }
+
         let messages = self.next_messages(chosen);
-        if !messages.is_empty() {
-            self.last_call += 1;
-            let number = self.last_call;
-            self.leaders[chosen].awaited =
-                Some(PendingCall { number, recipients: messages.len(), results: Vec::new() });
-            self.network.extend(messages.into_iter().map(|message| Envelope { call: Some(number), message }));
+        if messages.is_empty() {
+            return;
         }
+
+        self.last_call += 1;
+        let number = self.last_call;
+        self.leaders[chosen].awaited = Some(PendingCall { number, recipients: messages.len(), results: Vec::new() });
+        self.network.extend(messages.into_iter().map(|message| Envelope { call: Some(number), message }));
     }
 
     /// Runs `next_step` for a leader, with its output distorted by the injected bug.
@@ -360,8 +387,8 @@ impl MoveWorld {
         let job = &leader.catalog.moves[&id];
         let decided_at = job.changed_at;
         let phase = job.phase;
-        let step = next_step(job, &leader.progress);
-        let proposal = match step {
+
+        let proposal = match next_step(job, &leader.progress) {
             MoveStep::Finished => return Vec::new(),
             MoveStep::Wait { ms } => {
                 leader.progress.phase_ms += ms;
@@ -375,14 +402,15 @@ impl MoveWorld {
             }
             MoveStep::Execute(side, operation) => return leader.commands(id, side, operation, bug),
             MoveStep::Advance(to, phase_result) => {
-                if bug == Some(MoveBug::UndoBeforeCommit) && (phase, to) == (MovePhase::Fencing, MovePhase::CatchingUp)
-                {
+                let aborts_cutover = phase == MovePhase::Fencing && to == MovePhase::CatchingUp;
+                if aborts_cutover && bug == Some(MoveBug::UndoBeforeCommit) {
                     for message in leader.commands(id, MoveSide::Source, MoveOperation::UndoRetire, bug) {
                         if let MoveMessage::Command(side, command) = message {
                             let _ = self.servers.execute(side, &command, bug);
                         }
                     }
                 }
+
                 let ignores_mismatch =
                     bug == Some(MoveBug::MismatchIgnored) && phase_result.error.as_deref().is_some_and(is_mismatch);
                 let to = if ignores_mismatch { MovePhase::Fencing } else { to };
@@ -390,6 +418,7 @@ impl MoveWorld {
             }
             MoveStep::MarkCleaned(cleanup) => CatalogCommand::CompleteCleanup { id, decided_at, cleanup },
         };
+
         vec![MoveMessage::Proposal(Box::new(proposal))]
     }
 
@@ -399,14 +428,18 @@ impl MoveWorld {
         if self.network.is_empty() {
             return;
         }
+
         let position = self.random_index(self.network.len());
         let Envelope { call, message } = self.network.remove(position);
+
         let is_lost = self.has_fault(self.loss_period);
         let is_delayed = self.has_fault(self.loss_period);
         let arrives = !is_lost && !is_delayed;
         let is_answered = arrives && !self.has_fault(self.loss_period);
+
         let is_waiting = |leader: &MoveLeader| leader.awaited.as_ref().is_some_and(|own| Some(own.number) == call);
         let sender = self.leaders.iter().position(is_waiting);
+
         match &message {
             MoveMessage::Command(side, command) => {
                 let is_executed = arrives && self.may_execute(command);
@@ -414,6 +447,7 @@ impl MoveWorld {
                 if matches!(&result, Some(Ok(response)) if response.done) {
                     self.record_takeover(command);
                 }
+
                 let result = result.filter(|_| is_answered).unwrap_or_else(|| Err("no response".to_owned()));
                 if let Some(sender) = sender {
                     self.leaders[sender].receive(command, result);
@@ -429,6 +463,7 @@ impl MoveWorld {
                 }
             }
         }
+
         if is_delayed || self.has_fault(10) {
             self.delayed.push(message);
         }
@@ -441,10 +476,12 @@ impl MoveWorld {
             }
             other => other,
         };
+
         self.index += 1;
         let catalog = Arc::make_mut(&mut self.catalog);
         let entry = CommandEnvelope { timeline: Some(self.timeline), ..CommandEnvelope::new(command) };
         let outcome = catalog.apply_entry(self.index, entry);
+
         if let Some(job) = catalog.moves.get_mut(&self.id) {
             if self.bug == Some(MoveBug::NoCleanupItems) && job.phase == MovePhase::Preparing {
                 job.cleanups.clear();
@@ -453,6 +490,7 @@ impl MoveWorld {
                 job.cleanups.remove(&CleanupItem::RetiredSchema);
             }
         }
+
         self.clients.observe(&self.catalog);
         outcome
     }
