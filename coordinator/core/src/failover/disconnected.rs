@@ -44,29 +44,32 @@ impl DisconnectTracker {
             self.tracking_since_ms = now_ms;
             self.outages = BTreeMap::new();
         }
+
         let timing = self.timing;
-        let follower_report = |replica: &ReplicaId| {
-            reports.get(&replica.worker).filter(|received| follows_at_generation(state, received, timing))
-        };
-        self.outages
-            .retain(|replica, _| follower_report(replica).is_some_and(|received| received.report.replica == *replica));
-        let in_startup_window = !self.saw_generation_start
-            && now_ms.saturating_sub(self.tracking_since_ms) < timing.scale_ms(STARTUP_WINDOW_MS);
-        for ReceivedReport { report, age_ms } in
-            reports.values().filter(|received| follows_at_generation(state, received, timing))
-        {
+        let is_follower = |received: &&ReceivedReport| follows_at_generation(state, received, timing);
+        self.outages.retain(|replica, _| {
+            let received = reports.get(&replica.worker).filter(is_follower);
+            received.is_some_and(|received| received.report.replica == *replica)
+        });
+
+        let tracked_ms = now_ms.saturating_sub(self.tracking_since_ms);
+        let in_startup_window = !self.saw_generation_start && tracked_ms < timing.scale_ms(STARTUP_WINDOW_MS);
+
+        for ReceivedReport { report, age_ms } in reports.values().filter(is_follower) {
+            if !report.disconnected {
+                self.outages.insert(report.replica, None);
+                continue;
+            }
+
             let observed_at_ms = now_ms.saturating_sub(age_ms.saturating_add(report.age_ms));
             let was_connected = report.position.is_some_and(|position| position.generation == state.generation);
-            match (report.disconnected, self.outages.get_mut(&report.replica)) {
-                (true, Some(Some((_, last_ms)))) => *last_ms = observed_at_ms.max(*last_ms),
-                (true, Some(outage @ None)) => *outage = Some((observed_at_ms, observed_at_ms)),
-                (true, None) if in_startup_window && was_connected => {
+            match self.outages.get_mut(&report.replica) {
+                Some(Some((_, last_ms))) => *last_ms = observed_at_ms.max(*last_ms),
+                Some(outage @ None) => *outage = Some((observed_at_ms, observed_at_ms)),
+                None if in_startup_window && was_connected => {
                     self.outages.insert(report.replica, Some((observed_at_ms, observed_at_ms)));
                 }
-                (true, None) => {}
-                (false, _) => {
-                    self.outages.insert(report.replica, None);
-                }
+                None => {}
             }
         }
     }

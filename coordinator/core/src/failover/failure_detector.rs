@@ -83,6 +83,7 @@ pub fn detect_failure(evidence: &PrimaryEvidence, timing: FailoverTiming) -> Opt
         reporting_standbys,
     } = *evidence;
     let all_disconnected = reporting_standbys > 0 && disconnected_standbys == reporting_standbys;
+
     if unobserved_ms >= timing.unresponsive_threshold_ms() {
         return Some(SuspicionReason::Unresponsive);
     }

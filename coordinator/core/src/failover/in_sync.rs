@@ -40,6 +40,7 @@ pub(super) fn next_in_sync_change(
         let timed_out = absent_ms.get(replica).is_some_and(|ms| *ms >= timing.scale_ms(ABSENCE_TIMEOUT_MS));
         *replica != state.primary && timed_out && !primary_report.streaming.contains(replica)
     };
+
     // The report's `caught_up` proves something only if PostgreSQL has applied the synchronous set
     // of exactly this state version.
     let caught_up = if primary_report.synchronous_set_version == Some(state.changed_at) {
@@ -47,9 +48,12 @@ pub(super) fn next_in_sync_change(
     } else {
         BTreeSet::new()
     };
+
     let is_write_quorum = |replicas: &BTreeSet<ReplicaId>| replicas.len() >= state.write_quorum as usize;
     let present: BTreeSet<ReplicaId> = state.in_sync.iter().copied().filter(|replica| !is_absent(replica)).collect();
-    let staying = Some(&present - unpromotable).filter(is_write_quorum).unwrap_or(present);
+    let promotable = &present - unpromotable;
+    let staying = if is_write_quorum(&promotable) { promotable } else { present };
+
     let may_join = |replica: &&ReplicaId| {
         following.contains(*replica) && !(unpromotable.contains(*replica) && is_write_quorum(&staying))
     };
@@ -59,23 +63,26 @@ pub(super) fn next_in_sync_change(
             desired.insert(*replica);
         }
     }
+
     if desired == state.in_sync {
         // Nothing has to join or leave. Cancel any removal that is in progress.
         let synchronous_set = state.in_sync.clone();
         return (state.synchronous_set != synchronous_set)
             .then_some(ReplicationChange::SetSynchronousSet { replicas: synchronous_set });
     }
+
     // A smaller set could acknowledge nothing, so an absent replica stays until there is a
     // replacement.
     if !is_write_quorum(&desired) {
         return None;
     }
+
     // Step 1 of a removal: PostgreSQL stops counting the replicas that leave.
     if !state.synchronous_set.is_subset(&staying) {
-        return Some(ReplicationChange::SetSynchronousSet {
-            replicas: state.synchronous_set.intersection(&staying).copied().collect(),
-        });
+        let replicas = state.synchronous_set.intersection(&staying).copied().collect();
+        return Some(ReplicationChange::SetSynchronousSet { replicas });
     }
+
     // Step 2 of a removal, or the only step of a join: change the in-sync set.
     let quorum_caught_up = desired.intersection(&caught_up).count() >= state.write_quorum as usize;
     quorum_caught_up.then_some(ReplicationChange::SetInSync { in_sync: desired, caught_up })

@@ -28,6 +28,7 @@ pub(super) fn choose_replacement(state: &ReplicationState, observed: &GroupObser
     let report = serving_primary_report(state, observed)?;
     let is_fresh =
         |worker: &WorkerId| observed.reports.get(worker).is_some_and(|received| is_fresh(received, observed.timing));
+
     // With fewer than `write_quorum` other workers, a new primary could not acknowledge writes
     // either.
     let other_workers =
@@ -35,6 +36,7 @@ pub(super) fn choose_replacement(state: &ReplicationState, observed: &GroupObser
     if !is_fresh(&state.primary.worker) || other_workers < state.write_quorum as usize {
         return None;
     }
+
     let threshold_ms = observed.timing.disconnect_threshold_ms();
     let is_disconnected =
         |replica: &ReplicaId| observed.disconnected_ms.get(replica).is_some_and(|ms| *ms >= threshold_ms);
@@ -46,6 +48,7 @@ pub(super) fn choose_replacement(state: &ReplicationState, observed: &GroupObser
     if acknowledging + 1 >= state.write_quorum as usize || disconnected < state.fencing_quorum() {
         return None;
     }
+
     most_advanced_follower(state, observed)
 }
 
@@ -55,6 +58,7 @@ pub(super) fn most_advanced_follower(state: &ReplicationState, observed: &GroupO
     let followers = following_replicas(state, observed);
     let position =
         |replica: ReplicaId| Some((observed.reports.get(&replica.worker)?.report.position?, Reverse(replica)));
+
     let eligible = state.in_sync_standbys().filter(|replica| followers.contains(replica));
     eligible.filter_map(position).max().map(|(_, Reverse(replica))| replica)
 }

@@ -82,11 +82,13 @@ pub fn plan_switchover(
         Some(to) if to == state.primary.worker => return Err(ManualRejection::AlreadyPrimary(to)),
         Some(_) | None => {}
     }
+
     let not_serving = ManualRejection::PrimaryNotServing(state.primary.worker);
     let primary = statuses
         .get(&state.primary.worker)
         .filter(|status| is_serving_primary(state, &status.report))
         .ok_or(not_serving)?;
+
     let lag_bytes = |replica: &ReplicaId| {
         let report = &statuses.get(&replica.worker)?.report;
         let both_agree = report.server == PostgresState::Following { worker: state.primary.worker }
@@ -98,13 +100,15 @@ pub fn plan_switchover(
         Some(to) => {
             let standby =
                 state.in_sync.iter().find(|replica| replica.worker == to).ok_or(ManualRejection::NotInSync(to))?;
-            (*standby, lag_bytes(standby).ok_or(ManualRejection::NotFollowing(to))?)
+            let bytes = lag_bytes(standby).ok_or(ManualRejection::NotFollowing(to))?;
+            (*standby, bytes)
         }
         None => {
             let eligible = state.in_sync_standbys().filter_map(|replica| Some((replica, lag_bytes(&replica)?)));
             eligible.min_by_key(|(replica, bytes)| (*bytes, *replica)).ok_or(ManualRejection::NoEligibleStandby)?
         }
     };
+
     match bytes {
         0..=MAX_SWITCHOVER_LAG_BYTES => Ok(ReplicationChange::HandOver { to: replica }),
         UNKNOWN_LAG_BYTES => Err(ManualRejection::LagUnknown(replica.worker)),
@@ -134,13 +138,16 @@ pub fn plan_accept_loss(
     if !state.workers.contains(&survivor) {
         return Err(ManualRejection::NotAMember(survivor));
     }
+
     let usable = statuses.values().map(|status| &status.report).filter(|report| is_usable(report));
     let usable: BTreeMap<ReplicaId, &MemberReport> = usable.map(|report| (report.replica, report)).collect();
     let is_available = |replica: &ReplicaId| usable.get(replica).is_some_and(|report| !report.restored);
+
     let has_primary = state.phase == GroupPhase::Steady && is_available(&state.primary);
     if has_primary && survivor != state.primary.worker {
         return Err(ManualRejection::PrimaryAvailable(state.primary.worker));
     }
+
     // With a primary, the group needs a write quorum to make progress: the missing replicas may be
     // lost permanently while still in the in-sync set. Without one, it needs a fencing quorum.
     let quorum = if has_primary || !is_verified { state.write_quorum as usize } else { state.fencing_quorum() };
@@ -149,26 +156,29 @@ pub fn plan_accept_loss(
     // others form a fencing quorum.
     let is_repair_blocked =
         |replica: &ReplicaId| usable[replica].needs_repair && available.len() <= state.fencing_quorum();
-    if available.iter().filter(|replica| !(has_primary && is_repair_blocked(replica))).count() >= quorum {
+    let usable_count = available.iter().filter(|replica| !(has_primary && is_repair_blocked(replica))).count();
+    if usable_count >= quorum {
         return Err(ManualRejection::QuorumAvailable);
     }
+
     // A replica that has not reported yet may hold every acknowledged write.
     let is_status_pending = |worker: &WorkerId| responsive_agents.contains(worker) && !statuses.contains_key(worker);
-    if let Some(worker) =
-        state.in_sync.iter().map(|replica| replica.worker).find(is_status_pending).filter(|_| !has_primary)
-    {
+    let pending = state.in_sync.iter().map(|replica| replica.worker).find(is_status_pending);
+    if !has_primary && let Some(worker) = pending {
         return Err(ManualRejection::StatusPending(worker));
     }
+
     let survivor_entry = usable.iter().find(|(replica, _)| replica.worker == survivor);
     let (replica, report) = survivor_entry.ok_or(ManualRejection::SurvivorUnusable(survivor))?;
+
     // Restored replicas are compared too. They have lost WAL, but may still have more than any
     // other.
     let ahead = usable.iter().filter(|(_, other)| other.position > report.position);
-    let ahead = ahead.max_by_key(|(_, other)| other.position);
-    match ahead {
-        Some((best, _)) => Err(ManualRejection::MoreAdvancedReplica(best.worker)),
-        None => Ok(ReplicationChange::AcceptLoss { survivor: *replica }),
+    if let Some((best, _)) = ahead.max_by_key(|(_, other)| other.position) {
+        return Err(ManualRejection::MoreAdvancedReplica(best.worker));
     }
+
+    Ok(ReplicationChange::AcceptLoss { survivor: *replica })
 }
 
 /// Returns true if the primary and enough standbys for a write quorum are all unresponsive.

@@ -75,6 +75,11 @@ impl GroupObservations {
     fn report_ttl_ms(&self) -> u64 {
         self.timing.scale_ms(REPORT_TTL_MS)
     }
+
+    /// Returns the latest report of the replica's worker, unless it is about another data directory.
+    fn report_of(&self, replica: ReplicaId) -> Option<&ReceivedReport> {
+        self.reports.get(&replica.worker).filter(|received| received.report.replica == replica)
+    }
 }
 
 /// The leader's next action for a group.
@@ -90,30 +95,8 @@ pub enum FailoverStep {
 pub fn next_step(state: &ReplicationState, observed: &GroupObservations) -> FailoverStep {
     match state.phase {
         GroupPhase::Steady => steady_change(state, observed).map_or(FailoverStep::Wait, FailoverStep::Propose),
-        GroupPhase::HandingOver { to } => {
-            match (has_complete_wal(state, observed, to), observed.phase_exceeds(hand_over_timeout_ms(state, observed)))
-            {
-                (true, _) => FailoverStep::Propose(ReplicationChange::Fence { preferred: Some(to) }),
-                // The target has not caught up. A preferred candidate would let the standbys decide
-                // alone, and a switchover must not discard WAL that only the old primary has.
-                (false, true) => FailoverStep::Propose(ReplicationChange::Fence { preferred: None }),
-                (false, false) => FailoverStep::Wait,
-            }
-        }
-        GroupPhase::Fencing { preferred } => match choose_candidate(state, observed, preferred) {
-            // More reports may change the result in favor of the preferred candidate. The old
-            // primary, for example, may only have been quicker to report.
-            Some(candidate)
-                if preferred.is_some_and(|preferred| preferred != candidate) && awaits_standbys(state, observed) =>
-            {
-                FailoverStep::Wait
-            }
-            Some(candidate) if preferred.is_none() && awaits_old_primary(state, observed, candidate) => {
-                FailoverStep::Wait
-            }
-            Some(candidate) => FailoverStep::Propose(ReplicationChange::Promote { candidate }),
-            None => FailoverStep::Wait,
-        },
+        GroupPhase::HandingOver { to } => handing_over_step(state, observed, to),
+        GroupPhase::Fencing { preferred } => fencing_step(state, observed, preferred),
         GroupPhase::Promoting { candidate } => promoting_step(state, observed, candidate),
     }
 }
@@ -122,34 +105,47 @@ pub fn next_step(state: &ReplicationState, observed: &GroupObservations) -> Fail
 /// is shutting down, a change of the in-sync set, a repair, or new restore nonces.
 fn steady_change(state: &ReplicationState, observed: &GroupObservations) -> Option<ReplicationChange> {
     if let Some(reason) = detect_failure(&observed.evidence, observed.timing) {
-        // An unreachable or stalled primary is still running and has the longest WAL, so it could be
-        // chosen again. Prefer a standby, which lets the standbys decide without it.
-        let preferred = matches!(reason, SuspicionReason::Unreachable | SuspicionReason::Stalled)
-            .then(|| isolated_primary::most_advanced_follower(state, observed))
-            .flatten();
-        // Fencing without a quorum would stop a primary that may be healthy, and could not replace
-        // it. The primary counts towards the quorum unless the standbys have to decide without it.
-        let excluded = preferred.map(|_| state.primary);
-        return (count_fenceable(state, observed, excluded) >= state.fencing_quorum())
-            .then_some(ReplicationChange::Fence { preferred });
+        return fence_change(state, observed, reason);
     }
     if let Some(replacement) = isolated_primary::choose_replacement(state, observed) {
         return Some(ReplicationChange::Fence { preferred: Some(replacement) });
     }
+
     let report = serving_primary_report(state, observed)?;
     shutdown_hand_over(state, observed, report)
-        .or_else(|| {
-            next_in_sync_change(
-                state,
-                report,
-                &observed.absent_ms,
-                &following_replicas(state, observed),
-                &unpromotable_standbys(state, observed),
-                observed.timing,
-            )
-        })
+        .or_else(|| in_sync_change(state, observed, report))
         .or_else(|| repair_change(state, observed, report))
         .or_else(|| nonce_change(state, observed))
+}
+
+/// Starts a failover from a suspected primary, if a fencing quorum is expected to form.
+fn fence_change(
+    state: &ReplicationState,
+    observed: &GroupObservations,
+    reason: SuspicionReason,
+) -> Option<ReplicationChange> {
+    // An unreachable or stalled primary is still running and has the longest WAL, so it could be
+    // chosen again. Prefer a standby, which lets the standbys decide without it.
+    let is_running = matches!(reason, SuspicionReason::Unreachable | SuspicionReason::Stalled);
+    let preferred = if is_running { isolated_primary::most_advanced_follower(state, observed) } else { None };
+
+    // Fencing without a quorum would stop a primary that may be healthy, and could not replace
+    // it. The primary counts towards the quorum unless the standbys have to decide without it.
+    let excluded = preferred.map(|_| state.primary);
+    let has_quorum = count_fenceable(state, observed, excluded) >= state.fencing_quorum();
+
+    has_quorum.then_some(ReplicationChange::Fence { preferred })
+}
+
+fn in_sync_change(
+    state: &ReplicationState,
+    observed: &GroupObservations,
+    primary: &MemberReport,
+) -> Option<ReplicationChange> {
+    let following = following_replicas(state, observed);
+    let unpromotable = unpromotable_standbys(state, observed);
+
+    next_in_sync_change(state, primary, &observed.absent_ms, &following, &unpromotable, observed.timing)
 }
 
 /// Returns the primary's report if it arrived recently and shows it serving at the current
@@ -214,8 +210,7 @@ fn count_fenceable(state: &ReplicationState, observed: &GroupObservations, exclu
 /// Returns true if the replica has a fresh report and a working disk, and its data is complete and
 /// was not restored from a snapshot.
 fn is_fenceable(observed: &GroupObservations, replica: ReplicaId) -> bool {
-    let received = observed.reports.get(&replica.worker).filter(|received| received.report.replica == replica);
-    received.is_some_and(|received| can_complete_fence(received, observed.timing))
+    observed.report_of(replica).is_some_and(|received| can_complete_fence(received, observed.timing))
 }
 
 /// Like [`is_fenceable`], for whichever replica has sent the report.
@@ -232,20 +227,21 @@ fn shutdown_hand_over(
     observed: &GroupObservations,
     primary: &MemberReport,
 ) -> Option<ReplicationChange> {
+    if !primary.shutting_down {
+        return None;
+    }
+
     let following = PostgresState::Following { worker: state.primary.worker };
     let eligible_position = |replica: &ReplicaId| {
-        let ReceivedReport { report, age_ms } = observed.reports.get(&replica.worker)?;
-        let is_streaming =
-            report.replica == *replica && report.server == following && primary.streaming.contains(replica);
-        (is_streaming && !report.shutting_down && *age_ms < observed.report_ttl_ms())
-            .then_some((report.position?, *replica))
+        let ReceivedReport { report, age_ms } = observed.report_of(*replica)?;
+        let is_streaming = report.server == following && primary.streaming.contains(replica);
+        let is_eligible = is_streaming && !report.shutting_down && *age_ms < observed.report_ttl_ms();
+        is_eligible.then_some((report.position?, *replica))
     };
-    let best = state
-        .in_sync
-        .iter()
-        .filter_map(eligible_position)
-        .max_by_key(|(position, replica)| (*position, Reverse(*replica)));
-    best.filter(|_| primary.shutting_down).map(|(_, to)| ReplicationChange::HandOver { to })
+
+    let eligible = state.in_sync.iter().filter_map(eligible_position);
+    let (_, to) = eligible.max_by_key(|(position, replica)| (*position, Reverse(*replica)))?;
+    Some(ReplicationChange::HandOver { to })
 }
 
 /// Grants or ends the permission for one in-sync standby to discard its data for a repair.
@@ -262,11 +258,12 @@ fn repair_change(
         // A base backup, for example after a failed `pg_rewind`, gives the worker a new replica ID.
         let is_replaced =
             observed.reports.get(&replica.worker).is_some_and(|received| received.report.replica != replica);
-        return (is_replaced || primary.streaming.contains(&replica))
-            .then_some(ReplicationChange::AllowRepair { replica: None });
+        let has_ended = is_replaced || primary.streaming.contains(&replica);
+        return has_ended.then_some(ReplicationChange::AllowRepair { replica: None });
     }
+
     let may_repair = |replica: &ReplicaId| {
-        let received = observed.reports.get(&replica.worker).filter(|received| received.report.replica == *replica);
+        let received = observed.report_of(*replica);
         // `Stopped` qualifies because a server with damaged data does not start.
         let is_idle =
             |report: &MemberReport| matches!(report.server, PostgresState::Detached | PostgresState::Stopped { .. });
@@ -274,6 +271,7 @@ fn repair_change(
         let allows_failover = count_fenceable(state, observed, Some(*replica)) >= state.fencing_quorum();
         needs_repair && (allows_failover || has_long_lacked_write_quorum(state, observed))
     };
+
     state.in_sync_standbys().find(may_repair).map(|replica| ReplicationChange::AllowRepair { replica: Some(replica) })
 }
 
@@ -289,19 +287,29 @@ fn has_long_lacked_write_quorum(state: &ReplicationState, observed: &GroupObserv
 /// Records the in-sync replicas' restore nonces, if that is due and any is newer than the
 /// catalog's.
 fn nonce_change(state: &ReplicationState, observed: &GroupObservations) -> Option<ReplicationChange> {
-    let report_of = |replica: &ReplicaId| {
-        observed
-            .reports
-            .get(&replica.worker)
-            .map(|received| &received.report)
-            .filter(|report| report.replica == *replica)
-    };
     let new_nonce = |replica: &ReplicaId| {
-        let nonce = report_of(replica).filter(|report| !report.restored)?.restore_nonce?;
+        let received = observed.report_of(*replica).filter(|received| !received.report.restored)?;
+        let nonce = received.report.restore_nonce?;
         state.is_newer_nonce(*replica, nonce).then_some((replica.worker, nonce))
     };
+
     let nonces: Vec<(WorkerId, RestoreNonce)> = state.in_sync.iter().filter_map(new_nonce).collect();
     (observed.nonces_due && !nonces.is_empty()).then_some(ReplicationChange::RecordNonces { nonces })
+}
+
+/// Starts the fence once the switchover's target has all WAL, or once the time limit has elapsed.
+fn handing_over_step(state: &ReplicationState, observed: &GroupObservations, to: ReplicaId) -> FailoverStep {
+    if has_complete_wal(state, observed, to) {
+        return FailoverStep::Propose(ReplicationChange::Fence { preferred: Some(to) });
+    }
+
+    // The target has not caught up. A preferred candidate would let the standbys decide alone, and a
+    // switchover must not discard WAL that only the old primary has.
+    if observed.phase_exceeds(hand_over_timeout_ms(state, observed)) {
+        return FailoverStep::Propose(ReplicationChange::Fence { preferred: None });
+    }
+
+    FailoverStep::Wait
 }
 
 /// Returns the time limit for the `HandingOver` phase. The primary counts as stopping while its
@@ -311,6 +319,7 @@ fn hand_over_timeout_ms(state: &ReplicationState, observed: &GroupObservations) 
     let is_stopping = |received: &ReceivedReport| {
         received.age_ms < observed.report_ttl_ms() && received.report.server != PostgresState::Detached
     };
+
     if observed.reports.get(&state.primary.worker).is_some_and(is_stopping) {
         SHUTDOWN_TIMEOUT_MS
     } else {
@@ -322,14 +331,31 @@ fn hand_over_timeout_ms(state: &ReplicationState, observed: &GroupObservations) 
 /// and `to` has reached the end of that WAL.
 fn has_complete_wal(state: &ReplicationState, observed: &GroupObservations, to: ReplicaId) -> bool {
     let position = |replica: ReplicaId| {
-        let report =
-            &observed.reports.get(&replica.worker).filter(|received| received.report.replica == replica)?.report;
+        let report = &observed.report_of(replica)?.report;
         Some((report.server, report.position?))
     };
+
     match (position(state.primary), position(to)) {
         (Some((PostgresState::Detached, wal_end)), Some((_, standby_position))) => standby_position >= wal_end,
         (Some(_) | None, Some(_) | None) => false,
     }
+}
+
+/// Promotes a candidate once a fencing quorum exists, unless a better one is about to report.
+fn fencing_step(state: &ReplicationState, observed: &GroupObservations, preferred: Option<ReplicaId>) -> FailoverStep {
+    let Some(candidate) = choose_candidate(state, observed, preferred) else { return FailoverStep::Wait };
+
+    let should_wait = match preferred {
+        // More reports may change the result in favor of the preferred candidate. The old primary,
+        // for example, may only have been quicker to report.
+        Some(preferred) => preferred != candidate && awaits_standbys(state, observed),
+        None => awaits_old_primary(state, observed, candidate),
+    };
+    if should_wait {
+        return FailoverStep::Wait;
+    }
+
+    FailoverStep::Propose(ReplicationChange::Promote { candidate })
 }
 
 /// Returns the fenced in-sync replica with the highest WAL position, or `None` until a fencing
@@ -349,20 +375,24 @@ fn choose_candidate(
     // no earlier fence used this generation.
     for ReceivedReport { report, age_ms: _ } in observed.reports.values() {
         let is_fenced = report.generation == state.generation && report.server == PostgresState::Detached;
-        if let Some(position) =
-            report.position.filter(|_| is_fenced && !report.restored && state.in_sync.contains(&report.replica))
-        {
+        let is_counted = is_fenced && !report.restored && state.in_sync.contains(&report.replica);
+        if is_counted && let Some(position) = report.position {
             fenced.insert(report.replica, position);
         }
     }
+
     let others = fenced.keys().filter(|replica| **replica != state.primary).count();
     if preferred.is_some_and(|preferred| preferred != state.primary) && others >= state.fencing_quorum() {
         fenced.remove(&state.primary);
     }
+    if fenced.len() < state.fencing_quorum() {
+        return None;
+    }
+
     let best = *fenced.values().max()?;
     let mut tied = fenced.iter().filter(|(_, position)| **position == best).map(|(replica, _)| *replica);
     let preferred_if_best = preferred.filter(|preferred| fenced.get(preferred) == Some(&best));
-    preferred_if_best.or_else(|| tied.next()).filter(|_| fenced.len() >= state.fencing_quorum())
+    preferred_if_best.or_else(|| tied.next())
 }
 
 /// Returns true if an in-sync standby is expected to complete the fence but has not yet, and
@@ -374,6 +404,7 @@ fn awaits_standbys(state: &ReplicationState, observed: &GroupObservations) -> bo
     let is_awaited = |replica: ReplicaId| {
         is_fenceable(observed, replica) && !observed.reports.get(&replica.worker).is_some_and(is_fenced)
     };
+
     !observed.phase_exceeds(STRAGGLER_TIMEOUT_MS) && state.in_sync_standbys().any(is_awaited)
 }
 
@@ -386,6 +417,7 @@ fn awaits_old_primary(state: &ReplicationState, observed: &GroupObservations, ca
         report.server == PostgresState::Detached && report.position > position
     };
     let may_count = state.in_sync.contains(&state.primary) && is_fenceable(observed, state.primary);
+
     !observed.phase_exceeds(STRAGGLER_TIMEOUT_MS)
         && may_count
         && observed.reports.get(&state.primary.worker).is_some_and(is_ahead)
@@ -394,10 +426,11 @@ fn awaits_old_primary(state: &ReplicationState, observed: &GroupObservations, ca
 /// Activates the candidate once it is the primary of this generation, or abandons it. A generation
 /// never gets a second candidate, so abandoning one starts a new fence.
 fn promoting_step(state: &ReplicationState, observed: &GroupObservations, candidate: ReplicaId) -> FailoverStep {
-    let received = observed.reports.get(&candidate.worker).filter(|received| received.report.replica == candidate);
+    let received = observed.report_of(candidate);
     if received.is_some_and(|received| is_current_primary(state, &received.report)) {
         return FailoverStep::Propose(ReplicationChange::Activate);
     }
+
     // A candidate with a full disk crashes repeatedly while its agent keeps reporting, so the
     // report timeout would not catch it. The survivor of an `AcceptLoss` may also be stopped
     // briefly, which only costs one more generation.
@@ -409,6 +442,7 @@ fn promoting_step(state: &ReplicationState, observed: &GroupObservations, candid
     if has_died || is_unresponsive || observed.phase_exceeds(PROMOTION_TIMEOUT_MS) {
         return FailoverStep::Propose(ReplicationChange::Fence { preferred: None });
     }
+
     FailoverStep::Wait
 }
 

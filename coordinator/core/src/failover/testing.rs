@@ -40,6 +40,7 @@ pub(super) fn observed(reports: &[MemberReport]) -> GroupObservations {
         disconnected_standbys: 0,
         reporting_standbys: 2,
     };
+
     GroupObservations {
         reports: received.collect(),
         phase_ms: 100,

@@ -82,6 +82,7 @@ pub fn apply_change(
     if decided_at != state.changed_at {
         return None;
     }
+
     let mut next = ReplicationState { changed_at: version, ..state.clone() };
     match (state.phase, change) {
         (_, ReplicationChange::Fence { preferred }) => start_generation(&mut next, GroupPhase::Fencing { preferred }),
@@ -127,7 +128,7 @@ pub fn apply_change(
             next.repairing = Some(replica);
         }
         (GroupPhase::Steady, ReplicationChange::AllowRepair { replica: None }) if state.repairing.is_some() => {
-            next.repairing = None
+            next.repairing = None;
         }
         (GroupPhase::Steady, ReplicationChange::RecordNonces { nonces }) => {
             // A delayed report may carry an older nonce, which must not replace a newer one.
@@ -136,6 +137,7 @@ pub fn apply_change(
                 state.in_sync.contains(&replica) && state.is_newer_nonce(replica, *nonce)
             };
             next.restore_nonces.extend(nonces.into_iter().filter(is_new));
+
             // Nonces do not change a member's role, so they do not make a new state version.
             next.changed_at = state.changed_at;
             if next.restore_nonces == state.restore_nonces {
@@ -166,6 +168,7 @@ pub fn apply_change(
             | ReplicationChange::AcceptLoss { .. },
         ) => return None,
     }
+
     Some(next)
 }
 
@@ -219,12 +222,15 @@ fn is_valid_in_sync_set(
     let workers: BTreeSet<WorkerId> = in_sync.iter().map(|replica| replica.worker).collect();
     let is_well_formed =
         workers.len() == in_sync.len() && workers.is_subset(&state.workers) && *in_sync != state.in_sync;
+
     // Future writes: PostgreSQL counts only replicas of the new set.
     let covers_synchronous_set = state.synchronous_set.is_subset(in_sync) && in_sync.contains(&state.primary);
+
     // Past writes: either the new set contains an old set that was a write quorum, or a write
     // quorum of the new set has caught up.
     let only_grows = state.in_sync.is_subset(in_sync) && state.in_sync.len() >= state.write_quorum as usize;
     let quorum_caught_up = in_sync.intersection(caught_up).count() >= state.write_quorum as usize;
+
     is_well_formed && covers_synchronous_set && (only_grows || quorum_caught_up)
 }
 

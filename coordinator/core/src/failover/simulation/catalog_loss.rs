@@ -305,8 +305,8 @@ impl FailoverWorld {
 
         let ReplicationState { workers, write_quorum, .. } = ReplicationState::clone(&self.states[0]);
         let version = CatalogVersion(self.catalog_version);
-        self.states =
-            vec![Rc::new(ReplicationState::initial(self.members[founder].replica, workers, write_quorum, version))];
+        let initial = ReplicationState::initial(self.members[founder].replica, workers, write_quorum, version);
+        self.states = vec![Rc::new(initial)];
         self.heal();
         self.drop_coordinator_messages();
 

@@ -58,6 +58,7 @@ impl SimulatedLeader {
         if self.view.changed_at > state.changed_at || self.view == *state {
             return;
         }
+
         if self.view.primary != state.primary {
             self.down_since = None;
             self.failing_since = None;
@@ -69,6 +70,7 @@ impl SimulatedLeader {
         if self.view.changed_at != state.changed_at {
             self.view_since = now;
         }
+
         self.view = state.clone();
     }
 
@@ -79,42 +81,57 @@ impl SimulatedLeader {
                 self.absent_since.entry(*replica).or_insert(now);
             }
         }
+
         self.reports.insert(report.replica.worker, (report, now));
     }
 
-    fn observations(&mut self, now: u64, probe_succeeded: bool) -> GroupObservations {
+    /// Updates the timers of the primary's failure, and returns the evidence about its health.
+    fn observe_primary(&mut self, now: u64, probe_succeeded: bool) -> PrimaryEvidence {
         let primary =
             self.reports.get(&self.view.primary.worker).filter(|(report, _)| report.replica == self.view.primary);
         let is_serving = primary.is_some_and(|(report, _)| {
             report.server == PostgresState::Primary
                 && report.position.is_some_and(|position| position.generation == self.view.generation)
         });
-        let unobserved_ms =
-            now - primary.map_or(self.view_since, |(_, received_at)| (*received_at).max(self.view_since));
-        let age = |since: Option<u64>| since.map_or(0, |since| now - since);
+        let observed_at = primary.map_or(self.view_since, |(_, received_at)| (*received_at).max(self.view_since));
+
         self.down_since = if is_serving { None } else { self.down_since.or(Some(now)) };
         self.failing_since = if probe_succeeded { None } else { self.failing_since.or(Some(now)) };
-        let reported = primary.map(|(report, _)| match is_serving {
-            true if report.disk_stalled => ReportedStatus::Stalled,
-            true => ReportedStatus::Serving,
-            false => ReportedStatus::Down { for_ms: age(self.down_since) },
+
+        let age = |since: Option<u64>| since.map_or(0, |since| now - since);
+        let reported = primary.map(|(report, _)| {
+            if !is_serving {
+                ReportedStatus::Down { for_ms: age(self.down_since) }
+            } else if report.disk_stalled {
+                ReportedStatus::Stalled
+            } else {
+                ReportedStatus::Serving
+            }
         });
+
         let standbys = self.reports.values().filter(|(report, _)| report.replica != self.view.primary);
         let connected = primary.map(|(report, _)| report.streaming.clone()).unwrap_or_default();
-        let evidence = PrimaryEvidence {
+        let disconnected = standbys.clone().filter(|(report, _)| !connected.contains(&report.replica)).count();
+
+        PrimaryEvidence {
             reported,
-            unobserved_ms,
+            unobserved_ms: now - observed_at,
             probe_failing_ms: age(self.failing_since),
             probe_refused_ms: 0,
-            disconnected_standbys: standbys.clone().filter(|(report, _)| !connected.contains(&report.replica)).count()
-                as u32,
+            disconnected_standbys: disconnected as u32,
             reporting_standbys: standbys.count() as u32,
-        };
+        }
+    }
+
+    fn observations(&mut self, now: u64, probe_succeeded: bool) -> GroupObservations {
+        let evidence = self.observe_primary(now, probe_succeeded);
+
         let reports = self.reports.iter().map(|(worker, (report, received_at))| {
             let received = ReceivedReport { report: report.clone(), age_ms: now - received_at };
             (*worker, received)
         });
         let reports: BTreeMap<WorkerId, ReceivedReport> = reports.collect();
+
         self.disconnects.observe(&self.view, &reports, now);
         GroupObservations {
             reports,
@@ -143,15 +160,18 @@ impl FailoverWorld {
         if refreshes {
             self.leaders[leader].refresh_view(&newest, now);
         }
+
         let node = self.leader_node(leader);
         let primary = self.index_of(self.leaders[leader].view.primary.worker);
         let probe_succeeded =
             self.members[primary].is_serving(now) && self.is_linked(node, primary) && self.is_linked(primary, node);
         let mut observed = self.leaders[leader].observations(now, probe_succeeded);
+
         let view = self.leaders[leader].view.clone();
         if let FailoverStep::Propose(change) = self.decide(&view, &mut observed) {
             self.send(FailoverMessage::Proposal { decided_at: view.changed_at, change });
         }
+
         for index in 0..self.members.len() {
             if self.one_in(2) {
                 // Any coordinator may send the state, so some updates are several versions old.
@@ -169,7 +189,7 @@ impl FailoverWorld {
         let mut view = view.clone();
         match self.bug {
             Some(FailoverBug::FencingQuorumTooSmall) if matches!(view.phase, GroupPhase::Fencing { .. }) => {
-                view.write_quorum += 1
+                view.write_quorum += 1;
             }
             Some(FailoverBug::WipeKeepsReplicaId) | None => {}
             Some(FailoverBug::LeastAdvancedPromoted) => return self.promote_least_advanced(&view, observed),
@@ -194,6 +214,7 @@ impl FailoverWorld {
             }
             Some(_) => {}
         }
+
         next_step(&view, observed)
     }
 
@@ -201,6 +222,7 @@ impl FailoverWorld {
     fn promote_least_advanced(&self, view: &ReplicationState, observed: &GroupObservations) -> FailoverStep {
         let step = next_step(view, observed);
         let FailoverStep::Propose(ReplicationChange::Promote { .. }) = step else { return step };
+
         let fenced = observed.reports.values().map(|received| &received.report).filter(|report| {
             report.generation == view.generation
                 && report.server == PostgresState::Detached
@@ -216,31 +238,40 @@ impl FailoverWorld {
             return;
         }
 
-        let state = self.states.last().unwrap().clone();
+        let mut state = self.states.last().unwrap().clone();
         let decided_at = if self.bug == Some(FailoverBug::NoVersionCheck) { state.changed_at } else { decided_at };
-        self.catalog_version += 1;
-        let mut state = state;
         if let (Some(FailoverBug::LeavesInSyncSetFirst), ReplicationChange::SetInSync { in_sync, .. }) =
             (self.bug, &change)
         {
             // Bypass the catalog's check that the new set covers the synchronous set.
             Rc::make_mut(&mut state).synchronous_set = in_sync.clone();
         }
+
+        self.catalog_version += 1;
         let version = CatalogVersion(self.catalog_version);
         let Some(mut next) = apply_change(&state, decided_at, change.clone(), version) else { return };
-        if let (Some(FailoverBug::ForgottenGenerationReused), ReplicationChange::FenceAll { .. }) = (self.bug, &change)
-        {
+        let fences_all = matches!(change, ReplicationChange::FenceAll { .. });
+        if fences_all && self.bug == Some(FailoverBug::ForgottenGenerationReused) {
             next.generation = Generation(state.generation.0 + 1);
         }
+
+        self.count_change(&state, change);
+        self.oracle.on_state_change(&state, &next, self.now, &self.members);
+        self.copies.record(&next);
+        self.states.push(Rc::new(next));
+    }
+
+    /// Counts a change that the catalog has applied to `state`.
+    fn count_change(&mut self, state: &ReplicationState, change: ReplicationChange) {
         match change {
             ReplicationChange::Fence { preferred: Some(_) } if state.phase == GroupPhase::Steady => {
-                self.stats.isolations += 1
+                self.stats.isolations += 1;
             }
             ReplicationChange::FenceAll { .. } => self.stats.unverified_fences += 1,
             ReplicationChange::HandOver { .. } => self.stats.hand_overs += 1,
             ReplicationChange::Activate => self.stats.failovers += 1,
             ReplicationChange::SetInSync { in_sync, .. } if in_sync.is_superset(&state.in_sync) => {
-                self.stats.joins += 1
+                self.stats.joins += 1;
             }
             ReplicationChange::SetInSync { .. } => self.stats.leaves += 1,
             ReplicationChange::RecordNonces { .. } => self.stats.nonce_records += 1,
@@ -250,9 +281,6 @@ impl FailoverWorld {
             | ReplicationChange::AllowRepair { .. }
             | ReplicationChange::AcceptLoss { .. } => {}
         }
-        self.oracle.on_state_change(&state, &next, self.now, &self.members);
-        self.copies.record(&next);
-        self.states.push(Rc::new(next));
     }
 }
 

@@ -8,12 +8,13 @@
 use super::drivers::SimulatedLeader;
 use super::world::FailoverWorld;
 use crate::failover::ReplicationChange;
-use atoll_proto::internal::replication::{GroupPhase, PostgresState};
+use atoll_proto::internal::replication::{GroupPhase, PostgresState, ReplicaId};
 
 impl FailoverWorld {
     pub(super) fn inject_fault(&mut self) {
         let index = self.random_member();
         let now = self.now;
+
         match self.random_below(14) {
             0 => {
                 let in_doubt = self.members[index].stop();
@@ -54,6 +55,7 @@ impl FailoverWorld {
             member.disk_stalled_until = 0;
             member.agent_up = true;
         }
+
         let newest = self.states.last().unwrap().clone();
         self.leaders = vec![SimulatedLeader::new(newest, self.now)];
     }
@@ -65,6 +67,7 @@ impl FailoverWorld {
         let other = self.random_below(node_count) as usize;
         let isolates = self.one_in(3);
         let two_way = self.one_in(2);
+
         for node in (0..node_count as usize).filter(|node| isolates || *node == other) {
             self.cut_links.insert((one, node));
             if two_way {
@@ -90,7 +93,10 @@ impl FailoverWorld {
     fn elect_leader(&mut self) {
         let newest = self.states.last().unwrap().clone();
         let replaced = self.random_below(self.leaders.len() as u64) as usize;
-        self.leaders.iter_mut().for_each(|leader| leader.is_stale = true);
+
+        for leader in &mut self.leaders {
+            leader.is_stale = true;
+        }
         self.leaders[replaced] = SimulatedLeader::new(newest, self.now);
     }
 
@@ -105,6 +111,7 @@ impl FailoverWorld {
         } else {
             ReplicationChange::Fence { preferred: None }
         };
+
         self.propose(state.changed_at, change);
     }
 
@@ -113,6 +120,7 @@ impl FailoverWorld {
         if !self.can_lose_data(index) {
             return;
         }
+
         self.stats.wipes += 1;
         self.copies.wipe(index);
         let incarnation = self.next_incarnation();
@@ -127,6 +135,7 @@ impl FailoverWorld {
         if !self.members[index].is_restore_detectable(&newest) || !self.can_lose_data(index) {
             return;
         }
+
         self.stats.restores += 1;
         let until = self.now + 3_000 + self.random_below(3_000);
         let in_doubt = self.members[index].restore_snapshot(self.now, until);
@@ -144,7 +153,7 @@ impl FailoverWorld {
 
         let state = self.states.last().unwrap().clone();
         let lost = self.members[index].replica;
-        let is_healthy = |replica: &atoll_proto::internal::replication::ReplicaId| {
+        let is_healthy = |replica: &ReplicaId| {
             let member = &self.members[self.index_of(replica.worker)];
             member.replica == *replica
                 && !member.diverged
@@ -152,6 +161,7 @@ impl FailoverWorld {
                 && !matches!(member.server, PostgresState::Unusable { .. })
         };
         let remaining = state.in_sync.iter().filter(|replica| **replica != lost && is_healthy(replica)).count();
+
         let is_bootstrapping = state.in_sync.len() < state.write_quorum as usize;
         if is_bootstrapping
             || state.repairing.is_some()
@@ -160,6 +170,7 @@ impl FailoverWorld {
         {
             return false;
         }
+
         // Sometimes allow the loss during a promotion, when not every member has the new state yet.
         !matches!(state.phase, GroupPhase::Promoting { .. }) || self.one_in(2)
     }
@@ -168,7 +179,7 @@ impl FailoverWorld {
     /// quorum.
     pub(super) fn lacks_fencing_quorum(&self) -> bool {
         let state = self.states.last().unwrap();
-        let has_data = |replica: &&atoll_proto::internal::replication::ReplicaId| {
+        let has_data = |replica: &&ReplicaId| {
             let member = &self.members[self.index_of(replica.worker)];
             member.replica == **replica
                 && member.restored_at.is_none()

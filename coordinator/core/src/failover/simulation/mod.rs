@@ -39,6 +39,7 @@ fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
         }
     }
     println!("{} seeds: {stats:?}", seed_count());
+
     // Guard against a vacuous pass: each kind of event must have occurred often enough.
     let FailoverStats {
         acknowledged,
@@ -59,6 +60,7 @@ fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
         max_recovery_ms: _,
         needs_operator,
     } = stats;
+
     let minimums = [(acknowledged, 50), (in_doubt, 5), (failovers, 1), (joins, 1), (standby_renewals, 1)];
     assert!(needs_operator <= seed_count() / 1_000, "{needs_operator}");
     assert!(nonce_records > seed_count() && restores > seed_count() / 20, "{nonce_records} {restores}");
@@ -88,6 +90,7 @@ fn is_detected(bug: FailoverBug) -> bool {
     if let Some((seed, error)) = &found {
         println!("{bug:?}: seed {seed}: {error}");
     }
+
     found.is_some()
 }
 

@@ -50,19 +50,22 @@ impl SafetyOracle {
         let PendingCommit { write, end_lsn: _, started_at } = commit;
         let replica = acknowledger.replica;
         let generation = acknowledger.generation();
+
         if *self.primaries.entry(generation).or_insert(replica) != replica {
             self.record_violation(format!(
                 "two primaries acknowledged writes at generation {generation}; the second is {replica:?}"
             ));
         }
-        if let Some((newer, activated_at)) =
-            self.activations.iter().find(|(newer, activated_at)| *newer > generation && started_at > *activated_at)
-        {
+
+        let superseded =
+            self.activations.iter().find(|(newer, activated_at)| *newer > generation && started_at > *activated_at);
+        if let Some((newer, activated_at)) = superseded {
             self.record_violation(format!(
                 "write {write} of generation {generation} started at {started_at} ms, after {newer} was \
                  activated at {activated_at} ms"
             ));
         }
+
         self.acknowledged.insert(write);
         let replaced = state.phase == GroupPhase::Steady && state.generation > generation;
         let primary = members.iter().find(|member| replaced && member.replica == state.primary);
@@ -85,14 +88,17 @@ impl SafetyOracle {
         if after.generation < before.generation {
             self.record_violation("the generation decreased".to_owned());
         }
+
         if let GroupPhase::Promoting { .. } = after.phase {
             self.promoted_at = now;
             self.promotions.entry(after.generation).or_insert(now);
         }
+
         let is_activation = after.phase == GroupPhase::Steady && matches!(before.phase, GroupPhase::Promoting { .. });
         if !is_activation {
             return;
         }
+
         self.activations.push((after.generation, now));
         if let Some(primary) = members.iter().find(|member| member.replica == after.primary)
             && !self.is_exempt(primary)
@@ -114,6 +120,7 @@ impl SafetyOracle {
         if state.phase != GroupPhase::Steady || state.primary != member.replica {
             return None;
         }
+
         self.promotions.range(Generation(state.generation.0 + 1)..).next().map(|(_, chosen_at)| *chosen_at)
     }
 
@@ -145,7 +152,9 @@ impl SafetyOracle {
 
     /// Checks property 5.
     pub(super) fn check_final_state(&mut self, members: &[SimulatedMember]) {
-        members.iter().for_each(|member| self.check_has_all_writes(member, "the recovered member"));
+        for member in members {
+            self.check_has_all_writes(member, "the recovered member");
+        }
     }
 
     fn check_has_all_writes(&mut self, member: &SimulatedMember, role: &str) {

@@ -95,13 +95,11 @@ impl SimulatedMember {
     pub(super) fn new(worker: u64, state: &Rc<ReplicationState>) -> Self {
         let replica = ReplicaId { worker: WorkerId(worker), incarnation: Incarnation(1) };
         let is_primary = state.primary == replica;
+        let first_record = WalRecord { generation: Generation(1), id: 0, write: None };
+
         Self {
             replica,
-            wal: if is_primary {
-                vec![WalRecord { generation: Generation(1), id: 0, write: None }]
-            } else {
-                Vec::new()
-            },
+            wal: if is_primary { vec![first_record] } else { Vec::new() },
             flushed: usize::from(is_primary),
             server: if is_primary { PostgresState::Primary } else { PostgresState::Unusable { can_rewind: false } },
             synchronous_set: None,
@@ -157,6 +155,7 @@ impl SimulatedMember {
             PostgresState::Detached | PostgresState::Following { .. } | PostgresState::Primary => self.is_running(now),
             PostgresState::Stopped { .. } | PostgresState::Unusable { .. } => false,
         };
+
         let generation = self.wal[..self.flushed].last()?.generation;
         is_known.then_some(WalPosition { generation, lsn: Lsn(self.flushed as u64) })
     }
@@ -177,11 +176,12 @@ impl SimulatedMember {
         if now < self.disk_stalled_until && self.state.as_ref() != Some(received) {
             return;
         }
+
         self.lease_renewed_at = lease_renewed_at.unwrap_or(self.lease_renewed_at);
         self.has_leader_contact |= lease_renewed_at.is_some();
-        if should_accept_state(self.state.as_deref(), received, self.replica)
-            || bug == Some(FailoverBug::StaleStateAccepted)
-        {
+
+        let is_accepted = should_accept_state(self.state.as_deref(), received, self.replica);
+        if is_accepted || bug == Some(FailoverBug::StaleStateAccepted) {
             let random = if bug == Some(FailoverBug::NonceNotRandom) { 0 } else { random };
             self.nonces = self.nonces.advance(received, self.replica, random);
             self.state = Some(received.clone());
@@ -220,6 +220,7 @@ impl SimulatedMember {
             lease_expired: now - self.lease_renewed_at.max(self.standby_renewed_at) > LEASE_MS,
             has_leader_contact: self.has_leader_contact,
         };
+
         let action = next_action(state, &local);
         match &action {
             MemberAction::Detach if bug == Some(FailoverBug::FencedMemberStreams) && self.should_be_fenced(state) => {
@@ -295,6 +296,7 @@ impl SimulatedMember {
             MemberAction::Rewind { .. } => self.start_overwrite(PostgresState::Unusable { can_rewind: true }),
             MemberAction::BaseBackup { .. } => self.start_overwrite(PostgresState::Unusable { can_rewind: false }),
         }
+
         Vec::new()
     }
 
@@ -303,6 +305,7 @@ impl SimulatedMember {
         if self.server != server {
             self.wal.truncate(self.wal.len() / 2);
         }
+
         self.flushed = self.wal.len();
         self.server = server;
     }
@@ -326,6 +329,7 @@ impl SimulatedMember {
             PostgresState::Detached | PostgresState::Following { .. } => PostgresState::Stopped { standby: true },
             PostgresState::Stopped { .. } | PostgresState::Unusable { .. } => self.server,
         };
+
         self.pending_commits.drain(..).map(|commit| commit.write).collect()
     }
 
@@ -339,6 +343,7 @@ impl SimulatedMember {
     pub(super) fn wipe(&mut self, incarnation: u64, bug: Option<FailoverBug>) -> Vec<u64> {
         let in_doubt = self.stop();
         self.replace_data(Vec::new(), incarnation, bug);
+
         self.server = PostgresState::Unusable { can_rewind: false };
         self.state = None;
         self.barrier = None;
@@ -347,21 +352,19 @@ impl SimulatedMember {
     }
 
     pub(super) fn take_snapshot(&mut self) {
-        let Some(state) = self.state.clone().filter(|_| !matches!(self.server, PostgresState::Unusable { .. })) else {
+        if matches!(self.server, PostgresState::Unusable { .. }) || self.restored_at.is_some() {
             return;
-        };
-        if self.restored_at.is_none() {
-            let wal = self.wal[..self.flushed].to_vec();
-            let synchronous_set = self.synchronous_set.clone();
-            self.snapshot = Some(DiskSnapshot {
-                replica: self.replica,
-                wal,
-                server: self.server,
-                synchronous_set,
-                state,
-                nonces: self.nonces,
-            });
         }
+        let Some(state) = self.state.clone() else { return };
+
+        self.snapshot = Some(DiskSnapshot {
+            replica: self.replica,
+            wal: self.wal[..self.flushed].to_vec(),
+            server: self.server,
+            synchronous_set: self.synchronous_set.clone(),
+            state,
+            nonces: self.nonces,
+        });
     }
 
     /// Returns true if the snapshot is of the current incarnation, and old enough for its nonces to
@@ -381,6 +384,7 @@ impl SimulatedMember {
     pub(super) fn restore_snapshot(&mut self, now: u64, until: u64) -> Vec<u64> {
         let in_doubt = self.stop();
         let snapshot = self.snapshot.clone().unwrap();
+
         self.flushed = snapshot.wal.len();
         self.wal = snapshot.wal;
         self.synchronous_set = snapshot.synchronous_set;
@@ -391,8 +395,10 @@ impl SimulatedMember {
             }
             _ => PostgresState::Stopped { standby: true },
         };
+
         self.state = Some(snapshot.state);
         self.nonces = snapshot.nonces;
+
         self.restored_at = Some(now);
         self.paused_until = until;
         self.agent_paused_until = until;
@@ -426,16 +432,16 @@ impl SimulatedMember {
         let state = self.state.as_ref().filter(|_| self.is_agent_running(now))?;
         let mut server = self.server;
         let mut position = self.position(now);
+
         let is_fenced = state.phase != GroupPhase::Steady;
-        if bug == Some(FailoverBug::FencedMemberStreams)
-            && is_fenced
-            && matches!(server, PostgresState::Following { .. })
-        {
+        let is_following = matches!(server, PostgresState::Following { .. });
+        if bug == Some(FailoverBug::FencedMemberStreams) && is_fenced && is_following {
             server = PostgresState::Detached;
         }
         if bug == Some(FailoverBug::ComparesLsnOnly) && server == PostgresState::Detached {
             position = position.map(|position| WalPosition { generation: Generation(1), ..position });
         }
+
         let connected = self.acked.iter().filter(|(_, (_, acked_at))| now - acked_at < CONNECTION_TIMEOUT_MS);
         let streaming = connected.clone().map(|(replica, _)| *replica).collect();
         let mut caught_up = BTreeSet::new();
@@ -446,21 +452,22 @@ impl SimulatedMember {
                 .map(|(replica, _)| *replica)
                 .collect();
         }
+
+        let barrier = self.barrier.filter(|_| server == PostgresState::Primary);
+        let disconnected =
+            matches!(server, PostgresState::Following { .. }) && now - self.connected_at > CONNECTION_TIMEOUT_MS;
+
         Some(MemberReport {
             replica: self.replica,
             generation: state.generation,
             server,
             position,
             needs_repair: self.diverged,
-            synchronous_set_version: self
-                .barrier
-                .filter(|_| server == PostgresState::Primary)
-                .map(|(version, _)| version),
+            synchronous_set_version: barrier.map(|(version, _)| version),
             streaming,
             caught_up,
             age_ms: 0,
-            disconnected: matches!(server, PostgresState::Following { .. })
-                && now - self.connected_at > CONNECTION_TIMEOUT_MS,
+            disconnected,
             shutting_down: false,
             restore_nonce: Some(self.nonces.current).filter(|_| !matches!(server, PostgresState::Unusable { .. })),
             restored: self.is_restored(state, bug),

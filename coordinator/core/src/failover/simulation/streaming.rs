@@ -22,6 +22,7 @@ impl FailoverWorld {
         if !self.members[to].is_serving(self.now) || self.now < self.members[to].disk_stalled_until {
             return;
         }
+
         let retry = if self.in_doubt.is_empty() || !self.one_in(4) {
             None
         } else {
@@ -31,20 +32,24 @@ impl FailoverWorld {
             Some(position) => self.in_doubt.swap_remove(position),
             None => self.next_id(),
         };
+
         let id = self.next_id();
         let now = self.now;
         let member = &mut self.members[to];
         let already_applied = retry.is_some() && member.has_write(write);
         let generation = member.generation();
-        if !(already_applied && self.bug == Some(FailoverBug::RetrySkipsWait)) {
-            // Even a retry that finds its write already applied must write WAL. Otherwise its
-            // commit would not wait for the standbys.
-            member.append(generation, id, Some(write));
-            let lsn = member.wal.len();
-            return member.pending_commits.push(PendingCommit { write, end_lsn: lsn, started_at: now });
+
+        if already_applied && self.bug == Some(FailoverBug::RetrySkipsWait) {
+            let commit = PendingCommit { write, end_lsn: member.wal.len(), started_at: now };
+            self.acknowledge(to, commit);
+            return;
         }
-        let commit = PendingCommit { write, end_lsn: member.wal.len(), started_at: now };
-        self.acknowledge(to, commit);
+
+        // Even a retry that finds its write already applied must write WAL. Otherwise its commit would
+        // not wait for the standbys.
+        member.append(generation, id, Some(write));
+        let end_lsn = member.wal.len();
+        member.pending_commits.push(PendingCommit { write, end_lsn, started_at: now });
     }
 
     fn acknowledge(&mut self, index: usize, commit: PendingCommit) {
@@ -55,24 +60,24 @@ impl FailoverWorld {
     /// Acknowledges the commits that `write_quorum - 1` synchronous standbys have flushed.
     pub(super) fn release_commits(&mut self, index: usize) {
         let member = &self.members[index];
-        let Some(synchronous_set) = member
-            .synchronous_set
-            .as_ref()
-            .filter(|_| member.is_serving(self.now) && !member.pending_commits.is_empty())
-        else {
+        let Some(synchronous_set) = &member.synchronous_set else { return };
+        if !member.is_serving(self.now) || member.pending_commits.is_empty() {
             return;
-        };
+        }
+
         let needed = self.states[0].write_quorum as usize - 1;
         let counted =
             member.acked.iter().filter(|(replica, _)| synchronous_set.contains(replica) && **replica != member.replica);
         let mut flush_lsns: Vec<usize> = counted.map(|(_, (lsn, _))| *lsn).collect();
         flush_lsns.sort_unstable_by(|a, b| b.cmp(a));
         let Some(lsn) = flush_lsns.get(needed - 1).copied() else { return };
-        let (released, waiting) =
-            member.pending_commits.iter().partition(|commit: &&PendingCommit| commit.end_lsn <= lsn);
-        let released: Vec<PendingCommit> = released;
+
+        let (released, waiting): (Vec<PendingCommit>, Vec<PendingCommit>) =
+            member.pending_commits.iter().copied().partition(|commit| commit.end_lsn <= lsn);
         self.members[index].pending_commits = waiting;
-        released.into_iter().for_each(|commit| self.acknowledge(index, commit));
+        for commit in released {
+            self.acknowledge(index, commit);
+        }
     }
 
     /// Cancels a commit's wait for synchronous replication. The commit stays in the primary's WAL,
@@ -83,6 +88,7 @@ impl FailoverWorld {
         if self.bug == Some(FailoverBug::CancelledWaitAcknowledged) {
             return self.acknowledge(index, commit);
         }
+
         self.mark_in_doubt(vec![commit.write]);
     }
 
@@ -99,16 +105,19 @@ impl FailoverWorld {
             && self.members[index].is_running(self.now)
             && self.is_linked(index, from)
             && self.is_linked(from, index);
+
         if connected && from != index {
             self.members[index].connected_at = self.now;
             self.receive(index, from);
         }
+
         let flushes = self.one_in(2);
         let acks_unflushed = self.bug == Some(FailoverBug::UnflushedWalAcknowledged);
         let member = &mut self.members[index];
         if flushes && member.is_running(self.now) && self.now >= member.disk_stalled_until {
             member.flushed = member.wal.len();
         }
+
         if connected && from != index && !self.members[index].diverged {
             let member = &self.members[index];
             let lsn = if acks_unflushed { member.wal.len() } else { member.flushed };
@@ -129,6 +138,7 @@ impl FailoverWorld {
         let wal = &self.members[from].wal;
         let is_prefix = lsn == 0 || wal.get(lsn - 1) == self.members[index].wal.last();
         let records: Vec<_> = wal[lsn.min(wal.len())..(lsn + batch_size).min(wal.len())].to_vec();
+
         let member = &mut self.members[index];
         member.diverged = !is_prefix;
         if is_prefix {
@@ -155,19 +165,22 @@ impl FailoverWorld {
         let source = &self.members[from];
         let is_primary =
             source.replica == primary && source.is_serving(self.now) && source.generation() == expected_generation;
+
         if !is_primary || !self.is_linked(index, from) || !self.is_linked(from, index) || !completes {
             return;
         }
+
         let wal = source.wal.clone();
         if !is_rewind {
             let incarnation = self.next_incarnation();
             return self.members[index].replace_data(wal, incarnation, self.bug);
         }
+
         self.stats.rewinds += 1;
-        if !self.one_in(6) {
-            self.members[index].finish_repair(wal)
+        if self.one_in(6) {
+            self.members[index].server = PostgresState::Unusable { can_rewind: false };
         } else {
-            self.members[index].server = PostgresState::Unusable { can_rewind: false }
+            self.members[index].finish_repair(wal);
         }
     }
 
@@ -192,9 +205,11 @@ impl FailoverWorld {
             let has_role = if member.replica == state.primary { is_serving } else { is_following };
             has_role && state.in_sync.contains(&member.replica)
         };
+
         let primary = &self.members[self.index_of(state.primary.worker)];
         let has_primary_wal =
             |member: &SimulatedMember| member.wal == primary.wal && member.flushed == member.wal.len();
+
         state.phase == GroupPhase::Steady
             && state.synchronous_set == state.in_sync
             && state.repairing.is_none()

@@ -12,7 +12,9 @@ use super::drivers::SimulatedLeader;
 use super::oracle::SafetyOracle;
 use super::servers::SimulatedMember;
 use crate::failover::ReplicationChange;
-use atoll_proto::internal::replication::{Incarnation, MemberAction, MemberReport, ReplicaId, ReplicationState};
+use atoll_proto::internal::replication::{
+    Incarnation, MemberAction, MemberReport, PostgresState, ReplicaId, ReplicationState,
+};
 use atoll_proto::{CatalogVersion, WorkerId};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -231,6 +233,7 @@ impl FailoverWorld {
         let workers = (1..=count).map(WorkerId).collect();
         let primary = ReplicaId { worker: WorkerId(1), incarnation: Incarnation(1) };
         let initial = Rc::new(ReplicationState::initial(primary, workers, write_quorum, CatalogVersion(1)));
+
         Self {
             rng_state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678_9abc_def1,
             bug,
@@ -258,6 +261,7 @@ impl FailoverWorld {
         for _ in 0..FAULT_STEPS {
             self.step()?;
         }
+
         self.healed = true;
         if self.refounds_group {
             return self.refound_group().map(|()| self.stats);
@@ -273,10 +277,12 @@ impl FailoverWorld {
             }
             self.step()?;
         }
+
         if self.lacks_fencing_quorum() {
             self.stats.needs_operator = 1;
             return Ok(self.stats);
         }
+
         let servers: Vec<_> =
             self.members.iter().map(|member| (member.replica, member.server, member.diverged)).collect();
         Err(format!("{STUCK_PREFIX}: {:?} {servers:?}", self.states.last().unwrap()))
@@ -319,6 +325,7 @@ impl FailoverWorld {
 
     fn step(&mut self) -> Result<(), String> {
         self.now += self.random_below(20);
+
         match self.random_below(100) {
             0..15 => self.step_leader(),
             15..35 => (0..4).for_each(|_| self.deliver()),
@@ -338,6 +345,7 @@ impl FailoverWorld {
             99 => (0..3).for_each(|_| self.compare_copy()),
             _ => {}
         }
+
         self.oracle.violation.take().map_or(Ok(()), Err)
     }
 
@@ -345,10 +353,12 @@ impl FailoverWorld {
     pub(super) fn step_agent(&mut self, index: usize) {
         let id = self.next_id();
         self.stats.standby_renewals += u64::from(self.members[index].renew_lease_from_standbys(self.now, self.bug));
+
         let mut action = self.members[index].next_agent_action(self.now, self.bug);
         if action.as_ref().is_some_and(|action| self.check_lineage(index, action)) {
             action = self.members[index].next_agent_action(self.now, self.bug);
         }
+
         if let Some(action) = &action {
             self.oracle.on_agent_action(&self.members[index], action, self.now);
         }
@@ -368,13 +378,11 @@ impl FailoverWorld {
                 self.mark_in_doubt(in_doubt);
             }
         }
-        let report = self.members[index].report(self.now, self.bug);
+
+        let Some(report) = self.members[index].report(self.now, self.bug) else { return };
         for leader in 0..self.leaders.len() {
-            if let Some(report) = report.clone() {
-                let to = self.leader_node(leader);
-                let report = Box::new(report);
-                self.send(FailoverMessage::Report { from: index, to, report });
-            }
+            let to = self.leader_node(leader);
+            self.send(FailoverMessage::Report { from: index, to, report: Box::new(report.clone()) });
         }
     }
 
@@ -387,9 +395,10 @@ impl FailoverWorld {
             FailoverMessage::StateUpdate { to, .. } => *to != index,
             FailoverMessage::Report { .. } | FailoverMessage::Proposal { .. } => true,
         });
-        self.members.iter_mut().for_each(|member| {
+
+        for member in &mut self.members {
             member.acked.remove(&replica);
-        });
+        }
     }
 
     /// Drops the messages to and from coordinators, which have all stopped.
@@ -402,6 +411,7 @@ impl FailoverWorld {
             let lost = self.random_below(MAX_IN_FLIGHT as u64) as usize;
             self.network.swap_remove(lost);
         }
+
         self.network.push((message, self.now));
     }
 
@@ -410,6 +420,7 @@ impl FailoverWorld {
         if self.network.is_empty() {
             return;
         }
+
         let index = self.random_below(self.network.len() as u64) as usize;
         let (message, sent_at) = self.network.swap_remove(index);
         if !self.healed && self.one_in(8) {
@@ -418,6 +429,7 @@ impl FailoverWorld {
         if !self.healed && self.one_in(10) {
             self.network.push((message.clone(), sent_at));
         }
+
         if let FailoverMessage::StateUpdate { to, .. } | FailoverMessage::FlushAck { to, .. } = &message {
             self.oracle.on_delivery(&self.members[*to], sent_at, self.now);
         }
@@ -426,6 +438,7 @@ impl FailoverWorld {
                 if !self.stores_change(to, &state) {
                     return;
                 }
+
                 let random = self.next_id();
                 let lease_renewed_at = confirmed.then_some(self.now);
                 self.members[to].receive_state(&state, self.now, lease_renewed_at, random, self.bug);
@@ -449,5 +462,5 @@ impl FailoverWorld {
 
 /// Returns true if the member has already started a rewind (`can_rewind`) or a base backup.
 fn is_overwriting(member: &SimulatedMember, can_rewind: bool) -> bool {
-    member.server == atoll_proto::internal::replication::PostgresState::Unusable { can_rewind }
+    member.server == PostgresState::Unusable { can_rewind }
 }
