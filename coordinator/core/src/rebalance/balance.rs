@@ -7,7 +7,7 @@
 
 use super::plan::PlanStep;
 use super::utilization::Utilization;
-use super::{BalancePolicy, GroupAvailability, PlannerInput};
+use super::{BalancePolicy, GroupAvailability, PlannerGroup, PlannerInput};
 use atoll_proto::api::rebalance::{GroupParticipation, MoveReason};
 use atoll_proto::{GroupId, Namespace, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,7 +55,7 @@ pub(super) fn group_participation(
     input: &PlannerInput,
     policy: BalancePolicy,
 ) -> BTreeMap<GroupId, GroupParticipation> {
-    let participation = |(id, group): (&GroupId, &super::PlannerGroup)| {
+    let participation = |(id, group): (&GroupId, &PlannerGroup)| {
         let participation = match group.availability {
             GroupAvailability::Active | GroupAvailability::TargetOnly => GroupParticipation::Active,
             GroupAvailability::Draining => GroupParticipation::Draining,
@@ -64,15 +64,15 @@ pub(super) fn group_participation(
         (*id, participation)
     };
     let mut by_group: BTreeMap<GroupId, GroupParticipation> = input.groups.iter().map(participation).collect();
+
     for shard in input.shards.values().filter(|shard| shard.load(policy).is_none()) {
         for group in [shard.group, shard.final_group()] {
-            if let Some(participation) =
-                by_group.get_mut(&group).filter(|participation| **participation == GroupParticipation::Active)
-            {
+            if let Some(participation @ GroupParticipation::Active) = by_group.get_mut(&group) {
                 *participation = GroupParticipation::Uncounted;
             }
         }
     }
+
     by_group
 }
 
@@ -80,21 +80,28 @@ impl BalanceState {
     /// Creates the initial state, in which moves in progress count as completed.
     pub(super) fn new(input: &PlannerInput, policy: BalancePolicy) -> Self {
         let mut balance = Self { assumed_load: mean_shard_load(input, policy), ..Self::default() };
+
         for (id, participation) in group_participation(input, policy) {
-            if participation != GroupParticipation::Unreachable {
-                let utilization = Utilization { load: 0, capacity: input.groups[&id].capacity.max(1) };
-                let draining = participation == GroupParticipation::Draining;
-                let counted = participation != GroupParticipation::Uncounted;
-                let can_be_source = input.groups[&id].availability != GroupAvailability::TargetOnly;
-                balance
-                    .groups
-                    .insert(id, GroupEntry { utilization, draining, counted, can_be_source, movable: BTreeSet::new() });
+            if participation == GroupParticipation::Unreachable {
+                continue;
             }
+
+            let group = &input.groups[&id];
+            let entry = GroupEntry {
+                utilization: Utilization { load: 0, capacity: group.capacity.max(1) },
+                draining: participation == GroupParticipation::Draining,
+                counted: participation != GroupParticipation::Uncounted,
+                can_be_source: group.availability != GroupAvailability::TargetOnly,
+                movable: BTreeSet::new(),
+            };
+            balance.groups.insert(id, entry);
         }
+
         for (id, shard) in &input.shards {
             let Some(entry) = balance.groups.get_mut(&shard.final_group()) else { continue };
             let load = shard.load(policy).unwrap_or(balance.assumed_load);
             entry.utilization = entry.utilization.with(load);
+
             if let Some(tenant) = input.tenants.get(id).filter(|tenant| tenant.dedicated_shards > 1) {
                 balance.spread_shards.insert(*id, (tenant.namespace.clone(), shard.final_group()));
             }
@@ -102,6 +109,7 @@ impl BalanceState {
                 entry.movable.insert((load, *id));
             }
         }
+
         balance.reset_candidates();
         balance
     }
@@ -120,6 +128,7 @@ impl BalanceState {
         self.candidates.clear();
         self.total_load = 0;
         self.total_capacity = 0;
+
         for (id, GroupEntry { utilization, .. }) in self.groups.iter().filter(|(_, entry)| is_candidate(entry)) {
             self.candidates.entry(utilization.capacity).or_default().insert((utilization.load, *id));
             self.total_load += u128::from(utilization.load);
@@ -141,6 +150,7 @@ impl BalanceState {
         let shards =
             draining.flat_map(|(group, entry)| entry.movable.iter().map(|(load, shard)| (*load, *shard, *group)));
         let mut shards: Vec<(u64, ShardId, GroupId)> = shards.collect();
+
         shards.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.cmp(&b.1)));
         shards
     }
@@ -192,6 +202,7 @@ impl BalanceState {
             let fuller = others.take_while(|(_, group)| self.groups[group].utilization > self.groups[&to].utilization);
             fuller.filter_map(|(_, from)| self.best_move_between(*from, to, MoveReason::TooEmpty)).next()
         };
+
         let steps = self.candidates.values().filter_map(best_in_class);
         steps.max_by_key(|step| (self.groups[&step.from].utilization, step.from))
     }
@@ -210,22 +221,27 @@ impl BalanceState {
         if !self.joins_siblings(&step) {
             return step;
         }
+
         let source = &self.groups[&step.from];
         let margin = step.load / SIMILAR_LOAD_DIVISOR;
         let similar_loads = (step.load - margin, ShardId(0))..=(step.load.saturating_add(margin), ShardId(u32::MAX));
+
         // A drain moves all shards anyway, and a group that is too empty must stay the target.
         let other_shards = source.movable.range(similar_loads).filter(|_| step.reason != MoveReason::Drain);
         let other_shards = other_shards.map(|&(load, shard)| PlanStep { load, shard, ..step });
+
         let target_after = |step: &PlanStep| self.groups[&step.to].utilization.with(step.load);
         let limit = target_after(&step).with(target_after(&step).load / SIMILAR_LOAD_DIVISOR);
         let other_targets = self.candidates.values().flatten().map(|&(_, to)| PlanStep { to, ..step });
         let other_targets =
             other_targets.filter(|other| step.reason != MoveReason::TooEmpty && target_after(other) <= limit);
+
         let is_useful = |other: &PlanStep| {
             let fuller = source.utilization.without(other.load).max(target_after(other));
             step.reason == MoveReason::Drain
                 || (self.improves(other) && is_worthwhile(source.utilization, fuller, other.load))
         };
+
         let mut alternatives = other_shards.chain(other_targets);
         alternatives.find(|other| !self.joins_siblings(other) && is_useful(other)).unwrap_or(step)
     }
@@ -242,24 +258,31 @@ impl BalanceState {
         if let Some((_, group)) = self.spread_shards.get_mut(&shard) {
             *group = to;
         }
-        for (group, is_source) in [(from, true), (to, false)] {
-            let entry = self.groups.get_mut(&group).expect("planned moves involve only reachable groups");
-            let before = entry.utilization;
-            if is_source {
-                entry.movable.remove(&(load, shard));
-                entry.utilization = before.without(load);
-            } else {
-                if entry.can_be_source {
-                    entry.movable.insert((load, shard));
-                }
-                entry.utilization = before.with(load);
-                entry.counted &= counted;
+
+        self.update_group(from, |source| {
+            source.movable.remove(&(load, shard));
+            source.utilization = source.utilization.without(load);
+        });
+
+        self.update_group(to, |target| {
+            if target.can_be_source {
+                target.movable.insert((load, shard));
             }
-            let after = entry.utilization;
-            if self.remove_candidate(group, before) {
-                self.candidates.entry(after.capacity).or_default().insert((after.load, group));
-                self.total_load = self.total_load + u128::from(after.load) - u128::from(before.load);
-            }
+            target.utilization = target.utilization.with(load);
+            target.counted &= counted;
+        });
+    }
+
+    /// Changes a group's entry, and keeps `candidates` and the total load consistent with the change.
+    fn update_group(&mut self, group: GroupId, change: impl FnOnce(&mut GroupEntry)) {
+        let entry = self.groups.get_mut(&group).expect("planned moves involve only reachable groups");
+        let before = entry.utilization;
+        change(entry);
+        let after = entry.utilization;
+
+        if self.remove_candidate(group, before) {
+            self.candidates.entry(after.capacity).or_default().insert((after.load, group));
+            self.total_load = self.total_load + u128::from(after.load) - u128::from(before.load);
         }
     }
 
@@ -289,13 +312,16 @@ impl BalanceState {
         let source = &self.groups[&from];
         let target = self.groups[&to].utilization;
         let equalizing = equalizing_load(source.utilization, target)?;
+
         // The best shard is one of the two whose loads are nearest to the equalizing load.
         let below = source.movable.range(..=(equalizing, ShardId(u32::MAX))).next_back();
         let above = source.movable.range((equalizing.saturating_add(1), ShardId(0))..).next();
+
         let steps = [below, above].into_iter().flatten().map(|(load, shard)| {
             let fuller = source.utilization.without(*load).max(target.with(*load));
             (fuller, PlanStep { shard: *shard, load: *load, counted: true, from, to, reason })
         });
+
         let worthwhile =
             steps.filter(|(fuller, step)| self.improves(step) && is_worthwhile(source.utilization, *fuller, step.load));
         worthwhile.min_by_key(|(fuller, step)| (*fuller, step.load)).map(|(_, step)| step)
@@ -305,8 +331,13 @@ impl BalanceState {
 /// Returns the mean load of the counted shards, at least 1. If none is counted, every shard has a
 /// load of 1, so shards are distributed by count.
 fn mean_shard_load(input: &PlannerInput, policy: BalancePolicy) -> u64 {
-    let loads = input.shards.values().filter_map(|shard| shard.load(policy));
-    let (sum, count) = loads.fold((0_u128, 0_u128), |(sum, count), load| (sum + u128::from(load), count + 1));
+    let mut sum = 0_u128;
+    let mut count = 0_u128;
+    for load in input.shards.values().filter_map(|shard| shard.load(policy)) {
+        sum += u128::from(load);
+        count += 1;
+    }
+
     u64::try_from(sum / count.max(1)).unwrap_or(u64::MAX).max(1)
 }
 
@@ -316,6 +347,7 @@ fn equalizing_load(from: Utilization, to: Utilization) -> Option<u64> {
     let from_scaled = u128::from(from.load) * u128::from(to.capacity);
     let to_scaled = u128::from(to.load) * u128::from(from.capacity);
     let total_capacity = u128::from(from.capacity) + u128::from(to.capacity);
+
     let equalizing = from_scaled.checked_sub(to_scaled).filter(|difference| *difference > 0)? / total_capacity;
     Some(u64::try_from(equalizing).unwrap_or(u64::MAX))
 }

@@ -18,11 +18,13 @@ pub(super) fn estimate_cost(shards: impl Iterator<Item = (u64, u64)>) -> MoveCos
         write_pause_ms_max: MAX_WRITE_PAUSE_MS,
         ..MoveCost::default()
     };
+
     for (rows, bytes) in shards {
         cost.moves += 1;
         cost.rows += rows;
         cost.bytes += bytes;
     }
+
     let seconds = f64::from(cost.moves) * MOVE_OVERHEAD_SECONDS + cost.bytes as f64 / BYTES_PER_SECOND;
     cost.minutes = seconds / 60.0;
     cost

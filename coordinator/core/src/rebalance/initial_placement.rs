@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 pub fn initial_placement(shard_count: u32, capacities: &BTreeMap<GroupId, u32>) -> BTreeMap<ShardId, GroupId> {
     let mut assigned: BTreeMap<GroupId, u64> = capacities.keys().map(|group| (*group, 0)).collect();
     let mut placement = BTreeMap::new();
+
     for shard in 0..shard_count {
         // Compare (assigned + 1) / capacity without division: a/b < c/d if a*d < c*b.
         let least_full = capacities.iter().min_by(|(a, a_capacity), (b, b_capacity)| {
@@ -19,9 +20,11 @@ pub fn initial_placement(shard_count: u32, capacities: &BTreeMap<GroupId, u32>) 
             a_load.cmp(&b_load).then(a.cmp(b))
         });
         let Some((group, _)) = least_full else { break };
+
         *assigned.entry(*group).or_default() += 1;
         placement.insert(ShardId(shard), *group);
     }
+
     placement
 }
 

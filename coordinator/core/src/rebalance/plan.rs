@@ -75,14 +75,17 @@ pub fn plan(input: &PlannerInput, policy: BalancePolicy) -> MovePlan {
         let steps = drains.into_iter().map(|step| PlanStep { load: 0, ..step }).collect();
         return finish_plan(input, policy, BalanceState::new(input, policy), steps);
     }
+
     let policy = if has_no_load { policy.by_count() } else { policy };
     let start = BalanceState::new(input, policy);
     let mut balance = start.clone();
     let mut steps = plan_drains(&mut balance, |shard| input.shards[&shard].load(policy).is_some());
+
     // Balancing always terminates. This limit only caps cases that would take very long, and a
     // capped plan may leave moves for the next one.
     let max_steps = steps.len() + 2 * input.shards.len();
     balance_groups(&mut balance, policy, &mut steps, max_steps);
+
     let steps = collapse_repeated_moves(&start, steps);
     finish_plan(input, policy, start, steps)
 }
@@ -93,6 +96,7 @@ fn finish_plan(input: &PlannerInput, policy: BalancePolicy, start: BalanceState,
         None => (steps, Vec::new()),
         Some(_) => (Vec::new(), steps),
     };
+
     let moves = steps.iter().map(|PlanStep { shard, from, to, .. }| ShardMove { shard: *shard, from: *from, to: *to });
     MovePlan { moves: moves.collect(), report: build_report(input, policy, start, &steps, &blocked_steps) }
 }
@@ -100,6 +104,7 @@ fn finish_plan(input: &PlannerInput, policy: BalancePolicy, start: BalanceState,
 fn plan_drains(balance: &mut BalanceState, is_counted: impl Fn(ShardId) -> bool) -> Vec<PlanStep> {
     let mut steps = Vec::new();
     balance.select_drain_targets();
+
     for (load, shard, from) in balance.shards_to_drain() {
         let Some(to) = balance.least_full_after(load) else { break };
         let step = PlanStep { shard, load, counted: is_counted(shard), from, to, reason: MoveReason::Drain };
@@ -107,6 +112,7 @@ fn plan_drains(balance: &mut BalanceState, is_counted: impl Fn(ShardId) -> bool)
         balance.apply(&step);
         steps.push(step);
     }
+
     steps
 }
 
@@ -114,11 +120,13 @@ fn balance_groups(balance: &mut BalanceState, policy: BalancePolicy, steps: &mut
     loop {
         let before = steps.len();
         balance.reset_candidates();
+
         while let Some(step) = next_step(balance, policy).filter(|_| steps.len() < max_steps) {
             let step = balance.keep_siblings_apart(step);
             balance.apply(&step);
             steps.push(step);
         }
+
         if steps.len() == before || steps.len() >= max_steps {
             return;
         }
@@ -137,6 +145,7 @@ fn next_step(balance: &mut BalanceState, policy: BalancePolicy) -> Option<PlanSt
             }
             continue;
         }
+
         let emptiest = balance.emptiest()?;
         if !balance.is_too_empty(emptiest, policy) {
             return None;
@@ -157,12 +166,14 @@ fn collapse_repeated_moves(start: &BalanceState, steps: Vec<PlanStep>) -> Vec<Pl
     if final_targets.len() == steps.len() {
         return steps;
     }
+
     let mut visited = BTreeSet::new();
     let first_steps = steps.iter().filter(|step| visited.insert(step.shard));
     let collapsed = first_steps
         .map(|step| PlanStep { to: final_targets[&step.shard], ..*step })
         .filter(|step| step.from != step.to);
     let collapsed: Vec<PlanStep> = collapsed.collect();
+
     let mut balance = start.clone();
     for step in &collapsed {
         if step.reason != MoveReason::Drain && !balance.improves(step) {
@@ -170,6 +181,7 @@ fn collapse_repeated_moves(start: &BalanceState, steps: Vec<PlanStep>) -> Vec<Pl
         }
         balance.apply(step);
     }
+
     collapsed
 }
 

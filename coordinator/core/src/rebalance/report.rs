@@ -37,8 +37,11 @@ pub(super) fn build_report(
     blocked_steps: &[PlanStep],
 ) -> RebalanceReport {
     let mut end = start.clone();
-    steps.iter().for_each(|step| end.apply(step));
+    for step in steps {
+        end.apply(step);
+    }
     end.reset_candidates();
+
     let builder = ReportBuilder {
         input,
         policy,
@@ -49,6 +52,7 @@ pub(super) fn build_report(
         blocked_steps,
     };
     let moves = builder.moves(steps);
+
     RebalanceReport {
         by: policy.by(),
         threshold: policy.threshold(),
@@ -129,39 +133,35 @@ impl ReportBuilder<'_> {
     fn moves(&self, steps: &[PlanStep]) -> Vec<PlannedMove> {
         let mut balance = self.start.clone();
         let mut moves = Vec::with_capacity(steps.len());
+
         for step in steps {
             let relative =
                 |balance: &BalanceState, group| self.relative_utilization(balance, group).unwrap_or_default();
             let from_before = relative(&balance, step.from);
             let to_before = relative(&balance, step.to);
+
             balance.apply(step);
             let from_after = relative(&balance, step.from);
             let to_after = relative(&balance, step.to);
+
             let from = self.name(step.from).to_owned();
             let to = self.name(step.to).to_owned();
+            let from_level = describe_utilization(from_before);
+            let to_level = describe_utilization(to_before);
             let detail = match step.reason {
                 MoveReason::Drain => format!("{from} is draining; {to} has the most free capacity"),
-                MoveReason::TooFull => format!(
-                    "{from} is {}; {to} is {}",
-                    describe_utilization(from_before),
-                    describe_utilization(to_before)
-                ),
-                MoveReason::TooEmpty => format!(
-                    "{to} is {}; {from} is {}",
-                    describe_utilization(to_before),
-                    describe_utilization(from_before)
-                ),
+                MoveReason::TooFull => format!("{from} is {from_level}; {to} is {to_level}"),
+                MoveReason::TooEmpty => format!("{to} is {to_level}; {from} is {from_level}"),
             };
+
             let ShardSize { rows, bytes } = self.size(step.shard);
-            let shard = step.shard;
-            let reason = step.reason;
             moves.push(PlannedMove {
-                shard,
+                shard: step.shard,
                 from,
                 to,
                 rows,
                 bytes,
-                reason,
+                reason: step.reason,
                 detail,
                 from_before,
                 from_after,
@@ -169,6 +169,7 @@ impl ReportBuilder<'_> {
                 to_after,
             });
         }
+
         moves
     }
 
@@ -179,11 +180,13 @@ impl ReportBuilder<'_> {
             add_shard(before, self.size(*id));
             add_shard(after, self.size(*id));
         }
+
         for step in steps {
             let size = self.size(step.shard);
             remove_shard(&mut loads.entry(step.from).or_default().1, size);
             add_shard(&mut loads.entry(step.to).or_default().1, size);
         }
+
         let group = |(id, planner_group): (&GroupId, &PlannerGroup)| {
             let (before, after) = loads.get(id).copied().unwrap_or_default();
             GroupBalance {
@@ -195,6 +198,7 @@ impl ReportBuilder<'_> {
                 obstacle: self.obstacle(*id, after.shards),
             }
         };
+
         let mut groups: Vec<GroupBalance> = self.input.groups.iter().map(group).collect();
         groups.sort_by(|a, b| a.group.cmp(&b.group));
         groups
@@ -206,6 +210,7 @@ impl ReportBuilder<'_> {
         // Blocked moves distort the final balance even for groups that they do not involve.
         let is_blocked = !self.blocked_steps.is_empty();
         let is_unbalanced = || self.end.is_too_full(group, self.policy) || self.end.is_too_empty(group, self.policy);
+
         match self.participation[&group] {
             GroupParticipation::Active if self.end.utilization(group).is_none() => {
                 Some("it receives shards of unknown size: plan again after they have moved".to_owned())
@@ -213,34 +218,11 @@ impl ReportBuilder<'_> {
             GroupParticipation::Active if is_blocked && is_unbalanced() => {
                 Some(format!("it remains {level}: {BLOCKED}"))
             }
-            GroupParticipation::Active if self.end.is_too_full(group, self.policy) => Some(match shards_after {
-                _ if !self.can_be_source(group) => format!("it remains {level}: {NOT_A_SOURCE}"),
-                _ if self.has_pinned_shard(group) => format!("it remains {level}: {PINNED}"),
-                1 => format!(
-                    "it remains {level}: it has only one shard, and a move cannot divide it (see atoll shard split, \
-                     atoll namespace isolate)"
-                ),
-                _ => format!("it remains {level}: any of its shards would overload the target about as much"),
-            }),
+            GroupParticipation::Active if self.end.is_too_full(group, self.policy) => {
+                Some(format!("it remains {level}: {}", self.why_too_full(group, shards_after)))
+            }
             GroupParticipation::Active if self.end.is_too_empty(group, self.policy) => {
-                let is_counted = |other: &GroupId| self.end.utilization(*other).is_some();
-                let overloaded =
-                    self.active_groups().filter(is_counted).find(|other| self.end.is_too_full(*other, self.policy));
-                let is_fuller = |other: &GroupId| {
-                    self.relative_utilization(&self.end, *other) > self.relative_utilization(&self.end, group)
-                };
-                let target_only = self.active_groups().filter(is_fuller).find(|other| !self.can_be_source(*other));
-                Some(match (overloaded, target_only) {
-                    (Some(other), _) => {
-                        format!("it remains {level}: {} raises the mean and cannot shed any shard", self.name(other))
-                    }
-                    (None, Some(other)) => {
-                        format!("it remains {level}: {} is fuller, but {NOT_A_SOURCE}", self.name(other))
-                    }
-                    (None, None) => {
-                        format!("it remains {level}: any incoming shard would make it fuller than the source")
-                    }
-                })
+                Some(format!("it remains {level}: {}", self.why_too_empty(group)))
             }
             GroupParticipation::Active => None,
             GroupParticipation::Draining if is_blocked => Some(format!("it cannot be drained: {BLOCKED}")),
@@ -260,11 +242,40 @@ impl ReportBuilder<'_> {
         }
     }
 
+    fn why_too_full(&self, group: GroupId, shards_after: u32) -> &'static str {
+        if !self.can_be_source(group) {
+            NOT_A_SOURCE
+        } else if self.has_pinned_shard(group) {
+            PINNED
+        } else if shards_after == 1 {
+            "it has only one shard, and a move cannot divide it (see atoll shard split, atoll namespace isolate)"
+        } else {
+            "any of its shards would overload the target about as much"
+        }
+    }
+
+    fn why_too_empty(&self, group: GroupId) -> String {
+        let is_overloaded =
+            |other: &GroupId| self.end.utilization(*other).is_some() && self.end.is_too_full(*other, self.policy);
+        if let Some(other) = self.active_groups().find(is_overloaded) {
+            return format!("{} raises the mean and cannot shed any shard", self.name(other));
+        }
+
+        let own_utilization = self.relative_utilization(&self.end, group);
+        let is_fuller = |other: &GroupId| self.relative_utilization(&self.end, *other) > own_utilization;
+        if let Some(other) = self.active_groups().filter(is_fuller).find(|other| !self.can_be_source(*other)) {
+            return format!("{} is fuller, but {NOT_A_SOURCE}", self.name(other));
+        }
+
+        "any incoming shard would make it fuller than the source".to_owned()
+    }
+
     /// Lists the shards that the plan does not move, by group and reason.
     fn stays(&self, steps: &[PlanStep]) -> Vec<UnmovedShards> {
         let moved: BTreeSet<ShardId> = steps.iter().map(|step| step.shard).collect();
         let mut reasons: BTreeMap<GroupId, StayReason> = BTreeMap::new();
         let mut stays: BTreeMap<(&str, StayReason), (GroupId, u32, Vec<ShardId>)> = BTreeMap::new();
+
         for (id, shard) in self.input.shards.iter().filter(|(id, _)| !moved.contains(id)) {
             let group_reason = *reasons.entry(shard.group).or_insert_with(|| self.stay_reason(shard.group));
             let has_no_load = group_reason == StayReason::TooLarge && shard.load(self.policy) == Some(0);
@@ -277,6 +288,7 @@ impl ReportBuilder<'_> {
             } else {
                 group_reason
             };
+
             let (_, count, examples) =
                 stays.entry((self.name(shard.group), reason)).or_insert((shard.group, 0, Vec::new()));
             *count += 1;
@@ -284,15 +296,13 @@ impl ReportBuilder<'_> {
                 examples.push(*id);
             }
         }
-        let to_unmoved =
-            |((name, reason), (group, shards, examples)): ((&str, StayReason), (_, _, Vec<ShardId>))| UnmovedShards {
-                group: name.to_owned(),
-                reason,
-                shards,
-                detail: self.stay_detail(group, reason, &examples),
-                examples,
-            };
-        stays.into_iter().map(to_unmoved).collect()
+
+        let mut unmoved = Vec::new();
+        for ((name, reason), (group, shards, examples)) in stays {
+            let detail = self.stay_detail(group, reason, &examples);
+            unmoved.push(UnmovedShards { group: name.to_owned(), reason, shards, detail, examples });
+        }
+        unmoved
     }
 
     fn stay_reason(&self, group: GroupId) -> StayReason {
@@ -314,6 +324,7 @@ impl ReportBuilder<'_> {
     fn stay_detail(&self, group: GroupId, reason: StayReason, examples: &[ShardId]) -> String {
         let name = self.name(group);
         let level = self.relative_utilization(&self.end, group).map(describe_utilization).unwrap_or_default();
+
         match reason {
             StayReason::Balanced if level.is_empty() => "no active group has any load".to_owned(),
             StayReason::Balanced => format!("{name} is within the threshold: {level}"),

@@ -103,10 +103,11 @@ impl RebalanceRun {
     /// Returns the index of the move to start now, or `None` if none may start. Moves of other groups overtake
     /// those of a group whose limit this run has reached.
     pub fn next_move(&self) -> Option<usize> {
-        if self.requested_state != RequestedRunState::Run || self.moves_in_progress().count() >= self.parallel as usize
-        {
+        let is_at_limit = self.moves_in_progress().count() >= self.parallel as usize;
+        if self.requested_state != RequestedRunState::Run || is_at_limit {
             return None;
         }
+
         // A plan can move a shard twice. The second move waits for the first to finish.
         let is_moving = |shard: ShardId| self.moves_in_progress().any(|(_, other)| other == shard);
         let busy_groups = self.busy_groups();
@@ -166,6 +167,7 @@ impl RebalanceRun {
     pub fn state(&self) -> RebalanceRunState {
         let has_active = self.moves_in_progress().next().is_some();
         let has_waiting = self.moves.iter().any(|entry| entry.status == RunMoveStatus::Waiting);
+
         match self.requested_state {
             RequestedRunState::Cancel if has_active => RebalanceRunState::Cancelling,
             RequestedRunState::Cancel => RebalanceRunState::Cancelled,
@@ -194,10 +196,12 @@ impl RebalanceRun {
         let Some(entry) = self.moves.iter_mut().find(|entry| entry.status == RunMoveStatus::InProgress(id)) else {
             return;
         };
+
         if matches!(status, RunMoveStatus::Failed(..)) {
             self.failures += 1;
         }
         entry.status = status;
+
         if self.requested_state == RequestedRunState::Run && self.failures >= MAX_RUN_FAILURES {
             self.requested_state = RequestedRunState::Pause;
             self.scheduled = None;

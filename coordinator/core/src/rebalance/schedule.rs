@@ -60,6 +60,7 @@ pub fn due_action(state: Option<&ScheduleState>, run: Option<&RebalanceRun>, now
 fn due_trigger(state: Option<&ScheduleState>, run: Option<&RebalanceRun>, now_s: i64) -> Option<ScheduleAction> {
     let state = state.filter(|state| state.policy.enabled)?;
     let schedule = CronSchedule::parse(&state.policy.schedule).ok()?;
+
     // Subtract one more second, so that a time exactly at the maximum delay still fires.
     let due_s = schedule.next_after(state.handled_until_s.max(now_s - MAX_SCHEDULE_DELAY_SECONDS - 1))?;
     (due_s <= now_s).then_some(ScheduleAction::Trigger { due_s, needs_plan: run.is_none() })

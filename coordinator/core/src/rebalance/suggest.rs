@@ -42,10 +42,14 @@ pub(super) fn suggest(
     for excess in imbalances(input, policy, end, steps) {
         by_shard.insert(excess.shard, remedy(&excess, input.tenants.get(&excess.shard)));
     }
+
     for (id, shard) in input.shards.iter().filter(|(_, shard)| shard.moving_to.is_none()) {
         let (Some(size), Some(limit)) = (shard.size, input.max_shard_bytes) else { continue };
-        by_shard.extend(suggest_for_size(*id, size, input.tenants.get(id), limit).map(|found| (*id, found)));
+        if let Some(suggestion) = suggest_for_size(*id, size, input.tenants.get(id), limit) {
+            by_shard.insert(*id, suggestion);
+        }
     }
+
     let mut suggestions: Vec<ReshardSuggestion> = by_shard.into_values().collect();
     suggestions.sort_by_key(|suggestion| Reverse(shard_bytes(&input.shards[&suggestion.shard])));
     suggestions
@@ -58,18 +62,21 @@ pub fn suggest_for_size(
     tenant: Option<&ShardTenant>,
     max_shard_bytes: u64,
 ) -> Option<ReshardSuggestion> {
-    (size.bytes > max_shard_bytes).then(|| {
-        let [actual, allowed] = [size.bytes, max_shard_bytes].map(format_bytes);
-        let excess = Excess {
-            shard,
-            by: BalanceBy::Bytes,
-            problem: format!("shard {shard} has {actual}, over the limit of {allowed}"),
-            shard_amount: size.bytes,
-            tenant_amount: tenant.map(|tenant| tenant.size.bytes),
-            limit: max_shard_bytes,
-        };
-        remedy(&excess, tenant)
-    })
+    if size.bytes <= max_shard_bytes {
+        return None;
+    }
+
+    let actual = format_bytes(size.bytes);
+    let allowed = format_bytes(max_shard_bytes);
+    let excess = Excess {
+        shard,
+        by: BalanceBy::Bytes,
+        problem: format!("shard {shard} has {actual}, over the limit of {allowed}"),
+        shard_amount: size.bytes,
+        tenant_amount: tenant.map(|tenant| tenant.size.bytes),
+        limit: max_shard_bytes,
+    };
+    Some(remedy(&excess, tenant))
 }
 
 /// Finds the largest shard of each group that stays too full. If groups only stay too empty, finds
@@ -80,22 +87,14 @@ fn imbalances(input: &PlannerInput, policy: BalancePolicy, end: &BalanceState, s
     if input.blocked_reason.is_some() || input.shards.values().any(|shard| shard.moving_to.is_some()) {
         return Vec::new();
     }
-    let is_balanced =
-        |id: &GroupId| input.groups[id].availability != GroupAvailability::Draining && end.utilization(*id).is_some();
-    let groups = || input.groups.keys().copied().filter(is_balanced);
-    let too_full = groups().filter(|group| end.is_too_full(*group, policy));
-    // Each pair is a group to relieve, and the group that is out of balance.
-    let mut pairs: Vec<(GroupId, GroupId)> = too_full.map(|group| (group, group)).collect();
-    if pairs.is_empty() {
-        pairs.extend(end.fullest().zip(groups().find(|group| end.is_too_empty(*group, policy))));
-    }
+
     let targets: BTreeMap<ShardId, GroupId> = steps.iter().map(|step| (step.shard, step.to)).collect();
     let excess = |(group, unbalanced): (GroupId, GroupId)| {
         let owned = input.shards.iter().filter(|(id, shard)| *targets.get(*id).unwrap_or(&shard.group) == group);
         let (id, shard) = owned.max_by_key(|(_, shard)| (shard.load(policy), shard_bytes(shard)))?;
         let by = policy.by();
         let shard_amount = shard.load(policy)?;
-        let tenant = input.tenants.get(id);
+
         let is_substantial = match by {
             BalanceBy::Bytes | BalanceBy::Rows | BalanceBy::Count => shard_bytes(shard) >= MIN_SHARD_BYTES,
             BalanceBy::Load => shard_amount >= MIN_SHARD_QUERY_LOAD,
@@ -103,27 +102,45 @@ fn imbalances(input: &PlannerInput, policy: BalancePolicy, end: &BalanceState, s
         if !is_substantial || input.groups[&group].availability != GroupAvailability::Active {
             return None;
         }
-        let tenant_amount = tenant.and_then(|tenant| match by {
+
+        let tenant_amount = input.tenants.get(id).and_then(|tenant| match by {
             BalanceBy::Bytes => Some(tenant.size.bytes),
             BalanceBy::Rows => Some(tenant.size.rows),
             BalanceBy::Load => (tenant.dedicated_shards > 0).then_some(shard_amount),
             BalanceBy::Count => None,
         });
+
         let fair_share = |id: GroupId| (mean * f64::from(input.groups[&id].capacity.max(1))).round() as u64;
+        let shard_level = match by {
+            BalanceBy::Bytes | BalanceBy::Rows | BalanceBy::Load => format_amount(by, shard_amount),
+            BalanceBy::Count => format_bytes(shard_bytes(shard)),
+        };
         let problem = format!(
-            "moves leave {} with {}, against a fair share of {}; shard {id} on {} has {}",
+            "moves leave {} with {}, against a fair share of {}; shard {id} on {} has {shard_level}",
             input.groups[&unbalanced].name,
             format_amount(by, end.utilization(unbalanced)?.load),
             format_amount(by, fair_share(unbalanced)),
             input.groups[&group].name,
-            match by {
-                BalanceBy::Bytes | BalanceBy::Rows | BalanceBy::Load => format_amount(by, shard_amount),
-                BalanceBy::Count => format_bytes(shard_bytes(shard)),
-            }
         );
         Some(Excess { shard: *id, by, problem, shard_amount, tenant_amount, limit: fair_share(group) })
     };
-    pairs.into_iter().filter_map(excess).collect()
+
+    groups_to_relieve(input, policy, end).into_iter().filter_map(excess).collect()
+}
+
+/// Returns pairs of a group to relieve, and the group that is out of balance.
+fn groups_to_relieve(input: &PlannerInput, policy: BalancePolicy, end: &BalanceState) -> Vec<(GroupId, GroupId)> {
+    let is_balanced =
+        |id: &GroupId| input.groups[id].availability != GroupAvailability::Draining && end.utilization(*id).is_some();
+    let groups = || input.groups.keys().copied().filter(is_balanced);
+
+    let too_full = groups().filter(|group| end.is_too_full(*group, policy));
+    let mut pairs: Vec<(GroupId, GroupId)> = too_full.map(|group| (group, group)).collect();
+    if pairs.is_empty() {
+        let too_empty = groups().find(|group| end.is_too_empty(*group, policy));
+        pairs.extend(end.fullest().zip(too_empty));
+    }
+    pairs
 }
 
 fn remedy(excess: &Excess, tenant: Option<&ShardTenant>) -> ReshardSuggestion {
@@ -135,9 +152,11 @@ fn remedy(excess: &Excess, tenant: Option<&ShardTenant>) -> ReshardSuggestion {
         reason: problem.clone(),
         command: format!("atoll shard split {shard}"),
     };
+
     let Some((ShardTenant { namespace, dedicated_shards, .. }, amount)) = tenant.zip(tenant_amount) else {
         return split;
     };
+
     let (kind, command) = match *dedicated_shards {
         // Splitting one shard of a spread namespace rewrites less than spreading it again.
         2.. => (SuggestionKind::Split, split.command),
@@ -146,6 +165,7 @@ fn remedy(excess: &Excess, tenant: Option<&ShardTenant>) -> ReshardSuggestion {
         // Each new shard starts at about half of the limit, so that it can grow.
         _ => (SuggestionKind::Spread, spread_command(namespace, amount.saturating_mul(2).div_ceil(limit.max(1)))),
     };
+
     let reason = format!("{problem}; namespace {namespace} accounts for {} of that", format_amount(by, amount));
     ReshardSuggestion { kind, shard, namespace: Some(namespace.clone()), reason, command }
 }
@@ -165,6 +185,7 @@ fn namespace_command(action: &str, namespace: &Namespace, options: &str) -> Stri
     let name = namespace.as_str();
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/".contains(c));
     let argument = if is_plain { name.to_owned() } else { format!("'{}'", name.replace('\'', r"'\''")) };
+
     if name.starts_with('-') {
         format!("atoll namespace {action}{options} -- {argument}")
     } else {

@@ -17,6 +17,7 @@ pub fn archive_overview(
     let with_data = catalog.groups_with_data();
     let required: Vec<&ArchiveStatus> = with_data.iter().map(status).collect::<Option<_>>().unwrap_or_default();
     let range = restorable_range(&required);
+
     let groups = catalog.groups.iter().map(|(id, group)| GroupArchive {
         group: group.name.to_string(),
         primary: catalog.primary(group).name.to_string(),
@@ -25,6 +26,7 @@ pub fn archive_overview(
         error: statuses.get(id).and_then(|result| result.as_ref().err().cloned()),
     });
     let groups: Vec<GroupArchive> = groups.collect();
+
     ArchiveOverview {
         cluster_id: catalog.cluster.as_ref().map(|cluster| cluster.id.clone()),
         restorable_from_unix_ms: range.map(|(from, _)| from),
@@ -40,6 +42,7 @@ pub fn archive_overview(
 fn restorable_range(archives: &[&ArchiveStatus]) -> Option<(i64, i64)> {
     let starts: Vec<i64> = archives.iter().map(|archive| archive.restorable_from_unix_ms()).collect::<Option<_>>()?;
     let ends: Vec<i64> = archives.iter().map(|archive| archive.archived_until_unix_ms).collect::<Option<_>>()?;
+
     let from = starts.into_iter().max()?;
     let until = ends.into_iter().min()?;
     (from <= until).then_some((from, until))
@@ -57,6 +60,7 @@ fn complete_points(archives: &[&ArchiveStatus]) -> Vec<RestorePointId> {
             archive.restore_points.contains(point) || started_later
         })
     };
+
     let points: BTreeSet<&RestorePointId> = oldest.restore_points.iter().filter(is_complete).collect();
     points.into_iter().cloned().collect()
 }

@@ -10,8 +10,8 @@ use atoll_proto::internal::archive::{Stanza, StanzaListing};
 use atoll_proto::internal::restore::{
     RecoveredData, RecoveryJob, RecoveryState, RecoveryTarget, RestoreInstruction, RestoreReport,
 };
-use atoll_proto::{GroupName, WorkerName};
-use std::collections::BTreeMap;
+use atoll_proto::{GroupId, GroupName, WorkerName};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A worker that has not reported for this long is forgotten, and another member of its group takes
 /// over its recovery.
@@ -83,9 +83,14 @@ struct FinishedRecovery<'a> {
 impl RestorePlanner {
     /// Starts an attempt. `attempt` must be random.
     pub fn new(request: RestoreRequest, attempt: String) -> Self {
-        let agents = BTreeMap::new();
-        let assignments = BTreeMap::new();
-        Self { request, attempt, agents, last_arrival_ms: 0, source: None, assignments }
+        Self {
+            request,
+            attempt,
+            agents: BTreeMap::new(),
+            last_arrival_ms: 0,
+            source: None,
+            assignments: BTreeMap::new(),
+        }
     }
 
     /// Returns the ID of the cluster that is being restored, once it is chosen.
@@ -99,12 +104,17 @@ impl RestorePlanner {
         let worker = report.worker.clone();
         let group = report.group.clone();
         let has_listed = self.listing(&report).is_some();
-        if self.agents.insert(worker.clone(), AgentState { report, last_seen_ms: now_ms }).is_none() {
+
+        let previous = self.agents.insert(worker.clone(), AgentState { report, last_seen_ms: now_ms });
+        if previous.is_none() {
             self.last_arrival_ms = now_ms;
         }
         self.assign(now_ms);
+
+        if !has_listed {
+            return RestoreInstruction::List { attempt: self.attempt.clone() };
+        }
         match self.assignments.get(&group) {
-            _ if !has_listed => RestoreInstruction::List { attempt: self.attempt.clone() },
             Some(assignment) if assignment.worker == worker => RestoreInstruction::Recover(assignment.job.clone()),
             Some(_) | None => RestoreInstruction::Wait,
         }
@@ -122,8 +132,10 @@ impl RestorePlanner {
         if self.source.is_none() {
             return self.check_listings().map(|()| RestoreStatus::InProgress(BTreeMap::new()));
         }
+
         let mut progress = self.progress();
         let plan = self.plan(&mut progress);
+
         let awaits_agents = now_ms.saturating_sub(self.last_arrival_ms) < MISSING_AGENT_TIMEOUT_MS;
         let may_change = |group: &GroupProgress| match group {
             GroupProgress::Running { .. } => true,
@@ -131,6 +143,7 @@ impl RestorePlanner {
             GroupProgress::Recovered | GroupProgress::Failed { .. } => false,
         };
         let is_final = !progress.values().any(may_change);
+
         match plan {
             Ok(Some(plan)) if is_final || !self.is_latest() => Ok(RestoreStatus::Decided(Box::new(plan))),
             Err(error) if is_final => Err(error),
@@ -145,16 +158,17 @@ impl RestorePlanner {
     /// Forgets unresponsive workers, chooses the source cluster, and gives each stanza a worker.
     fn assign(&mut self, now_ms: u64) {
         self.agents.retain(|_, agent| now_ms.saturating_sub(agent.last_seen_ms) < REPORT_TIMEOUT_MS);
+
         if self.source.is_none() {
             self.source = self.request.choose_source(&self.listings()).ok();
         }
         let Some(source) = &self.source else { return };
+
         let mut assignments = BTreeMap::new();
         for (group, stanza) in self.stanzas() {
             let Some(worker) = self.choose_worker(stanza) else { continue };
-            let attempt = self.attempt.clone();
-            let target = source.target.clone();
-            let job = RecoveryJob { attempt, stanza: stanza.clone(), target };
+            let job =
+                RecoveryJob { attempt: self.attempt.clone(), stanza: stanza.clone(), target: source.target.clone() };
             assignments.insert(group.clone(), Assignment { worker: worker.clone(), job });
         }
         self.assignments = assignments;
@@ -169,6 +183,7 @@ impl RestorePlanner {
             Some(Err(_)) => false,
             None => true,
         };
+
         let chosen = self.members(&stanza.group_name).filter(can_read).min_by_key(|report| {
             let has_recovery = report.recovery.as_ref().is_some_and(|recovery| recovery.job.stanza == *stanza);
             (current != Some(&report.worker), !has_recovery)
@@ -180,11 +195,13 @@ impl RestorePlanner {
     /// name was reused by then, the newer group counts.
     fn stanzas(&self) -> BTreeMap<&GroupName, &Stanza> {
         let Some(source) = &self.source else { return BTreeMap::new() };
+
         let mut listings = self.listings();
         listings.retain(|listing| {
             listing.stanza.cluster_id == source.cluster_id && has_backup_before(listing, &source.target)
         });
         listings.sort_by_key(|listing| listing.stanza.group);
+
         let mut stanzas = BTreeMap::new();
         for listing in listings {
             stanzas.insert(&listing.stanza.group_name, &listing.stanza);
@@ -200,6 +217,7 @@ impl RestorePlanner {
         if let Some(error) = self.reports().find_map(|report| self.listing_error(report)) {
             return Err(error);
         }
+
         self.request.choose_source(&self.listings()).map(drop)
     }
 
@@ -218,6 +236,7 @@ impl RestorePlanner {
                 Some(RecoveryState::Failed { error }) => GroupProgress::Failed { error: error.clone() },
             }
         };
+
         self.stanzas().into_keys().map(|group| (group.clone(), group_progress(group))).collect()
     }
 
@@ -228,6 +247,7 @@ impl RestorePlanner {
             let progress = "listing the repository".to_owned();
             return GroupProgress::Running { worker: report.worker.clone(), progress };
         }
+
         let Some(report) = self.members(group).next() else { return GroupProgress::NoAgent };
         let error = self.listing_error(report).map_or_else(|| reason.to_owned(), |error| error.to_string());
         GroupProgress::Failed { error }
@@ -242,12 +262,12 @@ impl RestorePlanner {
         let Some(newest) = copies.iter().copied().max_by_key(|catalog| catalog.version) else {
             let has_ended =
                 |group: &GroupProgress| matches!(group, GroupProgress::Recovered | GroupProgress::Failed { .. });
-            return if progress.values().any(has_ended) {
-                Err(RestoreError::NoCatalog { target, groups: describe_groups(progress) })
-            } else {
-                Ok(None)
-            };
+            if progress.values().any(has_ended) {
+                return Err(RestoreError::NoCatalog { target, groups: describe_groups(progress) });
+            }
+            return Ok(None);
         };
+
         for (name, stanza) in self.stanzas() {
             if newest.removed_groups.contains_key(&stanza.group) {
                 progress.remove(name);
@@ -256,6 +276,7 @@ impl RestorePlanner {
         if self.is_latest() && !self.are_newer_groups_recovered(newest, progress)? {
             return Ok(None);
         }
+
         let schemas: GroupSchemas<'_> =
             recoveries.iter().map(|recovery| (recovery.assignment.job.stanza.group, &recovery.data.schemas)).collect();
         let needed = match resolve(newest, &copies, &schemas) {
@@ -268,7 +289,21 @@ impl RestorePlanner {
             Err(Unresolved::Failed(error)) => return Err(error),
             Err(Unresolved::Needs(groups)) => groups,
         };
+
+        self.check_needed_groups(newest, needed, progress)?;
+        Ok(None)
+    }
+
+    /// Fails if one of the `needed` groups of `newest` has failed or has no base backup. Adds a group
+    /// without a base backup to `progress`.
+    fn check_needed_groups(
+        &self,
+        newest: &Catalog,
+        needed: BTreeSet<GroupId>,
+        progress: &mut BTreeMap<GroupName, GroupProgress>,
+    ) -> Result<(), RestoreError> {
         let stanzas = self.stanzas();
+
         for id in needed {
             let name = newest.groups.get(&id).map(|group| &group.name);
             let has_stanza = name.and_then(|name| stanzas.get(name)).is_some_and(|stanza| stanza.group == id);
@@ -283,9 +318,12 @@ impl RestorePlanner {
                     NO_BACKUP.to_owned()
                 }
             };
+
+            let target = self.request.target.to_string();
             return Err(RestoreError::GroupFailed { group: newest.group_name(id), target, error });
         }
-        Ok(None)
+
+        Ok(())
     }
 
     /// Returns true if the groups that joined after `catalog` are recovered. Any of them could have a
@@ -315,6 +353,7 @@ impl RestorePlanner {
             let catalog = data.catalog.as_ref().map(|copy| parse_catalog(&copy.json)).transpose();
             let catalog =
                 catalog.map_err(|reason| RestoreError::UnreadableCatalog { group: group.to_string(), reason })?;
+
             // The server of a restored cluster may still have the catalog of the cluster that it came from.
             let is_of_source = |catalog: &Catalog| {
                 catalog.cluster.as_ref().is_some_and(|cluster| cluster.id == assignment.job.stanza.cluster_id)
@@ -358,10 +397,9 @@ impl RestorePlanner {
 fn parse_catalog(json: &str) -> Result<Catalog, String> {
     let catalog: Catalog = serde_json::from_str(json).map_err(|error| error.to_string())?;
     if catalog.format > FORMAT {
-        Err(format!("it has format {}, and this version supports up to {FORMAT}", catalog.format))
-    } else {
-        Ok(catalog)
+        return Err(format!("it has format {}, and this version supports up to {FORMAT}", catalog.format));
     }
+    Ok(catalog)
 }
 
 fn build_plan(target: String, resolution: Resolution, recoveries: &[FinishedRecovery<'_>]) -> RestorePlan {
@@ -376,6 +414,7 @@ fn build_plan(target: String, resolution: Resolution, recoveries: &[FinishedReco
             archive_timeout_seconds: recovery.data.archive_timeout_seconds,
         })
     });
+
     RestorePlan { target, groups: groups.collect(), catalog: resolution.catalog }
 }
 

@@ -40,11 +40,13 @@ pub(super) fn resolve(
     if newest.placements.is_empty() {
         return Err(Unresolved::Failed(RestoreError::NotPlaced));
     }
+
     let mut resolver = MoveResolver { catalog: newest.clone(), copies, schemas, repairs: BTreeMap::new() };
     resolver.require(newest.groups_with_data())?;
     for (id, job) in newest.moves.iter().filter(|(_, job)| job.is_open()) {
         resolver.resolve_move(*id, job)?;
     }
+
     resolver.finish()
 }
 
@@ -66,6 +68,7 @@ impl MoveResolver<'_> {
                 return Ok(());
             }
         }
+
         self.roll_back(id, job)
     }
 
@@ -75,6 +78,7 @@ impl MoveResolver<'_> {
         let has_all = |generation: &Generation| {
             job.targets.iter().all(|target| self.has_schema(target.group, &shard_schema(target.shard, *generation)))
         };
+
         let generations = self.target_generations(job.targets.first()?, job.target_generation);
         generations.into_iter().filter(has_all).max()
     }
@@ -85,6 +89,7 @@ impl MoveResolver<'_> {
             let generation = Generation(schema.rsplit_once("_g")?.1.parse().ok()?);
             (generation >= lowest && *schema == shard_schema(target.shard, generation)).then_some(generation)
         };
+
         self.schemas.get(&target.group).map(|schemas| schemas.iter().filter_map(parse).collect()).unwrap_or_default()
     }
 
@@ -93,6 +98,7 @@ impl MoveResolver<'_> {
             let switched = MoveJob { target_generation, changed_at: self.catalog.version, ..job.clone() };
             self.catalog.switch_placements(&switched);
         }
+
         for source in &job.sources {
             for schema in [retired_schema(id, &source.schema()), source.schema()] {
                 self.drop_schema(source.group, schema);
@@ -102,23 +108,28 @@ impl MoveResolver<'_> {
 
     fn roll_back(&mut self, id: MoveId, job: &MoveJob) -> Result<(), Unresolved> {
         self.require(job.groups(MoveSide::Source))?;
+
         for source in &job.sources {
             let original = source.schema();
-            let retired = retired_schema(id, &source.schema());
             if self.has_schema(source.group, &original) {
                 continue;
             }
+
+            let retired = retired_schema(id, &original);
             if !self.has_schema(source.group, &retired) {
                 let group = self.catalog.group_name(source.group);
                 return Err(move_failure(id, format!("group {group} has dropped {original}, but no copy replaces it")));
             }
+
             self.repairs.entry(source.group).or_default().rename.insert(retired, original);
         }
+
         for target in &job.targets {
             for generation in self.target_generations(target, job.copy_generation) {
                 self.drop_schema(target.group, shard_schema(target.shard, generation));
             }
         }
+
         if job.phase.has_switched() { self.undo_switch(id, job) } else { Ok(()) }
     }
 
@@ -127,9 +138,11 @@ impl MoveResolver<'_> {
         let placement = |source: &MoveSource| Placement { group: source.group, generation: source.generation };
         self.catalog.placements.retain(|shard, _| !job.involves_shard(*shard));
         self.catalog.placements.extend(job.sources.iter().map(|source| (source.shard, placement(source))));
+
         if !job.is_reshard() {
             return Ok(());
         }
+
         // A job does not record its sources' ranges, but a catalog with the same placements has them.
         let has_sources = |copy: &Catalog| {
             job.sources.iter().all(|source| copy.placements.get(&source.shard) == Some(&placement(source)))
@@ -137,6 +150,7 @@ impl MoveResolver<'_> {
         let Some(earlier) = self.copies.iter().copied().find(|copy| has_sources(copy)) else {
             return Err(move_failure(id, "the catalog has switched, but a target has not taken over".to_owned()));
         };
+
         self.catalog.layout.resharded.retain(|shard, _| !job.involves_shard(*shard));
         let ranges = earlier.layout.resharded.iter().filter(|(shard, _)| job.involves_shard(**shard));
         self.catalog.layout.resharded.extend(ranges.map(|(shard, range)| (*shard, range.clone())));
@@ -156,6 +170,7 @@ impl MoveResolver<'_> {
                 return Err(Unresolved::Failed(RestoreError::SchemaMissing { group, schema }));
             }
         }
+
         let groups = self.catalog.groups_with_data().into_iter();
         let repairs = groups.map(|group| (group, self.repairs.remove(&group).unwrap_or_default())).collect();
         Ok(Resolution { catalog: self.catalog, repairs })

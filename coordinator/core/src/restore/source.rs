@@ -115,22 +115,26 @@ impl RestoreRequest {
         if clusters.is_empty() {
             return Err(RestoreError::EmptyRepository);
         }
+
         let all_clusters = describe_clusters(&clusters);
         clusters.retain(|id, _| id.starts_with(&self.cluster_prefix));
         if clusters.is_empty() {
             return Err(RestoreError::NoSuchCluster { prefix: self.cluster_prefix.clone(), clusters: all_clusters });
         }
-        let mut sources: Vec<RestoreSource> = clusters
-            .iter()
-            .filter_map(|(id, stanzas)| {
-                Some(RestoreSource { cluster_id: (*id).to_owned(), target: self.target.resolve(stanzas)? })
-            })
-            .collect();
+
+        let mut sources = Vec::new();
+        for (id, stanzas) in &clusters {
+            if let Some(target) = self.target.resolve(stanzas) {
+                sources.push(RestoreSource { cluster_id: (*id).to_owned(), target });
+            }
+        }
+
         let target = self.target.to_string();
         if sources.len() > 1 {
             clusters.retain(|id, _| sources.iter().any(|source| source.cluster_id == *id));
             return Err(RestoreError::SeveralClusters { target, clusters: describe_clusters(&clusters) });
         }
+
         sources.pop().ok_or_else(|| match self.target {
             RestoreTarget::PointName(_) | RestoreTarget::Exact(RecoveryTarget::Point(_)) => {
                 RestoreError::NoSuchPoint { target, points: describe_points(&clusters) }
