@@ -71,6 +71,7 @@ impl ReplayRequirement {
             // The token is newer than the routing snapshot, so its writes may be on other groups.
             return None;
         }
+
         match token.position_of(group) {
             None => Some(Self(GroupPosition { generation, lsn: Lsn(0) })),
             Some(position) => {
@@ -87,11 +88,11 @@ impl ReplayRequirement {
     /// Checks whether a completed read met the requirement.
     pub fn check(&self, span: &ReadWalSpan) -> ReplayCheck {
         let same_history = span.is_standby && span.generation == Some(self.0.generation);
-        match (same_history, span.before >= self.0.lsn) {
-            (false, _) => ReplayCheck::Incomparable,
-            (true, true) => ReplayCheck::Satisfied,
-            (true, false) => ReplayCheck::Lagging,
+        if !same_history {
+            return ReplayCheck::Incomparable;
         }
+
+        if span.before >= self.0.lsn { ReplayCheck::Satisfied } else { ReplayCheck::Lagging }
     }
 }
 

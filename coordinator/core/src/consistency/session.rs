@@ -109,8 +109,11 @@ impl SessionToken {
         let mut updates = Self::default();
         for Self { catalog, positions } in responses {
             let changed = positions.into_iter().filter(|(group, position)| self.position_of(*group) != Some(*position));
-            changed.for_each(|(group, position)| updates.add(group, position, catalog));
+            for (group, position) in changed {
+                updates.add(group, position, catalog);
+            }
         }
+
         self.followed_by(&updates)
     }
 
@@ -148,9 +151,13 @@ impl fmt::Display for SessionToken {
         let mut bytes = vec![FORMAT_VERSION];
         write_varint(&mut bytes, self.catalog.0);
         write_varint(&mut bytes, self.positions.len() as u64);
+
         for (group, GroupPosition { generation, lsn }) in &self.positions {
-            [group.0, generation.0, lsn.0].into_iter().for_each(|number| write_varint(&mut bytes, number));
+            write_varint(&mut bytes, group.0);
+            write_varint(&mut bytes, generation.0);
+            write_varint(&mut bytes, lsn.0);
         }
+
         f.write_str(&URL_SAFE_NO_PAD.encode(bytes))
     }
 }
@@ -173,14 +180,16 @@ impl FromStr for SessionToken {
 fn decode(mut bytes: &[u8]) -> Option<SessionToken> {
     let mut token = SessionToken { catalog: CatalogVersion(read_varint(&mut bytes)?), positions: BTreeMap::new() };
     let groups = read_varint(&mut bytes).filter(|groups| (1..=MAX_GROUPS).contains(groups))?;
+
     for _ in 0..groups {
         let group = GroupId(read_varint(&mut bytes)?);
-        let position =
-            GroupPosition { generation: Generation(read_varint(&mut bytes)?), lsn: Lsn(read_varint(&mut bytes)?) };
-        if token.positions.insert(group, position).is_some() {
+        let generation = Generation(read_varint(&mut bytes)?);
+        let lsn = Lsn(read_varint(&mut bytes)?);
+        if token.positions.insert(group, GroupPosition { generation, lsn }).is_some() {
             return None;
         }
     }
+
     bytes.is_empty().then_some(token)
 }
 
@@ -199,10 +208,12 @@ fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     for shift in (0..u64::BITS).step_by(7) {
         let (byte, rest) = bytes.split_first()?;
         *bytes = rest;
+
         let bits = u64::from(byte & 0x7f);
         if bits << shift >> shift != bits {
             return None;
         }
+
         number |= bits << shift;
         if byte & 0x80 == 0 {
             return Some(number);

@@ -42,6 +42,7 @@ impl VisibleLsnTracker {
         if position.lsn == Lsn::UNKNOWN {
             return;
         }
+
         let bound = self.0.entry(group).or_insert(position);
         *bound = position.max(*bound);
     }
@@ -66,6 +67,7 @@ impl VisibleLsns {
             (Some(_), None) => false,
             (Some(required), Some(bound)) => required.generation == bound.generation && required.lsn < bound.lsn,
         };
+
         token.is_empty() || (token.catalog_version() <= self.catalog && self.groups.iter().all(is_covered))
     }
 }

@@ -118,6 +118,7 @@ impl WriteCounters {
             WriteOutcome::Known => now_ms,
             WriteOutcome::Unknown => now_ms.saturating_add(self.late_write_window_ms),
         };
+
         for slot in &touched.0 {
             let counter = &mut self.counters[*slot as usize];
             counter.in_progress -= 1;
@@ -132,6 +133,7 @@ impl WriteCounters {
             let WriteCounter { writes_started, in_progress, idle_from_ms } = self.counters[*slot as usize];
             (in_progress == 0 && idle_from_ms <= since_ms).then_some((*slot, writes_started))
         };
+
         dependencies.0.iter().map(read_if_idle).collect::<Option<_>>().map(CounterSnapshot)
     }
 

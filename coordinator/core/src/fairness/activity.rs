@@ -23,6 +23,7 @@ impl RecentActivity {
         {
             self.other_ms = Some(previous_ms);
         }
+
         self.other_ms.is_some_and(|other_ms| now_ms.saturating_sub(other_ms) < ACTIVITY_WINDOW_MS)
     }
 }

@@ -29,6 +29,7 @@ impl Claimant {
     pub fn new(catalog: &Catalog, key: Option<KeyId>, required: Option<KeyAccess>) -> Self {
         let is_admin_route = required == Some(KeyAccess::Admin);
         let is_admin_key = key.and_then(|id| catalog.keys.get(&id)).is_some_and(|stored| stored.is_cluster_admin());
+
         // The scan stops at the first match, so its length is bounded by the number of admin keys.
         let has_peers = catalog.keys.iter().any(|(id, other)| Some(*id) != key && !other.is_cluster_admin());
         Self { account: Account { key, is_admin_route }, is_admin: is_admin_route || is_admin_key, has_peers }

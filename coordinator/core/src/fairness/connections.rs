@@ -45,6 +45,7 @@ impl<T> ConnectionTable<T> {
     pub fn open(&mut self, handle: T) -> (u64, Option<T>) {
         let is_full = self.connections.len() >= self.capacity;
         let evicted = if is_full { self.evict() } else { None };
+
         let id = self.clock;
         self.insert(id, Connection { owner: None, requests: 0, changed_at: id, handle });
         (id, evicted)
@@ -73,6 +74,7 @@ impl<T> ConnectionTable<T> {
 
     fn update(&mut self, id: u64, change: impl FnOnce(&mut Connection<T>)) {
         let Some(mut connection) = self.remove(id) else { return };
+
         change(&mut connection);
         connection.changed_at = self.clock;
         self.insert(id, connection);
@@ -86,12 +88,14 @@ impl<T> ConnectionTable<T> {
 
     fn remove(&mut self, id: u64) -> Option<Connection<T>> {
         let connection = self.connections.remove(&id)?;
+
         if let Some(ranks) = self.by_owner.get_mut(&connection.owner) {
             ranks.remove(&connection.rank(id));
             if ranks.is_empty() {
                 self.by_owner.remove(&connection.owner);
             }
         }
+
         Some(connection)
     }
 

@@ -31,6 +31,7 @@ impl ShareLedger {
     pub fn try_take(&mut self, claimant: Claimant, units: usize) -> bool {
         let held = self.held_by(claimant.account);
         let fits = held.saturating_add(units) <= self.share(claimant, self.used - held);
+
         if fits {
             self.take(claimant.account, units);
         }
@@ -55,6 +56,7 @@ impl ShareLedger {
     /// Returns units that `account` has taken.
     pub fn release(&mut self, account: Account, units: usize) {
         let Some(held) = self.held.get_mut(&account) else { return };
+
         *held -= units;
         self.used -= units;
         if *held == 0 {
@@ -77,6 +79,7 @@ impl ShareLedger {
         if !claimant.is_admin {
             return share;
         }
+
         let reserve = (self.capacity / RESERVE_DIVISOR).max(MIN_RESERVE_UNITS);
         share.max((self.capacity + reserve).saturating_sub(held_by_others).div_ceil(2))
     }

@@ -63,6 +63,7 @@ impl NamespaceGrant {
         let Some(namespaces) = &self.0 else {
             return vec![if prefix.is_empty() { AccessScope::All } else { AccessScope::Prefix(prefix) }];
         };
+
         let intersect = |pattern: &'a NamespacePattern| match pattern {
             NamespacePattern::Exact(name) => name.as_str().starts_with(prefix).then_some(AccessScope::Namespace(name)),
             NamespacePattern::Prefix(granted) if granted.as_str().starts_with(prefix) => {
@@ -72,6 +73,7 @@ impl NamespaceGrant {
                 prefix.starts_with(granted.as_str()).then_some(AccessScope::Prefix(prefix))
             }
         };
+
         namespaces.patterns().iter().filter_map(intersect).collect()
     }
 
@@ -92,15 +94,16 @@ impl ApiKey {
         if self.is_expired(now_s) {
             return Err(AccessDenial::Expired);
         }
+
         let is_sufficient = match required {
             KeyAccess::Read | KeyAccess::Write => self.access >= required,
             KeyAccess::Admin => self.is_cluster_admin(),
         };
-        if is_sufficient {
-            Ok(NamespaceGrant::for_namespaces(&self.namespaces))
-        } else {
-            Err(AccessDenial::InsufficientAccess)
+        if !is_sufficient {
+            return Err(AccessDenial::InsufficientAccess);
         }
+
+        Ok(NamespaceGrant::for_namespaces(&self.namespaces))
     }
 }
 

@@ -54,6 +54,7 @@ impl<T> OutcomeRecord<T> {
             let part_units = part.units.into_iter().flat_map(|[first, last]| first..=last);
             executed.extend(part_units.map(|unit| (unit, values.next())));
         }
+
         let (covered, missing): (Vec<Unit>, Vec<Unit>) =
             units.iter().copied().partition(|unit| executed.contains_key(unit));
         let values = covered.iter().filter_map(|unit| executed.remove(unit).flatten()).collect();

@@ -67,6 +67,7 @@ pub enum RetryAction {
 pub fn decide(write: FailedWrite) -> RetryAction {
     let FailedWrite { kind, failure, attempts, failover_may_help } = write;
     let is_idempotent = kind == WriteKind::Idempotent;
+
     match failure {
         WriteFailure::Unreachable | WriteFailure::StaleRoute if failover_may_help => RetryAction::AwaitPrimary,
         WriteFailure::UnknownOutcome if failover_may_help && is_idempotent => RetryAction::AwaitPrimary,

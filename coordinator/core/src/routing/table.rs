@@ -109,55 +109,39 @@ impl RoutingTable {
     pub fn new(catalog: Arc<Catalog>, previous: Option<&RoutingTable>) -> Self {
         let layout_version = catalog.layout_version();
         let has_same_layout = |previous: &&RoutingTable| {
-            (previous.layout_version, previous.shards.len()) == (layout_version, catalog.placements.len())
+            previous.layout_version == layout_version
+                && previous.shards.len() == catalog.placements.len()
                 && previous.catalog.initial_shard_count() == catalog.initial_shard_count()
         };
         let shard_map = match previous.filter(has_same_layout) {
             Some(previous) => previous.shard_map.clone(),
             None => Arc::new(catalog.shard_map(previous.map(|previous| previous.shard_map.ring()))),
         };
-        let members: BTreeMap<GroupId, (Arc<WorkerRoute>, StandbyRoutes)> =
-            catalog.groups.iter().map(|(id, group)| (*id, member_routes(&catalog, group))).collect();
-        let shards: Vec<ShardRoute> = catalog
-            .placements
-            .iter()
-            .map(|(shard, placement)| ShardRoute {
-                shard: *shard,
-                generation: placement.generation,
-                schema: shard_schema(*shard, placement.generation).into(),
-                range: catalog.shard_range(*shard),
-                range_version: catalog.range_version(*shard),
-                group: placement.group,
-                group_name: catalog.groups[&placement.group].name.as_str().into(),
-                group_generation: catalog.groups[&placement.group].generation,
-                primary: members[&placement.group].0.clone(),
-                standbys: members[&placement.group].1.clone(),
-            })
-            .collect();
+
+        let shards = shard_routes(&catalog);
         let collections = catalog
             .collections
             .values()
             .map(|collection| (collection.name.clone(), Arc::new(collection.clone())))
             .collect();
+
         let mut dedicated: HashMap<Namespace, Vec<ShardRoute>> = HashMap::new();
         for route in &shards {
             if let Some(namespace) = route.range.namespace() {
                 dedicated.entry(namespace.clone()).or_default().push(route.clone());
             }
         }
-        let version = catalog.version;
-        let reference = None;
-        let catalog_copy = OnceLock::new();
+
         let mut table = Self {
-            version,
+            version: catalog.version,
             catalog,
             layout_version,
             shard_map,
             shards,
             dedicated,
-            reference,
+            reference: None,
             collections,
-            catalog_copy,
+            catalog_copy: OnceLock::new(),
         };
         table.reference = table.reference_copies().into_iter().next();
         table
@@ -245,6 +229,7 @@ impl RoutingTable {
             let group_generation = group.generation;
             ShardRoute { group: *id, group_name, group_generation, primary, standbys, ..first.clone() }
         };
+
         self.catalog.groups.iter().map(copy).collect()
     }
 
@@ -254,31 +239,60 @@ impl RoutingTable {
     }
 }
 
+/// Returns the routes of all placed shards, sorted by shard ID.
+fn shard_routes(catalog: &Catalog) -> Vec<ShardRoute> {
+    let members: BTreeMap<GroupId, (Arc<WorkerRoute>, StandbyRoutes)> =
+        catalog.groups.iter().map(|(id, group)| (*id, member_routes(catalog, group))).collect();
+
+    let mut routes = Vec::with_capacity(catalog.placements.len());
+    for (&shard, placement) in &catalog.placements {
+        let group = &catalog.groups[&placement.group];
+        let (primary, standbys) = members[&placement.group].clone();
+        routes.push(ShardRoute {
+            shard,
+            generation: placement.generation,
+            schema: shard_schema(shard, placement.generation).into(),
+            range: catalog.shard_range(shard),
+            range_version: catalog.range_version(shard),
+            group: placement.group,
+            group_name: group.name.as_str().into(),
+            group_generation: group.generation,
+            primary,
+            standbys,
+        });
+    }
+    routes
+}
+
 /// Returns the routes of a group's primary and readable standbys.
 fn member_routes(catalog: &Catalog, group: &Group) -> (Arc<WorkerRoute>, StandbyRoutes) {
     let route = |id| Arc::new(worker_route(catalog, id));
     let is_repairing = |id| {
         group.replication.as_ref().is_some_and(|state| state.repairing.is_some_and(|replica| replica.worker == id))
     };
+
     let standbys = group.in_sync.iter().filter(|id| **id != group.primary && !is_repairing(**id));
     (route(group.primary), standbys.map(|id| route(*id)).collect())
 }
 
 fn worker_route(catalog: &Catalog, id: WorkerId) -> WorkerRoute {
     let worker = &catalog.workers[&id];
+    let pooler = worker.pooler.clone().map(|address| {
+        // A new standby's own record is outdated from its base backup until it registers again.
+        let primary = catalog.primary(&catalog.groups[&worker.group]);
+        PoolerRoute { address, system_identifier: primary.server_info.system_identifier.clone() }
+    });
+    let is_external = worker.mode == WorkerMode::External;
+
     // Divide by at least 2, so that a second coordinator can join and find its share free.
     let coordinators = u32::try_from(catalog.coordinators.len()).unwrap_or(u32::MAX).max(2);
+
     WorkerRoute {
         worker: id,
         name: worker.name.to_string(),
         postgres: worker.postgres.clone(),
-        pooler: worker.pooler.clone().map(|address| {
-            // A new standby's own record is outdated from its base backup until it registers again.
-            let primary = catalog.primary(&catalog.groups[&worker.group]);
-            PoolerRoute { address, system_identifier: primary.server_info.system_identifier.clone() }
-        }),
-        external_identifier: (worker.mode == WorkerMode::External)
-            .then(|| worker.server_info.system_identifier.clone()),
+        pooler,
+        external_identifier: is_external.then(|| worker.server_info.system_identifier.clone()),
         agent_url: worker.agent_url.clone(),
         max_connections: worker.server_info.max_connections.saturating_sub(RESERVED_CONNECTIONS) / coordinators,
         cores: worker.server_info.cores,

@@ -61,6 +61,7 @@ impl LatencyEstimator {
         if self.samples_us.len() < MIN_SAMPLES {
             return None;
         }
+
         let mut sorted = self.samples_us.clone();
         sorted.sort_unstable();
         sorted.get(sorted.len() * 19 / 20).copied()

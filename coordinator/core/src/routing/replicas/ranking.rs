@@ -11,10 +11,13 @@ pub fn rank_replicas(costs: &[u64], random: u64) -> Vec<usize> {
     if count < 2 {
         return order;
     }
+
     let pick = random % count;
     let shift = 1 + random / count % (count - 1);
-    let (pick, other) = (pick as usize, ((pick + shift) % count) as usize);
+    let other = ((pick + shift) % count) as usize;
+    let pick = pick as usize;
     let first = if costs[other] < costs[pick] { other } else { pick };
+
     order.retain(|replica| *replica != first);
     order.insert(0, first);
     order

@@ -15,9 +15,11 @@ pub fn is_too_stale(
     max_staleness: Duration,
 ) -> bool {
     let Some((primary, status_age)) = primary_status else { return false };
+
     // A primary reports every standby that has connected to it. Any other standby may be missing
     // all writes since the promotion.
     let Some(lag) = primary.lags.get(&standby) else { return primary.report.server == PostgresState::Primary };
+
     // Even a standby that was caught up when sampled may be missing later writes.
     Duration::from_millis(lag.ms.max(primary.report.age_ms)) + status_age > max_staleness
 }
