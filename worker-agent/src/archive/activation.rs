@@ -116,6 +116,8 @@ async fn push_inherited_segments(
     timeline: u32,
     archived: WalSegment,
 ) -> Result<(), ArchiveError> {
+    debug_assert!(archived.timeline < timeline, "only WAL of earlier timelines is inherited");
+
     let path = archiver.layout.data_dir().join("pg_wal").join(history_file_name(timeline));
     let history = std::fs::read_to_string(&path).map_err(file_error(&path))?;
 

@@ -72,6 +72,8 @@ impl ArchiveState {
 
     /// Returns true if a successful backup, which began at `marks_at_start`, follows the whole gap.
     pub(super) fn close_gap(&mut self, marks_at_start: u64) -> bool {
+        debug_assert!(marks_at_start <= self.gap_marks, "gap marks only increase during a backup");
+
         let is_closed = self.gap_marks > 0 && self.gap_marks == marks_at_start;
         if is_closed {
             // The times between the gap and the backup's end cannot be restored.

@@ -60,6 +60,7 @@ pub(super) fn inherited_segments(history: &str, archived: WalSegment) -> Vec<Wal
         first_number = end_number;
     }
 
+    debug_assert!(segments.iter().all(|segment| *segment > archived), "archived WAL is never pushed again");
     segments
 }
 

@@ -54,6 +54,11 @@ impl LagTracker {
 
     /// Returns each standby's lag as of `now`.
     pub(super) fn lags_at(&self, now: Instant) -> BTreeMap<WorkerId, ReplayLag> {
+        debug_assert!(
+            self.replayed.keys().all(|id| self.replayed.keys().all(|other| other == id || other.worker != id.worker)),
+            "a worker has one replica"
+        );
+
         self.replayed.iter().map(|(id, replayed)| (id.worker, self.lag(*replayed, now))).collect()
     }
 

@@ -219,6 +219,10 @@ impl GroupMember {
                 self.replica.mark_used().map_err(MemberError::MarkUsed)?;
             }
 
+            debug_assert!(
+                current.is_none_or(|current| current.changed_at <= state.changed_at),
+                "a state is never replaced by an older one"
+            );
             let updated = persisted.with_update(update.worker, state, update.servers, data_nonce);
             match updated.save(&self.state_file) {
                 Ok(()) => {
@@ -289,6 +293,8 @@ impl GroupMember {
     /// directory, because the repair copied the source's.
     pub(super) fn mark_usable(&self) -> Result<(), MemberError> {
         let mut persisted = self.lock_persisted();
+        debug_assert!(persisted.unusable.is_some(), "the data stays marked as unusable throughout a repair");
+
         let usable = PersistedMemberState { unusable: None, ..persisted.clone() };
         if let Some(nonce) = usable.current_nonce() {
             restore_nonce::write(&self.replica, nonce).map_err(MemberError::WriteNonce)?;

@@ -21,6 +21,8 @@ impl StandbyReplies {
     /// Records an observation that began at `started_at`. A new reply is dated to the previous
     /// observation, so that a pause of the agent cannot make an old reply look recent.
     pub(super) fn observe(&mut self, started_at: Instant, streaming: &BTreeMap<ReplicaId, StandbyProgress>) {
+        debug_assert!(self.observed_at <= Some(started_at), "observations are recorded in order");
+
         if let Some(previous_at) = self.observed_at {
             for (replica, progress) in streaming {
                 if progress.reply_time > self.streaming.get(replica).and_then(|previous| previous.reply_time) {

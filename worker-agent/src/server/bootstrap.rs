@@ -144,6 +144,8 @@ async fn ensure_extension(session: &PgSession) -> Result<(), PgError> {
 /// Attributes that are already correct are omitted, because specifying `nosuperuser` requires a
 /// superuser even if nothing changes. The password cannot be read back, so it is always set.
 async fn ensure_role(session: &PgSession, role: &str, extra_attribute: &str, password: &Secret) -> Result<(), PgError> {
+    debug_assert!(matches!(extra_attribute, "" | " replication"), "no other attribute is compared with the role's");
+
     let statement = "select rolcanlogin, rolsuper, rolcreatedb, rolcreaterole, rolreplication
                        from pg_roles where rolname = $1";
     let existing = session.query_opt("look up a role", statement, &[&role]).await?;

@@ -105,6 +105,8 @@ impl RunControl {
     }
 
     fn transition(&self, from: ServerRunState, to: ServerRunState) {
+        debug_assert!(from != ServerRunState::Stopping || to == ServerRunState::Stopped, "a stop is never abandoned");
+
         self.0.send_if_modified(|state| {
             let matches_from = *state == from;
             if matches_from {

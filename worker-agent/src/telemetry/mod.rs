@@ -315,6 +315,8 @@ fn register<M: Collector + Clone + 'static>(registry: &Registry, metric: prometh
 fn to_metric_families(samples: &[PgSample]) -> Vec<MetricFamily> {
     let mut by_name: BTreeMap<&str, MetricFamily> = BTreeMap::new();
     for PgSample { metric: PgMetric { name, help, labels: label_names, kind }, labels, value } in samples {
+        debug_assert_eq!(labels.len(), label_names.len(), "a sample has one value for each label of its metric");
+
         let label = |(name, value): (&&str, &String)| {
             let mut pair = LabelPair::default();
             pair.set_name((*name).to_owned());

@@ -26,6 +26,11 @@ impl ControlLoop<'_> {
         replica_id: ReplicaId,
         local: &LocalState,
     ) -> Result<(), ControlLoopError> {
+        debug_assert!(
+            local.replica == replica_id && replica_id.incarnation == persisted.incarnation,
+            "an action applies to the data directory that was observed"
+        );
+
         let replica = &self.member.replica;
         match action {
             MemberAction::Nothing => {}
@@ -118,6 +123,7 @@ impl ControlLoop<'_> {
         }
 
         let incarnation = self.member.start_new_incarnation()?;
+        debug_assert!(incarnation.0 > replica_id.incarnation.0, "replaced data never keeps its replica ID");
         let replica_id = ReplicaId { incarnation, ..replica_id };
         self.report_unusable(state, replica_id, false);
 

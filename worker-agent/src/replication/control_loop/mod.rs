@@ -379,6 +379,15 @@ impl ControlLoop<'_> {
         nonce: Option<RestoreNonce>,
     ) {
         let report = MemberReport { restore_nonce: nonce, ..self.build_report(state, local, observed) };
+        debug_assert!(
+            report.synchronous_set_version.is_none() || report.server == PostgresState::Primary,
+            "only a primary reports its synchronous set as in effect"
+        );
+        debug_assert!(
+            report.caught_up.is_empty() || report.synchronous_set_version.is_some(),
+            "a standby is caught up only relative to the barrier of the current set"
+        );
+
         self.member.update_lags(observed);
         self.member.cache_report(state, report);
     }

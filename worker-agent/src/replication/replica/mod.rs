@@ -412,6 +412,11 @@ impl ReplicaServer {
     }
 
     fn configure_standby(&self, config: &ReplicaConfig<'_>) -> Result<(), ReplicaError> {
+        debug_assert!(
+            matches!(config, ReplicaConfig::Detached | ReplicaConfig::Following { .. }),
+            "a standby must block synchronous commits if it is promoted"
+        );
+
         // After a promotion, the server must not archive until it is the active primary.
         init::remove_file(&self.layout.archive_settings_file())?;
         self.write_config(config)?;

@@ -124,6 +124,11 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// `synchronous_standby_names`. A marker line therefore replaces an override of that setting. While
 /// the marker is set, coordinators count no `quorum` commit as replicated. A later call removes it.
 fn without_overrides(text: &[u8], required: &[RequiredSetting], reload: ReloadMode) -> (Vec<u8>, Vec<String>) {
+    debug_assert!(
+        required.iter().all(|setting| setting_name(setting.name.as_bytes()) == setting.name),
+        "required settings have lowercase names"
+    );
+
     let mut output = Vec::new();
     let mut removed = Vec::new();
     for line in text.split_inclusive(|byte| *byte == b'\n') {
