@@ -33,6 +33,7 @@ impl ArchiveWait {
                 position.lsn
             }
         };
+
         Ok(archiver.wait_for_coverage(lsn).await)
     }
 }
@@ -46,6 +47,7 @@ pub(super) fn copy_response(coverage: ArchiveCoverage) -> Result<MoveResponse, M
         ArchiveCoverage::AwaitsBackup => "the target's archive needs a base backup first",
         ArchiveCoverage::Failing(error) => return Err(MoveCommandError::NotReady { reason: describe_failure(&error) }),
     };
+
     Ok(MoveResponse::pending(Some(reason.to_owned())))
 }
 
@@ -60,6 +62,7 @@ pub(super) fn takeover_response(coverage: ArchiveCoverage) -> Result<MoveRespons
         ArchiveCoverage::AwaitsBackup => "it needs a base backup first".to_owned(),
         ArchiveCoverage::Failing(error) => error,
     };
+
     let reason = format!("the source keeps its rows until the target's archive has the shard: {cause}");
     Err(MoveCommandError::NotReady { reason })
 }

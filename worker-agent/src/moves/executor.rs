@@ -137,20 +137,22 @@ impl MoveExecutor {
         let executor = Arc::clone(self);
         let id = command.spec.id;
         let operation = command.operation;
+
         let task = tokio::spawn(async move {
             let result = executor.execute_serialized(command).await;
             executor.publish_wait_reason(id, &result);
             result
         });
-        let result = task
-            .await
-            .unwrap_or_else(|_| Err(MoveCommandError::NotReady { reason: "the command's task panicked".to_owned() }));
+        let panicked = || MoveCommandError::NotReady { reason: "the command's task panicked".to_owned() };
+        let result = task.await.unwrap_or_else(|_| Err(panicked()));
+
         match &result {
             Ok(response) => tracing::debug!(%id, ?operation, done = response.done, "executed a move command"),
             Err(error) => {
                 tracing::info!(%id, ?operation, error = error_chain(error), "failed to execute a move command")
             }
         }
+
         result
     }
 
@@ -167,6 +169,7 @@ impl MoveExecutor {
                 Some(format!("the last attempt failed: {}", error_chain(error)))
             }
         };
+
         self.worker.status.set_move_wait_reason(id, wait_reason);
     }
 
@@ -179,6 +182,7 @@ impl MoveExecutor {
 
         let queue = self.queue_for(command.spec.id);
         queue.newest_phase.send_modify(|newest| *newest = command.phase_version.max(*newest));
+
         let is_cleanup = matches!(
             command.operation,
             MoveOperation::DropSubscription | MoveOperation::DropCopy | MoveOperation::DropPublication
@@ -188,17 +192,21 @@ impl MoveExecutor {
             // obsolete, so terminate its sessions.
             sql::terminate_sessions(&self.worker.connect_options(), &command.spec).await?;
         }
+
         let mut resources = queue.resources.lock().await;
         let session = if is_cleanup {
-            (resources.idle_connection, resources.connections) = Default::default();
+            resources.idle_connection = IdleConnection::default();
+            resources.connections = ConnectionPair::default();
             sql::connect_for_cleanup(&self.worker.connect_options(), &command.spec).await?
         } else {
             let connect = async { sql::connect(&self.worker.connect_options(), &command.spec).await };
             resources.idle_connection.take_or_connect(&self.worker, connect).await?
         };
+
         if !sql::advance_phase_version(&session, command.spec.id, command.phase_version).await? {
             return Err(MoveCommandError::Stale { id: command.spec.id });
         }
+
         failpoint::pause_at(|| failpoint_name("before", command.operation)).await;
         // An interrupted step drops its sessions, which rolls back its transactions.
         let result = tokio::select! {
@@ -208,7 +216,9 @@ impl MoveExecutor {
             }
             result = Box::pin(self.dispatch(&mut resources, &session, &command)) => result,
         };
-        if matches!(command.operation, MoveOperation::TakeOver { .. }) && result.as_ref().is_ok_and(|it| it.done) {
+
+        let is_done = result.as_ref().is_ok_and(|response| response.done);
+        if is_done && matches!(command.operation, MoveOperation::TakeOver { .. }) {
             let takeover = Takeover { id: command.spec.id, phase_version: command.phase_version };
             self.worker.catalog.record_takeover(takeover).await;
         }
@@ -216,8 +226,9 @@ impl MoveExecutor {
         // After a failure, the session may be in a transaction.
         let session = result.is_ok().then_some(session);
         failpoint::pause_at(|| failpoint_name("after", command.operation)).await;
-        if let Some(session) = session.filter(|_| !is_cleanup && command.operation != MoveOperation::DropRetiredSchema)
-        {
+
+        let needs_session = !is_cleanup && command.operation != MoveOperation::DropRetiredSchema;
+        if let Some(session) = session.filter(|_| needs_session) {
             resources.idle_connection.store(session);
         }
         result
@@ -263,27 +274,31 @@ impl MoveExecutor {
         if membership.cluster_id != command.cluster_id {
             return Err(MoveCommandError::WrongCluster);
         }
+
         if membership.group != command.spec.group {
             let reason = format!("this worker belongs to group {}, not {}", membership.group, command.spec.group);
             return Err(MoveCommandError::NotReady { reason });
         }
+
         self.worker.server.check_ready().map_err(|reason| MoveCommandError::NotReady { reason })?;
         let Some(desired) = self.applier.current().borrow().clone() else {
-            return Err(MoveCommandError::NotReady {
-                reason: "the agent has not received a desired state yet".to_owned(),
-            });
+            let reason = "the agent has not received a desired state yet".to_owned();
+            return Err(MoveCommandError::NotReady { reason });
         };
+
         // A restore must find a move in the stored catalog if it finds the move's retired schemas.
         let started_at = CatalogVersion(command.spec.id.0);
         if command.operation == MoveOperation::CreatePublication && self.applier.lacks_catalog_copy(started_at) {
             let reason = "the source has not stored a catalog that contains the move yet".to_owned();
             return Err(MoveCommandError::NotReady { reason });
         }
+
         // The fencing token of a finished move is deleted from `atoll.moves`, so only the desired
         // state can reject that move's delayed commands.
         if desired.catalog_version >= command.phase_version && desired.is_move_finished(command.spec.id) {
             return Err(MoveCommandError::Stale { id: command.spec.id });
         }
+
         Ok(())
     }
 
@@ -291,17 +306,22 @@ impl MoveExecutor {
     fn queue_for(&self, id: MoveId) -> Arc<CommandQueue> {
         let desired = self.applier.current().borrow().clone();
         let is_finished = |move_id: MoveId| desired.as_ref().is_some_and(|desired| desired.is_move_finished(move_id));
+
         let mut queues = self.queues.lock();
         queues.retain(|move_id, entry| *move_id == id || !is_finished(*move_id) || Arc::strong_count(entry) > 1);
-        let new_queue =
-            || CommandQueue { resources: Mutex::default(), newest_phase: watch::Sender::new(CatalogVersion(0)) };
-        Arc::clone(queues.entry(id).or_insert_with(|| Arc::new(new_queue())))
+
+        let queue = queues.entry(id).or_insert_with(|| {
+            let newest_phase = watch::Sender::new(CatalogVersion(0));
+            Arc::new(CommandQueue { resources: Mutex::default(), newest_phase })
+        });
+        Arc::clone(queue)
     }
 
     /// Returns true if this server takes part in no other move.
     pub(super) fn is_only_move(&self, id: MoveId) -> bool {
         let desired = self.applier.current().borrow().clone();
         let is_other = |other: &MoveId| *other != id;
+
         let queues = self.queues.lock();
         !queues.keys().any(is_other) && !desired.iter().flat_map(|desired| &desired.moves).any(is_other)
     }
@@ -350,6 +370,7 @@ impl HeldFence {
     ) -> Self {
         let marker = fence.marker;
         let requested_at = fence.requested_at;
+
         let (retire_tx, retire_rx) = oneshot::channel();
         let task = tokio::spawn(async move {
             let _apply_guard = apply_guard;
@@ -360,6 +381,7 @@ impl HeldFence {
                 }
             }
         });
+
         Self { marker, requested_at, phase_version, retire_tx, task }
     }
 }

@@ -31,6 +31,7 @@ pub(super) async fn execute(
     let spec = &command.spec;
     // The targets have finished with an exported snapshot, which would hold back VACUUM.
     resources.snapshot_exporter = None;
+
     match command.operation {
         MoveOperation::CreatePublication => {
             check_no_foreign_objects(executor, session, spec).await?;
@@ -39,6 +40,7 @@ pub(super) async fn execute(
                 resources.connections.preconnect(&executor.worker, spec).await;
                 return Ok(MoveResponse::done());
             }
+
             // Creating a slot waits for all write transactions on this server, including the
             // initial copy of an incoming shard. A lock timeout is therefore not a failure.
             let (created, ()) = tokio::join!(
@@ -51,8 +53,10 @@ pub(super) async fn execute(
             if sql::is_routed(spec) {
                 markers::check_change_tracking(session, spec).await?;
             }
+
             let marker = sql::write_marker(session, spec).await?;
-            executor.worker.status.set_move_lag(spec.id, move_slots::lag_bytes(session, spec.id).await?);
+            let lag_bytes = move_slots::lag_bytes(session, spec.id).await?;
+            executor.worker.status.set_move_lag(spec.id, lag_bytes);
             Ok(MoveResponse { marker: Some(marker), ..MoveResponse::done() })
         }
         MoveOperation::Checksum { .. } if sql::is_routed(spec) => {
@@ -111,10 +115,12 @@ async fn check_no_foreign_objects(
     if objects.is_empty() {
         return Ok(());
     }
+
     let reason = format!(
         "the move would lose objects on the source that the catalog does not manage: {objects}. Move such tables to \
          another schema. Drop the other objects, and recreate them on the target afterwards"
     );
+
     // The objects may be the tables of a collection whose drop has not reached this agent yet.
     let awaits_drop = desired.iter().flat_map(|desired| &desired.collections).any(|collection| {
         collection.settings.distribution == Distribution::Hash
@@ -125,6 +131,7 @@ async fn check_no_foreign_objects(
         collection.settings.distribution == Distribution::Hash
             && found.iter().any(|object| object.is_table(collection.name.as_str()))
     });
+
     if awaits_drop || is_dropping {
         return Err(MoveCommandError::NotReady { reason });
     }
@@ -160,34 +167,34 @@ async fn acquire_fence(
             ..MoveResponse::done()
         });
     }
+
     if let Some(held) = &resources.fence
         && held.phase_version == command.phase_version
         && !held.task.is_finished()
     {
-        let lock_held_ms = u64::try_from(held.requested_at.elapsed().as_millis()).ok();
-        return Ok(MoveResponse { marker: Some(held.marker), lock_held_ms, ..MoveResponse::done() });
+        return Ok(fence_response(held));
     }
+
     // Dropping an outdated fence releases its locks.
     resources.fence = None;
+
     // Suspend the agent's own schema changes while the fence is held. Replication continues.
     let apply_guard = executor.pause_schema_applier().await?;
     let max_pause = Duration::from_millis(u64::from(max_pause_ms));
-    let fence = WriteFence::acquire(
-        &mut resources.connections,
-        &executor.worker,
-        &command.spec,
-        command.phase_version,
-        max_pause / 4,
-    )
-    .await?;
+    let lock_timeout = max_pause / 4;
+    let connections = &mut resources.connections;
+    let fence =
+        WriteFence::acquire(connections, &executor.worker, &command.spec, command.phase_version, lock_timeout).await?;
+
     let held = HeldFence::new(fence, apply_guard, command.phase_version, max_pause);
-    let response = MoveResponse {
-        marker: Some(held.marker),
-        lock_held_ms: u64::try_from(held.requested_at.elapsed().as_millis()).ok(),
-        ..MoveResponse::done()
-    };
+    let response = fence_response(&held);
     resources.fence = Some(held);
     Ok(response)
+}
+
+fn fence_response(held: &HeldFence) -> MoveResponse {
+    let lock_held_ms = u64::try_from(held.requested_at.elapsed().as_millis()).ok();
+    MoveResponse { marker: Some(held.marker), lock_held_ms, ..MoveResponse::done() }
 }
 
 /// Retires the schema in the fence's transaction. Unless the schema is already retired, a fence
@@ -199,16 +206,20 @@ async fn retire_schema(
     command: &MoveCommand,
 ) -> Result<MoveResponse, MoveCommandError> {
     let lock_released = || MoveCommandError::NotReady { reason: "the write lock was released".to_owned() };
+
     // A delayed `Fence` can replace a fence that has expired. Writes between the two then follow the
     // marker that the targets have waited for.
     let expected_marker = command.markers.get(&command.spec.group).copied();
     let is_expected = |marker: u64| expected_marker.is_none_or(|expected| expected == marker);
+
     if let Some(retired) = schemas::retirement(session, &command.spec).await? {
         return if is_expected(retired.marker) { Ok(MoveResponse::done()) } else { Err(lock_released()) };
     }
+
     let held = resources.fence.take();
     let held = held.filter(|held| held.phase_version == command.phase_version && is_expected(held.marker));
     let held = held.ok_or_else(lock_released)?;
+
     // The send fails only if the task has just released the lock, which the task's result reports.
     let _ = held.retire_tx.send(());
     held.task.await.unwrap_or_else(|_| Err(lock_released()))?;

@@ -48,19 +48,19 @@ impl SubscriptionHealth {
         if self.progress != progress || status.errors < self.baseline_errors {
             *self = Self { progress, baseline_errors: status.errors, ..Self::default() };
         }
+
         let errors = status.errors - self.baseline_errors;
         let error_message = format!("the subscription has had {errors} errors");
         if errors > MAX_ERRORS {
             return Err(MoveCommandError::NotReady { reason: error_message });
         }
+
         self.stalled_since = (!status.is_receiving).then(|| self.stalled_since.unwrap_or(now));
         let stalled_for = self.stalled_since.map_or(Duration::ZERO, |since| now.duration_since(since));
         if stalled_for > STALL_TIMEOUT {
             let reason = "the subscription has received nothing for minutes";
             return Err(MoveCommandError::NotReady { reason: reason.to_owned() });
         }
-        let stall_message = "the target's PostgreSQL server receives nothing from the source; \
-             check that it can connect to the source, and that the source still has the move's replication slot";
 
         let is_idle = status.tables_left > 0 && !status.is_copying;
         self.idle_since = is_idle.then(|| self.idle_since.unwrap_or(now));
@@ -70,10 +70,15 @@ impl SubscriptionHealth {
             return Ok(Some(error_message));
         }
         if stalled_for > STALL_WARNING_THRESHOLD {
-            return Ok(Some(stall_message.to_owned()));
+            let message = "the target's PostgreSQL server receives nothing from the source; \
+                 check that it can connect to the source, and that the source still has the move's replication slot";
+            return Ok(Some(message.to_owned()));
         }
-        let idle_message = "the target's PostgreSQL server starts no worker process for the initial copy";
-        Ok((idle_for > STALL_WARNING_THRESHOLD).then(|| idle_message.to_owned()))
+        if idle_for > STALL_WARNING_THRESHOLD {
+            let message = "the target's PostgreSQL server starts no worker process for the initial copy";
+            return Ok(Some(message.to_owned()));
+        }
+        Ok(None)
     }
 }
 

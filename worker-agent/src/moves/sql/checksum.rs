@@ -51,6 +51,7 @@ pub async fn checksum_source(
 ) -> Result<(u64, Vec<TableChecksum>), PgError> {
     let [lock_session, snapshot_session] = connections.take(worker, spec, STATEMENT_TIMEOUTS).await?;
     cancel_maintenance(marker_session, &source_schemas(spec)).await?;
+
     let take_snapshot = async {
         // Use the same lock timeout as the fence.
         lock_shard(&lock_session, spec, "share", max_pause / 4).await?;
@@ -61,11 +62,13 @@ pub async fn checksum_source(
         Ok(marker)
     };
     // On failure, dropping the connection releases the lock.
-    let marker =
-        tokio::time::timeout(max_pause, take_snapshot).await.unwrap_or(Err(PgError::Timeout { timeout: max_pause }))?;
+    let outcome = tokio::time::timeout(max_pause, take_snapshot).await;
+    let marker = outcome.unwrap_or(Err(PgError::Timeout { timeout: max_pause }))?;
     lock_session.run("unlock a shard", "rollback").await?;
+
     let checksums = checksum_tables(&snapshot_session, spec, &source_schemas(spec)).await?;
     snapshot_session.run("release a snapshot", "rollback").await?;
+
     connections.store([lock_session, snapshot_session]);
     Ok((marker, checksums))
 }
@@ -87,8 +90,10 @@ pub async fn checksum_routed_source(
 ) -> Result<ExportedChecksums, PgError> {
     let options = worker.connect_options();
     let exporter = Box::pin(connect(&options, spec)).await?.reset(NO_TIMEOUT).await?;
+
     let snapshot = markers::export_snapshot(&exporter).await?;
     let marker = markers::write(marker_session, spec, Some(&snapshot)).await?;
+
     let checksums = checksum_tables(&exporter, spec, &source_schemas(spec)).await?;
     Ok(ExportedChecksums { marker, checksums, exporter })
 }
@@ -102,10 +107,12 @@ pub async fn checksum_routed_target(
 ) -> Result<Vec<TableChecksum>, PgError> {
     let [for_checksums, for_analyze] = connections.take(worker, spec, [NO_TIMEOUT; 2]).await?;
     let schemas = copy_schemas(spec);
+
     let (checksums, ()) = tokio::try_join!(
         checksum_tables(&for_checksums, spec, &schemas),
         copies::analyze(&for_analyze, spec, &schemas)
     )?;
+
     connections.store([for_checksums, for_analyze]);
     Ok(checksums)
 }
@@ -130,6 +137,7 @@ impl PausedTarget {
         spec: &MoveSpec,
     ) -> Result<Self, PgError> {
         let [lock_session, snapshot_session] = connections.take(worker, spec, STATEMENT_TIMEOUTS).await?;
+
         let statements = format!(
             "begin;
              set local idle_in_transaction_session_timeout = '60s';
@@ -147,11 +155,13 @@ impl PausedTarget {
     /// copy passes this step before it serves queries.
     pub async fn checksum(self) -> Result<(u64, Vec<TableChecksum>), PgError> {
         let Self { lock_session, snapshot_session, spec } = self;
+
         let is_blocked_query = format!(
             "select exists (select from pg_locks where not granted and relation = {}::regclass
                                and database = (select oid from pg_database where datname = current_database()))",
             escape_literal(&qualified("atoll", &spec.marker_table()))
         );
+
         let started_at = Instant::now();
         while !lock_session.query_one("check for a blocked marker", &is_blocked_query, &[]).await?.get::<_, bool>(0) {
             if started_at.elapsed() > MARKER_TIMEOUT {
@@ -159,10 +169,12 @@ impl PausedTarget {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         snapshot_session.run("take a snapshot", BEGIN_SNAPSHOT).await?;
         let previous_marker = last_marker(&snapshot_session, &spec).await?;
         lock_session.run("unlock the marker table", "rollback").await?;
         let lock_session = lock_session.reset(NO_TIMEOUT).await?;
+
         let schemas = copy_schemas(&spec);
         let compute = async {
             let checksums = checksum_tables(&snapshot_session, &spec, &schemas).await?;
@@ -188,6 +200,7 @@ async fn checksum_tables(
     for collection in spec.copied_collections() {
         tables.push((collection.name.as_str(), row_text_expression(&collection.settings)));
     }
+
     let mut checksums = Vec::new();
     for (table, row) in tables {
         let scans: Vec<String> = schemas
@@ -196,9 +209,11 @@ async fn checksum_tables(
             .collect();
         let statement =
             format!("select count(*), coalesce(sum(hash), 0)::text from ({}) as hashes", scans.join(" union all "));
+
         let row = session.query_one("compute a table's checksum", &statement, &[]).await?;
         checksums.push(TableChecksum { table: table.to_owned(), rows: from_bigint(row.get(0)), hash_sum: row.get(1) });
     }
+
     Ok(checksums)
 }
 

@@ -31,6 +31,7 @@ pub(super) async fn create(session: &PgSession, spec: &MoveSpec, bytes_per_secon
             let reason = format!("the target already has a schema {schema}, which is not this move's copy: rename it");
             return Err(PgError::CopyFailed { reason });
         }
+
         let mut statements = ddl::create_schema(&schema);
         statements.push_str(&format!(
             "comment on schema {} is {};\n",
@@ -38,14 +39,16 @@ pub(super) async fn create(session: &PgSession, spec: &MoveSpec, bytes_per_secon
             escape_literal(&copy_comment(spec))
         ));
         for collection in &spec.collections {
-            statements.push_str(&if spec.is_copied(collection) {
+            let create_table = if spec.is_copied(collection) {
                 ddl::create_bare_table(&schema, collection)
             } else {
                 // This table stays empty, so its indexes are free to build now.
                 ddl::create_table(&schema, collection)
-            });
+            };
+            statements.push_str(&create_table);
         }
         statements.push_str(&throttle::create_statements(spec, &schema, bytes_per_second));
+
         session.run("create a copy's tables", &statements).await?;
     }
     Ok(())
@@ -61,9 +64,11 @@ fn copy_comment(spec: &MoveSpec) -> String {
 pub(super) async fn find(session: &PgSession, spec: &MoveSpec, target: &MoveTarget) -> Result<Option<String>, PgError> {
     let statement = "select nspname::text from pg_namespace
                       where nspname = any ($1) and obj_description(oid, 'pg_namespace') = $2";
+
     // On a promoted standby, the copy may still have the name from an earlier cutover attempt.
     let generations = spec.copy_generation.0..=spec.target_generation.0;
     let names: Vec<String> = generations.map(|number| shard_schema(target.shard, Generation(number))).collect();
+
     let row = session.query_opt("look up a copy's schema", statement, &[&names, &copy_comment(spec)]).await?;
     Ok(row.map(|row| row.get(0)))
 }
@@ -72,8 +77,9 @@ pub(super) async fn find(session: &PgSession, spec: &MoveSpec, target: &MoveTarg
 pub async fn find_all(session: &PgSession, spec: &MoveSpec) -> Result<Vec<String>, PgError> {
     let mut schemas = Vec::new();
     for target in spec.local_targets() {
-        let schema = find(session, spec, target).await?;
-        schemas.extend(schema);
+        if let Some(schema) = find(session, spec, target).await? {
+            schemas.push(schema);
+        }
     }
     Ok(schemas)
 }
@@ -87,9 +93,11 @@ pub async fn progress(session: &PgSession, spec: &MoveSpec) -> Result<MoveProgre
                        left join pg_stat_all_tables s on s.relid = c.oid
                        left join pg_stat_progress_copy p on p.relid = c.oid
                       where n.nspname = any ($1) and c.relkind = 'r' and c.relname <> '_idempotency'";
+
     let names: Vec<String> =
         spec.local_targets().flat_map(|target| [spec.copy_schema(target), spec.target_schema(target)]).collect();
     let row = session.query_one("measure a copy", statement, &[&names]).await?;
+
     let rows = Some(from_bigint(row.get(0)));
     let bytes = Some(from_bigint(row.get(1)));
     Ok(MoveProgress { rows, bytes, ..MoveProgress::empty(spec.id) })

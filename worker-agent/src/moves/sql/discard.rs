@@ -29,6 +29,7 @@ pub(crate) async fn drop_schema(
     // The catalog may have dropped a collection since the cutover, so only the comments are reliable.
     let tables = foreign_objects::commented_tables(session, &schema, COMMENT_PREFIX).await?;
     let found = foreign_objects::find(session, from_ref(&schema), &tables).await?;
+
     let mut kept = Vec::new();
     for table in tables {
         // A table that stays needs no exclusive lock, for which its readers would have to finish.
@@ -37,6 +38,7 @@ pub(crate) async fn drop_schema(
             kept.push(table);
         }
     }
+
     if kept.is_empty() && found.is_empty() {
         let statements = format!("{timeout_settings}drop schema {}", escape_identifier(&schema));
         match session.run(OPERATION, &statements).await {
@@ -44,6 +46,7 @@ pub(crate) async fn drop_schema(
             result => return result,
         }
     }
+
     mark_stale(session, &schema, &kept, stale_name, timeout_settings).await?;
     tracing::warn!(schema = stale_name, "kept a part of a move's old copy, because Atoll did not create all of it");
     Ok(())
@@ -58,15 +61,19 @@ async fn drop_table(session: &PgSession, schema: &str, name: &str, timeout_setti
     let table = qualified(schema, name);
     let schemas = [schema.to_owned()];
     let names = [name.to_owned()];
+
     let attempt = async {
         let lock = format!("begin; {timeout_settings}lock table only {table} in access exclusive mode");
         session.run(OPERATION, &lock).await?;
+
         let found = foreign_objects::find(session, &schemas, &names).await?;
         if found.iter().any(|object| object.table.is_some()) {
             return Ok::<_, PgError>(false);
         }
+
         session.run(OPERATION, &format!("drop table {table}; commit")).await.map(|()| true)
     };
+
     match attempt.await {
         Ok(true) => Ok(true),
         Err(error) if error.is_connection_unusable() => Err(error),
@@ -89,17 +96,20 @@ async fn mark_stale(
     let roles = "select string_agg(quote_ident(rolname), ', ') from pg_roles
                   where starts_with(rolname, 'atoll_') and rolname <> current_user";
     let roles: String = session.query_one(OPERATION, roles, &[]).await?.get(0);
+
     let mut statements = timeout_settings.to_owned();
     let comment = escape_literal(STALE_TABLE_COMMENT);
     for name in tables {
         let table = qualified(schema, name);
         statements.push_str(&format!("comment on table {table} is {comment}; revoke all on {table} from {roles};\n"));
     }
+
     let schema = escape_identifier(schema);
     let stale_name = escape_identifier(stale_name);
     statements.push_str(&format!(
         "revoke all on schema {schema} from {roles}; comment on schema {schema} is null;
          alter schema {schema} rename to {stale_name}"
     ));
+
     session.run("keep the objects in a move's old copy of a shard", &statements).await
 }

@@ -49,9 +49,11 @@ impl WriteFence {
         // Connect before locking, so that connection setup does not extend the write pause.
         let [lock_session, marker_session] = connections.take(worker, spec, [statement_timeout; 2]).await?;
         cancel_maintenance(&marker_session, &source_schemas(spec)).await?;
+
         let requested_at = Instant::now();
         lock_shard(&lock_session, spec, "exclusive", lock_timeout).await?;
         let marker = write_marker(&marker_session, spec).await?;
+
         Ok(Self { session: lock_session, spec: spec.clone(), phase_version, marker, requested_at })
     }
 
@@ -72,6 +74,9 @@ pub(super) async fn lock_shard(
     lock_timeout: Duration,
 ) -> Result<(), PgError> {
     let tables = source_tables(spec, spec.collections.iter()).join(", ");
+    // Only this timeout releases the locks of an agent that is suspended.
+    let idle_timeout = (lock_timeout * 8).max(MIN_IDLE_IN_TRANSACTION_TIMEOUT);
+
     // PostgreSQL's `lock_timeout` applies to each table separately, while the tables already locked
     // block writers. `statement_timeout` bounds the total wait.
     let statements = format!(
@@ -80,8 +85,7 @@ pub(super) async fn lock_shard(
          set local statement_timeout = {};
          lock table {tables} in {mode} mode;
          set local statement_timeout = {}",
-        // Only this timeout releases the locks of an agent that is suspended.
-        (lock_timeout * 8).max(MIN_IDLE_IN_TRANSACTION_TIMEOUT).as_millis(),
+        idle_timeout.as_millis(),
         lock_timeout.as_millis().max(1),
         session.statement_timeout().as_millis()
     );
@@ -102,6 +106,7 @@ pub(super) async fn cancel_maintenance(session: &PgSession, schemas: &[String]) 
                                        and l.mode <> 'AccessShareLock'
                                        and l.database = (select oid from pg_database \
                                        where datname = current_database()))";
+
     match session.query("cancel maintenance on a shard", statement, &[&schemas]).await {
         Ok(_) => Ok(()),
         // On an external server the agent may lack this privilege. The lock request then has to

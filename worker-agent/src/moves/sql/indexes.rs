@@ -55,6 +55,7 @@ impl CopyIndexPlan {
     pub async fn plan(session: &PgSession, spec: &MoveSpec) -> Result<Self, PgError> {
         let schemas = copies::find_all(session, spec).await?;
         let existing = ExistingIndexes::read(session, &schemas).await?;
+
         let mut tables = Vec::new();
         for schema in &schemas {
             for collection in spec.copied_collections() {
@@ -67,6 +68,7 @@ impl CopyIndexPlan {
                 });
             }
         }
+
         Ok(Self { schemas, tables })
     }
 
@@ -78,10 +80,12 @@ impl CopyIndexPlan {
             ExistingIndexes::read(for_hnsw, &self.schemas),
             cancel_maintenance(for_secondary, &self.schemas)
         )?;
+
         for TableIndexes { schema, collection, secondary, hnsw } in &self.tables {
             let table = qualified(schema, collection.name.as_str());
             let missing = secondary.iter().filter(|(name, _)| !existing.contains(schema, name));
             let missing: Vec<&str> = missing.map(|(_, statement)| statement.as_str()).collect();
+
             if let Some(hnsw) = hnsw.as_ref().filter(|hnsw| !hnsw.is_in(schema, &existing)) {
                 build_session::maximize_parallel_workers(for_hnsw, &table).await?;
                 // One transaction, because a second would queue behind the blocked subscription.
@@ -94,6 +98,7 @@ impl CopyIndexPlan {
                     failpoint::pause_at(|| "index".to_owned()).await;
                 }
             }
+
             failpoint::pause_at(|| "indexed".to_owned()).await;
             build_session::reset_parallel_workers(for_hnsw, &table).await?;
         }
@@ -108,15 +113,12 @@ impl CopyIndexPlan {
     ) -> Result<(), PgError> {
         let operation = "build the vector index of a copy";
         hnsw_ddl::ensure_extension(session, hnsw.definition.name.method).await?;
+
+        let table = collection.name.as_str();
+        build_session::set_build_memory(session, schema, table, hnsw.rows, build_session::MIN_BUILD_MEMORY_KB).await?;
+
         let statement = hnsw_ddl::create(schema, collection, &hnsw.definition);
-        build_session::set_build_memory(
-            session,
-            schema,
-            collection.name.as_str(),
-            hnsw.rows,
-            build_session::MIN_BUILD_MEMORY_KB,
-        )
-        .await?;
+
         match session.run(operation, &statement).await {
             Err(error) if error.is_out_of_shared_memory() => {
                 // Only a parallel build needs space in /dev/shm.
@@ -125,6 +127,7 @@ impl CopyIndexPlan {
             }
             built => built?,
         }
+
         failpoint::pause_at(|| "index".to_owned()).await;
         Ok(())
     }
@@ -156,24 +159,28 @@ impl CopyIndexPlan {
     fn progress_with(&self, existing: &ExistingIndexes, tuples_done: u64) -> MoveIndexProgress {
         let mut built = Vec::new();
         let mut missing = Vec::new();
-        let mut done = 0;
-        let mut total = 0;
+        let mut secondary_done = 0;
+        let mut secondary_total = 0;
+
         for TableIndexes { schema, secondary, hnsw, .. } in &self.tables {
-            done += secondary.iter().filter(|(name, _)| existing.contains(schema, name)).count();
-            total += secondary.len();
+            secondary_done += secondary.iter().filter(|(name, _)| existing.contains(schema, name)).count();
+            secondary_total += secondary.len();
             match hnsw {
                 Some(hnsw) if hnsw.is_in(schema, existing) => built.push(hnsw),
                 Some(hnsw) => missing.push(hnsw),
                 None => {}
             }
         }
-        let (done, total): (usize, usize) = (done + built.len(), total + built.len() + missing.len());
+
+        let done: usize = secondary_done + built.len();
+        let total: usize = secondary_total + built.len() + missing.len();
         let rows = |indexes: &[&PlannedHnswIndex]| indexes.iter().map(|hnsw| hnsw.rows).sum::<u64>();
         let indexed_rows = rows(&built) + missing.first().map_or(0, |hnsw| tuples_done.min(hnsw.rows));
         let percent = match rows(&built) + rows(&missing) {
             0 => (100 * done / total.max(1)) as u64,
             all_rows => 100 * indexed_rows / all_rows,
         };
+
         MoveIndexProgress {
             done: u32::try_from(done).unwrap_or(u32::MAX),
             total: u32::try_from(total).unwrap_or(u32::MAX),
@@ -193,6 +200,7 @@ impl ExistingIndexes {
         let statement = "select n.nspname::text, c.relname::text
                            from pg_class c join pg_namespace n on n.oid = c.relnamespace
                           where n.nspname = any ($1) and c.relkind = 'i'";
+
         let mut existing = Self::default();
         for row in session.query("list a copy's indexes", statement, &[&schemas]).await? {
             existing.0.entry(row.get(0)).or_default().insert(row.get(1));
@@ -214,12 +222,18 @@ async fn plan_hnsw(
 ) -> Result<Option<PlannedHnswIndex>, PgError> {
     let Some(method) = IndexMethod::of(collection) else { return Ok(None) };
     let count = format!("select count(*) from {}", qualified(schema, collection.name.as_str()));
-    let rows = from_bigint(session.query_one("count a copy's rows", &count, &[]).await?.get(0));
+    let row = session.query_one("count a copy's rows", &count, &[]).await?;
+    let rows = from_bigint(row.get(0));
+    if rows < HNSW_MIN_ROWS {
+        return Ok(None);
+    }
+
     let names = existing.0.get(schema).into_iter().flatten();
     let built = names.filter_map(|name| IndexName::parse(name, collection.id)).find(|name| name.method == method);
     let name = built.unwrap_or_else(|| IndexName::starting_now(collection, method));
+
     let params = HnswParams::for_table(rows, collection.settings.index.profile);
-    Ok((rows >= HNSW_MIN_ROWS).then_some(PlannedHnswIndex { definition: IndexDefinition { name, params }, rows }))
+    Ok(Some(PlannedHnswIndex { definition: IndexDefinition { name, params }, rows }))
 }
 
 #[cfg(test)]

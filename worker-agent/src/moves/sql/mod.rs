@@ -93,9 +93,10 @@ pub async fn advance_phase_version(
                                else now() end
                            where m.phase_version <= excluded.phase_version
                      returning m.phase_version";
-    let row = session
-        .query_opt("record a move's phase version", statement, &[&to_bigint(id.0), &to_bigint(phase_version.0)])
-        .await?;
+
+    let id = to_bigint(id.0);
+    let phase_version = to_bigint(phase_version.0);
+    let row = session.query_opt("record a move's phase version", statement, &[&id, &phase_version]).await?;
     Ok(row.is_some())
 }
 
@@ -112,12 +113,14 @@ pub async fn write_marker(session: &PgSession, spec: &MoveSpec) -> Result<u64, P
     if is_routed(spec) {
         return routed::markers::write(session, spec, None).await;
     }
+
     let marker_table = qualified("atoll", &spec.marker_table());
     let statement = format!(
         "insert into {marker_table} (marker) select coalesce(max(marker), 0) + 1 from {marker_table}
           having exists (select from pg_replication_slots where slot_name = $1 and wal_status is distinct from 'lost')
          returning marker"
     );
+
     let marker = session.query_opt("write a marker", &statement, &[&spec.replication_name()]).await?;
     marker.map(|row| from_bigint(row.get(0))).ok_or(PgError::SlotLost)
 }
@@ -126,7 +129,8 @@ pub async fn write_marker(session: &PgSession, spec: &MoveSpec) -> Result<u64, P
 pub async fn last_marker(session: &PgSession, spec: &MoveSpec) -> Result<u64, PgError> {
     let marker_table = qualified("atoll", &spec.marker_table());
     let statement = format!("select coalesce(max(marker), 0) from {marker_table}");
-    Ok(from_bigint(session.query_one("read the last marker", &statement, &[]).await?.get(0)))
+    let row = session.query_one("read the last marker", &statement, &[]).await?;
+    Ok(from_bigint(row.get(0)))
 }
 
 /// Returns the schema names of this group's sources before the cutover.
@@ -140,6 +144,7 @@ fn source_schemas(spec: &MoveSpec) -> Vec<String> {
 fn source_tables<'a>(spec: &MoveSpec, collections: impl Iterator<Item = &'a DesiredCollection>) -> Vec<String> {
     let names = collections.map(|collection| collection.name.as_str());
     let names: Vec<&str> = [IDEMPOTENCY_TABLE].into_iter().chain(names).collect();
+
     let mut tables = Vec::new();
     for schema in source_schemas(spec) {
         tables.extend(names.iter().map(|name| qualified(&schema, name)));

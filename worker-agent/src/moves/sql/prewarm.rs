@@ -48,6 +48,7 @@ async fn warm_table(
         timeout.as_millis().max(1)
     );
     session.run("prepare to warm up an HNSW index", &settings).await?;
+
     let table = qualified(schema, collection.name.as_str());
     let operator = match collection.settings.metric {
         Metric::Cosine => "<=>",
@@ -56,6 +57,7 @@ async fn warm_table(
     };
     let searches = (rows / ROWS_PER_SEARCH).clamp(MIN_SEARCHES, MAX_SEARCHES);
     let percent = (100.0 * searches as f64 / rows.max(1) as f64).min(100.0);
+
     let statement = format!(
         "select count(found.key)
            from (select embedding from {table} tablesample system ({percent}) repeatable (1)

@@ -56,6 +56,7 @@ fn published_tables(spec: &MoveSpec) -> Vec<String> {
 pub(super) fn grant_statements(spec: &MoveSpec) -> String {
     let role = escape_identifier(MOVE_ROLE);
     let schemas: Vec<String> = source_schemas(spec).iter().map(|schema| escape_identifier(schema)).collect();
+
     let mut statements = format!(
         "grant usage on schema {} to {role};
          grant select on {} to {role};
@@ -73,20 +74,23 @@ pub(super) fn grant_statements(spec: &MoveSpec) -> String {
 async fn publish(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
     let name = spec.replication_name();
     let published = published_tables(spec);
-    let existing = "select array(select '\"' || schemaname || '\".\"' || tablename || '\"' from pg_publication_tables \
+
+    let query = "select array(select '\"' || schemaname || '\".\"' || tablename || '\"' from pg_publication_tables \
                    where pubname = $1)
                    from pg_publication where pubname = $1";
-    let existing = session.query_opt("look up a publication", existing, &[&name]).await?;
-    let existing: Option<Vec<String>> = existing.map(|row| row.get(0));
+    let row = session.query_opt("look up a publication", query, &[&name]).await?;
+    let existing: Option<Vec<String>> = row.map(|row| row.get(0));
     if existing.as_ref().is_some_and(|existing| BTreeSet::from_iter(existing) == BTreeSet::from_iter(&published)) {
         return Ok(());
     }
+
     let published = published.join(", ");
     let publication = match existing {
         Some(_) => format!("alter publication {} set table {published};", escape_identifier(&name)),
         None => format!("create publication {} for table {published};", escape_identifier(&name)),
     };
     let statements = format!("{}{publication}\n{}", create_marker_table(spec), grant_statements(spec));
+
     // Autovacuum yields its lock only after `deadlock_timeout` (1 s), which is long enough to copy
     // a small shard.
     cancel_maintenance(session, &source_schemas(spec)).await?;
@@ -104,6 +108,7 @@ pub async fn drop_all(session: &PgSession, spec: &MoveSpec, is_only_move: bool) 
             let statement = format!("drop publication if exists {}", escape_identifier(&name));
             session.run("drop a publication", &statement).await?;
             drop_slots(session, &name).await?;
+
             // PostgreSQL names a table synchronization slot after the subscription's OID, the
             // table's OID and the subscriber's system identifier. The subscription's OID is unknown
             // if the move was aborted while creating it.
@@ -117,6 +122,7 @@ pub async fn drop_all(session: &PgSession, spec: &MoveSpec, is_only_move: bool) 
             routed::sentinel::drop_table(session, spec).await?;
         }
     }
+
     let statements = drop_marker_table(spec) + revoke_statement(spec).as_str();
     session.run("drop the marker table and revoke privileges", &statements).await
 }
@@ -124,12 +130,13 @@ pub async fn drop_all(session: &PgSession, spec: &MoveSpec, is_only_move: bool) 
 /// Returns the statement that revokes the move's privileges, except those that another move needs.
 fn revoke_statement(spec: &MoveSpec) -> String {
     let role = escape_identifier(MOVE_ROLE);
-    let mut revoke_sources = String::new();
     let mut schemas = source_schemas(spec);
     if !spec.has_switched {
         // A resharding job's rollback can reach this step before it has renamed a schema back.
         schemas.extend(spec.local_sources().map(|source| spec.retired_schema(source)));
     }
+
+    let mut revoke_sources = String::new();
     for schema in schemas {
         let schema = escape_identifier(&schema);
         revoke_sources.push_str(&format!(
@@ -142,6 +149,7 @@ fn revoke_statement(spec: &MoveSpec) -> String {
     }
     let revoke_tombstones =
         if is_routed(spec) { format!("revoke select on atoll.deleted_rows from {role};") } else { String::new() };
+
     // The role may not exist if the agent lacks the privilege to create it.
     format!(
         "do $$ begin

@@ -48,6 +48,7 @@ pub fn retire_statements(spec: &MoveSpec, phase_version: CatalogVersion, marker:
     let schemas: Vec<String> = source_schemas(spec).iter().map(|schema| escape_literal(schema)).collect();
     let renames: String =
         spec.local_sources().map(|source| rename_statement(&source.schema(), &spec.retired_schema(source))).collect();
+
     format!(
         "do $$ begin
              update atoll.moves set retired = array[{schemas}], marker = {marker}, changed_at = now()
@@ -85,6 +86,7 @@ pub async fn take_over(session: &PgSession, spec: &MoveSpec, phase_version: Cata
         let Some(name) = copies::find(session, spec, target).await? else { return Ok(false) };
         renames.push_str(&rename_statement(&name, &spec.target_schema(target)));
     }
+
     // Changes to the copies commit asynchronously. The update makes this transaction write WAL even
     // without a rename, so its synchronous commit also flushes all changes applied before it.
     let statements = format!(
@@ -132,6 +134,7 @@ pub async fn wait_for_async_standby(session: &PgSession, timeout: Duration) -> R
     let operation = "check whether a standby has a shard";
     let flush_lsn = session.query_one(operation, "select pg_current_wal_flush_lsn()::text", &[]).await?;
     let flush_lsn: String = flush_lsn.get(0);
+
     let started_at = Instant::now();
     loop {
         let row = session.query_one(operation, include_str!("standby_progress.sql"), &[&flush_lsn]).await?;
@@ -140,6 +143,7 @@ pub async fn wait_for_async_standby(session: &PgSession, timeout: Duration) -> R
                           the agent's user";
             return Err(PgError::CopyBlocked { reason: reason.to_owned() });
         }
+
         let is_replicated: bool = row.get("is_replicated");
         if is_replicated || started_at.elapsed() >= timeout {
             return Ok(is_replicated);
@@ -151,7 +155,8 @@ pub async fn wait_for_async_standby(session: &PgSession, timeout: Duration) -> R
 /// Returns true if this server has recorded the move's takeover.
 pub async fn has_taken_over(session: &PgSession, spec: &MoveSpec) -> Result<bool, PgError> {
     let statement = "select exists (select from atoll.moves where move_id = $1 and taken_over)";
-    Ok(session.query_one("check whether a shard was taken over", statement, &[&to_bigint(spec.id.0)]).await?.get(0))
+    let row = session.query_one("check whether a shard was taken over", statement, &[&to_bigint(spec.id.0)]).await?;
+    Ok(row.get(0))
 }
 
 /// Rolls back this group's part of a cutover: gives its retired schemas and its copies their earlier
@@ -161,6 +166,7 @@ pub async fn undo_renames(session: &PgSession, spec: &MoveSpec) -> Result<(), Pg
         "update atoll.moves set retired = default, marker = null, taken_over = false where move_id = {};\n",
         spec.id
     );
+
     for source in spec.local_sources() {
         let retired = spec.retired_schema(source);
         if schema_exists(session, &retired).await? {
@@ -172,6 +178,7 @@ pub async fn undo_renames(session: &PgSession, spec: &MoveSpec) -> Result<(), Pg
             statements.push_str(&rename_statement(&name, &spec.copy_schema(target)));
         }
     }
+
     session.run("undo a move's schema renames", &statements).await
 }
 

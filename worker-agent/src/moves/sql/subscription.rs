@@ -41,10 +41,12 @@ pub async fn create(
 ) -> Result<Option<u32>, PgError> {
     copies::create(session, spec, bytes_per_second).await?;
     session.run("create the marker table", &create_marker_table(spec)).await?;
+
     let existing = subscription_oid(session, spec).await?;
     if existing.is_some() {
         return Ok(existing);
     }
+
     failpoint::pause_at(|| "subscribe".to_owned()).await;
     // Commit synchronously during the initial copy. A table synchronization worker drops its slot
     // on the source and then commits that it is done. If a crash lost that commit, the worker would
@@ -56,9 +58,11 @@ pub async fn create(
         escape_literal(&source_conninfo(source, password, ca_file)),
         escape_literal(&spec.replication_name())
     );
+
     suppress_logging(session, true).await?;
     session.run("subscribe to a shard", &statement).await?;
     suppress_logging(session, false).await?;
+
     subscription_oid(session, spec).await
 }
 
@@ -90,10 +94,12 @@ async fn suppress_logging(session: &PgSession, suppress: bool) -> Result<(), PgE
     let statements = LOG_SUPPRESSION_SETTINGS.map(|(name, value)| {
         if suppress { format!("set {name} = {}", escape_literal(value)) } else { format!("reset {name}") }
     });
+
     match session.run(operation, &statements.join("; ")).await {
         Err(error) if error.is_permission_denied() => {}
         result => return result,
     }
+
     for ((name, value), statement) in LOG_SUPPRESSION_SETTINGS.iter().zip(&statements) {
         match session.run(operation, statement).await {
             Err(error) if error.is_permission_denied() && suppress => {
@@ -136,10 +142,9 @@ pub async fn is_synchronizing(session: &PgSession, spec: &MoveSpec) -> Result<bo
     let statement = format!(
         "select exists (select from pg_subscription_rel where srsubstate <> 'r' and srsubid = ({SUBSCRIPTION_OID_SQL}))"
     );
-    Ok(session
-        .query_one("check whether the initial copy is complete", &statement, &[&spec.replication_name()])
-        .await?
-        .get(0))
+    let name = spec.replication_name();
+    let row = session.query_one("check whether the initial copy is complete", &statement, &[&name]).await?;
+    Ok(row.get(0))
 }
 
 /// The progress and health of a move's subscription.
@@ -170,15 +175,19 @@ pub async fn status(session: &PgSession, spec: &MoveSpec) -> Result<Option<Subsc
            left join pg_stat_subscription_stats s on s.subid = r.srsubid
           where r.srsubid = ({SUBSCRIPTION_OID_SQL})"
     );
+
     let row = session.query_one("read a subscription's status", &statement, &[&spec.replication_name()]).await?;
     let exists = row.get::<_, i64>(0) > 0;
-    let to_status = || SubscriptionStatus {
+    if !exists {
+        return Ok(None);
+    }
+
+    Ok(Some(SubscriptionStatus {
         tables_left: from_bigint(row.get(1)),
         errors: from_bigint(row.get(2)),
         is_receiving: row.get(3),
         is_copying: row.get(4),
-    };
-    Ok(exists.then(to_status))
+    }))
 }
 
 /// Switches the subscription to full speed after the initial copy: removes the rate limit and makes
@@ -187,6 +196,7 @@ pub async fn finish_initial_copy(session: &PgSession, spec: &MoveSpec) -> Result
     for schema in copies::find_all(session, spec).await? {
         throttle::remove(session, &schema).await?;
     }
+
     let statement =
         format!("alter subscription {} set (synchronous_commit = off)", escape_identifier(&spec.replication_name()));
     session.run("make a subscription commit asynchronously", &statement).await
@@ -200,24 +210,21 @@ pub async fn drop_subscription(session: &PgSession, spec: &MoveSpec) -> Result<(
         session.run(operation, &format!("alter subscription {name} disable")).await?;
         // Detach the slot, because the source may be down. The source's agent drops it.
         session.run(operation, &format!("alter subscription {name} set (slot_name = none)")).await?;
-        let drop_statement = format!("drop subscription {name}");
+
         // During the initial copy, PostgreSQL still connects to the source to drop the table
         // synchronization slots, and waits indefinitely if it does not respond. After a timeout,
         // retry with a connection string that fails immediately.
-        match session
-            .run(operation, &format!("set local statement_timeout = '{SOURCE_TIMEOUT}'; {drop_statement}"))
-            .await
-        {
+        let drop_statement = format!("drop subscription {name}");
+        let with_timeout = format!("set local statement_timeout = '{SOURCE_TIMEOUT}'; {drop_statement}");
+        match session.run(operation, &with_timeout).await {
             Err(error) if error.is_cancelled() => {
-                session
-                    .run(
-                        operation,
-                        &format!("alter subscription {name} connection '{UNREACHABLE_CONNINFO}'; {drop_statement}"),
-                    )
-                    .await?;
+                let without_source =
+                    format!("alter subscription {name} connection '{UNREACHABLE_CONNINFO}'; {drop_statement}");
+                session.run(operation, &without_source).await?;
             }
             dropped => dropped?,
         }
     }
+
     session.run("drop the marker table", &drop_marker_table(spec)).await
 }

@@ -19,6 +19,7 @@ pub(super) fn create_statements(spec: &MoveSpec, schema: &str, bytes_per_second:
     if bytes_per_second == 0 {
         return String::new();
     }
+
     let name = escape_identifier(TRIGGER_NAME);
     let function = qualified(schema, TRIGGER_NAME);
     // PostgreSQL copies each table in a single session, so session settings can carry the trigger's
@@ -44,6 +45,7 @@ pub(super) fn create_statements(spec: &MoveSpec, schema: &str, bytes_per_second:
              return new;
          end $$;\n"
     );
+
     for collection in spec.copied_collections() {
         let table = qualified(schema, collection.name.as_str());
         statements.push_str(&format!(

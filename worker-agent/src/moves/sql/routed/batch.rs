@@ -96,8 +96,10 @@ impl BatchCopier<'_> {
             None => format!("select $1::text, key from {name} where key > $2 order by key"),
         };
         let statement = format!("{query} limit {INITIAL_BATCH_KEYS}");
+
         let rows = self.reader.query("list a source's keys", &statement, &[&after.namespace, &after.key]).await?;
         let mut keys: Vec<RowKey> = rows.iter().map(|row| RowKey { namespace: row.get(0), key: row.get(1) }).collect();
+
         let bytes = self.copy_keys(table, &keys, WriteMode::Insert).await?;
         let resume_after = if keys.len() == INITIAL_BATCH_KEYS { keys.pop() } else { None };
         Ok(InitialBatch { resume_after, bytes })
@@ -109,9 +111,11 @@ impl BatchCopier<'_> {
         let operation = "list a source's changes";
         let declare = format!("declare changed_keys no scroll cursor for\n{}", changes_query(tables));
         self.reader.query(operation, &declare, &[&since.snapshot]).await?;
+
         let fetch = format!("fetch {CHANGE_BATCH_KEYS} from changed_keys");
         loop {
             let rows = self.reader.query(operation, &fetch, &[]).await?;
+
             // A key can have several tombstones and a row. Copying it again in a later batch is
             // harmless, but twice in one batch would violate the primary key.
             let mut changes: BTreeMap<usize, BTreeSet<RowKey>> = BTreeMap::new();
@@ -119,10 +123,12 @@ impl BatchCopier<'_> {
                 let number = row.get::<_, i32>(0) as usize;
                 changes.entry(number).or_default().insert(RowKey { namespace: row.get(1), key: row.get(2) });
             }
+
             for (number, keys) in changes {
                 let keys: Vec<RowKey> = keys.into_iter().collect();
                 self.copy_keys(&tables[number], &keys, WriteMode::Replace).await?;
             }
+
             if rows.len() < CHANGE_BATCH_KEYS {
                 return Ok(());
             }
@@ -142,9 +148,11 @@ impl BatchCopier<'_> {
             }
             return Ok(bytes);
         };
+
         let routed = self.route(table, keys, mode)?;
         let columns = copied_columns(collection);
         let copy_out = include_str!("read_rows.sql").replace("{columns}", &columns).replace("{table}", &table.name);
+
         for target in self.spec.local_targets() {
             let Some(KeyArrays { namespaces, keys }) = routed.get(&target.shard) else { continue };
             let copy = qualified(&self.spec.copy_schema(target), collection.name.as_str());
@@ -152,6 +160,7 @@ impl BatchCopier<'_> {
                 let delete = include_str!("delete_rows.sql").replace("{table}", &copy);
                 self.writer.execute("delete changed rows from a copy", &delete, &[namespaces, keys]).await?;
             }
+
             let bind = "select set_config('atoll.namespaces', $1::text, false) is null,
                                set_config('atoll.keys', $2::text, false) is null";
             self.reader.query("select a source's rows", bind, &[namespaces, keys]).await?;
@@ -198,10 +207,12 @@ impl BatchCopier<'_> {
             table.name
         );
         let rows = self.reader.query("read a source's idempotency records", &statement, &[&keys]).await?;
+
         let columns: [Vec<Option<&str>>; 4] =
             std::array::from_fn(|column| rows.iter().map(|row| row.get(column)).collect());
         let bytes: usize = columns.iter().flatten().flatten().map(|text| text.len()).sum();
         let [keys, hashes, outcomes, times] = &columns;
+
         for target in self.spec.local_targets() {
             let copy = qualified(&self.spec.copy_schema(target), IDEMPOTENCY_TABLE);
             let unite = include_str!("unite_records.sql").replace("{table}", &copy);
@@ -220,6 +231,7 @@ fn changes_query(tables: &[SourceTable<'_>]) -> String {
         let namespace = if collection.is_some() { "namespace" } else { "''::text" };
         let changed = include_str!("changed_keys.sql").replace("{number}", &number);
         branches.push(changed.replace("{namespace}", namespace).replace("{table}", name));
+
         if collection.is_some() {
             let deleted = include_str!("deleted_keys.sql").replace("{number}", &number);
             branches.push(deleted.replace("{table_literal}", &escape_literal(name)));

@@ -42,10 +42,12 @@ impl RoutedCopier {
         spec: &MoveSpec,
     ) -> Result<(), PgError> {
         copies::create(writer, spec, 0).await?;
+
         for group in source_groups(spec) {
             let reader = self.readers.take(worker, spec, group).await?;
             let first = markers::read(&reader, spec, markers::FIRST_MARKER).await?.ok_or_else(|| lost_marker(group))?;
             self.readers.store(spec, group, reader);
+
             let tables: Vec<String> = SourceTable::list(spec, group).into_iter().map(|table| table.name).collect();
             progress::create(writer, spec, group, &first.marker, &tables).await?;
         }
@@ -63,6 +65,7 @@ impl RoutedCopier {
     ) -> Result<bool, PgError> {
         let deadline = Instant::now() + duration;
         let bytes_per_second = worker.config.moves.copy_bytes_per_second();
+
         for group in source_groups(spec) {
             loop {
                 if let Some(throttled_until) = self.throttled_until {
@@ -71,11 +74,15 @@ impl RoutedCopier {
                         return Ok(false);
                     }
                 }
+
                 let started_at = Instant::now();
                 let Some(bytes) = self.copy_batch(worker, writer, spec, group).await? else { break };
-                self.throttled_until = (bytes_per_second > 0)
-                    .then(|| started_at + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64));
+                self.throttled_until = (bytes_per_second > 0).then(|| {
+                    let batch_duration = Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
+                    started_at + batch_duration
+                });
                 failpoint::pause_at(|| "copied-batch".to_owned()).await;
+
                 // The deadline applies only after a batch, so that each command makes progress.
                 if Instant::now() >= deadline {
                     return Ok(false);
@@ -101,18 +108,20 @@ impl RoutedCopier {
         let Some(table) = SourceTable::list(spec, group).into_iter().find(|table| table.name == *name) else {
             return Err(failed(format!("table {name} is no longer part of the job: start the job again")));
         };
+
         let targets = self.targets(spec)?;
         let reader = self.readers.take(worker, spec, group).await?;
         let copier = BatchCopier { spec, targets: &targets, reader: &reader, writer };
         let batch = copier.copy_after(&table, &position.last_key).await?;
         self.readers.store(spec, group, reader);
-        position.last_key = match batch.resume_after {
-            Some(key) => key,
-            None => {
-                position.pending_tables.remove(0);
-                RowKey::default()
-            }
-        };
+
+        if let Some(key) = batch.resume_after {
+            position.last_key = key;
+        } else {
+            position.pending_tables.remove(0);
+            position.last_key = RowKey::default();
+        }
+
         if position.pending_tables.is_empty() {
             // The leader leaves the phase `copying` now, so a crash must not undo a batch any more.
             progress::make_durable(writer).await?;
@@ -159,10 +168,12 @@ impl RoutedCopier {
         if !position.pending_tables.is_empty() {
             return Err(failed("the target has lost a part of its initial copy: start the job again".to_owned()));
         }
+
         // This check also precedes the shortcut below, because a source that has lost markers reuses
         // their numbers.
         let previous = markers::read(&reader, spec, position.arrived.number).await?;
         let previous = previous.filter(|row| row.marker == position.arrived).ok_or_else(|| lost_marker(group))?;
+
         if position.arrived.number >= number {
             // A repeated or delayed command changes nothing. It does not read the source's tables
             // either, which may be retired by now.
@@ -170,13 +181,16 @@ impl RoutedCopier {
             progress::unlock(writer).await?;
             return Ok(position.arrived.number == number && previous.exported_as.is_some());
         }
+
         let next = markers::read(&reader, spec, number).await?.ok_or_else(|| lost_marker(group))?;
         markers::begin_snapshot(&reader, &next).await?;
+
         let tables = SourceTable::list(spec, group);
         let copier = BatchCopier { spec, targets: &targets, reader: &reader, writer };
         copier.copy_changes(&tables, &position.arrived).await?;
         reader.run("release a snapshot", "rollback").await?;
         self.readers.store(spec, group, reader);
+
         position.arrived = next.marker;
         progress::commit(writer, spec, group, &position).await?;
         Ok(next.exported_as.is_some())
@@ -188,6 +202,7 @@ impl RoutedCopier {
         let MoveTransport::RoutedCopy { ring_shards } = spec.transport else {
             return Err(blocked(format!("move {} is not a resharding job", spec.id)));
         };
+
         let targets = self.targets.get_or_insert_with(|| {
             let ranges = spec.targets.iter().map(|target| (target.shard, target.range.clone()));
             Arc::new(ShardMap::new(Arc::new(ShardRing::new(ring_shards)), ranges))

@@ -53,10 +53,12 @@ pub struct ExportedSnapshot {
 pub async fn start(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
     check_change_tracking(session, spec).await?;
     sentinel::create(session, spec).await?;
+
     let mut statements = format!("select pg_advisory_xact_lock({RESHARDING_LOCK_KEYS});\n");
     statements.push_str(&include_str!("create_markers.sql").replace("{markers}", &marker_table(spec)));
     statements.push_str(&publication::grant_statements(spec));
     session.run("let the targets read the sources", &statements).await?;
+
     // The committed table pauses the expiry of tombstones. Only a later snapshot is sure to see all
     // transactions whose tombstones are gone.
     write(session, spec, None).await.map(drop)
@@ -70,6 +72,7 @@ pub async fn check_change_tracking(session: &PgSession, spec: &MoveSpec) -> Resu
     if untracked.is_empty() {
         return Ok(());
     }
+
     Err(blocked(format!(
         "resharding would miss changes to {}: the column `written`, or the trigger `atoll_written` or \
          `atoll_deleted`, is missing or disabled. Run `atoll doctor` and resolve the schema drift",
@@ -86,10 +89,12 @@ pub async fn check_change_tracking(session: &PgSession, spec: &MoveSpec) -> Resu
 /// fails after a crash that emptied an ephemeral collection.
 pub async fn write(session: &PgSession, spec: &MoveSpec, exported: Option<&ExportedSnapshot>) -> Result<u64, PgError> {
     sentinel::check(session, spec).await?;
+
     let statement = include_str!("write_marker.sql").replace("{markers}", &marker_table(spec));
     let snapshot = exported.map(|exported| exported.snapshot.as_str());
     let name = exported.map(|exported| exported.name.as_str());
     let row = session.query_opt("write a marker", &statement, &[&snapshot, &name]).await?;
+
     let failed_over = || failed("a source failed over during the job: start the job again".to_owned());
     row.map(|row| from_bigint(row.get(0))).ok_or_else(failed_over)
 }
@@ -98,6 +103,7 @@ pub async fn write(session: &PgSession, spec: &MoveSpec, exported: Option<&Expor
 pub async fn export_snapshot(session: &PgSession) -> Result<ExportedSnapshot, PgError> {
     let begin = format!("{BEGIN_SNAPSHOT}; set local idle_in_transaction_session_timeout = '{EXPORT_TIMEOUT}'");
     session.run("take a snapshot", &begin).await?;
+
     let statement = "select pg_current_snapshot()::text, pg_export_snapshot()";
     let row = session.query_one("export a snapshot", statement, &[]).await?;
     Ok(ExportedSnapshot { snapshot: row.get(0), name: row.get(1) })
@@ -118,15 +124,16 @@ pub(super) async fn read(reader: &PgSession, spec: &MoveSpec, number: u64) -> Re
 /// later one. `row` must have been read on the same session.
 pub(super) async fn begin_snapshot(reader: &PgSession, row: &MarkerRow) -> Result<(), PgError> {
     let Some(name) = &row.exported_as else { return reader.run("take a snapshot", BEGIN_SNAPSHOT).await };
+
     let operation = "import a source's snapshot";
     reader.run(operation, &format!("{BEGIN_SNAPSHOT}; set transaction snapshot {}", escape_literal(name))).await?;
+
     // A restarted server can reuse the name for another snapshot.
     let imported: String = reader.query_one(operation, "select pg_current_snapshot()::text", &[]).await?.get(0);
-    if imported == row.marker.snapshot {
-        Ok(())
-    } else {
-        Err(blocked("a source restarted during verification, which will be repeated".to_owned()))
+    if imported != row.marker.snapshot {
+        return Err(blocked("a source restarted during verification, which will be repeated".to_owned()));
     }
+    Ok(())
 }
 
 fn marker_table(spec: &MoveSpec) -> String {

@@ -34,9 +34,11 @@ pub(super) async fn create(
     tables: &[String],
 ) -> Result<(), PgError> {
     sentinel::create(session, spec).await?;
+
     let operation = "create a copy's progress record";
     let table = progress_table(spec);
     session.run(operation, &include_str!("create_progress.sql").replace("{progress}", &table)).await?;
+
     let statement = format!(
         "insert into {table} (source_group, marker, snapshot, written_at, pending_tables)
          values ($1, $2, $3, $4, $5) on conflict do nothing"
@@ -50,16 +52,20 @@ pub(super) async fn create(
 /// Begins a transaction for changing the copies, and locks and returns a source group's progress.
 pub(super) async fn begin(session: &PgSession, spec: &MoveSpec, group: GroupId) -> Result<SourceProgress, PgError> {
     sentinel::check(session, spec).await?;
+
     let operation = "lock a copy's progress record";
     session.run(operation, include_str!("begin_write.sql")).await?;
+
     let statement = format!(
         "select marker, snapshot, written_at, pending_tables, last_namespace, last_key
            from {} where source_group = $1 for update",
         progress_table(spec)
     );
     let row = session.query_opt(operation, &statement, &[&to_bigint(group.0)]).await?;
-    let row =
-        row.ok_or_else(|| failed(format!("a target has lost its progress with group {group}: start the job again")))?;
+    let Some(row) = row else {
+        return Err(failed(format!("a target has lost its progress with group {group}: start the job again")));
+    };
+
     Ok(SourceProgress {
         arrived: Marker { number: from_bigint(row.get(0)), snapshot: row.get(1), written_at: row.get(2) },
         pending_tables: row.get(3),
@@ -79,6 +85,7 @@ pub(super) async fn commit(
     let group = to_bigint(group.0);
     let number = to_bigint(*number);
     let RowKey { namespace, key } = last_key;
+
     let statement = format!(
         "update {} set marker = $2, snapshot = $3, written_at = $4, pending_tables = $5, last_namespace = $6,
                 last_key = $7
@@ -106,6 +113,7 @@ pub(super) async fn unlock(session: &PgSession) -> Result<(), PgError> {
 pub async fn has_reached(session: &PgSession, command: &MoveCommand) -> Result<bool, PgError> {
     let MoveCommand { spec, markers, .. } = command;
     sentinel::check(session, spec).await?;
+
     let statement = format!("select source_group, marker, cardinality(pending_tables) from {}", progress_table(spec));
     let mut arrived = BTreeMap::new();
     for row in session.query("read a copy's progress", &statement, &[]).await? {
@@ -115,8 +123,11 @@ pub async fn has_reached(session: &PgSession, command: &MoveCommand) -> Result<b
         }
         arrived.insert(group, from_bigint(row.get(1)));
     }
-    Ok(spec.sources.iter().all(|source| markers.contains_key(&source.group))
-        && markers.iter().all(|(group, marker)| arrived.get(group).is_some_and(|arrived| arrived >= marker)))
+
+    let names_all_groups = spec.sources.iter().all(|source| markers.contains_key(&source.group));
+    let have_all_arrived =
+        markers.iter().all(|(group, marker)| arrived.get(group).is_some_and(|arrived| arrived >= marker));
+    Ok(names_all_groups && have_all_arrived)
 }
 
 /// Drops the progress table and the sentinel, if they exist.

@@ -39,8 +39,10 @@ impl SourceReaders {
         let Some(address) = spec.source_addresses.get(&group) else {
             return Err(failed(format!("source group {group} was removed")));
         };
+
         let idle = self.0.entry(address.clone()).or_default();
-        idle.take_or_connect(worker, Box::pin(connect(worker, spec, address))).await.map_err(|error| {
+        let connecting = Box::pin(connect(worker, spec, address));
+        idle.take_or_connect(worker, connecting).await.map_err(|error| {
             blocked(format!(
                 "failed to connect to source group {group} as `{MOVE_ROLE}` ({}): check that the target's agent can \
                  reach that server, and that its pg_hba.conf admits the role",
@@ -71,6 +73,7 @@ async fn connect(worker: &WorkerContext, spec: &MoveSpec, address: &PostgresAddr
         maintenance_database: None,
         tls: worker.credentials.postgres_tls.clone(),
     };
+
     let name = reader_name(spec);
     let settings = format!("{SESSION_OPTIONS} {READER_OPTIONS}");
     options.connect_for_moves(&name, STATEMENT_TIMEOUT, &settings).await

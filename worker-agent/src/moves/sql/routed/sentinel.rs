@@ -16,6 +16,7 @@ pub(super) async fn create(session: &PgSession, spec: &MoveSpec) -> Result<(), P
     if !is_needed(spec) {
         return Ok(());
     }
+
     let statement = format!("create unlogged table if not exists {} as select true as intact", sentinel_table(spec));
     session.run("create a crash sentinel", &statement).await
 }
@@ -25,10 +26,14 @@ pub(super) async fn check(session: &PgSession, spec: &MoveSpec) -> Result<(), Pg
     if !is_needed(spec) {
         return Ok(());
     }
+
     let statement = format!("select exists (select from {})", sentinel_table(spec));
     let is_intact: bool = session.query_one("read a crash sentinel", &statement, &[]).await?.get(0);
-    let reason = "a crash or failover emptied this server's ephemeral tables: start the job again";
-    if is_intact { Ok(()) } else { Err(failed(reason.to_owned())) }
+    if !is_intact {
+        let reason = "a crash or failover emptied this server's ephemeral tables: start the job again";
+        return Err(failed(reason.to_owned()));
+    }
+    Ok(())
 }
 
 /// Drops the sentinel, if it exists.
