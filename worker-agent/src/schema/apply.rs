@@ -14,7 +14,7 @@
 pub use super::apply_error::ApplyError;
 use super::blocked::{TableFailure, blocked_collections, created_through};
 use super::execute::{ExecutionOutcome, STATEMENT_TIMEOUT, execute_plans};
-use crate::postgres::applied_version;
+use crate::postgres::applied_version::{self, AppliedVersionRow};
 use crate::postgres::connect::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::plan::{ProvisionPlan, SchemaPlan, SchemaStep, plan};
@@ -148,9 +148,11 @@ impl SchemaApplier {
                 Some(guard) => guard,
                 None => Arc::new(Arc::clone(&self.state).lock_owned().await),
             };
+
             *shared = Arc::downgrade(&guard);
             guard
         };
+
         tokio::time::timeout(APPLY_LOCK_TIMEOUT, acquire).await.ok()
     }
 
@@ -242,32 +244,53 @@ impl SchemaApplier {
         let copy = desired.catalog.take();
         let catalog_version = desired.catalog_version.0;
         let requested_at = Instant::now();
+
         let is_member = self.check_membership(&desired).is_ok();
         if is_member {
             self.worker.store_catalog(copy.as_ref()).await.map_err(ApplyError::from)?;
             self.requested_version.store(catalog_version, Ordering::Relaxed);
             self.worker.indexes.set_desired(&desired);
         }
+
         let mut state = self.state.lock().await;
         if is_member && let Some(error) = state.failure_since(requested_at, desired.catalog_version) {
             return Err(error);
         }
-        let error = match self.reconcile(&desired, copy.as_ref(), &mut state).await {
+
+        match self.reconcile(&desired, copy.as_ref(), &mut state).await {
             Ok(ack) => {
-                self.worker.status.record_apply_success(&ack);
-                state.last_failure = None;
-                let error = ack.blocked.iter().map(|blocked| blocked.reason.as_str()).collect::<Vec<_>>().join("; ");
-                if !error.is_empty() && state.last_logged_error != error {
-                    tracing::warn!(catalog_version, error, "desired state not applied to some collections");
-                }
-                state.last_logged_error = error;
-                state.was_disconnected = false;
-                return Ok(ack);
+                self.record_success(&ack, &mut state);
+                Ok(ack)
             }
-            Err(error) => Arc::new(error),
-        };
-        let message = error_chain(&*error);
-        match &*error {
+            Err(error) => {
+                let error = Arc::new(error);
+                self.record_failure(&error, desired.catalog_version, &mut state);
+                Err(error)
+            }
+        }
+    }
+
+    /// Publishes an acknowledgement, and logs its blocked collections unless they are unchanged.
+    fn record_success(&self, ack: &DesiredStateAck, state: &mut ApplyState) {
+        self.worker.status.record_apply_success(ack);
+        state.last_failure = None;
+        state.was_disconnected = false;
+
+        let catalog_version = ack.catalog_version.0;
+        let reasons: Vec<&str> = ack.blocked.iter().map(|blocked| blocked.reason.as_str()).collect();
+        let error = reasons.join("; ");
+        if !error.is_empty() && state.last_logged_error != error {
+            tracing::warn!(catalog_version, error, "desired state not applied to some collections");
+        }
+        state.last_logged_error = error;
+    }
+
+    /// Logs a failure to apply `version`, and publishes it if it needs an operator's attention.
+    fn record_failure(&self, error: &Arc<ApplyError>, version: CatalogVersion, state: &mut ApplyState) {
+        let catalog_version = version.0;
+        let message = error_chain(&**error);
+
+        match &**error {
             // The server is fine: the sending coordinator has a stale catalog.
             ApplyError::Stale { .. } | ApplyError::OutdatedCatalog(_) => {
                 tracing::debug!(catalog_version, error = message, "stale desired state ignored")
@@ -295,15 +318,14 @@ impl SchemaApplier {
                     tracing::error!(catalog_version, error = message, "desired state not applied");
                     state.last_logged_error.clone_from(&message);
                 }
-                if !matches!(*error, ApplyError::MembershipMismatch { .. }) {
+
+                if !matches!(**error, ApplyError::MembershipMismatch { .. }) {
                     self.worker.status.record_apply_failure(message);
-                    let error = Arc::clone(&error);
-                    state.last_failure =
-                        Some(ApplyFailure { catalog_version: desired.catalog_version, at: Instant::now(), error });
+                    let error = Arc::clone(error);
+                    state.last_failure = Some(ApplyFailure { catalog_version: version, at: Instant::now(), error });
                 }
             }
         }
-        Err(error)
     }
 
     /// Checks that `desired` is current and meant for this database, and then applies it.
@@ -316,10 +338,12 @@ impl SchemaApplier {
         self.check_membership(desired)?;
         let server_started_at_us =
             self.worker.server.check_ready().map_err(|reason| ApplyError::NotReady { reason })?;
+
         let success = ApplySuccess { catalog_version: desired.catalog_version, server_started_at_us };
         if state.last_success == Some(success) && copy.is_none_or(|copy| !self.lacks_catalog_copy(copy.version)) {
             return Ok(DesiredStateAck { catalog_version: desired.catalog_version, blocked: Vec::new() });
         }
+
         let requested_version = CatalogVersion(self.requested_version.load(Ordering::Relaxed));
         if desired.catalog_version < requested_version {
             return Err(ApplyError::Stale { requested: desired.catalog_version, newest: requested_version });
@@ -329,39 +353,9 @@ impl SchemaApplier {
         self.worker.store_catalog(copy).await?;
 
         let session = state.idle_connection.take(&self.worker, STATEMENT_TIMEOUT).await?;
-        let mut completed = CatalogVersion(0);
-        let mut is_begun = false;
-        if let Some(row) = applied_version::read(&session).await? {
-            completed = row.created_through;
-            if row.cluster_id != desired.cluster_id {
-                return Err(ApplyError::MembershipMismatch {
-                    ours: format!("cluster {}", row.cluster_id),
-                    theirs: format!("cluster {}", desired.cluster_id),
-                });
-            }
-            if desired.catalog_version < row.begun {
-                return Err(ApplyError::Stale { requested: desired.catalog_version, newest: row.begun });
-            }
-            is_begun = desired.catalog_version == row.begun;
-            // A previous agent process may have stopped at any point of an unfinished apply.
-            state.needs_standby_ack.get_or_insert(row.applied != Some(row.begun));
-        } else if self.worker.identity().provisioned {
-            return Err(ApplyError::WrongDatabase { database: self.worker.config.postgres.database.clone() });
-        }
-        self.store_catalog_on_server(&session, copy).await?;
-        // The WAL must contain a catalog version before its changes. The next registration fetches it.
-        if !is_begun && self.lacks_catalog_copy(desired.catalog_version) {
-            return Err(ApplyError::NotReady { reason: "the desired state lacks the catalog to archive".to_owned() });
-        }
-        state.last_success = None;
-        applied_version::begin(&session, &desired.cluster_id, desired.catalog_version).await?;
-        if let Err(error) = self.worker.mark_provisioned() {
-            tracing::error!(error = error_chain(&error), "failed to save the identity file after provisioning");
-        }
-        self.claim_external_server(&session).await?;
-        move_records::clear_copy_comments(&session, &desired.shard_schemas()).await?;
-        move_records::restore_retired_schemas(&session, desired).await?;
+        let completed = self.begin_apply(&session, desired, copy, state).await?;
         let result = self.provision_schemas(&session, desired, completed, state).await;
+
         // Publish the state even on failure, so that one persistently failing step does not block
         // background tasks. A repeated failure of the same state does not notify them again.
         let is_complete = result.as_ref().is_ok_and(|provisioning| provisioning.blocked.is_empty());
@@ -369,21 +363,82 @@ impl SchemaApplier {
             self.current.send_replace(Some(Arc::new(desired.clone())));
         }
         self.worker.indexes.request_refresh();
+
         let Provisioning { schemas_changed, blocked } = result?;
         let ack = DesiredStateAck { catalog_version: desired.catalog_version, blocked };
         applied_version::set_created_through(&session, created_through(&ack, desired, completed)).await?;
         if is_complete {
             applied_version::finish(&session, desired.catalog_version).await?;
         }
+
         move_records::delete_finished(&session, &desired.moves, desired.catalog_version).await?;
         move_records::drop_finished_tables(&session, desired).await?;
         state.idle_connection.store(session);
+
         self.worker.status.retain_moves(&desired.moves);
         if is_complete {
             state.last_success = Some(success);
             tracing::info!(catalog_version = desired.catalog_version.0, schemas_changed, "desired state applied");
         }
         Ok(ack)
+    }
+
+    /// Records in the database that `desired` is being applied, and undoes what finished moves have
+    /// left. Returns a catalog version whose collections have all had their tables.
+    async fn begin_apply(
+        &self,
+        session: &PgSession,
+        desired: &DesiredState,
+        copy: Option<&CatalogCopy>,
+        state: &mut ApplyState,
+    ) -> Result<CatalogVersion, ApplyError> {
+        let row = applied_version::read(session).await?;
+        self.check_database(desired, row.as_ref())?;
+        if let Some(row) = &row {
+            // A previous agent process may have stopped at any point of an unfinished apply.
+            state.needs_standby_ack.get_or_insert(row.applied != Some(row.begun));
+        }
+
+        self.store_catalog_on_server(session, copy).await?;
+        // The WAL must contain a catalog version before its changes. The next registration fetches it.
+        let is_begun = row.as_ref().is_some_and(|row| row.begun == desired.catalog_version);
+        if !is_begun && self.lacks_catalog_copy(desired.catalog_version) {
+            return Err(ApplyError::NotReady { reason: "the desired state lacks the catalog to archive".to_owned() });
+        }
+
+        state.last_success = None;
+        applied_version::begin(session, &desired.cluster_id, desired.catalog_version).await?;
+        if let Err(error) = self.worker.mark_provisioned() {
+            tracing::error!(error = error_chain(&error), "failed to save the identity file after provisioning");
+        }
+        self.claim_external_server(session).await?;
+
+        move_records::clear_copy_comments(session, &desired.shard_schemas()).await?;
+        move_records::restore_retired_schemas(session, desired).await?;
+
+        Ok(row.map_or(CatalogVersion(0), |row| row.created_through))
+    }
+
+    /// Checks that the database, whose `atoll.applied` has `row`, is this worker's and has not seen a
+    /// newer state than `desired`.
+    fn check_database(&self, desired: &DesiredState, row: Option<&AppliedVersionRow>) -> Result<(), ApplyError> {
+        let Some(row) = row else {
+            if self.worker.identity().provisioned {
+                return Err(ApplyError::WrongDatabase { database: self.worker.config.postgres.database.clone() });
+            }
+            return Ok(());
+        };
+
+        if row.cluster_id != desired.cluster_id {
+            return Err(ApplyError::MembershipMismatch {
+                ours: format!("cluster {}", row.cluster_id),
+                theirs: format!("cluster {}", desired.cluster_id),
+            });
+        }
+        if desired.catalog_version < row.begun {
+            return Err(ApplyError::Stale { requested: desired.catalog_version, newest: row.begun });
+        }
+        Ok(())
     }
 
     /// Executes every step that is possible.
@@ -397,47 +452,54 @@ impl SchemaApplier {
         ApplyState { rewrite_failures, needs_standby_ack, .. }: &mut ApplyState,
     ) -> Result<Provisioning, ApplyError> {
         provision::terminate_orphaned_steps(session).await?;
-        let mut effective = desired.clone();
+
         // A move retires a schema by renaming it. Its shard belongs, or will belong, to another
         // group. If it were recreated here, it would accept writes that no read finds. The existing
         // schemas are read first, so that a schema retired between the two reads appears in at
         // least one of them.
         let existing = ExistingSchemas::read(session).await?;
         let retired = move_records::retired_schemas(session).await?;
+        let mut effective = desired.clone();
         effective.shards.retain(|shard| !retired.contains(&shard_schema(shard.shard, shard.generation)));
+
         let mut plan = plan(&effective, &existing);
         plan.mark_lost_tables(&effective, &existing, completed);
+
         let started_at = Instant::now();
         rewrite_failures.retain(|_, failure| started_at < failure.retry_at);
         for (table, failure) in rewrite_failures.iter() {
             plan.defer_rewrites(table, &failure.error);
         }
+
         let rewritten = plan.rewritten_tables();
         let needs_standby_ack = needs_standby_ack.get_or_insert(false);
         *needs_standby_ack |= plan.makes_durable();
+
         let ProvisionPlan { schemas: plans, conflicts } = plan;
         let schemas_changed = plans.len();
         self.withdraw_lost_indexes(&plans);
         let result =
             execute_plans(&self.worker.connect_options(), plans, desired.catalog_version, &self.requested_version)
                 .await;
+
         let retry_at = Instant::now() + started_at.elapsed().min(STATEMENT_TIMEOUT) * REWRITE_BACKOFF_FACTOR;
         for table in rewritten {
-            let error = match &result {
-                Ok(outcome) => outcome.failures.iter().find(|failed| failed.table == table).map(|f| f.reason.clone()),
-                Err(error) => Some(error_chain(error)),
-            };
-            rewrite_failures.extend(error.map(|error| (table, RewriteFailure { retry_at, error })));
+            if let Some(error) = table_error(&result, &table) {
+                rewrite_failures.insert(table, RewriteFailure { retry_at, error });
+            }
         }
+
         let ExecutionOutcome { is_superseded, mut failures } = result?;
         if is_superseded {
             let newest = CatalogVersion(self.requested_version.load(Ordering::Relaxed));
             return Err(ApplyError::Stale { requested: desired.catalog_version, newest });
         }
+
         for conflict in conflicts {
             failures.push(TableFailure { table: conflict.table().to_owned(), reason: conflict.to_string() });
         }
         let blocked = blocked_collections(desired, &failures);
+
         let has_dropped = desired.dropping.iter().any(|dropped| blocked.iter().all(|other| other.id != dropped.id));
         // The catalog forgets a drop once this state is acknowledged, so a standby promoted without
         // the drop would bring the table back. A standby without the rows of a newly logged table
@@ -448,6 +510,7 @@ impl SchemaApplier {
             let reason = "too few standbys have acknowledged a dropped table or a durability change".to_owned();
             return Err(ApplyError::NotReady { reason });
         }
+
         *needs_standby_ack = false;
         Ok(Provisioning { schemas_changed, blocked })
     }
@@ -468,13 +531,14 @@ impl SchemaApplier {
     /// agent can then recognize the data at any endpoint.
     async fn claim_external_server(&self, session: &PgSession) -> Result<(), PgError> {
         let Some(system_identifier) = self.worker.server.system_identifier() else { return Ok(()) };
-        if self.worker.config.mode == WorkerMode::External {
-            // Write the claim first: it identifies the data even if the identity file is not
-            // updated.
-            claim::write(session, &self.worker.uid()).await?;
-            if let Err(error) = self.worker.save_system_identifier(system_identifier) {
-                tracing::error!(error = error_chain(&error), "failed to save the server's system identifier");
-            }
+        if self.worker.config.mode != WorkerMode::External {
+            return Ok(());
+        }
+
+        // Write the claim first: it identifies the data even if the identity file is not updated.
+        claim::write(session, &self.worker.uid()).await?;
+        if let Err(error) = self.worker.save_system_identifier(system_identifier) {
+            tracing::error!(error = error_chain(&error), "failed to save the server's system identifier");
         }
         Ok(())
     }
@@ -483,6 +547,7 @@ impl SchemaApplier {
         let Some(membership) = self.worker.membership() else {
             return Err(ApplyError::NotReady { reason: "the worker has not registered yet".to_owned() });
         };
+
         if membership.cluster_id != desired.cluster_id || membership.group != desired.group {
             return Err(ApplyError::MembershipMismatch {
                 ours: format!("cluster {}, group {}", membership.cluster_id, membership.group),
@@ -490,6 +555,17 @@ impl SchemaApplier {
             });
         }
         Ok(())
+    }
+}
+
+/// Returns the reason why `table` may not have been changed, or `None` if none of its steps failed.
+fn table_error(result: &Result<ExecutionOutcome, PgError>, table: &str) -> Option<String> {
+    match result {
+        Ok(outcome) => {
+            let failure = outcome.failures.iter().find(|failure| failure.table == table)?;
+            Some(failure.reason.clone())
+        }
+        Err(error) => Some(error_chain(error)),
     }
 }
 

@@ -37,9 +37,11 @@ pub(super) fn created_through(
     if desired.shards.is_empty() && desired.moves.is_empty() {
         return CatalogVersion(0);
     }
+
     let new = desired.collections.iter().filter(|collection| collection.id.0 > previous.0);
     let uncertain = new.filter(|collection| ack.is_blocked(collection.id));
-    uncertain.map(|collection| CatalogVersion(collection.id.0.saturating_sub(1))).fold(ack.catalog_version, Ord::min)
+    let before_uncertain = uncertain.map(|collection| CatalogVersion(collection.id.0.saturating_sub(1)));
+    before_uncertain.fold(ack.catalog_version, Ord::min)
 }
 
 #[cfg(test)]

@@ -34,12 +34,14 @@ pub(super) async fn execute_plans(
         let is_newest = version.0 >= requested_version.load(Ordering::Relaxed);
         if is_newest { queue.lock().next() } else { None }
     };
+
     let tasks = (0..MAX_CONNECTIONS).map(|_| async {
         let mut failures = Vec::new();
         let mut first_error = None;
         let Some(mut plan) = next() else {
             return Ok(failures);
         };
+
         let session = connect_options.connect(STATEMENT_TIMEOUT).await?;
         loop {
             match provision::execute_plan(&session, &plan).await {
@@ -47,12 +49,14 @@ pub(super) async fn execute_plans(
                 Err(error) if error.is_connection_unusable() => return Err(error),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
+
             match next() {
                 Some(next_plan) => plan = next_plan,
                 None => return first_error.map_or(Ok(failures), Err),
             }
         }
     });
+
     let results = futures::future::join_all(tasks).await;
     let failures = results.into_iter().collect::<Result<Vec<Vec<TableFailure>>, PgError>>()?.concat();
     let is_superseded = queue.into_inner().next().is_some();

@@ -37,11 +37,13 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
     let mut failures = FailureStreak::default();
     let mut cursors = ExpiryCursors::default();
     let mut reset_at = Instant::now();
+
     loop {
         tokio::select! {
             _ = tokio::time::sleep(delay) => delay = EXPIRY_INTERVAL,
             () = stop.cancelled() => return,
         }
+
         let desired = current.borrow().clone();
         let Some(desired) = desired else {
             continue;
@@ -49,10 +51,12 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
         if worker.server.check_ready().is_err() {
             continue;
         }
+
         if reset_at.elapsed() >= CURSOR_RESET_INTERVAL {
             cursors = ExpiryCursors::default();
             reset_at = Instant::now();
         }
+
         match expire_once(&worker, &desired, &mut cursors).await {
             Ok(0) => failures.reset(),
             Ok(rows) => {

@@ -48,14 +48,11 @@ impl ProvisionPlan {
         if !desired.shard_schemas().iter().any(|schema| existing.schemas.contains_key(schema)) {
             return;
         }
+
         for SchemaPlan { schema, steps } in &mut self.schemas {
             // A collection's ID is the catalog version that created it.
-            let is_lost = |step: &SchemaStep| {
-                matches!(
-                    step,
-                    SchemaStep::CreateTable(collection) if collection.id.0 <= completed.0
-                )
-            };
+            let is_lost = |step: &SchemaStep| matches!(step, SchemaStep::CreateTable(new) if new.id.0 <= completed.0);
+
             if let Some(first) = steps.iter().position(is_lost)
                 && schema != REFERENCE_SCHEMA
                 && !steps.contains(&SchemaStep::MarkEmptied)
@@ -73,6 +70,7 @@ impl ProvisionPlan {
                 if collection.as_str() != table {
                     return true;
                 }
+
                 let schema = schema.clone();
                 let collection = collection.clone();
                 let failure = failure.to_owned();
@@ -80,6 +78,7 @@ impl ProvisionPlan {
                 false
             });
         }
+
         self.schemas.retain(|schema| !schema.steps.is_empty());
     }
 }
@@ -178,12 +177,14 @@ impl TableConflict {
 pub fn plan(desired: &DesiredState, existing: &ExistingSchemas) -> ProvisionPlan {
     let empty = BTreeMap::new();
     let mut plan = ProvisionPlan::default();
+
     for (schema, distribution) in desired_schemas(desired) {
         let tables = existing.schemas.get(&schema).unwrap_or(&empty);
         let mut steps = plan_steps(&schema, distribution, desired, tables, &mut plan.conflicts);
         if tables.is_empty() && has_moved_here(&schema, desired) {
             steps.insert(1, SchemaStep::MarkEmptied);
         }
+
         if !steps.is_empty() {
             plan.schemas.push(SchemaPlan { schema, steps });
         }
@@ -213,16 +214,19 @@ fn plan_steps(
         collection: name.clone(),
         id: *id,
     };
+
     let mut creations = Vec::new();
     let mut changes = Vec::new();
     if !tables.contains_key(IDEMPOTENCY_TABLE) {
         creations.push(SchemaStep::CreateSchema);
     }
+
     for collection in collections() {
         let Some(table) = tables.get(collection.name.as_str()) else {
             creations.push(SchemaStep::CreateTable(collection.clone()));
             continue;
         };
+
         let logged = is_logged(collection.settings.durability);
         match table.collection {
             Some(id) if id == collection.id && table.logged == logged => {}
@@ -240,17 +244,20 @@ fn plan_steps(
             None => conflicts.push(missing_comment(collection)),
         }
     }
+
     for dropped in with_distribution(&desired.dropping, distribution) {
         if collections().any(|collection| collection.name == dropped.name) {
             // A new collection reuses the name, and the loop above handled its table.
             continue;
         }
+
         match tables.get(dropped.name.as_str()).map(|table| table.collection) {
             Some(Some(id)) if id == dropped.id => changes.push(SchemaStep::DropTable(dropped.name.clone())),
             Some(None) => conflicts.push(missing_comment(dropped)),
             Some(Some(_)) | None => {}
         }
     }
+
     creations.extend(changes);
     creations
 }
@@ -259,8 +266,9 @@ fn plan_steps(
 pub(crate) fn desired_schemas(desired: &DesiredState) -> Vec<(String, Distribution)> {
     let mut schemas: Vec<_> =
         desired.shards.iter().map(|shard| (shard_schema(shard.shard, shard.generation), Distribution::Hash)).collect();
-    let collections = desired.collections.iter().chain(&desired.dropping);
-    if collections.into_iter().any(|collection| collection.settings.distribution == Distribution::Reference) {
+
+    let mut collections = desired.collections.iter().chain(&desired.dropping);
+    if collections.any(|collection| collection.settings.distribution == Distribution::Reference) {
         schemas.push((REFERENCE_SCHEMA.to_owned(), Distribution::Reference));
     }
     schemas

@@ -49,12 +49,15 @@ pub(super) async fn run(
     if existing.is_empty() && logins.is_empty() {
         return Ok(outcome);
     }
+
     let mut logins = admit_logins(session, logins, &mut outcome).await?;
     let RoleChanges { revoked, errors } = reconcile_roles(session, &mut logins, &existing, is_managed).await?;
     let logins = &logins;
+
     reconcile_tables(session, logins, schemas, &mut outcome).await?;
     // This comes after the tables, because clients take a usable schema to mean that a shard is ready.
     tables::grant_schemas(session, schemas).await?;
+
     // After a table has failed or a lock request has timed out, a drop would wait for the same locks.
     let mut is_locked = outcome.failure.is_some();
     for role in revoked {
@@ -63,12 +66,14 @@ pub(super) async fn run(
             outcome.failure.get_or_insert(error_chain(&error));
         }
     }
+
     if let Some(error) = errors.into_iter().next() {
         return Err(error);
     }
     if logins.is_empty() {
         roles::set_ddl_trigger(session, false).await?;
     }
+
     Ok(outcome)
 }
 
@@ -78,6 +83,7 @@ async fn admit_logins(session: &PgSession, logins: &Logins, outcome: &mut PassOu
     if logins.is_empty() || !roles::allows_prepared_transactions(session).await? {
         return Ok(logins.clone());
     }
+
     let problem = "SQL logins are disabled, because a prepared transaction could hold locks indefinitely".to_owned();
     let remedy = "change max_prepared_transactions to 0 and restart PostgreSQL".to_owned();
     outcome.mark_incomplete(logins, &format!("{problem}; {remedy}"));
@@ -116,6 +122,7 @@ async fn reconcile_roles<'a>(
             }
         }
     }
+
     if is_managed {
         roles::restrict_functions(session).await?;
     }
@@ -125,6 +132,7 @@ async fn reconcile_roles<'a>(
     if !logins.is_empty() {
         roles::set_ddl_trigger(session, true).await?;
     }
+
     let mut missing = logins.clone();
     missing.retain(|name, login| !existing.iter().any(|role| role.implements(name, login)));
     for (name, login) in &missing {

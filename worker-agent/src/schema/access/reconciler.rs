@@ -74,11 +74,14 @@ impl AccessReconciler {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         // The applier checks that the state is meant for this worker, and reports its own errors.
         let _ = tokio::time::timeout(SCHEMA_TIMEOUT, self.applier.apply(desired)).await;
+
         loop {
             let result = self.reconcile(version).await;
-            if result.as_ref().is_ok_and(|outcome| outcome.failure.is_none()) || Instant::now() >= deadline {
+            let is_complete = result.as_ref().is_ok_and(|outcome| outcome.failure.is_none());
+            if is_complete || Instant::now() >= deadline {
                 return result.map(|outcome| outcome.ack);
             }
+
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -89,15 +92,18 @@ impl AccessReconciler {
         let passes = async {
             let mut applied = self.applier.current();
             let mut failures = FailureStreak::default();
+
             loop {
                 let started_at = Instant::now();
                 let result = self.reconcile(CatalogVersion(0)).await;
                 let should_retry = self.report(result, &mut failures);
+
                 let delay = if should_retry { RETRY_DELAY } else { self.worker.config.stats_interval() };
                 let pause = delay.max(started_at.elapsed() * PAUSE_PER_PASS_TIME);
                 let _ = tokio::time::timeout(pause, applied.changed()).await;
             }
         };
+
         tokio::select! {
             () = passes => {}
             () = stop.cancelled() => {}
@@ -116,6 +122,7 @@ impl AccessReconciler {
             }
             Err(AccessError::Postgres(error)) => (Some(error_chain(&error)), None),
         };
+
         let mut issues = Vec::from_iter(issue);
         match failure {
             Some(failure) => {
@@ -127,6 +134,7 @@ impl AccessReconciler {
             }
             None => failures.reset(),
         }
+
         self.worker.status.issues.set(IssueSource::SqlAccess, issues);
         should_retry
     }
@@ -138,19 +146,25 @@ impl AccessReconciler {
         let started_at_us = self.worker.server.check_ready().map_err(AccessError::NotReady)?;
         let desired = self.worker.indexes.desired().filter(|desired| desired.catalog_version >= min_version);
         let desired = desired.ok_or_else(not_current)?;
-        let (mut logins, now_s): (Logins, i64) = (desired.sql_logins.clone(), Timestamp::now().as_second());
+
+        let now_s = Timestamp::now().as_second();
+        let mut logins: Logins = desired.sql_logins.clone();
         logins.retain(|_, login| !login.is_expired(now_s));
         if logins.is_empty() && state.unused_server == Some(started_at_us) {
             return Ok(PassOutcome::default());
         }
+
         state.unused_server = None;
         let session = state.idle_connection.take(&self.worker, STATEMENT_TIMEOUT).await?;
         // An older state than the server has seen could bring back a revoked login.
         let applied = applied_version::read(&session).await?;
-        if !applied.is_some_and(|row| row.cluster_id == desired.cluster_id && row.begun <= desired.catalog_version) {
+        let is_current =
+            applied.is_some_and(|row| row.cluster_id == desired.cluster_id && row.begun <= desired.catalog_version);
+        if !is_current {
             state.idle_connection.store(session);
             return Err(not_current());
         }
+
         let is_managed = self.worker.config.mode == WorkerMode::Managed;
         let outcome = pass::run(&session, &logins, &served_schemas(&desired), is_managed).await?;
         if logins.is_empty() && outcome.failure.is_none() {

@@ -26,10 +26,12 @@ pub async fn run(worker: Arc<WorkerContext>, socket: Option<ConnectOptions>, sto
     let checks = async {
         let mut idle_connection = IdleConnection::default();
         let mut active_until = Instant::now();
+
         loop {
             if worker.indexes.desired().is_some_and(|desired| !desired.sql_logins.is_empty()) {
                 active_until = Instant::now() + SHUTDOWN_DELAY;
             }
+
             let mut has_sessions = false;
             if Instant::now() < active_until {
                 match check(&worker, socket.as_ref(), &mut idle_connection).await {
@@ -40,9 +42,12 @@ pub async fn run(worker: Arc<WorkerContext>, socket: Option<ConnectOptions>, sto
             } else {
                 idle_connection = IdleConnection::default();
             }
-            tokio::time::sleep(if has_sessions { ACTIVE_INTERVAL } else { IDLE_INTERVAL }).await;
+
+            let interval = if has_sessions { ACTIVE_INTERVAL } else { IDLE_INTERVAL };
+            tokio::time::sleep(interval).await;
         }
     };
+
     tokio::select! {
         () = checks => {}
         () = stop.cancelled() => {}
@@ -59,11 +64,13 @@ async fn check(
         options.connect(STATEMENT_TIMEOUT).await
     };
     let session = idle_connection.take_or_connect(worker, Box::pin(connect)).await?;
+
     // This reads the desired state after the sessions, so that it includes a login that has just connected.
     let is_revoked = |role: &str| {
         worker.indexes.desired().is_some_and(|desired| desired.sql_logins.keys().all(|name| name.role() != role))
     };
     let has_sessions = roles::enforce_session_limits(&session, is_revoked).await?;
+
     idle_connection.store(session);
     Ok(has_sessions)
 }

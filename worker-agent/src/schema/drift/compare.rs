@@ -80,21 +80,21 @@ struct TableComparison<'a> {
 impl TableComparison<'_> {
     fn check_table_properties(&mut self, actual: &ActualTable) {
         if !actual.accessible {
-            self.push(
-                "or its schema lacks privileges for `atoll_rw`".to_owned(),
-                DriftRemedy::Repair(DriftRepair::Grant),
-                true,
-            );
+            let difference = "or its schema lacks privileges for `atoll_rw`".to_owned();
+            self.push(difference, DriftRemedy::Repair(DriftRepair::Grant), true);
         }
+
         if actual.logged != self.spec.logged {
             let difference =
                 if actual.logged { "is logged" } else { "is unlogged, so a crash or failover would empty it" };
             self.push(difference.to_owned(), DriftRemedy::Reapply, self.spec.logged);
         }
+
         if !actual.autovacuum {
             let remedy = DriftRemedy::Manual("run `alter table … reset (autovacuum_enabled)`".to_owned());
             self.push("has autovacuum disabled, so it bloats".to_owned(), remedy, false);
         }
+
         if actual.row_security {
             self.push_manual(
                 "has row-level security enabled, so Atoll's requests to it can fail".to_owned(),
@@ -102,17 +102,17 @@ impl TableComparison<'_> {
                  first revoke the privileges of any role that must not see all rows",
             );
         }
+
         if !actual.default_replica_identity {
             let difference = "has another replica identity, so writes can fail during a move".to_owned();
             self.push_manual(difference, "run `alter table … replica identity default`");
         }
+
         let foreign = actual.triggers.keys().filter(|name| self.spec.triggers.iter().all(|ours| ours.name != *name));
         let triggers: Vec<String> = foreign.map(|name| format!("trigger {name}")).collect();
         for object in triggers.iter().chain(&actual.foreign_objects) {
-            self.push_manual(
-                format!("has the {object}, which Atoll did not create and which can alter its requests"),
-                "remove it",
-            );
+            let difference = format!("has the {object}, which Atoll did not create and which can alter its requests");
+            self.push_manual(difference, "remove it");
         }
     }
 
@@ -131,6 +131,7 @@ impl TableComparison<'_> {
                 Some(_) => {}
             }
         }
+
         for (name, found) in &actual.columns {
             if self.spec.columns.iter().all(|column| column.name != name) {
                 let blocks_inserts = found.definition.ends_with(" not null") && !found.has_default;
@@ -142,48 +143,49 @@ impl TableComparison<'_> {
 
     fn check_indexes(&mut self, actual: &ActualTable) {
         let key = &self.spec.primary_key;
-        // After a column was renamed or dropped, a repair would drop an index and fail to rebuild it.
-        let repairable = self.spec.columns.iter().all(|column| actual.columns.contains_key(column.name));
+
         match actual.indexes.values().find(|index| index.primary) {
             Some(found) if is_equivalent(key, found) => {}
-            Some(found) => self.push_manual(
-                format!("has the primary key {}", found.definition),
-                "remove it; the agent then adds the right one",
-            ),
-            None => self.push(
-                "lacks its primary key".to_owned(),
-                DriftRemedy::Repair(DriftRepair::PrimaryKey(key.clone())),
-                true,
-            ),
-        }
-        for spec in &self.spec.indexes {
-            if repairable && !actual.indexes.get(&spec.name).is_some_and(|found| is_equivalent(spec, found)) {
-                self.push(
-                    format!("lacks the index `{}`", spec.name),
-                    DriftRemedy::Repair(DriftRepair::Index(spec.clone())),
-                    false,
-                );
+            Some(found) => {
+                let difference = format!("has the primary key {}", found.definition);
+                self.push_manual(difference, "remove it; the agent then adds the right one");
+            }
+            None => {
+                let remedy = DriftRemedy::Repair(DriftRepair::PrimaryKey(key.clone()));
+                self.push("lacks its primary key".to_owned(), remedy, true);
             }
         }
+
+        // After a column was renamed or dropped, a repair would drop an index and fail to rebuild it.
+        let repairable = self.has_all_columns(actual);
+        for spec in &self.spec.indexes {
+            if repairable && !actual.indexes.get(&spec.name).is_some_and(|found| is_equivalent(spec, found)) {
+                let difference = format!("lacks the index `{}`", spec.name);
+                self.push(difference, DriftRemedy::Repair(DriftRepair::Index(spec.clone())), false);
+            }
+        }
+
         // `REINDEX CONCURRENTLY` temporarily duplicates the primary key's index.
         for (name, found) in &actual.indexes {
             if found.unique && !found.primary && found.definition != key.definition {
-                self.push_manual(
-                    format!("has the unique index `{name}`, which can reject Atoll's writes"),
-                    "remove it",
-                );
+                let difference = format!("has the unique index `{name}`, which can reject Atoll's writes");
+                self.push_manual(difference, "remove it");
             }
         }
     }
 
     fn check_triggers(&mut self, actual: &ActualTable) {
-        let repairable = self.spec.columns.iter().all(|column| actual.columns.contains_key(column.name));
+        let repairable = self.has_all_columns(actual);
         for spec in self.spec.triggers {
             if repairable && actual.triggers.get(spec.name).is_none_or(|mode| mode != spec.mode) {
                 let difference = format!("lacks the enabled trigger `{}`", spec.name);
                 self.push(difference, DriftRemedy::Repair(DriftRepair::Trigger(spec.clone())), false);
             }
         }
+    }
+
+    fn has_all_columns(&self, actual: &ActualTable) -> bool {
+        self.spec.columns.iter().all(|column| actual.columns.contains_key(column.name))
     }
 
     /// Records a difference that affects results and that the operator must remove.

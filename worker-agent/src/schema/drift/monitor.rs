@@ -62,6 +62,7 @@ impl DriftMonitor {
             let mut idle_connection = IdleConnection::default();
             let mut failed_repairs = BTreeMap::new();
             let mut previous_check_time = Duration::ZERO;
+
             loop {
                 let started = Instant::now();
                 let drift = self.check(&mut idle_connection).await.unwrap_or_else(|error| {
@@ -70,15 +71,19 @@ impl DriftMonitor {
                     Vec::new()
                 });
                 self.checked.send_replace(Some(started));
+
                 // One slow check, for example behind a lock, must not postpone the next by minutes.
                 let check_time = started.elapsed();
-                let typical_time = check_time.min(std::mem::replace(&mut previous_check_time, check_time));
+                let typical_time = check_time.min(previous_check_time);
+                previous_check_time = check_time;
                 let pause = self.worker.config.stats_interval().max(typical_time * PAUSE_PER_CHECK_TIME);
+
                 if !self.repair(&drift, &mut failed_repairs).await {
                     let _ = tokio::time::timeout(pause, self.requested.notified()).await;
                 }
             }
         };
+
         tokio::select! {
             () = checks => {}
             () = stop.cancelled() => {}
@@ -95,23 +100,33 @@ impl DriftMonitor {
             issues.set(IssueSource::Schema, Vec::new());
             return Ok(Vec::new());
         }
+
         let Some((desired, converged)) = self.applier.last_attempt().await else { return Ok(Vec::new()) };
         let session = idle_connection.take(&self.worker, STATEMENT_TIMEOUT).await?;
         // This comes first, because a corrupt system catalog fails the other queries.
-        issues.set(IssueSource::Checksums, Vec::from_iter(checksums::failure_issue(&session).await?));
+        let checksum_issue = checksums::failure_issue(&session).await?;
+        issues.set(IssueSource::Checksums, Vec::from_iter(checksum_issue));
+
         let schemas: Vec<String> = plan::desired_schemas(&desired).into_iter().map(|(schema, _)| schema).collect();
         let tables = definitions::read_tables(&session, &schemas).await?;
         let foreign = foreign_objects::issues(&session, &desired).await?;
-        let autovacuum_off = (!definitions::is_autovacuum_on(&session).await?).then_some(IssueKind::AutovacuumOff);
+        let is_autovacuum_on = definitions::is_autovacuum_on(&session).await?;
         idle_connection.store(session);
-        if self.applier.last_attempt().await.is_none_or(|(latest, _)| latest.catalog_version != desired.catalog_version)
-        {
+
+        let latest = self.applier.last_attempt().await;
+        if latest.is_none_or(|(latest, _)| latest.catalog_version != desired.catalog_version) {
             return Ok(Vec::new());
         }
+
         issues.set(IssueSource::ForeignObjects, foreign);
+
         let drift = find_drift(&desired, converged, &tables);
-        let found = autovacuum_off.into_iter().chain(drift.iter().map(SchemaDrift::issue));
-        issues.set(IssueSource::Schema, found.collect());
+        let mut found = Vec::new();
+        if !is_autovacuum_on {
+            found.push(IssueKind::AutovacuumOff);
+        }
+        found.extend(drift.iter().map(SchemaDrift::issue));
+        issues.set(IssueSource::Schema, found);
         Ok(drift)
     }
 
@@ -119,6 +134,7 @@ impl DriftMonitor {
     /// each repair that failed.
     async fn repair(&self, drift: &[SchemaDrift], failed: &mut BTreeMap<IssueKind, Instant>) -> bool {
         failed.retain(|_, retry_at| Instant::now() < *retry_at);
+
         let mut repaired = false;
         for difference in drift {
             let repair = match &difference.remedy {
@@ -129,11 +145,13 @@ impl DriftMonitor {
                 }
                 DriftRemedy::Repair(_) | DriftRemedy::Manual(_) => continue,
             };
+
             let started = Instant::now();
             let result = async {
                 let session = self.worker.connect_options().connect(Duration::ZERO).await?;
                 definitions::repair(session, &difference.schema, &difference.table, repair).await
             };
+
             match result.await {
                 Ok(false) => {}
                 Ok(true) => {
@@ -161,12 +179,14 @@ fn find_drift(desired: &DesiredState, converged: bool, tables: &[ActualTable]) -
             desired.collections.iter().filter(|collection| collection.settings.distribution == distribution);
         collections.map(TableSpec::for_collection).chain([TableSpec::idempotency()]).collect()
     };
+
     let mut drift = Vec::new();
     for (schema, distribution) in plan::desired_schemas(desired) {
         // A move renames the source schema before the desired state drops the shard.
         if !desired.moves.is_empty() && tables.iter().all(|table| table.schema != schema) {
             continue;
         }
+
         for spec in specs(distribution) {
             let actual = by_name.get(&(schema.as_str(), spec.name.as_str())).copied();
             if converged || actual.is_some() {

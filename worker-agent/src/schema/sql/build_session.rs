@@ -27,7 +27,8 @@ pub async fn try_acquire_build_lock(session: &PgSession, schema: &str, table: &s
     // A dropped table yields NULL, which counts as not acquired.
     let statement = "select coalesce(pg_try_advisory_lock($1, to_regclass($2)::oid::int), false)";
     let table = qualified(schema, table);
-    Ok(session.query_one("acquire a table's index build lock", statement, &[&BUILD_LOCK_CLASS, &table]).await?.get(0))
+    let row = session.query_one("acquire a table's index build lock", statement, &[&BUILD_LOCK_CLASS, &table]).await?;
+    Ok(row.get(0))
 }
 
 /// Releases the build lock, along with any other advisory lock of the session.
@@ -43,8 +44,10 @@ pub async fn prepare(session: &PgSession, max_workers: u32) -> Result<i32, PgErr
     let statement = "select pg_backend_pid(), set_config('lock_timeout', '0', false),
          set_config('max_parallel_maintenance_workers',
                     least(current_setting('max_parallel_maintenance_workers')::int, $1)::text, false)";
+
     let max_workers = i32::try_from(max_workers).unwrap_or(i32::MAX);
-    Ok(session.query_one("prepare a session for an index build", statement, &[&max_workers]).await?.get(0))
+    let row = session.query_one("prepare a session for an index build", statement, &[&max_workers]).await?;
+    Ok(row.get(0))
 }
 
 /// Lets HNSW builds on `table` use all available parallel workers, until
@@ -79,12 +82,12 @@ pub async fn set_build_memory(
                     least(s.reset_val::bigint, greatest($3, $2::bigint * (4 * a.atttypmod + 1536) / 512))::text, false)
           from pg_settings s, pg_attribute a
          where s.name = 'maintenance_work_mem' and a.attrelid = to_regclass($1) and a.attname = 'embedding'";
+
     // Clamping is harmless, because no server has the memory for more rows.
     let rows = i64::from(u32::try_from(rows).unwrap_or(u32::MAX));
-    session
-        .query("set maintenance_work_mem", statement, &[&qualified(schema, table), &rows, &min_memory_kb])
-        .await
-        .map(|_| ())
+    let table = qualified(schema, table);
+    session.query("set maintenance_work_mem", statement, &[&table, &rows, &min_memory_kb]).await?;
+    Ok(())
 }
 
 /// Cancels the current statement of one of the agent's own sessions.

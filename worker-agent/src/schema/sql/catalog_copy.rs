@@ -22,6 +22,7 @@ pub async fn store(session: &PgSession, copy: Option<&CatalogCopy>) -> Result<Ca
                          where stored.version < excluded.version";
         session.execute("store a copy of the catalog", statement, &[&to_bigint(copy.version.0), &copy.json]).await?;
     }
+
     let statement = "select coalesce(max(version), 0) from atoll.catalog";
     let row = session.query_one("read the stored catalog's version", statement, &[]).await?;
     Ok(CatalogVersion(from_bigint(row.get(0))))

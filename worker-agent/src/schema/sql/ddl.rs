@@ -36,14 +36,14 @@ pub fn parse_collection_id(comment: &str) -> Option<CollectionId> {
 pub fn create_schema(schema: &str) -> String {
     let spec = TableSpec::idempotency();
     let table = qualified(schema, IDEMPOTENCY_TABLE);
-    let indexes = spec.indexes.iter().map(|index| create_index(&table, &index.name, &index.sql()));
+    let triggers: String = spec.triggers.iter().map(|trigger| trigger.sql(&table)).collect();
+    let indexes: String = spec.indexes.iter().map(|index| create_index(&table, &index.name, &index.sql())).collect();
+
     format!(
-        "create schema if not exists {};\n{}create table {table} {};\n{}{}{}",
+        "create schema if not exists {};\n{}create table {table} {};\n{triggers}{indexes}{}",
         escape_identifier(schema),
         grant_schema(schema),
         table_body(&spec),
-        spec.triggers.iter().map(|trigger| trigger.sql(&table)).collect::<String>(),
-        indexes.collect::<String>(),
         grant_table(schema, IDEMPOTENCY_TABLE),
     )
 }
@@ -107,6 +107,7 @@ fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
     let spec = TableSpec::for_collection(collection);
     let unlogged = if spec.logged { "" } else { "unlogged " };
     let body = table_body(&spec);
+
     let mut sql = format!(
         "create {unlogged}table {table} {body} with (autovacuum_vacuum_scale_factor = 0.05, \
          autovacuum_analyze_scale_factor = 0.02);\n\
@@ -114,6 +115,7 @@ fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
          alter table {table} alter column value set statistics 0;\n",
         escape_literal(&comment(*id))
     );
+
     if let Some(dimensions) = settings.dimensions {
         let storage = embedding_storage(dimensions, settings.vector_type);
         sql.push_str(&format!("alter table {table} alter column embedding set storage {storage};\n"));
@@ -128,6 +130,7 @@ fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
         // 0.01 %. Each page of a list would then sort all matches instead of scanning in time order.
         sql.push_str(&format!("alter table {table} alter column metadata set statistics 1000;\n"));
     }
+
     sql.extend(spec.triggers.iter().map(|trigger| trigger.sql(&table)));
     sql
 }

@@ -79,13 +79,12 @@ pub enum DriftRepair {
 
 /// Describes all tables in `schemas`.
 pub async fn read_tables(session: &PgSession, schemas: &[String]) -> Result<Vec<ActualTable>, PgError> {
-    let rows = session
-        .query("read the table definitions", include_str!("definitions.sql"), &[&schemas, &COORDINATOR_ROLE])
-        .await?;
-    Ok(rows
-        .iter()
-        .map(|row| serde_json::from_str(row.get(0)).expect("definitions.sql builds this structure"))
-        .collect())
+    let statement = include_str!("definitions.sql");
+    let rows = session.query("read the table definitions", statement, &[&schemas, &COORDINATOR_ROLE]).await?;
+
+    let tables =
+        rows.iter().map(|row| serde_json::from_str(row.get(0)).expect("definitions.sql builds this structure"));
+    Ok(tables.collect())
 }
 
 /// Returns true if the server's settings let autovacuum run.
@@ -102,28 +101,29 @@ pub async fn repair(session: PgSession, schema: &str, table: &str, repair: &Drif
     let operation = format!("repair the table `{schema}`.`{table}`");
     let (spec, unique) = match repair {
         DriftRepair::Grant => {
-            return session
-                .run(operation, &(ddl::grant_schema(schema) + &ddl::grant_table(schema, table)))
-                .await
-                .map(|()| true);
+            let statements = ddl::grant_schema(schema) + &ddl::grant_table(schema, table);
+            session.run(operation, &statements).await?;
+            return Ok(true);
         }
         DriftRepair::Trigger(spec) => {
             let table = qualified(schema, table);
-            return lock_retry::run(&session, &operation, &spec.sql(&table), &table, CancelPolicy::Never)
-                .await
-                .map(|()| true);
+            lock_retry::run(&session, &operation, &spec.sql(&table), &table, CancelPolicy::Never).await?;
+            return Ok(true);
         }
         DriftRepair::Index(spec) => (spec, ""),
         DriftRepair::PrimaryKey(spec) => (spec, "unique "),
     };
+
     if !build_session::try_acquire_build_lock(&session, schema, table).await? {
         return Ok(false);
     }
     build_session::prepare(&session, 0).await?;
+
     let table = qualified(schema, table);
     let name = escape_identifier(&spec.name);
     session.run(&operation, &ddl::drop_index(schema, &spec.name)).await?;
     session.run(&operation, &format!("create {unique}index concurrently {name} on {table} {}", spec.sql())).await?;
+
     if let DriftRepair::PrimaryKey(_) = repair {
         let attach = format!("alter table {table} add constraint {name} primary key using index {name}");
         lock_retry::run(&session, &operation, &attach, &table, CancelPolicy::Never).await?;

@@ -58,16 +58,15 @@ impl ExistingSchemas {
             let Some(name) = row.get::<_, Option<String>>("table_name") else {
                 continue;
             };
+
             let comment: Option<String> = row.get("comment");
             let indexes: Option<String> = row.get("vector_indexes");
-            tables.insert(
-                name,
-                ExistingTable {
-                    collection: comment.as_deref().and_then(parse_collection_id),
-                    logged: row.get("logged"),
-                    vector_indexes: indexes.map(|json| parse_indexes(&json)).unwrap_or_default(),
-                },
-            );
+            let table = ExistingTable {
+                collection: comment.as_deref().and_then(parse_collection_id),
+                logged: row.get("logged"),
+                vector_indexes: indexes.map(|json| parse_indexes(&json)).unwrap_or_default(),
+            };
+            tables.insert(name, table);
         }
         Ok(existing)
     }
@@ -75,19 +74,21 @@ impl ExistingSchemas {
 
 fn parse_indexes(json: &str) -> BTreeMap<String, ExistingVectorIndex> {
     let rows: Vec<IndexRow> = serde_json::from_str(json).unwrap_or_default();
-    rows.into_iter()
-        .map(|row| {
-            let options = row.options.unwrap_or_default();
-            let option = |name: &str, default: u32| {
-                let value = options.iter().find_map(|option| option.strip_prefix(name)?.strip_prefix('='));
-                value.and_then(|value| value.parse().ok()).unwrap_or(default)
-            };
-            // The fallbacks are pgvector's defaults.
-            let m = option("m", 16);
-            let ef_construction = option("ef_construction", 64);
-            (row.name, ExistingVectorIndex { valid: row.valid, building: row.building, m, ef_construction })
-        })
-        .collect()
+
+    let mut indexes = BTreeMap::new();
+    for row in rows {
+        let options = row.options.unwrap_or_default();
+        let option = |name: &str, default: u32| {
+            let value = options.iter().find_map(|option| option.strip_prefix(name)?.strip_prefix('='));
+            value.and_then(|value| value.parse().ok()).unwrap_or(default)
+        };
+
+        // The fallbacks are pgvector's defaults.
+        let m = option("m", 16);
+        let ef_construction = option("ef_construction", 64);
+        indexes.insert(row.name, ExistingVectorIndex { valid: row.valid, building: row.building, m, ef_construction });
+    }
+    indexes
 }
 
 #[cfg(test)]

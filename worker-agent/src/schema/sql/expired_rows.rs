@@ -67,17 +67,22 @@ pub async fn delete_expired(
          where c.relkind = 'r' and n.nspname = any ($1) \
          and (c.relname = $2 or starts_with(obj_description(c.oid, 'pg_class'), $3)) order by 1, 2";
     let parameters: [&dyn TypedParameter; 3] = [&schemas, &IDEMPOTENCY_TABLE, &COMMENT_PREFIX];
+
     let mut deleted = 0;
     for table in session.query("list the tables for TTL expiry", statement, &parameters).await? {
-        let (schema, name): (String, String) = (table.get(0), table.get(1));
-        match ExpiryRule::for_table(&schema, &name, unindexed).delete_in_batches(session, cursors).await {
+        let schema: String = table.get(0);
+        let name: String = table.get(1);
+        let rule = ExpiryRule::for_table(&schema, &name, unindexed);
+        match rule.delete_in_batches(session, cursors).await {
             Ok(rows) => deleted += rows,
             Err(error) if error.is_connection_unusable() => return Err(error),
             // The table was dropped or is locked. Continue with the others; the next round retries.
             Err(error) => tracing::debug!(schema, table = name, %error, "skipped TTL expiry of a table"),
         }
     }
-    Ok(deleted + ExpiryRule::for_tombstones().delete_in_batches(session, cursors).await?)
+
+    let tombstones = ExpiryRule::for_tombstones().delete_in_batches(session, cursors).await?;
+    Ok(deleted + tombstones)
 }
 
 impl ExpiryRule {
@@ -108,6 +113,7 @@ impl ExpiryRule {
         let cursor = cursors.0.entry(self.table.clone()).or_insert(SystemTime::UNIX_EPOCH);
         let begin = self.begin_sql();
         let delete = self.delete_sql();
+
         let mut deleted = 0;
         for _ in 0..BATCHES_PER_ROUND {
             let start = *cursor;
@@ -116,14 +122,17 @@ impl ExpiryRule {
                 session.query_one("delete expired rows", &delete, &[&start]).await
             };
             let result = batch.await;
+
             if !result.as_ref().is_err_and(PgError::is_connection_unusable) {
                 // COMMIT rolls a failed transaction back.
                 session.run("commit TTL expiry", "commit").await?;
             }
+
             let row = result?;
             *cursor = row.get::<_, Option<SystemTime>>(1).unwrap_or(start);
             let rows = from_bigint(row.get(0));
             deleted += rows;
+
             if rows < BATCH_ROWS {
                 break;
             }
@@ -137,6 +146,7 @@ impl ExpiryRule {
         if !self.skips_tombstones {
             return BEGIN_BATCH.to_owned();
         }
+
         format!(
             "{BEGIN_BATCH}; select pg_advisory_xact_lock_shared({RESHARDING_LOCK_KEYS}); \
              select set_config('atoll.skip_tombstones', (not {IS_RESHARDING_SOURCE})::text, true)"

@@ -45,10 +45,10 @@ pub(crate) fn stale_schema(id: MoveId, schema: &str) -> String {
 pub async fn find(session: &PgSession, schemas: &[String], tables: &[String]) -> Result<Vec<ForeignObject>, PgError> {
     let statement = include_str!("foreign_objects.sql");
     let rows = session.query("list the objects that Atoll did not create", statement, &[&schemas, &tables]).await?;
-    Ok(rows
-        .iter()
-        .map(|row| ForeignObject { schema: row.get(0), table: row.get(1), description: row.get(2) })
-        .collect())
+
+    let objects =
+        rows.iter().map(|row| ForeignObject { schema: row.get(0), table: row.get(1), description: row.get(2) });
+    Ok(objects.collect())
 }
 
 /// Returns the names of a schema's idempotency table and of its tables whose comment starts with
@@ -84,6 +84,7 @@ pub async fn issues(session: &PgSession, desired: &DesiredState) -> Result<Vec<I
     let names = sharded.map(|collection| collection.name.as_str()).chain([IDEMPOTENCY_TABLE]);
     let tables: Vec<String> = names.map(str::to_owned).collect();
     let found = find(session, &desired.shard_schemas(), &tables).await?;
+
     let mut shards = Vec::new();
     for placed in &desired.shards {
         let schema = shard_schema(placed.shard, placed.generation);
@@ -92,14 +93,21 @@ pub async fn issues(session: &PgSession, desired: &DesiredState) -> Result<Vec<I
             shards.push(PinnedShard { shard: placed.shard, objects });
         }
     }
-    let mut issues = if shards.is_empty() { Vec::new() } else { vec![IssueKind::ShardsPinned { shards }] };
+
+    let mut issues = Vec::new();
+    if !shards.is_empty() {
+        issues.push(IssueKind::ShardsPinned { shards });
+    }
+
     let statement = "select nspname::text from pg_namespace
                       where nspname ~ '^stale_[0-9]+_s[0-9]{4,}_g[0-9]+$' order by 1 limit $1";
     let rows = session.query("list the stale schemas", statement, &[&MAX_STALE_SCHEMAS]).await?;
+
     for row in rows {
         let schema: String = row.get(0);
         let tables = commented_tables(session, &schema, STALE_TABLE_COMMENT).await?;
-        let objects = describe(&find(session, std::slice::from_ref(&schema), &tables).await?);
+        let found = find(session, std::slice::from_ref(&schema), &tables).await?;
+        let objects = describe(&found);
         issues.push(IssueKind::StaleSchema { schema, objects, stale_tables: tables.len() });
     }
     Ok(issues)

@@ -37,10 +37,8 @@ pub async fn retired_schemas(session: &PgSession) -> Result<Vec<String>, PgError
 pub async fn delete_finished(session: &PgSession, open_moves: &[MoveId], as_of: CatalogVersion) -> Result<(), PgError> {
     let open_moves: Vec<i64> = open_moves.iter().map(|id| to_bigint(id.0)).collect();
     let statement = "delete from atoll.moves where move_id <> all ($1) and phase_version < $2";
-    session
-        .execute("delete the records of finished moves", statement, &[&open_moves, &to_bigint(as_of.0)])
-        .await
-        .map(drop)
+    session.execute("delete the records of finished moves", statement, &[&open_moves, &to_bigint(as_of.0)]).await?;
+    Ok(())
 }
 
 /// Drops the marker, progress and sentinel tables of finished resharding jobs.
@@ -55,12 +53,16 @@ pub async fn drop_finished_tables(session: &PgSession, desired: &DesiredState) -
                         and relnamespace = 'atoll'::regnamespace and relkind = 'r'
                         and exists (select from pg_attribute
                                      where attrelid = c.oid and attname in ('snapshot', 'intact'))";
+
     for row in session.query(operation, statement, &[]).await? {
-        if !desired.is_move_finished(MoveId(from_bigint(row.get(1)))) {
+        let id = MoveId(from_bigint(row.get(1)));
+        if !desired.is_move_finished(id) {
             continue;
         }
+
         let table = qualified("atoll", row.get(0));
-        match session.run(operation, &format!("set local lock_timeout = '100ms'; drop table if exists {table}")).await {
+        let statements = format!("set local lock_timeout = '100ms'; drop table if exists {table}");
+        match session.run(operation, &statements).await {
             // A command of the job is still running. The next apply tries again.
             Err(error) if error.is_lock_timeout() => {}
             result => result?,
@@ -77,8 +79,10 @@ pub async fn clear_copy_comments(session: &PgSession, schemas: &[String]) -> Res
     let operation = "remove the move's comment from a shard schema";
     let statement = "select nspname::text from pg_namespace
                       where nspname = any ($1) and starts_with(obj_description(oid, 'pg_namespace'), $2)";
+
     for row in session.query(operation, statement, &[&schemas, &COPY_COMMENT_PREFIX]).await? {
-        session.run(operation, &format!("comment on schema {} is null", escape_identifier(row.get(0)))).await?;
+        let schema = escape_identifier(row.get(0));
+        session.run(operation, &format!("comment on schema {schema} is null")).await?;
     }
     Ok(())
 }
@@ -92,18 +96,22 @@ pub async fn restore_retired_schemas(session: &PgSession, desired: &DesiredState
     let operation = "rename a retired schema back";
     let statement = "select move_id, original from atoll.moves, unnest(retired) as original
                       where original = any ($1) and phase_version < $2";
-    for row in
-        session.query(operation, statement, &[&desired.shard_schemas(), &to_bigint(desired.catalog_version.0)]).await?
-    {
-        let (id, schema): (_, &str) = (MoveId(from_bigint(row.get(0))), row.get(1));
+    let version = to_bigint(desired.catalog_version.0);
+    let rows = session.query(operation, statement, &[&desired.shard_schemas(), &version]).await?;
+
+    for row in rows {
+        let id = MoveId(from_bigint(row.get(0)));
+        let schema: &str = row.get(1);
         if !desired.is_move_finished(id) {
             continue;
         }
+
         let retired_name = retired_schema(id, schema);
         let mut statements = format!(
             "update atoll.moves set retired = array_remove(retired, {}), marker = null where move_id = {id};\n",
             escape_literal(schema)
         );
+
         // The retired schema is missing if the catalog was restored to before a completed move.
         // Clearing the record recreates that shard now, instead of at some later change.
         if schema_exists(session, &retired_name).await? {
@@ -113,6 +121,7 @@ pub async fn restore_retired_schemas(session: &PgSession, desired: &DesiredState
                 escape_identifier(schema)
             ));
         }
+
         session.run(operation, &statements).await?;
     }
     Ok(())

@@ -20,11 +20,13 @@ pub async fn unplaced_schemas(session: &PgSession, desired: &DesiredState) -> Re
                     from '^' || $2 || ' ([0-9]+)$') as bigint)
                     from pg_namespace where nspname ~ '^s[0-9]{4,}_g[0-9]+$' and nspname <> all ($1)";
     let other_schemas = session.query(operation, statement, &[&desired.shard_schemas(), &COPY_COMMENT_PREFIX]).await?;
+
     let is_orphan = |move_id: Option<i64>| move_id.is_none_or(|id| desired.is_move_finished(MoveId(from_bigint(id))));
     let orphans: Vec<String> = other_schemas.iter().filter(|row| is_orphan(row.get(1))).map(|row| row.get(0)).collect();
     if orphans.is_empty() {
         return Ok(orphans);
     }
+
     // Filter the tables first, because `pg_relation_size` locks each table that it is called on.
     let non_empty_query = "with tables as materialized (
                          select nspname, c.oid from pg_namespace n join pg_class c on c.relnamespace = n.oid

@@ -44,10 +44,12 @@ pub async fn execute_plan(session: &PgSession, plan: &SchemaPlan) -> Result<Vec<
     let batches = batches.flat_map(|batch| batch.chunks(MAX_CREATIONS_PER_TRANSACTION));
     let mut pending: Vec<&[SchemaStep]> = batches.collect();
     pending.reverse();
+
     let mut failures = Vec::new();
     while let Some(steps) = pending.pop() {
         let marks_emptied = steps.contains(&SchemaStep::MarkEmptied);
         let concerns_schema = marks_emptied || steps.contains(&SchemaStep::CreateSchema);
+
         match execute_steps(session, &plan.schema, steps).await {
             Ok(()) if marks_emptied => {
                 tracing::error!(schema = plan.schema, "a shard's tables were missing and were recreated empty");
@@ -67,15 +69,17 @@ pub async fn execute_plan(session: &PgSession, plan: &SchemaPlan) -> Result<Vec<
 /// Executes one or more steps in one transaction.
 async fn execute_steps(session: &PgSession, schema: &str, steps: &[SchemaStep]) -> Result<(), PgError> {
     let first = &steps[0];
-    let name = steps[0].table();
+    let name = first.table();
     let operation = match first {
         SchemaStep::CreateSchema | SchemaStep::MarkEmptied => format!("provision the schema `{schema}`"),
         SchemaStep::CreateTable(_) => format!("create the table {schema}.{name}"),
         SchemaStep::SetDurability { .. } => format!("change the durability of the table {schema}.{name}"),
         SchemaStep::ReplaceTable(_) | SchemaStep::DropTable(_) => format!("drop the table {schema}.{name}"),
     };
+
     let mut statements = format!("select pg_advisory_xact_lock_shared({STEP_LOCK_CLASS}, 0);\n");
     statements.extend(steps.iter().map(|step| step_sql(schema, step)));
+
     let policy = cancel_policy(first).unwrap_or(CancelPolicy::Never);
     lock_retry::run(session, &operation, &statements, &qualified(schema, name), policy).await
 }

@@ -105,9 +105,6 @@ pub struct IndexSpec {
 impl TableSpec {
     /// Returns the table that stores a collection's entries.
     pub fn for_collection(DesiredCollection { id, name, settings, .. }: &DesiredCollection) -> Self {
-        let embedding = settings
-            .dimensions
-            .map(|dimensions| column("embedding", &format!("{}({dimensions})", type_name(settings.vector_type))));
         let mut columns = vec![
             column("namespace", "text collate \"C\" not null"),
             column("key", "text collate \"C\" not null"),
@@ -115,7 +112,9 @@ impl TableSpec {
             ColumnSpec { default: Some("'{}'"), ..column("metadata", "jsonb not null") },
             ColumnSpec { default: Some("'{}'"), ..column("tags", "text[] not null") },
         ];
-        columns.extend(embedding);
+        if let Some(dimensions) = settings.dimensions {
+            columns.push(column("embedding", &format!("{}({dimensions})", type_name(settings.vector_type))));
+        }
         columns.extend([
             column("version", "bigint not null"),
             column("created_at", "timestamptz not null"),
@@ -124,6 +123,7 @@ impl TableSpec {
             column("ttl_seconds", "bigint"),
             written_column(),
         ]);
+
         let index = |purpose, definition| index(name.as_str(), purpose, definition);
         let mut indexes = vec![
             index("created", "(namespace, created_at, key)"),
@@ -137,6 +137,7 @@ impl TableSpec {
             // An event log is also listed by time across namespaces.
             indexes.push(IndexSpec { predicate: Some(TIME_INDEX_PREDICATE), ..index("time", "(created_at)") });
         }
+
         Self {
             name: name.to_string(),
             comment: Some(comment(*id)),

@@ -2,6 +2,7 @@
 
 use crate::postgres::connect::PgError;
 use crate::postgres::lock_retry::{self, CancelPolicy};
+use crate::postgres::parameter::TypedParameter;
 use crate::postgres::session::PgSession;
 use crate::schema::access::plan::{ActualRole, GROUP_ROLE, NAME_PATTERN, role_comment};
 use atoll_proto::SqlLoginName;
@@ -43,6 +44,7 @@ pub(in crate::schema::access) async fn create(
     let operation = format!("create the role `{}`", name.role());
     let remember = "select set_config('atoll_sql.role', $1, false), set_config('atoll_sql.verifier', $2, false)";
     session.query(&operation, remember, &[&name.role(), &login.verifier.0]).await?;
+
     let role = escape_identifier(&name.role());
     let expires_at = login.expires_s.and_then(|seconds| Timestamp::from_second(seconds).ok());
     let valid_until = expires_at.map_or_else(|| "infinity".to_owned(), |at| at.to_string());
@@ -52,10 +54,12 @@ pub(in crate::schema::access) async fn create(
          comment on role {role} is {};\n",
         escape_literal(&role_comment(login))
     );
+
     for setting in SESSION_DEFAULTS.into_iter().chain(is_managed.then_some(TEMP_FILE_LIMIT)) {
         statements.push_str(&format!("alter role {role} set {setting};\n"));
     }
     statements.push_str(include_str!("set_verifier.sql"));
+
     session.run(operation, &statements).await
 }
 
@@ -63,6 +67,7 @@ pub(in crate::schema::access) async fn create(
 pub(in crate::schema::access) async fn revoke(session: &PgSession, role: &ActualRole) -> Result<(), PgError> {
     let operation = format!("revoke the role `{}`", role.name);
     let revoked_name = role.revoked_name();
+
     if role.name != revoked_name {
         let old = escape_identifier(&role.name);
         let new = escape_identifier(&revoked_name);
@@ -74,6 +79,7 @@ pub(in crate::schema::access) async fn revoke(session: &PgSession, role: &Actual
         );
         lock_retry::run(session, &operation, &statements, "", CancelPolicy::Never).await?;
     }
+
     let terminate = "select pg_terminate_backend(pid, 2000) from pg_stat_activity where usename::text = $1";
     session.query(operation, terminate, &[&revoked_name]).await.map(drop)
 }
@@ -102,6 +108,7 @@ pub(in crate::schema::access) async fn set_ddl_trigger(session: &PgSession, is_n
     let is_enabled = "select (select evtenabled in ('O', 'A') from pg_event_trigger where evtname = 'atoll_sql_no_ddl')
                        where current_setting('is_superuser')::bool";
     let Some(row) = session.query_opt(operation, is_enabled, &[]).await? else { return Ok(()) };
+
     let statements = match (is_needed, row.get::<_, Option<bool>>(0)) {
         (true, Some(true)) | (false, None) => return Ok(()),
         (true, Some(false) | None) => include_str!("forbid_ddl.sql"),
@@ -124,12 +131,16 @@ pub(in crate::schema::access) async fn enforce_session_limits(
 ) -> Result<bool, PgError> {
     let operation = "check the SQL logins' sessions";
     let statement = include_str!("sessions.sql");
-    let rows = session
-        .query(operation, statement, &[&NAME_PATTERN, &MAX_SESSIONS_PER_SERVER, &MAX_TRANSACTION_SECONDS])
-        .await?;
+    let parameters: [&dyn TypedParameter; 3] = [&NAME_PATTERN, &MAX_SESSIONS_PER_SERVER, &MAX_TRANSACTION_SECONDS];
+    let rows = session.query(operation, statement, &parameters).await?;
+
     for row in &rows {
-        let (pid, role, reason): (i32, String, Option<String>) = (row.get(0), row.get(1), row.get(2));
-        if let Some(reason) = reason.as_deref().or(is_revoked(&role).then_some("the login was revoked")) {
+        let pid: i32 = row.get(0);
+        let role: String = row.get(1);
+        let broken_limit: Option<String> = row.get(2);
+        let revocation = is_revoked(&role).then_some("the login was revoked");
+
+        if let Some(reason) = broken_limit.as_deref().or(revocation) {
             session.query(operation, "select pg_terminate_backend($1)", &[&pid]).await?;
             tracing::info!(pid, role, reason, "terminated a SQL login's session");
         }

@@ -27,6 +27,7 @@ pub(in crate::schema::access) async fn change(
 ) -> Result<(), PgError> {
     let operation = format!("change the SQL logins' access to {}.{}", table.schema, table.name);
     let table = qualified(&table.schema, &table.name);
+
     let mut statements = String::new();
     for role in &change.revoke {
         statements.push_str(&format!("revoke all on {table} from {};\n", escape_identifier(role)));
@@ -34,6 +35,7 @@ pub(in crate::schema::access) async fn change(
     if change.grant {
         statements.push_str(&format!("grant select on {table} to {GROUP_ROLE};\n"));
     }
+
     lock_retry::run(session, &operation, &statements, &table, CancelPolicy::Never).await
 }
 
