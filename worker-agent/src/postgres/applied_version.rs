@@ -45,9 +45,8 @@ pub async fn read(session: &PgSession) -> Result<Option<AppliedVersionRow>, PgEr
 pub async fn begin(session: &PgSession, cluster_id: &str, version: CatalogVersion) -> Result<(), PgError> {
     let statement = "insert into atoll.applied (cluster_id, begun) values ($1, $2)
                      on conflict (only_row) do update set begun = greatest(atoll.applied.begun, excluded.begun)";
-    session
-        .execute("record the catalog version being applied", statement, &[&cluster_id, &to_bigint(version.0)])
-        .await?;
+    let version = to_bigint(version.0);
+    session.execute("record the catalog version being applied", statement, &[&cluster_id, &version]).await?;
     Ok(())
 }
 
@@ -76,16 +75,16 @@ pub async fn wait_for_standbys(connect_options: &ConnectOptions, session: &PgSes
         "set local application_name = '{STANDBY_WAIT_APPLICATION_NAME}'; set local synchronous_commit = on;
          select pg_logical_emit_message(true, 'atoll', '')"
     );
+
     let commit = session.run("wait for standbys to acknowledge earlier commits", &statements);
     if let Ok(result) = tokio::time::timeout(STANDBY_ACK_TIMEOUT, commit).await {
         return result.map(|()| true);
     }
+
     let statement = "select pg_terminate_backend(pid) from pg_stat_activity
                       where application_name = $1 and datname = current_database()";
-    connect_options
-        .connect(STANDBY_ACK_TIMEOUT)
-        .await?
-        .query("terminate a backend that waits for standbys", statement, &[&STANDBY_WAIT_APPLICATION_NAME])
-        .await?;
+    let operation = "terminate a backend that waits for standbys";
+    let terminator = connect_options.connect(STANDBY_ACK_TIMEOUT).await?;
+    terminator.query(operation, statement, &[&STANDBY_WAIT_APPLICATION_NAME]).await?;
     Ok(false)
 }

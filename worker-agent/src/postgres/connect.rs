@@ -81,6 +81,7 @@ impl PgError {
             if source.is_closed() || code.is_none() {
                 return Self::Unreachable { source };
             }
+
             let operation = operation.into();
             if code == Some(SqlState::INSUFFICIENT_PRIVILEGE) {
                 return Self::PermissionDenied { operation, source };
@@ -107,6 +108,7 @@ impl PgError {
     pub fn is_transient_conflict(&self) -> bool {
         let Self::Rejected { source, .. } = self else { return false };
         let Some(error) = source.as_db_error() else { return false };
+
         // "tuple concurrently updated" has no SQLSTATE of its own.
         let concurrently_updated =
             *error.code() == SqlState::INTERNAL_ERROR && error.message().contains("concurrently updated");
@@ -250,6 +252,7 @@ impl ConnectOptions {
         let (client, connection) = self.log_in(database, application_name, statement_timeout, options).await?;
         let timeout = (!statement_timeout.is_zero()).then_some(statement_timeout);
         let session = PgSession::new(client, timeout, tokio::spawn(connection).abort_handle());
+
         session.run("disable transaction_timeout", DISABLE_TRANSACTION_TIMEOUT).await?;
         Ok(session)
     }
@@ -272,6 +275,7 @@ impl ConnectOptions {
             statement_timeout.as_millis(),
             LOCK_TIMEOUT.as_millis()
         ));
+
         if let Some(password) = &self.password {
             config.password(password.current().expose());
         }
@@ -279,14 +283,17 @@ impl ConnectOptions {
             config.hostaddr(address);
         }
         config.ssl_mode(self.tls.ssl_mode());
+
         let result = tokio::time::timeout(CONNECT_TIMEOUT, config.connect(self.tls.clone())).await;
         let (client, connection) = result
             .map_err(|_| PgError::Timeout { timeout: CONNECT_TIMEOUT })?
             .map_err(PgError::classify(format!("accept a connection from `{}` to database `{database}`", self.user)))?;
-        Ok((client, async move {
+
+        let drive_connection = async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "PostgreSQL connection closed with an error");
             }
-        }))
+        };
+        Ok((client, drive_connection))
     }
 }

@@ -27,11 +27,13 @@ pub(crate) async fn pipe(
     )?;
     let mut chunks = pin!(chunks);
     let mut sink = pin!(sink);
+
     let mut bytes = 0;
     while let Some(chunk) = reader.with_timeout(read, chunks.try_next()).await? {
         bytes += chunk.len() as u64;
         writer.with_timeout(write, sink.feed(chunk)).await?;
     }
+
     writer.with_timeout(write, sink.as_mut().finish()).await?;
     Ok(bytes)
 }

@@ -55,24 +55,29 @@ pub async fn run(
     let attempt = async |lock_timeout_ms: u32| {
         session.run(operation, &format!("set local lock_timeout = {lock_timeout_ms};\n{statements}")).await
     };
+
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     for attempts in 1..=SHORT_ATTEMPTS {
         if cancel_policy != CancelPolicy::Never {
             let blockers = list_blockers(session, table).await?;
             check_unlocked(operation, blockers.iter().filter(|blocker| blocker.outlasts(cancel_policy)))?;
         }
+
         match attempt(LOCK_TIMEOUT_MS).await {
             Err(error) if error.is_lock_timeout() || error.is_transient_conflict() => {}
             result => return result,
         }
+
         tokio::time::sleep(backoff.next_delay()).await;
         if attempts >= ATTEMPTS_BEFORE_CANCEL {
             cancel_blockers(session, table, cancel_policy).await?;
         }
     }
+
     let result = attempt(FINAL_LOCK_TIMEOUT_MS).await;
     if result.as_ref().is_err_and(PgError::is_lock_timeout) {
-        check_unlocked(operation, list_blockers(session, table).await?.iter())?;
+        let blockers = list_blockers(session, table).await?;
+        check_unlocked(operation, blockers.iter())?;
     }
     result
 }
@@ -113,10 +118,9 @@ async fn list_blockers(session: &PgSession, table: &str) -> Result<Vec<Blocker>,
 fn check_unlocked<'a>(operation: &str, blockers: impl Iterator<Item = &'a Blocker>) -> Result<(), PgError> {
     let holders: Vec<&str> = blockers.take(MAX_LISTED_BLOCKERS).map(|blocker| blocker.description.as_str()).collect();
     if holders.is_empty() {
-        Ok(())
-    } else {
-        Err(PgError::Locked { operation: operation.to_owned(), holders: holders.join(" and ") })
+        return Ok(());
     }
+    Err(PgError::Locked { operation: operation.to_owned(), holders: holders.join(" and ") })
 }
 
 async fn cancel_blockers(session: &PgSession, table: &str, cancel_policy: CancelPolicy) -> Result<(), PgError> {
@@ -125,14 +129,9 @@ async fn cancel_blockers(session: &PgSession, table: &str, cancel_policy: Cancel
         CancelPolicy::Agent => None,
         CancelPolicy::AgentAndCoordinators => Some(COORDINATOR_ROLE),
     };
-    match session
-        .query(
-            "cancel the sessions that block a table",
-            include_str!("cancel_blockers.sql"),
-            &[&table, &role_to_terminate],
-        )
-        .await
-    {
+
+    let statement = include_str!("cancel_blockers.sql");
+    match session.query("cancel the sessions that block a table", statement, &[&table, &role_to_terminate]).await {
         Ok(cancelled) if cancelled.is_empty() => Ok(()),
         Ok(cancelled) => {
             tracing::info!(table, sessions = cancelled.len(), "cancelled the sessions that blocked a table");

@@ -39,11 +39,13 @@ pub async fn drop_all_slots(session: &PgSession) -> Result<(), PgError> {
 pub async fn drop_slots(session: &PgSession, pattern: &str) -> Result<(), PgError> {
     let list_and_terminate = "select slot_name::text, active_pid, pg_terminate_backend(active_pid) is not null
                    from pg_replication_slots where slot_name like $1 and database = current_database()";
+
     for _ in 0..MAX_DROP_ATTEMPTS {
         let slots = session.query("list replication slots", list_and_terminate, &[&pattern]).await?;
         if slots.is_empty() {
             return Ok(());
         }
+
         for slot in slots.iter().filter(|slot| slot.get::<_, Option<i32>>(1).is_none()) {
             let name = escape_literal(slot.get(0));
             match session.run("drop a replication slot", &format!("select pg_drop_replication_slot({name})")).await {
@@ -53,7 +55,9 @@ pub async fn drop_slots(session: &PgSession, pattern: &str) -> Result<(), PgErro
                 Err(error) => return Err(error),
             }
         }
+
         tokio::time::sleep(DROP_RETRY_DELAY).await;
     }
+
     Err(PgError::Timeout { timeout: MAX_DROP_ATTEMPTS * DROP_RETRY_DELAY })
 }

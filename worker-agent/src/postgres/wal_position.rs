@@ -19,7 +19,10 @@ pub async fn flush_position(session: &PgSession) -> Option<FlushPosition> {
     let statement = "select ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::integer, lsn
                        from pg_current_wal_flush_lsn() lsn";
     let row = session.query_one("read the WAL flush position", statement, &[]).await.ok()?;
-    Some(FlushPosition { timeline: row.get::<_, i32>(0).unsigned_abs(), lsn: Lsn(row.get::<_, PgLsn>(1).into()) })
+
+    let timeline = row.get::<_, i32>(0).unsigned_abs();
+    let lsn = Lsn(row.get::<_, PgLsn>(1).into());
+    Some(FlushPosition { timeline, lsn })
 }
 
 /// Returns the LSN below which every write is visible to a statement that starts now.
@@ -52,8 +55,10 @@ async fn read_visible_lsn(session: &PgSession) -> Result<Option<Lsn>, PgError> {
     let row = session.query_one("read the WAL flush position", flush_lsn_query, &[]).await?;
     let Some(flushed) = row.get::<_, Option<PgLsn>>(0) else { return Ok(None) };
     let flushed = Lsn(flushed.into());
+
     let writers_query =
         "select exists (select from pg_locks where locktype = 'transactionid' and mode = 'ExclusiveLock')";
     let row = session.query_one("check for writing transactions", writers_query, &[]).await?;
-    Ok(Some(if row.get(0) { flushed } else { flushed.next() }))
+    let has_writers: bool = row.get(0);
+    Ok(Some(if has_writers { flushed } else { flushed.next() }))
 }

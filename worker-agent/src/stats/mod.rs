@@ -49,6 +49,7 @@ pub async fn run(
     let mut server_start = None;
     let mut failures = FailureStreak::default();
     let mut recount = RecountPolicy::Outdated;
+
     loop {
         let started_at = Instant::now();
         let desired = current.borrow_and_update().clone();
@@ -60,6 +61,7 @@ pub async fn run(
                 counter = RowCounter::default();
                 failures.reset();
             }
+
             match count(&worker, &desired, &mut counter, &mut idle_connection, recount, started_at).await {
                 Ok(()) => failures.reset(),
                 // A table or schema was dropped during the count.
@@ -69,6 +71,7 @@ pub async fn run(
                 }
             }
         }
+
         let request_delay = started_at.elapsed() * REQUEST_DELAY_FACTOR;
         let requested = async { tokio::join!(sleep(request_delay), worker.status.recount.notified()) };
         recount = tokio::select! {
@@ -88,9 +91,11 @@ pub async fn refresh(worker: &WorkerContext) -> bool {
     if worker.server.check_ready().is_err() {
         return false;
     }
+
     let requested_at = Instant::now();
     let mut planned = worker.status.hnsw_planned_watch();
     worker.status.recount.notify_one();
+
     let refreshed = planned.wait_for(|counted_at| *counted_at >= Some(requested_at));
     matches!(timeout(FRESH_STATUS_TIMEOUT, refreshed).await, Ok(Ok(_)))
 }
@@ -122,16 +127,21 @@ async fn count(
     let lsn = worker.status.visible_lsn();
     let session = idle_connection.take(worker, COUNT_STATEMENT_TIMEOUT).await?;
     session.disable_access_statistics().await?;
+
     // Move commands also update the lag, but the source receives none while the target copies the
     // shard and builds its indexes.
     for id in &desired.moves {
-        worker.status.set_move_lag(*id, move_slots::lag_bytes(&session, *id).await?);
+        let lag_bytes = move_slots::lag_bytes(&session, *id).await?;
+        worker.status.set_move_lag(*id, lag_bytes);
     }
+
     let database_bytes = RowCounter::database_bytes(&session).await?;
-    let tables = by_shard(desired, counter.count(&session, &served_schemas(desired), recount).await?);
+    let sizes = counter.count(&session, &served_schemas(desired), recount).await?;
+    let tables = by_shard(desired, sizes);
     let unplaced = orphans::unplaced_schemas(&session, desired).await?;
     let emptied = orphans::emptied_schemas(&session, desired).await?;
     idle_connection.store(session);
+
     let failing_since = counter.failing_since();
     worker.status.set_stats(StatsSnapshot {
         started_at,
@@ -149,23 +159,25 @@ fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
     let mut shards: BTreeMap<String, Option<&DesiredShard>> =
         desired.shards.iter().map(|s| (shard_schema(s.shard, s.generation), Some(s))).collect();
     shards.insert(REFERENCE_SCHEMA.to_owned(), None);
+
     let mut tables = Vec::with_capacity(sizes.len());
     for size in sizes {
         let TableSize { schema, name, rows, bytes, vector_index_bytes, large_namespaces } = size;
+        let Some(shard) = shards.get(&schema) else { continue };
         // A manually created table may have a name that is invalid for a collection.
-        if let (Some(shard), Ok(collection)) = (shards.get(&schema), CollectionName::parse(&name)) {
-            tables.push(TableStats {
-                shard: shard.map(|placed| placed.shard),
-                generation: shard.map(|placed| placed.generation),
-                collection,
-                rows,
-                bytes,
-                vector_index_bytes,
-                large_namespaces: large_namespaces.into(),
-                // The status store fills this in when it builds a report.
-                hnsw_ready: false,
-            });
-        }
+        let Ok(collection) = CollectionName::parse(&name) else { continue };
+
+        tables.push(TableStats {
+            shard: shard.map(|placed| placed.shard),
+            generation: shard.map(|placed| placed.generation),
+            collection,
+            rows,
+            bytes,
+            vector_index_bytes,
+            large_namespaces: large_namespaces.into(),
+            // The status store fills this in when it builds a report.
+            hnsw_ready: false,
+        });
     }
     tables
 }

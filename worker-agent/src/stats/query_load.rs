@@ -39,9 +39,11 @@ impl QueryLoadMeter {
             let counter = from_bigint(row.get("rows_read")) + from_bigint(row.get("rows_written")) * READS_PER_WRITE;
             counters.push((row.get::<_, String>("schema"), counter));
         }
+
         let now = Instant::now();
         let seconds = self.sampled_at.replace(now).map_or(0.0, |at| now.duration_since(at).as_secs_f64());
-        status.set_query_loads(self.advance(seconds, counters, &status.take_scanned_rows()));
+        let rates = self.advance(seconds, counters, &status.take_scanned_rows());
+        status.set_query_loads(rates);
         Ok(())
     }
 
@@ -55,6 +57,7 @@ impl QueryLoadMeter {
     ) -> BTreeMap<String, u64> {
         let decay = (-seconds / DECAY_SECONDS).exp();
         let previous_loads = std::mem::take(&mut self.schemas);
+
         for (schema, counter) in counters {
             let mut load = SchemaLoad { counter, ..SchemaLoad::default() };
             if let Some(previous) = previous_loads.get(&schema) {
@@ -65,6 +68,7 @@ impl QueryLoadMeter {
             }
             self.schemas.insert(schema, load);
         }
+
         let measured = self.schemas.iter().filter(|(_, load)| load.seconds > 0.0);
         measured.map(|(schema, load)| (schema.clone(), (load.rows / load.seconds).round() as u64)).collect()
     }

@@ -128,18 +128,11 @@ impl RowCounter {
     ) -> Result<Vec<TableSize>, PgError> {
         let set_lock_timeout = format!("set lock_timeout = {LOCK_TIMEOUT_MS}");
         session.run("set lock_timeout", &set_lock_timeout).await?;
+
         let mut sizes = Vec::new();
         let mut failing = HashMap::new();
         for row in session.query("list the tables", include_str!("tables.sql"), &[&schemas, &COMMENT_PREFIX]).await? {
-            let table = TableActivity {
-                oid: row.get("oid"),
-                schema: row.get("schema"),
-                name: row.get("table_name"),
-                estimated_rows: row.get("estimate"),
-                changes: row.get("changes"),
-                deletes: row.get("deletes"),
-                analyze_count: row.get("samples"),
-            };
+            let table = TableActivity::from_row(&row);
             match count_table(session, &table, self.cache.get(&table.oid), recount).await {
                 Ok(count) => {
                     self.cache.insert(table.oid, count);
@@ -150,18 +143,22 @@ impl RowCounter {
                     // Ignore manually created tables: they may never be countable, and search
                     // planning does not use them.
                     if row.get("is_collection_table") {
-                        failing.insert(table.oid, self.failing.get(&table.oid).copied().unwrap_or_else(Instant::now));
+                        let since = self.failing.get(&table.oid).copied().unwrap_or_else(Instant::now);
+                        failing.insert(table.oid, since);
                     }
                     self.log_failure(&table, &error);
                 }
             }
+
             if let Some(cached) = self.cache.get(&table.oid).cloned() {
                 sizes.push((table, cached));
             }
         }
+
         self.failing = failing;
         let existing: HashSet<i64> = sizes.iter().map(|(table, _)| table.oid).collect();
         self.cache.retain(|oid, _| existing.contains(oid));
+
         Ok(sizes.into_iter().map(|(table, cached)| cached.into_table_size(table)).collect())
     }
 
@@ -177,12 +174,27 @@ impl RowCounter {
         let schema = &table.schema;
         let name = &table.name;
         let error_text = error_chain(error);
+
         let never_counted = !self.cache.contains_key(&table.oid) && !error.is_undefined_object();
         if never_counted {
             let failures = self.uncounted.entry(table.oid).or_default();
             log_failure!(failures, error_text, schema, table = name, "failed to count a table, will retry");
         } else {
             tracing::debug!(schema, table = name, error = error_text, "failed to count a table");
+        }
+    }
+}
+
+impl TableActivity {
+    fn from_row(row: &Row) -> Self {
+        Self {
+            oid: row.get("oid"),
+            schema: row.get("schema"),
+            name: row.get("table_name"),
+            estimated_rows: row.get("estimate"),
+            changes: row.get("changes"),
+            deletes: row.get("deletes"),
+            analyze_count: row.get("samples"),
         }
     }
 }
@@ -197,14 +209,16 @@ impl CachedCount {
         // After a timeout, always estimate again: an estimate can be worse than the earlier count,
         // and the next can be better. A new ANALYZE also invalidates an estimate, because writes
         // appear in `pg_stats` only then.
-        if self.estimated_until.is_some() || self.estimated_at_analyze.is_some_and(|previous| previous != analyze_count)
-        {
+        let was_analyzed = self.estimated_at_analyze.is_some_and(|previous| previous != analyze_count);
+        if self.estimated_until.is_some() || was_analyzed {
             return true;
         }
+
         // A lower change count means that the statistics were reset.
         if changes < self.changes || self.rows <= MAX_SMALL_TABLE_ROWS || self.due_at <= Instant::now() {
             return changes != self.changes;
         }
+
         // Deletes have a lower threshold, because they may have removed an entire namespace.
         from_bigint(changes - self.changes) > self.rows / 100
             || from_bigint(deletes - self.deletes) >= self.rows / 1_000
@@ -222,6 +236,7 @@ async fn count_table(
     let size_row = session.query_one("measure a table", include_str!("table_bytes.sql"), &[&table.oid]).await?;
     let bytes = from_bigint(size_row.get("bytes"));
     let vector_index_bytes = from_bigint(size_row.get("vector_index_bytes"));
+
     let is_current = |cached: &&CachedCount| {
         let is_forced = recount == RecountPolicy::Changed && cached.changes != table.changes;
         !is_forced && !cached.is_outdated(table.changes, table.deletes, table.analyze_count)
@@ -229,6 +244,7 @@ async fn count_table(
     if let Some(cached) = cached.filter(is_current) {
         return Ok(CachedCount { bytes, vector_index_bytes, ..cached.clone() });
     }
+
     let now = Instant::now();
     let mut estimated_until = cached.and_then(|cached| cached.estimated_until).filter(|until| *until > now);
     let exact_counts = if table.estimated_rows > MAX_EXACT_COUNT_ROWS || estimated_until.is_some() {
@@ -243,11 +259,13 @@ async fn count_table(
             result => Some(result?),
         }
     };
+
     let estimated_at_analyze = exact_counts.is_none().then_some(table.analyze_count);
     let (rows, large_namespaces) = match exact_counts {
         Some(counts) => counts,
         None => estimate_from_statistics(session, table, cached).await?,
     };
+
     let TableActivity { changes, deletes, .. } = *table;
     let due_at = now + MAX_RECOUNT_DELAY;
     Ok(CachedCount {
@@ -266,6 +284,7 @@ async fn count_table(
 async fn count_exactly(session: &PgSession, table: &TableActivity) -> Result<RowCounts, PgError> {
     let statement = count_statement(&table.schema, &table.name);
     let min_rows = to_bigint(LARGE_NAMESPACE_ROWS);
+
     let mut total = 0;
     let mut large = Vec::new();
     for row in session.query("count a table", &statement, &[&min_rows]).await? {
@@ -289,6 +308,7 @@ async fn estimate_from_statistics(
     let statement = include_str!("common_namespaces.sql");
     let parameters: [&dyn TypedParameter; 4] = [&table.schema, &table.name, &table.estimated_rows, &min_rows];
     let parse_row = |row: &Row| NamespaceRows { namespace: row.get(0), rows: from_bigint(row.get(1)) };
+
     let rows = session.query("read the planner statistics", statement, &parameters).await?;
     let (mut large, unreliable): (Vec<NamespaceRows>, Vec<NamespaceRows>) =
         rows.iter().map(parse_row).partition(|large| is_reliable(large.rows, table.estimated_rows));
@@ -300,24 +320,26 @@ async fn estimate_from_statistics(
     }
     let to_count: BTreeSet<String> =
         previous.keys().cloned().chain(unreliable.into_iter().map(|entry| entry.namespace)).collect();
+
     let statement = count_namespaces_statement(&table.schema, &table.name);
     let min_rows_param = to_bigint(LARGE_NAMESPACE_ROWS);
     // Statistics can list namespaces that were deleted since the last ANALYZE.
     let reliable: Vec<String> = large.iter().map(|large| large.namespace.clone()).collect();
     let parameters: [&dyn TypedParameter; 3] = [&reliable, &min_rows_param, &min_rows_param];
-    if let Some(existing) =
-        none_on_timeout(session.query("verify the large namespaces", &statement, &parameters).await)?
-    {
+    let verified = session.query("verify the large namespaces", &statement, &parameters).await;
+    if let Some(existing) = none_on_timeout(verified)? {
         let existing: HashSet<&str> = existing.iter().map(|row| row.get(0)).collect();
         large.retain(|large| existing.contains(large.namespace.as_str()));
     }
 
     let to_count: Vec<String> = to_count.into_iter().collect();
     let parameters: [&dyn TypedParameter; 3] = [&to_count, &MAX_NAMESPACE_COUNT_ROWS, &min_rows_param];
-    match none_on_timeout(session.query("count individual namespaces", &statement, &parameters).await)? {
+    let counted = session.query("count individual namespaces", &statement, &parameters).await;
+    match none_on_timeout(counted)? {
         Some(count_rows) => large.extend(count_rows.iter().map(parse_row)),
         None => large.extend(previous.into_iter().map(|(namespace, rows)| NamespaceRows { namespace, rows })),
     }
+
     large.sort_by(|a, b| b.rows.cmp(&a.rows).then_with(|| a.namespace.cmp(&b.namespace)));
     large.truncate(MAX_LARGE_NAMESPACES);
     Ok((table.estimated_rows as u64, large))

@@ -15,6 +15,7 @@ pub async fn find(worker: &WorkerContext) -> Vec<ServerIssue> {
     if worker.server.check_ready().is_err() {
         return Vec::new();
     }
+
     let kinds = match tokio::time::timeout(CHECK_TIMEOUT, read_locks(worker)).await {
         Ok(Ok(locks)) => locks.into_iter().map(IssueKind::TableLocked).collect(),
         Ok(Err(error)) => {
@@ -24,12 +25,14 @@ pub async fn find(worker: &WorkerContext) -> Vec<ServerIssue> {
         }
         Err(_) => Vec::new(),
     };
+
     kinds.into_iter().map(|kind| ServerIssue { kind, corrected_seconds_ago: None }).collect()
 }
 
 async fn read_locks(worker: &WorkerContext) -> Result<Vec<TableLock>, PgError> {
     let session = worker.connect_options().connect(CHECK_TIMEOUT).await?;
     let rows = session.query("list the table locks", include_str!("table_locks.sql"), &[]).await?;
+
     let locks = rows.iter().map(|row| TableLock {
         table: row.get("table_name"),
         mode: row.get("mode"),

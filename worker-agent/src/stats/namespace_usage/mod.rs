@@ -61,6 +61,7 @@ async fn track(worker: &WorkerContext, desired: &mut DesiredWatch) -> Result<(),
     if desired.wait_for(has_quota).await.is_err() {
         return Ok(());
     }
+
     let session = worker.connect_options().connect(STATEMENT_TIMEOUT).await?;
     sql::prepare_session(&session).await?;
 
@@ -93,6 +94,7 @@ async fn track(worker: &WorkerContext, desired: &mut DesiredWatch) -> Result<(),
         if trackers.is_empty() {
             return Ok(());
         }
+
         sleep(POLL_INTERVAL.max(started_at.elapsed())).await;
     }
 }

@@ -31,9 +31,11 @@ impl ObjectAggregator {
     pub(super) fn aggregate(&mut self, samples: impl Iterator<Item = ObjectSample>) -> Vec<PgSample> {
         let mut current = HashMap::new();
         let mut merged: BTreeMap<SeriesKey, PgSample> = BTreeMap::new();
+
         for ObjectSample { oid, mut sample } in samples {
             let name = sample.metric.name;
             let series = (name, sample.labels.clone());
+
             if sample.metric.kind == PgMetricKind::Counter {
                 let increase = self.increase(oid, name, sample.value);
                 current.insert((oid, name), sample.value);
@@ -43,6 +45,7 @@ impl ObjectAggregator {
                 merged.insert(series, sample);
                 continue;
             }
+
             match merged.get_mut(&series) {
                 None => drop(merged.insert(series, sample)),
                 Some(existing) if sample.metric.kind == PgMetricKind::MaxGauge => {
@@ -51,6 +54,7 @@ impl ObjectAggregator {
                 Some(existing) => existing.value += sample.value,
             }
         }
+
         self.previous = Some(current);
         merged.into_values().collect()
     }

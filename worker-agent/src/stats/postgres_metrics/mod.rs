@@ -50,6 +50,7 @@ pub fn scrape_time_samples(worker: &WorkerContext) -> Vec<PgSample> {
         // The cached statistics are stale.
         worker.metrics.set_postgres_samples(Vec::new());
     }
+
     let mut samples = vec![unlabeled_sample(&postgres::UP, f64::from(u8::from(up)))];
     if let Some(DiskSpace { bytes, free_bytes }) = worker.config.data_dir().and_then(disk_space) {
         samples.push(unlabeled_sample(&postgres::DISK_BYTES, bytes as f64));
@@ -64,7 +65,9 @@ async fn collect_periodically(worker: &WorkerContext) {
         let started_at = Instant::now();
         let samples = collector.collect(worker).await;
         worker.metrics.set_postgres_samples(samples);
-        tokio::time::sleep(collection_delay(worker.config.stats_interval(), started_at.elapsed())).await;
+
+        let delay = collection_delay(worker.config.stats_interval(), started_at.elapsed());
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -106,6 +109,7 @@ impl MetricsCollector {
         samples: &mut Vec<PgSample>,
     ) -> Result<(), PgError> {
         let session = self.idle_connection.take(worker, STATEMENT_TIMEOUT).await?;
+
         for query in for_version(version) {
             match session.query(query.operation, query.sql, &[]).await {
                 Ok(rows) => {
@@ -131,6 +135,7 @@ impl MetricsCollector {
                 }
             }
         }
+
         self.query_load.sample(&session, &worker.status).await?;
         self.idle_connection.store(session);
         Ok(())
@@ -140,6 +145,7 @@ impl MetricsCollector {
         if !query.is_per_object {
             return rows.iter().flat_map(|row| samples_from_row(query, row)).collect();
         }
+
         let object_samples = rows.iter().flat_map(|row| {
             let oid: i64 = row.get("object");
             samples_from_row(query, row).map(move |sample| ObjectSample { oid, sample })

@@ -20,21 +20,19 @@ pub(super) struct MetricsQuery {
 /// Returns the queries for a `server_version_num`, such as 180004.
 pub(super) fn for_version(version_num: u32) -> [MetricsQuery; 9] {
     let query = |operation, sql, metrics| MetricsQuery { operation, sql, metrics, is_per_object: false };
+    let checkpoints = if version_num >= MIN_CHECKPOINTER_VIEW_VERSION {
+        include_str!("checkpoints.sql")
+    } else {
+        include_str!("checkpoints_before_17.sql")
+    };
+
     [
         query("read the database statistics", include_str!("databases.sql"), DATABASES),
         query("read the server's limits and transaction ID ages", include_str!("server.sql"), SERVER),
         query("count connections", include_str!("connections.sql"), &[postgres::CONNECTIONS]),
         query("read the lock waits", include_str!("waits.sql"), WAITS),
         query("read the replication statistics", include_str!("replication.sql"), REPLICATION),
-        query(
-            "count checkpoints",
-            if version_num >= MIN_CHECKPOINTER_VIEW_VERSION {
-                include_str!("checkpoints.sql")
-            } else {
-                include_str!("checkpoints_before_17.sql")
-            },
-            &[postgres::CHECKPOINTS, postgres::CHECKPOINT_SECONDS],
-        ),
+        query("count checkpoints", checkpoints, &[postgres::CHECKPOINTS, postgres::CHECKPOINT_SECONDS]),
         // A separate query, because it needs a privilege that an external server's user may lack.
         query("measure the WAL directory", include_str!("wal_files.sql"), &[postgres::WAL_FILES_BYTES]),
         // A separate query, because it stats every file, which is slow if there are many.
