@@ -157,7 +157,9 @@ impl Estimator {
 #[inline(always)]
 fn accumulate<S: Simd>(simd: S, sums: &mut [f32x8<S>; 4], values: u8x32<S>, coordinates: &[f32; 32]) {
     let (first, last) = values.widen();
-    let ((a, b), (c, d)) = (first.widen(), last.widen());
+    let (a, b) = first.widen();
+    let (c, d) = last.widen();
+
     for ((sum, values), coordinates) in sums.iter_mut().zip([a, b, c, d]).zip(coordinates.as_chunks::<8>().0) {
         *sum = values.cast_signed().to_float::<f32x8<S>>().mul_add(f32x8::load_array_ref(simd, coordinates), *sum);
     }

@@ -81,10 +81,12 @@ impl<'a> StoredBlock<'a> {
 fn pack_signs(code: &[u8], block: &mut [SignColumn], lane: usize) {
     // The multiplication gathers the lowest bit of each byte in the top byte.
     let gather = |word: u64| ((word & 0x0101_0101_0101_0101).wrapping_mul(0x0102_0408_1020_4080) >> 56) as u8;
+
     let (low, high) = block.split_at_mut(block.len() / 2);
     for ((bytes, low), high) in code.as_chunks::<8>().0.iter().zip(low).zip(high) {
         let word = u64::from_le_bytes(*bytes);
-        (low[lane], high[lane]) = (gather(word >> 3), gather(word >> 7));
+        low[lane] = gather(word >> 3);
+        high[lane] = gather(word >> 7);
     }
 }
 
@@ -103,14 +105,18 @@ impl LookupTables {
         let groups = query.as_chunks::<4>().0;
         let magnitude = |group: &[f32; 4]| group.iter().map(|value| value.abs()).sum::<f32>();
         let step = (2.0 * groups.iter().map(magnitude).fold(0.0, f32::max) / MAX_ENTRY).max(f32::MIN_POSITIVE);
+
         let table = |group: &[f32; 4]| {
-            let (group, bias) = (group.map(|value| value / step), magnitude(group) / step + 0.5);
+            let bias = magnitude(group) / step + 0.5;
+            let group = group.map(|value| value / step);
             std::array::from_fn(|signs| {
                 let signed = |bit: usize| if signs >> bit & 1 == 1 { group[bit] } else { -group[bit] };
                 (bias + signed(0) + signed(1) + signed(2) + signed(3)) as u8
             })
         };
-        Self { tables: groups.iter().map(table).collect(), step, offset: -groups.iter().map(magnitude).sum::<f32>() }
+
+        let offset = -groups.iter().map(magnitude).sum::<f32>();
+        Self { tables: groups.iter().map(table).collect(), step, offset }
     }
 
     /// Returns the inner product of the query with each row's vector of signs, eight rows per element.
@@ -120,16 +126,20 @@ impl LookupTables {
         for (columns, tables) in block.chunks(COLUMNS_PER_FLUSH).zip(self.tables.chunks(2 * COLUMNS_PER_FLUSH)) {
             let mut first_rows = u16x16::splat(simd, 0);
             let mut last_rows = u16x16::splat(simd, 0);
+
             for (columns, tables) in columns.as_chunks::<2>().0.iter().zip(tables.as_chunks::<4>().0) {
                 let sum = look_up(simd, &columns[0], &tables[0], &tables[1])
                     + look_up(simd, &columns[1], &tables[2], &tables[3]);
                 let (first, last) = sum.widen();
-                first_rows = first_rows + first;
-                last_rows = last_rows + last;
+                first_rows += first;
+                last_rows += last;
             }
-            let ((a, b), (c, d)) = (first_rows.widen(), last_rows.widen());
+
+            let (a, b) = first_rows.widen();
+            let (c, d) = last_rows.widen();
             totals = [totals[0] + a, totals[1] + b, totals[2] + c, totals[3] + d];
         }
+
         let mut products = [f32x8::splat(simd, 0.0); 4];
         for (product, total) in products.iter_mut().zip(totals) {
             *product = total.cast_signed().to_float::<f32x8<S>>() * self.step + self.offset;

@@ -227,6 +227,7 @@ impl Calibration {
         if product == 0.0 {
             return Self::default();
         }
+
         let product = f64::from(product);
         let squared_tangent = (f64::from(code_squared_norm) / (product * product) - 1.0).max(0.0);
         let error = residual_norm * (squared_tangent / f64::from(dimensions - 1.0)).sqrt();

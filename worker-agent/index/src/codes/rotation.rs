@@ -46,12 +46,14 @@ impl Rotation {
         output.clear();
         output.extend(vector.iter().map(|value| (value * scale) as f32));
         output.resize(length, 0.0);
+
         // The transform needs a power of two, so it alternates between the head and the tail.
         let block = 1 << length.ilog2();
         for (round, signs) in self.signs.iter().enumerate() {
             output.iter_mut().zip(signs).for_each(|(value, sign)| *value *= sign);
             let start = if round % 2 == 0 { 0 } else { length - block };
             hadamard(&mut output[start..start + block]);
+
             if block < length {
                 // The head and the tail may barely overlap. This step mixes the two halves.
                 let (low, high) = output.split_at_mut(length / 2);
@@ -87,6 +89,7 @@ fn hadamard(values: &mut [f32]) {
         let [a, b, c, d, e, f, g, h] = [a + c, b + d, a - c, b - d, e + g, f + h, e - g, f - h];
         *chunk = [a + e, b + f, c + g, d + h, a - e, b - f, c - g, d - h];
     }
+
     let mut half = 8;
     while half < values.len() {
         for pair in values.chunks_exact_mut(2 * half) {

@@ -40,6 +40,7 @@ fn validate_and_normalize(metric: Metric, vector: &mut [f64]) -> Result<(), Vect
     if squared_norm.is_nan() || squared_norm > MAX_SQUARED_NORM {
         return Err(VectorError::OutOfRange);
     }
+
     if metric == Metric::Cosine {
         if squared_norm == 0.0 {
             return Err(VectorError::ZeroNorm);
@@ -52,12 +53,15 @@ fn validate_and_normalize(metric: Metric, vector: &mut [f64]) -> Result<(), Vect
 
 /// Returns the inner product. Independent partial sums let the compiler vectorize the loop.
 pub(crate) fn dot(a: &[f64], b: &[f64]) -> f64 {
-    let ((a_chunks, a_rest), (b_chunks, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
+    let (a_chunks, a_rest) = a.as_chunks::<8>();
+    let (b_chunks, b_rest) = b.as_chunks::<8>();
+
     let mut sums = [0.0; 8];
     for (a, b) in a_chunks.iter().zip(b_chunks) {
         for lane in 0..8 {
             sums[lane] += a[lane] * b[lane];
         }
     }
+
     sums.iter().sum::<f64>() + a_rest.iter().zip(b_rest).map(|(a, b)| a * b).sum::<f64>()
 }

@@ -226,7 +226,9 @@ impl ListBuilder<'_> {
 
                 for (row, [first, second]) in batch.iter().zip(centroids.assign(rows.matrix(batch)?)) {
                     members[first].push(*row);
-                    members[second].extend((second != first).then_some(*row));
+                    if second != first {
+                        members[second].push(*row);
+                    }
                 }
             }
         }

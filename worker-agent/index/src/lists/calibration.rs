@@ -138,11 +138,13 @@ impl Calibration {
     /// Returns the rule that finds the share `recall` of a query's neighbours, or `None` if too few such
     /// queries have been observed.
     pub(crate) fn rule(&self, recall: f32, fit: Fit) -> Option<ProbeRule> {
-        let (queries, tolerance) = match self.is_familiar(fit) {
-            true => (&self.familiar, SIGNIFICANCE),
-            false if self.unfamiliar.observations.len() >= MIN_UNFAMILIAR_OBSERVATIONS => (&self.unfamiliar, 0.0),
-            false => return None,
-        };
+        let is_familiar = self.is_familiar(fit);
+        if !is_familiar && self.unfamiliar.observations.len() < MIN_UNFAMILIAR_OBSERVATIONS {
+            return None;
+        }
+
+        let queries = if is_familiar { &self.familiar } else { &self.unfamiliar };
+        let tolerance = if is_familiar { SIGNIFICANCE } else { 0.0 };
 
         let probes = |rows: &Efforts, queries: &Efforts| {
             let effort = rows.for_recall(recall, 0.0).max(queries.for_recall(recall, tolerance));

@@ -92,9 +92,11 @@ impl<'a> Collector<'a> {
         if self.upper_bounds.len() > self.k {
             self.upper_bounds.pop();
         }
+
         if let Some(Distance(largest)) = self.upper_bounds.peek().filter(|_| self.upper_bounds.len() == self.k) {
             self.threshold = self.threshold.min(*largest);
         }
+
         if self.hits.len() / 2 >= self.max_hits {
             self.prune();
         }
@@ -103,6 +105,7 @@ impl<'a> Collector<'a> {
     /// Drops the hits beyond the threshold, and then those with the largest lower bounds.
     fn prune(&mut self) {
         self.hits.retain(|hit| hit.estimate.lower() <= self.threshold);
+
         if self.hits.len() > self.max_hits {
             let (_, first_dropped, _) =
                 self.hits.select_nth_unstable_by_key(self.max_hits, |hit| Distance(hit.estimate.lower()));

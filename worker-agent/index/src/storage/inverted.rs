@@ -105,7 +105,9 @@ impl InvertedIndex {
         let directory = RamDirectory::create();
         let sort_by_field = Some(IndexSortByField { field: ID_NAME.to_owned(), order: Order::Asc });
         let settings = IndexSettings { sort_by_field, ..settings() };
-        NewInvertedIndex::new(&merge_filtered_segments(&segments, settings, live_sets, directory.clone())?, &directory)
+        let merged = merge_filtered_segments(&segments, settings, live_sets, directory.clone())?;
+
+        NewInvertedIndex::new(&merged, &directory)
     }
 
     pub(super) fn open(sections: Sections) -> Result<Self, StorageError> {

@@ -105,9 +105,9 @@ impl Merge {
             InvertedIndex::merge(parts.iter().map(|part| (&part.contents.inverted, live_rows(part).into_iter())))?;
 
         let rows = rows_in_id_order(&parts)?;
-        let merged = Segment::new(SegmentFile::create(store, first.contents.code_bytes(), &rows, &inverted)?);
+        let contents = SegmentFile::create(store, first.contents.code_bytes(), &rows, &inverted)?;
 
-        Ok(MergedSegment { sources: self.sources, merged: Some(merged) })
+        Ok(MergedSegment { sources: self.sources, merged: Some(Segment::new(contents)) })
     }
 }
 

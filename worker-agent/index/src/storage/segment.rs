@@ -46,9 +46,10 @@ impl Segment {
 
     /// Marks the row with this ID as deleted. Returns true if it was live.
     pub(crate) fn delete(&mut self, id: &RowId) -> Result<bool, StorageError> {
-        let row = self.contents.find(id)?.filter(|row| self.is_live(*row));
+        let Some(row) = self.contents.find(id)?.filter(|row| self.is_live(*row)) else { return Ok(false) };
 
-        Ok(row.inspect(|row| self.delete_row(*row)).is_some())
+        self.delete_row(row);
+        Ok(true)
     }
 
     pub(super) fn delete_row(&mut self, row: usize) {

@@ -128,7 +128,11 @@ impl Store {
         verify_checksum(&bytes, &path)?;
 
         let (version, value) = postcard::take_from_bytes::<u32>(&bytes)?;
-        Ok((version == FORMAT_VERSION).then(|| postcard::from_bytes(value)).transpose()?)
+        if version != FORMAT_VERSION {
+            return Ok(None);
+        }
+
+        Ok(Some(postcard::from_bytes(value)?))
     }
 
     /// Removes the segments and saved indexes that are neither in `retained` nor in use.

@@ -108,7 +108,11 @@ impl<'a> TextSearch<'a> {
             self.stats.scanned += found_terms;
 
             let is_candidate = found_terms > 0 && selection.filter.is_none_or(|filter| filter.matches(&row.attributes));
-            if let Some(score) = is_candidate.then(|| row.document.score(self.query)).flatten() {
+            if !is_candidate {
+                continue;
+            }
+
+            if let Some(score) = row.document.score(self.query) {
                 self.stats.refined += 1;
                 self.offer(score, row.id.clone());
             }

@@ -65,6 +65,7 @@ impl IndexName {
         let mut parts = name.rsplit('_');
         let started_s = parts.next()?.parse().ok()?;
         let epoch = parts.next()?.parse().ok()?;
+
         let names =
             [IndexMethod::Hnsw, IndexMethod::Vchordrq].map(|method| Self { collection, epoch, started_s, method });
         names.into_iter().find(|parsed| parsed.to_string() == name)

@@ -60,6 +60,7 @@ impl HnswJob {
         if !build_session::try_acquire_build_lock(&session, schema, collection.name.as_str()).await? {
             return Ok(None);
         }
+
         let pid = build_session::prepare(&session, parallel_workers).await?;
         let statement = match step {
             HnswStep::Build(definition) => {
@@ -70,6 +71,7 @@ impl HnswJob {
             }
             HnswStep::Drop(name) => ddl::drop_index(schema, &name.to_string()),
         };
+
         Ok(Some(Self {
             table: table.clone(),
             step,
@@ -90,6 +92,7 @@ async fn execute(session: PgSession, step: HnswStep, statement: String) -> Resul
     if let HnswStep::Build(definition) = step {
         hnsw_ddl::ensure_extension(&session, definition.name.method).await?;
     }
+
     let result = session.run("build or drop a vector index", &statement).await;
     // Closing the connection releases the lock too, but the next step may start before that.
     let _ = build_session::release_build_lock(&session).await;

@@ -25,6 +25,7 @@ impl HnswParams {
             IndexProfile::Balanced => 100,
             IndexProfile::Speed => 75,
         };
+
         Self { m: m * percent / 100, ef_construction: ef_construction * percent / 100 }
     }
 

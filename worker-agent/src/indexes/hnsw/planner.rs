@@ -36,10 +36,12 @@ pub(super) fn plan(
         indexes.iter().filter_map(|(name, index)| Some((IndexName::parse(name, collection.id)?, index))).collect();
     let method = IndexMethod::of(collection);
     let serving = managed.iter().rfind(|(name, index)| Some(name.method) == method && index.valid);
+
     let needs_build = match serving {
         Some((name, index)) => is_outdated(collection, rows, name, index, now_s),
         None => method.is_some() && rows >= HNSW_MIN_ROWS,
     };
+
     let serving = serving.map(|(name, _)| *name);
     let step = if managed.values().any(|index| index.building) {
         None
@@ -49,6 +51,7 @@ pub(super) fn plan(
         let method = method.filter(|_| needs_build);
         method.map(|method| HnswStep::Build(next_definition(collection, method, rows, serving, now_s)))
     };
+
     HnswPlan { ready: serving.is_some(), needs_build, step }
 }
 
@@ -62,12 +65,16 @@ fn is_outdated(
     now_s: i64,
 ) -> bool {
     let settings = &collection.settings.index;
+    let is_requested = name.epoch < collection.reindex_epoch;
+
     let params = HnswParams { m: index.m, ef_construction: index.ef_construction };
+    let is_unsuitable = name.method == IndexMethod::Hnsw && !params.is_suitable_for(rows, settings.profile);
+
     let schedule = settings.reindex_schedule.as_deref().and_then(|text| CronSchedule::parse(text).ok());
     let due_s = schedule.and_then(|schedule| schedule.next_after(name.started_s));
-    name.epoch < collection.reindex_epoch
-        || (name.method == IndexMethod::Hnsw && !params.is_suitable_for(rows, settings.profile))
-        || due_s.is_some_and(|due_s| due_s <= now_s)
+    let is_due = due_s.is_some_and(|due_s| due_s <= now_s);
+
+    is_requested || is_unsuitable || is_due
 }
 
 /// Defines the next index. Its name sorts after `serving`, even if the clock went backwards or the
@@ -83,6 +90,7 @@ fn next_definition(
     if let Some(serving) = serving {
         name = name.max(IndexName { started_s: now_s.max(serving.started_s.saturating_add(1)), ..serving });
     }
+
     IndexDefinition { name, params: HnswParams::for_table(rows, collection.settings.index.profile) }
 }
 

@@ -46,6 +46,7 @@ pub async fn run(
     let idle_interval = 2 * worker.config.stats_interval();
     let mut reconciler = HnswReconciler::new(worker);
     let mut failures = FailureStreak::default();
+
     loop {
         row_counts.mark_unchanged();
         let desired = desired_state.borrow_and_update().clone();
@@ -53,6 +54,7 @@ pub async fn run(
             result = reconciler.reconcile(desired.as_deref()) => result,
             () = stop.cancelled() => return,
         };
+
         match result {
             Ok(()) => failures.reset(),
             // The health check reports a server that is down.
@@ -61,6 +63,7 @@ pub async fn run(
             }
             Err(error) => log_failure!(failures, error_chain(&error), "failed to plan HNSW indexes; will retry"),
         }
+
         let interval = if reconciler.job.is_some() { BUSY_INTERVAL } else { idle_interval };
         tokio::select! {
             () = reconciler.finish_job() => {}
@@ -110,17 +113,22 @@ impl HnswReconciler {
             self.publish(&[], None);
             return Ok(());
         }
+
         let (Some(desired), Some((counted_at, stats)), Ok(_)) =
             (desired, self.worker.status.tables(), self.worker.server.check_ready())
         else {
             return Ok(());
         };
+
         let session = self.connection.take(&self.worker, CATALOG_QUERY_TIMEOUT).await?;
         let tables = plan_tables(desired, &ExistingSchemas::read(&session).await?, &stats);
         let needs_build = |id: &TableId| tables.iter().any(|table| table.plan.needs_build && table.id() == *id);
         self.failed_builds.retain(|id, _| needs_build(id));
+
         if let Some(job) = self.job.as_mut().filter(|job| job.is_build()) {
-            job.progress = CreateIndexProgress::read(&session, &[job.pid]).await?.remove(&job.pid).unwrap_or_default();
+            let mut progress = CreateIndexProgress::read(&session, &[job.pid]).await?;
+            job.progress = progress.remove(&job.pid).unwrap_or_default();
+
             let collection = desired.collections.iter().find(|collection| collection.id == job.table.collection.id);
             // Cancel the build if its collection was dropped or changed its index kind. Repeat this
             // at each plan, because PostgreSQL ignores a cancel that arrives before the statement.
@@ -130,6 +138,7 @@ impl HnswReconciler {
             }
         }
         self.connection.store(session);
+
         let started = self.start_next_job(&tables).await;
         self.publish(&tables, Some(counted_at));
         started
@@ -139,8 +148,10 @@ impl HnswReconciler {
     async fn start_next_job(&mut self, tables: &[PlannedTable]) -> Result<(), PgError> {
         let now = Instant::now();
         let parallel_workers = if now < self.serial_until { 0 } else { MachineResources::cores().saturating_sub(1) };
+
         let mut steps: Vec<_> = tables.iter().filter_map(|table| Some((table, table.plan.step?))).collect();
         steps.sort_by_key(|(table, step)| (matches!(step, HnswStep::Build(_)), table.plan.ready));
+
         for (table, step) in steps {
             let is_delayed = self.failures(step).get(&table.id()).is_some_and(|retry| now < retry.retry_at);
             if self.job.is_none() && !is_delayed {
@@ -156,6 +167,7 @@ impl HnswReconciler {
         let Some(job) = &mut self.job else { return std::future::pending().await };
         let result = (&mut job.result).await;
         let Some(HnswJob { table, step, started_at, cancelled, .. }) = self.job.take() else { return };
+
         let schema = &table.schema;
         let collection = &table.collection.name;
         let elapsed = started_at.elapsed();
@@ -173,6 +185,7 @@ impl HnswReconciler {
             Err(error) if cancelled || error.is_undefined_table() => return,
             Err(error) => error,
         };
+
         // Schema changes and moves cancel the agent's statements when they need the table.
         if error.is_cancelled() || error.is_connection_unusable() {
             tracing::info!(
@@ -181,10 +194,12 @@ impl HnswReconciler {
         } else {
             tracing::warn!(schema, %collection, ?step, error = error_chain(&error), "HNSW index step failed; will retry");
         }
+
         let now = Instant::now();
         if error.is_out_of_shared_memory() {
             self.serial_until = now + PARALLEL_RETRY_DELAY;
         }
+
         // A lost connection is delayed too, because the build may have crashed the server.
         let first_failure = || RetrySchedule { backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY), retry_at: now };
         let retry = self.failures(step).entry(table.id()).or_insert_with(first_failure);
@@ -203,6 +218,7 @@ impl HnswReconciler {
         let ready = ready.map(|table| (table.shard, table.collection.name.clone())).collect();
         let builds: Vec<HnswBuild> =
             tables.iter().filter(|table| table.plan.needs_build).map(|table| self.build_status(table)).collect();
+
         let active = builds.iter().filter(|build| build.state == HnswBuildState::Building).count();
         self.worker.metrics.builds_active.set(active as i64);
         self.worker.metrics.builds_waiting.set((builds.len() - active) as i64);
@@ -216,6 +232,7 @@ impl HnswReconciler {
             None if self.failed_builds.contains_key(&table.id()) => HnswBuildState::Failed,
             None => HnswBuildState::Waiting,
         };
+
         HnswBuild {
             shard: table.shard,
             collection: table.collection.name.clone(),
@@ -235,15 +252,16 @@ fn plan_tables(desired: &DesiredState, existing: &ExistingSchemas, stats: &[Tabl
     let now_s = unix_seconds();
     let collections: HashMap<_, _> =
         desired.collections.iter().map(|collection| (&collection.name, collection)).collect();
-    let shards = desired
-        .shards
-        .iter()
-        .map(|placement| (Some(placement.shard), shard_schema(placement.shard, placement.generation)));
+
+    let shards =
+        desired.shards.iter().map(|placed| (Some(placed.shard), shard_schema(placed.shard, placed.generation)));
     let schemas: HashMap<_, _> = shards.chain([(None, REFERENCE_SCHEMA.to_owned())]).collect();
+
     let plan_table = |stats: &TableStats| {
         let schema = schemas.get(&stats.shard)?;
         let collection = *collections.get(&stats.collection)?;
         let table = existing.schemas.get(schema)?.get(collection.name.as_str())?;
+
         (table.collection == Some(collection.id)).then(|| PlannedTable {
             shard: stats.shard,
             schema: schema.clone(),
@@ -252,5 +270,6 @@ fn plan_tables(desired: &DesiredState, existing: &ExistingSchemas, stats: &[Tabl
             plan: plan(collection, stats.rows, &table.vector_indexes, now_s),
         })
     };
+
     stats.iter().filter_map(plan_table).collect()
 }

@@ -65,7 +65,8 @@ pub(super) async fn step(
 
     let mut build = result?;
     while let Some(merge) = build.partial.index.plan_merge(Activity::Busy, SystemTime::now()) {
-        build.partial = update::finish_merge(build.partial, update::run_merge(context, merge).await?).await?;
+        let merged = update::run_merge(context, merge).await?;
+        build.partial = update::finish_merge(build.partial, merged).await?;
     }
     Ok(build)
 }

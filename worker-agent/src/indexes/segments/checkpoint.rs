@@ -156,8 +156,10 @@ impl<'a> Checkpointer<'a> {
             if published.is_loading {
                 return None;
             }
-            let version = published.version.clone();
-            versions.extend(version.map(|version| PendingTable { oid: *oid, handle: Arc::clone(handle), version }));
+
+            if let Some(version) = published.version.clone() {
+                versions.push(PendingTable { oid: *oid, handle: Arc::clone(handle), version });
+            }
         }
 
         let has_changed = versions.len() != self.manifest.tables().len()
@@ -169,7 +171,8 @@ impl<'a> Checkpointer<'a> {
     /// Starts a checkpoint of the `due` versions, and saves the pending one if its marker has arrived.
     async fn advance(&mut self, due: Option<Vec<PendingTable>>) -> Result<(), PgError> {
         if let Some(tables) = due {
-            self.pending = Some(PendingCheckpoint { tables, previous_marker: self.feed.newest_marker().await? });
+            let previous_marker = self.feed.newest_marker().await?;
+            self.pending = Some(PendingCheckpoint { tables, previous_marker });
         }
         if self.pending.is_none() {
             return Ok(());
@@ -198,7 +201,8 @@ impl<'a> Checkpointer<'a> {
 
         let written = run_blocking(move || {
             let _guard = guard;
-            previous.write_with(Checkpoint { tables: save_tables(&store, tables)?, ..checkpoint }, &store)
+            let tables = save_tables(&store, tables)?;
+            previous.write_with(Checkpoint { tables, ..checkpoint }, &store)
         });
 
         let mut issues = Vec::new();
@@ -273,6 +277,7 @@ async fn is_in_history(feed: &ChangeFeed, checkpoint: &Checkpoint) -> Result<boo
             replayed_lsn = wal.lsn;
             advanced_at = Instant::now();
         }
+
         if !wal.is_in_recovery || wal.lsn >= checkpoint.lsn || advanced_at.elapsed() > REPLAY_TIMEOUT {
             return Ok(false);
         }

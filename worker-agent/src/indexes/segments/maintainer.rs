@@ -246,7 +246,9 @@ impl Maintainer<'_> {
                 None => self.start_task(table, saved.remove(&info.oid).filter(|_| info.is_logged)),
             };
 
-            logged_tables.extend(info.is_logged.then(|| (info.oid, Arc::clone(&running.handle))));
+            if info.is_logged {
+                logged_tables.push((info.oid, Arc::clone(&running.handle)));
+            }
             published.tables.entry(info.collection).or_default().insert(info.schema, Arc::clone(&running.handle));
             self.tables.insert(info.oid, running);
         }
@@ -270,7 +272,9 @@ impl Maintainer<'_> {
                 Arc::clone(analyzers.entry(id).or_insert_with(|| Arc::new(Analyzer::new(settings))))
             });
 
-            definitions.extend((!definition.is_empty()).then_some((collection.id, (definition, analyzer))));
+            if !definition.is_empty() {
+                definitions.insert(collection.id, (definition, analyzer));
+            }
         }
 
         definitions
@@ -281,7 +285,8 @@ impl Maintainer<'_> {
         let previous = self.context.worker.indexes.read().table(table.info.collection, &table.info.schema).cloned();
         let (table, updates) = watch::channel(table);
 
-        self.tasks.spawn(TableTask::new(Arc::clone(&self.context), Arc::clone(&handle), updates).run(saved, previous));
+        let task = TableTask::new(Arc::clone(&self.context), Arc::clone(&handle), updates);
+        self.tasks.spawn(task.run(saved, previous));
         RunningTable { table, handle }
     }
 }

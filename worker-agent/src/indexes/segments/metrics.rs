@@ -10,9 +10,11 @@ pub fn update_gauges(worker: &WorkerContext) {
     let WorkerContext { metrics, indexes, .. } = worker;
     let is_primary = worker.server.check_ready().is_ok();
     let statuses = IndexPart::ALL.map(|part| indexes.status(part, is_primary)).concat();
+
     metrics.index_rows.reset();
     metrics.index_bytes.reset();
     metrics.index_lag_seconds.reset();
+
     for status in &statuses {
         let collection = [status.collection.as_str()];
         metrics.index_rows.with_label_values(&collection).add(status.rows.cast_signed());
@@ -20,6 +22,7 @@ pub fn update_gauges(worker: &WorkerContext) {
         let lag = metrics.index_lag_seconds.with_label_values(&collection);
         lag.set(lag.get().max(status.lag_seconds));
     }
+
     set_list_gauges(worker);
 
     for state in [Ready, Building, Unavailable] {

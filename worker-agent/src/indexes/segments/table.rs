@@ -96,11 +96,11 @@ impl TableTask {
 
         loop {
             self.adapt_to_table();
-            if let Some(error) =
-                self.state.version.as_ref().and_then(|serving| self.handle.take_reported_error(serving))
-            {
+            let reported = self.state.version.as_ref().and_then(|serving| self.handle.take_reported_error(serving));
+            if let Some(error) = reported {
                 self.serving_failed(error);
             }
+
             self.start_build_step();
             self.start_merge();
             self.publish();
@@ -234,10 +234,11 @@ impl TableTask {
         let slots = Arc::clone(if has_all_parts { &context.rebuilds } else { &context.urgent_builds });
         let start_at = self.next_build;
 
-        self.build_step = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             sleep_until(start_at).await;
             build::step(&context, &table, build, slots).await
-        })));
+        });
+        self.build_step = Some(AbortOnDropHandle::new(task));
     }
 
     fn finish_build_step(&mut self, result: Result<Build, UpdateError>) {
@@ -292,8 +293,8 @@ impl TableTask {
         let Some(merge) = serving.index.plan_merge(activity, SystemTime::now()) else { return };
 
         let context = Arc::clone(&self.context);
-        self.merge =
-            Some(AbortOnDropHandle::new(tokio::spawn(async move { update::run_merge(&context, merge).await })));
+        let task = tokio::spawn(async move { update::run_merge(&context, merge).await });
+        self.merge = Some(AbortOnDropHandle::new(task));
     }
 
     async fn finish_merge(&mut self, result: Result<MergedSegment, StorageError>) {

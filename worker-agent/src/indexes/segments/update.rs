@@ -224,7 +224,8 @@ async fn check_quantizer(
         return Ok(());
     }
 
-    let sample = reader.sample(&table.info, reader.file(&table.info).await?).await?;
+    let file = reader.file(&table.info).await?;
+    let sample = reader.sample(&table.info, file).await?;
     tracking.is_outdated |= quantizer.needs_retraining(&sample);
     tracking.changed_rows = 0;
     Ok(())

@@ -41,11 +41,13 @@ fn body(schema: &str, collection: &DesiredCollection, index: &IndexDefinition) -
         Metric::L2 => "l2",
         Metric::Dot => "ip",
     };
+
     let HnswParams { m, ef_construction } = index.params;
     let options = match index.name.method {
         IndexMethod::Hnsw => format!(" with (m = {m}, ef_construction = {ef_construction})"),
         // Without lists, the index needs no training and no number of probes (ADR 0029).
         IndexMethod::Vchordrq => String::new(),
     };
+
     format!("{name} on {table} using {} (embedding {vector}_{distance}_ops){options}", index.name.method.as_str())
 }

@@ -22,6 +22,7 @@ impl CreateIndexProgress {
     /// Returns the progress of each backend in `pids`. A backend that has exited has no phase.
     pub async fn read(session: &PgSession, pids: &[i32]) -> Result<HashMap<i32, Self>, PgError> {
         let rows = session.query("read the progress of index builds", include_str!("progress.sql"), &[&pids]).await?;
+
         let parse_row = |row: &Row| {
             let waits_for = row.get::<_, Option<i32>>("waits_pid").map(|pid| BlockingTransaction {
                 pid: pid.unsigned_abs(),
@@ -31,6 +32,7 @@ impl CreateIndexProgress {
             let tuples_done = row.get::<_, i64>("tuples_done").try_into().unwrap_or(0);
             (row.get("pid"), Self { phase: row.get("phase"), tuples_done, waits_for })
         };
+
         Ok(rows.iter().map(parse_row).collect())
     }
 

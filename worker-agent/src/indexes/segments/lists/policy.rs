@@ -47,11 +47,11 @@ pub(super) fn decide(input: ListInput) -> ListAction {
     }
 
     let is_due = pending_rows * ROWS_PER_BACKLOG_ROW >= rows || input.is_file_missing;
-    match is_due && input.is_build_useful {
-        true if changed_rows >= trained_rows => ListAction::Train,
-        true => ListAction::Update,
-        false => ListAction::Keep,
+    if !is_due || !input.is_build_useful {
+        return ListAction::Keep;
     }
+
+    if changed_rows >= trained_rows { ListAction::Train } else { ListAction::Update }
 }
 
 #[cfg(test)]
