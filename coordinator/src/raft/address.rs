@@ -18,11 +18,13 @@ impl CatalogNode {
     pub(super) async fn reconcile_addresses(&self, local: &RaftMember) {
         let routing = self.routing_table();
         let Some(recorded) = routing.catalog.coordinators.get(&self.id()) else { return };
-        if strip_scheme(&recorded.internal) == strip_scheme(&local.internal)
-            && strip_scheme(&recorded.http) == strip_scheme(&local.http)
-        {
+
+        let is_unchanged = strip_scheme(&recorded.internal) == strip_scheme(&local.internal)
+            && strip_scheme(&recorded.http) == strip_scheme(&local.http);
+        if is_unchanged {
             return;
         }
+
         if routing.catalog.coordinators.len() > 1 {
             tracing::warn!(
                 known_internal = recorded.internal,
@@ -34,6 +36,7 @@ impl CatalogNode {
             );
             return;
         }
+
         match self.record_addresses(local).await {
             Ok(()) => tracing::info!(internal = local.internal, http = local.http, "recorded the new addresses"),
             Err(error) => tracing::warn!(error, "failed to record the new addresses; the next start tries again"),
@@ -45,12 +48,16 @@ impl CatalogNode {
     async fn record_addresses(&self, local: &RaftMember) -> Result<(), String> {
         let deadline = Instant::now() + UPDATE_TIMEOUT;
         self.catch_up(deadline).await.map_err(|error| error_chain(&error))?;
+
         let change = ChangeMembers::SetNodes(BTreeMap::from([(self.id().0, local.clone())]));
         let changed = timeout_at(deadline, self.raft().change_membership(change, true)).await;
         changed.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        let http = local.http.clone();
-        let internal = local.internal.clone();
-        let command = CatalogCommand::SetCoordinatorAddresses { id: self.id(), http, internal };
+
+        let command = CatalogCommand::SetCoordinatorAddresses {
+            id: self.id(),
+            http: local.http.clone(),
+            internal: local.internal.clone(),
+        };
         self.propose(command, deadline).await.map(drop).map_err(|error| error_chain(&error))
     }
 }

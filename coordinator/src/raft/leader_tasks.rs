@@ -35,11 +35,8 @@ impl LeaderTasks {
         I: Copy + Eq + Hash + Send + Sync + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        Self {
-            _task: AbortOnDropHandle::new(tokio::spawn(async move {
-                node.while_leading(|| drive_all(&node, &list_pending, &drive)).await
-            })),
-        }
+        let task = tokio::spawn(async move { node.while_leading(|| drive_all(&node, &list_pending, &drive)).await });
+        Self { _task: AbortOnDropHandle::new(task) }
     }
 }
 
@@ -55,13 +52,16 @@ where
     let mut exited: HashSet<I> = HashSet::new();
     let mut restart_ticker = interval(TASK_RESTART_INTERVAL);
     restart_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         let catalog = routing.borrow_and_update().catalog.clone();
         for id in list_pending(&catalog) {
             if !running.contains_key(&id) && !exited.contains(&id) {
-                running.insert(id, tasks.spawn(drive(id)).id());
+                let task = tasks.spawn(drive(id));
+                running.insert(id, task.id());
             }
         }
+
         tokio::select! {
             changed = routing.changed() => if changed.is_err() { return },
             Some(result) = tasks.join_next_with_id() => {

@@ -184,6 +184,7 @@ impl CatalogNode {
 
     async fn join_as_leader(&self, request: JoinRequest, deadline: Instant) -> Result<JoinResponse, MembershipError> {
         let _change_guard = self.shared().membership_change.lock().await;
+
         let routing = self.routing_table();
         let existing = routing.catalog.coordinators.iter().find(|(_, existing)| existing.internal == request.internal);
         if let Some((id, _)) = existing
@@ -191,6 +192,7 @@ impl CatalogNode {
         {
             return Err(MembershipError::AlreadyMember { id: *id, internal: request.internal });
         }
+
         let command = CatalogCommand::AddCoordinator { http: request.http, internal: request.internal };
         match self.propose(command, deadline).await?.outcome {
             CommandOutcome::CoordinatorAdded { id } => {
@@ -209,6 +211,7 @@ impl CatalogNode {
 
     async fn add_as_leader(&self, id: CoordinatorId, deadline: Instant) -> Result<(), MembershipError> {
         let change_guard = self.shared().membership_change.lock().await;
+
         let lookup =
             || self.routing_table().catalog.coordinators.get(&id).filter(|_| !self.is_demoted_for_removal(id)).cloned();
         let coordinator = match lookup() {
@@ -221,31 +224,38 @@ impl CatalogNode {
                 lookup().ok_or(MembershipError::NotFound { id })?
             }
         };
+
         self.finish_joint_consensus(deadline).await?;
         if self.voters().contains(&id.0) {
             return Ok(());
         }
+
         let internal = coordinator.internal.clone();
         let member = RaftMember { http: coordinator.http, internal: coordinator.internal, leaving: false };
         let learner_log_id =
             change_with_retry(deadline, || self.raft().add_learner(id.0, member.clone(), false)).await?.log_id;
+
         // Release the lock while waiting, so that an unreachable learner can be removed.
         drop(change_guard);
-        if !self.wait_for_learner(id, learner_log_id, deadline.min(Instant::now() + LEARNER_CATCH_UP_TIMEOUT)).await {
+        let catch_up_deadline = deadline.min(Instant::now() + LEARNER_CATCH_UP_TIMEOUT);
+        if !self.wait_for_learner(id, learner_log_id, catch_up_deadline).await {
             return Err(MembershipError::Unreachable { id, internal });
         }
+
         let _change_guard = self.shared().membership_change.lock().await;
         if lookup().is_none() {
             return Err(MembershipError::NotFound { id });
         }
+
         let voters = self.voters();
-        if voters.len() < MAX_VOTERS {
-            let promotion = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
-            change_with_retry(deadline, || self.raft().change_membership(promotion.clone(), true)).await?;
-            tracing::info!(%id, "promoted the coordinator to voter");
-        } else {
+        if voters.len() >= MAX_VOTERS {
             tracing::info!(%id, voters = voters.len(), "the coordinator stays a learner: the voter limit is reached");
+            return Ok(());
         }
+
+        let promotion = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
+        change_with_retry(deadline, || self.raft().change_membership(promotion.clone(), true)).await?;
+        tracing::info!(%id, "promoted the coordinator to voter");
         Ok(())
     }
 
@@ -255,56 +265,72 @@ impl CatalogNode {
         let Ok(change_guard) = timeout_at(deadline, self.shared().membership_change.lock()).await else {
             return Err(MembershipError::Timeout);
         };
+
         let deadline = deadline + RESUME_TIMEOUT;
         let is_member = self.members().contains_key(&id.0);
         if !is_member && !self.routing_table().catalog.coordinators.contains_key(&id) {
             return Err(MembershipError::NotFound { id });
         }
+
         let voters = self.voters();
         if voters == BTreeSet::from([id.0]) {
             return Err(MembershipError::LastVoter { id });
         }
+
         let is_voter = voters.contains(&id.0);
         if is_voter {
             self.check_remaining_quorum(id, &voters).await?;
         }
+
         self.mark_leaving(id, deadline).await?;
         if is_voter {
             let demotion = ChangeMembers::RemoveVoters(BTreeSet::from([id.0]));
             change_with_retry(deadline, || self.raft().change_membership(demotion.clone(), true)).await?;
         }
+
         if id == self.id() {
-            // A demoted leader keeps leading until a voter starts an election. Pausing heartbeats
-            // triggers one. As a learner, this node then discovers the new leader, which completes
-            // the removal.
             drop(change_guard);
-            let _heartbeat_pause = HeartbeatPause::begin(&self);
-            let is_remote = |leader: &LeaderLocation| matches!(leader, LeaderLocation::Remote(_));
-            while let Some(LeaderLocation::Remote(leader)) = self.wait_for_leader(deadline, is_remote).await {
-                match self.forward_to_leader(&leader, REMOVE_PATH, &RemoveCoordinatorRequest { id }, deadline).await {
-                    // A newly elected leader accepts nothing until a quorum has acknowledged it.
-                    Err(MembershipError::NoLeader) if Instant::now() < deadline => sleep(CHANGE_RETRY_DELAY).await,
-                    // The new leader's maintenance loop has already finished the removal.
-                    Err(MembershipError::LeaderRejected(problem)) if problem.code == ProblemCode::OperationNotFound => {
-                        return Ok(());
-                    }
-                    response => return response,
-                }
-            }
-            return Err(MembershipError::NoLeader);
+            return self.hand_over_own_removal(deadline).await;
         }
+
         self.propose(CatalogCommand::RemoveCoordinator { id }, deadline).await?;
         if is_member {
             let node_removal = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
             change_with_retry(deadline, || self.raft().change_membership(node_removal.clone(), false)).await?;
         }
+
         tracing::info!(%id, "removed the coordinator");
         Ok(())
+    }
+
+    /// Has the next leader complete this coordinator's removal, after its demotion.
+    ///
+    /// A demoted leader keeps leading until a voter starts an election. Pausing heartbeats triggers
+    /// one. As a learner, this node then discovers the new leader.
+    async fn hand_over_own_removal(&self, deadline: Instant) -> Result<(), MembershipError> {
+        let _heartbeat_pause = HeartbeatPause::begin(self);
+        let request = RemoveCoordinatorRequest { id: self.id() };
+        let is_remote = |leader: &LeaderLocation| matches!(leader, LeaderLocation::Remote(_));
+
+        while let Some(LeaderLocation::Remote(leader)) = self.wait_for_leader(deadline, is_remote).await {
+            match self.forward_to_leader(&leader, REMOVE_PATH, &request, deadline).await {
+                // A newly elected leader accepts nothing until a quorum has acknowledged it.
+                Err(MembershipError::NoLeader) if Instant::now() < deadline => sleep(CHANGE_RETRY_DELAY).await,
+                // The new leader's maintenance loop has already finished the removal.
+                Err(MembershipError::LeaderRejected(problem)) if problem.code == ProblemCode::OperationNotFound => {
+                    return Ok(());
+                }
+                response => return response,
+            }
+        }
+
+        Err(MembershipError::NoLeader)
     }
 
     /// Sets the member's `leaving` flag in the Raft membership.
     async fn mark_leaving(&self, id: CoordinatorId, deadline: Instant) -> Result<(), MembershipError> {
         let Some(member) = self.members().remove(&id.0).filter(|member| !member.leaving) else { return Ok(()) };
+
         let change = ChangeMembers::SetNodes(BTreeMap::from([(id.0, RaftMember { leaving: true, ..member })]));
         change_with_retry(deadline, || self.raft().change_membership(change.clone(), true)).await?;
         Ok(())
@@ -313,16 +339,26 @@ impl CatalogNode {
     /// Fails unless a majority of the voters that would remain is responding. Without that quorum
     /// nothing could be committed, not even a change that undoes the removal.
     async fn check_remaining_quorum(&self, id: CoordinatorId, voters: &BTreeSet<u64>) -> Result<(), MembershipError> {
-        let remaining = self.members().into_iter().filter(|(voter, _)| voters.contains(voter) && *voter != id.0);
-        let remaining: Vec<_> = remaining.map(|(voter, member)| (CoordinatorId(voter), member.internal)).collect();
+        let mut remaining = Vec::new();
+        for (member_id, member) in self.members() {
+            if voters.contains(&member_id) && member_id != id.0 {
+                remaining.push((CoordinatorId(member_id), member.internal));
+            }
+        }
+
         // Probe now, because the last health check may not have included a newly promoted voter.
         let responsive = probe_peers(self.client(), &self.health(), remaining.clone()).await;
-        let is_missing = |voter: CoordinatorId| voter != self.id() && responsive.iter().all(|peer| peer.id != voter);
-        let missing = remaining.iter().filter(|(voter, _)| is_missing(*voter)).map(|(voter, _)| voter.to_string());
-        let missing: Vec<String> = missing.collect();
+        let mut missing = Vec::new();
+        for (voter, _) in &remaining {
+            if *voter != self.id() && responsive.iter().all(|peer| peer.id != *voter) {
+                missing.push(voter.to_string());
+            }
+        }
+
         if missing.len() * 2 < remaining.len() {
             return Ok(());
         }
+
         let detail = format!(
             "removing coordinator {id} would leave no quorum, because these voters are not responding: {}; \
              restart them or remove them first",
@@ -346,16 +382,19 @@ impl CatalogNode {
     async fn maintenance_loop(&self) {
         loop {
             sleep(RESUME_INTERVAL).await;
+
             let change_guard = self.shared().membership_change.lock().await;
             if let Err(error) = self.finish_joint_consensus(Instant::now() + RESUME_TIMEOUT).await {
                 tracing::debug!(%error, "failed to finish an interrupted voter change; will retry");
             }
             drop(change_guard);
+
             if let Some(id) = self.next_unfinished_removal()
                 && let Err(error) = Box::pin(self.clone().remove_as_leader(id, Instant::now() + RESUME_TIMEOUT)).await
             {
                 tracing::debug!(%error, %id, "failed to finish an interrupted coordinator removal; will retry");
             }
+
             if let Some(id) = self.next_learner_to_promote()
                 && let Err(error) = Box::pin(self.add_as_leader(id, Instant::now() + RESUME_TIMEOUT)).await
             {
@@ -387,6 +426,7 @@ impl CatalogNode {
         if membership.voter_ids().count() >= MAX_VOTERS {
             return None;
         }
+
         let mut learners = membership.learner_ids().map(CoordinatorId);
         learners.find(|id| self.shared().peers.is_up(*id) && !self.is_demoted_for_removal(*id))
     }
@@ -398,6 +438,7 @@ impl CatalogNode {
         if self.metrics().membership_config.membership().get_joint_config().len() < 2 {
             return Ok(());
         }
+
         let no_op = ChangeMembers::AddVoterIds(BTreeSet::new());
         change_with_retry(deadline, || self.raft().change_membership(no_op.clone(), true)).await?;
         tracing::info!("finished an interrupted voter change");
@@ -491,5 +532,6 @@ async fn change_with_retry<T, F: Future<Output = ChangeResult<T>>>(
             }
         }
     };
+
     timeout_at(deadline, retry_loop).await.unwrap_or(Err(MembershipError::Timeout))
 }

@@ -51,11 +51,13 @@ impl RemovalDetector {
         // The metrics contain no membership until their first update. An error means that Raft has
         // stopped, so the process is about to exit.
         let _ = self.metrics.changed().await;
+
         // A learner sends `ready` immediately: a previous run may have been interrupted before its
         // promotion, or there may be room for another voter by now.
         if self.is_voter() {
             self.wait_for_leader_loss().await;
         }
+
         while self.is_member().await {
             self.wait_for_leader_loss().await;
         }
@@ -78,26 +80,31 @@ impl RemovalDetector {
     async fn is_member(&self) -> bool {
         let mut removal_reports = 0;
         let mut failures = FailureStreak::default();
+
         while !self.is_leader() {
             for peer in self.peer_urls() {
                 let ready = JoinReady { id: self.local.id };
                 let response: Result<(), CallError> =
                     self.client.post(&peer, READY_PATH, &ready, Instant::now() + READY_TIMEOUT).await;
                 let Err(error) = response else { return true };
+
                 if self.is_removal(&peer, &error).await {
                     removal_reports += 1;
                     break;
                 }
+
                 // Do not warn on a voter: the loss of its peers is reported elsewhere.
                 if !self.is_voter() {
                     log_failure!(failures, error_chain(&error), "cannot join the cluster yet");
                 }
             }
+
             if removal_reports == REQUIRED_REMOVAL_REPORTS {
                 return false;
             }
             sleep(READY_RETRY_DELAY).await;
         }
+
         true
     }
 
@@ -109,6 +116,7 @@ impl RemovalDetector {
         if problem.code != ProblemCode::OperationNotFound {
             return false;
         }
+
         let health: Result<PeerHealth, CallError> =
             self.client.get(peer, HEALTH_PATH, Instant::now() + READY_TIMEOUT).await;
         health.is_ok_and(|health| health.cluster_id == self.local.cluster_id)

@@ -83,8 +83,10 @@ impl RaftPeerClient {
         timeout: Duration,
     ) -> Result<A, RpcFailure<E>> {
         let message = RpcEnvelope { cluster_id: self.cluster_id.to_string(), target: self.target, message };
+        let deadline = Instant::now() + timeout;
         let response: Result<Result<A, E>, CallError> =
-            self.client.post(&self.internal_url, path, &message, Instant::now() + timeout).await;
+            self.client.post(&self.internal_url, path, &message, deadline).await;
+
         match response {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(RemoteError::new(self.target, error).into()),
@@ -125,6 +127,7 @@ impl RaftNetwork<TypeConfig> for RaftPeerClient {
             Ok(content) => content,
             Err(error) => return Err(Unreachable::new(&error).into()),
         };
+
         let message = SnapshotMessage { vote, meta: snapshot.meta, content };
         let request = self.send::<_, _, Fatal<u64>>(SNAPSHOT_PATH, message, option.hard_ttl());
         tokio::select! {

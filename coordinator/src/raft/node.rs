@@ -184,27 +184,34 @@ impl CatalogNode {
         let metrics = self.metrics();
         let routing = self.routing_table();
         let cluster = routing.catalog.cluster.as_ref();
+
         // During joint consensus, report the old voters, because a majority of them is still
         // required. An operator who already counted the new voter might stop one coordinator too
         // many.
         let voters = metrics.membership_config.membership().get_joint_config().first();
-        let coordinators = routing.catalog.coordinators.iter().map(|(id, coordinator)| CoordinatorInfo {
-            id: *id,
-            http: coordinator.http.clone(),
-            internal: coordinator.internal.clone(),
-            role: if voters.is_some_and(|voters| voters.contains(&id.0)) { "voter" } else { "learner" }.to_owned(),
-            up: *id == self.id() || self.shared.peers.is_up(*id),
+        let coordinators = routing.catalog.coordinators.iter().map(|(id, coordinator)| {
+            let is_voter = voters.is_some_and(|voters| voters.contains(&id.0));
+            let role = if is_voter { "voter" } else { "learner" };
+            CoordinatorInfo {
+                id: *id,
+                http: coordinator.http.clone(),
+                internal: coordinator.internal.clone(),
+                role: role.to_owned(),
+                up: *id == self.id() || self.shared.peers.is_up(*id),
+            }
         });
+
+        let known_leader = metrics.current_leader.map(CoordinatorId);
+        let leader = known_leader.filter(|id| *id != self.id() || self.is_effective_leader());
+        let configured_shard_count = cluster.map_or(0, |cluster| cluster.shard_count);
+
         ClusterInfo {
             cluster_id: cluster.map(|cluster| cluster.id.clone()),
-            leader: metrics
-                .current_leader
-                .map(CoordinatorId)
-                .filter(|id| *id != self.id() || self.is_effective_leader()),
+            leader,
             term: metrics.current_term,
             applied_index: *self.shared.applied.index.borrow(),
             catalog_version: routing.version,
-            shard_count: cluster.map_or(0, |cluster| cluster.shard_count).max(routing.catalog.placements.len() as u32),
+            shard_count: configured_shard_count.max(routing.catalog.placements.len() as u32),
             initial_groups: cluster.map_or(0, |cluster| cluster.initial_groups),
             served_by: self.id(),
             build: env!("CARGO_PKG_VERSION").to_owned(),
@@ -220,6 +227,7 @@ impl CatalogNode {
             if let Err(reason) = state {
                 return NodeStopReason::Raft(reason.to_string());
             }
+
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() {
                     return NodeStopReason::Raft("Raft stopped".to_owned())
@@ -235,6 +243,7 @@ impl CatalogNode {
             tracing::error!(%error, "Raft did not shut down cleanly");
         }
         self.shared.tasks.lock().expect(UNPOISONED).abort_all();
+
         let writer = self.shared.log_writer.lock().expect(UNPOISONED).take();
         let Some(writer) = writer else { return };
         if let Ok(Err(_)) = tokio::task::spawn_blocking(move || writer.join()).await {
@@ -247,9 +256,11 @@ impl CatalogNode {
     pub async fn compact(&self, deadline: Instant) -> bool {
         let Some(applied) = self.metrics().last_applied else { return true };
         let mut metrics = self.shared.raft.metrics();
+
         let until = |reached: fn(&RaftMetrics) -> Option<LogId>| {
             move |metrics: &RaftMetrics| reached(metrics).is_some_and(|reached| reached >= applied)
         };
+
         let compaction = async {
             self.shared.raft.trigger().snapshot().await.ok()?;
             metrics.wait_for(until(|metrics| metrics.snapshot)).await.ok()?;
@@ -291,6 +302,7 @@ impl CatalogNode {
             if let Some(leader) = leader.filter(&predicate) {
                 return Some(leader);
             }
+
             match tokio::time::timeout_at(deadline, metrics.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => return None,
@@ -307,5 +319,6 @@ fn leader_from_metrics(metrics: &RaftMetrics, own_id: CoordinatorId) -> Option<L
         let has_quorum_ack = metrics.millis_since_quorum_ack.is_some();
         return (metrics.state == ServerState::Leader && has_quorum_ack).then_some(LeaderLocation::Local);
     }
+
     metrics.membership_config.membership().get_node(&leader).cloned().map(LeaderLocation::Remote)
 }

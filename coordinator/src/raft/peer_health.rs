@@ -68,18 +68,22 @@ impl CatalogNode {
     /// Returns this coordinator's response to a health check.
     pub fn health(&self) -> PeerHealth {
         let metrics = self.metrics();
+
         let mut matched = BTreeMap::new();
         if let Some(replicated) = metrics.replication.filter(|_| self.is_leader()) {
             // A joining coordinator is in the catalog before it is a Raft member.
-            matched.extend(self.routing_table().catalog.coordinators.keys().map(|id| (*id, 0)));
-            let members = replicated.into_iter();
-            matched.extend(members.map(|(id, last)| (CoordinatorId(id), last.map_or(0, |last| last.index))));
+            for id in self.routing_table().catalog.coordinators.keys() {
+                matched.insert(*id, 0);
+            }
+            for (id, last) in replicated {
+                matched.insert(CoordinatorId(id), last.map_or(0, |last| last.index));
+            }
         }
-        let disk_stalled = self.is_disk_stalled();
+
         PeerHealth {
             term: metrics.current_term,
             matched,
-            disk_stalled,
+            disk_stalled: self.is_disk_stalled(),
             copies: self.comparison().snapshot().positions().clone(),
             ..PeerHealth::new(self.cluster_id(), self.id())
         }
@@ -92,8 +96,11 @@ impl CatalogNode {
     /// Returns the coordinators whose disks are stalled, which may include this one.
     pub fn stalled_coordinators(&self) -> Vec<CoordinatorId> {
         let peers = self.shared().peers.up.read().expect(UNPOISONED);
-        let stalled_peers = peers.values().filter(|peer| peer.disk_stalled).map(|peer| peer.id);
-        stalled_peers.chain(self.is_disk_stalled().then_some(self.id())).collect()
+        let mut stalled: Vec<_> = peers.values().filter(|peer| peer.disk_stalled).map(|peer| peer.id).collect();
+        if self.is_disk_stalled() {
+            stalled.push(self.id());
+        }
+        stalled
     }
 
     /// Returns true if this coordinator's disk is stalled while a peer's works. The catalog may then
@@ -133,8 +140,10 @@ impl PeerMonitor {
     ) {
         let mut ticker = interval(PROBE_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             ticker.tick().await;
+
             let catalog = routing.borrow().catalog.clone();
             let peers = catalog.coordinators.iter().map(|(id, coordinator)| (*id, coordinator.internal.clone()));
             let responses = probe_peers(&client, &local, peers.collect()).await;
@@ -165,6 +174,7 @@ pub(super) async fn probe_peers(
         }
         Some(health)
     });
+
     join_all(probes).await.into_iter().flatten().collect()
 }
 
@@ -192,6 +202,7 @@ pub(super) async fn wait_for_any_peer(
             }
         }
     });
+
     let mut pending: FuturesUnordered<_> = probes.collect();
     timeout_at(deadline, pending.next()).await.ok().flatten()
 }

@@ -81,6 +81,7 @@ impl CatalogNode {
         let envelope = CommandEnvelope::new(command);
         let started = Instant::now();
         let mut may_have_committed = false;
+
         loop {
             if self.metrics().running_state.is_err() {
                 return Err(if may_have_committed { ProposeError::OutcomeUnknown } else { ProposeError::Stopped });
@@ -88,6 +89,7 @@ impl CatalogNode {
             let Some(leader) = self.wait_for_leader(deadline, |_| true).await else {
                 return Err(if may_have_committed { ProposeError::OutcomeUnknown } else { ProposeError::NoLeader });
             };
+
             let attempt = tokio::select! {
                 biased;
                 attempt = self.propose_once(&leader, &envelope, deadline) => attempt,
@@ -95,13 +97,10 @@ impl CatalogNode {
                 // elected.
                 Some(_) = self.wait_for_leader(deadline, |current| *current != leader) => AttemptOutcome::Unknown,
             };
+
             match attempt {
                 AttemptOutcome::Committed(committed) => {
-                    if let Some(metrics) = self.shared().telemetry.get() {
-                        let role = if leader == LeaderLocation::Local { "leader" } else { "follower" };
-                        let seconds = started.elapsed().as_secs_f64();
-                        metrics.catalog_commit_seconds.with_label_values(&[role]).observe(seconds);
-                    }
+                    self.record_commit_latency(&leader, started);
                     self.wait_for_applied(committed.index, deadline).await;
                     return Ok(committed);
                 }
@@ -109,6 +108,7 @@ impl CatalogNode {
                 AttemptOutcome::NotLeader => {}
                 AttemptOutcome::Unknown => may_have_committed = true,
             }
+
             let retry_at = Instant::now() + PROPOSE_RETRY_DELAY;
             if retry_at >= deadline {
                 return Err(if may_have_committed { ProposeError::OutcomeUnknown } else { ProposeError::NoLeader });
@@ -129,6 +129,7 @@ impl CatalogNode {
         if *self.shared().applied.index.borrow() < index {
             return Err(ProposeError::OutcomeUnknown);
         }
+
         self.shared().caught_up.store(true, Ordering::Release);
         Ok(())
     }
@@ -155,6 +156,7 @@ impl CatalogNode {
         if self.leader() != Some(LeaderLocation::Local) {
             return Err(ProposeError::NoLeader);
         }
+
         let deadline = Instant::now() + Duration::from_millis(forwarded.timeout_ms);
         self.check_allowed(&forwarded.envelope.command).await?;
 
@@ -182,6 +184,14 @@ impl CatalogNode {
         self.comparison().check_current().await.map_err(ProposeError::Rejected)
     }
 
+    fn record_commit_latency(&self, leader: &LeaderLocation, started: Instant) {
+        let Some(metrics) = self.shared().telemetry.get() else { return };
+
+        let role = if *leader == LeaderLocation::Local { "leader" } else { "follower" };
+        let seconds = started.elapsed().as_secs_f64();
+        metrics.catalog_commit_seconds.with_label_values(&[role]).observe(seconds);
+    }
+
     async fn propose_once(
         &self,
         leader: &LeaderLocation,
@@ -202,6 +212,7 @@ impl CatalogNode {
     ) -> AttemptOutcome {
         let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
         let forwarded = ForwardedCommand { envelope: envelope.clone(), timeout_ms };
+
         match self.client().forward(internal_url, PROPOSE_PATH, &forwarded, deadline).await {
             Ok(committed) => AttemptOutcome::Committed(committed),
             Err(CallError::Rejected { problem, .. }) if problem.code == ProblemCode::NoLeader => {
@@ -223,9 +234,8 @@ impl CatalogNode {
                     "the leader runs a different version and its response could not be parsed, so the \
                      change may have been applied: upgrade this coordinator (response from {url})"
                 );
-                AttemptOutcome::Failed(ProposeError::Rejected(
-                    Problem::new(ProblemCode::WriteOutcomeUnknown, detail).into(),
-                ))
+                let problem = Problem::new(ProblemCode::WriteOutcomeUnknown, detail);
+                AttemptOutcome::Failed(ProposeError::Rejected(problem.into()))
             }
             Err(error) if error.may_have_taken_effect() => AttemptOutcome::Unknown,
             Err(_) => AttemptOutcome::NotLeader,

@@ -26,6 +26,7 @@ impl CatalogNode {
                 return Err(problem);
             }
         };
+
         self.shared().leader_contact.store(true, Ordering::Relaxed);
         Ok(encode_response(&self.raft().append_entries(request).await))
     }
@@ -47,6 +48,7 @@ impl CatalogNode {
     fn decode_message<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, Box<Problem>> {
         let RpcEnvelope { cluster_id, target, message } = serde_json::from_slice::<RpcEnvelope<T>>(body)
             .map_err(|error| Problem::new(ProblemCode::MalformedJson, error.to_string()))?;
+
         if cluster_id != self.cluster_id() {
             let detail = "this coordinator belongs to a different cluster";
             return Err(Problem::new(ProblemCode::Forbidden, detail).into());
@@ -55,6 +57,7 @@ impl CatalogNode {
             let detail = format!("this is coordinator {}, not {target}", self.id());
             return Err(Problem::new(ProblemCode::Forbidden, detail).into());
         }
+
         Ok(message)
     }
 }

@@ -14,7 +14,6 @@ use atoll_proto::{CatalogVersion, CoordinatorId};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, Membership, RaftLogReader, RaftSnapshotBuilder, StorageHelper};
 use std::collections::BTreeMap;
-use std::iter;
 
 /// The Raft state found in the data directory, before Raft starts.
 pub(super) struct PersistedState {
@@ -78,35 +77,43 @@ pub(super) async fn force_new_cluster(
     let first_unapplied = machine.last_applied().map_or(0, |last| last.index + 1);
     let entries = log.try_get_log_entries(first_unapplied..).await?;
     machine.apply(entries).await?;
+
     let catalog = applied.routing.borrow().catalog.clone();
     let is_member = catalog.coordinators.contains_key(&id);
     let Some(last) = machine.last_applied().filter(|_| is_member) else { return Ok(false) };
 
     let lost: Vec<CoordinatorId> = catalog.coordinators.keys().copied().filter(|other| *other != id).collect();
     tracing::warn!(%id, last_entry = last.index, ?lost, "forcing a new cluster: removing all other coordinators");
+
     // The lost coordinators may have issued later catalog versions. Workers may have applied those
     // versions, and a new object (such as a worker or a collection) takes the version as its ID, so
     // skip ahead to avoid reusing them. Skip terms too, so that if a lost coordinator does return,
     // its log does not appear newer.
-    let skip_versions =
-        CatalogCommand::SkipVersions { past: CatalogVersion(catalog.version_at(last.index) + RECOVERY_VERSION_GAP) };
+    let past = CatalogVersion(catalog.version_at(last.index) + RECOVERY_VERSION_GAP);
     let term = log.read_vote().await?.unwrap_or_default().leader_id.term + RECOVERY_VERSION_GAP;
     let vote = Vote::new(term, id.0);
+
     log.save_vote(&vote).await?;
 
     // A backup may be restored at a different address, and the old address must be free for a new
     // coordinator.
-    machine.set_coordinator_address(
-        id,
-        Coordinator { http: local_member.http.clone(), internal: local_member.internal.clone() },
-    );
-    let removals = lost.into_iter().map(|id| CatalogCommand::RemoveCoordinator { id });
-    let commands = iter::once(skip_versions).chain(removals).map(CommandEnvelope::new);
-    let mut payloads: Vec<_> = commands.map(EntryPayload::<TypeConfig>::Normal).collect();
-    payloads.push(EntryPayload::Membership(Membership::from(BTreeMap::from([(id.0, local_member)]))));
-    let entries = payloads.into_iter().zip(last.index + 1..);
-    let entries = entries.map(|(payload, index)| Entry { log_id: LogId::new(vote.leader_id, index), payload });
-    machine.apply(entries.collect::<Vec<Entry>>()).await?;
+    let coordinator = Coordinator { http: local_member.http.clone(), internal: local_member.internal.clone() };
+    machine.set_coordinator_address(id, coordinator);
+
+    let normal = |command: CatalogCommand| EntryPayload::<TypeConfig>::Normal(CommandEnvelope::new(command));
+    let mut payloads = vec![normal(CatalogCommand::SkipVersions { past })];
+    for id in lost {
+        payloads.push(normal(CatalogCommand::RemoveCoordinator { id }));
+    }
+    let membership = Membership::from(BTreeMap::from([(id.0, local_member)]));
+    payloads.push(EntryPayload::Membership(membership));
+
+    let mut entries = Vec::new();
+    for (payload, index) in payloads.into_iter().zip(last.index + 1..) {
+        entries.push(Entry { log_id: LogId::new(vote.leader_id, index), payload });
+    }
+    machine.apply(entries).await?;
+
     // These entries exist only in the snapshot. Raft purges a log that ends before its snapshot.
     machine.get_snapshot_builder().await.build_snapshot().await?;
     Ok(true)

@@ -15,7 +15,7 @@ use super::rejoin::{PersistedState, force_new_cluster};
 use super::storage::identity::{CoordinatorIdentity, IdentityFileError};
 use super::storage::log_store::{LogStore, OpenLogError};
 use super::storage::snapshot_file::ReadSnapshotError;
-use super::storage::state_machine::CatalogStateMachine;
+use super::storage::state_machine::{AppliedWatch, CatalogStateMachine};
 use super::types::{Raft, RaftMember, RaftMetrics, StorageError};
 use atoll_common::http::client::InternalClient;
 use atoll_common::{ClusterSecret, FailureStreak, PeerTls, Reloadable, log_failure};
@@ -27,9 +27,10 @@ use atoll_proto::{CoordinatorId, error_chain};
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Config, ServerState, SnapshotPolicy};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -167,47 +168,33 @@ impl CatalogNode {
             // wait for a leader.
             seed_urls.retain(|url| *url != internal);
         }
+
         std::fs::create_dir_all(&data_dir)
             .map_err(|source| RaftStartError::DataDir { path: data_dir.clone(), source })?;
         let identity_path = data_dir.join("identity.json");
-        let log_path = data_dir.join("raft.redb");
         let stored_identity = CoordinatorIdentity::read(&identity_path)?;
-        if let Some(identity) = &stored_identity
-            && !log_path.exists()
-        {
-            return Err(RaftStartError::LogMissing { path: data_dir, id: identity.id });
-        }
-        let (mut log, log_writer) = LogStore::open(&log_path)?;
-        let (mut state_machine, applied) = CatalogStateMachine::open(data_dir.join("catalog.json"))?;
-        log.defer_purges_to_snapshot(state_machine.watch_snapshot_log_id());
+        let mut storage = RaftStorage::open(&data_dir, stored_identity.as_ref())?;
+
         let storage_error = |error: StorageError| RaftStartError::Raft { reason: error.to_string() };
-        let persisted = PersistedState::read(&mut log, &mut state_machine).await.map_err(storage_error)?;
+        let persisted =
+            PersistedState::read(&mut storage.log, &mut storage.state_machine).await.map_err(storage_error)?;
         if force_new_cluster_after.is_some() && persisted.members.is_empty() {
             return Err(RaftStartError::NoRecoverableCatalog { path: data_dir });
         }
 
         let client = InternalClient::new(&secret, tls);
         let local_member = RaftMember { http, internal, leaving: false };
+        storage.check_complete(&data_dir, stored_identity.as_ref())?;
         let identity = match stored_identity {
-            // A snapshot exists but the log is empty, so this is not the original log file.
-            Some(identity) if log.is_pristine() && state_machine.last_applied().is_some() => {
-                return Err(RaftStartError::LogMissing { path: data_dir, id: identity.id });
-            }
-            Some(identity) if log.purged() > state_machine.last_applied() => {
-                return Err(RaftStartError::SnapshotMissing { path: data_dir, id: identity.id });
-            }
             Some(identity) => identity,
-            None if !log.is_pristine() || state_machine.last_applied().is_some() => {
-                return Err(RaftStartError::IdentityMissing { path: data_dir });
-            }
             None => {
                 let identity = new_identity(&first_start, &client, &local_member).await;
                 identity.write(&identity_path)?;
                 identity
             }
         };
+
         let id = identity.id;
-        let local_health = PeerHealth::new(&identity.cluster_id, id);
         if let Some(timeout) = force_new_cluster_after {
             tracing::info!(
                 seconds = timeout.as_secs(),
@@ -216,15 +203,57 @@ impl CatalogNode {
             if let Some(peer) = wait_for_any_peer(&client, id, persisted.members, timeout).await {
                 return Err(RaftStartError::PeerStillRunning { peer });
             }
-            let recovered = force_new_cluster(&mut log, &mut state_machine, &applied, id, local_member.clone()).await;
+
+            let RaftStorage { log, state_machine, applied, .. } = &mut storage;
+            let recovered = force_new_cluster(log, state_machine, applied, id, local_member.clone()).await;
             if !recovered.map_err(storage_error)? {
                 return Err(RaftStartError::NoRecoverableCatalog { path: data_dir });
             }
-        } else if persisted.is_outdated(id, &probe_peers(&client, &local_health, persisted.members.clone()).await) {
-            return Err(RaftStartError::Outdated { path: data_dir, id });
         } else {
-            persisted.step_down(&mut log, id).await.map_err(storage_error)?;
+            let local_health = PeerHealth::new(&identity.cluster_id, id);
+            let peers = probe_peers(&client, &local_health, persisted.members.clone()).await;
+            if persisted.is_outdated(id, &peers) {
+                return Err(RaftStartError::Outdated { path: data_dir, id });
+            }
+
+            persisted.step_down(&mut storage.log, id).await.map_err(storage_error)?;
         }
+
+        let seed_urls = if let FirstStart::Join(seed_urls) = &first_start { seed_urls.clone() } else { Vec::new() };
+        let node = Self::start_raft(identity, storage, client, seed_urls, timing).await?;
+        node.reconcile_addresses(&local_member).await;
+
+        if id == FIRST_ID && !matches!(first_start, FirstStart::Join(_)) {
+            node.init_membership(local_member.clone()).await?;
+        }
+        if let FirstStart::Bootstrap { shard_count, initial_groups, replicas } = first_start
+            && id == FIRST_ID
+        {
+            let command = CatalogCommand::InitCluster {
+                cluster_id: node.cluster_id().to_owned(),
+                shard_count,
+                initial_groups,
+                replicas,
+                coordinator: id,
+                http: local_member.http,
+                internal: local_member.internal,
+            };
+            node.init_cluster(command).await?;
+        }
+
+        Ok(node)
+    }
+
+    /// Starts Raft and the node's background tasks.
+    async fn start_raft(
+        identity: CoordinatorIdentity,
+        storage: RaftStorage,
+        client: InternalClient,
+        seed_urls: Vec<String>,
+        timing: FailoverTiming,
+    ) -> Result<Self, RaftStartError> {
+        let RaftStorage { log, log_writer, state_machine, applied } = storage;
+        let id = identity.id;
         tracing::info!(%id, cluster_id = identity.cluster_id, "starting Raft");
 
         let cluster_id: Arc<str> = identity.cluster_id.into();
@@ -238,14 +267,17 @@ impl CatalogNode {
         let (leadership_tx, leadership) = watch::channel(false);
         let (quorum_ack_tx, last_quorum_ack) = watch::channel(None);
         tasks.spawn(track_leadership(raft.metrics(), leadership_tx, quorum_ack_tx));
+
+        let local_health = PeerHealth::new(&cluster_id, id);
         let peers = PeerMonitor::default();
         let comparison = SharedComparison::new();
         let routing = applied.routing.clone();
         tasks.spawn(peers.clone().run(local_health.clone(), client.clone(), routing, comparison.clone()));
+
         let leader_contact = Arc::new(AtomicBool::new(false));
         let removal_detector = RemovalDetector {
             local: local_health,
-            seed_urls: if let FirstStart::Join(seed_urls) = &first_start { seed_urls.clone() } else { Vec::new() },
+            seed_urls,
             client: client.clone(),
             routing: applied.routing.clone(),
             metrics: raft.metrics(),
@@ -257,7 +289,8 @@ impl CatalogNode {
             removal_detector.wait_until_removed().await;
             on_removal.cancel();
         });
-        let node = Self::new(NodeState {
+
+        Ok(Self::new(NodeState {
             id,
             cluster_id,
             timeline: TimelineId(rand::random()),
@@ -277,40 +310,22 @@ impl CatalogNode {
             membership_change: tokio::sync::Mutex::new(()),
             tasks: Mutex::new(tasks),
             log_writer: Mutex::new(Some(log_writer)),
-        });
-        node.reconcile_addresses(&local_member).await;
-        if id == FIRST_ID && !matches!(first_start, FirstStart::Join(_)) {
-            node.init_membership(local_member.clone()).await?;
-        }
-        if let FirstStart::Bootstrap { shard_count, initial_groups, replicas } = first_start
-            && id == FIRST_ID
-        {
-            let command = CatalogCommand::InitCluster {
-                cluster_id: node.cluster_id().to_owned(),
-                shard_count,
-                initial_groups,
-                replicas,
-                coordinator: id,
-                http: local_member.http,
-                internal: local_member.internal,
-            };
-            node.init_cluster(command).await?;
-        }
-        Ok(node)
+        }))
     }
 
     /// Makes this coordinator the only voter of a new Raft cluster, unless Raft is initialized.
     async fn init_membership(&self, local_member: RaftMember) -> Result<(), RaftStartError> {
         let raft_failed = |reason: String| RaftStartError::Raft { reason };
         let initialized = self.raft().is_initialized().await.map_err(|error| raft_failed(error.to_string()))?;
-        if !initialized {
-            let members = BTreeMap::from([(self.id().0, local_member)]);
-            match self.raft().initialize(members).await {
-                Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-                Err(error) => return Err(raft_failed(error.to_string())),
-            }
+        if initialized {
+            return Ok(());
         }
-        Ok(())
+
+        let members = BTreeMap::from([(self.id().0, local_member)]);
+        match self.raft().initialize(members).await {
+            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            Err(error) => Err(raft_failed(error.to_string())),
+        }
     }
 
     /// Initializes a new cluster's catalog. Resumes an interrupted initialization.
@@ -318,12 +333,57 @@ impl CatalogNode {
         if self.routing_table().catalog.cluster.is_some() {
             return Ok(());
         }
+
         // No coordinator can join before this command commits, so it depends on no other node.
         let committed = self.propose(command, Instant::now() + INIT_TIMEOUT).await.map_err(RaftStartError::Init)?;
         if let CommandOutcome::Rejected(CommandRejection::AlreadyInitialized { cluster_id }) = &committed.outcome {
             tracing::info!(cluster_id, "the cluster was already initialized by an earlier start");
         }
         Ok(())
+    }
+}
+
+/// The log and the state machine, before Raft takes them over.
+struct RaftStorage {
+    log: LogStore,
+    log_writer: JoinHandle<()>,
+    state_machine: CatalogStateMachine,
+    applied: AppliedWatch,
+}
+
+impl RaftStorage {
+    /// Opens the log and the snapshot. Creates the log only if no identity is stored.
+    fn open(data_dir: &Path, identity: Option<&CoordinatorIdentity>) -> Result<Self, RaftStartError> {
+        let log_path = data_dir.join("raft.redb");
+        if let Some(identity) = identity
+            && !log_path.exists()
+        {
+            return Err(RaftStartError::LogMissing { path: data_dir.to_path_buf(), id: identity.id });
+        }
+
+        let (mut log, log_writer) = LogStore::open(&log_path)?;
+        let (state_machine, applied) = CatalogStateMachine::open(data_dir.join("catalog.json"))?;
+        log.defer_purges_to_snapshot(state_machine.watch_snapshot_log_id());
+
+        Ok(Self { log, log_writer, state_machine, applied })
+    }
+
+    /// Fails if one of the identity, the log and the snapshot shows that another is missing.
+    fn check_complete(&self, data_dir: &Path, identity: Option<&CoordinatorIdentity>) -> Result<(), RaftStartError> {
+        let path = data_dir.to_path_buf();
+        let last_applied = self.state_machine.last_applied();
+
+        match identity {
+            // A snapshot exists but the log is empty, so this is not the original log file.
+            Some(identity) if self.log.is_pristine() && last_applied.is_some() => {
+                Err(RaftStartError::LogMissing { path, id: identity.id })
+            }
+            Some(identity) if self.log.purged() > last_applied => {
+                Err(RaftStartError::SnapshotMissing { path, id: identity.id })
+            }
+            None if !self.log.is_pristine() || last_applied.is_some() => Err(RaftStartError::IdentityMissing { path }),
+            Some(_) | None => Ok(()),
+        }
     }
 }
 
@@ -346,6 +406,7 @@ async fn new_identity(
             if seed_urls.is_empty() {
                 tracing::warn!("cannot join a cluster: cluster.join lists no other coordinator");
             }
+
             let request = JoinRequest { http: local_member.http.clone(), internal: local_member.internal.clone() };
             let response = join(client, seed_urls, &request).await;
             CoordinatorIdentity::new(response.cluster_id, response.id)
@@ -364,6 +425,7 @@ async fn join(client: &InternalClient, seed_urls: &[String], request: &JoinReque
             };
             log_failure!(failures, error_chain(&error), "cannot join the cluster yet");
         }
+
         sleep(JOIN_RETRY_DELAY).await;
     }
 }
@@ -385,6 +447,7 @@ async fn track_leadership(
             metrics.state == ServerState::Leader && acked_at.is_some() && metrics.running_state.is_ok()
         };
         leadership_tx.send_if_modified(|previous| std::mem::replace(previous, is_leader) != is_leader);
+
         if metrics.changed().await.is_err() {
             leadership_tx.send_replace(false);
             return;

@@ -47,11 +47,13 @@ impl CoordinatorIdentity {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(IdentityFileError::Io { path: path.to_path_buf(), source }),
         };
+
         let malformed = |source| IdentityFileError::Malformed { path: path.to_path_buf(), source };
         let FormatHeader { format: found } = serde_json::from_slice(&bytes).map_err(malformed)?;
         if found > FORMAT {
             return Err(IdentityFileError::NewerFormat { path: path.to_path_buf(), found });
         }
+
         serde_json::from_slice(&bytes).map(Some).map_err(malformed)
     }
 

@@ -89,6 +89,7 @@ impl LogStore {
             Err(DatabaseError::DatabaseAlreadyOpen) => return Err(OpenLogError::InUse { path: path.to_path_buf() }),
             Err(error) => return Err(storage_error(error.into())),
         };
+
         log_writer::initialize(&database, LOG_FORMAT).map_err(storage_error)?;
         let found: u32 = load_meta(&database, path, log_writer::FORMAT_KEY)?.unwrap_or(LOG_FORMAT);
         if found > LOG_FORMAT {
@@ -96,12 +97,15 @@ impl LogStore {
             let supported = u64::from(LOG_FORMAT);
             return Err(OpenLogError::NewerFormat { path: path.to_path_buf(), kind: "log", found, supported });
         }
+
         let memory = load(&database, path)?;
         let directory = path.parent().unwrap_or(path).to_path_buf();
         let flush_timer = FlushTimer::default();
         let (writes, thread) =
             log_writer::start(database, directory, flush_timer.clone()).map_err(OpenLogError::Writer)?;
-        Ok((Self { memory: Arc::new(RwLock::new(memory)), writes, flush_timer, snapshot_log_id: None }, thread))
+
+        let store = Self { memory: Arc::new(RwLock::new(memory)), writes, flush_timer, snapshot_log_id: None };
+        Ok((store, thread))
     }
 
     pub(crate) fn flush_timer(&self) -> FlushTimer {
@@ -149,10 +153,12 @@ fn create_if_missing(path: &Path) -> Result<(), DatabaseError> {
     if path.exists() {
         return Ok(());
     }
+
     let temp_path = path.with_extension("redb.new");
     if temp_path.exists() {
         std::fs::remove_file(&temp_path)?;
     }
+
     // redb would create the file with the default permissions.
     drop(OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(&temp_path)?);
     drop(Database::create(&temp_path)?);
@@ -163,12 +169,14 @@ fn load(database: &Database, path: &Path) -> Result<InMemoryLog, OpenLogError> {
     let storage_error =
         |source: redb::Error| OpenLogError::Storage { path: path.to_path_buf(), source: Box::new(source) };
     let malformed = |location: String, source| OpenLogError::Malformed { path: path.to_path_buf(), location, source };
+
     let mut memory = InMemoryLog {
         entries: BTreeMap::new(),
         purged: load_meta(database, path, log_writer::PURGED_KEY)?,
         vote: load_meta(database, path, log_writer::VOTE_KEY)?,
         committed: load_meta::<Option<LogId>>(database, path, log_writer::COMMITTED_KEY)?.flatten(),
     };
+
     let transaction = database.begin_read().map_err(|error| storage_error(error.into()))?;
     let log = transaction.open_table(LOG).map_err(|error| storage_error(error.into()))?;
     for row in log.iter().map_err(|error| storage_error(error.into()))? {
@@ -177,12 +185,16 @@ fn load(database: &Database, path: &Path) -> Result<InMemoryLog, OpenLogError> {
         let location = || format!("entry {index}");
         let value: serde_json::Value =
             serde_json::from_slice(bytes.value()).map_err(|error| malformed(location(), error))?;
+
         if let Some(found) = newer_format(&value) {
             let supported = u64::from(atoll_core::catalog::FORMAT);
             return Err(OpenLogError::NewerFormat { path: path.to_path_buf(), kind: "command", found, supported });
         }
-        memory.entries.insert(index, serde_json::from_value(value).map_err(|error| malformed(location(), error))?);
+
+        let entry: Entry = serde_json::from_value(value).map_err(|error| malformed(location(), error))?;
+        memory.entries.insert(index, entry);
     }
+
     Ok(memory)
 }
 
@@ -194,6 +206,7 @@ fn load_meta<T: serde::de::DeserializeOwned>(
     let bytes = log_writer::read_meta(database, key)
         .map_err(|source| OpenLogError::Storage { path: path.to_path_buf(), source: Box::new(source) })?;
     let Some(bytes) = bytes else { return Ok(None) };
+
     match serde_json::from_slice(&bytes) {
         Ok(value) => Ok(Some(value)),
         Err(source) => Err(OpenLogError::Malformed { path: path.to_path_buf(), location: key.to_owned(), source }),
@@ -239,6 +252,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let (durable, written) = oneshot::channel();
         self.send(LogWrite::Vote { vote: *vote, durable })?;
         written.await.map_err(|_| WriterStoppedError)?;
+
         self.memory.write().expect(UNPOISONED).vote = Some(*vote);
         Ok(())
     }
@@ -270,6 +284,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 memory.entries.insert(entry.log_id.index, entry);
             }
         }
+
         self.send(LogWrite::Append { entries: rows, flushed })?;
         Ok(())
     }
@@ -286,11 +301,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             // The wait fails only if the state machine was dropped.
             written.map_err(|error| StorageError::from(StorageIOError::write_logs(&error)))?;
         }
+
         {
             let mut memory = self.memory.write().expect(UNPOISONED);
             memory.entries = memory.entries.split_off(&(log_id.index + 1));
             memory.purged = Some(log_id);
         }
+
         self.send(LogWrite::Purge { up_to: log_id })?;
         Ok(())
     }

@@ -105,6 +105,7 @@ fn run(database: &Database, directory: &Path, writes: &mpsc::Receiver<LogWrite>,
         {
             batch.push(next);
         }
+
         match timer.measure(|| write_batch(database, batch)) {
             Ok(waiters) => waiters.into_iter().for_each(notify),
             Err(error) => abort_process("failed to write the Raft log", &error),
@@ -125,6 +126,7 @@ fn notify(waiter: FlushWaiter) {
 fn write_batch(database: &Database, batch: Vec<LogWrite>) -> Result<Vec<FlushWaiter>, redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_durability(Durability::Immediate)?;
+
     let mut waiters = Vec::new();
     {
         let mut log = transaction.open_table(LOG)?;
@@ -152,6 +154,7 @@ fn write_batch(database: &Database, batch: Vec<LogWrite>) -> Result<Vec<FlushWai
             }
         }
     }
+
     transaction.commit()?;
     Ok(waiters)
 }
@@ -167,6 +170,7 @@ pub(super) fn initialize(database: &Database, format: u32) -> Result<(), redb::E
             meta.insert(FORMAT_KEY, to_json(&format).as_slice())?;
         }
     }
+
     transaction.commit()?;
     Ok(())
 }

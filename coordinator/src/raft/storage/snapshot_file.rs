@@ -82,8 +82,10 @@ impl SnapshotFile {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => (None, None),
             Err(source) => return Err(ReadSnapshotError::Io { path, source }),
         };
+
         let last_log_id = watch::Sender::new(content.as_ref().and_then(|content| content.meta.last_log_id));
-        Ok((Self { path, write_lock: Mutex::new(()), current: Mutex::new(current), last_log_id }, content))
+        let file = Self { path, write_lock: Mutex::new(()), current: Mutex::new(current), last_log_id };
+        Ok((file, content))
     }
 
     /// Returns the metadata and bytes of the latest snapshot.
@@ -104,6 +106,7 @@ impl SnapshotFile {
         if *self.last_log_id.borrow() > last {
             return Ok(());
         }
+
         write_atomically(&self.path, &bytes, FILE_MODE)?;
         *self.current.lock().expect(UNPOISONED) = Some((meta, bytes));
         self.last_log_id.send_replace(last);

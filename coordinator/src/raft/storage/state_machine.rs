@@ -60,8 +60,11 @@ impl CatalogStateMachine {
             },
             None => AppliedState::default(),
         };
-        let (routing, routing_rx) = watch::channel(Arc::new(RoutingTable::new(applied.catalog.clone(), None)));
+
+        let table = RoutingTable::new(applied.catalog.clone(), None);
+        let (routing, routing_rx) = watch::channel(Arc::new(table));
         let (index, index_rx) = watch::channel(applied.last_log_id.map_or(0, |last| last.index));
+
         let machine = Self { applied, snapshots: Arc::new(snapshots), routing, index };
         Ok((machine, AppliedWatch { routing: routing_rx, index: index_rx }))
     }
@@ -86,7 +89,8 @@ impl CatalogStateMachine {
     fn publish(&self, has_changed: bool) {
         if has_changed {
             let previous = self.routing.borrow().clone();
-            self.routing.send_replace(Arc::new(RoutingTable::new(self.applied.catalog.clone(), Some(&previous))));
+            let table = RoutingTable::new(self.applied.catalog.clone(), Some(&previous));
+            self.routing.send_replace(Arc::new(table));
         }
         self.index.send_replace(self.applied.last_log_id.map_or(0, |last| last.index));
     }
@@ -105,6 +109,7 @@ impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
         I::IntoIter: OptionalSend,
     {
         failpoint::pause_at(|| format!("apply-{}", std::process::id())).await;
+
         let mut outcomes = Vec::new();
         let mut has_changed = false;
         for entry in entries {
@@ -121,6 +126,7 @@ impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
                             &found,
                         );
                     }
+
                     let catalog = Arc::make_mut(&mut self.applied.catalog);
                     let number = catalog.version_at(entry.log_id.index);
                     let outcome = catalog.apply_entry(entry.log_id.index, envelope);
@@ -134,9 +140,11 @@ impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
                     CommandOutcome::Unchanged
                 }
             };
+
             self.applied.last_log_id = Some(entry.log_id);
             outcomes.push(outcome);
         }
+
         self.publish(has_changed);
         Ok(outcomes)
     }
@@ -160,6 +168,7 @@ impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
                 return Err(StorageIOError::read_snapshot(Some(meta.signature()), &error).into());
             }
         };
+
         write_snapshot(self.snapshots.clone(), meta.clone(), *snapshot).await?;
         self.applied = AppliedState {
             catalog: Arc::new(content.catalog),
@@ -178,10 +187,12 @@ impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
         let AppliedState { catalog, last_log_id: last, membership } = self.applied.clone();
+
         // Derive the ID from the contents alone, so that the same log yields identical bytes on
         // every node.
         let snapshot_id = last.map_or_else(|| "empty".to_owned(), |last| format!("{}-{}", last.leader_id, last.index));
         let meta = SnapshotMeta { last_log_id: last, last_membership: membership, snapshot_id };
+
         let bytes = SnapshotContent::new(meta.clone(), Arc::unwrap_or_clone(catalog)).encode();
         write_snapshot(self.snapshots.clone(), meta.clone(), bytes.clone()).await?;
         Ok(Snapshot { meta, snapshot: Box::new(bytes) })
