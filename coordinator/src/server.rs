@@ -128,6 +128,7 @@ pub fn run(config_path: &Path, options: ServeOptions) -> BoxFuture<'static, Resu
 async fn run_until_signal(config_path: PathBuf, options: ServeOptions) -> Result<(), ServeError> {
     let config = Config::load(&config_path)?;
     let exporter = TraceExporter::start_with_logging(&config.tracing, crate::telemetry::log_filter())?;
+
     let mut terminate = signal(SignalKind::terminate()).map_err(ServeError::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(ServeError::Signals)?;
     let stop_on_stdin_eof = options.stop_on_stdin_eof;
@@ -138,6 +139,7 @@ async fn run_until_signal(config_path: PathBuf, options: ServeOptions) -> Result
             () = wait_for_stdin_eof(), if stop_on_stdin_eof => tracing::info!("standard input was closed"),
         }
     };
+
     let result = serve(config, options, Box::pin(stop)).await;
     exporter.shutdown().await;
     result
@@ -173,29 +175,22 @@ async fn serve_until(
 ) -> Result<(), ServeError> {
     let credentials = Credentials::load(&config)?;
     let metrics = Metrics::new();
-    let redis = config
-        .cache
-        .shared
-        .as_ref()
-        .map(shared::RedisConnector::from_settings)
-        .transpose()
-        .map_err(ConfigError::Tls)?;
+    let redis = config.cache.shared.as_ref().map(shared::RedisConnector::from_settings);
+    let redis = redis.transpose().map_err(ConfigError::Tls)?;
     record_certificate_expiry(&credentials, &metrics);
+
     let workers = Arc::new(WorkerPools::new(pool_settings(&config, &credentials)?));
     let embedders = Arc::new(Embedders::load(&config.embedders, &metrics)?);
+
     let sighup = signal(SignalKind::hangup()).map_err(ServeError::Signals)?;
     let reload = reload_on_sighup(sighup, credentials.clone(), workers.clone(), embedders.clone(), metrics.clone());
     let _reload_task = AbortOnDropHandle::new(tokio::spawn(reload));
     let _eviction_task = AbortOnDropHandle::new(tokio::spawn(workers.clone().run_idle_eviction()));
+
+    let (mut public, mut internal) = open_listeners(&config, &credentials, &metrics).await?;
     let header_timeout = Duration::from_millis(config.limits.idle_ms);
-    let handshake_timeout = header_timeout.min(MAX_HANDSHAKE_TIMEOUT);
-    let tls_config = credentials.public.clone().map(|tls| move || Arc::clone(&tls.current().server));
-    let mut public = open_listener(config.server.listen, tls_config, handshake_timeout, LogLevel::Debug).await?;
-    public.limit_connections(config.limits.connections, &metrics);
-    let tls_config = credentials.peers.clone().map(|tls| move || Arc::clone(&tls.current().server));
-    let mut internal =
-        open_listener(config.server.internal_listen, tls_config, handshake_timeout, LogLevel::Warn).await?;
     let timeouts = ServeTimeouts { headers: header_timeout, drain: Duration::from_millis(config.server.drain_ms) };
+
     let restore = RestoreDriver::new(&config, &options.restore)?;
     let settings = raft_settings(&config, &options, &credentials, restore.is_requested());
     let starting = Box::pin(start_catalog(settings, restore.clone()));
@@ -203,6 +198,7 @@ async fn serve_until(
     // Respond to other coordinators immediately, because they may be starting too and waiting for
     // this one.
     let mut starting = Box::pin(http::serve_while(&mut internal, router, starting, timeouts));
+
     let started = async {
         // Startup is usually quick, so public clients first wait in the listen backlog.
         match tokio::time::timeout(STARTUP_RESPONSE_DELAY, &mut starting).await {
@@ -215,20 +211,22 @@ async fn serve_until(
         // Startup can wait indefinitely for a coordinator that accepts the join request.
         () = &mut stop => return Ok(()),
     };
+
     node.report_to(&metrics);
     let catalog_monitor = CatalogMonitor::start(node.clone());
 
     let freshness = FreshnessTracker::new(write::max_write_lifetime(config.statement_timeout()));
-    let status_cache =
-        AgentStatusCache::start(AgentClient::new(node.client().clone()), node.watch_routing(), freshness.clone());
+    let agents = AgentClient::new(node.client().clone());
+    let status_cache = AgentStatusCache::start(agents, node.watch_routing(), freshness.clone());
+
     let (close_internal, closed) = oneshot::channel::<()>();
     let reachability_source = status_cache.clone();
-    let internal_router = http::routes::internal::router(node.clone(), credentials.cluster.clone(), move || {
-        reachability_source.reachability()
-    });
+    let reachability = move || reachability_source.reachability();
+    let internal_router = http::routes::internal::router(node.clone(), credentials.cluster.clone(), reachability);
     let internal_timeouts = ServeTimeouts { headers: header_timeout, drain: Duration::from_secs(1) };
     let internal =
         tokio::spawn(http::serve(internal, internal_router, async { drop(closed.await) }, internal_timeouts));
+
     let reconciler = CollectionReconciler::start(node.clone(), status_cache.clone());
     let move_drivers = moves::start(node.clone(), Duration::from_millis(config.moves.retry_delay_ms));
     let failover_drivers = failover::start(node.clone(), Duration::from_secs(config.failover.nonce_interval_seconds));
@@ -236,6 +234,7 @@ async fn serve_until(
     let pool_sync = tokio::spawn(sync_pools_with_catalog(node.clone(), workers.clone()));
     let catch_up_task = tokio::spawn(catch_up(node.clone(), config.requires_api_keys()));
     let membership_task = tokio::spawn(node.clone().run_membership_maintenance());
+
     let parts = BaseParts {
         workers,
         node: node.clone(),
@@ -246,36 +245,24 @@ async fn serve_until(
         embedders,
     };
     let app = build_app(&config, &credentials, parts);
+
     let scheduler = RebalanceScheduler::start(node.clone(), app.rebalancer.clone());
     let downtime_monitor = DowntimeMonitor::start(node.clone(), status_cache, app.metrics.clone());
     let copy_repair = app.writer.start_copy_repair();
+
     tracing::info!(
         id = %node.id(), cluster = node.routing_table().catalog.cluster_id(), listen = %config.server.listen, "coordinator is serving"
     );
 
     let (stopping, stopped) = oneshot::channel::<()>();
-    let shutdown_delay = Duration::from_millis(config.server.shutdown_delay_ms);
     let app_handle = app.clone();
     let shutdown = async {
-        let result = tokio::select! {
-            () = stop => Ok(()),
-            stop_reason = node.wait_until_stopped() => Err(match stop_reason {
-                NodeStopReason::Raft(reason) => ServeError::Stopped(reason),
-                NodeStopReason::Removed => ServeError::Removed { id: node.id(), path: config.cluster.data_dir.clone() },
-            }),
-        };
-        if result.is_ok() && !shutdown_delay.is_zero() {
-            tracing::info!(
-                shutdown_delay_ms = shutdown_delay.as_millis(),
-                "shutdown requested; serving until load balancers have noticed"
-            );
-            app_handle.shutting_down.store(true, Ordering::Relaxed);
-            tokio::time::sleep(shutdown_delay).await;
-        }
+        let result = wait_for_shutdown(&app_handle, &config, stop).await;
         tracing::info!("shutting down; draining in-flight requests");
         drop(stopping);
         result
     };
+
     let serving = http::serve(public, http::router(app), async { drop(stopped.await) }, timeouts);
     let (result, ()) = tokio::join!(shutdown, serving);
 
@@ -284,12 +271,57 @@ async fn serve_until(
     pool_sync.abort();
     catch_up_task.abort();
     membership_task.abort();
+
     node.shutdown().await;
     // The internal listener closes last, so that the other coordinators learn of the shutdown from
     // Raft itself.
     drop(close_internal);
     drop(internal.await);
+
     result
+}
+
+/// Waits for `stop` or for the node to stop. After `stop`, also waits for `server.shutdown_delay_ms`,
+/// during which `/readyz` fails.
+async fn wait_for_shutdown(app: &AppState, config: &Config, stop: BoxFuture<'static, ()>) -> Result<(), ServeError> {
+    let node = &app.node;
+    tokio::select! {
+        () = stop => {}
+        stop_reason = node.wait_until_stopped() => return Err(match stop_reason {
+            NodeStopReason::Raft(reason) => ServeError::Stopped(reason),
+            NodeStopReason::Removed => ServeError::Removed { id: node.id(), path: config.cluster.data_dir.clone() },
+        }),
+    }
+
+    let shutdown_delay = Duration::from_millis(config.server.shutdown_delay_ms);
+    if !shutdown_delay.is_zero() {
+        tracing::info!(
+            shutdown_delay_ms = shutdown_delay.as_millis(),
+            "shutdown requested; serving until load balancers have noticed"
+        );
+        app.shutting_down.store(true, Ordering::Relaxed);
+        tokio::time::sleep(shutdown_delay).await;
+    }
+
+    Ok(())
+}
+
+/// Opens the public listener and the internal one, and returns them in that order.
+async fn open_listeners(
+    config: &Config,
+    credentials: &Credentials,
+    metrics: &Metrics,
+) -> Result<(HttpListener, HttpListener), ServeError> {
+    let handshake_timeout = Duration::from_millis(config.limits.idle_ms).min(MAX_HANDSHAKE_TIMEOUT);
+
+    let tls_config = credentials.public.clone().map(|tls| move || Arc::clone(&tls.current().server));
+    let mut public = open_listener(config.server.listen, tls_config, handshake_timeout, LogLevel::Debug).await?;
+    public.limit_connections(config.limits.connections, metrics);
+
+    let tls_config = credentials.peers.clone().map(|tls| move || Arc::clone(&tls.current().server));
+    let internal = open_listener(config.server.internal_listen, tls_config, handshake_timeout, LogLevel::Warn).await?;
+
+    Ok((public, internal))
 }
 
 async fn start_catalog(settings: RaftSettings, restore: RestoreDriver) -> Result<CatalogNode, ServeError> {
@@ -331,14 +363,15 @@ fn import_settings(config: &Config) -> ImportSettings {
 }
 
 fn raft_settings(config: &Config, options: &ServeOptions, credentials: &Credentials, restores: bool) -> RaftSettings {
-    let first_start = match config.cluster.bootstrap {
-        true if restores => FirstStart::Restore,
-        true => {
-            let ClusterSettings { shards, initial_groups, replicas, .. } = config.cluster;
-            FirstStart::Bootstrap { shard_count: shards, initial_groups, replicas }
-        }
-        false => FirstStart::Join(config.cluster.join.clone()),
+    let ClusterSettings { bootstrap, shards, initial_groups, replicas, .. } = config.cluster;
+    let first_start = if !bootstrap {
+        FirstStart::Join(config.cluster.join.clone())
+    } else if restores {
+        FirstStart::Restore
+    } else {
+        FirstStart::Bootstrap { shard_count: shards, initial_groups, replicas }
     };
+
     RaftSettings {
         data_dir: config.cluster.data_dir.clone(),
         first_start,
@@ -361,6 +394,7 @@ async fn open_listener(
 ) -> Result<HttpListener, ServeError> {
     let listener = bind(address).await?;
     let Some(tls) = tls else { return Ok(listener.into()) };
+
     let listener = TlsListener::new(listener, tls, handshake_timeout, log_level);
     listener.map(HttpListener::from).map_err(|source| ServeError::Listen { address, source })
 }
@@ -398,9 +432,11 @@ fn record_certificate_expiry(credentials: &Credentials, metrics: &Metrics) {
 async fn sync_pools_with_catalog(node: CatalogNode, workers: Arc<WorkerPools>) {
     let mut routing_watch = node.watch_routing();
     let mut previous = routing_watch.borrow_and_update().catalog.clone();
+
     while routing_watch.changed().await.is_ok() {
         let catalog = routing_watch.borrow_and_update().catalog.clone();
         workers.retain(|worker| catalog.workers.contains_key(&worker));
+
         for (id, group) in &previous.groups {
             // Only the primary's identity matters: a worker that is promoted again can still serve
             // the requests that waited for it.
@@ -408,6 +444,7 @@ async fn sync_pools_with_catalog(node: CatalogNode, workers: Arc<WorkerPools>) {
                 workers.supersede(group.primary);
             }
         }
+
         previous = catalog;
     }
 }
@@ -425,16 +462,17 @@ struct BaseParts {
 
 fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> AppState {
     let BaseParts { workers, node, status_cache, freshness, metrics, redis, embedders } = parts;
-    let secret = credentials.cluster.clone();
-    let cursors = CursorSigner::new(move || secret.accepted());
     let routing_watch = node.watch_routing();
     let table_stats: Arc<dyn PlannerStatistics> = Arc::new(status_cache.clone());
+
     // Requests that wait for a group's new primary must not use up the whole concurrency limit.
     let (max_waiting_reads, max_waiting_writes) = max_waiting_requests(config.limits.concurrency);
     let read_waiter = FailoverWaiter::new(routing_watch.clone(), workers.clone(), SharedQuota::new(max_waiting_reads));
+
     let cipher = CacheCipher::new(&credentials.cluster.active(), node.cluster_id());
     let shared = redis.map(|server| SharedCache::start(server, cipher, metrics.clone()));
     let cache = ResultCache::new(&config.cache, shared.clone(), freshness.clone(), metrics.clone());
+
     let import_settings = import_settings(config);
     let searcher = Searcher::new(SearcherDeps {
         routing_watch: routing_watch.clone(),
@@ -447,6 +485,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         import_throttle: Arc::clone(&import_settings.throttle),
         embedders: embedders.clone(),
     });
+
     let recall = Arc::new(RecallMonitor::new(RecallMonitorDeps {
         searcher: searcher.clone(),
         routing_watch: routing_watch.clone(),
@@ -455,29 +494,39 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         metrics: metrics.clone(),
         recheck_share: config.search.recheck_share,
     }));
+
+    let findings = Diagnostics::start(
+        node.clone(),
+        status_cache.clone(),
+        recall.clone(),
+        credentials.clone(),
+        shared,
+        config.cluster.data_dir.clone(),
+    );
+    let rebalancer = Rebalancer::new(node.clone(), status_cache.clone());
+
+    let writer = Writer::new(
+        node.clone(),
+        workers.clone(),
+        freshness,
+        import_settings,
+        status_cache.clone(),
+        embedders.clone(),
+        max_waiting_writes,
+    );
+
+    let secret = credentials.cluster.clone();
+    let cursors = CursorSigner::new(move || secret.accepted());
+    let reader = EntryReader::new(routing_watch, workers.clone(), cursors, read_waiter);
+
     AppState::new(AppComponents {
-        findings: Diagnostics::start(
-            node.clone(),
-            status_cache.clone(),
-            recall.clone(),
-            credentials.clone(),
-            shared,
-            config.cluster.data_dir.clone(),
-        ),
-        rebalancer: Rebalancer::new(node.clone(), status_cache.clone()),
+        findings,
+        rebalancer,
         searcher,
         recall,
-        writer: Writer::new(
-            node.clone(),
-            workers.clone(),
-            freshness,
-            import_settings,
-            status_cache.clone(),
-            embedders.clone(),
-            max_waiting_writes,
-        ),
+        writer,
         embedders,
-        reader: EntryReader::new(routing_watch, workers.clone(), cursors, read_waiter),
+        reader,
         node,
         status_cache,
         pools: workers,
@@ -502,6 +551,7 @@ async fn catch_up(node: CatalogNode, requires_api_keys: bool) {
             tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
         }
     }
+
     if requires_api_keys && node.routing_table().catalog.keys.is_empty() {
         tracing::warn!(
             "this coordinator is reachable from the network and rejects all requests until an API key \

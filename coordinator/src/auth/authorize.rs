@@ -80,11 +80,13 @@ impl From<AuthError> for Problem {
 /// Fails if the coordinator is exposed or has not caught up. A new or restarted coordinator may be
 /// missing keys that exist, and must not treat that as open access.
 pub fn check_anonymous_access(has_caught_up: bool, is_exposed: bool) -> Result<(), AuthError> {
-    match (has_caught_up, is_exposed) {
-        (false, _) => Err(AuthError::NotCaughtUp),
-        (true, true) => Err(AuthError::NoKeyConfigured),
-        (true, false) => Ok(()),
+    if !has_caught_up {
+        return Err(AuthError::NotCaughtUp);
     }
+    if is_exposed {
+        return Err(AuthError::NoKeyConfigured);
+    }
+    Ok(())
 }
 
 /// Authorizes a request and returns its identity and permissions.
@@ -106,10 +108,13 @@ pub fn authorize(
     let Some(required) = required.filter(|_| !catalog.keys.is_empty()) else {
         return Ok(ApiCaller { key: None, grant: NamespaceGrant::unrestricted() });
     };
+
     let text = authorization.and_then(parse_bearer_token).unwrap_or_default();
     let Some(id) = token::parse_key_id(text) else { return Err(AuthError::Unauthenticated { claimed: None }) };
+
     let unauthenticated = AuthError::Unauthenticated { claimed: Some(id) };
     let key = catalog.keys.get(&id).filter(|key| key.digest.matches(&token::digest(text))).ok_or(unauthenticated)?;
+
     match key.authorize(required, now_s()) {
         Ok(grant) => Ok(ApiCaller { key: Some(id), grant }),
         Err(AccessDenial::Expired) => Err(unauthenticated),

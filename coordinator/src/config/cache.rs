@@ -73,6 +73,7 @@ impl SharedCacheSettings {
     /// Returns the invalid key and a message that explains how to fix it.
     pub fn validate(&self) -> Result<(), (&'static str, &'static str)> {
         let address = RedisAddress::parse(&self.url).map_err(|detail| ("cache.shared.url", detail))?;
+
         if self.ca_file.is_some() && !address.use_tls {
             return Err(("cache.shared.ca_file", "requires rediss:// in cache.shared.url"));
         }
@@ -82,14 +83,12 @@ impl SharedCacheSettings {
         if !(1..=MAX_TIMEOUT_MS).contains(&self.timeout_ms) {
             return Err(("cache.shared.timeout_ms", "must be 1 to 250"));
         }
-        if cfg!(feature = "redis") {
-            Ok(())
-        } else {
-            Err((
-                "cache.shared",
-                "this binary lacks Redis support: build it with --features redis, or remove the section",
-            ))
+        if cfg!(not(feature = "redis")) {
+            let detail = "this binary lacks Redis support: build it with --features redis, or remove the section";
+            return Err(("cache.shared", detail));
         }
+
+        Ok(())
     }
 }
 
@@ -103,13 +102,15 @@ impl RedisAddress {
         else {
             return Err(syntax_hint);
         };
-        let (user, host_port) = authority
-            .as_str()
-            .rsplit_once('@')
-            .map_or((None, authority.as_str()), |(user, host_port)| (Some(user), host_port));
+
+        let (user, host_port) = match authority.as_str().rsplit_once('@') {
+            Some((user, host_port)) => (Some(user), host_port),
+            None => (None, authority.as_str()),
+        };
         if user.is_some_and(|user| user.contains(':')) {
             return Err("must not contain a password: use cache.shared.password_file instead");
         }
+
         let host = authority.host();
         let port = if host_port == host { Some(DEFAULT_REDIS_PORT) } else { authority.port_u16() };
         let port = port.filter(|_| !host.is_empty()).ok_or(syntax_hint)?;
@@ -117,6 +118,7 @@ impl RedisAddress {
             "" => 0,
             number => number.parse().map_err(|_| syntax_hint)?,
         };
+
         Ok(Self {
             use_tls: scheme == "rediss",
             user: user.map(str::to_owned),

@@ -49,17 +49,15 @@ impl Credentials {
                 Ok(PublicTls { server: Arc::new(server_config(&identity, None)), expires_at: identity.expires_at() })
             })
         });
+
         let peers = config.tls.clone().map(|files| PeerTls::load(files, config.internal_host()));
         let postgres = PostgresTls::from_settings(config.postgres.tls, config.postgres.ca_file.as_deref())?;
+
         // Report an unreadable file at startup. Each connection reads it again.
         config.shared_cache_password()?;
-        Ok(Self {
-            config: config.clone(),
-            cluster: ClusterSecret::new(config.cluster_secret()?.expose_secret()),
-            public: public.transpose()?,
-            peers: peers.transpose()?,
-            postgres,
-        })
+        let cluster = ClusterSecret::new(config.cluster_secret()?.expose_secret());
+
+        Ok(Self { config: config.clone(), cluster, public: public.transpose()?, peers: peers.transpose()?, postgres })
     }
 
     /// Returns the expiry of each certificate and CA file in use, by setting name, as time since
@@ -81,6 +79,7 @@ impl Credentials {
     /// Passes the PostgreSQL password to `set_password` if its file is readable.
     pub(crate) fn reload(&self, set_password: impl FnOnce(SecretString)) {
         let Self { config, cluster, public, peers, postgres } = self;
+
         if let Some(public) = public {
             log_reload("server.tls", public.reload());
         }
@@ -88,7 +87,8 @@ impl Credentials {
             log_reload("tls", peers.reload());
         }
         log_reload("postgres.ca_file", postgres.reload());
-        log_reload("cluster.secret_file", config.cluster_secret().map(|text| cluster.replace(text.expose_secret())));
+        let replaced = config.cluster_secret().map(|text| cluster.replace(text.expose_secret()));
+        log_reload("cluster.secret_file", replaced);
         log_reload("postgres.password_file", config.postgres_password().map(set_password));
     }
 }

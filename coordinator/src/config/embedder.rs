@@ -68,6 +68,7 @@ impl EmbedderSettings {
             let detail = format!("the name {name:?} must consist of lowercase letters, digits, `_` and `-`");
             return Err(ConfigError::InvalidValue { key: "embedders", detail });
         }
+
         let invalid = |key, detail: &str| Err(invalid_setting(name, key, detail));
         let url = self.parse_url(name)?;
         if self.ca_file.is_some() && url.scheme_str() != Some("https") {
@@ -88,6 +89,7 @@ impl EmbedderSettings {
         if !(1..=600_000).contains(&self.timeout_ms) {
             return invalid("timeout_ms", "must be 1 to 600000");
         }
+
         Ok(())
     }
 
@@ -98,15 +100,18 @@ impl EmbedderSettings {
             let detail = "must be the endpoint's full URL, such as http://127.0.0.1:11434/v1/embeddings";
             return Err(invalid_setting(name, "url", detail));
         };
+
         if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
             return Err(invalid_setting(name, "url", "must not contain credentials; use api_key_file"));
         }
+
         Ok(url)
     }
 
     /// Reads the API key, if one is configured. The key is valid in an HTTP header.
     pub(crate) fn api_key(&self, name: &str) -> Result<Option<SecretString>, ConfigError> {
         let Some(file) = &self.api_key_file else { return Ok(None) };
+
         let key = read_secret("embedders.NAME.api_key_file", file)?;
         if HeaderValue::from_str(key.expose_secret()).is_err() {
             return Err(invalid_setting(name, "api_key_file", "must contain only the key, on one line"));
@@ -117,7 +122,8 @@ impl EmbedderSettings {
     /// Reads the CA certificates for an `https` URL.
     pub(crate) fn tls_config(&self, name: &str) -> Result<Arc<ClientConfig>, ConfigError> {
         let roots = self.ca_file.clone().map_or(TrustRoots::System, TrustRoots::File);
-        Ok(Arc::new(client_config(roots.read(&format!("embedders.{name}.ca_file"))?, None)))
+        let roots = roots.read(&format!("embedders.{name}.ca_file"))?;
+        Ok(Arc::new(client_config(roots, None)))
     }
 }
 

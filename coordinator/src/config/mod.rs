@@ -359,18 +359,16 @@ impl Config {
     /// # Errors
     /// Fails if the file cannot be read or parsed, a key is unknown, or a value is invalid.
     pub fn load(file: &Path) -> Result<Self, ConfigError> {
-        let source = ::config::Config::builder()
-            .add_source(::config::File::from(file).format(::config::FileFormat::Toml))
-            .add_source(
-                ::config::Environment::with_prefix("ATOLL")
-                    .prefix_separator("__")
-                    .separator("__")
-                    .try_parsing(true)
-                    .list_separator(",")
-                    .with_list_parse_key("server.allowed_hosts")
-                    .with_list_parse_key("cluster.join"),
-            )
-            .build()?;
+        let toml = ::config::File::from(file).format(::config::FileFormat::Toml);
+        let overrides = ::config::Environment::with_prefix("ATOLL")
+            .prefix_separator("__")
+            .separator("__")
+            .try_parsing(true)
+            .list_separator(",")
+            .with_list_parse_key("server.allowed_hosts")
+            .with_list_parse_key("cluster.join");
+        let source = ::config::Config::builder().add_source(toml).add_source(overrides).build()?;
+
         let config: Self = source.try_deserialize()?;
         config.validate()?;
         Ok(config)
@@ -437,6 +435,7 @@ fn scheme(use_tls: bool) -> &'static str {
 
 fn read_secret(key: &'static str, path: &Path) -> Result<SecretString, ConfigError> {
     let read_error = |source| ConfigError::SecretFile { key, path: path.to_owned(), source };
+
     let mode = std::fs::metadata(path).map_err(read_error)?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         tracing::warn!(
@@ -446,11 +445,13 @@ fn read_secret(key: &'static str, path: &Path) -> Result<SecretString, ConfigErr
             "secret file is accessible to other users; set its mode to 0600"
         );
     }
+
     let text = std::fs::read_to_string(path).map_err(read_error)?;
     let text = text.trim();
     if text.is_empty() {
         return Err(ConfigError::InvalidValue { key, detail: format!("the file {} is empty", path.display()) });
     }
+
     Ok(text.into())
 }
 

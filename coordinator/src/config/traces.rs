@@ -43,15 +43,19 @@ impl TracingSettings {
         if !(0.0..=1.0).contains(&self.sample_ratio) {
             return invalid("tracing.sample_ratio", "must be 0 to 1");
         }
+
         // A binary without the feature ignores the variables, which a platform may set for every
         // process.
         if cfg!(not(feature = "otlp")) {
             let detail = "this binary lacks OTLP support: build it with --features otlp, or remove the setting";
             return if self.otlp_endpoint.is_some() { invalid(ENDPOINT_KEY, detail) } else { Ok(()) };
         }
-        if self.traces_url()?.is_some_and(|url| url.scheme_str() != Some("https")) && self.ca_file.is_some() {
+
+        let is_unencrypted = self.traces_url()?.is_some_and(|url| url.scheme_str() != Some("https"));
+        if is_unencrypted && self.ca_file.is_some() {
             return invalid("tracing.ca_file", "requires an https:// endpoint");
         }
+
         Ok(())
     }
 
@@ -70,6 +74,7 @@ impl TracingSettings {
             (None, None, Some(base)) => (BASE_URL_VARIABLE, with_path(&base)),
             (None, None, None) => return Ok(None),
         };
+
         let invalid = |detail: &str| Err(ConfigError::InvalidValue { key, detail: detail.to_owned() });
         let Some(url) = url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https"))) else {
             return invalid("must be the URL of an OTLP/HTTP collector, such as http://127.0.0.1:4318");
@@ -77,6 +82,7 @@ impl TracingSettings {
         if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
             return invalid("must not contain credentials; use OTEL_EXPORTER_OTLP_HEADERS");
         }
+
         Ok(Some(url))
     }
 }

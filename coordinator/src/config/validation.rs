@@ -17,9 +17,32 @@ const MAX_REPLICAS: u32 = 5;
 impl Config {
     /// Returns an error for the first invalid setting.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let Self { server, cluster, postgres, tls, limits, import, search, cache, embedders, failover, moves, tracing } =
-            self;
-        let invalid = |key, detail: &str| Err(ConfigError::InvalidValue { key, detail: detail.to_owned() });
+        self.validate_server()?;
+        self.validate_postgres()?;
+        self.validate_cluster()?;
+        if self.limits.deadline_ms > self.limits.deadline_ms_max {
+            return invalid("limits.deadline_ms", "must be at most limits.deadline_ms_max");
+        }
+
+        self.validate_cache()?;
+        for (name, embedder) in &self.embedders {
+            embedder.validate(name)?;
+        }
+        self.tracing.validate()?;
+
+        if !(0.0..=1.0).contains(&self.search.recheck_share) {
+            return invalid("search.recheck_share", "must be 0 to 1");
+        }
+        if !FailoverTiming::VALID_TIMEOUTS_MS.contains(&self.failover.timeout_ms) {
+            return invalid("failover.timeout_ms", "must be 3000 to 60000");
+        }
+
+        self.validate_positive_settings()
+    }
+
+    fn validate_server(&self) -> Result<(), ConfigError> {
+        let Self { server, tls, .. } = self;
+
         for (key, listen, has_tls, section) in [
             ("server.listen", server.listen, server.tls.is_some(), "server.tls"),
             ("server.internal_listen", server.internal_listen, tls.is_some(), "tls"),
@@ -32,6 +55,7 @@ impl Config {
                 return invalid(key, &detail);
             }
         }
+
         let public = scheme(server.tls.is_some());
         let internal = scheme(tls.is_some());
         for (key, url, scheme, section) in [
@@ -42,18 +66,28 @@ impl Config {
                 return invalid(key, &detail);
             }
         }
+
         if server.allowed_hosts.iter().any(|host| host.is_empty() || host.contains([':', '/', '*'])) {
             return invalid("server.allowed_hosts", "expected host names without a scheme, port or wildcard");
         }
-        match (postgres.tls, &postgres.ca_file) {
+
+        Ok(())
+    }
+
+    fn validate_postgres(&self) -> Result<(), ConfigError> {
+        match (self.postgres.tls, &self.postgres.ca_file) {
             (PostgresTlsMode::VerifyFull, None) => {
-                return invalid("postgres.ca_file", "is required for postgres.tls = \"verify-full\"");
+                invalid("postgres.ca_file", "is required for postgres.tls = \"verify-full\"")
             }
-            (PostgresTlsMode::Off, Some(_)) => {
-                return invalid("postgres.ca_file", "requires postgres.tls = \"verify-full\"");
-            }
-            (PostgresTlsMode::VerifyFull, Some(_)) | (PostgresTlsMode::Off, None) => {}
+            (PostgresTlsMode::Off, Some(_)) => invalid("postgres.ca_file", "requires postgres.tls = \"verify-full\""),
+            (PostgresTlsMode::VerifyFull, Some(_)) | (PostgresTlsMode::Off, None) => Ok(()),
         }
+    }
+
+    fn validate_cluster(&self) -> Result<(), ConfigError> {
+        let cluster = &self.cluster;
+        let internal = scheme(self.tls.is_some());
+
         if cluster.bootstrap != cluster.join.is_empty() {
             return invalid(
                 "cluster.join",
@@ -67,6 +101,7 @@ impl Config {
         if let Some(Err(error)) = cluster.restore_to.as_deref().map(RestoreTarget::parse) {
             return invalid("cluster.restore_to", &error.to_string());
         }
+
         if !(1..=limits::MAX_SHARDS).contains(&cluster.shards) {
             return invalid("cluster.shards", "must be 1 to 9999");
         }
@@ -76,29 +111,28 @@ impl Config {
         if !(1..=MAX_REPLICAS).contains(&cluster.replicas) {
             return invalid("cluster.replicas", "must be 1 to 5");
         }
-        if limits.deadline_ms > limits.deadline_ms_max {
-            return invalid("limits.deadline_ms", "must be at most limits.deadline_ms_max");
-        }
-        if cache.ttl_seconds > MAX_CACHE_TTL_SECONDS {
+
+        Ok(())
+    }
+
+    fn validate_cache(&self) -> Result<(), ConfigError> {
+        if self.cache.ttl_seconds > MAX_CACHE_TTL_SECONDS {
             return invalid("cache.ttl_seconds", "must be at most 86400 (one day)");
         }
-        if let Some(shared) = &cache.shared {
-            shared.validate().or_else(|(key, detail)| invalid(key, detail))?;
-            if cache.max_bytes == 0 {
-                return invalid(
-                    "cache.max_bytes",
-                    "0 disables all caching: set a positive size, or remove [cache.shared]",
-                );
-            }
+
+        let Some(shared) = &self.cache.shared else { return Ok(()) };
+        if let Err((key, detail)) = shared.validate() {
+            return invalid(key, detail);
         }
-        embedders.iter().try_for_each(|(name, embedder)| embedder.validate(name))?;
-        tracing.validate()?;
-        if !(0.0..=1.0).contains(&search.recheck_share) {
-            return invalid("search.recheck_share", "must be 0 to 1");
+        if self.cache.max_bytes == 0 {
+            return invalid("cache.max_bytes", "0 disables all caching: set a positive size, or remove [cache.shared]");
         }
-        if !FailoverTiming::VALID_TIMEOUTS_MS.contains(&failover.timeout_ms) {
-            return invalid("failover.timeout_ms", "must be 3000 to 60000");
-        }
+
+        Ok(())
+    }
+
+    fn validate_positive_settings(&self) -> Result<(), ConfigError> {
+        let Self { postgres, limits, import, cache, failover, moves, .. } = self;
         let positive_settings = [
             ("postgres.queue", postgres.queue),
             ("limits.body_bytes", limits.body_bytes),
@@ -115,13 +149,23 @@ impl Config {
             ("failover.nonce_interval_seconds", failover.nonce_interval_seconds as usize),
             ("moves.retry_delay_ms", moves.retry_delay_ms as usize),
         ];
-        // The upper bound prevents a panic from creating a semaphore with too many permits.
-        match positive_settings.into_iter().find(|(_, value)| *value == 0 || *value as u64 > 1 << 48) {
-            Some((key, 0)) => invalid(key, "must be at least 1"),
-            Some((key, _)) => invalid(key, "is too large (the maximum is 2^48)"),
-            None => Ok(()),
+
+        for (key, value) in positive_settings {
+            if value == 0 {
+                return invalid(key, "must be at least 1");
+            }
+            // The upper bound prevents a panic from creating a semaphore with too many permits.
+            if value as u64 > 1 << 48 {
+                return invalid(key, "is too large (the maximum is 2^48)");
+            }
         }
+
+        Ok(())
     }
+}
+
+fn invalid(key: &'static str, detail: &str) -> Result<(), ConfigError> {
+    Err(ConfigError::InvalidValue { key, detail: detail.to_owned() })
 }
 
 /// Checks that other machines can use a base URL: it needs the expected `scheme`, a host that is
@@ -131,11 +175,13 @@ fn validate_base_url(text: &str, scheme: &str, section: &str) -> Result<(), Stri
     let Ok(url) = text.parse::<http::Uri>() else {
         return Err(format!("{text:?} is not a valid URL; expected the form {scheme}://10.0.0.1:7750"));
     };
+
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
     let is_wildcard = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
     if host.is_empty() || is_wildcard || url.port_u16() == Some(0) {
         return Err(format!("other machines cannot connect to {text:?}; use a URL such as {scheme}://10.0.0.1:7750"));
     }
+
     match (url.scheme_str(), scheme) {
         (Some(actual), expected) if actual == expected => Ok(()),
         (_, "https") => Err(format!("[{section}] enables TLS: use https:// in {text:?}")),

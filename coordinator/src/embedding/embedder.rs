@@ -41,10 +41,12 @@ impl Embedder {
     pub(super) fn load(name: &str, settings: &EmbedderSettings, metrics: &Metrics) -> Result<Self, ConfigError> {
         let endpoint_name = name.to_owned();
         let endpoint_settings = settings.clone();
+        let endpoint = Reloadable::new(move || Endpoint::load(&endpoint_name, &endpoint_settings))?;
+
         Ok(Self {
             name: name.to_owned(),
             settings: settings.clone(),
-            endpoint: Reloadable::new(move || Endpoint::load(&endpoint_name, &endpoint_settings))?,
+            endpoint,
             document_permits: FairSemaphore::new(settings.document_concurrency()),
             query_permits: FairSemaphore::with_headroom(settings.query_concurrency()),
             metrics: metrics.clone(),
@@ -66,6 +68,7 @@ impl Embedder {
             let permit = self.query_permits.acquire().await;
             self.call(permit, &self.settings.query_prefix, &texts, collection, Some(deadline)).await
         };
+
         let mut vectors = before_deadline(Some(deadline), call).await?;
         Ok(vectors.pop().expect("a call returns one vector per text"))
     }
@@ -84,8 +87,10 @@ impl Embedder {
                 self.call(permit, &self.settings.document_prefix, batch, collection, deadline).await
             });
         }
+
         // A request queues only a few calls at a time, so that concurrent requests take turns.
-        before_deadline(deadline, stream::iter(calls).buffered(self.settings.document_concurrency()).try_concat()).await
+        let vectors = stream::iter(calls).buffered(self.settings.document_concurrency()).try_concat();
+        before_deadline(deadline, vectors).await
     }
 
     /// Embeds one batch within the embedder's timeout. Does not start a retry after `deadline`.
@@ -101,6 +106,7 @@ impl Embedder {
         let inputs: Arc<[String]> = texts.iter().map(|text| format!("{prefix}{text}")).collect();
         let call_deadline = Instant::now() + Duration::from_millis(self.settings.timeout_ms);
         let retry_deadline = deadline.map_or(call_deadline, |deadline| deadline.min(call_deadline));
+
         let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         let mut failures = 0;
         loop {
@@ -108,14 +114,17 @@ impl Embedder {
                 Ok(vectors) => return Ok(vectors),
                 Err(error) => error,
             };
+
             let Some(requested_delay) = error.min_retry_delay() else { return Err(error) };
             if !matches!(error, EmbedError::Unavailable { status: StatusCode::TOO_MANY_REQUESTS, .. }) {
                 failures += 1;
             }
+
             let delay = requested_delay.max(backoff.next_delay());
             if failures == MAX_FAILURES || delay >= retry_deadline.saturating_duration_since(Instant::now()) {
                 return Err(error);
             }
+
             tracing::debug!(embedder = self.name, error = error_chain(&error), "embedder call failed; will retry");
             sleep(delay).await;
         }
@@ -143,9 +152,12 @@ impl Embedder {
         let result = tokio::spawn(request.in_current_span()).await.unwrap_or(Err(EmbedError::Timeout));
         let result = result.and_then(|vectors| {
             let dimensions = collection.dimensions.unwrap_or_default();
-            let checked = vectors.iter().try_for_each(|vector| vectors::validate(vector, dimensions, collection));
-            checked.map(|()| vectors).map_err(EmbedError::InvalidResponse)
+            for vector in &vectors {
+                vectors::validate(vector, dimensions, collection).map_err(EmbedError::InvalidResponse)?;
+            }
+            Ok(vectors)
         });
+
         let name = self.name.as_str();
         let outcome = result.as_ref().map_or_else(EmbedError::outcome, |_| "ok");
         self.metrics.embedder_requests.with_label_values(&[name, outcome]).inc();
@@ -173,10 +185,12 @@ fn split_batches<'a>(mut texts: &'a [&'a str], max_texts: usize) -> Vec<&'a [&'a
             bytes += text.len();
             bytes <= MAX_CALL_BYTES
         });
+
         let (batch, rest) = texts.split_at(fitting.count().max(1));
         batches.push(batch);
         texts = rest;
     }
+
     batches
 }
 

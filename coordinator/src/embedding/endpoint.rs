@@ -55,13 +55,16 @@ impl Endpoint {
     /// Reads the API key and the CA certificates of the embedder `name`.
     pub(super) fn load(name: &str, settings: &EmbedderSettings) -> Result<Self, ConfigError> {
         let url = settings.parse_url(name)?;
-        let tls = (url.scheme_str() == Some("https")).then(|| settings.tls_config(name)).transpose()?;
+        let tls = if url.scheme_str() == Some("https") { Some(settings.tls_config(name)?) } else { None };
+
         let mut tcp = HttpConnector::new_with_resolver(DnsCache::default());
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let connector = MaybeTlsConnector::by_scheme(tcp, HttpsSettings { tls });
+        let client = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector);
+
         Ok(Self {
-            client: Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector),
+            client,
             url,
             api_key: settings.api_key(name)?,
             model: settings.model.clone(),
@@ -74,11 +77,13 @@ impl Endpoint {
     pub(super) async fn embed(&self, input: &[String]) -> Result<Vec<Vector>, EmbedError> {
         let body = EmbeddingsRequest { model: &self.model, input, dimensions: self.dimensions };
         let body = serde_json::to_vec(&body).expect("strings and numbers serialize to JSON");
+
         let mut request = Request::post(self.url.clone()).header(header::CONTENT_TYPE, "application/json");
         if let Some(key) = &self.api_key {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", key.expose_secret()));
         }
         let request = request.body(Full::from(body)).expect("`load` has validated the URL and the API key");
+
         let response = self.client.request(request).await;
         let (head, body) =
             response.map_err(|error| EmbedError::Connection(explain_tls_error(error.into())))?.into_parts();
@@ -89,10 +94,11 @@ impl Endpoint {
             }
             Err(error) => return Err(EmbedError::Connection(error)),
         };
-        if head.status.is_success() {
-            return parse_vectors(&body, input.len()).map_err(EmbedError::InvalidResponse);
+
+        if !head.status.is_success() {
+            return Err(self.status_error(head.status, &head.headers, &body));
         }
-        Err(self.status_error(head.status, &head.headers, &body))
+        parse_vectors(&body, input.len()).map_err(EmbedError::InvalidResponse)
     }
 
     fn status_error(&self, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> EmbedError {
@@ -114,9 +120,11 @@ impl Endpoint {
             Some(message) => message.to_owned(),
             None => String::from_utf8_lossy(body).into_owned(),
         };
+
         if let Some(key) = &self.api_key {
             message = message.replace(key.expose_secret(), "[API key]");
         }
+
         abbreviate_error(&message.trim(), MAX_MESSAGE_CHARS, 0)
     }
 }
@@ -136,10 +144,12 @@ fn parse_vectors(body: &[u8], count: usize) -> Result<Vec<Vector>, String> {
     if data.len() != count {
         return Err(format!("expected {count} vectors, got {}", data.len()));
     }
+
     data.sort_unstable_by_key(|item| item.index);
     if !data.iter().map(|item| item.index).eq(0..count) {
         return Err("the vectors' `index` fields do not match the texts".to_owned());
     }
+
     data.into_iter().map(|item| Vector::new(item.embedding).map_err(|error| error.to_string())).collect()
 }
 

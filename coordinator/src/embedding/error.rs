@@ -59,6 +59,7 @@ impl EmbedError {
     /// Converts the failure of the embedder `name`. Only a 4xx problem quotes the endpoint.
     pub(super) fn into_request_error(self, name: &str) -> RequestError {
         const SEE_LOG: &str = "search the log for the request ID";
+
         let (code, failure) = match &self {
             Self::NotConfigured => (
                 ProblemCode::EmbedderUnavailable,
@@ -88,6 +89,7 @@ impl EmbedError {
                 ),
             ),
         };
+
         RequestError::Embedding { code, detail: format!("embedder {name} {failure}"), cause: Box::new(self) }
     }
 }

@@ -49,6 +49,7 @@ impl Embedders {
         for (name, settings) in sections {
             by_name.insert(name.clone(), Embedder::load(name, settings, metrics)?);
         }
+
         let query_cache = Cache::builder()
             .max_capacity(QUERY_CACHE_BYTES)
             .weigher(|_: &[u8; 32], vector: &Vector| {
@@ -56,6 +57,7 @@ impl Embedders {
             })
             .time_to_live(QUERY_CACHE_TTL)
             .build();
+
         Ok(Self { by_name, query_cache, metrics: metrics.clone() })
     }
 
@@ -74,6 +76,7 @@ impl Embedders {
         if self.by_name.contains_key(name) {
             return Ok(());
         }
+
         let names: Vec<&str> = self.by_name.keys().map(String::as_str).collect();
         let advice = if names.is_empty() {
             "add an [embedders.NAME] section to the coordinators' configuration".to_owned()
@@ -98,13 +101,15 @@ impl Embedders {
     ) -> Result<Vector, RequestError> {
         let (name, embedder) = self.embedder_of(scope)?;
         let key = query_cache_key(scope, name, text);
-        let settings = &scope.collection.settings;
         if let Some(vector) = self.query_cache.get(&key) {
             self.count_texts(name, "cached_query", 1);
             return Ok(vector);
         }
-        let vector = Box::pin(embedder.embed_query(text, settings, deadline)).instrument(traces::phase("embed")).await;
+
+        let embedding = Box::pin(embedder.embed_query(text, &scope.collection.settings, deadline));
+        let vector = embedding.instrument(traces::phase("embed")).await;
         let vector = vector.map_err(|error| error.into_request_error(name))?;
+
         self.count_texts(name, "query", 1);
         self.query_cache.insert(key, vector.clone());
         Ok(vector)
@@ -126,6 +131,7 @@ impl Embedders {
         let embedding = Box::pin(embedder.embed_documents(texts, &scope.collection.settings, deadline));
         let vectors = embedding.instrument(traces::phase("embed")).await;
         let vectors = vectors.map_err(|error| error.into_request_error(name))?;
+
         self.count_texts(name, "document", vectors.len());
         Ok(vectors)
     }
@@ -135,6 +141,7 @@ impl Embedders {
         let Some(name) = scope.collection.settings.embedder.as_deref() else {
             return Err(RequestError::invalid("/text", "the collection has no embedder; set one, or send a vector"));
         };
+
         let embedder = self.by_name.get(name).ok_or_else(|| EmbedError::NotConfigured.into_request_error(name))?;
         Ok((name, embedder))
     }
@@ -151,5 +158,7 @@ fn query_cache_key(scope: &CollectionScope, embedder: &str, text: &str) -> [u8; 
     let settings = &scope.collection.settings;
     let namespaces = scope.grant.namespaces();
     let parts = (embedder, settings.dimensions, settings.metric, settings.vector_type, namespaces, text);
-    Sha256::digest(serde_json::to_vec(&parts).expect("the parts contain no maps, so they serialize to JSON")).into()
+
+    let json = serde_json::to_vec(&parts).expect("the parts contain no maps, so they serialize to JSON");
+    Sha256::digest(json).into()
 }

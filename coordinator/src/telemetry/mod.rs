@@ -186,43 +186,23 @@ impl Metrics {
     /// Creates and registers all metrics.
     pub fn new() -> Self {
         let registry = Registry::new();
+
         let histogram = |name: &str, help: &str, labels: &[&str]| {
             let opts = HistogramOpts::new(name, help).buckets(LATENCY_BUCKETS_SECONDS.to_vec());
-            let metric = HistogramVec::new(opts, labels).expect("constant names and labels are valid");
-            registry.register(Box::new(metric.clone())).expect("every name is registered once");
-            metric
+            register(&registry, HistogramVec::new(opts, labels))
         };
         let counter = |name: &str, help: &str, labels: &[&str]| {
-            let metric =
-                IntCounterVec::new(Opts::new(name, help), labels).expect("constant names and labels are valid");
-            registry.register(Box::new(metric.clone())).expect("every name is registered once");
-            metric
+            register(&registry, IntCounterVec::new(Opts::new(name, help), labels))
         };
         let gauge = |name: &str, help: &str, labels: &[&str]| {
-            let metric = IntGaugeVec::new(Opts::new(name, help), labels).expect("constant names and labels are valid");
-            registry.register(Box::new(metric.clone())).expect("every name is registered once");
-            metric
+            register(&registry, IntGaugeVec::new(Opts::new(name, help), labels))
         };
-        let real_gauge = |name: &str, help: &str, labels: &[&str]| {
-            let metric = GaugeVec::new(Opts::new(name, help), labels).expect("constant names and labels are valid");
-            registry.register(Box::new(metric.clone())).expect("every name is registered once");
-            metric
-        };
-        let plain_counter = |name: &str, help: &str| {
-            let metric = IntCounter::new(name, help).expect("constant names are valid");
-            registry.register(Box::new(metric.clone())).expect("every name is registered once");
-            metric
-        };
-        let real_counter = |name: &str, help: &str| {
-            let metric = Counter::new(name, help).expect("constant names are valid");
-            registry.register(Box::new(metric.clone())).expect("every name is registered once");
-            metric
-        };
-        let plain_gauge = |name: &str, help: &str| {
-            let metric = IntGauge::new(name, help).expect("constant names are valid");
-            registry.register(Box::new(metric.clone())).expect("every name is registered once");
-            metric
-        };
+        let real_gauge =
+            |name: &str, help: &str, labels: &[&str]| register(&registry, GaugeVec::new(Opts::new(name, help), labels));
+        let plain_counter = |name: &str, help: &str| register(&registry, IntCounter::new(name, help));
+        let real_counter = |name: &str, help: &str| register(&registry, Counter::new(name, help));
+        let plain_gauge = |name: &str, help: &str| register(&registry, IntGauge::new(name, help));
+
         Self {
             search_seconds: histogram(names::SEARCH_SECONDS, "Search latency.", &["scope"]),
             search_results: counter(names::SEARCH_RESULTS, "Hits returned by searches.", &["scope"]),
@@ -340,15 +320,24 @@ impl Metrics {
 
     /// Returns all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
-        self.cpu_seconds.inc_by((process::cpu_seconds() - self.cpu_seconds.get()).max(0.0));
+        let uncounted_cpu_seconds = process::cpu_seconds() - self.cpu_seconds.get();
+        self.cpu_seconds.inc_by(uncounted_cpu_seconds.max(0.0));
         self.resident_bytes.set(process::resident_bytes().unwrap_or_default() as i64);
         self.open_fds.set(process::open_fds().unwrap_or_default() as i64);
+
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&self.registry.gather(), &mut text) {
             tracing::error!(error = error_chain(&error), "failed to encode the metrics");
         }
         String::from_utf8(text).unwrap_or_default()
     }
+}
+
+/// Adds a newly created metric to `registry` and returns it.
+fn register<M: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<M>) -> M {
+    let metric = metric.expect("constant names and labels are valid");
+    registry.register(Box::new(metric.clone())).expect("every name is registered once");
+    metric
 }
 
 /// Removes the series of `metric` whose value of `label` is not retained.

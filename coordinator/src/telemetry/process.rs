@@ -10,13 +10,15 @@ pub(super) fn cpu_seconds() -> f64 {
 
 /// Returns the resident set size in bytes, or `None` if `/proc` is unavailable.
 pub(super) fn resident_bytes() -> Option<u64> {
-    parse_resident_bytes(&std::fs::read_to_string("/proc/self/status").ok()?)
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    parse_resident_bytes(&status)
 }
 
 /// Returns the number of open file descriptors, or `None` if `/proc` is unavailable.
 pub(super) fn open_fds() -> Option<u64> {
+    let entries = std::fs::read_dir("/proc/self/fd").ok()?;
     // Exclude the descriptor that reads the directory.
-    Some(std::fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1) as u64)
+    Some(entries.count().saturating_sub(1) as u64)
 }
 
 fn parse_resident_bytes(status: &str) -> Option<u64> {

@@ -34,13 +34,18 @@ pub(super) struct CollectorClient {
 impl CollectorClient {
     /// Reads the CA certificates if `url` is an `https` URL. Must run in a Tokio runtime.
     pub(super) fn new(settings: &TracingSettings, url: &Uri) -> Result<Self, ConfigError> {
-        let roots = settings.ca_file.clone().map_or(TrustRoots::System, TrustRoots::File);
-        let roots = (url.scheme_str() == Some("https")).then(|| roots.read("tracing.ca_file")).transpose()?;
-        let tls = roots.map(|roots| Arc::new(client_config(roots, None)));
+        let tls = if url.scheme_str() == Some("https") {
+            let roots = settings.ca_file.clone().map_or(TrustRoots::System, TrustRoots::File);
+            Some(Arc::new(client_config(roots.read("tracing.ca_file")?, None)))
+        } else {
+            None
+        };
+
         let mut tcp = HttpConnector::new_with_resolver(DnsCache::default());
         tcp.set_nodelay(true);
         let connector = MaybeTlsConnector::by_scheme(tcp, HttpsSettings { tls });
         let client = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector);
+
         Ok(Self { client, runtime: Handle::current(), warned_at: Mutex::default() })
     }
 
@@ -59,6 +64,7 @@ impl HttpClient for CollectorClient {
         let client = self.client.clone();
         let sending = async move { tokio::time::timeout(EXPORT_TIMEOUT, send(client, request)).await? };
         let result = self.runtime.spawn(sending).await?;
+
         match &result {
             Ok(response) if response.status().is_success() => {}
             // The body is not logged, because it may quote the credentials.
@@ -72,5 +78,6 @@ impl HttpClient for CollectorClient {
 async fn send(client: PooledClient, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
     let response = client.request(request.map(Full::new)).await;
     let (head, body) = response.map_err(|error| explain_tls_error(error.into()))?.into_parts();
-    Ok(Response::from_parts(head, Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes()))
+    let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
+    Ok(Response::from_parts(head, body.to_bytes()))
 }

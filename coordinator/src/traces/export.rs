@@ -44,6 +44,7 @@ impl TraceExporter {
             logging::init(log_filter);
             return Ok(Self(None));
         };
+
         let provider = build_provider(settings, &url)?;
         let spans = tracing_opentelemetry::layer()
             .with_tracer(provider.tracer("atoll"))
@@ -53,6 +54,7 @@ impl TraceExporter {
             .with_tracked_inactivity(false)
             .with_filter(filter_fn(|metadata| metadata.is_span() && metadata.target() == TARGET));
         let _ = tracing_subscriber::registry().with(logging::layer().with_filter(log_filter)).with(spans).try_init();
+
         tracing::info!(collector = url.host(), sample_ratio = settings.sample_ratio, "exporting traces");
         Ok(Self(Some(provider)))
     }
@@ -81,8 +83,10 @@ pub(super) fn join_trace(span: &Span, headers: &HeaderMap) -> Option<String> {
     if span.is_disabled() {
         return None;
     }
+
     let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(headers));
     span.set_parent(parent).ok()?;
+
     let context = span.context();
     let started = context.span();
     started.span_context().is_sampled().then(|| started.span_context().trace_id().to_string())
@@ -99,6 +103,7 @@ fn build_provider(settings: &TracingSettings, url: &Uri) -> Result<SdkTracerProv
             key: "tracing",
             detail: format!("{error}; check the OTEL_EXPORTER_OTLP_* variables"),
         })?;
+
     let sampler = Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(settings.sample_ratio)));
     let builder = SdkTracerProvider::builder().with_batch_exporter(exporter);
     Ok(builder.with_sampler(sampler).with_resource(resource()).build())

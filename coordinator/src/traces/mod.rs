@@ -46,6 +46,7 @@ impl ServerSpan {
         if cfg!(not(feature = "otlp")) || !route.starts_with("/v1/") {
             return untraced();
         }
+
         // These are the names that OpenTelemetry's semantic conventions give to unknown methods.
         let (name_prefix, method) = if method == "other" { ("HTTP", "_OTHER") } else { (method, method) };
         let span = info_span!(
@@ -60,7 +61,9 @@ impl ServerSpan {
             error.type = Empty,
             atoll.request_id = request_id,
         );
-        export::join_trace(&span, headers).map_or_else(untraced, |id| Self { span, trace_id: Some(id) })
+
+        let Some(trace_id) = export::join_trace(&span, headers) else { return untraced() };
+        Self { span, trace_id: Some(trace_id) }
     }
 
     /// Ends the span. Only a 5xx status marks it as failed.
@@ -98,12 +101,14 @@ impl WorkerSpan {
         if !export::is_traced() {
             return Self(Span::none());
         }
+
         let WorkerCall { service, operation, worker, group, collection } = call;
         let (name_prefix, database) = match service {
             WorkerService::Postgres => ("postgres", Some("postgresql")),
             WorkerService::Agent => ("agent", None),
         };
         let shards = shards.map(|shard| shard.0.to_string()).collect::<Vec<_>>().join(",");
+
         Self(info_span!(
             target: TARGET,
             "worker",
