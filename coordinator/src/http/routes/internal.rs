@@ -9,7 +9,7 @@ use crate::control::failover::RELAY_PATH;
 use crate::control::recovery::{self, RecoverCatalogError};
 use crate::control::{failover, wal_positions};
 use crate::http::middleware::{audit, handle_internal};
-use crate::http::problem::{ApiError, rejection_problem};
+use crate::http::problem::{ApiError, ApiResult, rejection_problem};
 use crate::raft::{
     APPEND_PATH, CatalogNode, ForwardedCommand, HEALTH_PATH, PROPOSE_PATH, PeerHealth, REMOVE_PATH,
     RemoveCoordinatorRequest, RequestOrigin, SNAPSHOT_PATH, VOTE_PATH,
@@ -28,6 +28,7 @@ use atoll_proto::internal::catalog_copy::{CopyStatus, RECOVER_CATALOG_PATH};
 use atoll_proto::internal::catalog_history::CatalogPosition;
 use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, READY_PATH};
 use atoll_proto::internal::restore::{RESTORE_PATH, RestoreReport};
+use atoll_proto::{GroupId, WorkerId};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, Request, State};
@@ -92,17 +93,19 @@ pub fn startup_router(restore: RestoreDriver, secret: ClusterSecret) -> Router {
     super::starting::startup_router(restore).merge(reports)
 }
 
-type HandlerResult = crate::http::problem::ApiResult<Response>;
+type HandlerResult = ApiResult<Response>;
 
 async fn require_secret(State(secret): State<ClusterSecret>, request: Request, next: Next) -> Response {
     let authorization = request.headers().get(header::AUTHORIZATION);
     if authorization.is_some_and(|presented| secret.accepts_header(presented.as_bytes())) {
         return next.run(request).await;
     }
+
     if request.uri().path() == RECOVER_KEY_PATH {
         audit::log_request(request.method(), RECOVER_KEY_PATH, "none", StatusCode::UNAUTHORIZED);
     }
-    ApiError::from(Problem::new(ProblemCode::Unauthenticated, "the cluster secret is missing or wrong")).into_response()
+    let problem = Problem::new(ProblemCode::Unauthenticated, "the cluster secret is missing or wrong");
+    ApiError::from(problem).into_response()
 }
 
 async fn no_such_route() -> ApiError {
@@ -123,34 +126,33 @@ async fn snapshot(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
 
 async fn propose(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
     let forwarded: ForwardedCommand = parse_json(&body)?;
-    Ok(json_response(to_json(&node.propose_forwarded(forwarded).await?)))
+    let committed = node.propose_forwarded(forwarded).await?;
+    Ok(json_response(to_json(&committed)))
 }
 
 async fn join(State(node): State<CatalogNode>, headers: HeaderMap, body: Bytes) -> HandlerResult {
     let request: JoinRequest = parse_json(&body)?;
-    Ok(json_response(to_json(
-        &node.join(request, request_origin(&headers), Instant::now() + MEMBERSHIP_TIMEOUT).await?,
-    )))
+    let joined = node.join(request, request_origin(&headers), Instant::now() + MEMBERSHIP_TIMEOUT).await?;
+    Ok(json_response(to_json(&joined)))
 }
 
 /// Adds a joined coordinator, whose Raft is now listening, to the Raft membership.
 async fn ready(State(node): State<CatalogNode>, headers: HeaderMap, body: Bytes) -> HandlerResult {
     let JoinReady { id } = parse_json(&body)?;
-    Ok(json_response(to_json(
-        &node.add_coordinator(id, request_origin(&headers), Instant::now() + MEMBERSHIP_TIMEOUT).await?,
-    )))
+    node.add_coordinator(id, request_origin(&headers), Instant::now() + MEMBERSHIP_TIMEOUT).await?;
+    Ok(json_response(to_json(&())))
 }
 
 async fn remove(State(node): State<CatalogNode>, headers: HeaderMap, body: Bytes) -> HandlerResult {
     let RemoveCoordinatorRequest { id } = parse_json(&body)?;
-    Ok(json_response(to_json(
-        &node.remove_coordinator(id, request_origin(&headers), Instant::now() + MEMBERSHIP_TIMEOUT).await?,
-    )))
+    node.remove_coordinator(id, request_origin(&headers), Instant::now() + MEMBERSHIP_TIMEOUT).await?;
+    Ok(json_response(to_json(&())))
 }
 
 /// Forwards a replication state update to an agent. Returns its report, or `null` on failure.
 async fn relay(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
-    Ok(json_response(to_json(&failover::relay_update(&node, &parse_json(&body)?).await)))
+    let report = failover::relay_update(&node, &parse_json(&body)?).await;
+    Ok(json_response(to_json(&report)))
 }
 
 /// Creates an admin key on the authority of the cluster secret. Every attempt is audited, because
@@ -163,10 +165,12 @@ async fn recover_key(State(node): State<CatalogNode>, body: Bytes) -> HandlerRes
             Ok(registration) => keys::recover(&node, registration, Instant::now() + RECOVER_KEY_TIMEOUT).await,
             Err(error) => Err(error),
         };
+
         let status = result.as_ref().map_or_else(|error| error.status(), Response::status);
         audit::log_request(&Method::POST, RECOVER_KEY_PATH, "the cluster secret", status);
         result
     });
+
     recovering.await.expect("the recovery task neither panics nor is cancelled")
 }
 
@@ -196,8 +200,10 @@ async fn restore_instruction(State(node): State<CatalogNode>, body: Bytes) -> Ha
     if !node.has_caught_up() {
         return Err(Problem::new(ProblemCode::NoLeader, "the catalog has not caught up with the leader yet").into());
     }
+
     let instruction = node.routing_table().catalog.restore_instruction(&report);
-    Ok(json_response(to_json(&instruction.ok_or(CommandRejection::NotInitialized)?)))
+    let instruction = instruction.ok_or(CommandRejection::NotInitialized)?;
+    Ok(json_response(to_json(&instruction)))
 }
 
 /// Registers an agent's worker in the catalog, and returns its IDs and its group's desired state.
@@ -211,6 +217,7 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
     reject_other_cluster(&node.routing_table().catalog, cluster_id)?;
     reject_newer_copy(&node, stored_catalog).await?;
     reject_duplicate_worker(&node.routing_table().catalog, &worker)?;
+
     // Agents register every few seconds, so avoid a Raft log entry if the local catalog shows that
     // the registration changes nothing or is rejected. If that catalog is stale, a later
     // registration corrects the result.
@@ -222,23 +229,10 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
             return Err(rejection_problem(&rejection).into());
         }
         RegistrationEffect::Rejected(_) | RegistrationEffect::Update { .. } | RegistrationEffect::Admit => {
-            reject_cloned_worker(&node, &worker).await?;
-            reject_taken_address(&node, &worker).await?;
-            let name = worker.name.clone();
-            let command = CatalogCommand::RegisterWorker(worker);
-            let proposed = node.propose(command, Instant::now() + REGISTER_TIMEOUT).await?;
-            if let CommandOutcome::Rejected(rejection) = &proposed.outcome {
-                return Err(rejection_problem(rejection).into());
-            }
-            let routing = node.routing_table();
-            let Some((worker, existing)) = routing.catalog.worker(&name) else {
-                let detail = "the worker is registered, but the change has not reached this coordinator yet";
-                return Err(Problem::new(ProblemCode::WriteOutcomeUnknown, detail).into());
-            };
-            tracing::info!(worker = %name, id = %worker, group = %existing.group, "worker registered");
-            (worker, existing.group)
+            commit_registration(&node, worker).await?
         }
     };
+
     if let Some(report) = wal {
         wal_positions::record(&node, group, report);
     }
@@ -258,11 +252,34 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
     let cluster_id = desired.cluster_id.clone();
     let stanza =
         as_primary.map(|found| Stanza { cluster_id: cluster_id.clone(), group, group_name: found.name.clone() });
-    Ok(json_response(to_json(&RegistrationResponse { cluster_id, worker: worker_id, group, desired, stanza })))
+    let response = RegistrationResponse { cluster_id, worker: worker_id, group, desired, stanza };
+    Ok(json_response(to_json(&response)))
+}
+
+/// Records a new or changed registration in the catalog, and returns the worker's ID and group.
+async fn commit_registration(node: &CatalogNode, registration: WorkerRegistration) -> ApiResult<(WorkerId, GroupId)> {
+    reject_cloned_worker(node, &registration).await?;
+    reject_taken_address(node, &registration).await?;
+
+    let name = registration.name.clone();
+    let command = CatalogCommand::RegisterWorker(registration);
+    let proposed = node.propose(command, Instant::now() + REGISTER_TIMEOUT).await?;
+    if let CommandOutcome::Rejected(rejection) = &proposed.outcome {
+        return Err(rejection_problem(rejection).into());
+    }
+
+    let routing = node.routing_table();
+    let Some((id, worker)) = routing.catalog.worker(&name) else {
+        let detail = "the worker is registered, but the change has not reached this coordinator yet";
+        return Err(Problem::new(ProblemCode::WriteOutcomeUnknown, detail).into());
+    };
+
+    tracing::info!(worker = %name, %id, group = %worker.group, "worker registered");
+    Ok((id, worker.group))
 }
 
 /// Rejects an agent of another cluster, which would be assigned shards and not serve them.
-fn reject_other_cluster(catalog: &Catalog, theirs: Option<String>) -> crate::http::problem::ApiResult<()> {
+fn reject_other_cluster(catalog: &Catalog, theirs: Option<String>) -> ApiResult<()> {
     let Some(theirs) = theirs else { return Ok(()) };
     let ours = catalog.cluster_id().ok_or(CommandRejection::NotInitialized)?;
     if theirs == ours {
@@ -278,7 +295,7 @@ fn reject_other_cluster(catalog: &Catalog, theirs: Option<String>) -> crate::htt
 
 /// Rejects an agent whose copy of the catalog has a change that the local catalog lacks. Either this
 /// coordinator lags, or the catalog has gone back in time and must not admit the worker a second time.
-async fn reject_newer_copy(node: &CatalogNode, stored: Option<CatalogPosition>) -> crate::http::problem::ApiResult<()> {
+async fn reject_newer_copy(node: &CatalogNode, stored: Option<CatalogPosition>) -> ApiResult<()> {
     let Some(stored) = stored else { return Ok(()) };
 
     let mut routing_watch = node.watch_routing();
@@ -292,15 +309,10 @@ async fn reject_newer_copy(node: &CatalogNode, stored: Option<CatalogPosition>) 
 }
 
 /// Rejects an agent that would register an existing worker's data under a second name.
-fn reject_duplicate_worker(
-    catalog: &Catalog,
-    registration: &WorkerRegistration,
-) -> crate::http::problem::ApiResult<()> {
-    let Some(existing) =
-        catalog.find_renamed_worker(registration).or_else(|| catalog.find_worker_on_database(registration))
-    else {
-        return Ok(());
-    };
+fn reject_duplicate_worker(catalog: &Catalog, registration: &WorkerRegistration) -> ApiResult<()> {
+    let existing = catalog.find_renamed_worker(registration).or_else(|| catalog.find_worker_on_database(registration));
+    let Some(existing) = existing else { return Ok(()) };
+
     let detail = format!(
         "this agent's data belongs to worker {}, not {}: if the worker was renamed, restore its name; to \
          add a new worker, start the agent with an empty data directory under a different name (for an \
@@ -313,25 +325,25 @@ fn reject_duplicate_worker(
 /// Rejects a clone of a worker's data directory, such as a snapshot started on another host, while
 /// the original still responds at its registered address. Otherwise writes would go to whichever
 /// agent registered last.
-async fn reject_cloned_worker(
-    node: &CatalogNode,
-    registration: &WorkerRegistration,
-) -> crate::http::problem::ApiResult<()> {
+async fn reject_cloned_worker(node: &CatalogNode, registration: &WorkerRegistration) -> ApiResult<()> {
     let routing = node.routing_table();
     let Some((id, existing)) = routing.catalog.worker(&registration.name) else { return Ok(()) };
     if existing.uid != registration.uid || existing.agent_url == registration.agent_url {
         return Ok(());
     }
+
     let agents = AgentClient::new(node.client().clone());
     let Ok(existing_status) = agents.status(&existing.agent_url, Instant::now() + AGENT_PROBE_TIMEOUT).await else {
         return Ok(());
     };
     let new_status = agents.status(&registration.agent_url, Instant::now() + AGENT_PROBE_TIMEOUT).await;
+
     // Both addresses may lead to the same agent.
     let is_same_agent = new_status.is_ok_and(|new_status| new_status.instance_id == existing_status.instance_id);
     if existing_status.worker != Some(id) || is_same_agent {
         return Ok(());
     }
+
     let detail =
         format!("worker {} is still running at {}: stop one of the two agents", existing.name, existing.agent_url);
     Err(Problem::new(ProblemCode::AlreadyExists, detail).into())
@@ -340,20 +352,20 @@ async fn reject_cloned_worker(
 /// Rejects a new worker that advertises the PostgreSQL address of a running worker, because its
 /// reads and writes would go to the wrong server. Registered workers are exempt, since two of them
 /// may swap addresses.
-async fn reject_taken_address(
-    node: &CatalogNode,
-    registration: &WorkerRegistration,
-) -> crate::http::problem::ApiResult<()> {
+async fn reject_taken_address(node: &CatalogNode, registration: &WorkerRegistration) -> ApiResult<()> {
     let routing = node.routing_table();
-    let is_new = routing.catalog.worker(&registration.name).is_none();
+    if routing.catalog.worker(&registration.name).is_some() {
+        return Ok(());
+    }
+
     let agents = AgentClient::new(node.client().clone());
-    for (id, existing) in
-        routing.catalog.workers.iter().filter(|(_, existing)| is_new && existing.postgres == registration.postgres)
-    {
-        let existing_status = agents.status(&existing.agent_url, Instant::now() + AGENT_PROBE_TIMEOUT).await;
-        if existing_status
-            .is_ok_and(|existing_status| existing_status.worker == Some(*id) && existing_status.postgres_up)
-        {
+    for (id, existing) in &routing.catalog.workers {
+        if existing.postgres != registration.postgres {
+            continue;
+        }
+
+        let status = agents.status(&existing.agent_url, Instant::now() + AGENT_PROBE_TIMEOUT).await;
+        if status.is_ok_and(|status| status.worker == Some(*id) && status.postgres_up) {
             let PostgresAddress { host, port, .. } = &registration.postgres;
             let detail = format!(
                 "{host}:{port} is the PostgreSQL address of worker {}: set postgres.advertise_host to the \
@@ -363,6 +375,7 @@ async fn reject_taken_address(
             return Err(Problem::new(ProblemCode::AlreadyExists, detail).into());
         }
     }
+
     Ok(())
 }
 
@@ -370,7 +383,7 @@ fn request_origin(headers: &HeaderMap) -> RequestOrigin {
     if headers.contains_key(FORWARDED_HEADER) { RequestOrigin::Forwarded } else { RequestOrigin::Direct }
 }
 
-fn parse_json<T: DeserializeOwned>(body: &[u8]) -> crate::http::problem::ApiResult<T> {
+fn parse_json<T: DeserializeOwned>(body: &[u8]) -> ApiResult<T> {
     serde_json::from_slice(body).map_err(|error| Problem::new(ProblemCode::MalformedJson, error.to_string()).into())
 }
 

@@ -3,6 +3,7 @@
 
 use crate::http::extract::json::Json;
 use crate::http::state::AppState;
+use crate::telemetry::Metrics;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::diagnostics::{GroupHealth, diagnose};
 use atoll_proto::GroupId;
@@ -40,6 +41,7 @@ pub(crate) async fn readyz(State(app): State<AppState>) -> Response {
     if reasons.is_empty() {
         reasons = unusable_primaries(&app);
     }
+
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, Json(ReadinessResponse { ready: reasons.is_empty(), reasons })).into_response()
 }
@@ -62,16 +64,18 @@ fn not_ready_reasons(app: &AppState) -> Vec<String> {
     if app.shutting_down.load(Ordering::Relaxed) {
         return vec!["the coordinator is shutting down".to_owned()];
     }
-    let mut reasons = Vec::new();
     let Some(cluster) = &routing.catalog.cluster else {
         return vec!["the catalog is not loaded yet".to_owned()];
     };
+
+    let mut reasons = Vec::new();
     if routing.catalog.is_restoring() {
         reasons.push(format!("the restore waits for {}", routing.catalog.restore_waits_for().join(", ")));
     } else if !routing.is_placed() {
         let registered = routing.catalog.full_groups().count();
         reasons.push(format!("{registered} of {} groups have registered", cluster.initial_groups));
     }
+
     if !app.node.has_caught_up() {
         reasons.push("the catalog has not caught up with the leader yet".to_owned());
     }
@@ -79,16 +83,20 @@ fn not_ready_reasons(app: &AppState) -> Vec<String> {
         reasons.push("the disk is stalled, so the catalog may be outdated".to_owned());
     }
     let status = app.node.comparison().status();
-    reasons.extend(status.problem().map(|problem| format!("{problem}; {}", status.remedy())));
+    if let Some(problem) = status.problem() {
+        reasons.push(format!("{problem}; {}", status.remedy()));
+    }
+
     let unreachable = app.findings.partitioned_workers();
     for group in routing.catalog.groups.values() {
+        let name = &group.name;
         if unreachable.contains(&group.primary) {
-            reasons
-                .push(format!("other coordinators can reach the primary of group {}, but this one cannot", group.name));
+            reasons.push(format!("other coordinators can reach the primary of group {name}, but this one cannot"));
         } else if !group.members.iter().any(|member| app.status_cache.was_up_recently(*member)) {
-            reasons.push(format!("no worker of group {} is responding", group.name));
+            reasons.push(format!("no worker of group {name} is responding"));
         }
     }
+
     reasons
 }
 
@@ -113,7 +121,66 @@ async fn metrics(State(app): State<AppState>) -> Response {
 /// gauges are reset and refilled.
 fn scrape(app: &AppState) -> String {
     let metrics = &app.metrics;
-    // Reset the labeled gauges, so that removed workers and groups disappear.
+    reset_labeled_gauges(metrics);
+    set_pool_gauges(app);
+
+    let routing = app.node.routing_table();
+    let mut shard_bytes_by_group: BTreeMap<GroupId, Vec<[Option<u64>; 2]>> = BTreeMap::new();
+    for route in routing.shards() {
+        let size = app.status_cache.shard_size(&routing.catalog, route.shard);
+        let movable =
+            routing.catalog.movable_shard_size(|collection| app.status_cache.size(Some(route.shard), collection));
+        let bytes = [size, movable].map(|measured| measured.map(|size| size.bytes));
+        shard_bytes_by_group.entry(route.group).or_default().push(bytes);
+
+        let Some(size) = size else { continue };
+        let shard = route.shard.to_string();
+        metrics.shard_rows.with_label_values(&[shard.as_str()]).set(size.rows as i64);
+        metrics.shard_bytes.with_label_values(&[shard.as_str()]).set(size.bytes as i64);
+    }
+
+    let snapshot = app.findings.cluster_health();
+    for (id, group) in &routing.catalog.groups {
+        let shards = shard_bytes_by_group.remove(id).unwrap_or_default();
+        set_group_gauges(app, &routing.catalog, group, &shards);
+        if let Some(health) = snapshot.replicated_groups.iter().find(|health| health.name == group.name.as_str()) {
+            set_replication_gauges(app, &routing.catalog, group, health);
+        }
+    }
+
+    for (id, worker) in &routing.catalog.workers {
+        metrics.worker_up.with_label_values(&[worker.name.as_str()]).set(i64::from(app.status_cache.is_up(*id)));
+    }
+    for (collection, profile, recall) in app.recall.unfiltered_estimates(&routing) {
+        metrics.recall_estimate.with_label_values(&[collection.as_str(), profile.as_str()]).set(recall);
+    }
+
+    metrics.retain_collections(|name| {
+        routing.catalog.collections.values().any(|collection| collection.name.as_str() == name)
+    });
+    metrics.retain_shards(|shard| routing.catalog.placements.contains_key(&shard));
+
+    for finding in diagnose(&snapshot) {
+        let code = finding.code.to_string();
+        let severity = finding.severity.to_string();
+        metrics.findings.with_label_values(&[code.as_str(), severity.as_str()]).inc();
+    }
+
+    let moves = routing.catalog.moves.values().filter(|job| !job.phase.is_terminal());
+    metrics.moves_active.set(moves.count() as i64);
+    metrics.cache_bytes.set(app.searcher.cache_bytes() as i64);
+    metrics.catalog_version.set(routing.version.0 as i64);
+    metrics.leader.set(i64::from(app.node.is_effective_leader()));
+    if let Some(disk) = app.findings.disk_space() {
+        metrics.disk_bytes.set(disk.bytes as i64);
+        metrics.disk_free_bytes.set(disk.free_bytes as i64);
+    }
+
+    metrics.render()
+}
+
+/// Removes the series of the labeled gauges, so that removed workers and groups disappear.
+fn reset_labeled_gauges(metrics: &Metrics) {
     for gauge in [
         &metrics.connections_active,
         &metrics.connections_idle,
@@ -135,6 +202,10 @@ fn scrape(app: &AppState) -> String {
     }
     metrics.lag_seconds.reset();
     metrics.recall_estimate.reset();
+}
+
+fn set_pool_gauges(app: &AppState) {
+    let metrics = &app.metrics;
     for gauge in app.pools.gauges() {
         let labels = [gauge.worker.as_str()];
         metrics.connections_active.with_label_values(&labels).set(gauge.active as i64);
@@ -142,53 +213,6 @@ fn scrape(app: &AppState) -> String {
         metrics.connections_max.with_label_values(&labels).set(gauge.max as i64);
         metrics.connections_waiting.with_label_values(&labels).set(gauge.waiting as i64);
     }
-    let routing = app.node.routing_table();
-    let mut shard_bytes_by_group: BTreeMap<GroupId, Vec<[Option<u64>; 2]>> = BTreeMap::new();
-    for route in routing.shards() {
-        let size = app.status_cache.shard_size(&routing.catalog, route.shard);
-        let movable =
-            routing.catalog.movable_shard_size(|collection| app.status_cache.size(Some(route.shard), collection));
-        shard_bytes_by_group
-            .entry(route.group)
-            .or_default()
-            .push([size, movable].map(|measured| measured.map(|size| size.bytes)));
-        let Some(size) = size else { continue };
-        let shard = route.shard.to_string();
-        metrics.shard_rows.with_label_values(&[shard.as_str()]).set(size.rows as i64);
-        metrics.shard_bytes.with_label_values(&[shard.as_str()]).set(size.bytes as i64);
-    }
-    let snapshot = app.findings.cluster_health();
-    for (id, group) in &routing.catalog.groups {
-        set_group_gauges(app, &routing.catalog, group, &shard_bytes_by_group.remove(id).unwrap_or_default());
-        if let Some(health) = snapshot.replicated_groups.iter().find(|health| health.name == group.name.as_str()) {
-            set_replication_gauges(app, &routing.catalog, group, health);
-        }
-    }
-    for (id, worker) in &routing.catalog.workers {
-        metrics.worker_up.with_label_values(&[worker.name.as_str()]).set(i64::from(app.status_cache.is_up(*id)));
-    }
-    for (collection, profile, recall) in app.recall.unfiltered_estimates(&routing) {
-        metrics.recall_estimate.with_label_values(&[collection.as_str(), profile.as_str()]).set(recall);
-    }
-    metrics.retain_collections(|name| {
-        routing.catalog.collections.values().any(|collection| collection.name.as_str() == name)
-    });
-    metrics.retain_shards(|shard| routing.catalog.placements.contains_key(&shard));
-    for finding in diagnose(&snapshot) {
-        let code = finding.code.to_string();
-        let severity = finding.severity.to_string();
-        metrics.findings.with_label_values(&[code.as_str(), severity.as_str()]).inc();
-    }
-    let moves = routing.catalog.moves.values().filter(|job| !job.phase.is_terminal());
-    metrics.moves_active.set(moves.count() as i64);
-    metrics.cache_bytes.set(app.searcher.cache_bytes() as i64);
-    metrics.catalog_version.set(routing.version.0 as i64);
-    metrics.leader.set(i64::from(app.node.is_effective_leader()));
-    if let Some(disk) = app.findings.disk_space() {
-        metrics.disk_bytes.set(disk.bytes as i64);
-        metrics.disk_free_bytes.set(disk.free_bytes as i64);
-    }
-    metrics.render()
 }
 
 /// Sets a group's size and capacity gauges. Each element of `shards` holds one shard's total bytes
@@ -197,6 +221,7 @@ fn set_group_gauges(app: &AppState, catalog: &Catalog, group: &Group, shards: &[
     let metrics = &app.metrics;
     let labels = [group.name.as_str()];
     metrics.group_shards.with_label_values(&labels).set(shards.len() as i64);
+
     // Omit the gauge if any size is unknown, because a partial sum would make the group look
     // emptier than it is.
     if let Some(bytes) = shards.iter().map(|[total, _]| *total).sum::<Option<u64>>() {
@@ -205,6 +230,7 @@ fn set_group_gauges(app: &AppState, catalog: &Catalog, group: &Group, shards: &[
     if let Some(bytes) = shards.iter().map(|[_, movable]| *movable).sum::<Option<u64>>() {
         metrics.group_weighted_bytes.with_label_values(&labels).set(bytes as i64);
     }
+
     // A draining group's target size is zero.
     let capacity = match group.state {
         GroupState::Active => catalog.primary(group).capacity,
@@ -223,6 +249,7 @@ fn set_replication_gauges(app: &AppState, catalog: &Catalog, group: &Group, heal
     if health.owns_shards {
         metrics.group_write_quorum.with_label_values(&labels).set(i64::from(health.write_quorum));
     }
+
     for (member, lag) in app.status_cache.replay_lags(group.primary) {
         let Some(worker) = catalog.workers.get(&member) else { continue };
         let labels = [group.name.as_str(), worker.name.as_str()];

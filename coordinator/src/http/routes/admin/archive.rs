@@ -18,7 +18,9 @@ const DEFAULT_POINT_TIMEOUT: Duration = Duration::from_secs(55);
 #[utoipa::path(get, path = "/v1/admin/archive", tag = "archive",
     responses((status = 200, description = "The state of the archive", body = ArchiveOverview)))]
 pub(crate) async fn show(State(app): State<AppState>, options: RequestOptions) -> ApiResult<Json<ArchiveOverview>> {
-    Ok(Json(ClusterArchive::new(app.node.clone()).overview(options.deadline_or(DEFAULT_STATUS_TIMEOUT)).await))
+    let archive = ClusterArchive::new(app.node.clone());
+    let deadline = options.deadline_or(DEFAULT_STATUS_TIMEOUT);
+    Ok(Json(archive.overview(deadline).await))
 }
 
 /// Start a base backup in every group that archives.

@@ -10,7 +10,7 @@ use atoll_proto::api::admin::{AddCoordinatorRequest, ClusterInfo, ShardInfo, Sha
 use atoll_proto::api::finding::FindingList;
 use atoll_proto::internal::agent::PostgresAddress;
 use atoll_proto::types::shard_map::ShardRange;
-use atoll_proto::{CoordinatorId, Generation, WorkerId, error_chain};
+use atoll_proto::{CoordinatorId, error_chain};
 use axum::extract::State;
 use futures::future::join_all;
 use serde::Deserialize;
@@ -37,9 +37,8 @@ pub(crate) async fn add_coordinator(
     options: RequestOptions,
     body: JsonBody<AddCoordinatorRequest>,
 ) -> ApiResult<Json<ClusterInfo>> {
-    app.node
-        .add_coordinator(body.value.id, RequestOrigin::Direct, options.deadline_or(DEFAULT_MEMBERSHIP_TIMEOUT))
-        .await?;
+    let deadline = options.deadline_or(DEFAULT_MEMBERSHIP_TIMEOUT);
+    app.node.add_coordinator(body.value.id, RequestOrigin::Direct, deadline).await?;
     Ok(Json(app.node.cluster_info()))
 }
 
@@ -53,9 +52,8 @@ pub(crate) async fn remove_coordinator(
     PathParams(id): PathParams<u64>,
     options: RequestOptions,
 ) -> ApiResult<Json<ClusterInfo>> {
-    app.node
-        .remove_coordinator(CoordinatorId(id), RequestOrigin::Direct, options.deadline_or(DEFAULT_MEMBERSHIP_TIMEOUT))
-        .await?;
+    let deadline = options.deadline_or(DEFAULT_MEMBERSHIP_TIMEOUT);
+    app.node.remove_coordinator(CoordinatorId(id), RequestOrigin::Direct, deadline).await?;
     Ok(Json(app.node.cluster_info()))
 }
 
@@ -65,13 +63,15 @@ pub(crate) async fn remove_coordinator(
 pub(crate) async fn workers(State(app): State<AppState>) -> ApiResult<Json<WorkerList>> {
     let routing = app.node.routing_table();
     let catalog = &routing.catalog;
-    let worker_info = |(id, worker): (&WorkerId, &atoll_core::catalog::Worker)| {
+
+    let mut workers = Vec::new();
+    for (id, worker) in &catalog.workers {
         let group = &catalog.groups[&worker.group];
         let status = app.status_cache.status(*id);
         // Prefer the agent's latest status, which is newer than its registration.
         let server_info =
             status.as_ref().and_then(|status| status.server_info.clone()).unwrap_or_else(|| worker.server_info.clone());
-        WorkerInfo {
+        workers.push(WorkerInfo {
             worker: worker.name.to_string(),
             group: group.name.to_string(),
             role: role_name(*id == group.primary),
@@ -80,9 +80,9 @@ pub(crate) async fn workers(State(app): State<AppState>) -> ApiResult<Json<Worke
             postgres: server_info.version,
             pgvector: server_info.pgvector,
             bytes: status.map_or(0, |status| status.bytes),
-        }
-    };
-    let mut workers: Vec<WorkerInfo> = catalog.workers.iter().map(worker_info).collect();
+        });
+    }
+
     workers.sort_by(|a, b| a.worker.cmp(&b.worker));
     Ok(Json(WorkerList { workers }))
 }
@@ -103,28 +103,32 @@ pub(crate) async fn shards(
     QueryParams(ShardListQuery { group }): QueryParams<ShardListQuery>,
 ) -> ApiResult<Json<ShardList>> {
     let routing = app.node.routing_table();
-    let selected =
-        routing.shards().iter().filter(|route| group.as_ref().is_none_or(|group| **group == *route.group_name));
-    let shards = selected.map(|route| {
+
+    let mut shards = Vec::new();
+    for route in routing.shards() {
+        if group.as_ref().is_some_and(|group| **group != *route.group_name) {
+            continue;
+        }
+
         let size = app.status_cache.shard_size(&routing.catalog, route.shard);
-        let generation: Generation = route.generation;
         let (namespace, ring_points) = match routing.catalog.shard_range(route.shard) {
             ShardRange::Ring { points, .. } => (None, Some(points.end - points.start)),
             ShardRange::Namespace { namespace, .. } => (Some(namespace), None),
         };
-        ShardInfo {
+        shards.push(ShardInfo {
             shard: route.shard,
             group: route.group_name.to_string(),
-            generation,
+            generation: route.generation,
             schema: route.schema.to_string(),
             namespace,
             ring_points,
             rows: size.map(|size| size.rows),
             bytes: size.map(|size| size.bytes),
             move_id: routing.catalog.active_move(route.shard).map(|(id, _)| id.0),
-        }
-    });
-    Ok(Json(ShardList { shards: shards.collect() }))
+        });
+    }
+
+    Ok(Json(ShardList { shards }))
 }
 
 /// List the cluster's problems and risks, each with a suggested action.
@@ -135,14 +139,18 @@ pub(crate) async fn findings(State(app): State<AppState>) -> ApiResult<Json<Find
     let probes = primaries.iter().filter(|route| app.status_cache.is_up(route.worker)).map(async |route| {
         // `probe_connection` returns `Some` only for an unreachable server, so `?` skips the rest.
         let error = app.pools.probe_connection(route).await?;
-        let PostgresAddress { host, port, .. } = route.connect_address();
         // If the worker went down during the probe, a separate finding reports that.
-        app.status_cache
-            .is_up(route.worker)
-            .then(|| (route.name.clone(), format!("{host}:{port}: {}", error_chain(&*error))))
+        if !app.status_cache.is_up(route.worker) {
+            return None;
+        }
+
+        let PostgresAddress { host, port, .. } = route.connect_address();
+        Some((route.name.clone(), format!("{host}:{port}: {}", error_chain(&*error))))
     });
     let unreachable = join_all(probes).await.into_iter().flatten().collect();
-    Ok(Json(FindingList { findings: app.findings.findings(unreachable).await }))
+
+    let findings = app.findings.findings(unreachable).await;
+    Ok(Json(FindingList { findings }))
 }
 
 pub(super) fn role_name(is_primary: bool) -> String {

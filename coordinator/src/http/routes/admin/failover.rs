@@ -40,11 +40,13 @@ pub(crate) async fn failover(
 ) -> ApiResult<Json<GroupInfo>> {
     let group = ReplicatedGroup::find(&app, &name)?;
     let to = body.value.to.map(|to| group.find_worker(&to, "/to")).transpose()?;
+
     // If a network partition hides a member from this coordinator only, its cached status is
     // unreliable.
     if !app.findings.partitioned_workers().is_disjoint(&group.replication.workers) {
         return Err(group.partitioned_error("send the request to one of them"));
     }
+
     let statuses = app.status_cache.member_statuses(&group.replication.workers);
     let change = plan_switchover(&group.replication, &statuses, to)
         .map_err(|rejection| group.rejection_error(rejection, "/to"))?;
@@ -70,6 +72,7 @@ pub(crate) async fn accept_loss(
     if !app.node.is_confirmed_leader() {
         return Err(group.not_leader_error(&app));
     }
+
     let statuses = app.status_cache.member_statuses(&group.replication.workers);
     let (responsive, unresponsive): (Vec<_>, Vec<_>) =
         group.replication.workers.iter().partition(|worker| app.status_cache.is_responsive(**worker));
@@ -81,6 +84,7 @@ pub(crate) async fn accept_loss(
              the leader",
         ));
     }
+
     let is_verified = app.node.comparison().snapshot().is_group_verified(&group.catalog, &group.replication);
     let responsive = responsive.into_iter().collect();
     let change = plan_accept_loss(&group.replication, &statuses, &responsive, is_verified, survivor);
@@ -96,6 +100,7 @@ pub(crate) async fn accept_loss(
         );
         return Err(Problem::new(ProblemCode::ShardUnavailable, detail).into());
     }
+
     let response = group.commit(&app, change, options).await?;
     app.node.comparison().accept_survivor(survivor);
     Ok(response)
@@ -114,6 +119,7 @@ impl ReplicatedGroup {
         let catalog = app.node.routing_table().catalog.clone();
         let has_name = |(_, group): &(&GroupId, &Group)| group.name.as_str() == name;
         let (id, group) = catalog.groups.iter().find(has_name).ok_or_else(|| group_not_found(name))?;
+
         let Some(replication) = group.replication.clone() else {
             let detail = format!(
                 "group {name} has a single worker, so no standby can take over. Groups have standbys only \
@@ -121,6 +127,7 @@ impl ReplicatedGroup {
             );
             return Err(Problem::new(ProblemCode::ValidationFailed, detail).into());
         };
+
         Ok(Self { id: *id, name: name.to_owned(), replication, catalog })
     }
 
@@ -129,12 +136,14 @@ impl ReplicatedGroup {
     fn find_worker(&self, name: &str, pointer: &str) -> Result<WorkerId, ApiError> {
         let has_name = |id: &&WorkerId| self.catalog.workers.get(id).is_some_and(|worker| worker.name.as_str() == name);
         let found = self.replication.workers.iter().find(has_name);
-        found.copied().ok_or_else(|| {
-            let mut workers: Vec<String> = self.replication.workers.iter().map(|id| self.worker_name(*id)).collect();
-            workers.sort();
-            let detail = format!("group {} has no worker {name}; its workers are {}", self.name, workers.join(", "));
-            Problem::invalid(pointer, detail).into()
-        })
+        if let Some(worker) = found {
+            return Ok(*worker);
+        }
+
+        let mut workers: Vec<String> = self.replication.workers.iter().map(|id| self.worker_name(*id)).collect();
+        workers.sort();
+        let detail = format!("group {} has no worker {name}; its workers are {}", self.name, workers.join(", "));
+        Err(Problem::invalid(pointer, detail).into())
     }
 
     fn worker_name(&self, worker: WorkerId) -> String {
@@ -153,10 +162,11 @@ impl ReplicatedGroup {
     fn not_leader_error(&self, app: &AppState) -> ApiError {
         let info = app.node.cluster_info();
         let leader = info.coordinators.into_iter().find(|coordinator| Some(coordinator.id) == info.leader);
-        let leader = leader.map_or_else(
-            || "once one has been elected".to_owned(),
-            |leader| format!("coordinator {} at {}", leader.id, leader.http),
-        );
+        let leader = match leader {
+            Some(leader) => format!("coordinator {} at {}", leader.id, leader.http),
+            None => "once one has been elected".to_owned(),
+        };
+
         let detail = format!(
             "only the leader can declare workers of group {} lost: send the request to the leader, {leader}",
             self.name
@@ -174,11 +184,13 @@ impl ReplicatedGroup {
     ) -> ApiResult<Json<GroupInfo>> {
         let Self { id, name, replication, .. } = self;
         let command = CatalogCommand::ChangeGroup { id, decided_at: replication.changed_at, change: change.clone() };
-        if propose_command(app, command, &options).await? != CommandOutcome::Done {
+        let outcome = propose_command(app, command, &options).await?;
+        if outcome != CommandOutcome::Done {
             let detail = format!("group {name} changed concurrently; check its state (atoll group list) and retry");
             return Err(Problem::new(ProblemCode::StalePlan, detail).into());
         }
         tracing::info!(group = name, ?change, "group changed manually");
+
         let routing = app.node.routing_table();
         match routing.catalog.groups.get(&id) {
             Some(group) => Ok(Json(group_info(app, &routing, id, group))),
@@ -192,6 +204,7 @@ impl ReplicatedGroup {
         let primary = self.worker_name(self.replication.primary.worker);
         let retry_later = |detail: String| Problem::new(ProblemCode::NotEnoughReplicas, detail);
         let unnecessary = |detail: String| Problem::new(ProblemCode::GroupInUse, detail);
+
         let problem = match rejection {
             ManualRejection::FailoverInProgress(phase) => retry_later(format!(
                 "group {group} is already in phase {}; wait until atoll group list shows it as steady",

@@ -101,6 +101,7 @@ pub(crate) async fn remove(
 ) -> ApiResult<Json<GroupList>> {
     let id = find_group_id(&app, &name)?;
     let lost = query.lost;
+
     // Every group has a copy of each reference collection, and the oldest group's copy serves
     // reads. Before the next copy takes over, mark it stale if it is out of date.
     let stale_copies = if lost {
@@ -109,10 +110,10 @@ pub(crate) async fn remove(
         let deadline = options.deadline_or(DEFAULT_COMPARE_TIMEOUT);
         // A stale catalog could wrongly allow or reject the removal.
         app.node.catch_up(deadline).await?;
+
         let routing = app.node.routing_table();
-        if let Some(rejection) =
-            routing.catalog.check_group_removal(id, lost).or_else(|| routing.catalog.check_last_in_sync_copy(id))
-        {
+        let catalog = &routing.catalog;
+        if let Some(rejection) = catalog.check_group_removal(id, lost).or_else(|| catalog.check_last_in_sync_copy(id)) {
             return Err(rejection.into());
         }
         check_no_orphaned_rows(&app.node, &app.status_cache, id).await?;
@@ -125,12 +126,14 @@ pub(crate) async fn remove(
         let groups = BTreeSet::from([group]);
         commit_command(&app, CatalogCommand::MarkCopiesStale { collection, groups }, &options).await?;
     }
+
     let removal = Box::pin(commit_command(&app, CatalogCommand::RemoveGroup { id, lost }, &options));
     if lost {
         removal.await?;
     } else {
         app.writer.with_reference_writes_paused(id, removal).await?;
     }
+
     tracing::info!(group = name, %id, "group removed");
     Ok(Json(group_list(&app)))
 }
@@ -143,6 +146,7 @@ async fn set_state(
 ) -> ApiResult<Json<GroupInfo>> {
     let id = find_group_id(app, name)?;
     commit_command(app, CatalogCommand::SetGroupState { id, state }, &options).await?;
+
     let routing = app.node.routing_table();
     match routing.catalog.groups.get(&id) {
         Some(group) => Ok(Json(group_info(app, &routing, id, group))),
@@ -172,11 +176,14 @@ pub(crate) fn group_info(app: &AppState, routing: &RoutingTable, id: GroupId, gr
     let worker_name = |id: &WorkerId| routing.catalog.workers[id].name.to_string();
     let owned_shards = || routing.shards().iter().filter(|route| route.group == id);
     let lags = app.status_cache.replay_lags(group.primary);
+
     let member = |member: &WorkerId| {
         let member_status = app.status_cache.status(*member).and_then(|status| status.member.clone());
         // Lag is measured against the primary, so the primary's own lag is zero.
         let lag =
             if *member == group.primary { Some(ReplayLag { bytes: 0, ms: 0 }) } else { lags.get(member).copied() };
+        let position = member_status.as_ref().and_then(|member_status| member_status.report.position);
+
         MemberInfo {
             restored: member_status.as_ref().is_some_and(|member_status| member_status.report.restored),
             worker: worker_name(member),
@@ -184,12 +191,13 @@ pub(crate) fn group_info(app: &AppState, routing: &RoutingTable, id: GroupId, gr
             up: app.status_cache.is_up(*member),
             lag_bytes: lag.map(|lag| lag.bytes),
             lag_seconds: lag.map(|lag| lag.ms as f64 / 1_000.0),
-            position: member_status
-                .and_then(|member_status| member_status.report.position)
+            position: position
                 .map(|WalPosition { generation, lsn }| WalPositionInfo { generation, lsn: lsn.to_string() }),
             last_seen_seconds_ago: app.status_cache.last_seen_seconds_ago(*member),
         }
     };
+    let shard_sizes = owned_shards().map(|route| app.status_cache.shard_size(&routing.catalog, route.shard));
+
     GroupInfo {
         group: group.name.to_string(),
         state: group.state,
@@ -199,8 +207,6 @@ pub(crate) fn group_info(app: &AppState, routing: &RoutingTable, id: GroupId, gr
         in_sync: group.in_sync.iter().map(worker_name).collect(),
         members: group.members.iter().map(member).collect(),
         shards: owned_shards().count() as u32,
-        bytes: owned_shards()
-            .map(|route| Some(app.status_cache.shard_size(&routing.catalog, route.shard)?.bytes))
-            .sum(),
+        bytes: shard_sizes.map(|size| Some(size?.bytes)).sum(),
     }
 }

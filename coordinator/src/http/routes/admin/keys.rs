@@ -46,8 +46,8 @@ pub(crate) async fn create(
     body: JsonBody<CreateKeyRequest>,
 ) -> ApiResult<Response> {
     let (new_key, key) = generate_key(body.value)?;
-    commit_command(&app, CatalogCommand::CreateKey { caller: caller.key, id: new_key.id, key: key.clone() }, &options)
-        .await?;
+    let command = CatalogCommand::CreateKey { caller: caller.key, id: new_key.id, key: key.clone() };
+    commit_command(&app, command, &options).await?;
     Ok(created_response(&new_key, &key))
 }
 
@@ -55,14 +55,20 @@ pub(crate) async fn create(
 /// calling route must already have checked the request's cluster secret.
 pub(crate) async fn recover(node: &CatalogNode, request: RecoverKeyRequest, deadline: Instant) -> ApiResult<Response> {
     let RecoverKeyRequest { name } = request;
-    let access = KeyAccess::Admin;
-    let namespaces = KeyNamespaces::default();
-    let request = CreateKeyRequest { name, access, namespaces, expires_in_seconds: None, rate_limit: None };
+    let request = CreateKeyRequest {
+        name,
+        access: KeyAccess::Admin,
+        namespaces: KeyNamespaces::default(),
+        expires_in_seconds: None,
+        rate_limit: None,
+    };
     let (new_key, key) = generate_key(request)?;
+
     let command = CatalogCommand::RecoverKey { id: new_key.id, key: key.clone() };
     if let CommandOutcome::Rejected(rejection) = node.propose(command, deadline).await?.outcome {
         return Err(rejection.into());
     }
+
     Ok(created_response(&new_key, &key))
 }
 
@@ -71,6 +77,7 @@ pub(crate) async fn recover(node: &CatalogNode, request: RecoverKeyRequest, dead
 fn generate_key(request: CreateKeyRequest) -> ApiResult<(NewApiKey, ApiKey)> {
     let created_s = Timestamp::now().as_second();
     let CreateKeyRequest { name, access, namespaces, expires_in_seconds, rate_limit } = validate(request)?;
+
     let new_key = NewApiKey::random();
     let expires_s = expires_in_seconds.map(|seconds| created_s.saturating_add_unsigned(seconds));
     let key = ApiKey { name, access, namespaces, digest: new_key.digest(), created_s, expires_s, rate_limit };
@@ -81,8 +88,9 @@ fn generate_key(request: CreateKeyRequest) -> ApiResult<(NewApiKey, ApiKey)> {
 fn created_response(new_key: &NewApiKey, key: &ApiKey) -> Response {
     let ApiKey { name, access, namespaces, .. } = key;
     tracing::info!(id = %new_key.id, name, %access, %namespaces, "API key created");
-    let created =
-        CreateKeyResponse { key: new_key.reveal().to_owned(), info: key_info(new_key.id, key, key.created_s) };
+
+    let info = key_info(new_key.id, key, key.created_s);
+    let created = CreateKeyResponse { key: new_key.reveal().to_owned(), info };
     ([(header::CACHE_CONTROL, "no-store")], Json(created)).into_response()
 }
 
@@ -112,6 +120,7 @@ pub(crate) async fn remove(
     let Some(id) = KeyId::parse(&id) else {
         return Err(Problem::invalid("", "an API key ID must be 12 lowercase hexadecimal digits").into());
     };
+
     let is_known = || app.node.routing_table().catalog.keys.contains_key(&id);
     if !is_known() {
         // Clients take "not found" to mean that the key is revoked, so that response must not come
@@ -121,9 +130,11 @@ pub(crate) async fn remove(
             return Err(ApiError::from(CommandRejection::NoSuchKey { id }));
         }
     }
+
     // `caller.key` is `None` if the request was admitted while authentication was off.
     let caller_key = caller.key.ok_or(CommandRejection::KeyNotValid)?;
     commit_command(&app, CatalogCommand::RemoveKey { caller: caller_key, id, open: query.open }, &options).await?;
+
     tracing::info!(%id, "API key revoked");
     Ok(Json(key_list(&app)))
 }
@@ -131,6 +142,7 @@ pub(crate) async fn remove(
 fn validate(request: CreateKeyRequest) -> Result<CreateKeyRequest, Box<Problem>> {
     let invalid = |pointer: &str, detail: String| Err(Box::new(Problem::invalid(pointer, detail)));
     let name = &request.name;
+
     if name.trim().is_empty() || name.len() > MAX_KEY_NAME_BYTES || name.chars().any(char::is_control) {
         return invalid("/name", format!("must be 1 to {MAX_KEY_NAME_BYTES} bytes long, without control characters"));
     }
@@ -144,17 +156,17 @@ fn validate(request: CreateKeyRequest) -> Result<CreateKeyRequest, Box<Problem>>
         return invalid("/rate_limit", detail.to_owned());
     }
     if request.expires_in_seconds.is_some_and(|seconds| !(1..=MAX_KEY_LIFETIME_SECONDS).contains(&seconds)) {
-        return invalid(
-            "/expires_in_seconds",
-            format!("must be 1 to {MAX_KEY_LIFETIME_SECONDS}, or null for no expiry"),
-        );
+        let detail = format!("must be 1 to {MAX_KEY_LIFETIME_SECONDS}, or null for no expiry");
+        return invalid("/expires_in_seconds", detail);
     }
+
     Ok(request)
 }
 
 fn key_list(app: &AppState) -> KeyList {
     let routing = app.node.routing_table();
     let now_s = Timestamp::now().as_second();
+
     let mut keys: Vec<(i64, KeyInfo)> =
         routing.catalog.keys.iter().map(|(id, key)| (key.created_s, key_info(*id, key, now_s))).collect();
     keys.sort_by_key(|(created_s, _)| *created_s);

@@ -36,21 +36,24 @@ pub(crate) async fn start(
 ) -> ApiResult<Json<MoveInfo>> {
     let StartMoveRequest { shard, to, max_write_pause_ms } = body.value;
     check_max_write_pause(max_write_pause_ms)?;
+
     let routing = app.node.routing_table();
-    let to = find_target_group(&routing.catalog, &to)?;
-    let target = &routing.catalog.groups[&to];
-    let source =
-        routing.catalog.placements.get(&shard).and_then(|placement| routing.catalog.groups.get(&placement.group));
+    let catalog = &routing.catalog;
+    let to = find_target_group(catalog, &to)?;
+    let target = &catalog.groups[&to];
+    let source = catalog.placements.get(&shard).and_then(|placement| catalog.groups.get(&placement.group));
+
     let groups: Vec<&Group> = [Some(target), source].into_iter().flatten().collect();
-    check_groups_available(&app, &routing.catalog, &groups)?;
-    if let Some(detail) =
-        source.and_then(|source| missing_capability(&app, &routing.catalog, source, MoveCapabilities::can_be_source))
+    check_groups_available(&app, catalog, &groups)?;
+    if let Some(source) = source
+        && let Some(detail) = missing_capability(&app, catalog, source, MoveCapabilities::can_be_source)
     {
         return Err(Problem::invalid("/shard", detail).into());
     }
-    if let Some(detail) = missing_capability(&app, &routing.catalog, target, MoveCapabilities::can_be_target) {
+    if let Some(detail) = missing_capability(&app, catalog, target, MoveCapabilities::can_be_target) {
         return Err(Problem::invalid("/to", detail).into());
     }
+
     let command = CatalogCommand::StartMove { token: new_token(), shard, to, max_write_pause_ms };
     propose_job(&app, command, "/shard", &options).await
 }
@@ -84,6 +87,7 @@ pub(super) fn check_groups_available(app: &AppState, catalog: &Catalog, groups: 
         );
         return Err(Problem::new(ProblemCode::ShardUnavailable, detail).into());
     }
+
     if let Some(group) = groups.iter().find(|group| !can_acknowledge_writes(&app.status_cache, group)) {
         let detail = format!(
             "too few workers of group {} are in sync to acknowledge writes, and a move writes to both \
@@ -92,6 +96,7 @@ pub(super) fn check_groups_available(app: &AppState, catalog: &Catalog, groups: 
         );
         return Err(Problem::new(ProblemCode::NotEnoughReplicas, detail).into());
     }
+
     Ok(())
 }
 
@@ -135,8 +140,11 @@ fn missing_capability(
     group: &Group,
     is_capable: fn(MoveCapabilities) -> bool,
 ) -> Option<String> {
-    let capabilities =
-        app.status_cache.status(group.primary)?.move_capabilities.filter(|capabilities| !is_capable(*capabilities))?;
+    let capabilities = app.status_cache.status(group.primary)?.move_capabilities?;
+    if is_capable(capabilities) {
+        return None;
+    }
+
     let finding = move_capability_finding(catalog.primary(group).name.as_str(), capabilities)?;
     Some(format!("{}; {}", finding.detail, finding.action))
 }
@@ -199,15 +207,18 @@ fn wait_reason(app: &AppState, catalog: &Catalog, id: MoveId, job: &MoveJob) -> 
     if job.phase == MovePhase::Planned {
         return catalog.move_wait_reason(id);
     }
+
     // An unreachable agent's last wait reason is stale, so report that it is unreachable instead.
     let reason_of = |group: GroupId| {
         unreachable_reason(app, catalog, group)
             .or_else(|| app.status_cache.move_progress(catalog, group, id)?.wait_reason)
     };
+
     if !job.is_reshard() {
         let reasons = [job.source_group(), job.target_group()].into_iter().filter_map(reason_of);
         return reasons.reduce(|first, second| format!("{first}; and on the target: {second}"));
     }
+
     let groups = &job.groups(MoveSide::Source) | &job.groups(MoveSide::Target);
     let describe = |group: GroupId| Some(format!("group {}: {}", catalog.group_name(group), reason_of(group)?));
     groups.into_iter().filter_map(describe).reduce(|first, second| format!("{first}; {second}"))
@@ -223,18 +234,27 @@ fn copied_size(app: &AppState, catalog: &Catalog, job: &MoveJob, shards: &[MoveS
             catalog.movable_shard_size(|collection| app.status_cache.size(Some(shard), collection))
         }
     };
-    let sizes = shards.iter().filter_map(|shard| size_of(shard.shard));
-    sizes
-        .fold(ShardSize::default(), |sum, size| ShardSize { rows: sum.rows + size.rows, bytes: sum.bytes + size.bytes })
+
+    let mut total = ShardSize::default();
+    for size in shards.iter().filter_map(|shard| size_of(shard.shard)) {
+        total.rows += size.rows;
+        total.bytes += size.bytes;
+    }
+    total
 }
 
 /// Adds up the index builds of `group_count` target groups. A group without a report is at 0 %.
 fn total_index_progress(reports: &[MoveProgress], group_count: usize) -> Option<MoveIndexProgress> {
-    let builds = || reports.iter().filter_map(|report| report.indexes);
-    builds().next().map(|_| MoveIndexProgress {
-        done: builds().map(|builds| builds.done).sum(),
-        total: builds().map(|builds| builds.total).sum(),
-        percent: (builds().map(|builds| usize::from(builds.percent)).sum::<usize>() / group_count) as u8,
+    let builds: Vec<MoveIndexProgress> = reports.iter().filter_map(|report| report.indexes).collect();
+    if builds.is_empty() {
+        return None;
+    }
+
+    let percent_sum: usize = builds.iter().map(|build| usize::from(build.percent)).sum();
+    Some(MoveIndexProgress {
+        done: builds.iter().map(|build| build.done).sum(),
+        total: builds.iter().map(|build| build.total).sum(),
+        percent: (percent_sum / group_count) as u8,
     })
 }
 
@@ -246,15 +266,18 @@ pub(crate) fn move_info(app: &AppState, routing: &RoutingTable, id: MoveId, job:
     };
     let source_reports = reports_of(MoveSide::Source);
     let target_reports = reports_of(MoveSide::Target);
+
     let move_shard = |shard: ShardId, group: GroupId| MoveShard { shard, group: catalog.group_name(group) };
     let sources: Vec<MoveShard> = job.sources.iter().map(|source| move_shard(source.shard, source.group)).collect();
     let targets: Vec<MoveShard> = job.targets.iter().map(|target| move_shard(target.shard, target.group)).collect();
+
     let has_moved = job.phase.has_switched();
     let ShardSize { rows, bytes } = copied_size(app, catalog, job, if has_moved { &targets } else { &sources });
     let rows_total = if has_moved { job.rows.unwrap_or(rows) } else { rows };
     let rows_done: u64 = target_reports.iter().filter_map(|report| report.rows).sum();
     let bytes_done: u64 = target_reports.iter().filter_map(|report| report.bytes).sum();
     let indexes = total_index_progress(&target_reports, job.groups(MoveSide::Target).len());
+
     MoveInfo {
         id,
         kind: job.kind,

@@ -23,5 +23,7 @@ pub(crate) async fn propose_command(
     command: CatalogCommand,
     options: &RequestOptions,
 ) -> ApiResult<CommandOutcome> {
-    Ok(app.node.propose(command, options.deadline_or(DEFAULT_PROPOSE_TIMEOUT)).await?.outcome)
+    let deadline = options.deadline_or(DEFAULT_PROPOSE_TIMEOUT);
+    let committed = app.node.propose(command, deadline).await?;
+    Ok(committed.outcome)
 }

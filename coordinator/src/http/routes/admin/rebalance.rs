@@ -29,6 +29,7 @@ pub(crate) async fn plan(
         let detail = format!("must be {} to {}", allowed.start(), allowed.end());
         return Err(Problem::invalid("/threshold", detail).into());
     };
+
     let planned = app.rebalancer.plan(policy, max_shard_bytes).await;
     Ok(Json(planned.summary.clone()))
 }
@@ -42,12 +43,10 @@ pub(crate) async fn show_plan(
     State(app): State<AppState>,
     PathParams(id): PathParams<String>,
 ) -> ApiResult<Json<RebalancePlan>> {
-    match app.rebalancer.cached_plan(&id) {
-        Some(plan) => Ok(Json(plan.summary.clone())),
-        None => {
-            let detail = "plan not found: this coordinator retains only the last few plans that it computed; compute \
-                 a new plan";
-            Err(Problem::new(ProblemCode::OperationNotFound, detail).into())
-        }
-    }
+    let Some(plan) = app.rebalancer.cached_plan(&id) else {
+        let detail = "plan not found: this coordinator retains only the last few plans that it computed; compute \
+             a new plan";
+        return Err(Problem::new(ProblemCode::OperationNotFound, detail).into());
+    };
+    Ok(Json(plan.summary.clone()))
 }

@@ -40,6 +40,7 @@ pub(crate) async fn apply(
              new plan on this coordinator";
         return Err(Problem::new(ProblemCode::OperationNotFound, detail).into());
     };
+
     let command = CatalogCommand::ApplyPlan {
         plan_id,
         planned_at: plan.summary.catalog_version,
@@ -103,46 +104,49 @@ fn run_status(app: &AppState) -> RebalanceStatus {
             moves: Vec::new(),
         };
     };
-    let RebalanceRun { plan_id, began_at: _, parallel: _, requested_state: _, failures, moves, scheduled: _ } = run;
-    let state = run.state();
-    let paused_by_failures = state == RebalanceRunState::Paused && *failures >= MAX_RUN_FAILURES;
+
+    let RebalanceRun { plan_id, began_at: _, parallel: _, requested_state: _, failures: _, moves, scheduled: _ } = run;
     RebalanceStatus {
         plan_id: Some(plan_id.clone()),
-        state,
+        state: run.state(),
         max_parallel_moves: routing.catalog.max_parallel_moves(run),
         counts: count_moves(moves),
-        note: if run.is_awaiting_window() {
-            let hint = if routing.catalog.schedule.as_ref().is_some_and(|stored| stored.policy.enabled) {
-                "it continues at the next scheduled time; resume it to continue now"
-            } else {
-                "the schedule is disabled; resume or cancel the rebalance"
-            };
-            Some(format!("the rebalance window has closed: {hint}"))
-        } else if paused_by_failures {
-            Some(format!("{failures} moves failed; check their errors, then resume or cancel"))
-        } else {
-            let has_capacity = run.moves_in_progress().count() < routing.catalog.max_parallel_moves(run) as usize;
-            run.next_move()
-                .filter(|_| has_capacity)
-                .and_then(|index| wait_reason(app, &routing.catalog, moves[index].planned))
-        },
+        note: run_note(app, &routing.catalog, run),
         moves: moves.iter().map(|run_move| run_move_info(app, &routing, run_move)).collect(),
     }
+}
+
+/// Explains why the run starts no further move, or returns `None` if nothing unusual blocks it.
+fn run_note(app: &AppState, catalog: &Catalog, run: &RebalanceRun) -> Option<String> {
+    if run.is_awaiting_window() {
+        let hint = if catalog.schedule.as_ref().is_some_and(|stored| stored.policy.enabled) {
+            "it continues at the next scheduled time; resume it to continue now"
+        } else {
+            "the schedule is disabled; resume or cancel the rebalance"
+        };
+        return Some(format!("the rebalance window has closed: {hint}"));
+    }
+    if run.state() == RebalanceRunState::Paused && run.failures >= MAX_RUN_FAILURES {
+        return Some(format!("{} moves failed; check their errors, then resume or cancel", run.failures));
+    }
+
+    let has_capacity = run.moves_in_progress().count() < catalog.max_parallel_moves(run) as usize;
+    let index = run.next_move().filter(|_| has_capacity)?;
+    wait_reason(app, catalog, run.moves[index].planned)
 }
 
 /// Explains why the run's next move cannot start, or returns `None` if nothing blocks it.
 fn wait_reason(app: &AppState, catalog: &Catalog, next: ShardMove) -> Option<String> {
     let mut groups = [next.from, next.to].into_iter().filter_map(|id| catalog.groups.get(&id));
-    let Some(group) =
-        groups.find(|group| !group.has_stable_primary() || !can_acknowledge_writes(&app.status_cache, group))
-    else {
-        return catalog.next_move_wait_reason(next).map(|reason| format!("the next move is waiting: {reason}"));
-    };
-    Some(if group.has_stable_primary() {
-        format!("the next move is waiting until enough workers of group {} are in sync", group.name)
-    } else {
-        format!("the next move is waiting until group {} has a new primary", group.name)
-    })
+    let unready = groups.find(|group| !group.has_stable_primary() || !can_acknowledge_writes(&app.status_cache, group));
+
+    match unready {
+        Some(group) if group.has_stable_primary() => {
+            Some(format!("the next move is waiting until enough workers of group {} are in sync", group.name))
+        }
+        Some(group) => Some(format!("the next move is waiting until group {} has a new primary", group.name)),
+        None => catalog.next_move_wait_reason(next).map(|reason| format!("the next move is waiting: {reason}")),
+    }
 }
 
 fn count_moves(moves: &[RunMove]) -> RunMoveCounts {
@@ -159,6 +163,7 @@ fn count_moves(moves: &[RunMove]) -> RunMoveCounts {
         };
         *counter += 1;
     }
+
     counts
 }
 
@@ -184,6 +189,7 @@ fn run_move_info(app: &AppState, routing: &RoutingTable, run_move: &RunMove) -> 
             (RunMoveState::Skipped, None, Some(error.to_owned()))
         }
     };
+
     let active_id = id.filter(|_| state == RunMoveState::InProgress);
     RunMoveInfo {
         shard: run_move.planned.shard,

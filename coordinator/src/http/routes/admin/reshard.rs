@@ -64,13 +64,16 @@ pub(crate) async fn spread(
 ) -> ApiResult<Json<MoveInfo>> {
     let SpreadRequest { shards, max_write_pause_ms } = body.value;
     if !(1..=MAX_SPREAD_SHARDS).contains(&shards) {
-        return Err(Problem::invalid("/shards", CommandRejection::InvalidSpread { shards }.to_string()).into());
+        let detail = CommandRejection::InvalidSpread { shards }.to_string();
+        return Err(Problem::invalid("/shards", detail).into());
     }
+
     start_job(&app, ReshardRequest::Spread { namespace, shards }, max_write_pause_ms, &options).await
 }
 
 fn requested_group(app: &AppState, body: &NewShardRequest) -> ApiResult<Option<GroupId>> {
-    body.to.as_deref().map(|name| find_target_group(&app.node.routing_table().catalog, name)).transpose()
+    let Some(name) = &body.to else { return Ok(None) };
+    find_target_group(&app.node.routing_table().catalog, name).map(Some)
 }
 
 async fn start_job(
@@ -80,6 +83,7 @@ async fn start_job(
     options: &RequestOptions,
 ) -> ApiResult<Json<MoveInfo>> {
     check_max_write_pause(max_write_pause_ms)?;
+
     let command = CatalogCommand::StartReshard { token: new_token(), request, max_write_pause_ms };
     check_workers(app, &command)?;
     propose_job(app, command, "", options).await
@@ -94,10 +98,12 @@ fn check_workers(app: &AppState, command: &CatalogCommand) -> ApiResult<()> {
     let CommandOutcome::MoveStarted { id } = catalog.apply(routing.version.0 + 1, command.clone()) else {
         return Ok(());
     };
+
     let job = &catalog.moves[&id];
     let groups = |side| -> Vec<&Group> { job.groups(side).iter().filter_map(|id| catalog.groups.get(id)).collect() };
     let sources = groups(MoveSide::Source);
     let targets = groups(MoveSide::Target);
+
     check_groups_available(app, &catalog, &sources)?;
     // The catalog does not know which groups are up. It only avoids those that are draining.
     check_groups_available(app, &catalog, &targets).map_err(|mut error| {
@@ -106,6 +112,7 @@ fn check_workers(app: &AppState, command: &CatalogCommand) -> ApiResult<()> {
         );
         error
     })?;
+
     for source in sources {
         let capabilities = app.status_cache.status(source.primary).and_then(|status| status.move_capabilities);
         if capabilities.is_some_and(|capabilities| !capabilities.has_move_role) {
@@ -117,6 +124,7 @@ fn check_workers(app: &AppState, command: &CatalogCommand) -> ApiResult<()> {
             return Err(Problem::invalid("", detail).into());
         }
     }
+
     check_disk_space(app, &catalog, job)
 }
 
@@ -125,7 +133,9 @@ fn check_workers(app: &AppState, command: &CatalogCommand) -> ApiResult<()> {
 fn check_disk_space(app: &AppState, catalog: &Catalog, job: &MoveJob) -> ApiResult<()> {
     let sizes = job.sources.iter().filter_map(|source| app.status_cache.shard_size(catalog, source.shard));
     let source_bytes = sizes.map(|size| size.bytes).sum();
-    for (group, needed) in copy_bytes_by_group(job, source_bytes, leaving_bytes(app, catalog, job)) {
+    let needed_by_group = copy_bytes_by_group(job, source_bytes, leaving_bytes(app, catalog, job));
+
+    for (group, needed) in needed_by_group {
         for worker in catalog.groups.get(&group).into_iter().flat_map(|group| &group.members) {
             let Some(disk) = app.status_cache.status(*worker).and_then(|status| status.disk) else { continue };
             if is_clearly_too_small(disk.free_bytes, needed) {
@@ -141,6 +151,7 @@ fn check_disk_space(app: &AppState, catalog: &Catalog, job: &MoveJob) -> ApiResu
             }
         }
     }
+
     Ok(())
 }
 
@@ -168,14 +179,19 @@ fn copy_bytes_by_group(job: &MoveJob, source_bytes: u64, leaving_bytes: u64) -> 
     let count = job.targets.len() as u64;
     let leaves_shared_shard =
         matches!(job.kind, MoveKind::Isolate | MoveKind::Spread) && job.targets[0].range.namespace().is_none();
+
     let mut bytes_by_group = BTreeMap::new();
     for target in &job.targets {
-        *bytes_by_group.entry(target.group).or_insert(0) += match (leaves_shared_shard, target.range.namespace()) {
-            (false, _) => source_bytes / count,
-            (true, None) => source_bytes.saturating_sub(leaving_bytes),
-            (true, Some(_)) => leaving_bytes / (count - 1),
+        let bytes = if !leaves_shared_shard {
+            source_bytes / count
+        } else if target.range.namespace().is_none() {
+            source_bytes.saturating_sub(leaving_bytes)
+        } else {
+            leaving_bytes / (count - 1)
         };
+        *bytes_by_group.entry(target.group).or_insert(0) += bytes;
     }
+
     bytes_by_group
 }
 

@@ -38,7 +38,8 @@ pub(crate) async fn list(State(app): State<AppState>) -> ApiResult<Json<SqlLogin
     let routing = app.node.routing_table();
     let now_s = Timestamp::now().as_second();
     let valid = routing.catalog.sql_logins.iter().filter(|(_, login)| !login.is_expired(now_s));
-    Ok(Json(SqlLoginList { logins: valid.map(|(name, login)| login_info(name, login)).collect() }))
+    let logins = valid.map(|(name, login)| login_info(name, login)).collect();
+    Ok(Json(SqlLoginList { logins }))
 }
 
 /// Create a read-only SQL login.
@@ -61,6 +62,7 @@ pub(crate) async fn create(
         let detail = format!("must be 1 to {MAX_KEY_LIFETIME_SECONDS}, or null for no expiry");
         return Err(Problem::invalid("/expires_in_seconds", detail).into());
     }
+
     let deadline = options.deadline_or(DEFAULT_APPLY_TIMEOUT);
     // Hexadecimal digits need no escaping in a URL or a password file.
     let password = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
@@ -68,8 +70,10 @@ pub(crate) async fn create(
     let expires_s = expires_in_seconds.map(|seconds| created_s.saturating_add_unsigned(seconds));
     let login = SqlLogin { verifier: ScramVerifier(scram_sha_256(password.as_bytes())), created_s, expires_s };
     let info = login_info(&name, &login);
+
     commit_command(&app, CatalogCommand::PutSqlLogin { name: name.clone(), login }, &options).await?;
     tracing::info!(%name, "SQL login created");
+
     let pending = apply_on_groups(&app, &name, true, deadline).await;
     let created = CreateSqlLoginResponse { login: info, password, pending };
     Ok(([(header::CACHE_CONTROL, "no-store")], Json(created)).into_response())
@@ -92,9 +96,12 @@ pub(crate) async fn remove(
         let detail = format!("SQL login {name} does not exist; see `atoll sql list`");
         return Err(Problem::new(ProblemCode::LoginNotFound, detail).into());
     }
+
     commit_command(&app, CatalogCommand::RemoveSqlLogin { name: name.clone() }, &options).await?;
     tracing::info!(%name, "SQL login revoked");
-    Ok(Json(RemoveSqlLoginResponse { pending: apply_on_groups(&app, &name, false, deadline).await }))
+
+    let pending = apply_on_groups(&app, &name, false, deadline).await;
+    Ok(Json(RemoveSqlLoginResponse { pending }))
 }
 
 /// Show where to query each shard with a SQL login.
@@ -106,6 +113,7 @@ pub(crate) async fn shards(State(app): State<AppState>, options: RequestOptions)
     if !options.grant.covers(AccessScope::All) {
         return Err(RequestError::NamespaceForbidden.into());
     }
+
     let routing = app.node.routing_table();
     shard_list(&app, routing.shards())
 }
@@ -121,6 +129,7 @@ pub(crate) async fn namespace_shards(
     if !options.grant.covers(AccessScope::Namespace(&namespace)) {
         return Err(RequestError::NamespaceForbidden.into());
     }
+
     let routing = app.node.routing_table();
     shard_list(&app, routing.namespace_routes(&namespace))
 }
@@ -129,6 +138,7 @@ fn shard_list(app: &AppState, routes: &[ShardRoute]) -> ApiResult<Json<SqlShardL
     if routes.is_empty() {
         return Err(CommandRejection::NoActiveGroup.into());
     }
+
     let tls = app.pools.uses_tls();
     let shards = routes.iter().map(|route| SqlShard {
         shard: route.shard,
@@ -153,6 +163,7 @@ async fn apply_on_groups(
     let routing = app.node.routing_table();
     let catalog = &routing.catalog;
     let agents = &AgentClient::new(app.node.client().clone());
+
     let mut calls = Vec::new();
     for group in catalog.groups.values() {
         let desired = routing.desired_state(group.primary);
@@ -170,6 +181,7 @@ async fn apply_on_groups(
             Some(PendingGroup { group: group.name.to_string(), reason })
         });
     }
+
     join_all(calls).await.into_iter().flatten().collect()
 }
 

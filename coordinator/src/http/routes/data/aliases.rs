@@ -17,7 +17,8 @@ use axum::extract::State;
     responses((status = 200, description = "The aliases", body = AliasList)))]
 pub(crate) async fn list(State(app): State<AppState>) -> Json<AliasList> {
     let aliases = app.node.routing_table().catalog.aliases.clone();
-    Json(AliasList { aliases: aliases.into_iter().map(|(name, collection)| AliasInfo { name, collection }).collect() })
+    let aliases = aliases.into_iter().map(|(name, collection)| AliasInfo { name, collection }).collect();
+    Json(AliasList { aliases })
 }
 
 /// Show an alias.
@@ -61,6 +62,7 @@ pub(crate) async fn delete(
     // The alias may have just been created through another coordinator.
     app.node.catch_up(options.deadline_or(DEFAULT_PROPOSE_TIMEOUT)).await?;
     let alias = find(&app, name)?;
+
     commit_command(&app, CatalogCommand::RemoveAlias { name: alias.name.clone() }, &options).await?;
     Ok(Json(alias))
 }

@@ -95,10 +95,13 @@ fn to_backup_line(item: BackupItem) -> BackupLine {
         BackupItem::Control(control) => BackupLine::Control(control),
         BackupItem::Entry(entry) => {
             let Entry { version, ref created_at, ref updated_at, ref expires_at, .. } = *entry;
-            let created_at = created_at.clone();
-            let updated_at = updated_at.clone();
-            let expires_at = expires_at.clone();
-            let written = EntrySystemFields { version, created_at, updated_at, expires_at };
+            let written = EntrySystemFields {
+                version,
+                created_at: created_at.clone(),
+                updated_at: updated_at.clone(),
+                expires_at: expires_at.clone(),
+            };
+
             let mut entry = to_exported(*entry, |vector: Vector| Base64Vector { b64: vector.to_b64() });
             entry.created_at = None;
             BackupLine::Entry { entry, written }

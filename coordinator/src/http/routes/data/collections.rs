@@ -35,6 +35,7 @@ pub(crate) async fn list(State(app): State<AppState>, options: RequestOptions) -
     let routing = app.node.routing_table();
     let cached_info =
         |collection| collection_info(collection, cached_totals(&app.status_cache, &routing, collection), &options);
+
     let mut collections: Vec<CollectionInfo> = routing.catalog.collections.values().map(cached_info).collect();
     collections.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(Json(CollectionList { collections }))
@@ -68,8 +69,10 @@ pub(crate) async fn put(
     let settings = body.value;
     let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
     check_settings(&app, &name, &settings, deadline).await?;
+
     // Propose even if the local catalog shows no difference, because it may be stale.
-    let proposed = app.node.propose(CatalogCommand::PutCollection { name: name.clone(), settings }, deadline).await?;
+    let command = CatalogCommand::PutCollection { name: name.clone(), settings };
+    let proposed = app.node.propose(command, deadline).await?;
     let version = app.node.routing_table().catalog.version_at(proposed.index);
     let (id, changed_at) = match proposed.outcome {
         CommandOutcome::CollectionPut { id, changed_at } => (id, changed_at),
@@ -81,6 +84,7 @@ pub(crate) async fn put(
         | CommandOutcome::MoveStarted { .. }) => return Err(unexpected_outcome(&other)),
     };
     wait_until_applied(&app, id, changed_at, deadline).await?;
+
     let routing = app.node.routing_table();
     let Some(collection) = routing.collection(&name) else { return Err(not_found(&name).into()) };
     let totals = cached_totals(&app.status_cache, &routing, collection);
@@ -119,7 +123,8 @@ pub(crate) async fn patch(
         check_settings(&app, &name, &settings, deadline).await?;
 
         let expected = Box::new(collection.settings.clone());
-        match app.node.propose(CatalogCommand::UpdateCollection { id, expected, settings }, deadline).await?.outcome {
+        let command = CatalogCommand::UpdateCollection { id, expected, settings };
+        match app.node.propose(command, deadline).await?.outcome {
             CommandOutcome::CollectionPut { id, changed_at } => break (id, changed_at),
             CommandOutcome::Unchanged => {}
             CommandOutcome::Rejected(rejection) => return Err(rejection.into()),
@@ -160,11 +165,13 @@ async fn check_settings(
     if let Some(embedder) = &settings.embedder {
         app.embedders.check_name(embedder)?;
     }
+
     if settings.index_kind() == IndexKind::Vchordrq {
         // A worker with the extension may have just registered through another coordinator.
         app.node.catch_up(deadline).await?;
         check_vectorchord(&app.node.routing_table().catalog, name)?;
     }
+
     Ok(())
 }
 
@@ -174,6 +181,7 @@ fn check_vectorchord(catalog: &Catalog, name: &CollectionName) -> ApiResult<()> 
     if current_kind == Some(IndexKind::Vchordrq) || catalog.groups.keys().any(|id| catalog.has_vectorchord(*id)) {
         return Ok(());
     }
+
     let detail = "index kind vchordrq needs the extension VectorChord on every worker of a group, and no group has \
                   it; install it and restart the agents, or use index kind quantized or hnsw";
     Err(Problem::invalid("/index/kind", detail).into())
@@ -191,13 +199,15 @@ pub(crate) async fn reindex(
 ) -> ApiResult<Json<CollectionInfo>> {
     let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
     app.node.catch_up(deadline).await?;
+
     let routing = app.node.routing_table();
-    let (id, collection) =
-        routing.catalog.collection(routing.catalog.resolve_alias(&name)).ok_or_else(|| not_found(&name))?;
+    let resolved = routing.catalog.resolve_alias(&name);
+    let (id, collection) = routing.catalog.collection(resolved).ok_or_else(|| not_found(&name))?;
     if !collection.settings.index_kind().is_in_postgres() {
         let detail = format!("collection {name} has no index to rebuild; only the index kinds hnsw and vchordrq do");
         return Err(Problem::invalid("", detail).into());
     }
+
     match app.node.propose(CatalogCommand::ReindexCollection { id }, deadline).await?.outcome {
         CommandOutcome::CollectionPut { id, changed_at } => wait_until_applied(&app, id, changed_at, deadline).await?,
         CommandOutcome::Unchanged => return Err(not_found(&name).into()),
@@ -207,6 +217,7 @@ pub(crate) async fn reindex(
         | CommandOutcome::WorkerRegistered { .. }
         | CommandOutcome::MoveStarted { .. }) => return Err(unexpected_outcome(&other)),
     }
+
     Ok(Json(fresh_info(&app, &name, &options).await?))
 }
 
@@ -224,6 +235,7 @@ pub(crate) async fn delete(
     // The collection may have just been created, or recreated with a new ID, through another
     // coordinator.
     app.node.catch_up(deadline).await?;
+
     if let Some(collection) = app.node.routing_table().catalog.aliases.get(&name) {
         let detail = format!(
             "{name} is an alias, and a collection cannot be dropped through an alias; run `atoll alias remove \
@@ -231,8 +243,10 @@ pub(crate) async fn delete(
         );
         return Err(Problem::invalid("", detail).into());
     }
+
     let found_id = app.node.routing_table().catalog.collection(&name).map(|(id, _)| id);
     let id = found_id.ok_or_else(|| not_found(&name))?;
+
     match app.node.propose(CatalogCommand::DropCollection { id }, deadline).await?.outcome {
         CommandOutcome::CollectionPut { id, changed_at } => wait_until_applied(&app, id, changed_at, deadline).await?,
         CommandOutcome::Unchanged => {}
@@ -244,6 +258,7 @@ pub(crate) async fn delete(
             return Err(unexpected_outcome(&other));
         }
     }
+
     Ok(Json(DropCollectionResponse { dropped: true }))
 }
 
@@ -291,8 +306,9 @@ async fn wait_until_applied(
 async fn fresh_info(app: &AppState, name: &CollectionName, options: &RequestOptions) -> ApiResult<CollectionInfo> {
     let routing = app.node.routing_table();
     let collection = routing.collection(routing.catalog.resolve_alias(name)).ok_or_else(|| not_found(name))?;
-    let totals =
-        fresh_totals(&AgentClient::new(app.node.client().clone()), &app.status_cache, &routing, collection).await;
+
+    let agents = AgentClient::new(app.node.client().clone());
+    let totals = fresh_totals(&agents, &app.status_cache, &routing, collection).await;
     Ok(collection_info(collection, totals, options))
 }
 
@@ -304,6 +320,7 @@ fn collection_info(collection: &Collection, totals: CollectionTotals, options: &
         Some(_) => status,
         None => IndexStatus { state: status.state, indexed_entries: None, bytes: None },
     };
+
     CollectionInfo {
         name: name.clone(),
         state: *state,

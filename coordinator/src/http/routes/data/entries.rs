@@ -37,6 +37,7 @@ pub(crate) async fn write(
     let mut options = options.into_write_options(&body.raw);
     let result = app.writer.write_batch(&collection, body.value, &mut options).await?;
     record_write_metrics(&app, &result.results);
+
     let status = if result.failed == 0 { StatusCode::OK } else { StatusCode::MULTI_STATUS };
     Ok(with_session_token(&options, (status, Json(result))))
 }
@@ -94,11 +95,14 @@ pub(crate) async fn get_one(
     let request = GetEntriesRequest { ids: vec![id], include };
     let found = app.reader.get(&collection, &request, &options.into_read_options()).await?;
     let Some(entry) = found.into_iter().next() else { return Err(RequestError::EntryNotFound.into()) };
+
     let etag = etag_header(entry.etag);
     if etag.to_str().is_ok_and(|etag| if_none_match_contains(&headers, etag)) {
         return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
-    Ok(([(header::ETAG, etag)], read_response(entry).await?).into_response())
+
+    let response = read_response(entry).await?;
+    Ok(([(header::ETAG, etag)], response).into_response())
 }
 
 /// Delete one entry.
@@ -210,6 +214,7 @@ fn single_write_response(
     let results =
         vec![WriteResult { namespace, key, status, version: Some(etag.version), etag: Some(etag), problem: None }];
     record_write_metrics(app, &results);
+
     let took_ms = started.elapsed().as_secs_f64() * 1_000.0;
     let session = options.session.token().encode();
     let body = WriteResponse { written: 1, failed: 0, results, session, took_ms };

@@ -62,18 +62,18 @@ pub(super) fn start_import(
     source: ImportFormat,
     body: Body,
 ) -> ApiResult<Response> {
-    let media_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if !matches!(
-        media_type.split(';').next().unwrap_or_default().trim(),
-        "application/x-ndjson" | "application/ndjson" | "application/jsonl"
-    ) {
+    let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    if !matches!(media_type, "application/x-ndjson" | "application/ndjson" | "application/jsonl") {
         let detail = "the body must be application/x-ndjson, with one entry per line";
         return Err(Problem::new(ProblemCode::UnsupportedMediaType, detail).into());
     }
     reject_preconditions(headers)?;
+
     let caller = caller(extensions)?.clone();
     CollectionScope::resolve(&app.node.watch_routing(), &collection, &caller.grant)?;
     let permit = app.admission.stream_permit()?;
+
     let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Overdraw);
     let import = ImportTask { app, collection, session: session(extensions), caller, source, permit };
     tokio::spawn(traces::inherit(fairness::inherit(import.run(body, sender))).instrument(Span::current()));
@@ -94,6 +94,7 @@ impl ImportTask {
     async fn run(self, body: Body, sender: NdjsonSender) {
         let Self { app, collection, session, caller, source, permit } = self;
         let max_idle = idle_timeout(&app);
+
         // Set if the coordinator stops reading the body. It replaces the generic I/O error that the
         // writer sees.
         let abort_reason = OnceLock::new();
@@ -104,15 +105,18 @@ impl ImportTask {
                 next = timeout(max_idle, body.next()) => Some(next),
                 () = wait_until_revoked(&app, &caller) => None,
             };
+
             let reason = match next.filter(|_| is_still_authorized(&app, &caller)) {
                 Some(Ok(chunk)) => return Some((chunk?.map_err(std::io::Error::other), body)),
                 Some(Err(_)) => RequestError::ClientIdle { seconds: max_idle.as_secs() },
                 None => RequestError::ApiKeyInvalidated,
             };
+
             let error = std::io::Error::other(reason.to_string());
             let _ = abort_reason.set(reason);
             Some((Err(error), body))
         });
+
         let mut last_report = Instant::now();
         let progress = |state: &ImportState| {
             if last_report.elapsed() >= PROGRESS_INTERVAL {
@@ -126,6 +130,7 @@ impl ImportTask {
             Some(reason) => Err(reason),
             None => result,
         };
+
         let mut report = progress_report(&state, true);
         report.first_failures = Some(state.first_failures.clone());
         report.session = state.session.encode();
@@ -137,6 +142,7 @@ impl ImportTask {
             }
             report.problem = Some(problem);
         }
+
         app.metrics.entries_written.with_label_values(&["imported"]).inc_by(state.written);
         // The client may start its next stream as soon as this one has ended.
         drop(permit);
@@ -188,9 +194,11 @@ pub(crate) async fn export(
              proxy (nginx: `proxy_http_version 1.1`)";
         return Err(Problem::new(ProblemCode::NotAcceptable, detail).into());
     }
+
     let caller = caller(&extensions)?.clone();
     let permit = app.admission.stream_permit()?;
     let export = app.reader.export(&collection, query.namespace.as_ref(), session(&extensions), &caller.grant)?;
+
     let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Reject);
     let to_line = |entry| to_exported(entry, |vector| vector);
     tokio::spawn(stream_items(app, caller, export, to_line, sender, permit).instrument(Span::current()));
@@ -214,6 +222,7 @@ pub(super) async fn stream_items<T, L: Serialize>(
         () = sender.closed() => return,
         result = send_items(stream, to_line, &sender, idle_timeout(&app)) => result,
     };
+
     drop(permit);
     match result {
         Ok(()) => sender.finish(),
@@ -240,6 +249,7 @@ async fn send_items<T, L: Serialize>(
             Err(NdjsonSendError::IdleTimeout) => return Err(RequestError::ClientIdle { seconds: max_idle.as_secs() }),
         }
     }
+
     producer.await.map_err(RequestError::TaskPanicked)
 }
 

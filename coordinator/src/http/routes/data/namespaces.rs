@@ -53,9 +53,8 @@ pub(crate) async fn list(
     options: RequestOptions,
 ) -> ApiResult<Json<NamespacePage>> {
     let NamespaceListQuery { prefix, limit, cursor, counts } = query;
-    let cursor = cursor.as_deref();
     let options = options.into_read_options();
-    let page = app.reader.list_namespaces(&collection, &prefix, limit, cursor, counts, &options).await?;
+    let page = app.reader.list_namespaces(&collection, &prefix, limit, cursor.as_deref(), counts, &options).await?;
     Ok(Json(page))
 }
 
@@ -70,6 +69,7 @@ pub(crate) async fn show(
 ) -> ApiResult<Json<NamespaceInfo>> {
     let NamespaceLocation { route, shards, count } =
         app.reader.locate_namespace(&collection, &namespace, options.into_read_options()).await?;
+
     let shard = shards.first().copied();
     let group = route.group_name.to_string();
     // The route to a reference collection (one that is copied to every group) names a shard, but
@@ -78,6 +78,7 @@ pub(crate) async fn show(
         Some(_) => route.schema.to_string(),
         None => REFERENCE_SCHEMA.to_owned(),
     };
+
     Ok(Json(NamespaceInfo { namespace, shard, shards, group, schema, count }))
 }
 

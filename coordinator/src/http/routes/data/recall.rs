@@ -40,5 +40,6 @@ pub(crate) async fn measure(
     body: JsonBody<RecallRequest>,
 ) -> ApiResult<Json<RecallResponse>> {
     let deadline = options.deadline_or(DEFAULT_MEASURE_TIMEOUT);
-    Ok(Json(app.recall.measure(&collection, &body.value, &options.grant, deadline).await?))
+    let response = app.recall.measure(&collection, &body.value, &options.grant, deadline).await?;
+    Ok(Json(response))
 }

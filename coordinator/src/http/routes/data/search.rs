@@ -92,6 +92,7 @@ pub(crate) async fn batch(
         let detail = format!("must contain at most {} searches, got {}", limits::MAX_BATCH_SEARCHES, searches.len());
         return Err(Problem::invalid("/searches", detail).into());
     }
+
     // Resolve an alias once, so that all searches of the batch use the same collection.
     let collection = &app.node.routing_table().catalog.resolve_alias(&collection).clone();
     let caller = caller(&extensions)?;
@@ -108,11 +109,13 @@ pub(crate) async fn batch(
         }
         run_batch_item(app, collection, &request, options).await
     };
+
     let answers = stream::iter(searches.into_iter().enumerate())
         .map(run)
         .buffered(BATCH_CONCURRENCY)
         .try_collect::<Vec<_>>()
         .await?;
+
     let session = merge_session_tokens(&options.session, &answers);
     let mut response = read_response(SearchBatchResponse { answers }).await?;
     session_token::set_if_absent(&mut response, &session);
@@ -164,6 +167,7 @@ async fn run_search(
     let search = app.searcher.search(collection, request, &options.session, &options.grant, options.deadline);
     let SearchOutput { response, executed } = search.instrument(traces::phase("search")).await?;
     reserve_hits(&response)?;
+
     // A search of no namespaces says nothing about recall.
     if let Some(executed) = executed.filter(|_| response.coverage.shards.total > 0) {
         app.recall.observe(executed, &response);
@@ -171,6 +175,7 @@ async fn run_search(
     if let Some([namespace]) = request.namespaces.as_deref() {
         app.findings.count_request(namespace);
     }
+
     let scope = match (&request.namespaces, &request.prefix) {
         (Some(namespaces), _) if namespaces.len() == 1 => "one",
         (Some(_), _) => "several",
@@ -179,5 +184,6 @@ async fn run_search(
     };
     app.metrics.search_seconds.with_label_values(&[scope]).observe(started.elapsed().as_secs_f64());
     app.metrics.search_results.with_label_values(&[scope]).inc_by(response.hits.len() as u64);
+
     Ok(response)
 }
