@@ -33,13 +33,15 @@ pub(super) struct RequestGuard(Arc<ConnectionSlot>);
 impl ConnectionLimit {
     /// Allows `max_connections`, but at most half of the process's file descriptors.
     pub(super) fn public(max_connections: usize, metrics: &Metrics) -> Arc<Self> {
-        let table = Mutex::new(Table::new(max_connections.min(raise_open_file_limit() / 2)));
+        let capacity = max_connections.min(raise_open_file_limit() / 2);
+        let table = Mutex::new(Table::new(capacity));
         Arc::new(Self { table, metrics: Some(metrics.clone()) })
     }
 
     /// Allows a quarter of the process's file descriptors.
     pub(super) fn internal() -> Arc<Self> {
-        Arc::new(Self { table: Mutex::new(Table::new(raise_open_file_limit() / 4)), metrics: None })
+        let capacity = raise_open_file_limit() / 4;
+        Arc::new(Self { table: Mutex::new(Table::new(capacity)), metrics: None })
     }
 
     /// Adds a connection, and evicts another if the listener is full. The receiver completes when
@@ -50,7 +52,9 @@ impl ConnectionLimit {
         if let (Some(_), Some(metrics)) = (evicted, &self.metrics) {
             Rejection::Connections.count(metrics);
         }
-        (Arc::new(ConnectionSlot { limit: Arc::clone(self), id }), closed)
+
+        let slot = Arc::new(ConnectionSlot { limit: Arc::clone(self), id });
+        (slot, closed)
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {

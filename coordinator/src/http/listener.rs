@@ -115,20 +115,24 @@ async fn accept_loop<T>(
     http.timer(TokioTimer::new()).header_read_timeout(timeouts.headers);
     let connections = GracefulShutdown::new();
     let mut until = pin!(until);
+
     loop {
         let (stream, _) = tokio::select! {
             accepted = listener.accept() => accepted,
             output = &mut until => return (output, connections),
         };
+
         // Twice the idle timeout, so that an export times out first and can report the reason to
         // its client.
         let stream = WriteTimeoutStream { stream, timeout: 2 * timeouts.headers, timer: None };
+
         let (slot, evicted) = limit.open();
         let routes = TowerToHyperService::new(Extension(slot.clone()).layer(router.clone()));
         let service = service_fn(move |request| {
             let guard = slot.begin_request();
             routes.call(request).map_ok(|response| response.map(|body| with_guard(body, guard)))
         });
+
         let connection = http.serve_connection(TokioIo::new(stream), service);
         // Connection errors (disconnects, wrong protocol) are the client's problem, and are not
         // logged.
@@ -172,6 +176,7 @@ impl<S> WriteTimeoutStream<S> {
             self.timer = None;
             return result;
         }
+
         let timeout = self.timeout;
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
         timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))

@@ -50,8 +50,10 @@ pub fn router(app: AppState) -> Router {
         .layer(from_fn_with_state(app.clone(), middleware::handle_public))
         .layer(compression())
         .layer(CatchPanicLayer::custom(problem::panic_response));
+
     let (router, _) = openapi::routes().with_state(app.clone()).split_for_parts();
     let mcp_routes = mcp::routes(app.clone(), router.clone().layer(layers.clone()));
+
     router
         .merge(mcp_routes)
         .merge(routes::service::undocumented_routes(app))

@@ -45,6 +45,7 @@ pub(super) enum NdjsonSendError {
 pub(super) fn ndjson_channel(idle_timeout: Duration, over_budget: OverBudget) -> (NdjsonSender, Response) {
     let (lines, lines_rx) = mpsc::channel(STREAM_CHANNEL_ITEMS);
     let (last_line, last_line_rx) = oneshot::channel();
+
     let body = stream::unfold((lines_rx, Some(last_line_rx)), |(mut lines_rx, last_line_rx)| async {
         if let Some(line) = lines_rx.recv().await {
             return Some((Ok(line), (lines_rx, last_line_rx)));
@@ -56,6 +57,7 @@ pub(super) fn ndjson_channel(idle_timeout: Duration, over_budget: OverBudget) ->
     });
     // The compression layer polls the stream once more after it has ended.
     let body = body.fuse();
+
     let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     let sender = NdjsonSender { lines, last_line, idle_timeout, memory: Arc::default(), over_budget };
     (sender, ([content_type], Body::from_stream(body)).into_response())
@@ -82,8 +84,11 @@ impl NdjsonSender {
         let bytes = STREAM_CHANNELS * channel_bytes + LARGE_ITEMS_IN_FLIGHT * line_bytes;
 
         let mut memory = self.memory.lock();
+        if bytes <= memory.bytes() {
+            return Ok(());
+        }
+
         match self.over_budget {
-            _ if bytes <= memory.bytes() => {}
             OverBudget::Reject => memory.grow_to(bytes)?,
             OverBudget::Overdraw => memory.resize(bytes),
         }

@@ -22,14 +22,14 @@ const SECURITY_SCHEME: &str = "api_key";
 
 /// Returns all documented routes.
 pub(super) fn routes() -> OpenApiRouter<AppState> {
-    let document = OpenApiBuilder::new().info(
-        InfoBuilder::new()
-            .title("Atoll")
-            .version(env!("CARGO_PKG_VERSION"))
-            .description(Some("Vector search and storage, sharded across PostgreSQL servers."))
-            .build(),
-    );
-    OpenApiRouter::with_openapi(document.build())
+    let info = InfoBuilder::new()
+        .title("Atoll")
+        .version(env!("CARGO_PKG_VERSION"))
+        .description(Some("Vector search and storage, sharded across PostgreSQL servers."))
+        .build();
+    let document = OpenApiBuilder::new().info(info).build();
+
+    OpenApiRouter::with_openapi(document)
         .routes(routes!(collections::list))
         .routes(routes!(collections::show, collections::put, collections::patch, collections::delete))
         .routes(routes!(collections::reindex))
@@ -98,6 +98,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
 /// Returns the OpenAPI 3.1 document of the public API.
 pub fn openapi() -> OpenApi {
     let mut api = routes().into_openapi();
+
     for (path, item) in &mut api.paths.paths {
         let operations = [&mut item.get, &mut item.put, &mut item.post, &mut item.patch, &mut item.delete];
         for operation in operations.into_iter().flatten() {
@@ -110,13 +111,16 @@ pub fn openapi() -> OpenApi {
             }
         }
     }
+
     if let Some(components) = &mut api.components {
         merge_flattened(&mut components.schemas);
+
         let bearer = HttpBuilder::new()
             .scheme(HttpAuthScheme::Bearer)
             .description(Some("An API key from `atoll key create`. Required once the cluster has any key."));
         components.add_security_scheme(SECURITY_SCHEME, RefOr::T(SecurityScheme::Http(bearer.build())));
     }
+
     api
 }
 
@@ -127,6 +131,7 @@ fn merge_flattened(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
     let originals = schemas.clone();
     for schema in schemas.values_mut() {
         let RefOr::T(Schema::AllOf(parts)) = schema else { continue };
+
         let mut merged = Object::with_type(Type::Object);
         merged.description.clone_from(&parts.description);
         for part in &parts.items {
@@ -139,6 +144,7 @@ fn merge_flattened(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
                 merged.required.extend(part.required.clone());
             }
         }
+
         *schema = RefOr::T(Schema::Object(merged));
     }
 }

@@ -178,6 +178,7 @@ pub(super) fn to_response(problem: &Problem) -> Response {
     let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
     let mut response = (status, [content_type], ()).into_response();
     response_body::set_body(&mut response, body.into());
+
     if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     }
@@ -213,6 +214,8 @@ pub(super) fn panic_response(panic: Box<dyn Any + Send>) -> Response {
         (None, Some(message)) => message.clone(),
         (None, None) => "panic without a message".to_owned(),
     };
+
     let problem = Problem::new(ProblemCode::Internal, "internal error; search the log for the request ID");
-    ApiError { problem: Box::new(problem), cause: Some(Arc::new(std::io::Error::other(message))) }.into_response()
+    let error = ApiError { problem: Box::new(problem), cause: Some(Arc::new(std::io::Error::other(message))) };
+    error.into_response()
 }

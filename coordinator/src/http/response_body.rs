@@ -69,7 +69,8 @@ pub(super) fn set_body(response: &mut Response, body: Bytes) {
 
     let mut chunks = Vec::new();
     while !rest.is_empty() {
-        chunks.push(rest.split_to(rest.len().min(CHUNK_BYTES)));
+        let length = rest.len().min(CHUNK_BYTES);
+        chunks.push(rest.split_to(length));
     }
     set_chunks(response, chunks);
 }
@@ -125,7 +126,8 @@ impl ChunkWriter {
             OverBudget::Overdraw => memory.resize(self.buffer.capacity()),
         }
 
-        self.chunks.push(with_guard(std::mem::take(&mut self.buffer), memory));
+        let bytes = std::mem::take(&mut self.buffer);
+        self.chunks.push(with_guard(bytes, memory));
         Ok(())
     }
 }

@@ -30,6 +30,7 @@ fn serve(name: &str) -> Response {
     // The default validator is an external service. The base layout omits the bar that loads other
     // documents.
     let config: Config<'static> = Config::new(["/openapi.json"]).validator_url("none").use_base_layout();
+
     match utoipa_swagger_ui::serve(name, Arc::new(config)) {
         Ok(Some(file)) => {
             let body = match file.bytes {

@@ -57,6 +57,7 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
         if content_length(request.headers()) > app.limits.body_bytes {
             return Err(body_error(BodyReadError::TooLarge, app));
         }
+
         let deadline = Instant::now() + client_timeout.unwrap_or_else(|| default_timeout(app));
         let (parts, body) = request.into_parts();
         let caller = caller(&parts.extensions)?;
@@ -65,6 +66,7 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
             read = timeout_at(deadline, read_body(body, app.limits.body_bytes)) => read,
             () = wait_until_revoked(app, caller) => return Err(RequestError::ApiKeyInvalidated.into()),
         };
+
         let (raw, reservation) = match read {
             Ok(Ok(read)) => read,
             Ok(Err(error)) => return Err(body_error(error, app)),
@@ -73,7 +75,9 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
                 return Err(Problem::new(ProblemCode::DeadlineExceeded, detail).into());
             }
         };
-        Ok(Self { value: parse(&raw)?, raw, _reservation: reservation })
+
+        let value = parse(&raw)?;
+        Ok(Self { value, raw, _reservation: reservation })
     }
 }
 
@@ -113,7 +117,9 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for OptionalJso
         if request.body().size_hint().upper() == Some(0) {
             return parse(b"{}").map(Self);
         }
-        Ok(Self(JsonBody::<T>::from_request(request, app).await?.value))
+
+        let body = JsonBody::<T>::from_request(request, app).await?;
+        Ok(Self(body.value))
     }
 }
 
@@ -147,16 +153,17 @@ fn body_error(error: BodyReadError, app: &AppState) -> ApiError {
 /// Deserializes a JSON object.
 fn parse<T: DeserializeOwned>(raw: &[u8]) -> ApiResult<T> {
     let raw = json_input::strip_bom(raw);
+
     // serde would accept an array as the positional form of a struct.
     let is_array = raw.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'[');
     if is_array {
-        return Err(match serde_json::from_slice::<serde::de::IgnoredAny>(raw) {
-            Ok(_) => Problem::invalid("", "the body must be an object, not an array").into(),
-            Err(error) => {
-                Problem::new(ProblemCode::MalformedJson, format!("the body is not valid JSON: {error}")).into()
-            }
-        });
+        let problem = match serde_json::from_slice::<serde::de::IgnoredAny>(raw) {
+            Ok(_) => Problem::invalid("", "the body must be an object, not an array"),
+            Err(error) => Problem::new(ProblemCode::MalformedJson, format!("the body is not valid JSON: {error}")),
+        };
+        return Err(problem.into());
     }
+
     let value = serde_json::from_slice(raw).map_err(|error| json_input::describe_error::<T>(raw, &error, 400))?;
     json_input::check_numbers::<T>(raw).map_err(|problem| *problem)?;
     Ok(value)

@@ -57,22 +57,24 @@ impl FromRequestParts<AppState> for EntryWriteOptions {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
-        Ok(Self { options: RequestOptions::parse(parts, app)?, precondition: parse_precondition(&parts.headers)? })
+        let options = RequestOptions::parse(parts, app)?;
+        let precondition = parse_precondition(&parts.headers)?;
+        Ok(Self { options, precondition })
     }
 }
 
 impl RequestOptions {
     fn parse(parts: &Parts, app: &AppState) -> ApiResult<Self> {
         let client_deadline = client_timeout(&parts.headers, app)?.map(|timeout| Instant::now() + timeout);
-        let idempotency_parts =
-            |key| [key, parts.method.to_string(), parts.uri.path().to_owned(), precondition_headers(&parts.headers)];
-        Ok(Self {
-            deadline: client_deadline.unwrap_or_else(|| Instant::now() + default_timeout(app)),
-            client_deadline,
-            session: session(&parts.extensions),
-            grant: caller(&parts.extensions)?.grant.clone(),
-            idempotency: idempotency_key(&parts.headers)?.map(idempotency_parts),
-        })
+        let deadline = client_deadline.unwrap_or_else(|| Instant::now() + default_timeout(app));
+
+        let session = session(&parts.extensions);
+        let grant = caller(&parts.extensions)?.grant.clone();
+        let idempotency = idempotency_key(&parts.headers)?.map(|key| {
+            [key, parts.method.to_string(), parts.uri.path().to_owned(), precondition_headers(&parts.headers)]
+        });
+
+        Ok(Self { deadline, client_deadline, session, grant, idempotency })
     }
 
     pub(crate) fn into_read_options(self) -> ReadOptions {
@@ -82,12 +84,14 @@ impl RequestOptions {
     /// Converts to the options of a write. `body` is the raw request body, which is part of the
     /// idempotency fingerprint.
     pub(crate) fn into_write_options(self, body: &[u8]) -> WriteOptions {
-        let idempotency = self.idempotent_request(body);
-        let session = WriteSession::new(self.session);
-        let wait_permit = Default::default();
-        let deadline = self.deadline;
-        let has_client_deadline = self.client_deadline.is_some();
-        WriteOptions { idempotency, deadline, has_client_deadline, session, grant: self.grant, wait_permit }
+        WriteOptions {
+            idempotency: self.idempotent_request(body),
+            deadline: self.deadline,
+            has_client_deadline: self.client_deadline.is_some(),
+            session: WriteSession::new(self.session),
+            grant: self.grant,
+            wait_permit: Default::default(),
+        }
     }
 
     /// Returns the scoped idempotency key and the request's fingerprint, or `None` if the client
@@ -95,6 +99,7 @@ impl RequestOptions {
     fn idempotent_request(&self, body: &[u8]) -> Option<IdempotentRequest> {
         let [key, method, path, conditions] = self.idempotency.as_ref()?;
         let key = scoped_idempotency_key(&self.grant, key);
+
         let mut digest = Sha256::new();
         // The preconditions are part of the fingerprint only if there are any.
         let conditions = Some(conditions.as_bytes()).filter(|conditions| !conditions.is_empty());
@@ -102,6 +107,7 @@ impl RequestOptions {
             digest.update((part.len() as u64).to_be_bytes());
             digest.update(part);
         }
+
         Some(IdempotentRequest { key, fingerprint: digest.finalize().to_vec() })
     }
 
@@ -118,10 +124,12 @@ impl RequestOptions {
 /// it. API keys for the same namespaces share one scope, so a retry still works after a key
 /// rotation.
 fn scoped_idempotency_key(grant: &NamespaceGrant, idempotency_key: &str) -> String {
-    let Some(namespaces) = grant.namespaces() else { return idempotency_key.to_owned() };
-    let digest = Sha256::digest(namespaces.to_string());
     // Header values cannot contain this character, so a client cannot forge a scoped key.
     const SEPARATOR: char = '\u{1f}';
+
+    let Some(namespaces) = grant.namespaces() else { return idempotency_key.to_owned() };
+
+    let digest = Sha256::digest(namespaces.to_string());
     let mut scoped: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
     scoped.push(SEPARATOR);
     scoped.push_str(idempotency_key);
@@ -140,18 +148,17 @@ pub(crate) fn session(extensions: &Extensions) -> SessionToken {
 }
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> ApiResult<Option<&'a str>> {
-    match headers.get(name) {
-        None => Ok(None),
-        Some(value) => match value.to_str() {
-            Ok(text) => Ok(Some(text.trim())),
-            Err(_) => Err(Problem::invalid("", format!("header {name} must be printable ASCII")).into()),
-        },
+    let Some(value) = headers.get(name) else { return Ok(None) };
+    match value.to_str() {
+        Ok(text) => Ok(Some(text.trim())),
+        Err(_) => Err(Problem::invalid("", format!("header {name} must be printable ASCII")).into()),
     }
 }
 
 /// Parses `X-Timeout-Ms`. Returns `None` if the header is absent.
 pub(crate) fn client_timeout(headers: &HeaderMap, app: &AppState) -> ApiResult<Option<Duration>> {
     let Some(text) = header_text(headers, "x-timeout-ms")? else { return Ok(None) };
+
     let max = app.limits.deadline_ms_max;
     match text.parse::<u64>() {
         Ok(ms) if (1..=max).contains(&ms) => Ok(Some(Duration::from_millis(ms))),
@@ -170,6 +177,7 @@ fn idempotency_key(headers: &HeaderMap) -> ApiResult<Option<String>> {
         let detail = format!("Idempotency-Key must be 1 to {} bytes long", limits::MAX_IDEMPOTENCY_KEY_BYTES);
         return Err(Problem::invalid("", detail).into());
     }
+
     Ok(Some(key.to_owned()))
 }
 
@@ -215,7 +223,8 @@ pub(crate) fn reject_preconditions(headers: &HeaderMap) -> ApiResult<()> {
 /// Returns whether `If-None-Match` is `*` or lists `etag`, using weak comparison.
 pub(crate) fn if_none_match_contains(headers: &HeaderMap, etag: &str) -> bool {
     let values = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|tags| tags.split(',')).map(str::trim).any(|tag| tag == "*" || tag.trim_start_matches("W/") == etag)
+    let mut tags = values.flat_map(|tags| tags.split(',')).map(str::trim);
+    tags.any(|tag| tag == "*" || tag.trim_start_matches("W/") == etag)
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ const SESSION_HEADER: HeaderName = HeaderName::from_static("x-session-token");
 /// Parses the request's session token. Returns an empty token if the header is absent.
 pub(crate) fn from_headers(headers: &HeaderMap) -> ApiResult<SessionToken> {
     let Some(value) = headers.get(SESSION_HEADER) else { return Ok(SessionToken::default()) };
+
     let invalid = |detail: String| {
         let detail =
             format!("X-Session-Token: {detail}; send the token exactly as you received it, or omit the header");
@@ -76,24 +77,28 @@ pub(crate) async fn wait_for_session_catalog(
     if has_caught_up && (session.is_empty() || session.catalog_version() <= app.node.routing_table().version) {
         return Ok(());
     }
+
     let Some(name) = target_collection(access, path) else { return Ok(()) };
     let routing_rx = app.node.watch_routing();
-    let is_missing =
-        || matches!(CollectionScope::resolve(&routing_rx, &name, grant), Err(RequestError::CollectionNotFound(_)));
     let scope = CollectionScope::resolve(&routing_rx, &name, grant);
     let is_missing_or_not_ready =
         matches!(scope, Err(RequestError::CollectionNotFound(_) | RequestError::CollectionNotReady(_)));
+
     let routing = app.node.routing_table();
     let has_newer_primary =
         |(id, group): (&GroupId, &Group)| session.has_newer_generation(*id, group.generation, routing.version);
     let is_alias = routing.catalog.aliases.contains_key(&name);
-    let wait_timeout = match is_missing_or_not_ready || is_alias {
-        true => client_timeout(headers, app)?.unwrap_or_else(|| default_timeout(app)),
-        false if routing.catalog.groups.iter().any(has_newer_primary) => NEW_PRIMARY_TIMEOUT,
-        false => return Ok(()),
+    let wait_timeout = if is_missing_or_not_ready || is_alias {
+        client_timeout(headers, app)?.unwrap_or_else(|| default_timeout(app))
+    } else if routing.catalog.groups.iter().any(has_newer_primary) {
+        NEW_PRIMARY_TIMEOUT
+    } else {
+        return Ok(());
     };
+
     let deadline = Instant::now() + wait_timeout;
     let is_current = wait_for_catalog_version(&routing_rx, session.catalog_version(), deadline).await;
+
     if is_alias && !is_current {
         let detail = format!(
             "alias {name} may have changed, because this coordinator's catalog is older than the session's; \
@@ -101,7 +106,10 @@ pub(crate) async fn wait_for_session_catalog(
         );
         return Err(Problem::new(ProblemCode::NoLeader, detail).into());
     }
+
     let may_be_stale = !has_caught_up || !is_current;
+    let is_missing =
+        || matches!(CollectionScope::resolve(&routing_rx, &name, grant), Err(RequestError::CollectionNotFound(_)));
     if may_be_stale && is_missing() {
         let detail = format!(
             "collection {name} is unknown to this coordinator, but its catalog may be out of date; retry \
@@ -109,6 +117,7 @@ pub(crate) async fn wait_for_session_catalog(
         );
         return Err(Problem::new(ProblemCode::NoLeader, detail).into());
     }
+
     Ok(())
 }
 
@@ -119,6 +128,7 @@ fn target_collection(access: Option<KeyAccess>, path: &str) -> Option<Collection
         KeyAccess::Read | KeyAccess::Write => {}
         KeyAccess::Admin => return None,
     }
+
     let name = path.strip_prefix("/v1/collections/")?.split('/').next()?;
     CollectionName::parse(name).ok()
 }

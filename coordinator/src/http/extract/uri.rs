@@ -45,6 +45,7 @@ impl FromRequestParts<AppState> for EntryPath {
         if !caller(&parts.extensions)?.grant.covers(AccessScope::Namespace(&namespace)) {
             return Err(RequestError::NamespaceForbidden.into());
         }
+
         app.findings.count_request(&namespace);
         Ok(Self { collection, id: EntryId { namespace, key } })
     }
@@ -78,11 +79,12 @@ pub(crate) fn reject_ignored_input(method: &Method, route: &str, request: &Reque
              …/entries/delete";
         return Err(Problem::invalid("", detail).into());
     }
+
     let forbids_query = !method.is_safe() && route.starts_with("/v1/collections/");
     if forbids_query && request.uri().query().is_some_and(|query| !query.is_empty()) {
-        return Err(
-            Problem::invalid("", "this endpoint does not accept a query string; encode a ? in a name as %3F").into()
-        );
+        let detail = "this endpoint does not accept a query string; encode a ? in a name as %3F";
+        return Err(Problem::invalid("", detail).into());
     }
+
     Ok(())
 }

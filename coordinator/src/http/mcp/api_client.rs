@@ -48,6 +48,7 @@ impl<'a> ApiClient<'a> {
     /// passed through the middleware.
     pub(super) fn new(app: &'a AppState, api: &'a Router, request: &Parts) -> Option<Self> {
         let grant = request.extensions.get::<ApiCaller>()?.grant.clone();
+
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         for name in FORWARDED_HEADERS {
@@ -55,6 +56,7 @@ impl<'a> ApiClient<'a> {
                 headers.insert(name, value.clone());
             }
         }
+
         Some(Self { app, api, headers, grant })
     }
 
@@ -86,13 +88,16 @@ impl<'a> ApiClient<'a> {
         let request = Request::builder().method(method).uri(uri).extension(McpSubRequest).body(body);
         let mut request = request.map_err(|_| Problem::invalid("", "an argument is too long; shorten it"))?;
         *request.headers_mut() = self.headers.clone();
+
         // A router is always ready, so `poll_ready` is unnecessary.
         let responding = self.api.clone().call(request);
         let Ok(response) = responding.await;
         let is_success = response.status().is_success();
         let body = read_body(response.into_body()).await?;
+
         if !is_success {
-            return Err(Box::new(serde_json::from_slice::<Problem>(&body).map_err(unreadable_response)?));
+            let problem: Problem = serde_json::from_slice(&body).map_err(unreadable_response)?;
+            return Err(Box::new(problem));
         }
         serde_json::from_slice(&body).map_err(unreadable_response)
     }
@@ -120,6 +125,7 @@ async fn read_body(body: Body) -> ToolResult<Vec<u8>> {
     } else {
         reservation.resize(reply_bytes);
     }
+
     reservation.hold_until_response();
     memory::offload_remaining_steps().await;
     Ok(json)

@@ -68,9 +68,11 @@ pub(super) fn routes(app: AppState, api: Router) -> Router {
         .with_json_response(true)
         .with_max_request_body_bytes(app.limits.body_bytes)
         .disable_allowed_hosts();
+
     let server = MemoryServer { app: app.clone(), api };
     let sessions = Arc::new(NeverSessionManager::default());
     let transport = StreamableHttpService::new(move || Ok(server.clone()), sessions, config);
+
     let handler = move |parts: Parts, body: JsonBody<IgnoredAny>| serve(transport.clone(), parts, body);
     Router::new().route(MCP_PATH, post(handler)).with_state(app)
 }
@@ -180,12 +182,13 @@ fn describe(problem: &Problem) -> String {
             continue;
         }
 
-        lines.push(if error.detail == problem.detail {
-            format!("Correct the argument `{argument}`.")
+        if error.detail == problem.detail {
+            lines.push(format!("Correct the argument `{argument}`."));
         } else {
-            format!("Correct the argument `{argument}`: {}", error.detail)
-        });
+            lines.push(format!("Correct the argument `{argument}`: {}", error.detail));
+        }
     }
+
     if problem.retryable {
         lines.push("The failure is temporary. Retry shortly.".to_owned());
     } else if problem.code == ProblemCode::QuotaExceeded {
@@ -193,6 +196,9 @@ fn describe(problem: &Problem) -> String {
     } else if matches!(problem.status, 403 | 404) {
         lines.push("Call list_collections to see the collections and namespaces that you may use.".to_owned());
     }
-    lines.extend(problem.request_id.as_ref().map(|id| format!("Request ID: {id}")));
+
+    if let Some(id) = &problem.request_id {
+        lines.push(format!("Request ID: {id}"));
+    }
     lines.join("\n")
 }

@@ -10,10 +10,10 @@ use super::results::{
 };
 use crate::routing::json_input;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
-use atoll_proto::Namespace;
 use atoll_proto::api::collection::{CollectionInfo, CollectionList};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::types::limits::MAX_BATCH_ENTRIES;
+use atoll_proto::{CollectionName, Namespace};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rmcp::model::{JsonObject, Tool, ToolAnnotations};
 use schemars::JsonSchema;
@@ -28,6 +28,7 @@ const DEFAULT_PAGE_ENTRIES: u32 = 20;
 pub(super) fn definitions() -> Vec<Tool> {
     let read = |title: &str| ToolAnnotations::with_title(title).read_only(true).destructive(false);
     let write = |title: &str| ToolAnnotations::with_title(title).read_only(false).destructive(true);
+
     vec![
         define::<NoArguments, Collections>(
             "list_collections",
@@ -106,6 +107,7 @@ where
 {
     let text = without_nulls(Value::Object(arguments)).to_string();
     let invalid = |error| json_input::describe_error::<A>(text.as_bytes(), &error, ERROR_TAIL_CHARS);
+
     let running = tool(serde_json::from_str(&text).map_err(invalid)?);
     let result = running.await?;
     Ok(json!(result))
@@ -113,6 +115,7 @@ where
 
 async fn list_collections(api: &ApiClient<'_>) -> ToolResult<Collections> {
     let list: CollectionList = api.get("/v1/collections").await?;
+
     let summarize = |info: CollectionInfo| CollectionSummary {
         name: info.name.to_string(),
         embeds_text: info.settings.embedder.is_some(),
@@ -128,6 +131,7 @@ async fn list_namespaces(api: &ApiClient<'_>, arguments: ListNamespacesArguments
     let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
     let cursor = cursor.map(|cursor| format!("&cursor={}", encode(&cursor))).unwrap_or_default();
     let uri = format!("/v1/collections/{}/namespaces?prefix={}{cursor}", collection.0, encode(&prefix));
+
     api.get(&uri).await
 }
 
@@ -144,6 +148,7 @@ async fn store(api: &ApiClient<'_>, arguments: StoreArguments) -> ToolResult<Sto
         "namespace": namespace, "key": key, "value": value, "metadata": metadata, "tags": tags,
         "ttl_seconds": ttl_seconds, "vector": vector,
     }));
+
     // An agent usually cannot compute a vector, but can still find the memory by keywords.
     let is_keyword_only = api.settings(&collection.0).is_some_and(|settings| {
         settings.dimensions.is_some() && settings.embedder.is_none() && settings.text_index.is_some()
@@ -151,6 +156,7 @@ async fn store(api: &ApiClient<'_>, arguments: StoreArguments) -> ToolResult<Sto
     if is_keyword_only && vector.is_none() {
         entry["vector"] = Value::Null;
     }
+
     let body = json!({ "entries": [entry] });
     match api.post::<BatchResponse>(&collection.0, "entries", body).await {
         Ok(BatchResponse { results: [result] }) => Ok(result),
@@ -158,36 +164,47 @@ async fn store(api: &ApiClient<'_>, arguments: StoreArguments) -> ToolResult<Sto
             if problem.code == ProblemCode::WriteOutcomeUnknown {
                 problem.detail = format!("the memory may or may not be stored; retry with the key {key:?}");
             }
-            if let [error] = problem.errors.as_mut_slice()
-                && error.pointer == "/entries/0/vector"
-                && vector.is_none()
-                && api.settings(&collection.0).is_some_and(|settings| settings.embedder.is_none())
-            {
-                error.detail = format!(
-                    "collection {} has no embedder, so a new memory requires `vector`; pass one, or select another \
-                     collection with `collection` (see list_collections)",
-                    collection.0
-                );
-                problem.detail.clone_from(&error.detail);
+            if vector.is_none() {
+                explain_missing_vector(api, &collection.0, &mut problem);
             }
             Err(problem)
         }
     }
 }
 
+/// Rewords the API's error about an omitted vector for a caller who expects the server to compute it.
+fn explain_missing_vector(api: &ApiClient<'_>, collection: &CollectionName, problem: &mut Problem) {
+    if let [error] = problem.errors.as_mut_slice()
+        && error.pointer == "/entries/0/vector"
+        && api.settings(collection).is_some_and(|settings| settings.embedder.is_none())
+    {
+        error.detail = format!(
+            "collection {collection} has no embedder, so a new memory requires `vector`; pass one, or select another \
+             collection with `collection` (see list_collections)"
+        );
+        problem.detail.clone_from(&error.detail);
+    }
+}
+
 async fn search(api: &ApiClient<'_>, arguments: SearchArguments) -> ToolResult<SearchResult> {
     let SearchArguments { text, collection, namespace, prefix, k, filter, mode, vector } = arguments;
+
     let settings = api.settings(&collection.0);
     let has_keywords = text.is_some() && settings.as_ref().is_some_and(|settings| settings.text_index.is_some());
     let has_vector = vector.is_some() || settings.as_ref().is_some_and(|settings| settings.embedder.is_some());
-    let mode = mode.unwrap_or(match (has_keywords, has_vector) {
-        (true, true) => SearchMode::Hybrid,
-        (true, false) => SearchMode::Keyword,
+    let best_mode = if has_keywords && has_vector {
+        SearchMode::Hybrid
+    } else if has_keywords {
+        SearchMode::Keyword
+    } else {
         // If a vector search is impossible too, the API's error explains what is missing.
-        (false, _) => SearchMode::Vector,
-    });
+        SearchMode::Vector
+    };
+
+    let mode = mode.unwrap_or(best_mode);
     // A vector search takes only one query.
     let text = text.filter(|_| mode != SearchMode::Vector || vector.is_none());
+
     let mut body = scope(&api.grant, namespace, prefix)?;
     body["mode"] = json!(mode);
     body["text"] = json!(text);
@@ -197,16 +214,19 @@ async fn search(api: &ApiClient<'_>, arguments: SearchArguments) -> ToolResult<S
     // MCP clients carry no session token, so a cached response could miss a memory that they
     // stored through another coordinator.
     body["cache"] = json!("bypass");
+
     api.post(&collection.0, "search", without_nulls(body)).await
 }
 
 async fn list(api: &ApiClient<'_>, arguments: ListArguments) -> ToolResult<MemoryPage> {
     let ListArguments { collection, namespace, prefix, filter, order, limit, cursor } = arguments;
+
     let mut body = scope(&api.grant, namespace, prefix)?;
     body["filter"] = json!(filter);
     body["order"] = json!(order.as_deref().unwrap_or("updated_at:desc"));
     body["limit"] = json!(limit.unwrap_or(DEFAULT_PAGE_ENTRIES));
     body["cursor"] = json!(cursor);
+
     api.post(&collection.0, "entries/list", body).await
 }
 
@@ -222,6 +242,7 @@ async fn post_keys<T: DeserializeOwned>(
     if keys.len() > MAX_BATCH_ENTRIES {
         return Err(Problem::invalid("/keys", format!("a call may have at most {MAX_BATCH_ENTRIES} keys")).into());
     }
+
     let ids: Vec<Value> = keys.iter().map(|key| json!({ "namespace": namespace, "key": key })).collect();
     let body = json!({ "ids": ids });
     api.post(&collection.0, route, body).await
@@ -247,6 +268,7 @@ fn scope(grant: &NamespaceGrant, namespace: Option<String>, prefix: Option<Strin
         (None, Some(prefix)) => return Ok(json!({ "prefix": prefix })),
         (None, None) => {}
     }
+
     let scopes = grant.scopes_with_prefix("");
     let mut namespaces = Vec::new();
     for scope in &scopes {
@@ -257,6 +279,7 @@ fn scope(grant: &NamespaceGrant, namespace: Option<String>, prefix: Option<Strin
             AccessScope::Namespace(namespace) => namespaces.push(namespace.as_str()),
         }
     }
+
     Ok(json!({ "namespaces": namespaces }))
 }
 

@@ -87,6 +87,7 @@ pub(super) fn admit(
     if !is_sub_request {
         check_rate_limit(app, caller)?;
     }
+
     let is_streaming = matches!(
         (request.method(), route),
         (&Method::POST, "/v1/collections/{c}/import" | "/v1/collections/{c}/restore")
@@ -96,6 +97,7 @@ pub(super) fn admit(
         // Streaming handlers take a stream permit instead, and hold it until the stream ends.
         return Ok(None);
     }
+
     // If the workers cannot serve the request in time, reject it before reading the body: shedding
     // must cost less than serving.
     let needs_workers = route.starts_with("/v1/collections/{c}/") && route != "/v1/collections/{c}/recall";
@@ -104,10 +106,13 @@ pub(super) fn admit(
     if needs_workers && uses_default_timeout && !app.pools.has_capacity(Duration::from_millis(app.limits.deadline_ms)) {
         return Err(RequestError::Overloaded.into());
     }
+
     if is_sub_request {
         return Ok(None);
     }
-    Ok(Some(app.admission.requests.try_acquire().ok_or(Rejection::Requests)?))
+
+    let permit = app.admission.requests.try_acquire().ok_or(Rejection::Requests)?;
+    Ok(Some(permit))
 }
 
 /// Counts one request, or one further search of a batch, against the caller's rate limit.
@@ -119,12 +124,13 @@ pub(crate) fn check_rate_limit(app: &AppState, caller: &ApiCaller) -> Result<(),
 /// Counts a handler's response if it is a rejection with status 429.
 pub(super) fn count_rejection(metrics: &Metrics, response: &Response) {
     let error = response.extensions().get::<ApiError>();
-    if let Some(error) = error.filter(|error| error.status() == StatusCode::TOO_MANY_REQUESTS) {
-        let cause = error.cause.as_deref();
-        let rejection = cause.and_then(|cause| cause.downcast_ref::<Rejection>()).copied();
-        let memory_error = cause.and_then(|cause| cause.downcast_ref::<RequestError>()?.memory_error());
-        rejection.or(memory_error.map(|_| Rejection::Memory)).unwrap_or(Rejection::Workers).count(metrics);
-    }
+    let Some(error) = error.filter(|error| error.status() == StatusCode::TOO_MANY_REQUESTS) else { return };
+
+    let cause = error.cause.as_deref();
+    let rejection = cause.and_then(|cause| cause.downcast_ref::<Rejection>()).copied();
+    let memory_error = cause.and_then(|cause| cause.downcast_ref::<RequestError>()?.memory_error());
+    let fallback = if memory_error.is_some() { Rejection::Memory } else { Rejection::Workers };
+    rejection.unwrap_or(fallback).count(metrics);
 }
 
 impl Rejection {

@@ -40,8 +40,8 @@ impl AuditGuard<'_> {
 
     fn is_audited(&self) -> bool {
         let is_read = matches!(*self.method, Method::GET | Method::HEAD);
-        (self.audit_all_requests && self.access.is_some())
-            || (self.access == Some(KeyAccess::Admin) && (!is_read || self.path == BACKUP_PATH))
+        let is_sensitive = self.access == Some(KeyAccess::Admin) && (!is_read || self.path == BACKUP_PATH);
+        is_sensitive || (self.audit_all_requests && self.access.is_some())
     }
 
     fn key_label(&self) -> String {
@@ -54,6 +54,7 @@ impl Drop for AuditGuard<'_> {
         if self.is_finished || !(self.is_audited() || self.is_awaiting_key) {
             return;
         }
+
         let method = self.method;
         let path = self.path;
         let key = self.key_label();

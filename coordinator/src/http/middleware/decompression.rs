@@ -20,7 +20,9 @@ const CHUNK_BYTES: usize = 16 * 1024;
 /// `identity`.
 pub(super) fn decompress_request(request: Request) -> ApiResult<Request> {
     let Some(coding) = request.headers().get(header::CONTENT_ENCODING) else { return Ok(request) };
-    match coding.to_str().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
+    let coding = coding.to_str().unwrap_or_default().trim().to_ascii_lowercase();
+
+    match coding.as_str() {
         "" | "identity" => Ok(request),
         "gzip" | "x-gzip" => {
             let (mut parts, body) = request.into_parts();

@@ -64,6 +64,7 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     let route = request.extensions().get::<MatchedPath>().cloned();
     let route = route.as_ref().map(MatchedPath::as_str);
     let identity = RequestIdentity::from_request(&request);
+
     let label = method_label(&method);
     let server_span = ServerSpan::start(label, route.unwrap_or_default(), &identity.request_id, request.headers());
     let span = identity.span(server_span.trace_id.as_deref());
@@ -76,6 +77,7 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     let key = caller.as_ref().map_or_else(AuthError::key, |caller| caller.key);
     let is_awaiting_key =
         catalog_check.is_ok() && matches!(caller, Err(AuthError::Unauthenticated { claimed: Some(_) }));
+
     let mut audit = AuditGuard {
         method: &method,
         path: identity.uri.path(),
@@ -90,10 +92,13 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
         caller = authenticate_after_wait(&app, access, request.headers()).await;
         audit.is_awaiting_key = false;
     }
+
     let route = route.unwrap_or("none");
     let caller = catalog_check.and_then(|()| caller.map_err(|denied| Box::new(Problem::from(denied))));
-    let claimant = Claimant::new(&app.node.routing_table().catalog, caller.as_ref().ok().and(key), access);
+    let verified_key = if caller.is_ok() { key } else { None };
+    let claimant = Claimant::new(&app.node.routing_table().catalog, verified_key, access);
     let memory = app.admission.memory.begin_request(claimant);
+
     let response = match caller {
         Ok(caller) => {
             let serving = pin!(admit_and_run(&app, caller, access, route, request, next).instrument(span.clone()));
@@ -106,21 +111,14 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
         }
     };
     memory.end_handler();
+
     admission::count_rejection(&app.metrics, &response);
     let problem_code = response.extensions().get::<ApiError>().map(|error| error.problem.code.as_str());
     let mut response = span.in_scope(|| memory.in_scope(|| render_problem(response, &method, &identity, log_public)));
     body_state.close_if_unread(&mut response);
+    add_response_headers(&mut response, &identity);
 
-    if let Ok(value) = HeaderValue::from_str(&identity.request_id) {
-        response.headers_mut().insert(REQUEST_ID_HEADER, value);
-    }
-    if let Some(Ok(value)) = identity.traceparent.as_deref().map(HeaderValue::from_str) {
-        response.headers_mut().insert(TRACEPARENT_HEADER, value);
-    }
     let status = response.status();
-    if status == StatusCode::UNAUTHORIZED {
-        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-    }
     audit.finish(status);
     server_span.finish(status, problem_code);
     app.metrics.http_requests.with_label_values(&[label, route, status.as_str()]).inc();
@@ -128,7 +126,21 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     tracing::debug!(
         parent: &span, status = status.as_u16(), ms = started.elapsed().as_secs_f64() * 1e3, "request finished"
     );
+
     response
+}
+
+/// Returns the request's IDs to the client, and adds the challenge to a 401 response.
+fn add_response_headers(response: &mut Response, identity: &RequestIdentity) {
+    if let Ok(value) = HeaderValue::from_str(&identity.request_id) {
+        response.headers_mut().insert(REQUEST_ID_HEADER, value);
+    }
+    if let Some(Ok(value)) = identity.traceparent.as_deref().map(HeaderValue::from_str) {
+        response.headers_mut().insert(TRACEPARENT_HEADER, value);
+    }
+    if response.status() == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
 }
 
 /// Rejects an API request while the workers may have a newer catalog. Until the first worker responds,
@@ -161,23 +173,29 @@ async fn admit_and_run(
 ) -> ApiResult<Response> {
     admission::claim_connection(&request, &caller);
     let session = validate_headers(app, route, &request)?;
+
     // Service endpoints must respond under any load.
     let is_limited = route.starts_with("/v1/") || route == MCP_PATH;
     let _permit = if is_limited { admission::admit(app, route, &request, &caller)? } else { None };
+
     let path = request.uri().path();
     let headers = request.headers();
     session_token::wait_for_session_catalog(app, &session, &caller.grant, access, path, headers).await?;
+
     request.extensions_mut().insert(session.clone());
     request.extensions_mut().insert(caller);
     let request = decompress_request(request)?;
+
     let may_change_catalog = access == Some(KeyAccess::Admin) && !request.method().is_safe();
     let mut response = next.run(request).await;
+
     if may_change_catalog && response.status().is_success() {
         app.node.wait_until_copied().await;
     }
     if !response.status().is_client_error() && !response.status().is_server_error() {
         session_token::set_if_absent(&mut response, &session);
     }
+
     Ok(response)
 }
 
@@ -192,6 +210,7 @@ async fn authenticate_after_wait(
     let mut routing_rx = app.node.watch_routing();
     let is_rejected = || matches!(authenticate(app, access, headers), Err(AuthError::Unauthenticated { .. }));
     let key_arrived = async { while is_rejected() && routing_rx.changed().await.is_ok() {} };
+
     // Whether or not the wait timed out, the latest catalog decides.
     let _ = tokio::time::timeout(KEY_PROPAGATION_TIMEOUT, key_arrived).await;
     authenticate(app, access, headers)
@@ -202,9 +221,11 @@ fn authenticate(app: &AppState, access: Option<KeyAccess>, headers: &HeaderMap) 
     // Read the flag first, so that the snapshot includes all keys as of the catch-up.
     let has_caught_up = app.node.has_caught_up();
     let routing = app.node.routing_table();
+
     if access.is_some() && routing.catalog.keys.is_empty() {
         check_anonymous_access(has_caught_up, app.requires_api_keys)?;
     }
+
     let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
     authorize(&routing.catalog, authorization, access, || Timestamp::now().as_second())
 }
@@ -214,6 +235,7 @@ pub(super) async fn handle_internal(request: Request, next: Next) -> Response {
     let identity = RequestIdentity::from_request(&request);
     let method = request.method().clone();
     let span = identity.span(None);
+
     let response = next.run(request).instrument(span.clone()).await;
     span.in_scope(|| render_problem(response, &method, &identity, log_internal))
 }
@@ -229,6 +251,7 @@ impl RequestIdentity {
     fn from_request(request: &Request) -> Self {
         let header_value = |name: HeaderName| request.headers().get(&name).and_then(|value| value.to_str().ok());
         let is_valid = |id: &&str| !id.is_empty() && id.len() <= MAX_REQUEST_ID_BYTES;
+
         let request_id = match header_value(REQUEST_ID_HEADER).filter(is_valid) {
             Some(id) => id.to_owned(),
             None => format!("{:032x}", rand::random::<u128>()),
@@ -266,20 +289,20 @@ fn validate_headers(app: &AppState, route: &str, request: &Request) -> ApiResult
     if is_open && let Some(problem) = app.origin_policy.rejection(route, request.headers()) {
         return Err(problem.into());
     }
+
     if !route.starts_with("/v1/") {
         return Ok(SessionToken::default());
     }
+
     if !accepts_json(request) {
         return Err(Problem::new(ProblemCode::NotAcceptable, "the Accept header must allow application/json").into());
     }
     if !accepts_identity_encoding(request) {
         // Only large responses are compressed, and the size of this one is not known yet.
-        return Err(Problem::new(
-            ProblemCode::NotAcceptable,
-            "Accept-Encoding must allow identity, because small responses are not compressed",
-        )
-        .into());
+        let detail = "Accept-Encoding must allow identity, because small responses are not compressed";
+        return Err(Problem::new(ProblemCode::NotAcceptable, detail).into());
     }
+
     reject_ignored_input(request.method(), route, request)?;
     session_token::from_headers(request.headers())
 }
@@ -290,6 +313,7 @@ fn accepts_json(request: &Request) -> bool {
     if values.peek().is_none() {
         return true;
     }
+
     values.flat_map(|value| value.split(',')).any(|range| {
         let range = range.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         matches!(
@@ -302,18 +326,21 @@ fn accepts_json(request: &Request) -> bool {
 fn accepts_identity_encoding(request: &Request) -> bool {
     let mut identity = None;
     let mut wildcard = None;
+
     let values = request.headers().get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     for coding in values.flat_map(|value| value.split(',')) {
         let mut parts = coding.split(';').map(str::trim);
         let name = parts.next().unwrap_or_default().to_ascii_lowercase();
         let weight = parts.find_map(|part| part.strip_prefix("q=").or(part.strip_prefix("Q=")));
         let is_acceptable = weight.and_then(|weight| weight.parse::<f32>().ok()).is_none_or(|weight| weight > 0.0);
+
         match name.as_str() {
             "identity" => identity = Some(is_acceptable),
             "*" => wildcard = Some(is_acceptable),
             _ => {}
         }
     }
+
     // An encoding that is not listed follows `*`, and `identity` is acceptable unless it is
     // excluded (RFC 9110, section 12.5.3).
     identity.or(wildcard).unwrap_or(true)
@@ -337,10 +364,12 @@ fn render_problem(
         }
         None => return response,
     };
+
     let ApiError { mut problem, cause } = error;
     problem.instance = Some(identity.uri.path().to_owned());
     problem.request_id = Some(identity.request_id.clone());
     problem.traceparent = identity.traceparent.clone();
+
     log(&problem, method, cause.map(|cause| error_chain(&*cause)));
     let mut response = to_response(&problem);
     if let Some(allow) = allow {

@@ -43,20 +43,22 @@ impl OriginPolicy {
         if MONITORING_ROUTES.contains(&route) {
             return None;
         }
+
         let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         let host = text(header::HOST.as_str());
-        let origin = text(header::ORIGIN.as_str());
+
         // Browsers always send `Host`.
         if let Some(host) = host.filter(|host| !self.is_trusted_host(host)) {
             return Some(untrusted("Host", host));
         }
-        let origin = origin?;
+
+        let origin = text(header::ORIGIN.as_str())?;
         // A reverse proxy may rewrite `Host`. Scripts cannot set `Sec-Fetch-Site`, but browsers
         // send that header only over HTTPS and to localhost.
         let is_trusted = origin.split_once("://").is_some_and(|(_, authority)| Some(authority) == host)
             || text("sec-fetch-site") == Some("same-origin")
             || url_host(origin).is_some_and(|name| self.allowed_hosts.contains(&name));
-        (!is_trusted).then(|| untrusted("Origin", origin))
+        if is_trusted { None } else { Some(untrusted("Origin", origin)) }
     }
 
     fn is_trusted_host(&self, host: &str) -> bool {

@@ -23,12 +23,14 @@ pub(crate) fn required_access(method: &Method, route: Option<&str>, path: &str) 
         // Health checks, metrics and the other service endpoints are public.
         return None;
     }
+
     if matches!((method.as_str(), route), ("GET" | "HEAD", "/v1/aliases" | "/v1/aliases/{name}")) {
         return Some(KeyAccess::Read);
     }
     if matches!((method.as_str(), route), ("GET" | "HEAD", "/v1/sql/shards" | "/v1/sql/namespaces/{ns}")) {
         return Some(KeyAccess::Read);
     }
+
     let Some(suffix) = route.strip_prefix("/v1/collections") else { return Some(KeyAccess::Admin) };
     Some(match (method.as_str(), suffix) {
         ("GET" | "HEAD", "" | "/{c}" | "/{c}/namespaces" | "/{c}/namespaces/{ns}" | "/{c}/recall" | "/{c}/export")

@@ -12,14 +12,16 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks the caller's key against the latest catalog.
 pub(crate) fn is_still_authorized(app: &AppState, caller: &ApiCaller) -> bool {
-    caller.is_still_authorized(&app.node.routing_table().catalog, app.requires_api_keys, Timestamp::now().as_second())
+    let routing = app.node.routing_table();
+    caller.is_still_authorized(&routing.catalog, app.requires_api_keys, Timestamp::now().as_second())
 }
 
 /// Completes when the caller is no longer authorized. Cancel safe.
 pub(crate) async fn wait_until_revoked(app: &AppState, caller: &ApiCaller) {
     let mut routing_watch = app.node.watch_routing();
     while is_still_authorized(app, caller) {
-        if matches!(timeout(EXPIRY_CHECK_INTERVAL, routing_watch.changed()).await, Ok(Err(_))) {
+        let changed = timeout(EXPIRY_CHECK_INTERVAL, routing_watch.changed()).await;
+        if matches!(changed, Ok(Err(_))) {
             // The channel is closed because the coordinator is shutting down.
             sleep(EXPIRY_CHECK_INTERVAL).await;
         }

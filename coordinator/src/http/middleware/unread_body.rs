@@ -41,6 +41,7 @@ pub(crate) fn track(request: Request) -> (Request, Arc<BodyReadState>) {
     let finished = AtomicBool::new(request.body().is_end_stream());
     let state =
         Arc::new(BodyReadState { started: AtomicBool::new(false), finished, denied: AtomicBool::new(false), is_small });
+
     let wrap = |body| Body::new(TrackedBody { body, state: state.clone(), expects_continue });
     let request = request.map(wrap);
     (request, state)
@@ -98,9 +99,11 @@ impl HttpBody for TrackedBody {
 impl Drop for TrackedBody {
     fn drop(&mut self) {
         let BodyReadState { started, finished, denied, .. } = &*self.state;
-        if finished.load(Ordering::Relaxed) || (self.expects_continue && !started.load(Ordering::Relaxed)) {
+        let awaits_continue = self.expects_continue && !started.load(Ordering::Relaxed);
+        if finished.load(Ordering::Relaxed) || awaits_continue {
             return;
         }
+
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let body = std::mem::take(&mut self.body);
         let max_bytes = if denied.load(Ordering::Relaxed) { MAX_DENIED_DRAIN_BYTES } else { MAX_DRAIN_BYTES };
