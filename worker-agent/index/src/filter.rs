@@ -73,6 +73,8 @@ impl<'a> RowFilter<'a> {
         condition: Option<&Condition>,
         ranges: &[Range<usize>],
     ) -> Result<Self, StorageError> {
+        debug_assert!(!ranges.is_empty(), "a filter covers at least one range of rows");
+
         let root = match condition {
             Some(condition) => TestBuilder::new(&segment.inverted, condition, ranges).build(condition)?,
             None => Test::All(Vec::new()),
@@ -168,6 +170,7 @@ impl<'a> TestBuilder<'a> {
             match (self.build(part)?, &mut merged) {
                 (Test::Rows(rows), None) => merged = Some(rows),
                 (Test::Rows(rows), Some(merged)) => {
+                    debug_assert_eq!(merged.span, rows.span, "all bitmaps of rows have the same span");
                     merged.words.iter_mut().zip(rows.words).for_each(|(word, other)| *word = merge(*word, other));
                 }
                 (other, _) => others.push(other),

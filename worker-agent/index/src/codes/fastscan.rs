@@ -79,6 +79,8 @@ impl<'a> StoredBlock<'a> {
 
 /// Extracts the sign bits of a 4-bit code into the row `lane` of a block.
 fn pack_signs(code: &[u8], block: &mut [SignColumn], lane: usize) {
+    debug_assert_eq!(code.len(), 4 * block.len(), "the block is sized for this code");
+
     // The multiplication gathers the lowest bit of each byte in the top byte.
     let gather = |word: u64| ((word & 0x0101_0101_0101_0101).wrapping_mul(0x0102_0408_1020_4080) >> 56) as u8;
 
@@ -102,6 +104,8 @@ pub(super) struct LookupTables {
 impl LookupTables {
     /// Builds the tables for a rotated query, whose length is a multiple of 16.
     pub(super) fn new(query: &[f32]) -> Self {
+        debug_assert!(query.len().is_multiple_of(16), "the scan reads 4 tables at a time");
+
         let groups = query.as_chunks::<4>().0;
         let magnitude = |group: &[f32; 4]| group.iter().map(|value| value.abs()).sum::<f32>();
         let step = (2.0 * groups.iter().map(magnitude).fold(0.0, f32::max) / MAX_ENTRY).max(f32::MIN_POSITIVE);

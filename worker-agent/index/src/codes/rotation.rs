@@ -82,6 +82,8 @@ impl Rotation {
 
 /// Applies the orthonormal Walsh-Hadamard transform. The length is a power of two, at least 8.
 fn hadamard(values: &mut [f32]) {
+    debug_assert!(values.len() >= 8 && values.len().is_power_of_two(), "the transform needs a power of two");
+
     let scale = (values.len() as f32).sqrt().recip();
     for chunk in values.as_chunks_mut::<8>().0 {
         let [a, b, c, d, e, f, g, h] = chunk.map(|value| value * scale);

@@ -53,6 +53,8 @@ fn validate_and_normalize(metric: Metric, vector: &mut [f64]) -> Result<(), Vect
 
 /// Returns the inner product. Independent partial sums let the compiler vectorize the loop.
 pub(crate) fn dot(a: &[f64], b: &[f64]) -> f64 {
+    debug_assert_eq!(a.len(), b.len(), "both vectors have the same dimensions");
+
     let (a_chunks, a_rest) = a.as_chunks::<8>();
     let (b_chunks, b_rest) = b.as_chunks::<8>();
 

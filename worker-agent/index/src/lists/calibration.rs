@@ -126,6 +126,7 @@ impl Calibration {
             observations.pop_front();
         }
         observations.push_back(observation);
+        debug_assert!(observations.len() <= MAX_QUERY_OBSERVATIONS, "only the latest queries are retained");
 
         *sample = Sample::new(observations);
     }

@@ -109,6 +109,7 @@ impl<'a> Collector<'a> {
         if self.hits.len() > self.max_hits {
             let (_, first_dropped, _) =
                 self.hits.select_nth_unstable_by_key(self.max_hits, |hit| Distance(hit.estimate.lower()));
+            debug_assert!(first_dropped.estimate.lower() <= self.threshold, "the threshold only decreases");
             self.threshold = first_dropped.estimate.lower();
             self.hits.truncate(self.max_hits);
         }

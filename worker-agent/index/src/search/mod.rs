@@ -269,6 +269,7 @@ impl<'a> Search<'a> {
             entries -= share;
             rows -= scan.scope_rows();
         }
+        debug_assert_eq!(entries, 0, "the shares of the scans add up to the scanned entries");
 
         if is_done {
             self.deferred.drain(..).for_each(|scan| self.stats[scan.scan] += scan.stats);

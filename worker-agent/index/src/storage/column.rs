@@ -90,7 +90,7 @@ impl ColumnReader<'_> {
 
 impl SortedColumn {
     pub(super) fn write(sections: &mut SectionWriter<impl Write>, name: &str, values: &[&[u8]]) -> io::Result<()> {
-        assert!(values.is_sorted_by(|a, b| a < b));
+        assert!(values.is_sorted_by(|a, b| a < b), "the values of a sorted column strictly ascend");
 
         let first_values = values.iter().step_by(ROWS_PER_RUN);
         Column::write(sections, name, SHORT_VALUE_PAGE_BYTES, values.iter().map(Ok))?;

@@ -77,6 +77,7 @@ impl ListFile {
             let mut writer =
                 ListWriter { sections, code_bytes, rows: RowNumbers::default(), codes, length: 0, lengths: Vec::new() };
             write_lists(&mut writer)?;
+            debug_assert_eq!(writer.length, 0, "the last list has been ended");
 
             writer.sections.write_words(LENGTHS, &writer.lengths)?;
             writer.sections.finish()

@@ -113,6 +113,8 @@ impl Merge {
 
 /// Returns how many of the smallest segments to merge. `sizes` are in ascending order.
 fn smallest_to_merge(sizes: &[u64], activity: Activity) -> Option<usize> {
+    debug_assert!(sizes.is_sorted(), "the segments are ordered by size");
+
     let mut total = 0;
     let mut best = None;
     for (position, largest) in sizes.iter().enumerate() {
@@ -154,6 +156,12 @@ fn rows_in_id_order<'a>(parts: &[&'a Segment]) -> Result<Vec<SourceRow<'a>>, Sto
             rows.push(SourceRow::Stored { segment, row, id });
         }
     }
+
+    debug_assert_eq!(
+        rows.len() as u64,
+        parts.iter().map(|part| part.size.rows).sum::<u64>(),
+        "the size of a segment counts exactly its live rows"
+    );
 
     // The stable sort merges the sorted runs.
     rows.sort_by(|a, b| a.id().cmp(b.id()));

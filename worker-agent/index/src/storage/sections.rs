@@ -72,6 +72,7 @@ impl<W: Write> SectionWriter<W> {
     /// Ends the current section, and begins the next. `page_bytes` should be the size of a typical read.
     pub(super) fn begin(&mut self, name: &str, page_bytes: usize) {
         assert!(page_bytes > 0);
+        debug_assert!(self.contents.iter().all(|(other, _)| other != name), "the sections have distinct names");
 
         let bytes = self.offset..self.offset;
         self.contents.push((name.to_owned(), Layout { bytes, page_bytes, checksums: Vec::new() }));

@@ -22,6 +22,7 @@ pub(crate) struct Segment {
 impl Segment {
     /// Writes a segment of one or more rows in ID order.
     pub(super) fn create(store: &Store, code_bytes: usize, rows: &[Arc<Row>]) -> Result<Self, StorageError> {
+        debug_assert!(rows.is_sorted_by(|a, b| a.id < b.id), "a segment is built from distinct rows in ID order");
         store.check_open_segments()?;
 
         let sources: Vec<SourceRow<'_>> = rows.iter().map(|row| SourceRow::Buffered(row)).collect();
@@ -120,6 +121,8 @@ impl Segment {
 #[inline(always)]
 fn range_mask(block: usize, rows: &Range<usize>) -> u32 {
     let first = block * BLOCK_ROWS;
+    debug_assert!(first < rows.end && rows.start < first + BLOCK_ROWS, "the block overlaps the rows");
+
     let before = rows.start.saturating_sub(first);
     let after = (first + BLOCK_ROWS).saturating_sub(rows.end);
 

@@ -171,6 +171,7 @@ impl<'a> Checkpointer<'a> {
     /// Starts a checkpoint of the `due` versions, and saves the pending one if its marker has arrived.
     async fn advance(&mut self, due: Option<Vec<PendingTable>>) -> Result<(), PgError> {
         if let Some(tables) = due {
+            debug_assert!(self.pending.is_none(), "at most one checkpoint waits for a marker");
             let previous_marker = self.feed.newest_marker().await?;
             self.pending = Some(PendingCheckpoint { tables, previous_marker });
         }

@@ -174,6 +174,8 @@ impl IndexSnapshot {
         request: &CandidateRequest,
         mut scan: impl FnMut(&'a TableIndex, &Selection<'_>) -> Result<(), SearchError>,
     ) -> Result<(), ScanError> {
+        debug_assert_eq!(self.tables.len(), request.tables.len(), "the snapshot was taken for this request");
+
         for (table, scope) in self.tables.iter().zip(&request.tables) {
             let Ok(table) = table else { continue };
             self.check_deadline()?;

@@ -65,6 +65,7 @@ impl ReaderPool {
         let mut idle = self.idle();
         idle.retain(|(reader, _)| !reader.is_closed());
 
+        debug_assert!(idle.is_sorted_by_key(|(_, used_at)| *used_at), "idle connections are ordered by last use");
         let unused = idle.partition_point(|(_, used_at)| used_at.elapsed() > MAX_IDLE_TIME);
         let closed = unused.min(idle.len().saturating_sub(1));
         idle.drain(..closed);
