@@ -182,6 +182,7 @@ pub fn plan(desired: &DesiredState, existing: &ExistingSchemas) -> ProvisionPlan
         let tables = existing.schemas.get(&schema).unwrap_or(&empty);
         let mut steps = plan_steps(&schema, distribution, desired, tables, &mut plan.conflicts);
         if tables.is_empty() && has_moved_here(&schema, desired) {
+            debug_assert_eq!(steps.first(), Some(&SchemaStep::CreateSchema), "a schema is created before it is marked");
             steps.insert(1, SchemaStep::MarkEmptied);
         }
 

@@ -49,6 +49,8 @@ pub async fn checksum_source(
     spec: &MoveSpec,
     max_pause: Duration,
 ) -> Result<(u64, Vec<TableChecksum>), PgError> {
+    debug_assert!(!is_routed(spec), "a routed copy is verified without blocking writes");
+
     let [lock_session, snapshot_session] = connections.take(worker, spec, STATEMENT_TIMEOUTS).await?;
     cancel_maintenance(marker_session, &source_schemas(spec)).await?;
 

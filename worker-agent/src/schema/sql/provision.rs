@@ -68,6 +68,11 @@ pub async fn execute_plan(session: &PgSession, plan: &SchemaPlan) -> Result<Vec<
 
 /// Executes one or more steps in one transaction.
 async fn execute_steps(session: &PgSession, schema: &str, steps: &[SchemaStep]) -> Result<(), PgError> {
+    debug_assert!(
+        steps.len() == 1 || steps.iter().all(|step| cancel_policy(step).is_none()),
+        "only creations share a transaction"
+    );
+
     let first = &steps[0];
     let name = first.table();
     let operation = match first {

@@ -141,6 +141,11 @@ impl BatchCopier<'_> {
     /// The copies are addressed by their names before the cutover, so a shard that was taken over is
     /// never changed.
     async fn copy_keys(&self, table: &SourceTable<'_>, keys: &[RowKey], mode: WriteMode) -> Result<u64, PgError> {
+        debug_assert!(
+            mode == WriteMode::Insert || keys.is_sorted_by(|a, b| a < b),
+            "a batch of changes has distinct keys in ascending order"
+        );
+
         let mut bytes = 0;
         let Some(collection) = table.collection else {
             for keys in keys.chunks(RECORD_BATCH_KEYS) {

@@ -191,6 +191,7 @@ impl RoutedCopier {
         reader.run("release a snapshot", "rollback").await?;
         self.readers.store(spec, group, reader);
 
+        debug_assert!(next.marker.number > position.arrived.number, "markers arrive in ascending order");
         position.arrived = next.marker;
         progress::commit(writer, spec, group, &position).await?;
         Ok(next.exported_as.is_some())

@@ -6,7 +6,7 @@
 
 use super::{blocked, failed, sentinel};
 use crate::moves::sql::checksum::BEGIN_SNAPSHOT;
-use crate::moves::sql::{publication, source_tables};
+use crate::moves::sql::{is_routed, publication, source_tables};
 use crate::postgres::bigint::{from_bigint, to_bigint};
 use crate::postgres::connect::PgError;
 use crate::postgres::quoting::qualified;
@@ -88,6 +88,8 @@ pub async fn check_change_tracking(session: &PgSession, spec: &MoveSpec) -> Resu
 /// Fails after a failover. The new primary may lack writes that a target has already copied. Also
 /// fails after a crash that emptied an ephemeral collection.
 pub async fn write(session: &PgSession, spec: &MoveSpec, exported: Option<&ExportedSnapshot>) -> Result<u64, PgError> {
+    debug_assert!(is_routed(spec), "only the markers of a routed copy store snapshots");
+
     sentinel::check(session, spec).await?;
 
     let statement = include_str!("write_marker.sql").replace("{markers}", &marker_table(spec));
