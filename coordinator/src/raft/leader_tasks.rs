@@ -62,6 +62,8 @@ where
             }
         }
 
+        debug_assert_eq!(running.len(), tasks.len(), "each task drives exactly one item");
+
         tokio::select! {
             changed = routing.changed() => if changed.is_err() { return },
             Some(result) = tasks.join_next_with_id() => {

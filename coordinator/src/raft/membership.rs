@@ -329,6 +329,8 @@ impl CatalogNode {
 
     /// Sets the member's `leaving` flag in the Raft membership.
     async fn mark_leaving(&self, id: CoordinatorId, deadline: Instant) -> Result<(), MembershipError> {
+        debug_assert!(self.is_membership_locked(), "membership changes are serialized");
+
         let Some(member) = self.members().remove(&id.0).filter(|member| !member.leaving) else { return Ok(()) };
 
         let change = ChangeMembers::SetNodes(BTreeMap::from([(id.0, RaftMember { leaving: true, ..member })]));
@@ -339,6 +341,8 @@ impl CatalogNode {
     /// Fails unless a majority of the voters that would remain is responding. Without that quorum
     /// nothing could be committed, not even a change that undoes the removal.
     async fn check_remaining_quorum(&self, id: CoordinatorId, voters: &BTreeSet<u64>) -> Result<(), MembershipError> {
+        debug_assert!(voters.contains(&id.0) && voters.len() > 1, "the removed coordinator is one of several voters");
+
         let mut remaining = Vec::new();
         for (member_id, member) in self.members() {
             if voters.contains(&member_id) && member_id != id.0 {
@@ -435,6 +439,8 @@ impl CatalogNode {
     /// a majority of both the old and the new voters. Adding an empty set of voters performs only
     /// the second step.
     async fn finish_joint_consensus(&self, deadline: Instant) -> Result<(), MembershipError> {
+        debug_assert!(self.is_membership_locked(), "membership changes are serialized");
+
         if self.metrics().membership_config.membership().get_joint_config().len() < 2 {
             return Ok(());
         }
@@ -443,6 +449,10 @@ impl CatalogNode {
         change_with_retry(deadline, || self.raft().change_membership(no_op.clone(), true)).await?;
         tracing::info!("finished an interrupted voter change");
         Ok(())
+    }
+
+    fn is_membership_locked(&self) -> bool {
+        self.shared().membership_change.try_lock().is_err()
     }
 
     fn voters(&self) -> BTreeSet<u64> {

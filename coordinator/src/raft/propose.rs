@@ -244,6 +244,8 @@ impl CatalogNode {
 }
 
 async fn propose_local(node: &CatalogNode, mut envelope: CommandEnvelope, deadline: Instant) -> AttemptOutcome {
+    debug_assert!(envelope.format <= FORMAT, "a newer command in the log would abort this process");
+
     envelope.timeline = Some(node.shared().timeline);
 
     match timeout_at(deadline, node.raft().client_write(envelope)).await {

@@ -253,6 +253,8 @@ impl CatalogNode {
         timing: FailoverTiming,
     ) -> Result<Self, RaftStartError> {
         let RaftStorage { log, log_writer, state_machine, applied } = storage;
+        debug_assert!(log.purged() <= state_machine.last_applied(), "the snapshot covers every purged entry");
+
         let id = identity.id;
         tracing::info!(%id, cluster_id = identity.cluster_id, "starting Raft");
 
