@@ -102,6 +102,8 @@ impl Embedder {
         collection: &CollectionSettings,
         deadline: Option<Instant>,
     ) -> Result<Vec<Vector>, EmbedError> {
+        debug_assert!(!texts.is_empty(), "a call has at least one text");
+
         let permit = Arc::new(permit);
         let inputs: Arc<[String]> = texts.iter().map(|text| format!("{prefix}{text}")).collect();
         let call_deadline = Instant::now() + Duration::from_millis(self.settings.timeout_ms);
@@ -111,7 +113,10 @@ impl Embedder {
         let mut failures = 0;
         loop {
             let error = match self.attempt(permit.clone(), inputs.clone(), collection, call_deadline).await {
-                Ok(vectors) => return Ok(vectors),
+                Ok(vectors) => {
+                    debug_assert_eq!(vectors.len(), texts.len(), "a call returns one vector per text");
+                    return Ok(vectors);
+                }
                 Err(error) => error,
             };
 

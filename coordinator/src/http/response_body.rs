@@ -134,6 +134,8 @@ impl ChunkWriter {
 
 impl io::Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        debug_assert!(self.buffer.len() <= CHUNK_BYTES, "a chunk never exceeds its maximum size");
+
         if self.buffer.len() == CHUNK_BYTES {
             if let Err(error) = self.end_chunk() {
                 self.error = Some(error);

@@ -126,6 +126,7 @@ impl RequestOptions {
 fn scoped_idempotency_key(grant: &NamespaceGrant, idempotency_key: &str) -> String {
     // Header values cannot contain this character, so a client cannot forge a scoped key.
     const SEPARATOR: char = '\u{1f}';
+    debug_assert!(!idempotency_key.contains(SEPARATOR), "the key has been validated as header text");
 
     let Some(namespaces) = grant.namespaces() else { return idempotency_key.to_owned() };
 

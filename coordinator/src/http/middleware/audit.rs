@@ -32,6 +32,8 @@ pub(crate) struct AuditGuard<'a> {
 impl AuditGuard<'_> {
     /// Logs the response status if the request was denied or its route is audited.
     pub(crate) fn finish(mut self, status: StatusCode) {
+        debug_assert!(!self.is_awaiting_key, "a response follows the wait for the key");
+
         self.is_finished = true;
         if is_denial(status) || self.is_audited() {
             self.span.in_scope(|| log_request(self.method, self.path, self.key_label(), status));

@@ -121,6 +121,8 @@ async fn metrics(State(app): State<AppState>) -> Response {
 /// gauges are reset and refilled.
 fn scrape(app: &AppState) -> String {
     let metrics = &app.metrics;
+    debug_assert!(metrics.scrape_lock.try_lock().is_err(), "scrapes are serialized");
+
     reset_labeled_gauges(metrics);
     set_pool_gauges(app);
 

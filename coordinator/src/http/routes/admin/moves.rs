@@ -245,6 +245,8 @@ fn copied_size(app: &AppState, catalog: &Catalog, job: &MoveJob, shards: &[MoveS
 
 /// Adds up the index builds of `group_count` target groups. A group without a report is at 0 %.
 fn total_index_progress(reports: &[MoveProgress], group_count: usize) -> Option<MoveIndexProgress> {
+    debug_assert!(reports.len() <= group_count, "each group has at most one report");
+
     let builds: Vec<MoveIndexProgress> = reports.iter().filter_map(|report| report.indexes).collect();
     if builds.is_empty() {
         return None;
