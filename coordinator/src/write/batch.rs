@@ -41,11 +41,11 @@ impl Writer {
         let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_namespaces(batch.entries.iter().map(|entry| &entry.namespace))?;
         validate_batch(&batch, &scope)?;
+
         let _memory = Reservation::new(batch_bytes(&batch, &scope))?;
         memory::offload_remaining_steps().await;
-        let slots = batch.entries.iter_mut();
-        let slots =
-            slots.map(|entry| VectorSlot { value: entry.value.as_deref(), vector: &mut entry.vector }).collect();
+
+        let slots = batch.entries.iter_mut().map(vector_slot).collect();
         self.fill_request_vectors(&mut scope, slots, options).await?;
 
         let rule = match batch.mode {
@@ -54,40 +54,24 @@ impl Writer {
             WriteMode::UpdateOnly => WriteRule::UpdateOnly,
         };
         let needs_vector = scope.collection.settings.dimensions.is_some() && batch.mode != WriteMode::UpdateOnly;
+
         let ids: Vec<EntryId> = batch
             .entries
             .iter()
             .map(|entry| EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() })
             .collect();
+
         let to_row = |entry: NewEntry| {
             let reached_limit = self.reached_limit(&scope, &entry.namespace);
             WriteRow { reached_limit, ..to_write_row(entry) }
         };
         let rows: Arc<[WriteRow]> = batch.entries.into_iter().map(to_row).collect();
+
         let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
         let parts = self.write_rows(&scope, &ids, &rows, rule, options).await?;
         let shard_count = parts.len();
-        let mut results: Vec<Option<WriteResult>> = vec![None; ids.len()];
-        let mut errors = Vec::new();
-        for PartResult { units, values, .. } in parts {
-            let indexes = units.iter().map(|unit| *unit as usize);
-            match values {
-                Ok(outcomes) => {
-                    for (index, outcome) in indexes.zip(outcomes) {
-                        let lacks_vector = needs_vector && rows[index].vector.is_none();
-                        results[index] = Some(entry_result(index, &ids[index], lacks_vector, outcome));
-                    }
-                }
-                Err(error) => {
-                    let problem = error.to_problem();
-                    for index in indexes {
-                        results[index] = Some(failed_result(&ids[index], problem.clone()));
-                    }
-                    errors.push(error);
-                }
-            }
-        }
-        let results: Vec<WriteResult> = results.into_iter().flatten().collect();
+        let (results, errors) = collect_results(parts, &ids, &rows, needs_vector);
+
         let failed = results.iter().filter(|result| result.status == WriteStatus::Failed).count() as u64;
         let written = results.len() as u64 - failed;
         if written == 0 && !errors.is_empty() {
@@ -96,16 +80,20 @@ impl Writer {
         for error in &errors {
             tracing::warn!(error = error_chain(error), "failed to write a batch to a shard");
         }
+
         if let Some(copies) = copies {
             // Propagate even if every entry was rejected: an earlier attempt at the same batch may
             // have missed a copy.
             copies.propagate(&ids, options.deadline).await?;
         }
+
         if written == 0 && failed > 0 {
             return Err(no_entries_written_error(&results));
         }
+
         let session = options.session.token().encode();
-        Ok(WriteResponse { written, failed, results, session, took_ms: started.elapsed().as_secs_f64() * 1_000.0 })
+        let took_ms = started.elapsed().as_secs_f64() * 1_000.0;
+        Ok(WriteResponse { written, failed, results, session, took_ms })
     }
 
     /// Writes each shard's rows concurrently. A shard's failure, including a lack of replicas, is
@@ -121,6 +109,7 @@ impl Writer {
         let write = &|target: ShardTarget, units: Arc<[Unit]>| {
             self.combiner.write(target, PendingWrite::new(rows, units, rule, options))
         };
+
         let write_part = |part: Part| async move {
             if let Err(rejection) = self.check_disk_space(scope, &part.target.route)
                 && !have_committed(std::slice::from_ref(&part), options).await
@@ -132,6 +121,7 @@ impl Writer {
             Box::pin(self.throttle_batch(scope, &part.target, part.units.len(), options.deadline)).await;
             self.write_part(options, part, write).await
         };
+
         PartRouter::new(self, scope, WriteItems::Entries(ids))?.run(write_part).await
     }
 }
@@ -152,6 +142,10 @@ pub(super) fn to_write_row(entry: NewEntry) -> WriteRow {
     }
 }
 
+fn vector_slot(entry: &mut NewEntry) -> VectorSlot<'_> {
+    VectorSlot { value: entry.value.as_deref(), vector: &mut entry.vector }
+}
+
 /// Returns the memory that writing a batch takes in addition to its body.
 fn batch_bytes(batch: &WriteBatchRequest, scope: &CollectionScope) -> usize {
     let settings = &scope.collection.settings;
@@ -165,18 +159,22 @@ fn validate_batch(batch: &WriteBatchRequest, scope: &CollectionScope) -> Result<
         let detail = format!("expected at most {} entries, got {count}", limits::MAX_BATCH_ENTRIES);
         return Err(RequestError::invalid("/entries", detail));
     }
+
     let mut errors: Vec<FieldError> = Vec::new();
     let mut first_indexes: HashMap<(&str, &str), usize> = HashMap::with_capacity(count);
     for (i, entry) in batch.entries.iter().enumerate() {
         let pointer = format!("/entries/{i}");
+
         let fields = EntryFields {
             value: entry.value.as_deref(),
             metadata: Some(&entry.metadata),
             tags: Some(&entry.tags),
             vector: entry.vector.as_ref().and_then(Option::as_ref),
         };
+
         validate::check_names(&entry.namespace, &entry.key, &pointer, &mut errors);
         validate::check_fields(&fields, &scope.collection.settings, &pointer, &mut errors);
+
         if entry.created_at.is_some() {
             let detail = "only an import accepts created_at".to_owned();
             errors.push(FieldError { pointer: format!("{pointer}/created_at"), detail });
@@ -186,7 +184,41 @@ fn validate_batch(batch: &WriteBatchRequest, scope: &CollectionScope) -> Result<
             errors.push(FieldError { pointer, detail });
         }
     }
+
     if errors.is_empty() { Ok(()) } else { Err(RequestError::Invalid(errors)) }
+}
+
+/// Returns each entry's result in request order, and the errors of the parts that failed as a whole.
+/// `needs_vector` is true if an entry without a vector cannot be inserted.
+fn collect_results(
+    parts: Vec<PartResult<RowOutcome>>,
+    ids: &[EntryId],
+    rows: &[WriteRow],
+    needs_vector: bool,
+) -> (Vec<WriteResult>, Vec<RequestError>) {
+    let mut results: Vec<Option<WriteResult>> = vec![None; ids.len()];
+    let mut errors = Vec::new();
+
+    for PartResult { units, values, .. } in parts {
+        let indexes = units.iter().map(|unit| *unit as usize);
+        match values {
+            Ok(outcomes) => {
+                for (index, outcome) in indexes.zip(outcomes) {
+                    let lacks_vector = needs_vector && rows[index].vector.is_none();
+                    results[index] = Some(entry_result(index, &ids[index], lacks_vector, outcome));
+                }
+            }
+            Err(error) => {
+                let problem = error.to_problem();
+                for index in indexes {
+                    results[index] = Some(failed_result(&ids[index], problem.clone()));
+                }
+                errors.push(error);
+            }
+        }
+    }
+
+    (results.into_iter().flatten().collect(), errors)
 }
 
 /// Returns an entry's result. `lacks_vector` is true if it cannot be inserted because it omits
@@ -208,6 +240,7 @@ fn entry_result(index: usize, id: &EntryId, lacks_vector: bool, outcome: RowOutc
             return failed_result(id, Problem::new(ProblemCode::EntryNotFound, "the entry to update does not exist"));
         }
     };
+
     let EntryId { namespace, key } = id.clone();
     WriteResult { namespace, key, status, version: Some(etag.version), etag: Some(etag), problem: None }
 }
@@ -221,9 +254,11 @@ fn failed_result(id: &EntryId, problem: Problem) -> WriteResult {
 fn no_entries_written_error(results: &[WriteResult]) -> RequestError {
     let problems = results.iter().enumerate().filter_map(|(i, result)| Some((i, result.problem.as_ref()?)));
     let code = problems.clone().next().map_or(ProblemCode::Internal, |(_, problem)| problem.code);
+
     let error = |(i, problem): (usize, &Problem)| match problem.errors.first() {
         Some(error) => error.clone(),
         None => FieldError { pointer: format!("/entries/{i}"), detail: problem.detail.clone() },
     };
+
     RequestError::NoEntriesWritten { code, errors: problems.map(error).collect() }
 }

@@ -52,11 +52,14 @@ impl Writer {
     pub(super) fn reached_limit(&self, scope: &CollectionScope, namespace: &Namespace) -> Option<QuotaLimit> {
         let quota = scope.collection.settings.namespace_quota?;
         let routes = scope.routes(AccessScope::Namespace(namespace)).ok()?;
+
         let schemas = routes.iter().map(|route| match scope.collection.settings.distribution {
             Distribution::Hash => (route.group, &*route.schema),
             Distribution::Reference => (route.group, REFERENCE_SCHEMA),
         });
-        quota.reached_limit(self.usage_cache.usage(scope.collection_id()?, schemas, namespace.as_str()))
+
+        let usage = self.usage_cache.usage(scope.collection_id()?, schemas, namespace.as_str());
+        quota.reached_limit(usage)
     }
 
     /// Fails if a namespace's existing entries on `routes` may not grow.
@@ -82,6 +85,7 @@ impl Writer {
             Distribution::Hash => groups.get(&route.group).filter(|group| self.is_out_of_disk_space(group)),
             Distribution::Reference => groups.values().find(|group| self.is_out_of_disk_space(group)),
         };
+
         full_group.map_or(Ok(()), |group| Err(RequestError::DiskFull { group: group.name.to_string() }))
     }
 
@@ -89,6 +93,7 @@ impl Writer {
         let standbys = group.members.iter().filter(|member| **member != group.primary);
         let standbys: Vec<MemberDisk> = standbys.map(|member| self.member_disk(*member)).collect();
         let write_quorum = group.replication.as_ref().map_or(1, |state| state.write_quorum as usize);
+
         is_group_full(self.member_disk(group.primary), &standbys, write_quorum)
     }
 
@@ -96,6 +101,7 @@ impl Writer {
         if !self.status_cache.is_up(worker) {
             return MemberDisk::Down;
         }
+
         let disk = self.status_cache.status(worker).and_then(|status| status.disk);
         if disk.is_some_and(DiskSpace::is_below_reserve) { MemberDisk::BelowReserve } else { MemberDisk::HasRoom }
     }
@@ -112,5 +118,6 @@ pub(super) async fn have_committed(parts: &[Part], options: &WriteOptions) -> bo
             return false;
         }
     }
+
     true
 }

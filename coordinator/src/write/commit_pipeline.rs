@@ -45,10 +45,15 @@ pub(super) struct IdHashes(HashSet<u64>);
 
 impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
     pub(super) fn new(throttle: &'a ImportThrottle, state: &'a mut ImportState, on_progress: P) -> Self {
-        let in_flight = FuturesUnordered::new();
-        let ids = HashSet::new();
-        let hasher = RandomState::new();
-        Self { state, on_progress, throttle, in_flight, in_flight_ids: ids, memory: Reservation::default(), hasher }
+        Self {
+            state,
+            on_progress,
+            throttle,
+            in_flight: FuturesUnordered::new(),
+            in_flight_ids: HashSet::new(),
+            memory: Reservation::default(),
+            hasher: RandomState::new(),
+        }
     }
 
     /// Adds an entry's ID to its batch's `ids`.
@@ -77,9 +82,11 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
         while !self.has_free_slot() || !self.in_flight_ids.is_disjoint(&ids.0) {
             self.wait_for_commit().await?;
         }
+
         self.in_flight_ids.extend(&ids.0);
         let memory_bytes = memory.bytes();
         self.memory.absorb(memory);
+
         self.in_flight.push(Box::pin(async move { FinishedBatch { ids, memory_bytes, result: commit.await } }));
         Ok(())
     }
@@ -89,8 +96,10 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
         let Some(FinishedBatch { ids, memory_bytes, result }) = self.in_flight.next().await else {
             return std::future::pending().await;
         };
+
         self.memory.resize(self.memory.bytes() - memory_bytes);
         self.in_flight_ids.retain(|id| !ids.0.contains(id));
+
         let (rows, rest) = result?;
         self.state.written += rows;
         (self.on_progress)(self.state);

@@ -40,6 +40,7 @@ impl Writer {
         let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         let namespaces = request.ids.iter().flatten().map(|id| &id.namespace).chain(&request.namespace);
         scope.authorize_namespaces(namespaces)?;
+
         match request {
             DeleteEntriesRequest { ids: Some(ids), namespace: None, filter: None, limit: None } => {
                 let count = ids.len();
@@ -47,6 +48,7 @@ impl Writer {
                     let detail = format!("expected at most {} IDs, got {count}", limits::MAX_BATCH_ENTRIES);
                     return Err(RequestError::invalid("/ids", detail));
                 }
+
                 self.delete_by_ids(&mut scope, &ids, options).await
             }
             DeleteEntriesRequest { ids: None, namespace: Some(namespace), filter, limit } => {
@@ -55,6 +57,7 @@ impl Writer {
                     let detail = format!("limit must be 1 to {}, got {limit}", limits::MAX_DELETE_ENTRIES);
                     return Err(RequestError::invalid("/limit", detail));
                 }
+
                 let filter = filter::check(&filter.unwrap_or_default(), "/filter").map_err(RequestError::Invalid)?;
                 if filter::is_vacuous(&filter) {
                     let detail = format!(
@@ -63,6 +66,7 @@ impl Writer {
                     );
                     return Err(RequestError::invalid("/filter", detail));
                 }
+
                 self.delete_matching(&mut scope, &namespace, &filter, limit, options).await
             }
             DeleteEntriesRequest { .. } => {
@@ -80,13 +84,17 @@ impl Writer {
     ) -> Result<u64, RequestError> {
         let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_namespaces(std::iter::once(namespace))?;
+
         let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
+
         let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
             self.delete_part(&target, &buckets, namespace, None, None, options).await
         };
         let parts = self.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
+
         let is_replayed = parts.iter().any(|part| part.is_replayed);
         let deleted = total_count(parts, "delete")?;
+
         match copies {
             // Other clients may have written to the namespace since the original request, so
             // propagate the authoritative copy's current rows.
@@ -97,6 +105,7 @@ impl Writer {
             Some(copies) => copies.propagate_namespace_delete(namespace, options.deadline).await?,
             None => {}
         }
+
         Ok(deleted)
     }
 
@@ -114,19 +123,22 @@ impl Writer {
         let Some(mut copies) = self.begin_reference_write(scope, options.deadline).await? else {
             return self.delete_in_turn(scope, namespace, filter, limit, options).await;
         };
+
         // Delete by ID, so that every copy loses the same entries. `any_copy` adds the matches that
         // an interrupted delete left in the other copies.
         let MatchingIds { authoritative, any_copy } =
             copies.matching_ids(namespace, filter, Some(limit), options.deadline).await?;
-        let ids = &authoritative;
+
         // Apply the filter again: a write that waits for a failover may run after other writes, and
         // a row may no longer match.
+        let ids = &authoritative;
         let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
             let idempotency = self.idempotent_delete(&target, &buckets, options);
             delete::by_ids(&target.pool, &target.table, ids, filter, idempotency, options.deadline).await
         };
         let parts = self.write_parts(scope, WriteItems::Namespace(namespace), options, write).await?;
         let deleted = total_count(parts, "delete")?;
+
         copies.propagate(&any_copy, options.deadline).await?;
         Ok(deleted)
     }
@@ -146,6 +158,7 @@ impl Writer {
     ) -> Result<u64, RequestError> {
         let mut router = PartRouter::new(self, scope, WriteItems::Namespace(namespace))?;
         router.check_quorum()?;
+
         let mut parts = Vec::new();
         let mut remaining = limit;
         while remaining > 0 && !router.is_done() {
@@ -153,7 +166,9 @@ impl Writer {
             let write = &|target: ShardTarget, buckets: Arc<[Unit]>| async move {
                 self.delete_part(&target, &buckets, namespace, filter, limit, options).await
             };
+
             let finished = router.run_next(1, |part: Part| self.write_part(options, part, write)).await?;
+
             for part in finished {
                 remaining = match &part.values {
                     Ok(counts) => {
@@ -165,6 +180,7 @@ impl Writer {
                 parts.push(part);
             }
         }
+
         let mut result = total_count(parts, "delete");
         if let Err(RequestError::PartialWrite { untried, .. }) = &mut result {
             *untried = router.pending().len();
@@ -179,6 +195,7 @@ impl Writer {
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
         let copies = self.begin_reference_write(scope, options.deadline).await?;
+
         let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
             let ids: Vec<EntryId> = select(ids, &units).into_iter().cloned().collect();
             let idempotency = self.idempotent_delete(&target, &units, options);
@@ -186,6 +203,7 @@ impl Writer {
         };
         let parts = self.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
         let deleted = total_count(parts, "delete")?;
+
         if let Some(copies) = copies {
             copies.propagate(ids, options.deadline).await?;
         }
@@ -216,6 +234,7 @@ impl Writer {
             return delete::by_filter(&target.pool, &target.table, namespace, filter, limit, idempotency, deadline)
                 .await;
         }
+
         let selection = KeySelection { namespace, filter, candidates: None, buckets };
         // Boxing keeps this rare path from enlarging the future of every delete.
         Box::pin(delete::in_buckets(&target.pool, &target.table, selection, limit, idempotency, deadline)).await

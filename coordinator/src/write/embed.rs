@@ -33,12 +33,14 @@ impl Writer {
         if scope.collection.settings.embedder.is_none() {
             return Ok(());
         }
+
         let started = Instant::now();
         let deadline = if options.has_client_deadline { options.deadline } else { started + DEFAULT_EMBEDDING_TIMEOUT };
         self.fill_vectors(scope, slots, Some(deadline)).await?;
         if !options.has_client_deadline {
             options.deadline += started.elapsed();
         }
+
         // Shards may have moved meanwhile, or the collection may have been dropped.
         *scope = scope.refresh(&self.routing_watch)?;
         Ok(())
@@ -56,12 +58,14 @@ impl Writer {
         if scope.collection.settings.embedder.is_none() {
             return Ok(());
         }
+
         let mut texts = Vec::new();
         let mut targets = Vec::new();
         for VectorSlot { value, vector } in slots {
             if vector.is_some() {
                 continue;
             }
+
             match value.filter(|text| !text.trim().is_empty()) {
                 Some(text) => {
                     texts.push(text);
@@ -70,13 +74,16 @@ impl Writer {
                 None => *vector = Some(None),
             }
         }
+
         if texts.is_empty() {
             return Ok(());
         }
+
         let vectors = self.embedders.embed_documents(scope, &texts, deadline).await?;
         for (target, vector) in targets.into_iter().zip(vectors) {
             *target = Some(Some(vector));
         }
+
         Ok(())
     }
 }

@@ -127,7 +127,39 @@ struct OpenBatches {
     memory_bytes: usize,
 }
 
+impl ImportBatch {
+    /// Adds the row that was parsed from `line`, and takes over its memory.
+    fn push(&mut self, settings: &CollectionSettings, parsed: ParsedLine, line: &[u8], memory: Reservation) {
+        let ParsedLine { entry, created_at, restored } = parsed;
+
+        self.text_bytes += line.len();
+        self.indexed_text_bytes += indexed_text_bytes(settings, &entry, line);
+        self.memory.absorb(memory);
+
+        self.entry_ids.push(EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() });
+        self.rows.push(WriteRow { created_at, restored, ..to_write_row(entry) });
+    }
+
+    fn is_full(&self, settings: &ImportSettings) -> bool {
+        let bytes = self.text_bytes.max(self.memory.bytes() / TYPICAL_PARSE_EXPANSION);
+
+        self.rows.len() >= settings.batch_rows
+            || self.indexed_text_bytes >= MAX_BATCH_INDEXED_TEXT_BYTES
+            || bytes >= settings.batch_bytes
+    }
+}
+
 impl OpenBatches {
+    /// Takes the batch to submit, if any, after a row was added to the batch of `shard`.
+    fn take_due(&mut self, shard: ShardId, settings: &ImportSettings) -> Option<ImportBatch> {
+        if self.memory_bytes > MAX_BUFFERED_BYTES {
+            return self.take_largest();
+        }
+
+        let is_full = self.by_shard.get(&shard)?.is_full(settings);
+        if is_full { self.take(shard) } else { None }
+    }
+
     fn take(&mut self, shard: ShardId) -> Option<ImportBatch> {
         let batch = self.by_shard.remove(&shard)?;
         self.memory_bytes -= batch.memory.bytes();
@@ -156,10 +188,12 @@ impl Writer {
     ) -> (ImportState, Result<(), RequestError>) {
         let mut state = ImportState::default();
         let session = WriteSession::new(session);
+
         let result = match CollectionScope::resolve(&self.routing_watch, collection, grant) {
             Ok(scope) => self.import_lines(&scope, &session, format, body, &mut state, &mut on_progress).await,
             Err(error) => Err(error),
         };
+
         state.session = session.token();
         (state, result)
     }
@@ -188,16 +222,18 @@ impl Writer {
         body: impl Stream<Item = Result<Bytes, E>> + Send,
         pipeline: &mut CommitPipeline<'a, impl FnMut(&ImportState) + Send>,
     ) -> Result<(), RequestError> {
-        let mut body = pin!(body);
+        let settings = &scope.collection.settings;
         let max_line_bytes = self.import_settings.max_line_bytes;
+        let embedding_bytes = if settings.embedder.is_some() { vector_bytes(settings) } else { 0 };
+
+        let mut body = pin!(body);
         let mut lines = LineSplitter::new(max_line_bytes);
         let mut line_number = 0;
         let mut open_batches = OpenBatches::default();
         let mut input_memory = Reservation::default();
-        let settings = &scope.collection.settings;
-        let embedding_bytes = if settings.embedder.is_some() { vector_bytes(settings) } else { 0 };
         let mut bytes_since_yield = 0;
         let mut is_eof = false;
+
         while !is_eof {
             let chunk = loop {
                 // Keep driving the commits while waiting for the client, or they would miss their
@@ -215,14 +251,17 @@ impl Writer {
                 None => is_eof = true,
             }
             input_memory.resize(lines.buffered_bytes());
+
             // An import can outlast changes of the quota and of the shards.
             let latest = scope.refresh(&self.routing_watch)?;
+
             // Yield to other tasks. A few kilobytes can decompress to millions of lines, or to one
             // endless line, without any await that blocks.
             consume_budget().await;
             while let Some(line) = lines.next_line(is_eof) {
                 consume_budget().await;
                 line_number += 1;
+
                 let InputLine::Complete(line) = line else {
                     let detail = format!("the line is longer than {max_line_bytes} bytes");
                     record_failure(pipeline.state, line_number, Problem::invalid("", detail));
@@ -232,69 +271,83 @@ impl Writer {
                 if line.iter().all(u8::is_ascii_whitespace) {
                     continue;
                 }
+
                 let memory_bytes = estimate_parsed_bytes(line) + embedding_bytes;
                 if memory_bytes > MAX_BUFFERED_BYTES {
                     let detail = "the line has too many values";
                     record_failure(pipeline.state, line_number, Problem::invalid("", detail));
                     continue;
                 }
-                let line_memory = loop {
-                    let held_bytes = open_batches.memory_bytes + pipeline.in_flight_bytes();
-                    if let Some(reservation) = reserve_line(memory_bytes, held_bytes).await? {
-                        break reservation;
-                    }
-                    while pipeline.has_free_slot()
-                        && let Some(batch) = open_batches.take_largest()
-                    {
-                        self.submit_batch(scope, session, batch, pipeline).await?;
-                    }
-                    pipeline.wait_for_commit().await?;
-                };
+
+                let line_memory =
+                    self.wait_for_memory(scope, session, memory_bytes, &mut open_batches, pipeline).await?;
                 bytes_since_yield += memory_bytes;
                 if bytes_since_yield >= LARGE_REQUEST_BYTES {
                     bytes_since_yield = 0;
                     yield_now().await;
                 }
+
                 let parse = || parse_line(scope, format, line);
                 let parsed = if memory_bytes < LARGE_REQUEST_BYTES { parse() } else { outside_worker_thread(parse) };
-                let ParsedLine { entry, created_at, restored } = match parsed {
+                let parsed = match parsed.and_then(|parsed| self.check_line_quota(&latest, parsed)) {
                     Ok(parsed) => parsed,
                     Err(problem) => {
                         record_failure(pipeline.state, line_number, *problem);
                         continue;
                     }
                 };
-                // A restore must reproduce its backup, even of a namespace that exceeded its quota.
-                if let Some(limit) = self.reached_limit(&latest, &entry.namespace).filter(|_| restored.is_none()) {
-                    record_failure(pipeline.state, line_number, RequestError::QuotaExceeded(limit).to_problem());
-                    continue;
-                }
-                let shard = scope.route(&entry.namespace, entry.key.as_str())?.shard;
+
+                let shard = scope.route(&parsed.entry.namespace, parsed.entry.key.as_str())?.shard;
                 let batch = open_batches.by_shard.entry(shard).or_default();
-                batch.entry_ids.push(EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() });
-                pipeline.add_entry_id(&mut batch.ids, &entry);
-                batch.text_bytes += line.len();
-                batch.indexed_text_bytes += indexed_text_bytes(settings, &entry, line);
-                batch.memory.absorb(line_memory);
+                pipeline.add_entry_id(&mut batch.ids, &parsed.entry);
+                batch.push(settings, parsed, line, line_memory);
                 open_batches.memory_bytes += memory_bytes;
-                batch.rows.push(WriteRow { created_at, restored, ..to_write_row(entry) });
-                let is_full = batch.rows.len() >= self.import_settings.batch_rows
-                    || batch.indexed_text_bytes >= MAX_BATCH_INDEXED_TEXT_BYTES
-                    || batch.text_bytes.max(batch.memory.bytes() / TYPICAL_PARSE_EXPANSION)
-                        >= self.import_settings.batch_bytes;
-                if open_batches.memory_bytes > MAX_BUFFERED_BYTES
-                    && let Some(batch) = open_batches.take_largest()
-                {
-                    self.submit_batch(scope, session, batch, pipeline).await?;
-                } else if is_full && let Some(batch) = open_batches.take(shard) {
+
+                if let Some(batch) = open_batches.take_due(shard, &self.import_settings) {
                     self.submit_batch(scope, session, batch, pipeline).await?;
                 }
             }
         }
+
         for batch in open_batches.by_shard.into_values() {
             self.submit_batch(scope, session, batch, pipeline).await?;
         }
+
         Ok(())
+    }
+
+    /// Reserves the memory for one line. While there is none, commits batches to release theirs.
+    async fn wait_for_memory<'a>(
+        &'a self,
+        scope: &'a CollectionScope,
+        session: &'a WriteSession,
+        line_bytes: usize,
+        open_batches: &mut OpenBatches,
+        pipeline: &mut CommitPipeline<'a, impl FnMut(&ImportState) + Send>,
+    ) -> Result<Reservation, RequestError> {
+        loop {
+            let held_bytes = open_batches.memory_bytes + pipeline.in_flight_bytes();
+            if let Some(reservation) = reserve_line(line_bytes, held_bytes).await? {
+                return Ok(reservation);
+            }
+
+            while pipeline.has_free_slot()
+                && let Some(batch) = open_batches.take_largest()
+            {
+                self.submit_batch(scope, session, batch, pipeline).await?;
+            }
+
+            pipeline.wait_for_commit().await?;
+        }
+    }
+
+    /// Rejects a line whose namespace is full. A restore must reproduce its backup, even of a namespace
+    /// that exceeded its quota.
+    fn check_line_quota(&self, scope: &CollectionScope, line: ParsedLine) -> Result<ParsedLine, Box<Problem>> {
+        match self.reached_limit(scope, &line.entry.namespace) {
+            Some(limit) if line.restored.is_none() => Err(Box::new(RequestError::QuotaExceeded(limit).to_problem())),
+            Some(_) | None => Ok(line),
+        }
     }
 
     /// Starts to commit a batch, which holds its memory until it has finished.
@@ -326,6 +379,7 @@ impl Writer {
         let slots = rows.iter_mut().map(|row| VectorSlot { value: row.value.as_deref(), vector: &mut row.vector });
         let slots = slots.collect();
         self.fill_vectors(scope, slots, None).await?;
+
         // The import may have outlived its routing snapshot and the collection's settings.
         // `refresh` also fails if the collection was dropped or recreated.
         let original = scope;
@@ -333,13 +387,16 @@ impl Writer {
         if omits_vectors && scope.collection.settings.embedder != original.collection.settings.embedder {
             return Err(RequestError::invalid("", "the collection's embedder has changed; run the import again"));
         }
+
         // `None` for a sharded collection, which takes no lock.
         let copies = self.lock_reference_collection(scope, Instant::now() + BATCH_TIMEOUT).await?;
         // Check that the collection still exists, because the wait for the lock may have been long.
         original.refresh(&self.routing_watch)?;
+
         let router = PartRouter::new(self, scope, WriteItems::Entries(&ids))?;
         let rows = rows.as_slice();
         let parts = router.run(|part: Part| self.copy_part(original, session, part, rows)).await?;
+
         let part_count = parts.len();
         let mut written = 0;
         let mut errors = Vec::new();
@@ -349,6 +406,7 @@ impl Writer {
                 Err(error) => errors.push(error),
             }
         }
+
         match (merge_errors(errors, part_count), copies) {
             (Some(error), _) if written == 0 => Err(error),
             (Some(error), _) => Ok((written, Err(error))),
@@ -370,8 +428,10 @@ impl Writer {
     ) -> Result<PartOutcome<()>, RequestError> {
         let Part { mut target, units, counters } = part;
         self.check_disk_space(&scope.refresh(&self.routing_watch)?, &target.route)?;
+
         let rows = select(rows, &units);
         let batch_id = format!("{:032x}", rand::random::<u128>());
+
         let mut retry_deadline = None;
         let mut in_doubt_error: Option<ShardError> = None;
         loop {
@@ -387,6 +447,7 @@ impl Writer {
                 deadline: Instant::now() + BATCH_TIMEOUT,
                 kind: WriteKind::Idempotent,
             };
+
             match write_with_retry(self, options, counters.clone(), &target, write).await {
                 Ok(()) => {
                     self.throttle_import(scope, &target).await;
@@ -408,7 +469,10 @@ impl Writer {
                     | ShardError::Fenced { .. }
                     | ShardError::Stale { .. }),
                 ) if Instant::now() < *retry_deadline.get_or_insert_with(|| Instant::now() + WORKER_RETRY_TIMEOUT) => {
-                    in_doubt_error = in_doubt_error.or_else(|| error.outcome_unknown().then_some(error));
+                    if in_doubt_error.is_none() && error.outcome_unknown() {
+                        in_doubt_error = Some(error);
+                    }
+
                     tokio::time::sleep(Duration::from_millis(250)).await;
                     scope.refresh(&self.routing_watch)?;
                     target = self.refresh_target(target);
@@ -438,6 +502,7 @@ fn parse_line(scope: &CollectionScope, format: ImportFormat, line: &[u8]) -> Res
             (entry, Some(parse_system_fields(&written)?))
         }
     };
+
     scope.authorize_namespaces(std::iter::once(&entry.namespace)).map_err(|error| Box::new(error.to_problem()))?;
     validate_entry(&scope.collection.settings, entry, restored)
 }
@@ -463,6 +528,7 @@ fn validate_entry(
         tags: Some(&entry.tags),
         vector: entry.vector.as_ref().and_then(Option::as_ref),
     };
+
     // A backup must restore completely, so skip the checks of names and metadata size. The names
     // were accepted before, and PostgreSQL may print stored numbers with more digits than the
     // client sent.
@@ -471,12 +537,14 @@ fn validate_entry(
         Some(_) => validate::check_metadata_content(&entry.metadata, "", &mut errors),
     }
     validate::check_fields(&fields, settings, "", &mut errors);
+
     // A restore never embeds, because it must reproduce the backup exactly.
     let is_embedded = settings.embedder.is_some() && restored.is_none();
     if settings.dimensions.is_some() && entry.vector.is_none() && !is_embedded {
         let detail = "an imported entry requires a vector; send `\"vector\": null` to store it without one".to_owned();
         errors.push(FieldError { pointer: "/vector".to_owned(), detail });
     }
+
     let created_at = entry.created_at.as_deref().map(|text| parse_time("/created_at", text)).transpose()?;
     match errors.into_iter().next() {
         Some(FieldError { pointer, detail }) => Err(Box::new(Problem::invalid(pointer, detail))),
@@ -489,6 +557,7 @@ fn parse_entry(line: &[u8]) -> Result<NewEntry, Box<Problem>> {
     if let Ok(entry) = serde_json::from_slice(line) {
         return json_input::check_numbers::<NewEntry>(line).map(|()| entry);
     }
+
     let normalized = import_line::normalize(line);
     let line = normalized.as_deref().unwrap_or(line);
     let entry = parse_json(line)?;
@@ -511,6 +580,7 @@ fn parse_time(pointer: &str, text: &str) -> Result<SystemTime, Box<Problem>> {
         Ok(_) => "the time must not be before the year 0".to_owned(),
         Err(error) => format!("expected an RFC 3339 time: {}", format_reason(&error)),
     };
+
     Err(Box::new(Problem::invalid(pointer, detail)))
 }
 
@@ -518,6 +588,7 @@ fn parse_system_fields(written: &EntrySystemFields) -> Result<RestoredFields, Bo
     if written.version < 1 {
         return Err(Box::new(Problem::invalid("/written/version", "version must be at least 1")));
     }
+
     Ok(RestoredFields {
         version: written.version,
         created_at: parse_time("/written/created_at", &written.created_at)?,
@@ -547,39 +618,5 @@ fn record_failure(state: &mut ImportState, line: u64, problem: Problem) {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-    use atoll_core::catalog::testing;
-    use atoll_core::routing::RoutingTable;
-
-    #[test]
-    fn restore_accepts_metadata_that_grew_in_storage() {
-        let catalog = testing::two_groups(&["w1", "w2"]);
-        let mut collection = catalog.collections.values().next().unwrap().clone();
-        collection.settings.dimensions = None;
-        let routing = Arc::new(RoutingTable::new(Arc::new(catalog), None));
-        let name = collection.name.clone();
-        let scope =
-            CollectionScope { routing, name, collection: Arc::new(collection), grant: NamespaceGrant::unrestricted() };
-        let entry = |number: &str| {
-            let numbers = [number].repeat(10_000).join(",");
-            format!(r#"{{"namespace":"n","key":"k","metadata":{{"a":[{numbers}]}}}}"#)
-        };
-        assert!(parse_line(&scope, ImportFormat::Entries, entry("1e18").as_bytes()).is_ok());
-        let stored = entry("1000000000000000000");
-        assert!(parse_line(&scope, ImportFormat::Entries, stored.as_bytes()).is_err());
-        let written = r#"{"version":1,"created_at":"2026-01-02T03:04:05Z","updated_at":"2026-01-02T03:04:05Z"}"#;
-        let line = format!(r#"{{"entry":{stored},"written":{written}}}"#);
-        assert!(parse_line(&scope, ImportFormat::Backup, line.as_bytes()).is_ok());
-    }
-
-    #[test]
-    fn parse_error_is_abbreviated() {
-        let line = format!(r#"{{"namespace":"n","key":"k","tags":"{}"}}"#, "ä".repeat(35_000));
-        let detail = parse_json::<NewEntry>(line.as_bytes()).unwrap_err().detail;
-        assert_eq!(detail.chars().count(), MAX_REASON_CHARS + 1, "{detail}");
-        assert!(detail.starts_with("invalid type: string \"ä"), "{detail}");
-        assert!(detail.contains("ä\", expected a sequence"), "{detail}");
-    }
-}
+#[path = "import_tests.rs"]
+mod tests;

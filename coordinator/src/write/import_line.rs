@@ -14,20 +14,24 @@ pub(super) fn normalize(line: &[u8]) -> Option<Vec<u8>> {
     let mut deserializer = serde_json::Deserializer::from_slice(line);
     let mut members = deserializer.deserialize_map(MembersVisitor).ok()?;
     deserializer.end().ok()?;
+
     members.retain(|(name, value)| {
         (value.get() != "null" || name == "vector") && !SERVER_ASSIGNED_FIELDS.contains(&name.as_str())
     });
     let has_value = members.iter().any(|(name, _)| name == "value");
+
     let mut normalized = vec![b'{'];
     for (name, value) in &members {
         if normalized.len() > 1 {
             normalized.push(b',');
         }
+
         let name = if name == "text" && !has_value { "value" } else { name.as_str() };
         serde_json::to_writer(&mut normalized, name).ok()?;
         normalized.push(b':');
         normalized.extend(value.get().as_bytes());
     }
+
     normalized.push(b'}');
     Some(normalized)
 }

@@ -30,6 +30,7 @@ fn estimate(json: &[u8], is_vector: impl Fn(u128, &[u8]) -> bool) -> usize {
     // A bit stack of the open containers: a leading 1, then 1 for an object and 0 for an array.
     // JSON that is deep enough to overflow it is rejected by the parser.
     let mut nesting = 1_u128;
+
     while let Some((&byte, after)) = rest.split_first() {
         rest = after;
         match byte {
@@ -52,6 +53,7 @@ fn estimate(json: &[u8], is_vector: impl Fn(u128, &[u8]) -> bool) -> usize {
             _ => {}
         }
     }
+
     bytes
 }
 
@@ -63,6 +65,7 @@ fn is_vector(nesting: u128, array: &[u8]) -> bool {
     const TOP_LEVEL_FIELD: u128 = 0b11;
     /// `{"entries": [{"vector": […`
     const BATCH_ENTRY_FIELD: u128 = 0b1101;
+
     matches!(nesting, TOP_LEVEL_FIELD | BATCH_ENTRY_FIELD)
         && matches!(array.trim_ascii_start().first(), Some(b'-' | b'0'..=b'9'))
 }
@@ -78,9 +81,11 @@ fn skip_string(mut text: &[u8]) -> &[u8] {
         if text[position] == b'"' {
             return &text[position + 1..];
         }
+
         // Skip the escaped character, which may be a quote.
         text = text.get(position + 2..).unwrap_or_default();
     }
+
     &[]
 }
 

@@ -56,6 +56,7 @@ impl LineSplitter {
                 return None;
             }
         };
+
         self.scanned_bytes = 0;
         let too_long = std::mem::take(&mut self.is_skipping) || line.len() > self.max_line_bytes;
         Some(if too_long { InputLine::TooLong } else { InputLine::Complete(line) })

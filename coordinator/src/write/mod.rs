@@ -42,7 +42,7 @@ use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, Relocation, RoutingWatch, Shar
 use crate::routing::worker_span;
 use atoll_core::consistency::{CounterSet, GroupPosition};
 use atoll_core::routing::retry::{RetryAction, WriteKind};
-use atoll_proto::Durability;
+use atoll_proto::{Durability, Lsn};
 pub use import::{ImportFormat, ImportSettings, ImportState, check_import_line};
 pub use options::{WriteOptions, WriteSession};
 use retry::into_fenced;
@@ -58,6 +58,7 @@ use tokio::time::Instant;
 /// full statement timeout.
 pub fn max_write_lifetime(max_timeout: Duration) -> Duration {
     const SAFETY_MARGIN: Duration = Duration::from_secs(10);
+
     // A pipelined write has two statements. An import sends its statements one by one, so only one
     // can be outstanding.
     let statements = max_timeout.saturating_mul(2).max(import::BATCH_TIMEOUT);
@@ -103,9 +104,8 @@ impl Writer {
         let routing_watch = node.watch_routing();
         let wait_permits = SharedQuota::new(max_waiting);
         let failover = FailoverWaiter::new(routing_watch.clone(), workers.clone(), wait_permits.clone());
-        let reference_mutex = Arc::default();
-        let copy_failures = Arc::default();
         let usage_cache = NamespaceUsageCache::start(AgentClient::new(node.client().clone()), routing_watch.clone());
+
         Self {
             node,
             routing_watch,
@@ -115,8 +115,8 @@ impl Writer {
             status_cache,
             usage_cache,
             embedders,
-            reference_mutex,
-            copy_failures,
+            reference_mutex: Arc::default(),
+            copy_failures: Arc::default(),
             wait_permits,
             failover,
             combiner: combine::WriteCombiner::default(),
@@ -126,6 +126,21 @@ impl Writer {
     /// Resolves `target` again in the latest routing table. Returns it unchanged if that fails.
     fn refresh_target(&self, target: ShardTarget) -> ShardTarget {
         target.refresh(&self.routing_watch, &self.workers).unwrap_or(target)
+    }
+
+    /// Records a commit's LSN in the request's session, and for the result cache.
+    fn record_commit(&self, session: &WriteSession, target: &ShardTarget, lsn: Lsn) {
+        let group = target.route.group;
+        let position = GroupPosition { generation: target.route.group_generation, lsn };
+
+        // The current version is at least as new as the one that resolved `target`.
+        session.record_write(group, position, self.routing_watch.borrow().version);
+
+        // An unflushed write's LSN can be ahead of commits that are not visible yet. See
+        // `VisibleLsnTracker`.
+        if target.table.settings.durability != Durability::Ephemeral {
+            self.freshness.record_visible_lsn(group, position);
+        }
     }
 }
 
@@ -151,27 +166,28 @@ async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardErro
     target: &ShardTarget,
     write: impl Fn(ShardTarget) -> F,
 ) -> Result<T, ShardError> {
-    let write_guard = writer.freshness.begin_write(counters);
-    let mut target = target.clone();
     let ShardWriteOptions { session, wait_permit, deadline, kind } = options;
+    let write_guard = writer.freshness.begin_write(counters);
     let cutover_deadline = deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
     let failover_deadline = deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT);
-    let mut in_doubt_error = None;
-    let mut attempts = 0;
+
     // The target may be stale, because embedding text or waiting for the writer lock took time.
+    let mut target = target.clone();
     if writer.failover.has_route_changed(&target) {
         target = writer.refresh_target(target);
     }
+
     // During a failover, the old primary would reject the write or drop the connection partway.
     if writer.failover.is_failing_over(&target) {
-        match writer.failover.wait_for_primary(&target, failover_deadline, wait_permit).await {
-            Some(new_target) => target = new_target,
-            None => {
-                write_guard.mark_outcome_known();
-                return Err(no_primary_error(&target));
-            }
-        }
+        let Some(new_target) = writer.failover.wait_for_primary(&target, failover_deadline, wait_permit).await else {
+            write_guard.mark_outcome_known();
+            return Err(no_primary_error(&target));
+        };
+        target = new_target;
     }
+
+    let mut in_doubt_error = None;
+    let mut attempts = 0;
     let result = loop {
         attempts += 1;
         let error = match worker_span::sql("write", &target).finish(write(target.clone()).await) {
@@ -179,24 +195,33 @@ async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardErro
             Err(error) if writer.needs_rerouting(&target, &error) => break Err(error),
             Err(error) => error,
         };
+
         match writer.retry_action(kind, &target, &error, attempts) {
             RetryAction::Resend => {}
             RetryAction::AwaitPrimary => {
                 match writer.failover.wait_for_primary(&target, failover_deadline, wait_permit).await {
-                    // The wait has its own deadline, so it does not count as an attempt.
-                    Some(new_target) => (target, attempts) = (new_target, attempts - 1),
+                    Some(new_target) => target = new_target,
                     None => break Err(error),
                 }
-                in_doubt_error = in_doubt_error.or_else(|| error.outcome_unknown().then_some(error));
+
+                // The wait has its own deadline, so it does not count as an attempt.
+                attempts -= 1;
+                if in_doubt_error.is_none() && error.outcome_unknown() {
+                    in_doubt_error = Some(error);
+                }
             }
             RetryAction::RefreshRoute => target = writer.refresh_target(target),
             RetryAction::FollowShard => {
                 if !wait_permit.try_acquire(&writer.wait_permits) {
                     break Err(into_fenced(error));
                 }
+
                 match target.follow_move(&writer.routing_watch, &writer.workers, cutover_deadline).await {
                     Relocation::Found(new_target) => target = new_target,
-                    Relocation::MoveInProgress(same) => (target, attempts) = (same, attempts - 1),
+                    Relocation::MoveInProgress(same) => {
+                        target = same;
+                        attempts -= 1;
+                    }
                     Relocation::NotFound => break Err(error),
                     Relocation::TimedOut => break Err(into_fenced(error)),
                 }
@@ -204,27 +229,19 @@ async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardErro
             RetryAction::Fail => break Err(error),
         }
     };
+
     // If an earlier attempt's outcome is unknown, report that: it may have committed.
-    let result = match (result, in_doubt_error) {
-        (Err(_), Some(in_doubt_error)) => Err(in_doubt_error),
-        (result, _) => result,
-    };
+    let result = result.map_err(|error| in_doubt_error.unwrap_or(error));
     if !result.as_ref().is_err_and(ShardError::outcome_unknown) {
         write_guard.mark_outcome_known();
     }
-    let WriteOutput { value, lsn: position } = result?;
+    let WriteOutput { value, lsn } = result?;
+
     writer.failover.record_success(&target);
-    if let Some(lsn) = position {
-        let group = target.route.group;
-        let position = GroupPosition { generation: target.route.group_generation, lsn };
-        // The current version is at least as new as the one that resolved `target`.
-        session.record_write(group, position, writer.routing_watch.borrow().version);
-        // An unflushed write's LSN can be ahead of commits that are not visible yet. See
-        // `VisibleLsnTracker`.
-        if target.table.settings.durability != Durability::Ephemeral {
-            writer.freshness.record_visible_lsn(group, position);
-        }
+    if let Some(lsn) = lsn {
+        writer.record_commit(session, &target, lsn);
     }
+
     Ok(value)
 }
 
@@ -244,10 +261,12 @@ fn merge_errors(errors: Vec<RequestError>, shard_count: usize) -> Option<Request
         }
         (RequestError::ShardsFailed { .. }, error) | (error, _) => error,
     };
+
     let mut error = errors.into_iter().reduce(more_severe)?;
     if let RequestError::ShardsFailed { total, .. } = &mut error {
         *total = shard_count;
     }
+
     Some(error)
 }
 

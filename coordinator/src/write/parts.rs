@@ -74,6 +74,7 @@ impl<'a> PartRouter<'a> {
             WriteItems::Namespace(_) => KEY_BUCKETS as usize,
         };
         let units: Vec<Unit> = (0..).take(unit_count).collect();
+
         let mut router = Self { writer, scope: scope.clone(), items, pending: Vec::new() };
         router.pending = router.route(&units)?;
         Ok(router)
@@ -122,7 +123,9 @@ impl<'a> PartRouter<'a> {
             sent_units.push(part.units.clone());
             writes.push(write(part));
         }
+
         let outcomes = join_all(writes).instrument(traces::phase("write")).await;
+
         let mut results = Vec::with_capacity(outcomes.len());
         let mut unwritten: Vec<Unit> = Vec::new();
         for (units, outcome) in sent_units.into_iter().zip(outcomes) {
@@ -143,52 +146,72 @@ impl<'a> PartRouter<'a> {
             };
             results.push(PartResult { units, values, is_replayed: false });
         }
+
         if !unwritten.is_empty() {
-            for part in &self.pending {
-                unwritten.extend_from_slice(&part.units);
-            }
-            unwritten.sort_unstable();
-            self.scope = self.scope.refresh(&self.writer.routing_watch)?;
-            self.pending = self.route(&unwritten)?;
+            self.reroute(unwritten)?;
         }
+
         Ok(results)
+    }
+
+    /// Routes `unwritten` and the pending parts' units by the latest routing table.
+    fn reroute(&mut self, mut unwritten: Vec<Unit>) -> Result<(), RequestError> {
+        for part in &self.pending {
+            unwritten.extend_from_slice(&part.units);
+        }
+        unwritten.sort_unstable();
+
+        self.scope = self.scope.refresh(&self.writer.routing_watch)?;
+        self.pending = self.route(&unwritten)?;
+        Ok(())
     }
 
     /// Groups `units` by shard.
     fn route(&self, units: &[Unit]) -> Result<Vec<Part>, RequestError> {
-        let scope = &self.scope;
-        let new_part = |route: &ShardRoute, units: Vec<Unit>, counters: CounterSet| Part {
-            target: scope.shard_target(&self.writer.workers, route),
-            units: units.into(),
-            counters,
-        };
-        let mut parts = Vec::new();
         match self.items {
-            WriteItems::Entries(ids) => {
-                let mut by_shard: BTreeMap<ShardId, (&ShardRoute, Vec<Unit>)> = BTreeMap::new();
-                for unit in units {
-                    let id = &ids[*unit as usize];
-                    let route = scope.route(&id.namespace, id.key.as_str())?;
-                    by_shard.entry(route.shard).or_insert_with(|| (route, Vec::new())).1.push(*unit);
-                }
-                for (route, indexes) in by_shard.into_values() {
-                    let namespaces = indexes.iter().map(|index| ids[*index as usize].namespace.as_str());
-                    let counters = CounterSet::for_write(&scope.name, namespaces);
-                    parts.push(new_part(route, indexes, counters));
-                }
-            }
-            WriteItems::Namespace(namespace) => {
-                for route in scope.routes(AccessScope::Namespace(namespace))? {
-                    let range = route.range.buckets();
-                    let buckets: Vec<Unit> = units.iter().copied().filter(|bucket| range.contains(bucket)).collect();
-                    if !buckets.is_empty() {
-                        parts.push(new_part(route, buckets, CounterSet::for_write(&scope.name, [namespace.as_str()])));
-                    }
-                }
-                parts.sort_by_key(|part| part.units[0]);
-            }
+            WriteItems::Entries(ids) => self.route_entries(ids, units),
+            WriteItems::Namespace(namespace) => self.route_buckets(namespace, units),
         }
+    }
+
+    fn route_entries(&self, ids: &[EntryId], units: &[Unit]) -> Result<Vec<Part>, RequestError> {
+        let mut by_shard: BTreeMap<ShardId, (&ShardRoute, Vec<Unit>)> = BTreeMap::new();
+        for unit in units {
+            let id = &ids[*unit as usize];
+            let route = self.scope.route(&id.namespace, id.key.as_str())?;
+            let (_, indexes) = by_shard.entry(route.shard).or_insert_with(|| (route, Vec::new()));
+            indexes.push(*unit);
+        }
+
+        let mut parts = Vec::new();
+        for (route, indexes) in by_shard.into_values() {
+            let namespaces = indexes.iter().map(|index| ids[*index as usize].namespace.as_str());
+            let counters = CounterSet::for_write(&self.scope.name, namespaces);
+            parts.push(self.new_part(route, indexes, counters));
+        }
+
         Ok(parts)
+    }
+
+    fn route_buckets(&self, namespace: &Namespace, units: &[Unit]) -> Result<Vec<Part>, RequestError> {
+        let mut parts = Vec::new();
+        for route in self.scope.routes(AccessScope::Namespace(namespace))? {
+            let range = route.range.buckets();
+            let buckets: Vec<Unit> = units.iter().copied().filter(|bucket| range.contains(bucket)).collect();
+            if buckets.is_empty() {
+                continue;
+            }
+
+            let counters = CounterSet::for_write(&self.scope.name, [namespace.as_str()]);
+            parts.push(self.new_part(route, buckets, counters));
+        }
+
+        parts.sort_by_key(|part| part.units[0]);
+        Ok(parts)
+    }
+
+    fn new_part(&self, route: &ShardRoute, units: Vec<Unit>, counters: CounterSet) -> Part {
+        Part { target: self.scope.shard_target(&self.writer.workers, route), units: units.into(), counters }
     }
 }
 
@@ -204,6 +227,7 @@ impl Writer {
     ) -> Result<Vec<PartResult<T>>, RequestError> {
         let router = PartRouter::new(self, scope, items)?;
         router.check_quorum()?;
+
         let write = &write;
         router.run(|part: Part| self.write_part(options, part, write)).await
     }
@@ -217,6 +241,7 @@ impl Writer {
     ) -> Result<PartOutcome<T>, RequestError> {
         let Part { target, units, counters } = part;
         let attempt = |target: ShardTarget| write(target, units.clone());
+
         match write_with_retry(self, options.for_shard(), counters, &target, attempt).await {
             Ok(outcome) => Ok(PartOutcome::Finished(outcome)),
             Err(error) if self.needs_rerouting(&target, &error) && Instant::now() < options.deadline => {
@@ -244,6 +269,7 @@ pub(super) fn total_count(parts: Vec<PartResult<u64>>, operation: &'static str) 
             Err(error) => errors.push(error),
         }
     }
+
     let any_succeeded = errors.len() < part_count;
     match merge_errors(errors, part_count) {
         None => Ok(count),

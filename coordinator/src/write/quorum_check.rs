@@ -21,11 +21,12 @@ impl Writer {
     /// statuses.
     pub(super) fn check_quorum(&self, target: &ShardTarget) -> Result<(), RequestError> {
         let catalog = self.routing_watch.borrow().catalog.clone();
-        let status_cache = &self.status_cache;
-        let group = catalog.groups.get(&target.route.group);
-        let Some(group) = group.filter(|_| target.table.settings.durability == Durability::Quorum) else {
+        let Some(group) = catalog.groups.get(&target.route.group) else { return Ok(()) };
+        if target.table.settings.durability != Durability::Quorum {
             return Ok(());
-        };
+        }
+
+        let status_cache = &self.status_cache;
         let is_unsafe =
             |issue: &ServerIssue| issue.corrected_seconds_ago.is_none() && issue.kind.blocks_quorum_writes();
         if status_cache.status(group.primary).is_some_and(|status| status.issues.iter().any(is_unsafe)) {
@@ -35,15 +36,18 @@ impl Writer {
                 target.route.group_name
             )));
         }
+
         let Some(state) = &group.replication else { return Ok(()) };
         let unresponsive_seconds = |worker| status_cache.unresponsive_seconds(worker);
         let statuses = status_cache.member_statuses([&state.primary.worker]);
         let is_quorum_lost =
             statuses.values().any(|status| lacks_quorum(state, &status.report.streaming, unresponsive_seconds));
+
         // If the group has no serving primary, the write waits for the failover instead.
         if !is_quorum_lost || !status_cache.has_primary(state) {
             return Ok(());
         }
+
         let detail = format!(
             "this attempt wrote nothing: a write to group {} must reach {} workers, but too few are available; start the \
              workers that are down (`atoll group list`), or see `atoll group accept-loss --help` if their data is lost",
@@ -71,6 +75,7 @@ fn lacks_quorum(
             || streaming.iter().any(|replica| replica.worker == **worker)
             || unresponsive_seconds(**worker) < DOWN_THRESHOLD_SECONDS
     };
+
     state.workers.iter().filter(is_available).count() < state.write_quorum as usize
 }
 

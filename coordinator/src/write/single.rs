@@ -17,7 +17,8 @@ use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::routing::outcome_record::Unit;
 use atoll_proto::api::entry::{EntryBody, EntryId, EntryPatch, Metadata, WriteStatus};
-use atoll_proto::{CollectionName, ETag};
+use atoll_proto::api::problem::FieldError;
+use atoll_proto::{CollectionName, CollectionSettings, ETag};
 use serde_json::Value;
 use std::slice;
 use std::sync::Arc;
@@ -33,6 +34,18 @@ pub enum Precondition {
     Exists,
     /// `If-None-Match: *`: only if the entry does not exist.
     Absent,
+}
+
+impl Precondition {
+    /// Returns the ETag that the existing entry must have, if any. Rejects `If-None-Match`, and names
+    /// the request as `operation` in that error.
+    fn required_etag(self, operation: &str) -> Result<Option<ETag>, RequestError> {
+        match self {
+            Self::IfMatch(etag) => Ok(Some(etag)),
+            Self::None | Self::Exists => Ok(None),
+            Self::Absent => Err(RequestError::invalid("", format!("If-None-Match is not supported for a {operation}"))),
+        }
+    }
 }
 
 impl Writer {
@@ -52,6 +65,7 @@ impl Writer {
     ) -> Result<(WriteStatus, ETag), RequestError> {
         let mut scope = self.authorized_scope(collection, id, options)?;
         let EntryBody { value, mut vector, metadata, tags, ttl_seconds } = body;
+
         let mut errors = Vec::new();
         let fields = EntryFields {
             value: value.as_deref(),
@@ -64,18 +78,18 @@ impl Writer {
         if !errors.is_empty() {
             return Err(RequestError::Invalid(errors));
         }
+
         let capacity = self.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?);
         self.admit_retry(capacity, &scope, WriteItems::Entries(slice::from_ref(id)), options).await?;
-        let _memory =
-            Reservation::new(entry_bytes(value.as_deref(), Some(&metadata), &tags, &scope.collection.settings))?;
+        let bytes = entry_bytes(value.as_deref(), Some(&metadata), &tags, &scope.collection.settings);
+        let _memory = Reservation::new(bytes)?;
+
         let slot = VectorSlot { value: value.as_deref(), vector: &mut vector };
         self.fill_request_vectors(&mut scope, vec![slot], options).await?;
-        let reached_limit = self.reached_limit(&scope, &id.namespace);
-        let namespace = id.namespace.to_string();
-        let key = id.key.to_string();
+
         let row = WriteRow {
-            namespace,
-            key,
+            namespace: id.namespace.to_string(),
+            key: id.key.to_string(),
             value,
             metadata,
             tags,
@@ -83,7 +97,7 @@ impl Writer {
             ttl_seconds,
             created_at: None,
             restored: None,
-            reached_limit,
+            reached_limit: self.reached_limit(&scope, &id.namespace),
         };
         let rule = match precondition {
             Precondition::None => WriteRule::Upsert,
@@ -91,12 +105,15 @@ impl Writer {
             Precondition::Exists => WriteRule::UpdateOnly,
             Precondition::Absent => WriteRule::InsertOnly,
         };
+
         let rows: Arc<[WriteRow]> = Arc::new([row]);
         let options = &*options;
         let write = |target: ShardTarget, units: Arc<[Unit]>| {
             self.combiner.write(target, PendingWrite::new(&rows, units, rule, options))
         };
-        match self.write_one(&mut scope, id, options, write).await?.unwrap_or(RowOutcome::Missing) {
+        let outcome = self.write_one(&mut scope, id, options, write).await?;
+
+        match outcome.unwrap_or(RowOutcome::Missing) {
             RowOutcome::Created(etag) => Ok((WriteStatus::Created, etag)),
             RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
             RowOutcome::Unchanged(etag) => Ok((WriteStatus::Unchanged, etag)),
@@ -127,6 +144,7 @@ impl Writer {
         let mut scope = self.authorized_scope(collection, id, options)?;
         let collection_info = scope.collection.clone();
         let settings = &collection_info.settings;
+
         let mut errors = Vec::new();
         let value = patch.value.as_ref().and_then(|value| value.as_deref());
         let fields = EntryFields {
@@ -139,13 +157,8 @@ impl Writer {
         if !errors.is_empty() {
             return Err(RequestError::Invalid(errors));
         }
-        let if_match = match precondition {
-            Precondition::IfMatch(etag) => Some(etag),
-            Precondition::None | Precondition::Exists => None,
-            Precondition::Absent => {
-                return Err(RequestError::invalid("", "If-None-Match is not supported for a patch"));
-            }
-        };
+        let if_match = precondition.required_etag("patch")?;
+
         let route = scope.route(&id.namespace, id.key.as_str())?;
         let capacity = if can_add_bytes(&patch) {
             self.check_room_for_update(&scope, &id.namespace, slice::from_ref(route))
@@ -155,27 +168,25 @@ impl Writer {
         self.admit_retry(capacity, &scope, WriteItems::Entries(slice::from_ref(id)), options).await?;
         let tags = patch.tags.as_deref().unwrap_or_default();
         let _memory = Reservation::new(entry_bytes(value, patch.metadata.as_ref(), tags, settings))?;
+
         // A patch that leaves the value alone also keeps the vector.
         if patch.value.is_some() {
             let slot = VectorSlot { value, vector: &mut patch.vector };
             self.fill_request_vectors(&mut scope, vec![slot], options).await?;
         }
+
         let options = &*options;
         let apply_patch = &|stored: StoredFields| {
             let row = build_patched_row(id, stored, &patch);
-            let mut errors = Vec::new();
-            // Validate the metadata only if the patch changes it. Stored metadata can exceed the
-            // limit, because PostgreSQL prints numbers without exponents.
-            let metadata = patch.metadata.is_some().then_some(&row.metadata);
-            let fields = EntryFields { value: None, metadata, tags: None, vector: None };
-            validate::check_fields(&fields, settings, "", &mut errors);
-            if errors.is_empty() { Ok(row) } else { Err(errors) }
+            check_patched_row(&row, &patch, settings).map(|()| row)
         };
         let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
             let idempotency = options.idempotent_part(&units);
             patch::patch(&target.pool, &target.table, id, if_match, apply_patch, idempotency, options.deadline).await
         };
-        match self.write_one(&mut scope, id, options, write).await?.unwrap_or(RowOutcome::Missing) {
+        let outcome = self.write_one(&mut scope, id, options, write).await?;
+
+        match outcome.unwrap_or(RowOutcome::Missing) {
             RowOutcome::Created(etag) | RowOutcome::Updated(etag) => Ok((WriteStatus::Updated, etag)),
             RowOutcome::Unchanged(etag) => Ok((WriteStatus::Unchanged, etag)),
             RowOutcome::Exists(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
@@ -201,18 +212,15 @@ impl Writer {
         options: &WriteOptions,
     ) -> Result<(), RequestError> {
         let mut scope = self.authorized_scope(collection, id, options)?;
-        let if_match = match precondition {
-            Precondition::IfMatch(etag) => Some(etag),
-            Precondition::None | Precondition::Exists => None,
-            Precondition::Absent => {
-                return Err(RequestError::invalid("", "If-None-Match is not supported for a delete"));
-            }
-        };
+        let if_match = precondition.required_etag("delete")?;
+
         let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
             let idempotency = self.idempotent_delete(&target, &units, options);
             delete::one(&target.pool, &target.table, id, if_match, idempotency, options.deadline).await
         };
-        match self.write_one(&mut scope, id, options, write).await?.unwrap_or(DeleteOutcome::Missing) {
+        let outcome = self.write_one(&mut scope, id, options, write).await?;
+
+        match outcome.unwrap_or(DeleteOutcome::Missing) {
             DeleteOutcome::Deleted => Ok(()),
             DeleteOutcome::Missing if precondition != Precondition::None => {
                 Err(RequestError::VersionMismatch { current: None })
@@ -244,8 +252,10 @@ impl Writer {
     ) -> Result<Option<T>, RequestError> {
         let ids = slice::from_ref(id);
         let copies = self.begin_reference_write(scope, options.deadline).await?;
+
         let mut parts = self.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
         let outcome = parts.pop().expect("a write of one entry has one part").values?.pop();
+
         if let Some(copies) = copies {
             copies.propagate(ids, options.deadline).await?;
         }
@@ -264,6 +274,7 @@ fn build_patched_row(id: &EntryId, stored: StoredFields, patch: &EntryPatch) -> 
     if let Some(changes) = &patch.metadata {
         merge_patch(&mut metadata, changes);
     }
+
     WriteRow {
         namespace: id.namespace.to_string(),
         key: id.key.to_string(),
@@ -276,6 +287,17 @@ fn build_patched_row(id: &EntryId, stored: StoredFields, patch: &EntryPatch) -> 
         restored: None,
         reached_limit: None,
     }
+}
+
+/// Validates the metadata only if the patch changes it. Stored metadata can exceed the limit, because
+/// PostgreSQL prints numbers without exponents.
+fn check_patched_row(row: &WriteRow, patch: &EntryPatch, settings: &CollectionSettings) -> Result<(), Vec<FieldError>> {
+    let metadata = patch.metadata.is_some().then_some(&row.metadata);
+    let fields = EntryFields { value: None, metadata, tags: None, vector: None };
+
+    let mut errors = Vec::new();
+    validate::check_fields(&fields, settings, "", &mut errors);
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
 /// Applies a JSON Merge Patch (RFC 7396): null removes a member, an object is merged, and any other

@@ -35,6 +35,7 @@ impl Writer {
         let UpdateEntriesRequest { namespace, filter, patch } = request;
         let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_namespaces(std::iter::once(namespace))?;
+
         let collection = scope.collection.clone();
         let settings = &collection.settings;
         let filter = &filter::check(filter, "/filter").map_err(RequestError::Invalid)?;
@@ -44,6 +45,7 @@ impl Writer {
             return Err(RequestError::invalid("/filter", detail));
         }
         check_patch(patch, settings)?;
+
         let routes = scope.routes(AccessScope::Namespace(namespace))?;
         let capacity = self.check_room_for_update(&scope, namespace, routes);
         self.admit_retry(capacity, &scope, WriteItems::Namespace(namespace), options).await?;
@@ -51,12 +53,12 @@ impl Writer {
         // Every copy of a reference collection must get the same rows, so list them first.
         // `any_copy` adds the matches that an interrupted update left in the other copies.
         let mut copies = self.begin_reference_write(&mut scope, options.deadline).await?;
+        let max_matches = Some(MAX_UPDATE_ENTRIES + 1);
         let matches = match &mut copies {
-            Some(copies) => Some(
-                copies.matching_ids(namespace, Some(filter), Some(MAX_UPDATE_ENTRIES + 1), options.deadline).await?,
-            ),
+            Some(copies) => Some(copies.matching_ids(namespace, Some(filter), max_matches, options.deadline).await?),
             None => None,
         };
+
         let merge = patch.metadata.as_ref().map(|changes| {
             move |key: &str, stored: Metadata| {
                 merge_metadata(key, stored, changes, settings).map(|merged| StoredMetadata::from_object(&merged))
@@ -72,12 +74,14 @@ impl Writer {
             merge: merge.as_ref().map(|apply| MergeMetadata { apply, added_bytes }),
             tags: patch.tags.as_deref(),
         };
+
         let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
             let idempotency = options.idempotent_part(&buckets);
             update::by_filter(&target.pool, &target.table, update, &buckets, idempotency, options.deadline).await
         };
         let parts = self.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
         let updated = total_updated(parts)?;
+
         if let (Some(copies), Some(MatchingIds { any_copy, .. })) = (copies, &matches) {
             copies.propagate(any_copy, options.deadline).await?;
         }
@@ -89,6 +93,7 @@ fn check_patch(patch: &UpdatePatch, settings: &CollectionSettings) -> Result<(),
     if patch.metadata.is_none() && patch.tags.is_none() {
         return Err(RequestError::invalid("/patch", "the patch must have metadata, tags or both"));
     }
+
     let mut errors = Vec::new();
     let fields =
         EntryFields { value: None, metadata: patch.metadata.as_ref(), tags: patch.tags.as_deref(), vector: None };
@@ -104,12 +109,14 @@ fn merge_metadata(
     settings: &CollectionSettings,
 ) -> Result<Metadata, Vec<FieldError>> {
     merge_patch(&mut metadata, changes);
+
     let mut errors = Vec::new();
     let fields = EntryFields { value: None, metadata: Some(&metadata), tags: None, vector: None };
     validate::check_fields(&fields, settings, "/patch", &mut errors);
     for error in &mut errors {
         error.detail = format!("after patching entry {key:?}, {}", error.detail);
     }
+
     if errors.is_empty() { Ok(metadata) } else { Err(errors) }
 }
 
@@ -118,6 +125,7 @@ fn merge_metadata(
 fn total_updated(parts: Vec<PartResult<u64>>) -> Result<u64, RequestError> {
     let applied = parts.iter().filter(|part| part.values.is_ok()).count();
     let total = parts.len();
+
     let mut result = total_count(parts, "update");
     if let Err(RequestError::Invalid(errors)) = &mut result {
         let effect = match applied {
@@ -128,6 +136,7 @@ fn total_updated(parts: Vec<PartResult<u64>>) -> Result<u64, RequestError> {
             error.detail = format!("{effect}, because {}", error.detail);
         }
     }
+
     result
 }
 

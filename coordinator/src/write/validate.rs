@@ -30,46 +30,21 @@ pub(super) fn check_fields(
     if let Some(metadata) = fields.metadata {
         check_metadata_content(metadata, pointer, errors);
     }
+
     let mut add_error = |field: &str, detail: String| {
         errors.push(FieldError { pointer: format!("{pointer}/{field}"), detail });
     };
+
     if let Some(value) = fields.value {
-        if value.len() > limits::MAX_VALUE_BYTES {
-            add_error(
-                "value",
-                format!("the value is {} bytes long, but at most {} are allowed", value.len(), limits::MAX_VALUE_BYTES),
-            );
-        }
-        if value.contains('\0') {
-            add_error("value", "text must not contain NUL".to_owned());
-        }
+        check_value(value, &mut add_error);
     }
     if let Some(metadata) = fields.metadata {
-        let bytes = serde_json::to_string(metadata).map_or(usize::MAX, |text| text.len());
-        if bytes > limits::MAX_METADATA_BYTES {
-            add_error(
-                "metadata",
-                format!("the metadata is {bytes} bytes long, but at most {} are allowed", limits::MAX_METADATA_BYTES),
-            );
-        } else if metadata.values().map(count_padding_zeros).sum::<usize>() > limits::MAX_METADATA_ZEROS {
-            add_error(
-                "metadata",
-                "the metadata's numbers are too long when written without exponents; send them as strings".to_owned(),
-            );
-        }
+        check_metadata_size(metadata, &mut add_error);
     }
     if let Some(tags) = fields.tags {
-        if tags.len() > limits::MAX_TAGS {
-            add_error("tags", format!("got {} tags, but at most {} are allowed", tags.len(), limits::MAX_TAGS));
-        }
-        let is_invalid = |tag: &String| tag.is_empty() || tag.len() > limits::MAX_TAG_BYTES || tag.contains('\0');
-        if let Some(index) = tags.iter().position(is_invalid) {
-            add_error(
-                &format!("tags/{index}"),
-                format!("a tag must be 1 to {} bytes long and must not contain NUL", limits::MAX_TAG_BYTES),
-            );
-        }
+        check_tags(tags, &mut add_error);
     }
+
     match (fields.vector, settings.dimensions) {
         (Some(vector), Some(dimensions)) => {
             if let Err(detail) = vectors::validate(vector, dimensions, settings) {
@@ -78,6 +53,46 @@ pub(super) fn check_fields(
         }
         (Some(_), None) => add_error("vector", "this collection has no vectors".to_owned()),
         (None, _) => {}
+    }
+}
+
+fn check_value(value: &str, add_error: &mut impl FnMut(&str, String)) {
+    if value.len() > limits::MAX_VALUE_BYTES {
+        let detail =
+            format!("the value is {} bytes long, but at most {} are allowed", value.len(), limits::MAX_VALUE_BYTES);
+        add_error("value", detail);
+    }
+
+    if value.contains('\0') {
+        add_error("value", "text must not contain NUL".to_owned());
+    }
+}
+
+fn check_metadata_size(metadata: &Metadata, add_error: &mut impl FnMut(&str, String)) {
+    let bytes = serde_json::to_string(metadata).map_or(usize::MAX, |text| text.len());
+    if bytes > limits::MAX_METADATA_BYTES {
+        let detail =
+            format!("the metadata is {bytes} bytes long, but at most {} are allowed", limits::MAX_METADATA_BYTES);
+        add_error("metadata", detail);
+        return;
+    }
+
+    let padding_zeros: usize = metadata.values().map(count_padding_zeros).sum();
+    if padding_zeros > limits::MAX_METADATA_ZEROS {
+        let detail = "the metadata's numbers are too long when written without exponents; send them as strings";
+        add_error("metadata", detail.to_owned());
+    }
+}
+
+fn check_tags(tags: &[String], add_error: &mut impl FnMut(&str, String)) {
+    if tags.len() > limits::MAX_TAGS {
+        add_error("tags", format!("got {} tags, but at most {} are allowed", tags.len(), limits::MAX_TAGS));
+    }
+
+    let is_invalid = |tag: &String| tag.is_empty() || tag.len() > limits::MAX_TAG_BYTES || tag.contains('\0');
+    if let Some(index) = tags.iter().position(is_invalid) {
+        let detail = format!("a tag must be 1 to {} bytes long and must not contain NUL", limits::MAX_TAG_BYTES);
+        add_error(&format!("tags/{index}"), detail);
     }
 }
 
@@ -153,6 +168,7 @@ fn find_nul_in_members(members: &Metadata) -> Option<String> {
         if name.contains('\0') {
             return Some(String::new());
         }
+
         let rest = find_nul(value)?;
         Some(json_input::pointer_segment(name).map(|segment| segment + &rest).unwrap_or_default())
     })

@@ -99,6 +99,7 @@ impl Writer {
         {
             self.check_quorum(&scope.shard_target(&self.workers, authoritative))?;
         }
+
         self.lock_reference_collection(scope, deadline).await
     }
 
@@ -115,8 +116,10 @@ impl Writer {
         if scope.collection.settings.distribution == Distribution::Hash {
             return Ok(None);
         }
+
         let mutex_wait = timeout_at(deadline, self.reference_mutex.clone().lock_owned());
         let Ok(mutex_guard) = mutex_wait.await else { return Err(RequestError::DeadlineExceeded) };
+
         let expected_id = scope.collection_id();
         let (collection, authoritative, writer_lock) = loop {
             scope.routing = self.routing_watch.borrow().clone();
@@ -129,6 +132,7 @@ impl Writer {
                 // one.
                 return Err(RequestError::CollectionNotFound(scope.name.clone()));
             }
+
             let authoritative = scope.shard_target(&self.workers, authoritative);
             // A standby would grant the advisory lock too, so use the path for primary-only reads. The
             // future is boxed because most writes do not need it.
@@ -139,29 +143,29 @@ impl Writer {
             let (authoritative, writer_lock) =
                 Box::pin(self.failover.read_with_failover(&authoritative, deadline, &Default::default(), lock)).await;
             let writer_lock = writer_lock.map_err(|error| authoritative.read_error(error))?;
+
             // If the group was removed during the wait, another copy is authoritative now.
             if self.routing_watch.borrow().catalog.groups.contains_key(&authoritative.route.group) {
                 break (collection, authoritative, writer_lock);
             }
             writer_lock.release().await;
         };
+
         // Use the latest routing table, so that a group that joined during the wait gets this
         // write.
         let copies = self.routing_watch.borrow().reference_copies();
         let secondaries = copies.iter().filter(|copy| copy.group != authoritative.route.group);
         let secondaries = secondaries.map(|copy| scope.shard_target(&self.workers, copy)).collect();
-        let missed = Vec::new();
-        let cause = None;
-        let locked_at = Instant::now();
+
         Ok(Some(ReferenceWriteGuard {
             writer: self,
             collection,
             authoritative,
             secondaries,
-            missed,
-            cause,
+            missed: Vec::new(),
+            cause: None,
             writer_lock,
-            locked_at,
+            locked_at: Instant::now(),
             _mutex_guard: mutex_guard,
         }))
     }
@@ -173,9 +177,11 @@ impl Writer {
     pub async fn with_reference_writes_paused<T>(&self, group: GroupId, removal: impl Future<Output = T>) -> T {
         let routing = self.routing_watch.borrow().clone();
         let Some(route) = routing.reference().filter(|route| route.group == group) else { return removal.await };
+
         let pool = self.workers.pool(&route.primary);
         let deadline = Instant::now() + REMOVAL_PAUSE_TIMEOUT;
         let _mutex_guard = timeout_at(deadline, self.reference_mutex.lock()).await;
+
         let mut locks = Vec::new();
         for (id, collection) in &routing.catalog.collections {
             if collection.settings.distribution == Distribution::Reference {
@@ -183,6 +189,7 @@ impl Writer {
                 locks.push(lock);
             }
         }
+
         let result = removal.await;
         join_all(locks.into_iter().map(WriterLock::release)).await;
         result
@@ -200,6 +207,7 @@ impl Writer {
         if let CommandOutcome::Rejected(rejection) = proposed.outcome {
             return Err(rejection.into());
         }
+
         Ok(CatalogVersion(self.node.routing_table().catalog.version_at(proposed.index)))
     }
 }
@@ -222,6 +230,7 @@ impl ReferenceWriteGuard<'_> {
         let list_ids = |target: ShardTarget, until: Instant| async move {
             read::list_ids(&target.pool, &target.table, namespace, filter, limit, until).await
         };
+
         let list_authoritative = |target: ShardTarget| async move {
             let span = worker_span::sql("read", &target);
             span.finish(list_ids(target, deadline).await)
@@ -235,6 +244,7 @@ impl ReferenceWriteGuard<'_> {
         )
         .await;
         let authoritative = result.map_err(|error| target.read_error(error))?;
+
         // A lack of memory fails the request, and must not mark a copy as stale.
         let list_secondary = |target: ShardTarget, until: Instant| async move {
             match list_ids(target, until).await {
@@ -244,6 +254,7 @@ impl ReferenceWriteGuard<'_> {
         };
         let secondaries = self.run_on_secondaries(deadline, list_secondary).await;
         let secondaries = secondaries.into_iter().collect::<Result<Vec<_>, _>>()?;
+
         let any_copy: BTreeSet<EntryId> =
             secondaries.into_iter().flatten().chain(authoritative.iter().cloned()).collect();
         Ok(MatchingIds { authoritative, any_copy: any_copy.into_iter().collect() })
@@ -258,6 +269,7 @@ impl ReferenceWriteGuard<'_> {
             // propagates one chunk at a time.
             memory::exempt(Box::pin(self.sync_in_chunks(ids, deadline))).await;
         }
+
         self.finish(deadline).await
     }
 
@@ -275,6 +287,7 @@ impl ReferenceWriteGuard<'_> {
             };
             self.run_on_secondaries(deadline, delete_namespace).await;
         }
+
         self.finish(deadline).await
     }
 
@@ -286,6 +299,7 @@ impl ReferenceWriteGuard<'_> {
             // a catalog proposal.
             Some(cause) => Box::pin(self.mark_missed_stale(cause, deadline)).await,
         };
+
         self.release().await;
         result
     }
@@ -302,6 +316,7 @@ impl ReferenceWriteGuard<'_> {
         let generation =
             self.writer.routing_watch.borrow().catalog.groups.get(&route.group).map(|group| group.generation);
         let is_lost = self.writer_lock.is_lost() || generation != Some(route.group_generation);
+
         if is_lost {
             self.record_all_missed(ShardError::Superseded { worker: self.authoritative.pool.worker().to_owned() });
         }
@@ -333,6 +348,7 @@ impl ReferenceWriteGuard<'_> {
         if !self.verify_lock() {
             return;
         }
+
         let span = worker_span::sql("read", &self.authoritative);
         let result = reference::read_rows(&self.authoritative.pool, &self.authoritative.table, ids, deadline).await;
         match span.finish(result) {
@@ -359,15 +375,18 @@ impl ReferenceWriteGuard<'_> {
         let now = Instant::now();
         let failures = &self.writer.copy_failures;
         let catalog = self.writer.routing_watch.borrow().catalog.clone();
+
         let requests = self.secondaries.iter().map(|secondary| {
             let group = secondary.route.group;
             let is_stale = catalog.is_copy_stale(self.collection, group);
             let remaining = deadline.saturating_duration_since(now);
-            let until =
-                now + secondary_timeout(remaining, now - self.locked_at, is_stale, failures.failed_recently(group));
+            let failed_recently = failures.failed_recently(group);
+            let until = now + secondary_timeout(remaining, now - self.locked_at, is_stale, failed_recently);
+
             // The group may have failed over since the lock was acquired.
             let target = self.writer.refresh_target(secondary.clone());
             let response = operation(target.clone(), until);
+
             async move {
                 if until == now {
                     return Err(ShardError::DeadlineExceeded { worker: secondary.pool.worker().to_owned() });
@@ -376,7 +395,9 @@ impl ReferenceWriteGuard<'_> {
                 span.finish(response.await).inspect_err(|_| failures.record(group))
             }
         });
+
         let responses = join_all(requests).await;
+
         let mut values = Vec::with_capacity(responses.len());
         for (secondary, response) in std::mem::take(&mut self.secondaries).into_iter().zip(responses) {
             match response {
@@ -387,6 +408,7 @@ impl ReferenceWriteGuard<'_> {
                 Err(error) => self.record_missed(&[secondary], error),
             }
         }
+
         values
     }
 
@@ -405,6 +427,7 @@ impl ReferenceWriteGuard<'_> {
     async fn mark_missed_stale(&mut self, cause: ShardError, deadline: Instant) -> Result<(), RequestError> {
         let total = self.secondaries.len() + self.missed.len();
         let (groups, failures) = std::mem::take(&mut self.missed).into_iter().unzip();
+
         let Err(error) = self.writer.mark_copies_stale(self.collection, groups, deadline).await else { return Ok(()) };
         tracing::warn!(collection = %self.collection, %error, "failed to mark reference copies as stale");
         Err(RequestError::ReferenceCopiesStale { failures, total, cause: Box::new(cause) })
@@ -422,6 +445,7 @@ fn secondary_timeout(remaining: Duration, elapsed: Duration, is_stale: bool, fai
         (true, false) => STALE_COPY_TIMEOUT.max(elapsed * 2).min(COPY_WRITE_TIMEOUT),
         (true, true) => Duration::ZERO,
     };
+
     max_timeout.min(remaining * 3 / 4)
 }
 

@@ -78,11 +78,13 @@ impl Writer {
     ) -> Result<Vec<CopyId>, RequestError> {
         let catalog = self.routing_watch.borrow().catalog.clone();
         let mut diverged = Vec::new();
+
         for copy in catalog.copies_promoted_by_removal(removed) {
             let Some(mut pair) = self.resolve_pair(copy) else { continue };
             if pair.checksums_match(deadline).await? {
                 continue;
             }
+
             // A concurrent write causes a brief difference, so compare again under the writer lock.
             let Some(guard) = self.lock_reference_collection(&mut pair.scope, deadline).await? else { continue };
             let is_match = pair.checksums_match(deadline).await;
@@ -91,6 +93,7 @@ impl Writer {
                 diverged.push(copy);
             }
         }
+
         Ok(diverged)
     }
 
@@ -100,10 +103,12 @@ impl Writer {
         let catalog = self.routing_watch.borrow().catalog.clone();
         let name = &catalog.collections.get(&collection)?.name;
         let scope = CollectionScope::resolve(&self.routing_watch, name, &NamespaceGrant::unrestricted()).ok()?;
+
         let copies = scope.routing.reference_copies();
         let copy = copies.iter().find(|copy| copy.group == group)?;
         let authoritative = scope.shard_target(&self.workers, copies.first()?);
         let copy = scope.shard_target(&self.workers, copy);
+
         Some(CopyPair { scope, authoritative, copy })
     }
 
@@ -114,6 +119,7 @@ impl Writer {
         // authoritative copy, even if that one is lost.
         let marked_at =
             self.mark_copies_stale(collection, BTreeSet::from([group]), Instant::now() + PROPOSAL_TIMEOUT).await?;
+
         let mut after = None;
         loop {
             let started = Instant::now();
@@ -121,13 +127,17 @@ impl Writer {
             if after.is_none() {
                 break;
             }
+
             // Limit the repair to a 50 % duty cycle.
             sleep(started.elapsed()).await;
         }
+
         let mark_in_sync = CatalogCommand::MarkCopyInSync { collection, group, marked_at };
-        if self.node.propose(mark_in_sync, Instant::now() + PROPOSAL_TIMEOUT).await?.outcome == CommandOutcome::Done {
+        let proposed = self.node.propose(mark_in_sync, Instant::now() + PROPOSAL_TIMEOUT).await?;
+        if proposed.outcome == CommandOutcome::Done {
             tracing::info!(%collection, %group, "repaired a stale reference copy");
         }
+
         Ok(())
     }
 
@@ -136,12 +146,15 @@ impl Writer {
     async fn repair_page(&self, copy: CopyId, after: Option<&EntryId>) -> RepairResult<Option<EntryId>> {
         let deadline = Instant::now() + PAGE_TIMEOUT;
         let mut pair = self.resolve_pair(copy).ok_or("the copy no longer exists")?;
+
         // The comparison needs no lock: a later write either reaches the copy or renews its stale
         // mark.
         let (ids, end) = pair.diff_next_page(after, deadline).await?;
+
         // An empty write waits for synchronous standbys like any other. It ensures that the rows
         // just compared are replicated, and that the copy accepts writes before the lock is taken.
         reference::sync_rows(&pair.copy.pool, &pair.copy.table, &[], &[], deadline).await?;
+
         // Copy in small chunks, because writers are blocked meanwhile and rows may be large.
         for ids in ids.chunks(ROWS_PER_LOCK) {
             let deadline = Instant::now() + PAGE_TIMEOUT;
@@ -150,6 +163,7 @@ impl Writer {
             guard.release().await;
             result?;
         }
+
         Ok(end)
     }
 }
@@ -158,6 +172,7 @@ impl ReferenceWriteGuard<'_> {
     /// Copies the authoritative rows for `ids` to one group's copy.
     async fn sync_copy(&self, group: GroupId, ids: &[EntryId], deadline: Instant) -> RepairResult<()> {
         let copy = self.secondaries.iter().find(|copy| copy.route.group == group).ok_or("the copy no longer exists")?;
+
         let rows = reference::read_rows(&self.authoritative.pool, &self.authoritative.table, ids, deadline).await?;
         reference::sync_rows(&copy.pool, &copy.table, ids, &rows, deadline).await?;
         Ok(())
@@ -168,6 +183,7 @@ impl ReferenceWriteGuard<'_> {
 async fn repair_with_retry(writer: Writer, permits: Arc<Semaphore>, copy: CopyId) {
     let (collection, group) = copy;
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+
     loop {
         let permit = permits.acquire().await.expect("the semaphore is never closed");
         if let Err(error) = writer.repair_copy(copy).await {
@@ -175,6 +191,7 @@ async fn repair_with_retry(writer: Writer, permits: Arc<Semaphore>, copy: CopyId
             tracing::info!(%collection, %group, error, "failed to repair a reference copy; will retry");
         }
         drop(permit);
+
         if !writer.node.routing_table().catalog.stale_copies().contains(&copy) {
             return;
         }
@@ -189,6 +206,7 @@ impl CopyPair {
             let checksum = reference::checksum(&target.pool, &target.table, expiry_cutoff, deadline).await;
             checksum.map_err(|error| target.read_error(error))
         };
+
         let (authoritative, copy) = try_join(checksum(self.authoritative.clone()), checksum(self.copy.clone())).await?;
         Ok(authoritative == copy)
     }
@@ -202,6 +220,7 @@ impl CopyPair {
         let Self { authoritative, copy, .. } = self;
         let expected = reference::digests(&authoritative.pool, &authoritative.table, after, PAGE_ROWS, deadline);
         let actual = reference::digests(&copy.pool, &copy.table, after, PAGE_ROWS, deadline);
+
         let (expected, actual) = try_join(expected, actual).await?;
         Ok(diff_pages(expected, actual, PAGE_ROWS))
     }
@@ -216,10 +235,12 @@ fn diff_pages(
 ) -> (Vec<EntryId>, Option<EntryId>) {
     let full_pages = [&expected, &actual].into_iter().filter(|rows| rows.len() >= limit);
     let end = full_pages.filter_map(|rows| rows.last()).map(|(id, _)| id.clone()).min();
+
     let expected = BTreeSet::from_iter(expected);
     let actual = BTreeSet::from_iter(actual);
     // Deduplicate: an ID whose digests differ appears once for each side.
     let ids: BTreeSet<&EntryId> = expected.symmetric_difference(&actual).map(|(id, _)| id).collect();
+
     let compared = ids.into_iter().filter(|id| end.as_ref().is_none_or(|end| *id <= end));
     (compared.cloned().collect(), end)
 }
