@@ -78,9 +78,11 @@ impl AdmissionController {
     pub(super) fn record_service_time(&self, time: Duration) {
         let old = self.service_time_us.load(Ordering::Relaxed);
         let new = time.as_micros() as u64;
+
         // The first sample after a probe replaces the outdated average.
         let is_outdated = self.last_probe_ms.load(Ordering::Relaxed) > self.last_sample_ms.load(Ordering::Relaxed);
         let next = if is_outdated { new } else { old - (old >> EWMA_SHIFT) + (new >> EWMA_SHIFT) };
+
         self.service_time_us.store(next, Ordering::Relaxed);
         self.last_sample_ms.store(self.now_ms(), Ordering::Relaxed);
     }
@@ -139,6 +141,7 @@ impl AdmissionController {
         if self.is_unresponsive() {
             return true;
         }
+
         let (ahead, concurrency) = match backlog {
             Some(backlog) => (waiting + backlog.waiting, connections.min(backlog.turns)),
             None => (waiting, connections),
@@ -146,11 +149,14 @@ impl AdmissionController {
         let rounds = (ahead + statements) as u64 / concurrency.max(1) as u64;
         let service_time = Duration::from_micros(self.service_time_us.load(Ordering::Relaxed));
         let wait = service_time.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX));
+
         let is_standing = self.has_standing_queue(waiting, backlog);
         let max_fraction = if is_standing { MAX_WAIT_FRACTION } else { MAX_BURST_WAIT_FRACTION };
-        if wait <= remaining.mul_f64(max_fraction) && wait + service_time * RESERVED_SERVICE_TIMES <= remaining {
+        let fits = wait <= remaining.mul_f64(max_fraction) && wait + service_time * RESERVED_SERVICE_TIMES <= remaining;
+        if fits {
             return true;
         }
+
         let is_probe = self.is_probe_due();
         if is_probe {
             self.last_probe_ms.store(self.now_ms(), Ordering::Relaxed);

@@ -61,9 +61,11 @@ impl Drop for PooledConnection {
         if !self.in_progress {
             return;
         }
+
         let Some(object) = self.object.take() else { return };
         let session = Object::take(object);
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+
         let worker = std::mem::take(&mut self.worker);
         runtime.spawn(async move {
             let cancel = cancel(&session);
@@ -79,6 +81,7 @@ async fn cancel(session: &WorkerSession) {
     if let Err(error) = session.cancel_token().cancel_query(session.tls()).await {
         tracing::debug!(error = error_chain(&error), "failed to cancel a statement");
     }
+
     // PgBouncer drops a cancel request whose client has disconnected, so wait for the statement.
     if session.is_pooled() {
         drop(session.batch_execute("").await);

@@ -103,31 +103,35 @@ impl ShardError {
                 Self::ConnectionLost { worker, source: error.into() }
             };
         };
+
         if error.as_db_error().and_then(DbError::parsed_severity) == Some(Severity::Panic) {
             // After a PANIC, such as a failed WAL flush, crash recovery may still replay the
             // commit.
             return Self::ConnectionLost { worker, source: error.into() };
         }
+
         // A pooler reports a lost server connection with this code, and without a source location.
         if *state == SqlState::PROTOCOL_VIOLATION && error.as_db_error().and_then(DbError::routine).is_none() {
             return Self::ConnectionLost { worker, source: error.into() };
         }
+
         // These codes imply a rollback, because PostgreSQL does not abort a commit that has
         // started.
         if [SqlState::QUERY_CANCELED, SqlState::LOCK_NOT_AVAILABLE].contains(state) {
             return Self::StatementTimeout { worker };
         }
-        if [
+
+        let stale_states = [
             SqlState::UNDEFINED_TABLE,
             SqlState::INVALID_SCHEMA_NAME,
             SqlState::READ_ONLY_SQL_TRANSACTION,
             // Raised for a prepared statement whose table was recreated.
             SqlState::FEATURE_NOT_SUPPORTED,
-        ]
-        .contains(state)
-        {
+        ];
+        if stale_states.contains(state) {
             return Self::Stale { worker };
         }
+
         // An UPDATE or DELETE looks up its table's publications without locking them, so it can fail
         // with an internal error while a cancelled move drops one.
         let lost_publication = *state == SqlState::INTERNAL_ERROR
@@ -137,16 +141,19 @@ impl ShardError {
         if lost_publication || [SqlState::T_R_DEADLOCK_DETECTED, SqlState::T_R_SERIALIZATION_FAILURE].contains(state) {
             return Self::Conflict { worker };
         }
+
         if [SqlState::ADMIN_SHUTDOWN, SqlState::CRASH_SHUTDOWN].contains(state) {
             // The server may have committed before it shut down.
             return Self::ConnectionLost { worker, source: error.into() };
         }
+
         if *state == SqlState::INSUFFICIENT_PRIVILEGE {
             return Self::PermissionDenied { worker, source: error };
         }
         if *state == SqlState::DISK_FULL {
             return Self::Unreachable { worker, source: Box::new(error) };
         }
+
         Self::Rejected { worker, source: error }
     }
 

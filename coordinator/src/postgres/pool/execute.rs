@@ -52,6 +52,7 @@ impl WorkerPool {
     ) -> Result<T, ShardError> {
         let superseded = pin!(self.superseded.notified());
         let access = TableAccess::default();
+
         match self.attempt(None, &access, &LockTurn::default(), deadline, superseded, work).await? {
             Attempt::Done(value) => Ok(value),
             Attempt::Blocked(_) => Err(self.lock_wait_error()),
@@ -111,29 +112,32 @@ impl WorkerPool {
         let mut turn = LockTurn::default();
         let mut poll_delays = None;
         let mut row_wait_slot = None;
+
         // Give up early enough that PostgreSQL's error arrives, which keeps the connection usable.
         let until = deadline - time_reserve(deadline);
+
         loop {
-            let queue = match turn.locked_table().map(|table| probe_sql(table, access.is_write, deadline)) {
-                Some(sql) => {
-                    let probe = self.probe(&access, mem::take(&mut turn), sql, deadline, superseded.as_mut());
-                    match Box::pin(probe).await? {
-                        Attempt::Done(()) => continue,
-                        Attempt::Blocked(queue) => queue,
-                    }
+            let sql = turn.locked_table().map(|table| probe_sql(table, access.is_write, deadline));
+            let queue = if let Some(sql) = sql {
+                let probe = self.probe(&access, mem::take(&mut turn), sql, deadline, superseded.as_mut());
+                match Box::pin(probe).await? {
+                    Attempt::Done(()) => continue,
+                    Attempt::Blocked(queue) => queue,
                 }
-                None => match self
-                    .attempt(checkout.take(), &access, &turn, deadline, superseded.as_mut(), work.clone())
-                    .await?
-                {
+            } else {
+                let attempt =
+                    self.attempt(checkout.take(), &access, &turn, deadline, superseded.as_mut(), work.clone());
+                match attempt.await? {
                     Attempt::Done(value) => return Ok(value),
                     Attempt::Blocked(queue) => queue,
-                },
+                }
             };
+
             drop(turn);
             if Instant::now() >= until {
                 return Err(self.lock_wait_error());
             }
+
             let is_full = match &queue {
                 Some(queue) => TableQueue::strong_count(queue) > self.max_waiters,
                 None => {
@@ -144,6 +148,7 @@ impl WorkerPool {
             if is_full {
                 return Err(ShardError::Overloaded { worker: self.worker().to_owned() });
             }
+
             let poll_delay = poll_delays.get_or_insert_with(LockWaits::poll_delays).next_delay();
             let next_turn = Box::pin(timeout_at(until, self.lock_waits.take_turn(queue, poll_delay, until)));
             turn = tokio::select! {
@@ -166,6 +171,7 @@ impl WorkerPool {
     ) -> Result<Attempt<()>, ShardError> {
         let probe = async move |session: &WorkerSession| session.batch_execute(&session.opening_sql(&sql)).await;
         let result = self.attempt(None, access, &turn, deadline, superseded, probe).await;
+
         // A move's cutover ends its lock by renaming the table.
         if matches!(result, Ok(Attempt::Done(())) | Err(ShardError::Stale { .. })) {
             self.lock_waits.release_queue(access, turn);
@@ -205,12 +211,14 @@ impl WorkerPool {
             Some(checkout) => *checkout,
             None => self.checkout_for(turn, deadline, superseded.as_mut()).await?,
         };
+
         // This follows the checkout, because a lock may be discovered during the wait for it.
         if turn.lock_timeout_ms.is_none()
             && let Some(queue) = self.lock_waits.find_queue(access)
         {
             return Ok(Attempt::Blocked(Some(queue)));
         }
+
         let session = connection.start();
         let statements = async {
             if let Some(timeout_ms) = turn.lock_timeout_ms {
@@ -220,12 +228,15 @@ impl WorkerPool {
                 Ok(value) => return Ok(Attempt::Done(value)),
                 Err(error) => error,
             };
+
             if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) || access.tables.is_empty() {
                 return Err(error);
             }
+
             session.roll_back().await?;
             Box::pin(self.lock_waits.diagnose(session, access)).await.map(Attempt::Blocked)
         };
+
         // Only `statements` sets the error, and is polled just before, so this future needs no waker.
         let memory_error = poll_fn(|_| session.memory_error.get().copied().map_or(Poll::Pending, Poll::Ready));
         let result = tokio::select! {
@@ -235,6 +246,7 @@ impl WorkerPool {
             // Dropping the connection cancels the running statement.
             () = superseded => return Err(ShardError::Superseded { worker: self.worker().to_owned() }),
         };
+
         let in_doubt = session.is_in_doubt();
         match result {
             Ok(_) if in_doubt => {

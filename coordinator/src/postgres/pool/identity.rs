@@ -63,6 +63,7 @@ impl ServerIdentity {
             ("the server with system identifier", self.system_identifier.as_ref(), expected.system_identifier.as_ref()),
             ("the database", Some(&self.database), Some(&expected.database)),
         ];
+
         parts.into_iter().find_map(|(part, found, expected)| {
             let (found, expected) = found.zip(expected).filter(|(found, expected)| found != expected)?;
             Some(WrongServer { found: format!("{part} {found}"), expected: format!("{part} {expected}") })

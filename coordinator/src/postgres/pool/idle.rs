@@ -28,6 +28,7 @@ impl IdleEviction {
         let is_surplus = self.idle_count > 1 && idle_time >= IDLE_TIMEOUT;
         let is_replaced = !is_surplus && age >= CONNECTION_TTL && !self.has_replaced;
         let should_close = is_surplus || is_replaced;
+
         if should_close {
             // The count may be too low while a connection is being opened.
             self.idle_count = self.idle_count.saturating_sub(1);

@@ -57,10 +57,12 @@ where
 {
     // Boxed, because this large and rarely used future would enlarge that of every read and write.
     let (client, mut connection) = Box::pin(config.connect(tls)).await?;
+
     let is_standby = connection.parameter("in_hot_standby") == Some("on");
     let version =
         connection.parameter("server_version").and_then(|text| text.split(|c: char| !c.is_ascii_digit()).next());
     let major_version = version.and_then(|major| major.parse().ok()).unwrap_or(0);
+
     let in_doubt_flag = InDoubtFlag::default();
     let task_flag = in_doubt_flag.clone();
     // A connection error also fails the pending statement, so the task only logs it.
@@ -76,6 +78,7 @@ where
             }
         }
     });
+
     Ok(MonitoredClient { client: ClientWrapper::new(client, task), in_doubt_flag, is_standby, major_version })
 }
 

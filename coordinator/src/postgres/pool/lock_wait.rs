@@ -130,12 +130,16 @@ impl LockWaits {
         let row = session
             .query_typed_opt(LOCKED_TABLE_QUERY, &[(&access.tables, Type::TEXT_ARRAY), (&access.is_write, Type::BOOL)])
             .await?;
-        row.map(|row| row.try_get(0).map(|table| self.join_queue(access, table))).transpose()
+        let Some(row) = row else { return Ok(None) };
+
+        let table = row.try_get(0)?;
+        Ok(Some(self.join_queue(access, table)))
     }
 
     fn join_queue(&self, access: &TableAccess, table: String) -> TableQueue {
         let mut queues = self.queues(access);
         queues.retain(|_, queue| queue.strong_count() > 0);
+
         let entry = queues.entry(table.clone()).or_default();
         let queue = entry.upgrade().unwrap_or_else(|| Arc::new(QueueState::new(Some(table))));
         *entry = Arc::downgrade(&queue);
@@ -157,8 +161,10 @@ impl LockWaits {
         if queue_head.as_deref() == Some(&None) {
             return LockTurn::default();
         }
+
         let permit = timeout(poll_delay, self.permits.acquire()).await.ok().and_then(Result::ok);
         let wait = if permit.is_some() { until.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+
         // A `lock_timeout` of 0 would disable the timeout.
         LockTurn { lock_timeout_ms: Some(wait.as_millis() as u64 + 1), queue_head, permit }
     }
@@ -167,6 +173,7 @@ impl LockWaits {
     pub(super) fn release_queue(&self, access: &TableAccess, turn: LockTurn<'_>) {
         let Some(mut head) = turn.queue_head else { return };
         *head = None;
+
         let released = Arc::downgrade(OwnedMutexGuard::mutex(&head));
         self.queues(access).retain(|_, queue| !queue.ptr_eq(&released));
     }

@@ -75,11 +75,13 @@ impl SessionManager {
             .connect_timeout(CONNECT_TIMEOUT)
             .keepalives_idle(Duration::from_secs(10))
             .tcp_user_timeout(TCP_USER_TIMEOUT);
+
         let pooler = Pooler::for_route(route, settings.statement_timeout).map(Arc::new);
         // PgBouncer rejects startup options.
         if pooler.is_none() {
             config.options(startup_options(settings.statement_timeout));
         }
+
         Self {
             worker: route.name.clone(),
             config,
@@ -107,11 +109,11 @@ impl SessionManager {
     /// Opens and verifies a connection to a primary outside the pool, and closes it.
     pub(super) async fn probe_primary(&self) -> Result<(), ConnectError> {
         managed::Manager::create(self).await?;
+
         if self.pooler.is_some() && self.is_standby() {
-            Err(ConnectError::Pooler(PoolerProblem::Standby))
-        } else {
-            Ok(())
+            return Err(ConnectError::Pooler(PoolerProblem::Standby));
         }
+        Ok(())
     }
 
     async fn connect(&self) -> Result<WorkerSession, ConnectError> {
@@ -119,6 +121,7 @@ impl SessionManager {
         let pooler = self.pooler.clone();
         let session = WorkerSession::connect(&self.config, version, self.tls.clone(), pooler).await;
         let session = session.map_err(|error| self.classify(error))?;
+
         self.verify(&session).await?;
         self.is_standby.store(session.is_standby, Ordering::Relaxed);
         Ok(session)
@@ -126,14 +129,17 @@ impl SessionManager {
 
     /// Fails if a new session leads to the wrong server, or through a misconfigured pooler.
     async fn verify(&self, session: &WorkerSession) -> Result<(), ConnectError> {
+        let classify = |error| self.classify(error);
+
         let problem = match &self.pooler {
-            Some(pooler) => pooler.verify(session).await.map(|problem| problem.map(ConnectError::Pooler)),
+            Some(pooler) => pooler.verify(session).await.map_err(classify)?.map(ConnectError::Pooler),
             None => {
-                let found = ServerIdentity::read(session).await;
-                found.map(|found| found.compare(&self.expected).map(ConnectError::WrongServer))
+                let found = ServerIdentity::read(session).await.map_err(classify)?;
+                found.compare(&self.expected).map(ConnectError::WrongServer)
             }
         };
-        problem.map_err(|error| self.classify(error))?.map_or(Ok(()), Err)
+
+        problem.map_or(Ok(()), Err)
     }
 
     fn classify(&self, error: Error) -> ConnectError {
@@ -141,6 +147,7 @@ impl SessionManager {
         if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) || message.contains("no more connections allowed") {
             return ConnectError::NoFreeConnection(error);
         }
+
         match self.pooler.as_ref().and_then(|_| PoolerProblem::from_message(message)) {
             Some(problem) => ConnectError::Pooler(problem),
             None => ConnectError::Postgres(error),
@@ -157,11 +164,13 @@ impl SessionManager {
     fn record_pooler_problem(&self, problem: &PoolerProblem) {
         let mut last = self.pooler_failure();
         let now = Instant::now();
+
         let mut failure = last.take().filter(|last| last.problem == *problem).unwrap_or_else(|| {
             tracing::error!(worker = self.worker, %problem, "the worker's connection pooler is misconfigured");
             let backoff = Backoff::new(MIN_POOLER_RETRY_DELAY, MAX_POOLER_RETRY_DELAY);
             PoolerFailure { problem: problem.clone(), retry_at: now, backoff }
         });
+
         // Concurrent attempts count as one.
         if failure.retry_at <= now {
             failure.retry_at = now + failure.backoff.next_delay();
@@ -182,6 +191,7 @@ impl managed::Manager for SessionManager {
         if let Some(problem) = self.recent_pooler_problem() {
             return Err(ConnectError::Pooler(problem));
         }
+
         // Boxed, because this large and rarely used future would enlarge that of every checkout.
         let result = Box::pin(self.connect()).await;
         match &result {
@@ -194,6 +204,7 @@ impl managed::Manager for SessionManager {
                 | ConnectError::Postgres(_),
             ) => {}
         }
+
         result
     }
 

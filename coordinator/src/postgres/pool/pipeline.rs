@@ -198,7 +198,8 @@ impl TransactionSpec {
     pub(crate) async fn commit(&self, session: &WorkerSession) -> Result<Option<Lsn>, Error> {
         match self.commit {
             CommitKind::Plain(lsn_query) => {
-                read_commit_response(session.simple_query_raw(&format!("commit{lsn_query}")).await?).await
+                let responses = session.simple_query_raw(&format!("commit{lsn_query}")).await?;
+                read_commit_response(responses).await
             }
             CommitKind::Quorum => commit_quorum(session).await,
         }
@@ -217,8 +218,10 @@ async fn commit_quorum(session: &WorkerSession) -> Result<Option<Lsn>, Error> {
     let (chain, end_chain) = if session.is_pooled() { (" and chain", "; commit") } else { ("", "") };
     let commit = format!("{FORCE_SYNC_WAIT}; commit{chain}");
     let verify = [VERIFY_QUORUM.as_str(), end_chain].concat();
+
     let (committed, verified) = join(session.batch_execute(&commit), session.simple_query(&verify)).await;
     committed?;
+
     let lsn = verified.iter().flatten().find_map(|message| {
         let SimpleQueryMessage::Row(row) = message else { return None };
         row.get(0).filter(|_| row.get(1) == Some("t"))?.parse().ok()
@@ -226,6 +229,7 @@ async fn commit_quorum(session: &WorkerSession) -> Result<Option<Lsn>, Error> {
     if lsn.is_none() {
         session.mark_outcome_unknown();
     }
+
     Ok(lsn)
 }
 
@@ -237,6 +241,7 @@ async fn read_commit_response<E>(
     let mut responses = pin!(responses);
     let mut committed = false;
     let mut lsn = None;
+
     loop {
         match responses.try_next().await {
             Ok(Some(SimpleQueryMessage::CommandComplete(_))) => committed = true,
@@ -331,6 +336,7 @@ pub(crate) async fn read_prepared<T: MemorySize>(
         }
         Ok(Err(error))
     };
+
     // `join` first polls the futures in this order, so they are pipelined in this order.
     let (changed, rows) = join(session.apply_settings(settings), query).await;
     changed?;
@@ -346,9 +352,10 @@ pub(crate) async fn query(
     deadline: Instant,
 ) -> Result<Vec<Row>, ShardError> {
     let statements = slice::from_ref(&statement);
-    let rows = pool.run_on(access, deadline, async |session| run_transaction(session, transaction, statements).await);
-    let rows = rows.await?;
-    Ok(rows.value.into_iter().next().unwrap_or_default())
+    let run = pool.run_on(access, deadline, async |session| run_transaction(session, transaction, statements).await);
+    let output = run.await?;
+
+    Ok(output.value.into_iter().next().unwrap_or_default())
 }
 
 /// Runs a complete transaction as one pipeline and returns the rows of each statement.
@@ -358,19 +365,23 @@ pub(crate) async fn run_transaction(
     statements: &[BoundStatement<'_>],
 ) -> Result<WriteOutput<Vec<Vec<Row>>>, Error> {
     let prepared = prepare(session, statements).await?;
+
     let begin = transaction.opening_sql(session);
     let begin = session.batch_execute(&begin);
     // `join_all` polls in order only for small inputs, and there are at most a few statements.
     let queries =
         join_all(prepared.iter().zip(statements).map(|(prepared, bound)| session.query(prepared, &bound.params)));
     let commit = transaction.commit(session);
+
     // `join` first polls the futures in this order, so they are pipelined in this order. All
     // responses are awaited even after a failure, so that the connection stays usable. After a
     // failed statement, the server treats the commit as a rollback.
     let (begun, (rows, committed)) = join(begin, join(queries, commit)).await;
+
     if ran_outside_transaction(&begun, &rows) {
         session.mark_outcome_unknown();
     }
+
     begun?;
     let value = rows.into_iter().collect::<Result<_, _>>()?;
     Ok(WriteOutput { value, lsn: committed? })

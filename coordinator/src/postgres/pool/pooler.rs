@@ -67,6 +67,7 @@ impl Pooler {
         let (begin, rest) = sql.split_once(';').unwrap_or((sql, ""));
         let isolation = if begin.contains("isolation level") { "" } else { " isolation level read committed" };
         let lock_timeout = lock_timeout_ms.map(|ms| format!(" set local lock_timeout = {ms};")).unwrap_or_default();
+
         format!("{begin}{isolation}; {};{lock_timeout}{rest}", self.set_local_sql)
     }
 
@@ -88,6 +89,7 @@ impl Pooler {
     pub(super) async fn verify(&self, client: &Client) -> Result<Option<PoolerProblem>, Error> {
         let begin = self.with_defaults("begin; set local synchronous_commit = local; select pg_is_in_recovery()", None);
         self.run_and_record_role(client, &begin).await?;
+
         // The driver names its statements s0, s1 and so on. A pooler that tracks them renames them.
         let check = "select current_setting('row_security') = 'off' and current_setting('synchronous_commit') = 'local', \
              not exists (select from pg_prepared_statements where name ~ '^s[0-9]+$')";
@@ -98,6 +100,7 @@ impl Pooler {
         if !row.try_get::<_, bool>(1)? {
             return Ok(Some(PoolerProblem::NoPreparedStatements));
         }
+
         let found = ServerIdentity::read(client).await?;
         client.batch_execute("commit").await?;
         Ok(found.compare(&self.expected).map(PoolerProblem::WrongTarget))
@@ -111,6 +114,7 @@ impl PoolerProblem {
         if message.contains("statement pooling mode") {
             return Some(Self::NoTransactions);
         }
+
         let rejections = ["authentication failed", "no such user", "no such database", "login rejected"];
         rejections.iter().any(|text| message.contains(text)).then(|| Self::LoginRejected(message.to_owned()))
     }

@@ -31,11 +31,13 @@ impl<S> StatementCache<S> {
     /// Inserts a statement of any size, and evicts as many others as the limits require.
     pub(super) fn put(&mut self, text: &str, statement: S) {
         self.remove(text);
+
         while (self.statements.len() >= MAX_STATEMENTS || self.text_bytes + text.len() > MAX_TEXT_BYTES)
             && let Some((oldest, _)) = self.statements.pop_lru()
         {
             self.text_bytes -= oldest.len();
         }
+
         self.statements.put(text.into(), statement);
         self.text_bytes += text.len();
     }

@@ -54,6 +54,7 @@ impl WorkerPools {
         let is_verified = verified_flag.load(Ordering::Relaxed)
             || self.any(WorkerPool::has_connected)
             || self.can_connect_to_any(routing).await;
+
         verified_flag.fetch_or(is_verified, Ordering::Relaxed);
         is_verified
     }
@@ -62,6 +63,7 @@ impl WorkerPools {
         let routes = routing.primaries();
         let first = rand::random_range(0..routes.len().max(1));
         let probed = routes.iter().cycle().skip(first).take(MAX_READINESS_PROBES.min(routes.len()));
+
         let can_connect = async |route| self.pool(route).connection(Instant::now() + READINESS_TIMEOUT).await.is_ok();
         probed.map(can_connect).collect::<FuturesUnordered<_>>().any(ready).await
     }
@@ -79,6 +81,7 @@ impl WorkerPools {
     pub fn is_unusable(&self, route: &WorkerRoute) -> bool {
         let pool = self.pool(route);
         let mut history = pool.probe_history();
+
         let age = history.started_at.map_or(Duration::MAX, |at| at.elapsed());
         let has_responded = pool.response_count() != history.response_count;
         if has_responded || age >= PROBE_FAILURE_TTL {
@@ -106,6 +109,7 @@ impl WorkerPool {
     async fn record_probe(self: Arc<Self>) {
         // A full server is reachable, and the pool's own connections may still work.
         let is_reachable = matches!(self.probe_new_connection().await, Ok(()) | Err(ConnectError::NoFreeConnection(_)));
+
         let mut history = self.probe_history();
         history.consecutive_failures = if is_reachable { 0 } else { history.consecutive_failures.saturating_add(1) };
     }

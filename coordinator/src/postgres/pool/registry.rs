@@ -40,11 +40,13 @@ impl WorkerPools {
     /// Switches to a new password. Connections in use finish their work and are then closed.
     pub fn change_password(&self, password: SecretString) {
         let mut settings = self.settings.write();
-        if settings.password.expose_secret() != password.expose_secret() {
-            settings.password = password;
-            self.pools.write().clear();
-            *self.verified_flag.write() = Arc::default();
+        if settings.password.expose_secret() == password.expose_secret() {
+            return;
         }
+
+        settings.password = password;
+        self.pools.write().clear();
+        *self.verified_flag.write() = Arc::default();
     }
 
     /// Returns the flag that records a successful connection with the current password.
@@ -64,6 +66,7 @@ impl WorkerPools {
                 return pool.clone();
             }
         }
+
         // Hold this lock while creating the pool, so that a concurrent password change is not
         // missed.
         let settings = self.settings.read();
@@ -72,8 +75,10 @@ impl WorkerPools {
         if let Some(pool) = pools.get(&route.worker).filter(|pool| pool.is_valid_for(route)) {
             return pool.clone();
         }
+
         let pool = Arc::new(WorkerPool::new(route, &settings));
         let previous = pools.insert(route.worker, pool.clone());
+
         // The worker's address has changed, so stop waiting for the old server.
         if let Some(previous) = previous.filter(|previous| *previous.address() != route.postgres) {
             previous.superseded.notify_waiters();

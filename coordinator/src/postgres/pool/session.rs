@@ -121,6 +121,7 @@ impl ReadSettings {
     fn assignments(&self) -> Vec<String> {
         let plan = if self.is_generic_plan { "force_generic_plan" } else { "force_custom_plan" };
         let on_off = |is_on| if is_on { "on" } else { "off" };
+
         let mut settings = vec![
             format!("statement_timeout = {}", self.timeout_ms),
             format!("plan_cache_mode = {plan}"),
@@ -128,6 +129,7 @@ impl ReadSettings {
             format!("enable_sort = {}", on_off(self.allows_sort)),
             format!("enable_incremental_sort = {}", on_off(self.allows_sort)),
         ];
+
         if let Some(ef) = self.ef {
             settings.extend([format!("hnsw.ef_search = {ef}"), "hnsw.iterative_scan = off".to_owned()]);
         }
@@ -139,6 +141,7 @@ impl ReadSettings {
                 "vchordrq.probes = ''".to_owned(),
             ]);
         }
+
         settings
     }
 }
@@ -146,6 +149,7 @@ impl ReadSettings {
 /// Rounds a timeout up to one of a few steps, so that consecutive reads usually share the value.
 fn round_up_timeout_ms(remaining: Duration) -> u64 {
     const STEPS_MS: [u64; 8] = [20, 50, 200, 500, 1_000, 2_000, 5_000, 20_000];
+
     // Longer timeouts round up to minutes, because `limits.deadline_ms_max` can be arbitrarily
     // large.
     let minutes = || remaining.as_millis().div_ceil(60_000) as u64 * 60_000;
@@ -162,22 +166,19 @@ impl WorkerSession {
     ) -> Result<Self, Error> {
         let MonitoredClient { client, in_doubt_flag, is_standby, major_version } =
             in_doubt::connect(config, tls.clone()).await?;
-        let statement_cache = Mutex::new(StatementCache::new());
-        let cache_version = pool_cache_version.load(Ordering::Relaxed).into();
-        let outcome_unknown = AtomicBool::new(false);
-        let active_settings = Mutex::default();
+
         Ok(Self {
             client,
             in_doubt_flag,
-            outcome_unknown,
+            outcome_unknown: AtomicBool::new(false),
             memory_error: OnceLock::new(),
             is_standby,
             pooler,
             lock_timeout_ms: AtomicU64::new(0),
             major_version,
-            active_settings,
-            statement_cache,
-            cache_version,
+            active_settings: Mutex::default(),
+            statement_cache: Mutex::new(StatementCache::new()),
+            cache_version: AtomicU64::new(pool_cache_version.load(Ordering::Relaxed)),
             pool_cache_version,
             verified_epochs: [AtomicI64::new(-1), AtomicI64::new(-1)],
             tls,
@@ -225,6 +226,7 @@ impl WorkerSession {
         if self.is_pooled() {
             return Ok(());
         }
+
         // Reset now, because the reset before a transaction would undo the override.
         *self.active_settings() = None;
         self.client.batch_execute(&format!("reset all; set lock_timeout = {timeout_ms}")).await
@@ -246,7 +248,9 @@ impl WorkerSession {
     pub(super) async fn roll_back(&self) -> Result<(), Error> {
         *self.active_settings() = None;
         self.lock_timeout_ms.store(0, Ordering::Relaxed);
-        self.client.batch_execute(if self.is_pooled() { "rollback" } else { "rollback; reset all" }).await
+
+        let sql = if self.is_pooled() { "rollback" } else { "rollback; reset all" };
+        self.client.batch_execute(sql).await
     }
 
     /// Undoes a lock timeout override, or ends a read transaction through a pooler. The request does
@@ -258,6 +262,7 @@ impl WorkerSession {
         } else {
             was_overridden.then_some("reset lock_timeout")
         };
+
         if let Some(cleanup) = cleanup {
             // The first poll sends the command, and the driver discards the response.
             drop(self.client.batch_execute(cleanup).now_or_never());
@@ -279,12 +284,14 @@ impl WorkerSession {
         if let Some(statement) = self.cached_statement(text) {
             return Ok(statement);
         }
+
         if self.is_pooled() {
             // Outside a transaction, no timeout would apply.
             self.apply_settings(&ReadSettings::with_deadline(Instant::now() + POOLED_PREPARE_TIMEOUT)).await?;
         } else if self.take_active_settings() {
             self.client.batch_execute("reset all").await?;
         }
+
         self.prepare_new(text).await
     }
 
@@ -294,6 +301,7 @@ impl WorkerSession {
         if let Some(statement) = self.cached_statement(text) {
             return Ok(statement);
         }
+
         self.apply_settings(settings).await?;
         self.prepare_new(text).await
     }
@@ -329,12 +337,14 @@ impl WorkerSession {
         if !self.is_pooled() && self.verified_epochs.iter().any(|verified| verified.load(Ordering::Relaxed) == epoch) {
             return Ok(true);
         }
+
         let statement = "select exists (select from pg_locks where locktype = 'advisory' and objsubid = 1 and granted \
                          and (classid::int8 << 32 | objid::int8) = $1)";
         let query = async { self.client.query_typed_one(statement, &[(&epoch, Type::INT8)]).await };
         let (applied, row) = join(self.apply_settings(settings), query).await;
         applied?;
         let is_locked: bool = row?.try_get(0)?;
+
         if is_locked {
             let [newest, previous] = &self.verified_epochs;
             previous.store(newest.swap(epoch, Ordering::Relaxed), Ordering::Relaxed);
@@ -360,6 +370,7 @@ impl WorkerSession {
         };
         let Some(change) = change else { return Ok(()) };
         let Some(pooler) = &self.pooler else { return self.client.batch_execute(&change).await };
+
         let mut sql = change.replace("set ", "set local ");
         if is_first {
             let begin = format!("begin read only; {sql}select pg_is_in_recovery()");
@@ -395,11 +406,14 @@ impl WorkerSession {
 /// Records `requested` as active. Returns the `set` commands for the differences, if any.
 fn update_settings(active_settings: &mut Option<ReadSettings>, requested: ReadSettings) -> Option<String> {
     // A read without an HNSW scan leaves the previous `hnsw.ef_search` in effect.
-    let next = ReadSettings { ef: requested.ef.or(active_settings.and_then(|previous| previous.ef)), ..requested };
+    let ef = requested.ef.or(active_settings.and_then(|previous| previous.ef));
+    let next = ReadSettings { ef, ..requested };
+
     let previous = active_settings.replace(next);
     if previous == Some(next) {
         return None;
     }
+
     let previous = previous.as_ref().map(ReadSettings::assignments).unwrap_or_default();
     let changed = next.assignments().into_iter().filter(|setting| !previous.contains(setting));
     Some(changed.map(|setting| format!("set {setting}; ")).collect())

@@ -72,6 +72,7 @@ impl EncodedVector {
     pub(crate) fn new(vector: &[f32], vector_type: VectorType) -> Self {
         let dimensions = u16::try_from(vector.len()).expect("limits keep dimensions at or below 16,000");
         let [high, low] = dimensions.to_be_bytes();
+
         // Collect whole components and flatten afterwards, to avoid copying byte by byte.
         let bytes = match vector_type {
             VectorType::Float32 => {
@@ -83,6 +84,7 @@ impl EncodedVector {
                 [[high, low], [0, 0]].into_iter().chain(components).collect::<Vec<_>>().into_flattened()
             }
         };
+
         Self(bytes.into())
     }
 }

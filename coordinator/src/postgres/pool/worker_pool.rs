@@ -88,6 +88,7 @@ impl WorkerPool {
             size => size,
         };
         let size = size.min(route.max_connections as usize).max(2);
+
         let pool = Pool::builder(SessionManager::new(route, settings))
             .max_size(size)
             // Reuse the most recently used connection, whose backend has warm caches.
@@ -95,6 +96,7 @@ impl WorkerPool {
             .runtime(deadpool::Runtime::Tokio1)
             .build()
             .expect("building a pool fails only if it has timeouts but no runtime");
+
         Self {
             route: route.clone(),
             pool,
@@ -120,6 +122,7 @@ impl WorkerPool {
             && *external_identifier == route.external_identifier
             && *max_connections == route.max_connections
             && *cores == route.cores;
+
         is_unchanged || *version > route.version
     }
 
@@ -180,6 +183,7 @@ impl WorkerPool {
     pub(super) fn gauge(&self) -> PoolGauge {
         let status = self.pool.status();
         let idle = status.available;
+
         PoolGauge {
             worker: self.route.name.clone(),
             active: status.size.saturating_sub(idle),
@@ -197,10 +201,11 @@ impl WorkerPool {
     /// if the server cannot be connected to in time, or has no free connection.
     pub async fn connection(&self, deadline: Instant) -> Result<PooledConnection, ShardError> {
         let permit = self.acquire_permit(deadline).await?;
-        let worker = || self.route.name.clone();
+
         // With a permit, any further delay is caused by the server.
         let (checkout, permit) = if self.pool.status().available > 0 {
-            (timeout_at(deadline.min(Instant::now() + CONNECT_TIMEOUT), self.pool.get()).await, permit)
+            let checkout = timeout_at(deadline.min(Instant::now() + CONNECT_TIMEOUT), self.pool.get()).await;
+            (checkout, permit)
         } else {
             // Connect in a separate task, so that the next request gets the connection if this one
             // times out.
@@ -209,19 +214,19 @@ impl WorkerPool {
                 tokio::spawn(async move { (tokio::time::timeout(CONNECT_TIMEOUT, pool.get()).await, permit) });
             match timeout_at(deadline, connect_task).await {
                 Ok(Ok(outcome)) => outcome,
-                Ok(Err(error)) => return Err(ShardError::Unreachable { worker: worker(), source: Box::new(error) }),
-                Err(elapsed) => return Err(ShardError::Unreachable { worker: worker(), source: Box::new(elapsed) }),
+                Ok(Err(error)) => return Err(self.unreachable_error(error)),
+                Err(elapsed) => return Err(self.unreachable_error(elapsed)),
             }
         };
-        let object = match checkout {
-            Ok(Ok(object)) => object,
-            Ok(Err(PoolError::Backend(error))) => {
-                return Err(ShardError::Unreachable { worker: worker(), source: Box::new(error) });
+
+        match checkout {
+            Ok(Ok(object)) => {
+                Ok(PooledConnection::new(object, self.route.name.clone(), self.admission.clone(), permit))
             }
-            Ok(Err(error)) => return Err(ShardError::Unreachable { worker: worker(), source: Box::new(error) }),
-            Err(elapsed) => return Err(ShardError::Unreachable { worker: worker(), source: Box::new(elapsed) }),
-        };
-        Ok(PooledConnection::new(object, worker(), self.admission.clone(), permit))
+            Ok(Err(PoolError::Backend(error))) => Err(self.unreachable_error(error)),
+            Ok(Err(error)) => Err(self.unreachable_error(error)),
+            Err(elapsed) => Err(self.unreachable_error(elapsed)),
+        }
     }
 
     /// Waits for a connection permit.
@@ -234,18 +239,21 @@ impl WorkerPool {
             self.admission.record_idle();
             return Ok(permit);
         }
+
         let _slot = self.enqueue()?;
         let responses_before = self.admission.response_count();
         let reserve = time_reserve(deadline);
         let permit = timeout_at(deadline, self.connection_permits.clone().acquire_owned()).await;
+
         let is_late = permit.is_err() || Instant::now() + reserve > deadline;
         if is_late && self.admission.response_count() != responses_before {
             return Err(ShardError::Overloaded { worker: self.route.name.clone() });
         }
+
         match permit {
             Ok(permit) => Ok(permit.expect("the semaphore is never closed")),
             // No request got a response during the wait, so the server is hung or unreachable.
-            Err(elapsed) => Err(ShardError::Unreachable { worker: self.route.name.clone(), source: Box::new(elapsed) }),
+            Err(elapsed) => Err(self.unreachable_error(elapsed)),
         }
     }
 
@@ -320,12 +328,17 @@ impl WorkerPool {
         if error.code().is_some() {
             self.admission.record_response();
         }
+
         let error = ShardError::from_postgres(self.worker(), error);
         if matches!(error, ShardError::Stale { .. }) {
             // The other connections' prepared statements may be outdated too.
             self.pool.manager().invalidate_statements();
         }
         error
+    }
+
+    fn unreachable_error(&self, source: impl std::error::Error + Send + Sync + 'static) -> ShardError {
+        ShardError::Unreachable { worker: self.route.name.clone(), source: Box::new(source) }
     }
 
     fn enqueue(&self) -> Result<QueueSlot<'_>, ShardError> {
