@@ -28,31 +28,25 @@ pub async fn import(
 ) -> Result<WriteOutput<()>, ShardError> {
     pool.run_on(table.write_access(), deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline);
+
         // The agent recounts a table when its statistics change. Without the flush, an idle backend
         // holds them back for up to 10 s.
         let opening = transaction.opening_sql(session);
-        session
-            .batch_execute(&format!("{opening}; {}; select pg_stat_force_next_flush()", create_staging_sql(table)))
-            .await?;
+        let begin = format!("{opening}; {}; select pg_stat_force_next_flush()", create_staging_sql(table));
+        session.batch_execute(&begin).await?;
+
         copy_in(session, table, rows).await?;
-        let ttl = table.settings.ttl_seconds.map(f64::from);
-        let is_restore = rows.iter().any(|row| row.restored.is_some());
-        let (merge, params): (String, &[&(dyn ToSql + Sync)]) = if is_restore {
-            (merge_statement(table, "version, created_at, updated_at, expires_at", write::restore), &[&batch_id])
-        } else {
-            (
-                merge_statement(table, TIME_COLUMNS, |table, rows| write::merge(table, rows, ReplacePolicy::Any)),
-                &[&batch_id, &ttl],
-            )
-        };
-        session.query_one(&session.prepare_cached(&merge).await?, params).await?;
-        Ok(WriteOutput { value: (), lsn: transaction.commit(session).await? })
+        merge_staged_rows(session, table, rows, batch_id).await?;
+
+        let lsn = transaction.commit(session).await?;
+        Ok(WriteOutput { value: (), lsn })
     })
     .await
 }
 
 fn create_staging_sql(table: &ShardTable) -> String {
     let embedding = if table.has_vectors() { format!(", embedding {}", table.vector_type()) } else { String::new() };
+
     // The collation matches the entry table's, so that IDs are sorted only once. The table is named
     // after its vector type, so that a cached statement is valid for every table of that name.
     format!(
@@ -79,12 +73,14 @@ async fn copy_in(session: &WorkerSession, table: &ShardTable, rows: &[&WriteRow]
          version, created_at, updated_at, expires_at{embedding}) from stdin (format binary)",
         staging_table(table)
     );
+
     let mut types = vec![Type::INT8, Type::TEXT, Type::TEXT, Type::TEXT, Type::JSONB, Type::TEXT_ARRAY];
     types.extend([Type::INT8, Type::INT8, Type::TIMESTAMPTZ, Type::TIMESTAMPTZ, Type::TIMESTAMPTZ]);
     if table.has_vectors() {
         let probe = session.prepare_cached(&format!("select null::{}", table.vector_type())).await?;
         types.push(probe.columns()[0].type_().clone());
     }
+
     let sink = session.copy_in(&copy).await?;
     let mut writer = pin!(BinaryCopyInWriter::new(sink, &types));
     for (ordinal, row) in rows.iter().enumerate() {
@@ -92,20 +88,47 @@ async fn copy_in(session: &WorkerSession, table: &ShardTable, rows: &[&WriteRow]
         let metadata = Json(&row.metadata);
         let embedding = row.embedding(table);
         let ttl_seconds = encode_ttl(row.ttl_seconds);
+
         let restored = row.restored.as_ref();
         let version = restored.map(|restored| restored.version);
         let expires_at = restored.and_then(|restored| restored.expires_at);
         let created_at = restored.map(|restored| restored.created_at).or(row.created_at);
         let updated_at = restored.map(|restored| restored.updated_at);
+
         let mut values: Vec<&(dyn ToSql + Sync)> =
             vec![&ordinal, &row.namespace, &row.key, &row.value, &metadata, &row.tags, &ttl_seconds];
         values.extend([&version as &(dyn ToSql + Sync), &created_at, &updated_at, &expires_at]);
         if table.has_vectors() {
             values.push(&embedding);
         }
+
         writer.as_mut().write(&values).await?;
     }
+
     writer.finish().await.map(|_| ())
+}
+
+/// Merges the staged `rows` into the entry table, unless `batch_id` is already recorded.
+async fn merge_staged_rows(
+    session: &WorkerSession,
+    table: &ShardTable,
+    rows: &[&WriteRow],
+    batch_id: &str,
+) -> Result<(), Error> {
+    let ttl = table.settings.ttl_seconds.map(f64::from);
+    let is_restore = rows.iter().any(|row| row.restored.is_some());
+
+    let mut params: Vec<&(dyn ToSql + Sync)> = vec![&batch_id];
+    let merge = if is_restore {
+        merge_statement(table, "version, created_at, updated_at, expires_at", write::restore)
+    } else {
+        params.push(&ttl);
+        merge_statement(table, TIME_COLUMNS, |table, rows| write::merge(table, rows, ReplacePolicy::Any))
+    };
+
+    let statement = session.prepare_cached(&merge).await?;
+    session.query_one(&statement, &params).await?;
+    Ok(())
 }
 
 /// The creation and expiry times of a newly written row. `$2` is the collection's TTL in seconds.
@@ -126,6 +149,7 @@ fn merge_statement(table: &ShardTable, extra_columns: &str, merge: impl Fn(&Shar
          order by namespace, key, place desc) as last",
         staging_table(table)
     );
+
     format!(
         "with noted as (insert into {} (key, request_hash) values ('batch:' || $1::text, '') \
          on conflict (key) do nothing \

@@ -34,6 +34,7 @@ pub async fn by_ids(
     let quoted = table.quoted();
     let namespaces: Vec<String> = ids.iter().map(|id| id.namespace.to_string()).collect();
     let keys: Vec<String> = ids.iter().map(|id| id.key.to_string()).collect();
+
     let mut sql = SqlBuilder::new("with doomed as (select namespace, key, expires_at from ");
     sql.push(&quoted).push(" where (namespace, key) in (select * from unnest(").bind(namespaces).push("::text[], ");
     sql.bind(keys).push("::text[]))");
@@ -41,10 +42,12 @@ pub async fn by_ids(
         sql.push(" and ");
         push_condition(&mut sql, filter);
     }
+
     sql.push(" order by namespace, key for update), gone as (delete from ");
     sql.push(&quoted).push(" as e using doomed as d where e.namespace = d.namespace and e.key = d.key");
     sql.push(" returning d.expires_at is null or d.expires_at > now() as alive)");
     sql.push(" select count(*) filter (where alive) from gone");
+
     run_delete(pool, table, &sql, idempotency, deadline).await
 }
 
@@ -67,9 +70,11 @@ pub async fn by_filter(
         sql.push(" and ");
         push_condition(&mut sql, filter);
     }
+
     sql.push(" order by namespace, key limit ").bind(limit.map(i64::from)).push(" for update), gone as (delete from ");
     sql.push(&quoted).push(" as e using doomed as d where e.namespace = d.namespace and e.key = d.key returning 1)");
     sql.push(" select count(*) from gone");
+
     run_delete(pool, table, &sql, idempotency, deadline).await
 }
 
@@ -85,20 +90,24 @@ pub async fn in_buckets(
 ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
     let text = format!("delete from {} where namespace = $1 and key = any($2::text[])", table.quoted());
     let namespace = selection.namespace.as_str();
+
     pool.run_on(table.write_access(), deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline);
         if let Some(replay) = begin_or_replay(session, &transaction, table, idempotency).await? {
             return Ok(replay);
         }
+
         let mut deleted = 0_u64;
         let mut after = None;
         loop {
             let wanted = limit.map_or(CHUNK_KEYS, |limit| (limit - deleted as u32).min(CHUNK_KEYS));
             let locked = matching_keys::lock(session, table, selection, after.take(), wanted).await?;
             let keys = &locked.rows;
+
             let statement = BoundStatement { text: &text, params: vec![&namespace, keys] };
             pipeline::run_sequentially(session, &[statement]).await?;
             deleted += keys.len() as u64;
+
             if keys.len() < wanted as usize || limit.map(u64::from) == Some(deleted) {
                 return record_and_commit(session, &transaction, table, idempotency, vec![deleted]).await;
             }
@@ -120,6 +129,7 @@ async fn run_delete(
         Some(row) => row.try_get::<_, i64>(0).map(|count| vec![count.unsigned_abs()]),
         None => Ok(vec![0]),
     };
+
     run_write(pool, table, &[statement], PlanMode::Custom, count, idempotency, deadline).await
 }
 
@@ -158,18 +168,29 @@ pub async fn one(
          where e.namespace = f.namespace and e.key = f.key and ($3::int8 is null or {matches}) returning f.alive) \
          select f.version, f.alive, exists (select from gone) from found as f"
     );
+
     let namespace = id.namespace.as_str();
     let key = id.key.as_str();
     let (version, updated_at_us) = if_match.map(|etag| (etag.version, etag.updated_at_us)).unzip();
     let statement = BoundStatement { text: &text, params: vec![&namespace, &key, &version, &updated_at_us] };
-    let outcome = |rows: Vec<Vec<Row>>| {
-        let Some(row) = rows.first().and_then(|rows| rows.first()) else { return Ok(vec![DeleteOutcome::Missing]) };
-        let (was_live, was_deleted): (bool, bool) = (row.try_get(1)?, row.try_get(2)?);
-        Ok(vec![match (was_live, was_deleted) {
-            (true, true) => DeleteOutcome::Deleted,
-            (true, false) => DeleteOutcome::EtagMismatch(row.try_get(0)?),
-            (false, _) => DeleteOutcome::Missing,
-        }])
+
+    let outcome = |rows: Vec<Vec<Row>>| match rows.first().and_then(|rows| rows.first()) {
+        Some(row) => decode_outcome(row).map(|outcome| vec![outcome]),
+        None => Ok(vec![DeleteOutcome::Missing]),
     };
     run_write(pool, table, &[statement], PlanMode::Custom, outcome, idempotency, deadline).await
+}
+
+/// Decodes the row that [`one`] selects if it finds the entry.
+fn decode_outcome(row: &Row) -> Result<DeleteOutcome, tokio_postgres::Error> {
+    let was_live: bool = row.try_get(1)?;
+    let was_deleted: bool = row.try_get(2)?;
+
+    if !was_live {
+        Ok(DeleteOutcome::Missing)
+    } else if was_deleted {
+        Ok(DeleteOutcome::Deleted)
+    } else {
+        Ok(DeleteOutcome::EtagMismatch(row.try_get(0)?))
+    }
 }

@@ -52,22 +52,26 @@ async fn stream_table<E>(
         row::columns(table, row::ALL_FIELDS),
         table.quoted()
     );
-    let open_deadline = Instant::now() + CONTROL_TIMEOUT;
     let timed_out = |_| ShardError::DeadlineExceeded { worker: pool.worker().to_owned() };
+
+    let open_deadline = Instant::now() + CONTROL_TIMEOUT;
     let _permit = pool.export_permit(open_deadline).await?;
     let mut connection = pool.connection(open_deadline).await?;
     let session = connection.start();
+
     let begin = begin_snapshot_sql(EXPORT_TIMEOUT, [table]);
     let opened = timeout_at(open_deadline, async {
         session.batch_execute(&session.opening_sql(&begin)).await?;
         session.prepare_cached(&text).await
     });
     let statement = opened.await.map_err(timed_out)?.map_err(|error| pool.handle_error(error))?;
+
     // The server buffers a few KB before it sends any row, which takes long if most rows have
     // expired.
     let rows = timeout(EXPORT_TIMEOUT, session.query_raw(&statement, [namespace]));
     let Some(rows) = unless_closed(sender, rows).await else { return Ok(None) };
     let rows = rows.map_err(timed_out)?.map_err(|error| pool.handle_error(error))?;
+
     let decode = |row: &Row| {
         row::entry(pool.worker(), table, row::ALL_FIELDS, row).map(|entry| is_wanted(&entry).then_some(entry))
     };
@@ -75,6 +79,7 @@ async fn stream_table<E>(
         // Dropping the connection cancels the statement.
         return Ok(None);
     };
+
     let committed = timeout(CONTROL_TIMEOUT, session.batch_execute("commit")).await;
     committed.map_err(timed_out)?.map_err(|error| pool.handle_error(error))?;
     connection.finish();
@@ -93,12 +98,14 @@ pub(super) async fn send_rows<T, E>(
     let mut rows = pin!(rows);
     let deadline = Instant::now() + max_duration;
     let mut sent = 0;
+
     loop {
         let next = timeout_at(deadline, rows.try_next());
         let Some(next) = unless_closed(sender, next).await else { return Ok(None) };
         let next = next.map_err(|_| ShardError::DeadlineExceeded { worker: pool.worker().to_owned() })?;
         let Some(row) = next.map_err(|error| pool.handle_error(error))? else { return Ok(Some(sent)) };
         let Some(item) = decode(&row)? else { continue };
+
         let bytes = row.raw_size_bytes();
         drop(row);
         if !send_sized(sender, Ok(item), bytes).await {
@@ -118,6 +125,7 @@ pub(crate) fn begin_snapshot_sql<'a>(
     tables: impl IntoIterator<Item = &'a ShardTable>,
 ) -> String {
     let tables: Vec<String> = tables.into_iter().map(ShardTable::quoted).collect();
+
     // `read write` makes the transaction fail on a standby, which may lack acknowledged writes. The
     // idle timeout is raised because the server finishes sending long before a slow client finishes
     // reading. Sorts are disabled because sorting a large table needs as much temporary disk space

@@ -47,6 +47,7 @@ pub(super) fn push_condition_for_path(sql: &mut SqlBuilder, expr: &Expr, path: R
                 RowPath::Namespaces => !test.is_indexed(),
                 RowPath::Filter | RowPath::Both => test.is_indexed(),
             };
+
             sql.push("(");
             push_test(sql, test, may_use_index);
             sql.push(if may_use_index { ")" } else { ") is true" });
@@ -59,6 +60,7 @@ fn push_joined(sql: &mut SqlBuilder, parts: &[Expr], path: RowPath, separator: &
     if parts.is_empty() {
         sql.push(empty);
     }
+
     for (i, part) in parts.iter().enumerate() {
         if i > 0 {
             sql.push(separator);
@@ -71,6 +73,7 @@ fn push_joined(sql: &mut SqlBuilder, parts: &[Expr], path: RowPath, separator: &
 fn push_test(sql: &mut SqlBuilder, test: &Predicate, may_use_index: bool) {
     // PostgreSQL detoasts a plain column again for each array element, but an expression only once.
     let contains_any = if may_use_index { "metadata @> any(" } else { "(metadata #> '{}') @> any(" };
+
     match test {
         // The GIN index on `metadata` supports containment.
         Predicate::MetadataEq(path, value) => {
@@ -183,6 +186,7 @@ fn hashed_list(sql: &mut SqlBuilder, scalars: &[Value]) -> String {
 fn push_bound(sql: &mut SqlBuilder, scalar: &str, comparison: Comparison, bound: &Bound) {
     let operator = operator(comparison);
     let string = as_text(scalar, "string");
+
     match bound {
         Bound::Number(number) => {
             sql.push(&format!("{}::numeric {operator} ", as_text(scalar, "number")));
@@ -227,6 +231,7 @@ fn push_any_value(sql: &mut SqlBuilder, path: &[PathSegment], push_test: impl Fn
         sql.push(")");
         return;
     }
+
     let mut value = "(metadata".to_owned();
     for segment in path {
         if let PathSegment::Member(name) = segment {
@@ -235,6 +240,7 @@ fn push_any_value(sql: &mut SqlBuilder, path: &[PathSegment], push_test: impl Fn
         }
     }
     value.push(')');
+
     push_test(sql, &value);
 }
 
@@ -256,7 +262,10 @@ fn nest_json(path: &[PathSegment], value: impl Serialize) -> Json<Box<RawValue>>
         PathSegment::AnyElement => "[".to_owned(),
     });
     let closing = path.iter().rev().map(|segment| if *segment == PathSegment::AnyElement { ']' } else { '}' });
-    let text = format!("{}{}{}", opening.collect::<String>(), json!(value), closing.collect::<String>());
+
+    let opening: String = opening.collect();
+    let closing: String = closing.collect();
+    let text = format!("{opening}{}{closing}", json!(value));
     Json(RawValue::from_string(text).expect("the keys and the value are valid JSON, and every bracket is closed"))
 }
 

@@ -158,7 +158,8 @@ pub(super) async fn write_on_session<T: UnitOutcome + DeserializeOwned + Send>(
         return Ok(replay);
     }
 
-    let value = decode_outcome(pipeline::run_sequentially(session, statements).await?)?;
+    let rows = pipeline::run_sequentially(session, statements).await?;
+    let value = decode_outcome(rows)?;
     record_and_commit(session, transaction, table, idempotency, value).await
 }
 
@@ -191,8 +192,10 @@ pub(super) async fn begin_or_replay<T: DeserializeOwned + Debug + Send + Sync>(
         transaction.roll_back(session).await?;
         return Ok(Some(WriteOutput::without_lsn(IdempotentOutcome::KeyReused)));
     }
+
     let record: Option<Json<OutcomeRecord<T>>> = row.try_get(1)?;
     let Some(replay) = record.and_then(|Json(record)| record.replay(units)) else { return Ok(None) };
+
     // The first attempt may be in doubt, so commit before replaying its outcome. A `quorum` commit
     // waits for the standbys.
     let lsn = transaction.commit(session).await?;

@@ -80,6 +80,7 @@ impl Ord for Decimal {
         fn magnitude(digits: &str) -> (usize, &str) {
             (digits.find('.').unwrap_or(digits.len()), digits)
         }
+
         match (self.0.strip_prefix('-'), other.0.strip_prefix('-')) {
             (None, None) => magnitude(&self.0).cmp(&magnitude(&other.0)),
             (Some(left), Some(right)) => magnitude(right).cmp(&magnitude(left)),
@@ -129,6 +130,7 @@ pub async fn page(
         let position = PageCursor { value, namespace: entry.namespace.clone(), key: entry.key.clone() };
         Ok(ListedEntry { position, entry })
     };
+
     query_decoded(pool, table, &page_statement(table, scope, page), deadline, decode).await
 }
 
@@ -136,6 +138,7 @@ fn page_statement(table: &ShardTable, scope: &SearchScope, page: &PageQuery<'_>)
     // Within one namespace, the indexes serve the order and the cursor without that column.
     let is_one_namespace = matches!(scope, SearchScope::Namespaces(names)
         if names.len() == 1 && page.after.is_none_or(|after| after.namespace == names[0].as_str()));
+
     let mut columns = match page.order.field {
         SortField::Key => vec![],
         SortField::CreatedAt => vec!["created_at"],
@@ -146,6 +149,7 @@ fn page_statement(table: &ShardTable, scope: &SearchScope, page: &PageQuery<'_>)
         columns.push("namespace");
     }
     columns.push("key");
+
     let (direction, comparison) = if page.order.descending { (" desc", "<") } else { (" asc", ">") };
     let order = format!(" order by {}{direction}", columns.join(&format!("{direction}, ")));
 
@@ -160,6 +164,7 @@ fn page_statement(table: &ShardTable, scope: &SearchScope, page: &PageQuery<'_>)
     } else {
         sql.push(" from ").push(&table.quoted());
     }
+
     push_scope(sql.push(" where ").push(NOT_EXPIRED).push(" and "), scope);
     if !is_one_namespace && page.order.field == SortField::CreatedAt && !table.has_vectors() {
         sql.push(" and ").push(TIME_INDEX_PREDICATE);
@@ -171,24 +176,31 @@ fn page_statement(table: &ShardTable, scope: &SearchScope, page: &PageQuery<'_>)
     }
     if let Some(after) = page.after {
         sql.push(&format!(" and ({}) {comparison} (", columns.join(", ")));
-        match &after.value {
-            SortValue::None => {}
-            SortValue::Time(micros) => {
-                sql.bind(system_time(*micros)).push("::timestamptz, ");
-            }
-            SortValue::Member { rank, number, text } => {
-                sql.bind(*rank).push("::int4, ").bind(number.0.clone()).push("::text::numeric, ");
-                sql.bind(text.clone()).push("::text, ");
-            }
-        }
-        if !is_one_namespace {
-            sql.bind(after.namespace.clone()).push("::text, ");
-        }
-        sql.bind(after.key.clone()).push("::text)");
+        push_cursor_values(&mut sql, after, is_one_namespace);
     }
+
     sql.push(&order).push(" limit ").bind(i64::from(page.limit));
     sql.push(&format!(") as page) as page where ahead < {}", limits::MAX_PAGE_VALUE_BYTES)).push(&order);
     sql
+}
+
+/// Appends the values of the sort columns at `cursor`, and a closing parenthesis.
+fn push_cursor_values(sql: &mut SqlBuilder, cursor: &PageCursor, is_one_namespace: bool) {
+    match &cursor.value {
+        SortValue::None => {}
+        SortValue::Time(micros) => {
+            sql.bind(system_time(*micros)).push("::timestamptz, ");
+        }
+        SortValue::Member { rank, number, text } => {
+            sql.bind(*rank).push("::int4, ").bind(number.0.clone()).push("::text::numeric, ");
+            sql.bind(text.clone()).push("::text, ");
+        }
+    }
+
+    if !is_one_namespace {
+        sql.bind(cursor.namespace.clone()).push("::text, ");
+    }
+    sql.bind(cursor.key.clone()).push("::text)");
 }
 
 /// Returns `filter` without the time bounds at which a list in `order` starts. A cursor's entry
@@ -200,6 +212,7 @@ fn without_start_bounds(filter: &Expr, order: &ListOrder) -> Expr {
         SortField::UpdatedAt => Some(TimeField::Updated),
         SortField::Key | SortField::Metadata(_) => None,
     };
+
     match filter {
         Expr::All(parts) => Expr::All(parts.iter().map(|part| without_start_bounds(part, order)).collect()),
         Expr::Predicate(Predicate::Time(field, comparison, _))
@@ -225,6 +238,7 @@ fn push_member_columns(sql: &mut SqlBuilder, path: &[String], descending: bool) 
     for name in path {
         sql.push(" -> ").bind(name.clone()).push("::text");
     }
+
     let missing_rank = if descending { 0 } else { 5 };
     sql.push(&format!(
         " offset 0) as found(member), \

@@ -44,6 +44,7 @@ pub(super) async fn lock(
 ) -> Result<ReservedRows<String>, Error> {
     let page_size = limit.max(MIN_PAGE_KEYS);
     let mut keys = ReservedRows { rows: Vec::new(), memory: Reservation::default() };
+
     loop {
         let sql = page_sql(table, selection, after.take(), page_size);
         let statement = session.prepare_cached(&sql.text).await?;
@@ -56,6 +57,7 @@ pub(super) async fn lock(
             if page_rows == page_size {
                 after = Some(key.clone());
             }
+
             if selection.buckets.binary_search(&key_bucket(&key)).is_ok() {
                 session.reserve(&mut keys.memory, key.memory_bytes()).await;
                 keys.rows.push(key);
@@ -72,6 +74,7 @@ pub(super) async fn lock(
 fn page_sql(table: &ShardTable, selection: KeySelection<'_>, after: Option<String>, page_size: u32) -> SqlBuilder {
     let mut sql = SqlBuilder::new(format!("select key from {} where {NOT_EXPIRED} and namespace = ", table.quoted()));
     sql.bind(selection.namespace.to_string());
+
     if let Some(filter) = selection.filter {
         sql.push(" and ");
         push_condition(&mut sql, filter);
@@ -83,6 +86,7 @@ fn page_sql(table: &ShardTable, selection: KeySelection<'_>, after: Option<Strin
     if let Some(after) = after {
         sql.push(" and key > ").bind(after);
     }
+
     sql.push(" order by namespace, key limit ").bind(i64::from(page_size)).push(" for update");
     sql
 }

@@ -8,7 +8,7 @@ use super::write::{self, RowOutcome, WriteRow, WriteRule};
 use crate::fairness::memory::{self, Reservation};
 use crate::postgres::pool::pipeline;
 use crate::postgres::pool::pipeline::WriteOutput;
-use crate::postgres::pool::{ShardError, WorkerPool};
+use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
 use crate::postgres::sql::ShardTable;
 use atoll_proto::ETag;
 use atoll_proto::api::entry::{EntryId, Metadata};
@@ -17,6 +17,7 @@ use atoll_proto::types::json::PlainJson;
 use std::num::NonZeroU32;
 use tokio::time::Instant;
 use tokio_postgres::types::Json;
+use tokio_postgres::{Error, Row};
 
 /// A patch holds the stored row, its fields, the statement's parameters and their encoding.
 const TEXT_COPIES: usize = 4;
@@ -52,45 +53,64 @@ pub async fn patch(
     );
     let namespace = id.namespace.as_str();
     let key = id.key.as_str();
+
     pool.run_on(table.write_access(), deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline);
         if let Some(replay) = idempotency::begin_or_replay(session, &transaction, table, idempotency).await? {
             return Ok(replay);
         }
-        let found = session.query_opt(&session.prepare_cached(&find).await?, &[&namespace, &key]).await?;
-        let outcome = match found {
-            None => RowOutcome::Missing,
-            Some(row) => {
-                let parsed_bytes = max_parsed_metadata_bytes(row.try_get::<_, i32>(6)? as usize);
-                let mut memory = Reservation::default();
-                session.reserve(&mut memory, TEXT_COPIES * row.raw_size_bytes() + PARSED_COPIES * parsed_bytes).await;
-                memory::offload_next_step().await;
 
-                let current = etag(row.try_get(0)?, row.try_get(4)?);
-                let Json(PlainJson(metadata)) = row.try_get(2)?;
-                let stored = StoredFields {
-                    value: row.try_get(1)?,
-                    metadata,
-                    tags: row.try_get(3)?,
-                    ttl_seconds: decode_ttl(row.try_get(5)?),
-                };
-                if if_match.is_some_and(|expected| expected != current) {
-                    RowOutcome::Exists(current.version)
-                } else {
-                    let row = match change(stored) {
-                        Ok(row) => row,
-                        Err(errors) => {
-                            transaction.roll_back(session).await?;
-                            return Ok(WriteOutput::without_lsn(IdempotentOutcome::Rejected(errors)));
-                        }
-                    };
-                    let plan = write::WritePlan::new(table, std::slice::from_ref(&row), WriteRule::IfMatch(current));
-                    let results = pipeline::run_sequentially(session, &plan.statements()).await?;
-                    plan.outcomes(&results)?.into_iter().next().unwrap_or(RowOutcome::Missing)
-                }
-            }
+        let statement = session.prepare_cached(&find).await?;
+        let result = match session.query_opt(&statement, &[&namespace, &key]).await? {
+            Some(row) => patch_locked_row(session, table, row, if_match, &change).await?,
+            None => Ok(RowOutcome::Missing),
         };
-        idempotency::record_and_commit(session, &transaction, table, idempotency, vec![outcome]).await
+
+        match result {
+            Ok(outcome) => {
+                idempotency::record_and_commit(session, &transaction, table, idempotency, vec![outcome]).await
+            }
+            Err(errors) => {
+                transaction.roll_back(session).await?;
+                Ok(WriteOutput::without_lsn(IdempotentOutcome::Rejected(errors)))
+            }
+        }
     })
     .await
+}
+
+/// Applies `change` to the row that [`patch`] has locked. The inner error is that of `change`.
+async fn patch_locked_row(
+    session: &WorkerSession,
+    table: &ShardTable,
+    row: Row,
+    if_match: Option<ETag>,
+    change: &(impl Fn(StoredFields) -> Result<WriteRow, Vec<FieldError>> + Sync),
+) -> Result<Result<RowOutcome, Vec<FieldError>>, Error> {
+    let parsed_bytes = max_parsed_metadata_bytes(row.try_get::<_, i32>(6)? as usize);
+    let mut memory = Reservation::default();
+    session.reserve(&mut memory, TEXT_COPIES * row.raw_size_bytes() + PARSED_COPIES * parsed_bytes).await;
+    memory::offload_next_step().await;
+
+    let current = etag(row.try_get(0)?, row.try_get(4)?);
+    let Json(PlainJson(metadata)) = row.try_get(2)?;
+    let stored = StoredFields {
+        value: row.try_get(1)?,
+        metadata,
+        tags: row.try_get(3)?,
+        ttl_seconds: decode_ttl(row.try_get(5)?),
+    };
+    if if_match.is_some_and(|expected| expected != current) {
+        return Ok(Ok(RowOutcome::Exists(current.version)));
+    }
+
+    let patched = match change(stored) {
+        Ok(patched) => patched,
+        Err(errors) => return Ok(Err(errors)),
+    };
+
+    let plan = write::WritePlan::new(table, std::slice::from_ref(&patched), WriteRule::IfMatch(current));
+    let results = pipeline::run_sequentially(session, &plan.statements()).await?;
+    let outcome = plan.outcomes(&results)?.into_iter().next();
+    Ok(Ok(outcome.unwrap_or(RowOutcome::Missing)))
 }

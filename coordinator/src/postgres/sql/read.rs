@@ -68,6 +68,7 @@ pub(super) fn get_statement(
 ) -> SqlBuilder {
     let mut sql = SqlBuilder::new("select ");
     sql.push(&row::columns(table, include));
+
     match ids {
         [id] => {
             sql.values = vec![Box::new(id.namespace.to_string()), Box::new(id.key.to_string())];
@@ -81,6 +82,7 @@ pub(super) fn get_statement(
             sql.push(", lateral (select * ").push(&by_id_sql(table, "id.n", "id.k"));
         }
     }
+
     sql.push(") as found");
     if let Some(filter) = filter {
         sql.push(" where ");
@@ -116,6 +118,7 @@ pub async fn count(
         sql.push(" and ");
         push_condition(&mut sql, filter);
     }
+
     let rows = query(pool, table, &sql, deadline).await?;
     let count: i64 = match rows.first() {
         Some(row) => row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?,
@@ -141,12 +144,14 @@ pub async fn list_ids(
         push_condition(&mut sql, filter);
     }
     sql.push(" order by key limit ").bind(limit.map(i64::from));
+
     let malformed = |source| ShardError::MalformedRow { worker: pool.worker().to_owned(), source };
     let id = |row: &Row| {
         let key: String = row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
         let key = EntryKey::parse(&key).map_err(|error| malformed(Box::new(error)))?;
         Ok(EntryId { namespace: namespace.clone(), key })
     };
+
     Ok(query_decoded(pool, table, &sql, deadline, id).await?.hold_until_response())
 }
 
@@ -164,6 +169,7 @@ pub async fn list_namespaces(
 ) -> Result<Vec<String>, ShardError> {
     let quoted = table.quoted();
     let (from, until) = name_range(scope);
+
     let mut sql = SqlBuilder::new("with recursive names as ((select namespace from ");
     sql.push(&quoted).push(" where ").push(NOT_EXPIRED).push(" and namespace >= ").bind(from.to_owned());
     sql.push(" and namespace < ").bind(until);
@@ -172,6 +178,7 @@ pub async fn list_namespaces(
     sql.push(" as t where ").push(NOT_EXPIRED).push(" and t.namespace > names.namespace and t.namespace < $2");
     sql.push(" order by t.namespace limit 1) from names where names.namespace is not null)");
     sql.push(" select namespace from names where namespace is not null limit ").bind(i64::from(limit));
+
     let name = |row: &Row| row.try_get::<_, String>(0).map_err(|error| ShardError::from_postgres(pool.worker(), error));
     Ok(query_decoded(pool, table, &sql, deadline, name).await?.hold_until_response())
 }
@@ -186,6 +193,7 @@ pub async fn count_by_namespace(
     let mut sql = SqlBuilder::new("select namespace, count(*) from ");
     sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED);
     sql.push(" and namespace = any(").bind(namespaces.to_vec()).push(") group by namespace");
+
     let rows = query(pool, table, &sql, deadline).await?;
     let decode = |row: &Row| -> Result<(String, u64), tokio_postgres::Error> {
         Ok((row.try_get(0)?, row.try_get::<_, i64>(1)?.unsigned_abs()))
@@ -224,5 +232,7 @@ pub(super) async fn query(
     deadline: Instant,
 ) -> Result<Vec<Row>, ShardError> {
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
-    pipeline::read(pool, table.read_access(), &ReadSettings::with_deadline(deadline), statement, deadline).await
+    let settings = ReadSettings::with_deadline(deadline);
+
+    pipeline::read(pool, table.read_access(), &settings, statement, deadline).await
 }

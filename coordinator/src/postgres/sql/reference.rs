@@ -55,6 +55,7 @@ impl WriterLock {
 
     async fn lock(pool: &WorkerPool, collection: u64, deadline: Instant) -> Result<Self, ShardError> {
         let mut connection = pool.connection(deadline).await?;
+
         let lock_id = collection as i32;
         let idle_timeout_ms = (deadline.saturating_duration_since(Instant::now()) + LOCK_GRACE_WINDOW).as_millis();
         let begin = format!(
@@ -62,6 +63,7 @@ impl WriterLock {
              select pg_advisory_xact_lock({LOCK_CLASS}, {lock_id})",
             pipeline::statement_timeout_sql(deadline)
         );
+
         let locked = timeout_at(deadline, async {
             let session = connection.start();
             session.batch_execute(&session.opening_sql(&begin)).await
@@ -106,8 +108,9 @@ pub async fn checksum(
         table.quoted()
     );
     let statement = BoundStatement { text: &text, params: vec![&cutoff] };
-    let rows =
-        pipeline::read(pool, table.read_access(), &ReadSettings::with_deadline(deadline), statement, deadline).await?;
+    let settings = ReadSettings::with_deadline(deadline);
+    let rows = pipeline::read(pool, table.read_access(), &settings, statement, deadline).await?;
+
     let classify = |error| ShardError::from_postgres(pool.worker(), error);
     let decode = |row: &Row| Ok((row.try_get(0).map_err(classify)?, row.try_get(1).map_err(classify)?));
     rows.first().map(decode).transpose()
@@ -126,16 +129,21 @@ pub async fn digests(
          order by namespace, key limit $3",
         table.quoted()
     );
+
     // Namespaces and keys are never empty, so every ID sorts after the empty pair.
     let (namespace, key) = after.map_or(("", ""), |id| (id.namespace.as_str(), id.key.as_str()));
     let limit = limit as i64;
     let statement = BoundStatement { text: &text, params: vec![&namespace, &key, &limit] };
+
     let settings = ReadSettings::with_deadline(deadline).force_index_scan();
     let rows = pipeline::read(pool, table.read_access(), &settings, statement, deadline).await?;
+
     let classify = |error| ShardError::from_postgres(pool.worker(), error);
     let malformed = |source| ShardError::MalformedRow { worker: pool.worker().to_owned(), source };
     let decode = |row: &Row| {
-        let (namespace, key): (&str, &str) = (row.try_get(0).map_err(classify)?, row.try_get(1).map_err(classify)?);
+        let namespace: &str = row.try_get(0).map_err(classify)?;
+        let key: &str = row.try_get(1).map_err(classify)?;
+
         let namespace = Namespace::parse(namespace).map_err(|error| malformed(Box::new(error)))?;
         let key = EntryKey::parse(key).map_err(|error| malformed(Box::new(error)))?;
         Ok((EntryId { namespace, key }, row.try_get(2).map_err(classify)?))
@@ -198,14 +206,17 @@ pub async fn read_rows(
     ));
     let (namespaces, keys) = id_columns(ids);
     sql.bind(namespaces).push("::text[], ").bind(keys).push("::text[]))");
+
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
-    let rows =
-        pipeline::read(pool, table.read_access(), &ReadSettings::with_deadline(deadline), statement, deadline).await?;
+    let settings = ReadSettings::with_deadline(deadline);
+    let rows = pipeline::read(pool, table.read_access(), &settings, statement, deadline).await?;
+
     let mut stored = Vec::with_capacity(rows.len());
     for row in rows {
         let classify = |error| ShardError::from_postgres(pool.worker(), error);
         let vector_type = table.settings.vector_type;
         let vector = if table.has_vectors() { row::embedding(pool.worker(), vector_type, &row, 10)? } else { None };
+
         stored.push(StoredRow {
             namespace: row.try_get(0).map_err(classify)?,
             key: row.try_get(1).map_err(classify)?,
@@ -220,6 +231,7 @@ pub async fn read_rows(
             embedding: vector.map(|vector| EncodedVector::new(vector.as_slice(), vector_type)),
         });
     }
+
     Ok(stored)
 }
 
@@ -233,6 +245,7 @@ pub async fn sync_rows(
 ) -> Result<(), ShardError> {
     let text = sync_statement(table);
     let (ids_namespaces, ids_keys) = id_columns(ids);
+
     macro_rules! column {
         ($field:ident) => {
             rows.iter().map(|row| row.$field.clone()).collect::<Vec<_>>()
@@ -249,6 +262,7 @@ pub async fn sync_rows(
     let expires = column!(expires_at);
     let ttls = column!(ttl_seconds);
     let embeddings = column!(embedding);
+
     let mut params: Vec<&(dyn tokio_postgres::types::ToSql + Sync)> = vec![
         &ids_namespaces,
         &ids_keys,
@@ -266,15 +280,12 @@ pub async fn sync_rows(
     if table.has_vectors() {
         params.push(&embeddings);
     }
+
     let statements = [BoundStatement { text: &text, params }];
     let result = pool.run_on(table.write_access(), deadline, async |session| {
         // Build the transaction after checkout, so that its timeout excludes the time spent queued.
-        pipeline::run_transaction(
-            session,
-            &pipeline::write_transaction(table.settings.durability, deadline),
-            &statements,
-        )
-        .await
+        let transaction = pipeline::write_transaction(table.settings.durability, deadline);
+        pipeline::run_transaction(session, &transaction, &statements).await
     });
     result.await.map(|_| ())
 }
@@ -286,6 +297,7 @@ fn sync_statement(table: &ShardTable) -> String {
     } else {
         (String::new(), "", "")
     };
+
     format!(
         "with ids as (select * from unnest($1::text[], $2::text[]) as t(namespace, key)), \
          input as (select * from unnest($3::text[], $4::text[], $5::text[], $6::jsonb[], $7::jsonb[], $8::int8[], \

@@ -24,6 +24,7 @@ pub(super) fn columns(table: &ShardTable, include: &[IncludeField]) -> String {
     } else {
         "null::text as embedding".to_owned()
     };
+
     format!(
         "namespace, key, version, created_at, updated_at, {}, {}, {}, {embedding}, expires_at, ttl_seconds",
         column(IncludeField::Value, "value", "text"),
@@ -44,6 +45,7 @@ pub(super) fn entry(
     let version = row.try_get(2).map_err(classify)?;
     let updated_at = row.try_get(4).map_err(classify)?;
     let expires_at: Option<SystemTime> = row.try_get(9).map_err(classify)?;
+
     Ok(Entry {
         namespace: row.try_get(0).map_err(classify)?,
         key: row.try_get(1).map_err(classify)?,
@@ -118,9 +120,12 @@ pub(super) fn embedding(
     let stored =
         row.try_get::<_, Option<RawVector<'_>>>(column).map_err(|error| ShardError::from_postgres(worker, error))?;
     let Some(stored) = stored else { return Ok(None) };
+
     let mut components = Vec::new();
     stored.decode_into(worker, vector_type, &mut components)?;
-    Ok(Some(Vector::new(components).map_err(|error| malformed(worker, error))?))
+
+    let vector = Vector::new(components).map_err(|error| malformed(worker, error))?;
+    Ok(Some(vector))
 }
 
 /// Decodes an embedding column into `buffer`, replacing its contents.
@@ -168,6 +173,7 @@ impl RawVector<'_> {
         let length_error = || malformed(worker, "the vector's length does not match its header");
         let (header, components) = self.0.split_first_chunk::<4>().ok_or_else(length_error)?;
         let dimensions = usize::from(u16::from_be_bytes([header[0], header[1]]));
+
         buffer.clear();
         match vector_type {
             VectorType::Float32 => {
@@ -177,6 +183,7 @@ impl RawVector<'_> {
                 buffer.extend(components.as_chunks().0.iter().map(|bytes| half::f16::from_be_bytes(*bytes).to_f32()));
             }
         }
+
         if buffer.len() == dimensions { Ok(()) } else { Err(length_error()) }
     }
 }

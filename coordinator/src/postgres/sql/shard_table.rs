@@ -87,6 +87,7 @@ impl ShardTable {
             VectorType::Float32 => " $1",
             VectorType::Float16 => " $1::halfvec",
         };
+
         ["embedding ", operator, vector].concat()
     }
 }

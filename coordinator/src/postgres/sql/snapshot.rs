@@ -47,10 +47,12 @@ impl BackupSnapshot {
         let permit = pool.export_permit(open_deadline).await?;
         let mut connection = pool.connection(open_deadline).await?;
         let session = connection.start();
-        let opened = timeout_at(open_deadline, async {
-            session.batch_execute(&session.opening_sql(&begin_snapshot_sql(TABLE_READ_TIMEOUT, &tables))).await?;
-            let names: Vec<String> = tables.iter().map(ShardTable::quoted).collect();
 
+        let opened = timeout_at(open_deadline, async {
+            let begin = begin_snapshot_sql(TABLE_READ_TIMEOUT, &tables);
+            session.batch_execute(&session.opening_sql(&begin)).await?;
+
+            let names: Vec<String> = tables.iter().map(ShardTable::quoted).collect();
             let statement = session.prepare_cached(include_str!("snapshot_tables.sql")).await?;
             let row = session.query_one(&statement, &[&names, &EMPTIED_COMMENT]).await?;
             Ok((row.try_get(0)?, row.try_get(1)?))
@@ -58,7 +60,9 @@ impl BackupSnapshot {
 
         let (oids, emptied_schemas): (Vec<u32>, _) =
             opened.await.map_err(|_| deadline_error(&pool))?.map_err(|error| pool.handle_error(error))?;
-        Ok(Self { pool, tables: tables.into_iter().zip(oids).collect(), emptied_schemas, connection, _permit: permit })
+
+        let tables = tables.into_iter().zip(oids).collect();
+        Ok(Self { pool, tables, emptied_schemas, connection, _permit: permit })
     }
 
     /// Sends every unexpired entry of one table, with backpressure. `table_index` is the table's
@@ -81,6 +85,7 @@ impl BackupSnapshot {
         make_item: impl Fn(Entry) -> T,
     ) -> Result<Option<u64>, ShardError> {
         let mut rows = self.query_table(table_index, sender).await;
+
         // A move renamed the table between the name lookup and the query. The new name is final, so
         // one retry is enough.
         if matches!(rows, Err(ShardError::Stale { .. })) {
@@ -88,9 +93,12 @@ impl BackupSnapshot {
             rows = self.query_table(table_index, sender).await;
         }
         let Some(rows) = rows? else { return Ok(None) };
-        let (pool, (table, _)) = (&self.pool, &self.tables[table_index]);
+
+        let pool = &self.pool;
+        let (table, _) = &self.tables[table_index];
         let make_item = |row: &Row| row::entry(pool.worker(), table, row::ALL_FIELDS, row).map(&make_item).map(Some);
         let Some(count) = send_rows(pool, rows, TABLE_READ_TIMEOUT, sender, make_item).await? else { return Ok(None) };
+
         self.execute("rollback to savepoint table_read; release savepoint table_read").await?;
         Ok(Some(count))
     }
@@ -111,9 +119,11 @@ impl BackupSnapshot {
     ) -> Result<Option<RowStream>, ShardError> {
         let (table, oid) = &self.tables[table_index];
         let session = self.connection.start();
+
         let prepared = timeout(CONTROL_TIMEOUT, prepare(session, table, *oid)).await;
         let statement =
             prepared.map_err(|_| deadline_error(&self.pool))?.map_err(|error| self.pool.handle_error(error))?;
+
         let rows = timeout(TABLE_READ_TIMEOUT, session.query_raw(&statement, [""; 0]));
         let Some(rows) = unless_closed(sender, rows).await else { return Ok(None) };
         rows.map_err(|_| deadline_error(&self.pool))?.map(Some).map_err(|error| self.pool.handle_error(error))
@@ -128,10 +138,13 @@ impl BackupSnapshot {
 /// Opens the savepoint, and prepares the table's read under its current name.
 async fn prepare(session: &WorkerSession, table: &ShardTable, oid: u32) -> Result<Statement, Error> {
     session.batch_execute("savepoint table_read").await?;
+
     // A backend processes cache invalidations, and so sees renames, only when it takes a new lock.
     // Reading `pg_class` takes one.
     let name_query = "select oid::regclass::text from pg_class where oid = $1";
-    let name = session.query_one(&session.prepare_cached(name_query).await?, &[&oid]).await?;
+    let statement = session.prepare_cached(name_query).await?;
+    let name = session.query_one(&statement, &[&oid]).await?;
+
     let text = format!(
         "select {} from {} where {NOT_EXPIRED} order by namespace, key",
         row::columns(table, row::ALL_FIELDS),

@@ -69,6 +69,7 @@ pub async fn by_filter(
         if let Some(replay) = idempotency::begin_or_replay(session, &transaction, table, idempotency).await? {
             return Ok(replay);
         }
+
         match update_rows(session, table, update, buckets).await? {
             Ok(count) => idempotency::record_and_commit(session, &transaction, table, idempotency, vec![count]).await,
             Err(errors) => {
@@ -113,6 +114,7 @@ async fn update_rows(
             Err(errors) => return Ok(Err(errors)),
         }
     }
+
     Ok(Ok(updated))
 }
 
@@ -142,9 +144,9 @@ impl ChunkWriter<'_> {
             let text_bytes: usize = sizes[range.clone()].iter().sum();
             let largest_bytes = sizes[range.clone()].iter().copied().max().unwrap_or(0);
             let mut memory = Reservation::default();
-            self.session
-                .reserve(&mut memory, CHUNK_COPIES * text_bytes + max_parsed_metadata_bytes(largest_bytes))
-                .await;
+            let chunk_bytes = CHUNK_COPIES * text_bytes + max_parsed_metadata_bytes(largest_bytes);
+            self.session.reserve(&mut memory, chunk_bytes).await;
+
             let rows = self.read("metadata", &sized_keys[range]).await?;
 
             memory::offload_next_step().await;
@@ -159,8 +161,10 @@ impl ChunkWriter<'_> {
                 }
                 merged_keys.push(key);
             }
+
             updated += self.write(&merged_keys, &metadata).await?;
         }
+
         Ok(Ok(updated))
     }
 
@@ -182,6 +186,7 @@ impl ChunkWriter<'_> {
              and (e.metadata <> i.metadata or e.tags <> $4::text[]) returning 1",
             self.table.quoted()
         );
+
         let namespace = self.update.namespace.as_str();
         let statement = BoundStatement { text: &text, params: vec![&namespace, &keys, &metadata, &self.update.tags] };
         Ok(query(self.session, statement).await?.len() as u64)

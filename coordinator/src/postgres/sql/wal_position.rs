@@ -62,14 +62,10 @@ pub(crate) async fn read<T: MemorySize>(
 ) -> Result<ReadOutput<ReservedRows<T>>, ShardError> {
     let run = async |session: &WorkerSession| {
         let prepared = session.prepare_for_read(statement.text, settings).await?;
-        with_tracking(
-            session,
-            settings,
-            tracking,
-            pipeline::read_prepared(session, settings, &prepared, &statement.params, |row| decode(&row)),
-        )
-        .await
+        let read = pipeline::read_prepared(session, settings, &prepared, &statement.params, |row| decode(&row));
+        with_tracking(session, settings, tracking, read).await
     };
+
     pool.run_on(access, deadline, run).await?.and_then(|rows| rows)
 }
 
@@ -100,16 +96,20 @@ async fn with_lsn_queries<T>(
     let lsn_query = session.prepare_for_read(LSN_QUERY, settings).await?;
     let generation =
         if is_before_and_after { Some(session.prepare_for_read(GENERATION_QUERY, settings).await?) } else { None };
+
     let before: OptionFuture<_> = is_before_and_after.then(|| session.query_one(&lsn_query, &[])).into();
     let after = session.query_one(&lsn_query, &[]);
     let generation: OptionFuture<_> = generation.as_ref().map(|statement| session.query_one(statement, &[])).into();
+
     // `join` first polls the futures in this order, so they are pipelined in this order. All
     // responses are awaited even after a failure.
     // Through a pooler, the settings begin the transaction that keeps all queries on one backend.
     let queries = join(before, join(read, join(after, generation)));
     let (applied, (before, (rows, (after, generation)))) = join(session.apply_settings(settings), queries).await;
     applied?;
-    let (value, (is_standby, after)) = (rows?, decode_lsn(&after?)?);
+
+    let value = rows?;
+    let (is_standby, after) = decode_lsn(&after?)?;
     let before = match before {
         Some(row) => decode_lsn(&row?)?.1,
         None => Lsn(0),
@@ -118,16 +118,20 @@ async fn with_lsn_queries<T>(
         Some(row) => Some(Generation(row?.try_get::<_, i64>(0)?.unsigned_abs())),
         None => None,
     };
+
     Ok(ReadOutput { value, wal_span: Some(ReadWalSpan { is_standby, before, after, generation }) })
 }
 
 /// Returns the flush LSN of a primary, or the replay LSN of a standby.
 pub async fn visible_lsn(pool: &WorkerPool, deadline: Instant) -> Result<Lsn, ShardError> {
     let result = pool.run(deadline, async |session| {
-        let row = session.query_one(&session.prepare_cached(LSN_QUERY).await?, &[]).await?;
+        let statement = session.prepare_cached(LSN_QUERY).await?;
+        let row = session.query_one(&statement, &[]).await?;
         decode_lsn(&row)
     });
-    Ok(result.await?.1)
+
+    let (_, lsn) = result.await?;
+    Ok(lsn)
 }
 
 /// Decodes whether the server is a standby, and its LSN. A standby that has replayed nothing since

@@ -181,24 +181,28 @@ impl WritePlan {
         } else {
             PlanMode::Custom
         };
-        let build_step = |statement: fn(&ShardTable, WriteRule) -> String, row_indexes: Vec<usize>| {
-            (!row_indexes.is_empty()).then(|| {
-                let columns = ColumnArrays::new(table, &rows, &row_indexes);
-                WriteStep { text: statement(table, rule), row_indexes, columns }
-            })
+
+        let mut steps = Vec::new();
+        if !inserts.is_empty() {
+            let columns = ColumnArrays::new(table, &rows, &inserts);
+            steps.push(WriteStep { text: insert_statement(table, rule), row_indexes: inserts, columns });
+        }
+        if !updates.is_empty() {
+            let columns = ColumnArrays::new(table, &rows, &updates);
+            steps.push(WriteStep { text: update_statement(table, rule), row_indexes: updates, columns });
+        }
+
+        let if_match = match rule {
+            WriteRule::IfMatch(etag) => Some(etag),
+            WriteRule::Upsert | WriteRule::InsertOnly | WriteRule::UpdateOnly => None,
         };
-        let steps: Vec<WriteStep> =
-            build_step(insert_statement, inserts).into_iter().chain(build_step(update_statement, updates)).collect();
         Self {
             plan_mode,
             rule,
             default_outcomes,
             has_vectors: table.has_vectors(),
             ttl_seconds: table.settings.ttl_seconds.map(f64::from),
-            if_match: match rule {
-                WriteRule::IfMatch(etag) => Some(etag),
-                WriteRule::Upsert | WriteRule::InsertOnly | WriteRule::UpdateOnly => None,
-            },
+            if_match,
             lock: (steps.len() > 1).then(|| lock_statement(table)),
             steps,
         }
@@ -223,8 +227,10 @@ impl WritePlan {
                 params.push(&etag.version);
                 params.push(&etag.updated_at_us);
             }
+
             BoundStatement { text: &step.text, params }
         };
+
         self.lock().into_iter().chain(self.steps.iter().map(statement)).collect()
     }
 
@@ -232,27 +238,31 @@ impl WritePlan {
         let (Some(text), [inserts, updates]) = (&self.lock, self.steps.as_slice()) else { return None };
         let inserts = &inserts.columns;
         let updates = &updates.columns;
-        Some(BoundStatement {
-            text,
-            params: vec![&inserts.namespaces, &updates.namespaces, &inserts.keys, &updates.keys],
-        })
+
+        let params: Vec<&(dyn ToSql + Sync)> =
+            vec![&inserts.namespaces, &updates.namespaces, &inserts.keys, &updates.keys];
+        Some(BoundStatement { text, params })
     }
 
     /// Decodes the statements' results into one outcome per row, in input order.
     pub(super) fn outcomes(&self, results: &[Vec<Row>]) -> Result<Vec<RowOutcome>, Error> {
         let mut outcomes = self.default_outcomes.clone();
+
         // Skip the result of the lock statement.
         let results = results.iter().skip(usize::from(self.lock.is_some()));
         for (step, rows) in self.steps.iter().zip(results) {
             for row in rows {
                 let ordinal: i64 = row.try_get(0)?;
-                let outcome = decode_outcome(self.rule, row.try_get(1)?, etag(row.try_get(2)?, row.try_get(3)?));
-                if let Some(index) = usize::try_from(ordinal - 1).ok().and_then(|ordinal| step.row_indexes.get(ordinal))
-                {
+                let code = row.try_get(1)?;
+                let outcome = decode_outcome(self.rule, code, etag(row.try_get(2)?, row.try_get(3)?));
+
+                let position = usize::try_from(ordinal - 1).ok();
+                if let Some(index) = position.and_then(|position| step.row_indexes.get(position)) {
                     outcomes[*index] = outcome;
                 }
             }
         }
+
         Ok(outcomes)
     }
 }
@@ -308,6 +318,7 @@ fn input_cte(table: &ShardTable) -> String {
     } else {
         (String::new(), "")
     };
+
     format!(
         "with input as materialized (select place, namespace, key, value, metadata, \
          array(select jsonb_array_elements_text(tags)) as tags{embedding_column}, ttl_seconds, \
@@ -333,6 +344,7 @@ fn insert_statement(table: &ShardTable, rule: WriteRule) -> String {
         WriteRule::InsertOnly => ReplacePolicy::Expired,
         WriteRule::Upsert | WriteRule::UpdateOnly | WriteRule::IfMatch(_) => ReplacePolicy::AnyWithSeenVersion,
     };
+
     format!(
         "{input}, known as (select i.*, s.version as seen, s.updated_at as seen_at from input as i \
          left join lateral (select version, updated_at {stored}) as s on true), \
@@ -375,6 +387,7 @@ pub(super) fn merge(table: &ShardTable, rows: &str, policy: ReplacePolicy) -> St
     } else {
         ("", "", "", "")
     };
+
     let changed = format!(
         "((e.expires_at <= now()) is true or excluded.created_at not in (now(), e.created_at) \
          or (e.value, e.metadata, e.tags{old_embedding}) is distinct from \
@@ -388,6 +401,7 @@ pub(super) fn merge(table: &ShardTable, rows: &str, policy: ReplacePolicy) -> St
         }
         ReplacePolicy::Expired => ("1", "e.expires_at <= now()".to_owned()),
     };
+
     format!(
         "insert into {quoted} as e \
          (namespace, key, value, metadata, tags{embedding_column}, version, created_at, updated_at, expires_at, \
@@ -416,6 +430,7 @@ pub(super) fn restore(table: &ShardTable, rows: &str) -> String {
         "namespace, key, value, metadata, tags{embedding_column}, version, created_at, updated_at, expires_at, \
          ttl_seconds"
     );
+
     format!(
         "insert into {quoted} as e ({columns}) select {columns} from {rows} where {NOT_EXPIRED} \
          order by namespace collate \"C\", key collate \"C\" \
@@ -439,6 +454,7 @@ fn update_statement(table: &ShardTable, rule: WriteRule) -> String {
     } else {
         ("", "", "")
     };
+
     let changed = format!(
         "((e.value, e.metadata, e.tags{old_embedding}) is distinct from (i.value, i.metadata, i.tags{new_embedding}))"
     );
@@ -453,6 +469,7 @@ fn update_statement(table: &ShardTable, rule: WriteRule) -> String {
             format!("({changed} or e.expires_at is distinct from i.expires_at or e.version <> found.version)")
         }
     };
+
     // Like every other write, `found` locks rows in ID order to prevent deadlocks. The locks also
     // keep those rows from changing before the update.
     format!(

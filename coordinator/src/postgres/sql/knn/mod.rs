@@ -188,37 +188,27 @@ pub async fn nearest(
     let run = async |session: &WorkerSession| {
         let queue_time = started.elapsed();
         let statements = statements::for_batch(batch, session.major_version, deadline);
-        if batch.tables.iter().any(|read| read.candidates().is_some())
-            && !session.is_in_epoch(batch.epoch, &statements[0].settings).await?
-        {
+        let has_candidates = batch.tables.iter().any(|read| read.candidates().is_some());
+        if has_candidates && !session.is_in_epoch(batch.epoch, &statements[0].settings).await? {
             return Ok(None);
         }
+
         let decoder = |first_table| {
             let mut decoder = row::KnnRowDecoder::new(pool.worker(), batch, first_table);
             move |row| decoder.decode(row)
         };
         let output = run_pipeline(session, &statements, tracking, decoder).await?;
+
         // Admission control must not take a lock wait for the cost of a search.
-        Ok(Some((output, if session.was_blocked() { started.elapsed() } else { queue_time })))
+        let queue_time = if session.was_blocked() { started.elapsed() } else { queue_time };
+        Ok(Some((output, queue_time)))
     };
-    let access = TableAccess { tables: batch.tables.iter().map(|read| read.table.quoted()).collect(), is_write: false };
+
+    let tables = batch.tables.iter().map(|read| read.table.quoted()).collect();
+    let access = TableAccess { tables, is_write: false };
     let Some((output, queue_time)) = pool.run_on(access, deadline, run).await? else { return Ok(None) };
-    let nearest = output.and_then(|results| {
-        let mut nearest = KnnResult {
-            rows: Vec::new(),
-            tail_bound: f64::INFINITY,
-            tail_sizes: Vec::new(),
-            queue_time,
-            memory: Reservation::default(),
-        };
-        for result in results {
-            let decoded = result?;
-            nearest.add_statement(decoded.rows, &batch.query);
-            nearest.memory.absorb(decoded.memory);
-        }
-        Ok(nearest)
-    });
-    nearest.map(Some)
+
+    output.and_then(|results| KnnResult::from_statements(results, &batch.query, queue_time)).map(Some)
 }
 
 /// Sends all statements without waiting for a response in between. `decoder` takes a statement's
@@ -233,11 +223,13 @@ async fn run_pipeline<T: MemorySize, D: FnMut(Row) -> Result<T, ShardError>>(
     for statement in statements {
         prepared.push(session.prepare_for_read(&statement.sql.text, &statement.settings).await?);
     }
+
     let reads = statements.iter().zip(&prepared).map(async |(statement, prepared)| {
         let decode = decoder(statement.first_table);
         pipeline::read_prepared(session, &statement.settings, prepared, &statement.sql.params(), decode).await
     });
     let reads: Vec<_> = reads.collect();
+
     wal_position::with_tracking(session, &statements[0].settings, tracking, async {
         join_all(reads).await.into_iter().collect()
     })
@@ -245,15 +237,39 @@ async fn run_pipeline<T: MemorySize, D: FnMut(Row) -> Result<T, ShardError>>(
 }
 
 impl KnnResult {
+    /// Merges the rows of a batch's statements. Fails with the first decoding error.
+    fn from_statements(
+        results: Vec<pipeline::DecodedRows<row::DecodedRow>>,
+        query: &KnnQuery<'_>,
+        queue_time: Duration,
+    ) -> Result<Self, ShardError> {
+        let mut nearest = Self {
+            rows: Vec::new(),
+            tail_bound: f64::INFINITY,
+            tail_sizes: Vec::new(),
+            queue_time,
+            memory: Reservation::default(),
+        };
+
+        for result in results {
+            let decoded = result?;
+            nearest.add_statement(decoded.rows, query);
+            nearest.memory.absorb(decoded.memory);
+        }
+
+        Ok(nearest)
+    }
+
     fn add_statement(&mut self, decoded: Vec<row::DecodedRow>, query: &KnnQuery<'_>) {
         let mut tail_rows = 0;
         let mut farthest = f64::NEG_INFINITY;
+
         for item in decoded {
             match item {
                 row::DecodedRow::TailSize { table, rows } => self.tail_sizes.push((table, rows)),
                 row::DecodedRow::Row(row) => {
                     if row.is_tail {
-                        tail_rows = tail_rows + 1;
+                        tail_rows += 1;
                         farthest = farthest.max(row.distance);
                     }
                     self.rows.push(*row);
@@ -261,6 +277,7 @@ impl KnnResult {
                 row::DecodedRow::Skipped => {}
             }
         }
+
         // A keyword search orders and groups its tail exactly, so its limit omits no hit.
         if tail_rows >= query.limit && matches!(query.ranking, Ranking::Vector(_)) {
             self.tail_bound = self.tail_bound.min(farthest);

@@ -31,6 +31,7 @@ pub async fn pg_plan(
         explain_statement(session, &begin, &first.sql, analyze).await
     };
     let mut plans = pool.run(deadline, explain).await?;
+
     // `EXPLAIN` returns an array with one plan.
     let plan = plans.get_mut(0).map(Value::take);
     Ok(plan.unwrap_or(plans))
@@ -43,12 +44,15 @@ async fn explain_statement(
     analyze: bool,
 ) -> Result<Value, Error> {
     session.batch_execute(&session.opening_sql(begin)).await?;
+
     let types = session.prepare_uncached(&statement.text).await?.params().to_vec();
     let literals_row = session.query_one(&quote_params_sql(&types), &statement.params()).await?;
     let literals: &str = literals_row.try_get(0)?;
+
     session.batch_execute(&format!("prepare atoll_explained as {}", statement.text)).await?;
     let explain = format!("explain ({}) execute atoll_explained ({literals})", explain_options(analyze));
     let plan = session.query_one(&explain, &[]).await?.try_get(0)?;
+
     session.batch_execute("deallocate atoll_explained; commit").await?;
     Ok(plan)
 }
@@ -65,6 +69,7 @@ fn quote_params_sql(types: &[Type]) -> String {
         let name = escape_identifier(param_type.name());
         format!("quote_nullable(${}::{schema}.{name})", i + 1)
     };
+
     let quoted: Vec<String> = types.iter().enumerate().map(quoted).collect();
     format!("select array_to_string(array[{}], ', ')", quoted.join(", "))
 }

@@ -148,19 +148,16 @@ impl<'a> KnnRowDecoder<'a> {
         let classify = |error| ShardError::from_postgres(self.worker, error);
         let table = self.first_table + row.try_get::<_, i32>(column::TABLE).map_err(classify)? as usize;
         if row.len() == 2 {
-            return Ok(DecodedRow::TailSize {
-                table,
-                rows: row.try_get::<_, i64>(1).map_err(classify)?.unsigned_abs(),
-            });
+            let rows: i64 = row.try_get(1).map_err(classify)?;
+            return Ok(DecodedRow::TailSize { table, rows: rows.unsigned_abs() });
         }
 
         let namespace: &str = row.try_get(column::NAMESPACE).map_err(classify)?;
         let key: &str = row.try_get(column::KEY).map_err(classify)?;
         let extra_columns = if matches!(self.scorer, Scorer::Keyword(_)) { keyword::EXTRA_COLUMNS } else { 0 };
-        let group = match row.len() - extra_columns > column::GROUP {
-            true => row.try_get::<_, Option<&str>>(column::GROUP).map_err(classify)?.map(group_key),
-            false => None,
-        };
+        let has_group = row.len() - extra_columns > column::GROUP;
+        let group: Option<&str> = if has_group { row.try_get(column::GROUP).map_err(classify)? } else { None };
+        let group = group.map(group_key);
 
         let distance = match &mut self.scorer {
             Scorer::Vector(query) => {

@@ -45,36 +45,56 @@ pub(super) struct PlannedStatement {
 /// avoids preparing a text for each subset.
 pub(super) fn for_batch(batch: &KnnBatch<'_>, major_version: u32, deadline: Instant) -> Vec<PlannedStatement> {
     let custom_plan = ReadSettings::with_deadline(deadline);
-    let query = &batch.query;
-    let forced_index = custom_plan.force_index_scan();
     let is_union = batch.tables.iter().all(|read| read.candidates().is_some() && read.scope.is_range());
-    let reads = batch.tables.chunks(if is_union { batch.tables.len().max(1) } else { 1 });
-    let planned = reads.enumerate().map(|(first_table, reads)| {
-        let TableRead { table, scope, access } = &reads[0];
-        let sql = match (query.ranking, access) {
-            (Ranking::Keyword(analyzer, _), _) => keyword::statement(batch, analyzer, reads),
-            (Ranking::Vector(vector), KnnAccess::Candidates(..)) => {
-                candidates_and_tail(batch, vector, reads, major_version)
-            }
-            (Ranking::Vector(vector), KnnAccess::Hnsw(_) | KnnAccess::Vchordrq(_)) => {
-                index_scan(query, vector, table, scope)
-            }
-            (Ranking::Vector(vector), KnnAccess::Exact(path)) => exact_scan(query, vector, table, scope, *path),
-        };
-        let settings = match (access, scope) {
-            (KnnAccess::Candidates(..), _) => forced_index,
-            (KnnAccess::Hnsw(ef), _) => forced_index.with_ef(*ef),
-            (KnnAccess::Vchordrq(epsilon), _) => forced_index.with_epsilon(*epsilon),
-            (KnnAccess::Exact(RowPath::Filter | RowPath::Both), _) => forced_index.allow_sort(),
-            (KnnAccess::Exact(RowPath::Namespaces), SearchScope::Namespaces(_)) => forced_index,
-            (KnnAccess::Exact(RowPath::Namespaces), SearchScope::Prefix(_)) if query.filter.is_some() => forced_index,
-            // The planner may choose a sequential scan if the scope covers most of the table.
-            (KnnAccess::Exact(RowPath::Namespaces | RowPath::Any), _) => custom_plan,
-        };
-        PlannedStatement { sql, settings, first_table }
-    });
-    let tail_sizes = batch.count_tails.then(|| tail_sizes(batch)).flatten();
-    planned.chain(tail_sizes.map(|sql| PlannedStatement { sql, settings: forced_index, first_table: 0 })).collect()
+    let tables_per_statement = if is_union { batch.tables.len().max(1) } else { 1 };
+
+    let mut statements = Vec::new();
+    for (first_table, reads) in batch.tables.chunks(tables_per_statement).enumerate() {
+        let sql = search_statement(batch, reads, major_version);
+        let settings = read_settings(&batch.query, &reads[0], custom_plan);
+        statements.push(PlannedStatement { sql, settings, first_table });
+    }
+
+    if batch.count_tails
+        && let Some(sql) = tail_sizes(batch)
+    {
+        statements.push(PlannedStatement { sql, settings: custom_plan.force_index_scan(), first_table: 0 });
+    }
+
+    statements
+}
+
+/// Returns the statement for tables that share a scope and a kind of access.
+fn search_statement(batch: &KnnBatch<'_>, reads: &[TableRead<'_>], major_version: u32) -> SqlBuilder {
+    let query = &batch.query;
+    let TableRead { table, scope, access } = &reads[0];
+
+    match (query.ranking, access) {
+        (Ranking::Keyword(analyzer, _), _) => keyword::statement(batch, analyzer, reads),
+        (Ranking::Vector(vector), KnnAccess::Candidates(..)) => {
+            candidates_and_tail(batch, vector, reads, major_version)
+        }
+        (Ranking::Vector(vector), KnnAccess::Hnsw(_) | KnnAccess::Vchordrq(_)) => {
+            index_scan(query, vector, table, scope)
+        }
+        (Ranking::Vector(vector), KnnAccess::Exact(path)) => exact_scan(query, vector, table, scope, *path),
+    }
+}
+
+/// Returns the planner settings for `read`. `custom_plan` holds the settings that force nothing.
+fn read_settings(query: &KnnQuery<'_>, read: &TableRead<'_>, custom_plan: ReadSettings) -> ReadSettings {
+    let forced_index = custom_plan.force_index_scan();
+
+    match (&read.access, read.scope) {
+        (KnnAccess::Candidates(..), _) => forced_index,
+        (KnnAccess::Hnsw(ef), _) => forced_index.with_ef(*ef),
+        (KnnAccess::Vchordrq(epsilon), _) => forced_index.with_epsilon(*epsilon),
+        (KnnAccess::Exact(RowPath::Filter | RowPath::Both), _) => forced_index.allow_sort(),
+        (KnnAccess::Exact(RowPath::Namespaces), SearchScope::Namespaces(_)) => forced_index,
+        (KnnAccess::Exact(RowPath::Namespaces), SearchScope::Prefix(_)) if query.filter.is_some() => forced_index,
+        // The planner may choose a sequential scan if the scope covers most of the table.
+        (KnnAccess::Exact(RowPath::Namespaces | RowPath::Any), _) => custom_plan,
+    }
 }
 
 /// Fetches the candidates by primary key, and the nearest rows that the cursors do not cover. Both
@@ -103,13 +123,15 @@ fn candidates_and_tail(
         sql.push(") is true");
     });
     let cutoff = sql.parameter(batch.tail_cutoff);
+
     let mut tails = Vec::with_capacity(reads.len());
     for (number, (table, (candidates, cursor))) in tables.into_iter().enumerate() {
         let namespaces =
             sql.parameter(candidates.iter().map(|candidate| candidate.namespace.clone()).collect::<Vec<_>>());
         let keys = sql.parameter(candidates.iter().map(|candidate| candidate.key.clone()).collect::<Vec<_>>());
         let name = table.quoted();
-        sql.push(&if is_array_scan {
+
+        let lookup = if is_array_scan {
             format!(
                 "(select {number}, false, {columns} from {name} where namespace = any({namespaces}) \
                  and key = any({keys}) \
@@ -122,13 +144,16 @@ fn candidates_and_tail(
                  lateral (select * {}) as found where {matches} union all ",
                 by_id_sql(table, "id.n", "id.k")
             )
-        });
+        };
+        sql.push(&lookup);
+
         let in_tail =
             if is_range { written_since(&mut sql, oldest_uncovered(cursor)) } else { tail_condition(&mut sql, cursor) };
         tails.push(format!(
             "select {number}, true, {columns} from {name} where {in_tail} and {matches} and {distance} <= {cutoff}"
         ));
     }
+
     sql.push("(select * from (").push(&tails.join(" union all ")).push(") as tail order by (").push(&distance);
     sql.push(") + 0, namespace, key limit ").bind(i64::from(query.limit)).push(")");
     sql
@@ -138,12 +163,14 @@ fn candidates_and_tail(
 fn tail_sizes(batch: &KnnBatch<'_>) -> Option<SqlBuilder> {
     let mut sql = SqlBuilder::new("");
     let mut counts = Vec::new();
+
     for (number, TableRead { table, access, .. }) in batch.tables.iter().enumerate() {
         if let KnnAccess::Candidates(_, cursor) = access {
             let in_tail = tail_condition(&mut sql, cursor);
             counts.push(format!("select {number}, count(*) from {} where {in_tail}", table.quoted()));
         }
     }
+
     sql.push(&counts.join(" union all "));
     (!counts.is_empty()).then_some(sql)
 }
@@ -199,6 +226,7 @@ fn exact_scan(
     let name = table.quoted();
     let distance = format!("({}) + 0", table.distance_sql());
     let matches = sql.fragment(|sql| push_conditions(sql, query, scope, path));
+
     let nearest = match query.group_by.zip(query.limit_per_group) {
         None => format!("{name} where {matches} order by {distance}"),
         Some((group_by, limit)) => {
@@ -212,6 +240,7 @@ fn exact_scan(
             )
         }
     };
+
     let columns = columns(&mut sql, query, table);
     sql.push("select 0, false, ").push(&columns).push(" from ").push(&name);
     sql.push(" where ctid = any(array(select ctid from ").push(&nearest);
@@ -223,6 +252,7 @@ fn exact_scan(
 fn index_scan(query: &KnnQuery<'_>, vector: &Vector, table: &ShardTable, scope: &SearchScope) -> SqlBuilder {
     let mut sql = with_query_vector(vector, table);
     let columns = columns(&mut sql, query, table);
+
     sql.push("select 0, false, ").push(&columns).push(" from ").push(&table.quoted()).push(" where ");
     push_conditions(&mut sql, query, scope, RowPath::Namespaces);
     sql.push(" order by ").push(&table.distance_sql()).push(" limit ").bind(i64::from(query.limit));
@@ -245,6 +275,7 @@ pub(super) fn columns(sql: &mut SqlBuilder, query: &KnnQuery<'_>, table: &ShardT
         optional(IncludeField::Metadata, "metadata", "null::jsonb as metadata"),
         optional(IncludeField::Tags, "tags", "null::text[] as tags"),
     ];
+
     let group = query.group_by.map(|group_by| format!(", to_jsonb({})::text", group_value(sql, group_by)));
     format!("namespace, key, version, expires_at, {}{}", payload.join(", "), group.unwrap_or_default())
 }
@@ -269,14 +300,13 @@ pub(super) fn push_conditions(sql: &mut SqlBuilder, query: &KnnQuery<'_>, scope:
         Ranking::Keyword(analyzer, _) if analyzer.reads_metadata() => "",
         Ranking::Keyword(..) => " and value is not null",
     });
+
     push_exclusion(sql, query.exclude);
     if let Some(id) = query.exclude_entry {
-        sql.push(" and (namespace, key) <> (")
-            .bind(id.namespace.to_string())
-            .push(", ")
-            .bind(id.key.to_string())
-            .push(")");
+        sql.push(" and (namespace, key) <> (").bind(id.namespace.to_string());
+        sql.push(", ").bind(id.key.to_string()).push(")");
     }
+
     match (scope, path) {
         (SearchScope::All, _) => {}
         (_, RowPath::Filter) => {
@@ -289,6 +319,7 @@ pub(super) fn push_conditions(sql: &mut SqlBuilder, query: &KnnQuery<'_>, scope:
         }
         _ => push_scope(sql.push(" and "), scope),
     }
+
     if let Some(filter) = query.filter {
         push_condition_for_path(sql.push(" and "), filter, path);
     }

@@ -71,11 +71,11 @@ pub async fn count_terms(
 ) -> Result<Option<ReadOutput<CountedRows>>, ShardError> {
     let statements = statements(batch, deadline);
     let run = async |session: &WorkerSession| {
-        if batch.tables.iter().any(|table| table.since.is_some())
-            && !session.is_in_epoch(batch.epoch, &statements[0].settings).await?
-        {
+        let has_positions = batch.tables.iter().any(|table| table.since.is_some());
+        if has_positions && !session.is_in_epoch(batch.epoch, &statements[0].settings).await? {
             return Ok(None);
         }
+
         // Rows are counted as they arrive, because a table without an index returns all of its rows.
         let counted = Mutex::new(CountedRows { totals: batch.keyword.empty_statistics(), ..CountedRows::default() });
         let decoder = |first_table| {
@@ -89,11 +89,13 @@ pub async fn count_terms(
             }
         };
         let output = run_pipeline(session, &statements, tracking, decoder).await?;
+
         let counted = counted.into_inner();
         Ok(Some(output.and_then(|results| results.into_iter().try_for_each(|rows| rows.map(drop)).map(|()| counted))))
     };
-    let access =
-        TableAccess { tables: batch.tables.iter().map(|count| count.table.quoted()).collect(), is_write: false };
+
+    let tables = batch.tables.iter().map(|count| count.table.quoted()).collect();
+    let access = TableAccess { tables, is_write: false };
     pool.run_on(access, deadline, run).await?.transpose()
 }
 
@@ -103,6 +105,7 @@ fn statements(batch: &CountBatch<'_>, deadline: Instant) -> Vec<PlannedStatement
     let is_union = batch.tables.iter().all(|table| table.since.is_some() && table.scope.is_range());
     let chunks = batch.tables.chunks(if is_union { batch.tables.len().max(1) } else { 1 });
     let custom_plan = ReadSettings::with_deadline(deadline);
+
     let planned = chunks.enumerate().map(|(first_table, tables)| PlannedStatement {
         sql: statement(batch, tables),
         settings: if tables[0].since.is_some() { custom_plan.force_index_scan() } else { custom_plan },

@@ -50,12 +50,14 @@ pub async fn sample_entries(
         Some(sql) => query(pool, table, sql, deadline).await?,
         None => Vec::new(),
     };
+
     // The row counts of small namespaces are overestimated, so the page sample may miss most of
     // their rows.
     let is_too_small = spec.namespaces.is_some() && rows.len() < spec.count as usize;
     if page_sample.is_none() || is_too_small {
         rows = query(pool, table, &sample_by_id(table, spec), deadline).await?;
     }
+
     rows.iter().filter_map(|row| decode_entry(pool.worker(), table, row).transpose()).collect()
 }
 
@@ -69,6 +71,7 @@ async fn query(
         "{}; set local enable_seqscan = off; set local enable_hashjoin = off; set local enable_mergejoin = off",
         ReadSettings::with_deadline(deadline).begin_sql()
     );
+
     let statement = BoundStatement { text: &sql.text, params: sql.params() };
     pipeline::query(pool, table.read_access(), &pipeline::read_transaction(begin), statement, deadline).await
 }
@@ -81,6 +84,7 @@ fn sample_by_id(table: &ShardTable, spec: EntrySampleSpec<'_>) -> SqlBuilder {
     if let Some(namespaces) = spec.namespaces {
         sql.push(" and namespace = any(").bind(names(namespaces)).push(")");
     }
+
     sql.push(" order by random() limit ").bind(i64::from(spec.count));
     sql.push(") select stored.namespace, stored.key, stored.embedding from picked join ").push(&quoted);
     sql.push(" as stored using (namespace, key) where ").push(NOT_EXPIRED);
@@ -104,11 +108,14 @@ fn names(namespaces: &[Namespace]) -> Vec<String> {
 fn decode_entry(worker: &str, table: &ShardTable, row: &Row) -> Result<Option<SampledEntry>, ShardError> {
     let classify = |error| ShardError::from_postgres(worker, error);
     let malformed = |error| ShardError::MalformedRow { worker: worker.to_owned(), source: Box::new(error) };
-    let (namespace, key): (String, String) = (row.try_get(0).map_err(classify)?, row.try_get(1).map_err(classify)?);
+
+    let namespace: String = row.try_get(0).map_err(classify)?;
+    let key: String = row.try_get(1).map_err(classify)?;
     let id = EntryId {
         namespace: Namespace::parse(&namespace).map_err(malformed)?,
         key: EntryKey::parse(&key).map_err(malformed)?,
     };
+
     let vector = row::embedding(worker, table.settings.vector_type, row, 2)?;
     Ok(vector.map(|vector| SampledEntry { id, vector }))
 }

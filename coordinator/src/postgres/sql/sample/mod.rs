@@ -32,8 +32,9 @@ pub async fn sample_table(
 ) -> Result<TableSample, ShardError> {
     let statement = statement(table, table_rows);
     let bound = BoundStatement { text: &statement.text, params: statement.params() };
-    let result_rows =
-        pipeline::read(pool, table.read_access(), &ReadSettings::with_deadline(deadline), bound, deadline).await?;
+    let settings = ReadSettings::with_deadline(deadline);
+    let result_rows = pipeline::read(pool, table.read_access(), &settings, bound, deadline).await?;
+
     let classify = |error| ShardError::from_postgres(pool.worker(), error);
     let mut rows = Vec::new();
     let mut omitted_namespaces = Vec::new();
@@ -43,12 +44,14 @@ pub async fn sample_table(
             None => omitted_namespaces.push(row.try_get(0).map_err(classify)?),
         }
     }
+
     Ok(TableSample::new(rows, omitted_namespaces))
 }
 
 fn statement(table: &ShardTable, table_rows: u64) -> SqlBuilder {
     let columns = "namespace, key, metadata, tags, created_at, updated_at, left(value, 200) as value";
     let random = random_rows(columns, table, table_rows, SAMPLE_ROWS, |_| {});
+
     // Measure the text, because the stored values may be compressed.
     let mut sql = SqlBuilder::new(
         "select namespace, key, case when fits then metadata end, case when fits then tags end, created_at, updated_at, \
@@ -63,6 +66,7 @@ fn statement(table: &ShardTable, table_rows: u64) -> SqlBuilder {
 /// Returns `None` if the row's metadata and tags were omitted.
 fn decode_row(row: &Row) -> Result<Option<SampledRow>, tokio_postgres::Error> {
     let Some(Json(PlainJson(metadata))) = row.try_get(2)? else { return Ok(None) };
+
     Ok(Some(SampledRow {
         namespace: row.try_get(0)?,
         key: row.try_get(1)?,

@@ -23,6 +23,7 @@ pub(super) fn random_rows(
 ) -> SqlBuilder {
     let scanned_rows = (f64::from(sample_size) * OVERSAMPLING_FACTOR).max(MIN_SCANNED_ROWS);
     let percent = (100.0 * scanned_rows / total_rows.max(1) as f64).min(100.0) as f32;
+
     let mut sql = SqlBuilder::new(format!("select {columns} from {} tablesample system (", table.quoted()));
     sql.bind(percent).push(") where ").push(NOT_EXPIRED);
     push_conditions(&mut sql);
