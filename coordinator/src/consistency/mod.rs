@@ -44,7 +44,9 @@ impl FreshnessTracker {
     pub fn new(late_write_window: Duration) -> Self {
         let late_write_window_ms = u64::try_from(late_write_window.as_millis()).unwrap_or(u64::MAX);
         let write_counters = Mutex::new(WriteCounters::new(late_write_window_ms));
-        Self(Arc::new(TrackerState { write_counters, visible_lsns: Mutex::default(), started_at: Instant::now() }))
+
+        let state = TrackerState { write_counters, visible_lsns: Mutex::default(), started_at: Instant::now() };
+        Self(Arc::new(state))
     }
 
     /// Registers a write that affects the `touched` counters. Must be called before any part of the
@@ -82,9 +84,11 @@ impl FreshnessTracker {
         fan_out_start: Instant,
     ) -> Option<CacheValidator> {
         let fan_out_start_ms = fan_out_start.checked_duration_since(self.0.started_at)?.as_millis() as u64;
+
         // Subtract 1 ms, because a write that ended in the same millisecond may have ended after
         // the fan-out began.
-        let counters = self.write_counters().snapshot_if_idle(dependencies, fan_out_start_ms.checked_sub(1)?)?;
+        let idle_since_ms = fan_out_start_ms.checked_sub(1)?;
+        let counters = self.write_counters().snapshot_if_idle(dependencies, idle_since_ms)?;
         Some(CacheValidator { counters, visible_lsns })
     }
 

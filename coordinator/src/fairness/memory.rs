@@ -103,6 +103,7 @@ impl MemoryBudget {
         let unit_bytes = capacity_bytes.div_ceil(BUDGET_UNITS).max(1);
         let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let cpu_permits = Arc::new(FairSemaphore::with_headroom(cpus));
+
         Self { quota: SharedQuota::new(capacity_bytes.div_ceil(unit_bytes)), unit_bytes, cpu_permits }
     }
 
@@ -111,11 +112,9 @@ impl MemoryBudget {
         // A key gets at most half even if it has no peers, which bounds the memory that one key adds.
         let permit = self.quota.empty_permit_of(Claimant { has_peers: true, ..claimant });
         let usage = Usage { permit, unit_bytes: self.unit_bytes, bytes: 0, held_bytes: 0, offload: Offload::Never };
-        RequestMemory(Arc::new(SharedRequest {
-            claimant,
-            cpu_permits: self.cpu_permits.clone(),
-            usage: Mutex::new(usage),
-        }))
+
+        let request = SharedRequest { claimant, cpu_permits: self.cpu_permits.clone(), usage: Mutex::new(usage) };
+        RequestMemory(Arc::new(request))
     }
 }
 
@@ -133,7 +132,8 @@ impl RequestMemory {
             let is_inside_offloaded_poll = IS_OFFLOADED.try_with(|is_offloaded| *is_offloaded).unwrap_or(false);
             let mut permit = None;
             if self.take_offload() && !is_inside_offloaded_poll {
-                permit = Some(Box::pin(super::scope(self.0.claimant, self.0.cpu_permits.acquire())).await);
+                let acquire = Box::pin(super::scope(self.0.claimant, self.0.cpu_permits.acquire()));
+                permit = Some(acquire.await);
             }
 
             let is_offloaded = is_inside_offloaded_poll || permit.is_some();

@@ -89,22 +89,24 @@ impl KeyQueues {
     /// Creates queues that allow an account `contended_turns` under contention, and `alone_turns`
     /// otherwise. Both are at least 1.
     pub(super) fn new(alone_turns: usize, contended_turns: usize) -> Self {
-        let [alone_turns, contended_turns] =
-            [alone_turns, contended_turns].map(|turns| turns.clamp(1, MAX_TURNS) as u32);
-        Self { alone_turns, contended_turns, queues: Mutex::default() }
+        let clamp = |turns: usize| turns.clamp(1, MAX_TURNS) as u32;
+        Self { alone_turns: clamp(alone_turns), contended_turns: clamp(contended_turns), queues: Mutex::default() }
     }
 
     /// Waits for a turn. Cancel safe.
     pub(super) async fn enter(&self, account: Account, is_contended: bool) -> KeyTurn {
         let queue = self.queue(account);
         let weight = if is_contended { self.alone_turns } else { self.contended_turns };
+
         let permit = match queue.permits.clone().try_acquire_many_owned(weight) {
             Ok(permit) => permit,
             Err(_) => {
-                let _waiter = queue.add_waiter((self.alone_turns * self.contended_turns / weight) as usize);
+                let turns = self.alone_turns * self.contended_turns / weight;
+                let _waiter = queue.add_waiter(turns as usize);
                 queue.permits.clone().acquire_many_owned(weight).await.expect("the semaphore is never closed")
             }
         };
+
         KeyTurn { _permit: permit, _queue: queue }
     }
 
@@ -122,9 +124,11 @@ impl KeyQueues {
         if let Some(queue) = queues.get(&account) {
             return queue.clone();
         }
+
         if queues.len() >= MIN_QUEUES_TO_PRUNE {
             queues.retain(|_, queue| Arc::strong_count(queue) > 1);
         }
+
         let permits = Arc::new(Semaphore::new((self.alone_turns * self.contended_turns) as usize));
         let queue = Arc::new(KeyQueue { permits, backlog: Mutex::default() });
         queues.insert(account, queue.clone());
@@ -140,6 +144,7 @@ impl KeyQueue {
     fn add_waiter(&self, turns: usize) -> Waiter<'_> {
         let mut backlog = self.backlog();
         let backlog = backlog.get_or_insert_with(|| Backlog { waiting: 0, turns, since: Instant::now() });
+
         backlog.waiting += 1;
         backlog.turns = turns;
         Waiter(self)

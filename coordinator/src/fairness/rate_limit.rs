@@ -28,11 +28,14 @@ impl RateLimiters {
     pub fn check(&self, catalog: &Catalog, id: KeyId) -> Result<(), RateLimit> {
         let key = catalog.keys.get(&id).filter(|key| !key.is_cluster_admin());
         let Some(limit) = key.and_then(|key| key.rate_limit.or(self.default_limit)) else { return Ok(()) };
+
         let mut buckets = self.buckets.lock();
         if buckets.len() > catalog.keys.len() {
             buckets.retain(|id, _| catalog.keys.contains_key(id));
         }
+
         let quota = Quota::per_second(limit.requests_per_second).allow_burst(limit.effective_burst());
-        buckets.entry(id).or_insert_with(|| RateLimiter::direct(quota)).check().map_err(|_| limit)
+        let bucket = buckets.entry(id).or_insert_with(|| RateLimiter::direct(quota));
+        bucket.check().map_err(|_| limit)
     }
 }

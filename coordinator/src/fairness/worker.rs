@@ -73,9 +73,11 @@ impl WorkerShares {
         if account.key.is_none() {
             return Ok(None);
         }
+
         let now = Instant::now();
         let now_ms = now.saturating_duration_since(self.created_at).as_millis() as u64;
         let is_contended = self.activity.lock().record(account, now_ms);
+
         let turns = match kind {
             TurnKind::Statement => &self.statement_turns,
             TurnKind::AgentCall => &self.agent_turns,
@@ -83,6 +85,7 @@ impl WorkerShares {
         if turns.backlog(account).is_some_and(|backlog| backlog.waiting >= self.max_waiters) {
             return Err(TurnError::QueueFull);
         }
+
         let reserve = deadline.saturating_duration_since(now) / TIME_RESERVE_DIVISOR;
         let turn = timeout_at(deadline - reserve, turns.enter(account, is_contended)).await;
         turn.map(Some).map_err(|_| TurnError::TimedOut)
