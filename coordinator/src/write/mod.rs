@@ -1,13 +1,30 @@
 //! The write path: batches, single entries, updates, deletes and imports.
 //!
-//! Each shard's part of a write is one transaction on its primary. Shards are written concurrently,
-//! and there is no atomicity across them. This module holds the step that all writes share:
-//! retrying across shard moves and failovers. `parts` routes a write to its shards, and routes it
-//! again after resharding. `combine` lets small writes that wait for a connection share a transaction.
+//! A write has one *part* per shard, and each part is one transaction on the shard's primary. There
+//! is no atomicity across shards. The coordinator keeps no log of its writes and resumes none after
+//! a crash: the client retries.
 //!
-//! A *cutover* is the end of a move, during which the shard rejects writes (it is *fenced*). A
-//! *reference* collection has a full copy on every group. Its writes are serialized by the *writer
-//! lock*, a PostgreSQL advisory lock.
+//! 1. **Prepare** (`batch`, `single`, `update`, `delete`, `import`). Authorize and validate the
+//!    request, and embed its text. A crash leaves nothing behind.
+//! 2. **Route** (`parts`). Divide the write into parts. A part is rejected before it is sent if its
+//!    group lacks a quorum (`quorum_check`) or, unless it deletes, disk space (`capacity`).
+//! 3. **Commit** (`write_with_retry`). Send the parts, usually concurrently. Small writes may share a
+//!    transaction (`combine`). A part is retried across shard moves and failovers, and routed again
+//!    after resharding.
+//!    - If the coordinator crashes, any subset of the parts may have committed. PostgreSQL rolls
+//!      back the other transactions.
+//!    - If a primary crashes before it responds, the part's outcome is *unknown*: a failover may keep
+//!      or discard the commit. The coordinator resends such a part only if it is idempotent.
+//! 4. **Respond.** Add each commit's LSN to the session token. A crash loses only the response.
+//!
+//! With an idempotency key, a part stores its outcome in its own transaction. A retry replays the
+//! stored outcomes and executes only the other parts. Without a key, a retry executes every part
+//! again. An import runs these steps for each batch, so a crash leaves some of its batches committed.
+//!
+//! A *reference* collection has a full copy on every group. Its writes take the *writer lock* before
+//! step 2, and are propagated to the other copies before the response. See `reference`.
+//!
+//! A *cutover* is the end of a move, during which the shard rejects writes (it is *fenced*).
 
 mod backpressure;
 mod batch;

@@ -1,10 +1,24 @@
-//! Writes to reference collections, of which every group has a full copy.
+//! Writes to reference collections, of which every group has a full copy. The oldest group's copy is
+//! *authoritative* and serves reads. The others are *secondary*.
 //!
-//! Under the collection's writer lock (an advisory lock on the authoritative copy's server), a
-//! write goes to the authoritative copy, which serves reads, and is then propagated to the
-//! secondary copies. A copy that misses it is marked stale in the catalog, and the leader repairs
-//! it (`repair`). The protocol is described in
-//! `coordinator/core/src/catalog/apply/reference_copies.rs`.
+//! 1. **Lock.** Take the collection's writer lock, an advisory lock on the authoritative copy's
+//!    server. After a crash at any step, PostgreSQL releases the lock when the connection closes or
+//!    times out.
+//! 2. **Write** the authoritative copy, like any shard. From this commit on, a crash leaves the write
+//!    visible to reads but unacknowledged.
+//! 3. **Propagate.** Read the affected rows back, and overwrite them in each secondary copy. A crash
+//!    leaves some copies without some of the rows.
+//! 4. **Mark** each copy that missed the write as *stale* in the catalog, so that the leader repairs
+//!    it (`repair`). If marking fails, the request fails although the write has committed.
+//! 5. **Unlock**, and respond. An acknowledged write has reached every copy that the coordinator
+//!    knew of, or that copy is marked stale.
+//!
+//! Copies can differ without a stale mark if a crash or a cancellation interrupts steps 2 to 4, or if
+//! the outcome of step 2 is unknown. The client's retry propagates the rows again. Without a retry,
+//! the difference stays invisible to reads, and is found by comparing checksums before another copy
+//! becomes authoritative ([`Writer::diverged_copies_on_removal`]).
+//!
+//! The catalog's side of the protocol is in `coordinator/core/src/catalog/apply/reference_copies.rs`.
 
 mod repair;
 
