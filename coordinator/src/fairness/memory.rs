@@ -206,7 +206,7 @@ impl Usage {
     }
 
     fn resize(&mut self, bytes: usize) {
-        debug_assert!(bytes >= self.held_bytes);
+        debug_assert!(bytes >= self.held_bytes, "the total includes the memory that is held until the response");
         self.bytes = bytes;
         self.permit.resize(bytes.div_ceil(self.unit_bytes));
     }
@@ -270,7 +270,7 @@ impl Reservation {
 
     /// Takes over another reservation of the same request.
     pub fn absorb(&mut self, mut other: Self) {
-        debug_assert_eq!(self.request.is_some(), other.request.is_some());
+        debug_assert_eq!(self.request.is_some(), other.request.is_some(), "both reservations belong to one request");
         self.bytes += std::mem::take(&mut other.bytes);
     }
 

@@ -196,6 +196,8 @@ fn collect_results(
     rows: &[WriteRow],
     needs_vector: bool,
 ) -> (Vec<WriteResult>, Vec<RequestError>) {
+    debug_assert_eq!(parts.iter().map(|part| part.units.len()).sum::<usize>(), ids.len(), "each entry is in one part");
+
     let mut results: Vec<Option<WriteResult>> = vec![None; ids.len()];
     let mut errors = Vec::new();
 

@@ -99,6 +99,10 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
 
         self.memory.resize(self.memory.bytes() - memory_bytes);
         self.in_flight_ids.retain(|id| !ids.0.contains(id));
+        debug_assert!(
+            !self.in_flight.is_empty() || (self.in_flight_ids.is_empty() && self.memory.bytes() == 0),
+            "only batches in flight hold IDs and memory"
+        );
 
         let (rows, rest) = result?;
         self.state.written += rows;

@@ -163,6 +163,12 @@ impl OpenBatches {
     fn take(&mut self, shard: ShardId) -> Option<ImportBatch> {
         let batch = self.by_shard.remove(&shard)?;
         self.memory_bytes -= batch.memory.bytes();
+
+        debug_assert_eq!(
+            self.memory_bytes,
+            self.by_shard.values().map(|open| open.memory.bytes()).sum::<usize>(),
+            "the total is that of the open batches"
+        );
         Some(batch)
     }
 
@@ -337,6 +343,7 @@ impl Writer {
                 self.submit_batch(scope, session, batch, pipeline).await?;
             }
 
+            debug_assert!(pipeline.in_flight_bytes() > 0, "the wait ends only if a batch is in flight");
             pipeline.wait_for_commit().await?;
         }
     }
@@ -375,6 +382,8 @@ impl Writer {
         ids: Vec<EntryId>,
         mut rows: Vec<WriteRow>,
     ) -> Result<CommitOutcome, RequestError> {
+        debug_assert_eq!(ids.len(), rows.len(), "each row has an ID");
+
         let omits_vectors = rows.iter().any(|row| row.vector.is_none());
         let slots = rows.iter_mut().map(|row| VectorSlot { value: row.value.as_deref(), vector: &mut row.vector });
         let slots = slots.collect();

@@ -168,6 +168,8 @@ impl<'a> PartRouter<'a> {
 
     /// Groups `units` by shard.
     fn route(&self, units: &[Unit]) -> Result<Vec<Part>, RequestError> {
+        debug_assert!(units.is_sorted_by(|a, b| a < b), "units are ascending, and none is routed twice");
+
         match self.items {
             WriteItems::Entries(ids) => self.route_entries(ids, units),
             WriteItems::Namespace(namespace) => self.route_buckets(namespace, units),

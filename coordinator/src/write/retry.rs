@@ -15,7 +15,13 @@ impl Writer {
         attempts: u32,
     ) -> RetryAction {
         let failover_may_help = self.failover.failover_may_help(target, error);
-        retry::decide(FailedWrite { kind, failure: classify(error), attempts, failover_may_help })
+        let action = retry::decide(FailedWrite { kind, failure: classify(error), attempts, failover_may_help });
+
+        debug_assert!(
+            action == RetryAction::Fail || kind == WriteKind::Idempotent || !error.outcome_unknown(),
+            "a write that may have committed is resent only if it is idempotent"
+        );
+        action
     }
 
     /// Returns true if a write had no effect because resharding has replaced its shard. Retrying at

@@ -254,6 +254,7 @@ impl Writer {
         let copies = self.begin_reference_write(scope, options.deadline).await?;
 
         let mut parts = self.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
+        debug_assert!(parts.len() <= 1, "an entry is written by at most one part");
         let outcome = parts.pop().expect("a write of one entry has one part").values?.pop();
 
         if let Some(copies) = copies {

@@ -364,6 +364,8 @@ pub(crate) async fn run_transaction(
     transaction: &TransactionSpec,
     statements: &[BoundStatement<'_>],
 ) -> Result<WriteOutput<Vec<Vec<Row>>>, Error> {
+    debug_assert!(statements.len() <= 30, "`join_all` sends only a short pipeline in order");
+
     let prepared = prepare(session, statements).await?;
 
     let begin = transaction.opening_sql(session);

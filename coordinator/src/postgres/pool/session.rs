@@ -222,6 +222,8 @@ impl WorkerSession {
 
     /// Replaces the default `lock_timeout` until the end of the current request.
     pub(super) async fn override_lock_timeout(&self, timeout_ms: u64) -> Result<(), Error> {
+        debug_assert!(timeout_ms > 0, "a `lock_timeout` of 0 would disable the timeout");
+
         self.lock_timeout_ms.store(timeout_ms, Ordering::Relaxed);
         if self.is_pooled() {
             return Ok(());
@@ -382,6 +384,8 @@ impl WorkerSession {
     /// Returns the SQL that opens a transaction with the default settings. `begin` must start with a
     /// `begin` command. The caller must send the result, because it is recorded as applied.
     pub(crate) fn opening_sql<'a>(&self, begin: &'a str) -> Cow<'a, str> {
+        debug_assert!(begin.starts_with("begin"), "the default settings are inserted after a `begin` command");
+
         let follows_read = self.take_active_settings();
         match &self.pooler {
             Some(pooler) => {

@@ -4,6 +4,7 @@ use super::ShardTable;
 use super::idempotency::{IdempotentPart, begin_with_new_records, commit_with_new_records};
 use super::write::{RowOutcome, RowWrite, WritePlan};
 use crate::postgres::pool::{Checkout, ShardError, WorkerPool, WorkerSession, WriteOutput, pipeline};
+use std::collections::HashSet;
 use tokio::time::Instant;
 use tokio_postgres::Error;
 
@@ -21,7 +22,8 @@ pub(crate) async fn write(
     requests: &[RowWrite<'_>],
     deadline: Instant,
 ) -> Result<WriteOutput<CombinedOutcomes>, ShardError> {
-    debug_assert!(requests.iter().all(|request| request.rule == requests[0].rule));
+    debug_assert!(requests.iter().all(|request| request.rule == requests[0].rule), "one statement has one rule");
+    debug_assert!(are_disjoint(requests), "one statement cannot change an entry or an idempotency record twice");
 
     let write = async |session: &WorkerSession| {
         if requests.iter().all(|request| request.idempotency.is_none()) {
@@ -91,6 +93,15 @@ fn split_outcomes(outcomes: Vec<RowOutcome>, requests: &[RowWrite<'_>], used_key
     };
 
     requests.iter().map(own_outcomes).collect()
+}
+
+/// Returns true if no entry ID and no idempotency key occurs twice.
+fn are_disjoint(requests: &[RowWrite<'_>]) -> bool {
+    let mut ids = HashSet::new();
+    let mut keys = HashSet::new();
+
+    requests.iter().flat_map(|request| &request.rows).all(|row| ids.insert((&row.namespace, &row.key)))
+        && requests.iter().filter_map(|request| request.idempotency).all(|part| keys.insert(&part.request.key))
 }
 
 fn has_used_key(request: &RowWrite<'_>, used_keys: &[String]) -> bool {

@@ -117,6 +117,7 @@ async fn merge_staged_rows(
 ) -> Result<(), Error> {
     let ttl = table.settings.ttl_seconds.map(f64::from);
     let is_restore = rows.iter().any(|row| row.restored.is_some());
+    debug_assert!(rows.iter().all(|row| row.restored.is_some() == is_restore), "a batch restores all rows or none");
 
     let mut params: Vec<&(dyn ToSql + Sync)> = vec![&batch_id];
     let merge = if is_restore {

@@ -242,6 +242,8 @@ async fn commit_with_record<T: UnitOutcome>(
 
 /// Returns the record of the units that a retry must not execute again.
 fn final_record<T: UnitOutcome>(units: &[Unit], values: &[T]) -> Json<OutcomeRecord<T>> {
+    debug_assert!(values.len() == units.len() || values.len() == 1, "a part has one value per unit, or one count");
+
     let is_final = |index: &usize| values.get(*index).is_none_or(T::is_final);
     let final_units: Vec<Unit> = (0..units.len()).filter(is_final).map(|index| units[index]).collect();
     let final_values = values.iter().filter(|value| value.is_final()).cloned().collect();

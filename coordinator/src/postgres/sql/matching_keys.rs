@@ -42,6 +42,8 @@ pub(super) async fn lock(
     mut after: Option<String>,
     limit: u32,
 ) -> Result<ReservedRows<String>, Error> {
+    debug_assert!(selection.buckets.is_sorted(), "a binary search needs sorted buckets");
+
     let page_size = limit.max(MIN_PAGE_KEYS);
     let mut keys = ReservedRows { rows: Vec::new(), memory: Reservation::default() };
 

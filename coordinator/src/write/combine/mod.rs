@@ -24,7 +24,7 @@ use crate::postgres::sql::idempotency::IdempotentOutcome;
 use crate::postgres::sql::write::{RowOutcome, RowWrite};
 use crate::postgres::sql::{combined_write, write};
 use crate::routing::scope::ShardTarget;
-use atoll_proto::error_chain;
+use atoll_proto::{Distribution, error_chain};
 use futures::future::join_all;
 use queue::{CombinedWrite, QueueKey, Reply, WriteQueues};
 use std::pin::pin;
@@ -123,6 +123,15 @@ async fn run_transaction(target: ShardTarget, checkout: Box<Checkout>, writes: V
     let (pending, mut replies): (Vec<_>, Vec<_>) = writes.into_iter().map(|write| (write.pending, write.reply)).unzip();
     let requests: Vec<RowWrite<'_>> = pending.iter().map(|write| write.row_write()).collect();
     let deadline = pending.iter().map(|write| write.deadline).max().expect("a transaction has writes");
+
+    debug_assert!(
+        target.table.settings.distribution == Distribution::Hash,
+        "a write under the writer lock never runs in a separate task"
+    );
+    debug_assert!(
+        requests.iter().map(|request| request.rows.len()).sum::<usize>() <= pending::MAX_COMBINED_ROWS,
+        "a combined write is small enough for a cached plan"
+    );
 
     let all_cancelled = join_all(replies.iter_mut().map(oneshot::Sender::closed));
     let result = tokio::select! {

@@ -439,6 +439,8 @@ impl ReferenceWriteGuard<'_> {
     /// Marks the copies that missed the write as stale. If that fails, the client must retry the
     /// write.
     async fn mark_missed_stale(&mut self, cause: ShardError, deadline: Instant) -> Result<(), RequestError> {
+        debug_assert!(!self.missed.is_empty(), "a cause is recorded only together with a copy that missed the write");
+
         let total = self.secondaries.len() + self.missed.len();
         let (groups, failures) = std::mem::take(&mut self.missed).into_iter().unzip();
 

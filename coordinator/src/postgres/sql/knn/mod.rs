@@ -87,7 +87,8 @@ pub struct KnnQuery<'a> {
 #[derive(Debug)]
 pub struct KnnBatch<'a> {
     pub query: KnnQuery<'a>,
-    /// At most [`MAX_BATCH_TABLES`] tables of one collection.
+    /// At most [`MAX_BATCH_TABLES`] tables of one collection. An HNSW or VectorChord scan must be the
+    /// only read, because it needs its own `query.limit`.
     pub tables: Vec<TableRead<'a>>,
     /// The PostgreSQL run (until a restart) to which the cursors of [`KnnAccess::Candidates`]
     /// refer.
@@ -219,6 +220,8 @@ async fn run_pipeline<T: MemorySize, D: FnMut(Row) -> Result<T, ShardError>>(
     tracking: LsnTracking,
     decoder: impl Fn(usize) -> D,
 ) -> Result<ReadOutput<Vec<pipeline::DecodedRows<T>>>, tokio_postgres::Error> {
+    debug_assert!(statements.len() <= MAX_BATCH_TABLES + 1, "`join_all` sends only a short pipeline in order");
+
     let mut prepared = Vec::with_capacity(statements.len());
     for statement in statements {
         prepared.push(session.prepare_for_read(&statement.sql.text, &statement.settings).await?);

@@ -44,6 +44,12 @@ pub(super) struct PlannedStatement {
 /// serves it if every table is read by candidates. Other batches get one statement per table, which
 /// avoids preparing a text for each subset.
 pub(super) fn for_batch(batch: &KnnBatch<'_>, major_version: u32, deadline: Instant) -> Vec<PlannedStatement> {
+    let is_index_scan = |read: &TableRead<'_>| matches!(read.access, KnnAccess::Hnsw(_) | KnnAccess::Vchordrq(_));
+    debug_assert!(
+        batch.tables.len() == 1 || !batch.tables.iter().any(is_index_scan),
+        "an HNSW or VectorChord scan is alone in its batch"
+    );
+
     let custom_plan = ReadSettings::with_deadline(deadline);
     let is_union = batch.tables.iter().all(|read| read.candidates().is_some() && read.scope.is_range());
     let tables_per_statement = if is_union { batch.tables.len().max(1) } else { 1 };
