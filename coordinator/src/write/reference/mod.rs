@@ -15,8 +15,8 @@
 //!
 //! Copies can differ without a stale mark if a crash or a cancellation interrupts steps 2 to 4, or if
 //! the outcome of step 2 is unknown. The client's retry propagates the rows again. Without a retry,
-//! the difference stays invisible to reads, and is found by comparing checksums before another copy
-//! becomes authoritative ([`Writer::diverged_copies_on_removal`]).
+//! the difference stays invisible to reads. A checksum comparison finds it before the oldest group is
+//! removed, unless that group is lost ([`Writer::diverged_copies_on_removal`]).
 //!
 //! The catalog's side of the protocol is in `coordinator/core/src/catalog/apply/reference_copies.rs`.
 
