@@ -1,11 +1,12 @@
 //! The shard layout: the rows that each shard holds. Only a resharding job changes it.
 
 use super::Catalog;
-use atoll_proto::types::ring::ShardRing;
-use atoll_proto::types::shard_map::{ShardMap, ShardRange};
+use atoll_proto::types::ring::{RING_POINTS, ShardRing};
+use atoll_proto::types::shard_map::{KEY_BUCKETS, ShardMap, ShardRange};
 use atoll_proto::{CatalogVersion, Namespace, ShardId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The differences from the initial layout, in which each shard owns its own ring points.
@@ -69,4 +70,37 @@ impl Catalog {
 
         ShardMap::new(ring, self.placements.keys().map(|shard| (*shard, self.shard_range(*shard))))
     }
+
+    /// Returns true if every row belongs to exactly one placed shard.
+    pub(super) fn ranges_partition_rows(&self) -> bool {
+        let mut points_by_origin: BTreeMap<ShardId, Vec<Range<u32>>> = BTreeMap::new();
+        let mut buckets_by_namespace: BTreeMap<Namespace, Vec<Range<u32>>> = BTreeMap::new();
+        for shard in self.placements.keys() {
+            match self.shard_range(*shard) {
+                ShardRange::Ring { origin, points } => points_by_origin.entry(origin).or_default().push(points),
+                ShardRange::Namespace { namespace, buckets } => {
+                    buckets_by_namespace.entry(namespace).or_default().push(buckets);
+                }
+            }
+        }
+
+        let has_all_origins = points_by_origin.keys().copied().eq((0..self.initial_shard_count()).map(ShardId));
+        has_all_origins
+            && points_by_origin.into_values().all(|points| is_partition(points, RING_POINTS))
+            && buckets_by_namespace.into_values().all(|buckets| is_partition(buckets, KEY_BUCKETS))
+    }
+}
+
+/// Returns true if the ranges cover `0..end` without a gap or an overlap.
+fn is_partition(mut ranges: Vec<Range<u32>>, end: u32) -> bool {
+    ranges.sort_by_key(|range| range.start);
+
+    let mut covered = 0;
+    for range in ranges {
+        if range.start != covered {
+            return false;
+        }
+        covered = range.end;
+    }
+    covered == end
 }

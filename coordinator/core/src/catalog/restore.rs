@@ -291,6 +291,7 @@ impl Catalog {
             return;
         }
         let Some(pending) = self.restore.as_mut().and_then(|record| record.pending.take()) else { return };
+        debug_assert!(self.placements.is_empty(), "no shard is placed while a restore is pending");
 
         self.placements = pending.placements;
         self.layout = pending.layout;

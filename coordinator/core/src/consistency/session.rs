@@ -98,6 +98,11 @@ impl SessionToken {
                 Some(_) | None => {}
             }
             token.add(*group, *position, later.catalog);
+            debug_assert!(
+                token.position_of(*group).map(|merged| merged.generation)
+                    >= self.position_of(*group).map(|earlier| earlier.generation),
+                "a session never returns to an older generation"
+            );
         }
         token
     }

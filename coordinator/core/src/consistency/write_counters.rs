@@ -121,6 +121,7 @@ impl WriteCounters {
 
         for slot in &touched.0 {
             let counter = &mut self.counters[*slot as usize];
+            debug_assert!(counter.in_progress > 0, "each write ends once, after it has begun");
             counter.in_progress -= 1;
             counter.idle_from_ms = counter.idle_from_ms.max(resolved_ms);
         }

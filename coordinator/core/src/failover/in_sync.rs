@@ -84,6 +84,7 @@ pub(super) fn next_in_sync_change(
     }
 
     // Step 2 of a removal, or the only step of a join: change the in-sync set.
+    debug_assert!(state.synchronous_set.is_subset(&desired), "no replica leaves while PostgreSQL counts it");
     let quorum_caught_up = desired.intersection(&caught_up).count() >= state.write_quorum as usize;
     quorum_caught_up.then_some(ReplicationChange::SetInSync { in_sync: desired, caught_up })
 }

@@ -108,6 +108,7 @@ pub fn plan_switchover(
             eligible.min_by_key(|(replica, bytes)| (*bytes, *replica)).ok_or(ManualRejection::NoEligibleStandby)?
         }
     };
+    debug_assert!(state.in_sync_standbys().any(|standby| standby == replica), "the target is an in-sync standby");
 
     match bytes {
         0..=MAX_SWITCHOVER_LAG_BYTES => Ok(ReplicationChange::HandOver { to: replica }),

@@ -128,6 +128,7 @@ fn fence_change(
     // chosen again. Prefer a standby, which lets the standbys decide without it.
     let is_running = matches!(reason, SuspicionReason::Unreachable | SuspicionReason::Stalled);
     let preferred = if is_running { isolated_primary::most_advanced_follower(state, observed) } else { None };
+    debug_assert_ne!(preferred, Some(state.primary), "a suspected primary is never preferred");
 
     // Fencing without a quorum would stop a primary that may be healthy, and could not replace
     // it. The primary counts towards the quorum unless the standbys have to decide without it.
@@ -344,6 +345,7 @@ fn has_complete_wal(state: &ReplicationState, observed: &GroupObservations, to: 
 /// Promotes a candidate once a fencing quorum exists, unless a better one is about to report.
 fn fencing_step(state: &ReplicationState, observed: &GroupObservations, preferred: Option<ReplicaId>) -> FailoverStep {
     let Some(candidate) = choose_candidate(state, observed, preferred) else { return FailoverStep::Wait };
+    debug_assert!(state.in_sync.contains(&candidate), "only an in-sync replica is promoted");
 
     let should_wait = match preferred {
         // More reports may change the result in favor of the preferred candidate. The old primary,

@@ -169,6 +169,13 @@ pub fn apply_change(
         ) => return None,
     }
 
+    debug_assert!(next.generation >= state.generation, "the generation never decreases");
+    debug_assert!(
+        next.primary == state.primary || state.phase == GroupPhase::Promoting { candidate: next.primary },
+        "only the candidate becomes the primary"
+    );
+    debug_assert!(!adds_second_candidate(state, &next), "each generation has at most one candidate");
+    debug_assert!(!has_consistent_sets(state) || has_consistent_sets(&next), "the replica sets stay consistent");
     Some(next)
 }
 
@@ -232,6 +239,24 @@ fn is_valid_in_sync_set(
     let quorum_caught_up = in_sync.intersection(caught_up).count() >= state.write_quorum as usize;
 
     is_well_formed && covers_synchronous_set && (only_grows || quorum_caught_up)
+}
+
+/// Returns true if `next` has a candidate in a generation that had already left `Fencing`.
+fn adds_second_candidate(state: &ReplicationState, next: &ReplicationState) -> bool {
+    let had_chosen = next.generation == state.generation && !matches!(state.phase, GroupPhase::Fencing { .. });
+    had_chosen && matches!(next.phase, GroupPhase::Promoting { .. })
+}
+
+/// Returns true if PostgreSQL counts only in-sync replicas, and counts every replica that is or may
+/// become the primary of this generation.
+fn has_consistent_sets(state: &ReplicationState) -> bool {
+    let counts_primary = match state.phase {
+        GroupPhase::Steady | GroupPhase::HandingOver { .. } => state.synchronous_set.contains(&state.primary),
+        GroupPhase::Fencing { .. } => state.synchronous_set == state.in_sync,
+        GroupPhase::Promoting { candidate } => state.synchronous_set.contains(&candidate),
+    };
+
+    counts_primary && state.synchronous_set.is_subset(&state.in_sync)
 }
 
 #[cfg(test)]

@@ -48,6 +48,7 @@ impl<T> ConnectionTable<T> {
 
         let id = self.clock;
         self.insert(id, Connection { owner: None, requests: 0, changed_at: id, handle });
+        debug_assert!(self.connections.len() <= self.capacity.max(1), "a full table evicts before it grows");
         (id, evicted)
     }
 
@@ -90,7 +91,8 @@ impl<T> ConnectionTable<T> {
         let connection = self.connections.remove(&id)?;
 
         if let Some(ranks) = self.by_owner.get_mut(&connection.owner) {
-            ranks.remove(&connection.rank(id));
+            let was_ranked = ranks.remove(&connection.rank(id));
+            debug_assert!(was_ranked, "a connection's rank changes only through `update`");
             if ranks.is_empty() {
                 self.by_owner.remove(&connection.owner);
             }

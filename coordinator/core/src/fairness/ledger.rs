@@ -56,12 +56,14 @@ impl ShareLedger {
     /// Returns units that `account` has taken.
     pub fn release(&mut self, account: Account, units: usize) {
         let Some(held) = self.held.get_mut(&account) else { return };
+        debug_assert!(units <= *held, "an account releases only units that it has taken");
 
         *held -= units;
         self.used -= units;
         if *held == 0 {
             self.held.remove(&account);
         }
+        debug_assert_eq!(self.used == 0, self.held.is_empty(), "`used` is the sum of `held`");
     }
 
     /// Returns the claimant's share while no other account holds anything.

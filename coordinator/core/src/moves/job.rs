@@ -107,6 +107,8 @@ impl MoveJob {
         version: CatalogVersion,
         max_write_pause_ms: u32,
     ) -> Self {
+        debug_assert!(!sources.is_empty() && !targets.is_empty(), "a job has a source and a target");
+
         Self {
             token,
             kind: MoveKind::Move,
@@ -229,6 +231,8 @@ impl MoveJob {
             _ => return None,
         }
 
+        debug_assert!(!self.phase.is_terminal(), "a job that has ended has no next phase");
+        debug_assert!(!self.phase.has_switched() || to.has_switched(), "a job only rolls forward after its switch");
         Some(next)
     }
 

@@ -393,6 +393,8 @@ fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
 
 /// Returns the next cleanup action after the switch, or `None` if no item is left.
 fn cleanup_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
+    debug_assert!(job.phase.has_switched(), "a retired schema is dropped only after the switch");
+
     let on_target = [(CleanupItem::Subscription, MoveOperation::DropSubscription)];
     let mut on_source = vec![(CleanupItem::Publication, MoveOperation::DropPublication)];
     if !job.cleanups.contains(&CleanupItem::Subscription) {
@@ -428,6 +430,8 @@ fn cancelling_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
 /// Returns the next rollback action, or `None` if no item is left. The source's schema is renamed
 /// back first, because writes are blocked until then.
 fn rollback_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
+    debug_assert!(!job.phase.has_switched(), "a copy that has become the shard is never dropped");
+
     let undo = job.may_be_retired().then(|| clean_up(progress, CleanupItem::RetiredSchema, MoveOperation::UndoRetire));
 
     // If a source of a resharding job stays down, every second attempt lets the other groups clean

@@ -139,7 +139,9 @@ impl BalanceState {
     /// Removes a group from the candidates, and its load and capacity from the mean.
     pub(super) fn exclude(&mut self, group: GroupId) {
         let utilization = self.groups[&group].utilization;
-        self.remove_candidate(group, utilization);
+        let was_candidate = self.remove_candidate(group, utilization);
+        debug_assert!(was_candidate, "the totals include only candidates");
+
         self.total_load -= u128::from(utilization.load);
         self.total_capacity -= u128::from(utilization.capacity);
     }
@@ -255,6 +257,10 @@ impl BalanceState {
     /// Applies a move to the simulated state.
     pub(super) fn apply(&mut self, step: &PlanStep) {
         let PlanStep { shard, load, counted, from, to, reason: _ } = *step;
+        debug_assert_ne!(from, to, "a move changes the shard's group");
+        debug_assert!(self.groups[&from].movable.contains(&(load, shard)), "only a movable shard leaves its group");
+        debug_assert!(!self.groups[&to].draining, "a draining group receives no shard");
+
         if let Some((_, group)) = self.spread_shards.get_mut(&shard) {
             *group = to;
         }

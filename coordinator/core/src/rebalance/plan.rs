@@ -123,6 +123,7 @@ fn balance_groups(balance: &mut BalanceState, policy: BalancePolicy, steps: &mut
 
         while let Some(step) = next_step(balance, policy).filter(|_| steps.len() < max_steps) {
             let step = balance.keep_siblings_apart(step);
+            debug_assert!(balance.improves(&step), "each move improves the balance, so balancing terminates");
             balance.apply(&step);
             steps.push(step);
         }

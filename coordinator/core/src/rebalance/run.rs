@@ -193,6 +193,8 @@ impl RebalanceRun {
     /// Records how a move ended, and pauses the run after too many failures. Does nothing if the
     /// move is not in progress in this run.
     pub fn record_move_end(&mut self, id: MoveId, status: RunMoveStatus) {
+        debug_assert!(!matches!(status, RunMoveStatus::Waiting | RunMoveStatus::InProgress(_)), "the status is final");
+
         let Some(entry) = self.moves.iter_mut().find(|entry| entry.status == RunMoveStatus::InProgress(id)) else {
             return;
         };

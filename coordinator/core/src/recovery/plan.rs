@@ -96,6 +96,7 @@ pub fn plan_recovery(
         catalog.version = catalog.version.max(position.version);
         catalog.history.supersede(*position);
     }
+    debug_assert!(copies.values().all(|copy| copy.version <= catalog.version), "no copy has a higher version");
 
     let is_complete = |(id, job): &(&MoveId, &MoveJob)| has_taken_over(&catalog, **id, job, responses);
     let taken_over = catalog.moves.iter().filter(is_complete).map(|(id, _)| *id).collect();

@@ -403,6 +403,7 @@ fn parse_catalog(json: &str) -> Result<Catalog, String> {
 }
 
 fn build_plan(target: String, resolution: Resolution, recoveries: &[FinishedRecovery<'_>]) -> RestorePlan {
+    let required_count = resolution.repairs.len();
     let groups = resolution.repairs.into_iter().filter_map(|(id, repairs)| {
         let recovery = recoveries.iter().find(|recovery| recovery.assignment.job.stanza.group == id)?;
         Some(RestoredGroup {
@@ -415,7 +416,10 @@ fn build_plan(target: String, resolution: Resolution, recoveries: &[FinishedReco
         })
     });
 
-    RestorePlan { target, groups: groups.collect(), catalog: resolution.catalog }
+    let groups: Vec<RestoredGroup> = groups.collect();
+    debug_assert_eq!(groups.len(), required_count, "every group with data has a finished recovery");
+
+    RestorePlan { target, groups, catalog: resolution.catalog }
 }
 
 /// Returns an error that names the newest time which the archives of all needed groups reach.

@@ -119,6 +119,8 @@ impl RoutingTable {
         };
 
         let shards = shard_routes(&catalog);
+        debug_assert!(shards.is_sorted_by_key(|route| route.shard), "routes are looked up by binary search");
+
         let collections = catalog
             .collections
             .values()

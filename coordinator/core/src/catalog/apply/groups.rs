@@ -48,6 +48,7 @@ impl Catalog {
         let workers = group.members.iter().filter_map(|member| self.workers.remove(member)).map(tombstone_of).collect();
         let removed = RemovedGroup { name: group.name, workers, removed_at: CatalogVersion(version) };
         self.removed_groups.insert(id, removed);
+        debug_assert!(self.workers.values().all(|worker| worker.group != id), "no worker outlives its group");
 
         self.remove_group_copies(version, id);
         self.wal_histories.remove(&id);

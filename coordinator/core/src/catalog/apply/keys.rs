@@ -108,6 +108,7 @@ impl Catalog {
         }
 
         self.keys.insert(id, key);
+        debug_assert!(self.keys.values().any(ApiKey::is_permanent_admin), "some admin key never expires");
         CommandOutcome::Done
     }
 

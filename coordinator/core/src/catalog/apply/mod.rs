@@ -48,6 +48,7 @@ impl Catalog {
         let timeline = entry.timeline.filter(|_| !entry.command.concerns_only_coordinators());
 
         let outcome = self.apply(index, entry.command);
+        debug_assert!(self.version >= previous_version, "the catalog version never decreases");
 
         if let Some(timeline) = timeline
             && self.version != previous_version
@@ -354,6 +355,10 @@ impl Catalog {
         for (shard, group) in initial_placement(cluster.shard_count, &capacities) {
             self.placements.insert(shard, Placement { group, generation: Generation(1) });
         }
+        debug_assert!(
+            self.placements.is_empty() || self.ranges_partition_rows(),
+            "the initial shards partition all rows"
+        );
     }
 
     fn put_collection(&mut self, version: u64, name: CollectionName, settings: CollectionSettings) -> CommandOutcome {
@@ -469,6 +474,7 @@ impl Catalog {
 
         match collection.state {
             CollectionState::Dropping => {
+                debug_assert!(self.check_not_aliased(id).is_none(), "no alias points to a dropped collection");
                 self.collections.remove(&id);
             }
             CollectionState::Creating | CollectionState::Active => {

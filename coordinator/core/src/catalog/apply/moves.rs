@@ -84,6 +84,11 @@ impl Catalog {
     }
 
     pub(super) fn insert_move(&mut self, id: MoveId, job: MoveJob) -> CommandOutcome {
+        debug_assert!(
+            job.sources.iter().all(|source| source.generation < job.target_generation),
+            "a shard's generation increases with each change of owner"
+        );
+
         self.moves.insert(id, job);
         self.prune_finished_moves();
         CommandOutcome::MoveStarted { id }
@@ -108,6 +113,7 @@ impl Catalog {
 
         if to == MovePhase::Switching {
             self.switch_placements(&next);
+            debug_assert!(self.ranges_partition_rows(), "the shards partition all rows after a switch");
         }
 
         self.record_move_in_run(id, &next);

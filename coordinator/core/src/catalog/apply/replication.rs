@@ -63,7 +63,9 @@ impl Catalog {
 
     /// Adds a worker to a group. The leader adds it to the in-sync set later, once it has the data.
     pub(super) fn join_group(&mut self, version: u64, group: GroupId, worker: WorkerId) {
+        let replicas = self.replicas() as usize;
         let Some(group) = self.groups.get_mut(&group) else { return };
+        debug_assert!(group.members.len() < replicas, "a full group admits no worker");
         group.members.push(worker);
 
         if let Some(replication) = &mut group.replication {
@@ -123,6 +125,7 @@ impl Catalog {
         // Until a new primary is activated, requests still go to the old one under its generation.
         let was_activated = next.phase == GroupPhase::Steady && group.generation != next.generation;
         if was_activated {
+            debug_assert!(next.generation > group.generation, "a new primary has a higher generation");
             group.generation = next.generation;
         }
         group.replication = Some(next);

@@ -51,6 +51,7 @@ impl Catalog {
             };
 
             let shard = ShardId(self.initial_shard_count() + self.layout.allocated_ids);
+            debug_assert!(!self.placements.contains_key(&shard), "shard IDs are never reused");
             self.layout.allocated_ids += 1;
             targets.push(MoveTarget { shard, group, range });
         }

@@ -16,6 +16,7 @@ pub fn rank_replicas(costs: &[u64], random: u64) -> Vec<usize> {
     let shift = 1 + random / count % (count - 1);
     let other = ((pick + shift) % count) as usize;
     let pick = pick as usize;
+    debug_assert_ne!(pick, other, "the two choices differ");
     let first = if costs[other] < costs[pick] { other } else { pick };
 
     order.retain(|replica| *replica != first);
