@@ -82,7 +82,8 @@ impl ClientBuilder {
     pub fn build(self) -> Result<Client, BuildError> {
         let urls = self.urls.iter().map(|url| BaseUrl::parse(url)).collect::<Result<Vec<_>, _>>()?;
         // Loading the system's CA certificates is slow, so plain HTTP skips it.
-        let tls = urls.iter().any(|url| url.is_https).then(|| self.tls_config()).transpose()?;
+        let needs_tls = urls.iter().any(|url| url.is_https);
+        let tls = if needs_tls { Some(self.tls_config()?) } else { None };
 
         let mut headers = HeaderMap::new();
         if let Some(key) = &self.api_key {
@@ -101,6 +102,7 @@ impl ClientBuilder {
         tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
         tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
         tcp.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
+
         Ok(Client::from_settings(ClientSettings {
             urls: urls.into_iter().map(|url| url.text).collect(),
             headers,
@@ -111,9 +113,12 @@ impl ClientBuilder {
 
     fn tls_config(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let roots = self.ca_file.clone().map_or(TrustRoots::System, TrustRoots::File).read("ca_file")?;
-        let certificate =
-            self.certificate.as_ref().map(|files| TlsIdentity::read("tls", &files.cert_file, &files.key_file));
-        Ok(Arc::new(atoll_common::client_config(roots, certificate.transpose()?.as_ref())))
+        let identity = match &self.certificate {
+            Some(files) => Some(TlsIdentity::read("tls", &files.cert_file, &files.key_file)?),
+            None => None,
+        };
+
+        Ok(Arc::new(atoll_common::client_config(roots, identity.as_ref())))
     }
 }
 
@@ -127,14 +132,17 @@ impl BaseUrl {
     fn parse(url: &str) -> Result<Self, BuildError> {
         let invalid = |reason| BuildError::InvalidUrl { url: url.to_owned(), reason };
         let uri: Uri = url.parse().map_err(|_| invalid("expected a URL such as http://127.0.0.1:7700"))?;
+
         let is_https = match uri.scheme_str() {
             Some("http") => false,
             Some("https") => true,
             Some(_) | None => return Err(invalid("the URL must begin with http:// or https://")),
         };
+
         if !uri.path().trim_end_matches('/').is_empty() || uri.query().is_some() {
             return Err(invalid("the URL must not have a path or query"));
         }
+
         Ok(Self { text: url.trim_end_matches('/').into(), is_https })
     }
 }

@@ -120,17 +120,20 @@ impl Client {
         let ClientInner { settings: ClientSettings { urls, .. }, pool, current_url } = &*self.0;
         let first = current_url.load(Ordering::Relaxed);
         let mut index = first;
+
         loop {
             let url = &urls[index];
             let replay = body.try_clone();
             let request = http::Request::builder().method(method).uri(format!("{url}{path}")).body(body.boxed());
             let mut request = request.map_err(|error| Error::InvalidRequest(error.into()))?;
             *request.headers_mut() = headers.clone();
+
             let error = match pool.request(request).await {
                 Ok(response) => return Ok(StreamingResponse::new(Arc::clone(url), response)),
                 Err(error) if error.is_connect() => error,
                 Err(error) => return Err(Error::connection_lost(url, error)),
             };
+
             index = (index + 1) % urls.len();
             current_url.store(index, Ordering::Relaxed);
             match replay {

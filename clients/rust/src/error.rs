@@ -148,6 +148,7 @@ impl ApiError {
         if error.code.is_empty() {
             return Err(serde::de::Error::missing_field("code"));
         }
+
         Ok(Self { document: document.to_owned(), ..error })
     }
 

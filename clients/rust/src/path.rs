@@ -33,10 +33,13 @@ pub fn entry(collection_name: &CollectionName, in_namespace: &Namespace, key: &E
 
 /// Returns a query string with its question mark, or an empty string if no parameter has a value.
 pub fn query(parameters: &[(&str, Option<String>)]) -> String {
-    let pairs: Vec<String> = parameters
-        .iter()
-        .filter_map(|(name, value)| value.as_ref().map(|value| format!("{name}={}", percent_encode(value))))
-        .collect();
+    let mut pairs = Vec::new();
+    for (name, value) in parameters {
+        if let Some(value) = value {
+            pairs.push(format!("{name}={}", percent_encode(value)));
+        }
+    }
+
     if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) }
 }
 

@@ -87,7 +87,8 @@ impl RequestBuilder {
     /// Sets a streaming body, but no `Content-Type`. An error in the stream aborts the request, so
     /// the coordinator cannot mistake the body for complete.
     pub fn streaming_body(self, chunks: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Self {
-        Self { body: RequestBody::Streaming(StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync()), ..self }
+        let body = StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync();
+        Self { body: RequestBody::Streaming(body), ..self }
     }
 
     /// Sends the request and returns a successful JSON response.
@@ -102,6 +103,7 @@ impl RequestBuilder {
             if !response.status.is_success() {
                 return Err(response.into_error());
             }
+
             // Otherwise a web page from an unrelated server would count as success.
             response.json::<IgnoredAny>()?;
             Ok(response)
@@ -118,6 +120,7 @@ impl RequestBuilder {
         Box::pin(async move {
             let client = self.client.clone();
             let waited = self.timeout.unwrap_or(MAX_DEADLINE).saturating_add(GRACE_PERIOD);
+
             let exchange = async { self.execute().await?.collect().await };
             let response = tokio::time::timeout(waited, exchange).await;
             response.unwrap_or_else(|_| Err(Error::Timeout { url: client.url().to_owned(), waited }))
@@ -134,7 +137,11 @@ impl RequestBuilder {
     pub fn stream(self) -> BoxFuture<'static, Result<StreamingResponse, Error>> {
         Box::pin(async move {
             let response = self.execute().await?;
-            if response.status.is_success() { Ok(response) } else { Err(response.collect().await?.into_error()) }
+            if !response.status.is_success() {
+                return Err(response.collect().await?.into_error());
+            }
+
+            Ok(response)
         })
     }
 
@@ -151,9 +158,12 @@ impl RequestBuilder {
         if let Some(error) = self.error {
             return Err(Error::InvalidRequest(error));
         }
+
         if let Some(timeout) = self.timeout {
-            self.headers.insert(TIMEOUT_HEADER, u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).into());
+            let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+            self.headers.insert(TIMEOUT_HEADER, timeout_ms.into());
         }
+
         self.client.execute(&self.method, &self.path, &self.headers, self.body).await
     }
 }

@@ -73,10 +73,12 @@ impl StreamingResponse {
     /// Returns [`Error::ConnectionLost`] if the body is truncated.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
         while let Some(frame) = self.body.frame().await {
-            if let Ok(data) = frame.map_err(|error| Error::connection_lost(&self.url, error))?.into_data() {
+            let frame = frame.map_err(|error| Error::connection_lost(&self.url, error))?;
+            if let Ok(data) = frame.into_data() {
                 return Ok(Some(data));
             }
         }
+
         Ok(None)
     }
 

@@ -24,8 +24,7 @@ impl Drop for FakeCoordinator {
 impl FakeCoordinator {
     /// Starts a server that returns the same response to every request.
     pub async fn with_response(status: u16, body: &str) -> Self {
-        let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\nconnection: close\r\n\r\n", body.len());
-        let response = format!("{head}{body}");
+        let response = format_response(status, body);
         Self::start(Arc::new(move |_| response.clone())).await
     }
 
@@ -40,9 +39,7 @@ impl FakeCoordinator {
     /// Starts a server that returns these statuses and bodies in order. After the last one it
     /// closes connections without a response.
     pub async fn with_responses(responses: Vec<(u16, &str)>) -> Self {
-        let responses = responses.into_iter().map(|(status, body)| {
-            format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len())
-        });
+        let responses = responses.into_iter().map(|(status, body)| format_response(status, body));
         let remaining = std::sync::Mutex::new(responses.collect::<VecDeque<_>>());
         let next = move |_: &str| remaining.lock().expect("the lock is not poisoned").pop_front();
         Self::start(Arc::new(move |request| next(request).unwrap_or_default())).await
@@ -52,12 +49,10 @@ impl FakeCoordinator {
     pub async fn with_routes(routes: Vec<(&'static str, serde_json::Value)>) -> Self {
         Self::start(Arc::new(move |request: &str| {
             let path = request.split(' ').nth(1).unwrap_or("");
-            let body_for_path = routes.iter().find(|(route, _)| *route == path).map(|(_, body)| body.to_string());
-            let (status, body) = match body_for_path {
-                Some(body) => (200, body),
-                None => (404, "{\"code\":\"route-not-found\",\"title\":\"Route not found\"}".to_owned()),
-            };
-            format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len())
+            match routes.iter().find(|(route, _)| *route == path) {
+                Some((_, body)) => format_response(200, &body.to_string()),
+                None => format_response(404, "{\"code\":\"route-not-found\",\"title\":\"Route not found\"}"),
+            }
         }))
         .await
     }
@@ -81,14 +76,20 @@ impl FakeCoordinator {
     async fn start(respond: Arc<dyn Fn(&str) -> String + Send + Sync>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}", listener.local_addr().expect("the listener is bound"));
+
         let (sender, requests) = mpsc::unbounded_channel();
         let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(serve_connection(stream, Arc::clone(&respond), sender.clone()));
             }
         });
+
         Self { url, requests: Mutex::new(requests), task }
     }
+}
+
+fn format_response(status: u16, body: &str) -> String {
+    format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len())
 }
 
 /// Serves one request. Reads the body up to `Content-Length` first, because closing a socket with
@@ -103,10 +104,12 @@ async fn serve_connection(
         if stream.read_buf(&mut request).await.unwrap_or(0) == 0 {
             return;
         }
+
         let text = String::from_utf8_lossy(&request);
         let Some(head_end) = text.find("\r\n\r\n") else {
             continue;
         };
+
         let length = text
             .lines()
             .find_map(|line| line.strip_prefix("content-length: "))
@@ -116,8 +119,10 @@ async fn serve_connection(
             break;
         }
     }
+
     let text = String::from_utf8_lossy(&request).into_owned();
     let bytes = respond(&text);
+
     // Errors are ignored, because the test may have finished or stopped reading.
     let _ = requests.send(text);
     let _ = stream.write_all(bytes.as_bytes()).await;
