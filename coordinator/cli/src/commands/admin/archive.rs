@@ -61,23 +61,25 @@ impl ArchiveCommand {
 async fn take_base_backups(full: bool, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     // An agent ignores the request while it takes a backup, which may be incremental or began earlier.
     wait_for_backups(client, "waiting for the running base backup of").await?;
+
     client.post("/v1/admin/archive/backups", &StartBaseBackupsRequest { full }).await?;
     let response = wait_for_backups(client, "taking a base backup of").await?;
     print_overview(&response, output)?;
+
     let overview: ArchiveOverview = response.json()?;
-    let failure = |group: &GroupArchive| match &group.status {
-        Some(status) => {
-            let reason = status.backup_error.clone().or_else(|| describe_corruption(status))?;
-            Some(format!("group {}: {reason}", group.group))
-        }
-        None => group.error.clone(),
-    };
-    let failures: Vec<String> = overview.groups.iter().filter_map(failure).collect();
-    if failures.is_empty() {
-        Ok(())
-    } else {
-        Err(CommandError::Failed(format!("a base backup failed: {}", failures.join("; "))))
+    let failures: Vec<String> = overview.groups.iter().filter_map(describe_backup_failure).collect();
+    if !failures.is_empty() {
+        return Err(CommandError::Failed(format!("a base backup failed: {}", failures.join("; "))));
     }
+
+    Ok(())
+}
+
+fn describe_backup_failure(group: &GroupArchive) -> Option<String> {
+    let Some(status) = &group.status else { return group.error.clone() };
+
+    let reason = status.backup_error.clone().or_else(|| describe_corruption(status))?;
+    Some(format!("group {}: {reason}", group.group))
 }
 
 fn describe_corruption(status: &ArchiveStatus) -> Option<String> {
@@ -97,11 +99,13 @@ async fn wait_for_backups(client: &Client, activity: &str) -> Result<Response, C
         if running.is_empty() {
             return Ok(response);
         }
+
         let progress = format!("{activity} {}", running.join(", "));
         if progress != reported {
             print_stderr(&progress);
             reported = progress;
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -113,29 +117,55 @@ fn print_overview(response: &Response, output: &CliOutput) -> Result<(), Command
 fn format_overview(overview: &ArchiveOverview) -> String {
     let header = ["GROUP", "PRIMARY", "STATE", "BACKUPS>", "SIZE>", "LAST BACKUP", "ARCHIVED UNTIL"];
     let mut lines = vec![format_table(&header, overview.groups.iter().map(group_row)), String::new()];
-    for GroupArchive { group, status, error, .. } in &overview.groups {
-        lines.extend(error.clone());
-        let Some(status @ ArchiveStatus { archive_error, backup_error, lost_backups, .. }) = status else { continue };
-        lines.extend(describe_corruption(status).map(|corruption| format!("group {group}: {corruption}")));
-        lines.extend(lost_backups.iter().map(|label| format!("group {group}: base backup {label} lacks files")));
-        lines.extend(archive_error.iter().map(|error| format!("group {group} fails to archive: {error}")));
-        lines.extend(backup_error.iter().map(|error| format!("the last base backup of group {group} failed: {error}")));
+
+    for group in &overview.groups {
+        lines.extend(describe_problems(group));
     }
+
     if !overview.unarchived_groups.is_empty() {
         lines.push(format!("groups that do not archive: {}", overview.unarchived_groups.join(", ")));
     }
+
     lines.push(format!("cluster: {}", or_dash(overview.cluster_id.as_ref())));
     lines.push(match overview.restorable_from_unix_ms.zip(overview.restorable_until_unix_ms) {
         Some((from, until)) => format!("restorable: from {} until {}", format_time(from), format_time(until)),
         None => "restorable: unknown until each group with data has archived a base backup and later WAL".to_owned(),
     });
+
     if !overview.restore_points.is_empty() {
-        let points = overview.restore_points.iter();
-        let rows = points.map(|point| [point.name().to_owned(), format_time(point.unix_ms()), point.to_string()]);
+        let rows = overview
+            .restore_points
+            .iter()
+            .map(|point| [point.name().to_owned(), format_time(point.unix_ms()), point.to_string()]);
         lines.push(format!("\n{}", format_table(&["RESTORE POINT", "TIME", "ID"], rows)));
     }
-    lines.extend(overview.restored.iter().map(|summary| format!("\n{}", format_restore(summary))));
+    if let Some(summary) = &overview.restored {
+        lines.push(format!("\n{}", format_restore(summary)));
+    }
+
     lines.join("\n")
+}
+
+/// Returns one line for each problem of a group's archive.
+fn describe_problems(archive: &GroupArchive) -> Vec<String> {
+    let GroupArchive { group, status, error, .. } = archive;
+    let mut lines = Vec::from_iter(error.clone());
+    let Some(status) = status else { return lines };
+
+    if let Some(corruption) = describe_corruption(status) {
+        lines.push(format!("group {group}: {corruption}"));
+    }
+    for label in &status.lost_backups {
+        lines.push(format!("group {group}: base backup {label} lacks files"));
+    }
+    if let Some(error) = &status.archive_error {
+        lines.push(format!("group {group} fails to archive: {error}"));
+    }
+    if let Some(error) = &status.backup_error {
+        lines.push(format!("the last base backup of group {group} failed: {error}"));
+    }
+
+    lines
 }
 
 /// Describes the time that each group reached in a restore.
@@ -165,13 +195,16 @@ fn group_row(group: &GroupArchive) -> [String; 7] {
         Some(status) if status.backup_running => "backing up",
         Some(_) => "archiving",
     };
+
     let last_backup = status.and_then(|status| status.backups.last());
+    let total_bytes = status.map(|status| status.backups.iter().map(|backup| backup.bytes).sum::<u64>());
+
     [
         group.group.clone(),
         group.primary.clone(),
         state.to_owned(),
         or_dash(status.map(|status| status.backups.len())),
-        or_dash(status.map(|status| format_bytes(status.backups.iter().map(|backup| backup.bytes).sum()))),
+        or_dash(total_bytes.map(format_bytes)),
         or_dash(last_backup.map(|backup| format_time(backup.finished_unix_s.saturating_mul(1_000)))),
         or_dash(status.and_then(|status| status.archived_until_unix_ms).map(format_time)),
     ]

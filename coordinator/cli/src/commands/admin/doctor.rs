@@ -29,6 +29,7 @@ struct LenientFinding {
 pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let response = client.get("/v1/admin/findings").await?;
     let LenientFindingList { findings } = response.json()?;
+
     if output.json {
         output.print_line(response.text().trim_end())?;
     } else {
@@ -36,11 +37,13 @@ pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), Comma
             output.print_line(render_finding(finding))?;
         }
     }
+
     let problem_count = findings.iter().filter(|finding| finding.severity != Severity::Info).count();
     if problem_count == 0 {
         print_stderr(output.green("nothing is wrong"));
         return Ok(());
     }
+
     Err(CommandError::Failed(format!("the cluster has {}", pluralize(problem_count as u64, "finding"))))
 }
 

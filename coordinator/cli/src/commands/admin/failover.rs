@@ -79,10 +79,13 @@ impl FailoverArgs {
     pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         let Self { group, to } = self;
         let initial = require_group(&group, client).await?;
+
         let body = SwitchoverRequest { to: to.as_ref().map(ToString::to_string) };
         client.post(&format!("/v1/admin/groups/{group}/failover"), &body).await?;
+
         let current = wait_until_steady(&group, initial.generation.0, client).await?;
         print_group(&current, output)?;
+
         match to {
             Some(to) if current.primary != to.as_str() => Err(CommandError::Failed(format!(
                 "{} is the primary now, because {to} did not receive all WAL in time. No `quorum` write was \
@@ -105,8 +108,10 @@ impl AcceptLossArgs {
         let Self { group, survivor, confirmation } = self;
         let initial = require_group(&group, client).await?;
         confirmation.require(&render_loss_prompt(&initial, &survivor), "accept the data loss")?;
+
         let body = AcceptLossRequest { survivor: survivor.to_string() };
         client.post(&format!("/v1/admin/groups/{group}/accept-loss"), &body).await?;
+
         let current = wait_until_steady(&group, initial.generation.0, client).await?;
         print_group(&current, output)
     }
@@ -126,17 +131,21 @@ async fn wait_until_steady(
 ) -> Result<GroupInfo, CommandError> {
     let bar = ProgressBar::new_spinner();
     let deadline = Instant::now() + FAILOVER_TIMEOUT;
+
     loop {
         // Errors are ignored until the deadline, because the coordinator may be restarting.
         let result = require_group(group, client).await;
         if let Ok(current) = &result {
-            if current.phase.as_deref() == Some("steady") && current.generation.0 > previous_generation {
+            let is_steady = current.phase.as_deref() == Some("steady");
+            if is_steady && current.generation.0 > previous_generation {
                 bar.finish_and_clear();
                 return result;
             }
+
             bar.set_message(format!("{group}: {}", or_dash(current.phase.as_ref())));
             bar.tick();
         }
+
         if Instant::now() >= deadline {
             bar.finish_and_clear();
             let phase = result?.phase;
@@ -147,15 +156,17 @@ async fn wait_until_steady(
                 FAILOVER_TIMEOUT.as_secs()
             )));
         }
+
         tokio::time::sleep(PHASE_POLL_INTERVAL).await;
     }
 }
 
 fn print_group(group: &GroupInfo, output: &CliOutput) -> Result<(), CommandError> {
     if output.json {
-        return output
-            .print_line(serde_json::to_string(group).expect("API types have only string keys, so they serialize"));
+        let json = serde_json::to_string(group).expect("API types have only string keys, so they serialize");
+        return output.print_line(json);
     }
+
     output.print_line(groups_table(std::slice::from_ref(group)))
 }
 
@@ -168,6 +179,7 @@ fn render_loss_prompt(group: &GroupInfo, survivor: &WorkerName) -> String {
             (false, Some(seconds)) => format!("{seconds} s ago"),
             (false, None) => "never".to_owned(),
         };
+
         [
             member.worker.clone(),
             if group.in_sync.contains(&member.worker) { "yes" } else { "no" }.to_owned(),
@@ -176,6 +188,7 @@ fn render_loss_prompt(group: &GroupInfo, survivor: &WorkerName) -> String {
             last_seen,
         ]
     });
+
     let members = format_table(&["WORKER", "IN SYNC", "GEN>", "LSN>", "LAST SEEN"], rows);
     format!(
         "{members}\n\nGroup {} will continue with the data of {survivor}.\n\

@@ -115,24 +115,34 @@ impl GroupCommand {
                 output.print_response(&response, |group: GroupInfo| groups_table(&[group]))
             }
             Self::Remove { group, lost, confirmation } => {
-                let loss = if lost { ", and abandon any data that only they have" } else { "" };
-                confirmation.prompt_on_terminal(&format!("Permanently remove group {group} and its workers{loss}?"))?;
-                let workers: Vec<String> = match fetch_group(&group, client).await? {
-                    Some(info) => info.members.into_iter().map(|member| member.worker).collect(),
-                    None => Vec::new(),
-                };
-                let response =
-                    client.delete(&format!("/v1/admin/groups/{group}{}", if lost { "?lost=true" } else { "" })).await?;
-                let workers = workers.join(" and ");
-                output.print_response(&response, |_: GroupList| {
-                    format!(
-                        "removed group {group} from the cluster; stop the agent of {workers}, which the \
-                         cluster now rejects"
-                    )
-                })
+                remove_group(&group, lost, confirmation, client, output).await
             }
         }
     }
+}
+
+async fn remove_group(
+    group: &GroupName,
+    lost: bool,
+    confirmation: Confirmation,
+    client: &Client,
+    output: &CliOutput,
+) -> Result<(), CommandError> {
+    let loss = if lost { ", and abandon any data that only they have" } else { "" };
+    confirmation.prompt_on_terminal(&format!("Permanently remove group {group} and its workers{loss}?"))?;
+
+    let workers: Vec<String> = match fetch_group(group, client).await? {
+        Some(info) => info.members.into_iter().map(|member| member.worker).collect(),
+        None => Vec::new(),
+    };
+
+    let query = if lost { "?lost=true" } else { "" };
+    let response = client.delete(&format!("/v1/admin/groups/{group}{query}")).await?;
+
+    let workers = workers.join(" and ");
+    output.print_response(&response, |_: GroupList| {
+        format!("removed group {group} from the cluster; stop the agent of {workers}, which the cluster now rejects")
+    })
 }
 
 impl DrainArgs {
@@ -141,18 +151,12 @@ impl DrainArgs {
     async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         let Self { group, no_apply, max_parallel_moves } = self;
         let response = client.post(&format!("/v1/admin/groups/{group}/drain"), &json!({})).await?;
+
         if no_apply {
             let pinned = if output.json { None } else { rebalance::describe_pinned_shards(&group, client).await };
-            return output.print_response(&response, |info: GroupInfo| {
-                let next = match info.shards {
-                    0 => format!("the group is empty: run `atoll group remove {group}` to remove it from the cluster"),
-                    _ => "run `atoll rebalance plan` to preview the moves, and `atoll rebalance apply` to start them"
-                        .to_owned(),
-                };
-                let warning = pinned.as_ref().map(|reason| format!("the group cannot be drained yet: {reason}\n\n"));
-                format!("{}\n\n{}{next}", groups_table(&[info]), warning.unwrap_or_default())
-            });
+            return output.print_response(&response, |info: GroupInfo| render_marked_group(info, pinned.as_deref()));
         }
+
         let interrupt_message = format!(
             "stopped waiting; group {group} is marked as draining and may still own shards; to continue, \
              run: atoll group drain {group}"
@@ -162,6 +166,7 @@ impl DrainArgs {
         if let Err(CommandError::Interrupted(_)) = drain_result {
             return drain_result;
         }
+
         // Check for incoming moves before counting shards, so that a shard that arrives between the
         // two requests appears in at least one of them.
         let fetch_state =
@@ -170,9 +175,11 @@ impl DrainArgs {
         let Some(info) = info else {
             return Err(CommandError::Failed(format!("group {group} was removed during the drain")));
         };
+
         if info.shards > 0 || has_incoming {
             // The error that stopped the moves, if any, is more useful than the shard count.
             drain_result?;
+
             let remaining = pluralize(info.shards, "shard");
             if let Some(reason) = rebalance::describe_pinned_shards(&group, client).await {
                 return Err(CommandError::Failed(format!("group {group} still owns {remaining}: {reason}")));
@@ -182,14 +189,27 @@ impl DrainArgs {
                  rebalance apply` to continue"
             )));
         }
+
         if output.json {
-            return output
-                .print_line(serde_json::to_string(&info).expect("API types have only string keys, so they serialize"));
+            let json = serde_json::to_string(&info).expect("API types have only string keys, so they serialize");
+            return output.print_line(json);
         }
         output.print_line(format_args!(
             "group {group} is empty: run `atoll group remove {group}` to remove it from the cluster"
         ))
     }
+}
+
+/// Renders a group that was marked as draining, and the next step. `pinned` is the reason why some
+/// of its shards cannot move.
+fn render_marked_group(info: GroupInfo, pinned: Option<&str>) -> String {
+    let next = match info.shards {
+        0 => format!("the group is empty: run `atoll group remove {}` to remove it from the cluster", info.group),
+        _ => "run `atoll rebalance plan` to preview the moves, and `atoll rebalance apply` to start them".to_owned(),
+    };
+    let warning = pinned.map(|reason| format!("the group cannot be drained yet: {reason}\n\n")).unwrap_or_default();
+
+    format!("{}\n\n{warning}{next}", groups_table(&[info]))
 }
 
 /// Fetches the state of `group`. Returns `None` if the group does not exist.
@@ -205,9 +225,11 @@ pub(super) fn groups_table(groups: &[GroupInfo]) -> String {
         let mut cells =
             vec![group.group.clone(), group.state.to_string(), group.generation.to_string(), group.primary.clone()];
         cells.push(if has_standbys { or_dash(group.phase.as_ref()) } else { format_members(group) });
+
         cells.extend([group.shards.to_string(), or_dash(group.bytes.map(format_bytes))]);
         cells
     });
+
     let header =
         ["GROUP", "STATE", "GEN>", "PRIMARY", if has_standbys { "PHASE" } else { "MEMBERS" }, "SHARDS>", "SIZE>"];
     let summary = format_table(&header, rows);
@@ -215,10 +237,10 @@ pub(super) fn groups_table(groups: &[GroupInfo]) -> String {
 }
 
 fn format_members(group: &GroupInfo) -> String {
-    let members = group.members.iter();
     let format_member =
         |member: &MemberInfo| if member.up { member.worker.clone() } else { format!("{} (down)", member.worker) };
-    members.map(format_member).collect::<Vec<_>>().join(" ")
+    let members: Vec<String> = group.members.iter().map(format_member).collect();
+    members.join(" ")
 }
 
 /// Renders each member's role, health and replication lag, both in bytes and in seconds.
@@ -235,6 +257,7 @@ fn members_table(groups: &[GroupInfo]) -> String {
             or_dash(member.lag_seconds.map(|seconds| format!("{seconds:.1} s"))),
         ]
     });
+
     format_table(&["GROUP", "WORKER", "ROLE", "UP", "IN SYNC", "LAG>", "DELAY>"], rows)
 }
 

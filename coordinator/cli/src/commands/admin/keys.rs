@@ -127,6 +127,7 @@ impl KeyCommand {
                     .map_err(|error| CommandError::Usage(format!("--namespace: {error}")))?;
                 let rate_limit = rate_limit.map(|requests_per_second| RateLimit { requests_per_second, burst });
                 let body = CreateKeyRequest { name, access, namespaces, expires_in_seconds: expires_in, rate_limit };
+
                 create_and_output_key(async { Ok(client.post("/v1/admin/keys", &body).await?) }, out, output).await
             }
             Self::Recover { name, listener, out } => {
@@ -135,6 +136,7 @@ impl KeyCommand {
                     let response = client.post(RECOVER_KEY_PATH, &RecoverKeyRequest { name }).await;
                     response.map_err(|error| listener.explain(error))
                 };
+
                 create_and_output_key(request, out, output).await
             }
             Self::List => {
@@ -143,8 +145,10 @@ impl KeyCommand {
             }
             Self::Remove { id, open, confirmation } => {
                 confirmation.prompt_on_terminal(&format!("Permanently revoke key {id}?"))?;
+
                 let open = if open { "?open=true" } else { "" };
                 let response = client.delete(&format!("/v1/admin/keys/{id}{open}")).await?;
+
                 output.print_response(&response, |remaining: KeyList| {
                     if remaining.keys.is_empty() {
                         format!("removed key {id}; {NO_KEYS_NOTICE}")
@@ -167,6 +171,7 @@ async fn create_and_output_key(
     let Some(path) = out else {
         return output.print_response(&request.await?, |created: CreateKeyResponse| render_created_key(&created));
     };
+
     // Create the file first, so that a bad path fails before the key exists.
     let mut file = create_private_file(&path)?;
     let response = request.await.inspect_err(|_| {
@@ -174,6 +179,7 @@ async fn create_and_output_key(
         let _ = std::fs::remove_file(&path);
     })?;
     let created: CreateKeyResponse = response.json()?;
+
     let written = writeln!(file, "{}", created.key).and_then(|()| file.sync_all());
     if let Err(error) = written {
         // Print the key as a fallback. This is the only copy, and losing the cluster's first key
@@ -181,6 +187,7 @@ async fn create_and_output_key(
         print_stderr(&created.key);
         return Err(write_error(&path, &error));
     }
+
     if output.json {
         // Omit the key itself, because the purpose of `--out` is to keep it out of the output.
         let info = serde_json::to_string(&created.info).expect("API types have only string keys, so they serialize");
@@ -212,10 +219,15 @@ fn parse_request_count(text: &str) -> Result<NonZeroU32, &'static str> {
 
 /// Parses a key's lifetime, such as `30d` or `1h 30m`, into whole seconds.
 pub(crate) fn parse_lifetime_seconds(text: &str) -> Result<u64, &'static str> {
-    let lifetime = humantime::parse_duration(text).ok().filter(|lifetime| lifetime.subsec_nanos() == 0);
-    let seconds =
-        lifetime.map(|lifetime| lifetime.as_secs()).filter(|seconds| (1..=MAX_KEY_LIFETIME_SECONDS).contains(seconds));
-    seconds.ok_or("expected a number with a unit (s, m, h or d), such as 30d, of at most 10 years")
+    const EXPECTED: &str = "expected a number with a unit (s, m, h or d), such as 30d, of at most 10 years";
+
+    let lifetime = humantime::parse_duration(text).map_err(|_| EXPECTED)?;
+    let seconds = lifetime.as_secs();
+    if lifetime.subsec_nanos() != 0 || !(1..=MAX_KEY_LIFETIME_SECONDS).contains(&seconds) {
+        return Err(EXPECTED);
+    }
+
+    Ok(seconds)
 }
 
 fn render_created_key(created: &CreateKeyResponse) -> String {
@@ -229,15 +241,21 @@ fn keys_table(keys: &[KeyInfo]) -> String {
     if keys.is_empty() {
         return NO_KEYS_NOTICE.to_owned();
     }
+
     let rows = keys.iter().map(|key| {
         let expires = or_dash(key.expires_at.as_deref());
-        let namespaces = key.namespaces.to_string();
         let expires = if key.expired { format!("{expires} (expired)") } else { expires };
-        let id = key.id.to_string();
-        let access = key.access.to_string();
-        let rate_limit = or_dash(key.rate_limit);
-        [id, key.name.clone(), access, namespaces, rate_limit, key.created_at.clone(), expires]
+        [
+            key.id.to_string(),
+            key.name.clone(),
+            key.access.to_string(),
+            key.namespaces.to_string(),
+            or_dash(key.rate_limit),
+            key.created_at.clone(),
+            expires,
+        ]
     });
+
     format_table(&["KEY", "NAME", "ACCESS", "NAMESPACES", "RATE LIMIT", "CREATED", "EXPIRES"], rows)
 }
 

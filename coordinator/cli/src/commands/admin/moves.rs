@@ -76,11 +76,11 @@ impl StartMoveArgs {
 impl JobOptions {
     /// Watches a job until it ends, or only prints it if `--no-wait` is set.
     pub(super) async fn follow(&self, job: &MoveInfo, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-        match (self.no_wait, output.json) {
-            (false, _) => watch_move(job.id.0, client, output).await,
-            (true, false) => output.print_line(render_move(job)),
-            (true, true) => output.print_line(serde_json::json!(job)),
+        if !self.no_wait {
+            return watch_move(job.id.0, client, output).await;
         }
+
+        if output.json { output.print_line(serde_json::json!(job)) } else { output.print_line(render_move(job)) }
     }
 }
 
@@ -109,18 +109,22 @@ async fn watch_move(id: u64, client: &Client, output: &CliOutput) -> Result<(), 
     let bar = ProgressBar::new(1);
     let style = ProgressStyle::with_template("{bar:30} {msg}").expect("the template is well-formed");
     bar.set_style(style);
+
     let interrupt_message = format!(
         "stopped watching; the move continues in the cluster: run `atoll move show {id} --wait` to watch it \
          again, or `atoll move cancel {id}` to cancel it"
     );
     let result = cancel_on_ctrl_c(poll_until_terminal(id, client, &bar), &interrupt_message).await;
     bar.finish_and_clear();
+
     let response = result?;
     output.print_response(&response, |info: MoveInfo| render_move(&info))?;
+
     let MoveInfo { kind, phase, shard, error, .. } = response.json()?;
     if phase == MovePhase::Done {
         return Ok(());
     }
+
     let reason = error.map(|reason| format!(": {reason}")).unwrap_or_default();
     let outcome = if kind == MoveKind::Move {
         format!("shard {shard} remains on its source group")
@@ -136,9 +140,11 @@ pub(crate) async fn poll_until_terminal(id: u64, client: &Client, bar: &Progress
     loop {
         let response = get_with_retry(client, &format!("/v1/admin/moves/{id}")).await?;
         let info: MoveInfo = response.json()?;
+
         bar.set_length(info.rows_total.max(1));
         bar.set_position(info.rows_done);
         bar.set_message(progress_line(&info) + &time_left.format_suffix(&info, Instant::now()));
+
         if info.phase.is_terminal() {
             return Ok(response);
         }
@@ -158,6 +164,7 @@ pub(super) fn describe_job(info: &MoveInfo) -> String {
     let is_new = |target: &&MoveShard| info.sources.iter().all(|source| source.shard != target.shard);
     let targets = list_shards(info.targets.iter());
     let created = list_shards(info.targets.iter().filter(is_new));
+
     match info.kind {
         MoveKind::Move => format!("shard {} from {} to {}", info.shard, info.from, info.to),
         MoveKind::Split => format!("split of shard {} into {targets}", info.shard),
@@ -180,12 +187,14 @@ fn list_shards<'a>(shards: impl Iterator<Item = &'a MoveShard>) -> String {
 pub(crate) fn progress_line(info: &MoveInfo) -> String {
     let lag = info.lag_bytes.map(|lag| format!(", lag {}", format_bytes(lag))).unwrap_or_default();
     let waits = info.waits.as_ref().map(|waits| format!(", waiting: {waits}")).unwrap_or_default();
+
     if let (MovePhase::Indexing, Some(indexes)) = (info.phase, &info.indexes) {
         return format!("{} {} %, {}/{} indexes{lag}{waits}", info.phase, indexes.percent, indexes.done, indexes.total);
     }
     if !waits.is_empty() {
         return format!("{}{lag}{waits}", info.phase);
     }
+
     let done = format_bytes(info.bytes_done);
     let total = format_bytes(info.bytes_total);
     format!("{} {}/{} rows, {done}/{total}{lag}", info.phase, info.rows_done, info.rows_total)
@@ -196,9 +205,11 @@ fn render_move(info: &MoveInfo) -> String {
     if info.kind != MoveKind::Move {
         text.push_str(&format!("  sources      {}\n", list_shards(info.sources.iter())));
     }
+
     text.push_str(&format!("  phase        {}\n", info.phase));
     text.push_str(&format!("  rows         {} of {}\n", info.rows_done, info.rows_total));
     text.push_str(&format!("  size         {} of {}\n", format_bytes(info.bytes_done), format_bytes(info.bytes_total)));
+
     let indexes = info.indexes.map(|builds| format!("{} of {}, {} %", builds.done, builds.total, builds.percent));
     text.push_str(&format!("  indexes      {}\n", or_dash(indexes)));
     text.push_str(&format!("  lag          {}\n", or_dash(info.lag_bytes.map(format_bytes))));
@@ -221,6 +232,7 @@ fn moves_table(moves: &[MoveInfo]) -> String {
             or_dash(info.error.clone()),
         ]
     });
+
     format_table(&["MOVE>", "JOB", "PHASE", "ROWS>", "LAG>", "PAUSE>", "ERROR"], rows)
 }
 

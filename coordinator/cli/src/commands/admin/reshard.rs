@@ -90,11 +90,13 @@ async fn has_entries(namespace: &Namespace, client: &Client) -> Result<bool, Err
     // A name sorts before all other names that start with it.
     let query = path::query(&[("prefix", Some(namespace.to_string())), ("limit", Some("1".to_owned()))]);
     let suffix = format!("/namespaces{query}");
+
     for collection in client.list_collections().await?.collections {
         let page: NamespacePage = client.get(&path::collection(&collection.name, &suffix)).await?.json()?;
         if page.namespaces.iter().any(|name| name == namespace.as_str()) {
             return Ok(true);
         }
     }
+
     Ok(false)
 }

@@ -47,17 +47,20 @@ impl ClusterOverview {
         let moves = active_jobs(client).await?;
         // A cluster that is not ready responds with an error status, but still lists the reasons.
         let readiness = client.request(Method::GET, "/readyz").send_unchecked().await?;
+
+        let json = json!({
+            "cluster": cluster.json::<Value>()?,
+            "workers": workers.json::<Value>()?["workers"],
+            "groups": groups.json::<Value>()?["groups"],
+            "shards": shards.json::<Value>()?["shards"],
+            "collections": collections.json::<Value>()?["collections"],
+            "builds": builds.json::<Value>()?["builds"],
+            "moves": moves,
+            "readiness": readiness.json::<Value>()?,
+        });
+
         Ok(Self {
-            json: json!({
-                "cluster": cluster.json::<Value>()?,
-                "workers": workers.json::<Value>()?["workers"],
-                "groups": groups.json::<Value>()?["groups"],
-                "shards": shards.json::<Value>()?["shards"],
-                "collections": collections.json::<Value>()?["collections"],
-                "builds": builds.json::<Value>()?["builds"],
-                "moves": moves,
-                "readiness": readiness.json::<Value>()?,
-            }),
+            json,
             cluster: cluster.json()?,
             workers: workers.json()?,
             groups: groups.json()?,
@@ -77,48 +80,64 @@ pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), Comma
     if output.json {
         return output.print_line(&overview.json);
     }
+
     let ClusterOverview { cluster, workers, groups, shards, collections, builds, moves, readiness, json: _ } = overview;
-    output.print_line(format_args!("cluster       {}", or_dash(cluster.cluster_id.as_ref())))?;
-    let build = &cluster.build;
-    output.print_line(format_args!("served by     coordinator {} ({build}) at {}", cluster.served_by, client.url()))?;
-    let leader = or_dash(cluster.leader);
-    let term = cluster.term;
-    let version = cluster.catalog_version;
-    output.print_line(format_args!("leader        {leader} (term {term}, catalog version {version})"))?;
-    let rows: u64 = shards.shards.iter().filter_map(|shard| shard.rows).sum();
-    let size: u64 = shards.shards.iter().filter_map(|shard| shard.bytes).sum();
-    let placed = shards.shards.len();
-    let total = pluralize(cluster.shard_count, "shard");
-    // Without this note, the rows of uncounted shards would appear to be lost.
-    let uncounted_note = match shards.shards.iter().filter(|shard| shard.rows.is_none()).count() {
-        0 => String::new(),
-        uncounted => format!(" ({} not counted yet)", pluralize(uncounted as u64, "shard")),
-    };
-    let rows = pluralize(rows, "row");
-    let size = format_bytes(size);
-    output.print_line(format_args!("shards        {placed} of {total} placed, {rows}, {size}{uncounted_note}"))?;
-    let dedicated: Vec<_> = shards.shards.iter().filter_map(|shard| shard.namespace.as_ref()).collect();
-    if !dedicated.is_empty() {
-        let namespaces: BTreeSet<&str> = dedicated.iter().map(|namespace| namespace.as_str()).collect();
-        let namespaces = pluralize(namespaces.len() as u64, "namespace");
-        output.print_line(format_args!("{:14}{} dedicated to {namespaces}", "", dedicated.len()))?;
-    }
+    print_cluster(&cluster, client, output)?;
+    print_shards(&cluster, &shards, output)?;
+
     for (index, job) in moves.iter().enumerate() {
         let title = if index == 0 { "moves" } else { "" };
         output.print_line(format_args!("{title:14}{}: {}: {}", job.id, describe_job(job), progress_line(job)))?;
     }
     for (index, line) in status_lines(&collections.collections, &builds.builds).iter().enumerate() {
-        output.print_line(format_args!("{:14}{line}", if index == 0 { "indexes" } else { "" }))?;
+        let title = if index == 0 { "indexes" } else { "" };
+        output.print_line(format_args!("{title:14}{line}"))?;
     }
+
     output.print_line(format_args!("ready         {}", if readiness.ready { "yes" } else { "no" }))?;
     for reason in &readiness.reasons {
         output.print_line(format_args!("              {reason}"))?;
     }
+
     output.print_line(format_args!("\n{}", coordinators_table(&cluster)))?;
     output.print_line(format_args!("\n{}", groups_table(&groups.groups)))?;
     output.print_line(format_args!("\n{}", workers_table(&workers.workers)))?;
+
     if !readiness.ready {
         print_stderr("\nrun `atoll doctor` for a diagnosis and suggested fixes");
     }
+    Ok(())
+}
+
+fn print_cluster(cluster: &ClusterInfo, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+    let ClusterInfo { cluster_id, served_by, build, leader, term, catalog_version, .. } = cluster;
+    let leader = or_dash(*leader);
+
+    output.print_line(format_args!("cluster       {}", or_dash(cluster_id.as_ref())))?;
+    output.print_line(format_args!("served by     coordinator {served_by} ({build}) at {}", client.url()))?;
+    output.print_line(format_args!("leader        {leader} (term {term}, catalog version {catalog_version})"))
+}
+
+fn print_shards(cluster: &ClusterInfo, list: &ShardList, output: &CliOutput) -> Result<(), CommandError> {
+    let shards = &list.shards;
+    let placed = shards.len();
+    let total = pluralize(cluster.shard_count, "shard");
+    let rows = pluralize(shards.iter().filter_map(|shard| shard.rows).sum::<u64>(), "row");
+    let size = format_bytes(shards.iter().filter_map(|shard| shard.bytes).sum());
+
+    // Without this note, the rows of uncounted shards would appear to be lost.
+    let uncounted_note = match shards.iter().filter(|shard| shard.rows.is_none()).count() {
+        0 => String::new(),
+        uncounted => format!(" ({} not counted yet)", pluralize(uncounted as u64, "shard")),
+    };
+    output.print_line(format_args!("shards        {placed} of {total} placed, {rows}, {size}{uncounted_note}"))?;
+
+    let dedicated: Vec<_> = shards.iter().filter_map(|shard| shard.namespace.as_ref()).collect();
+    if !dedicated.is_empty() {
+        let namespaces: BTreeSet<&str> = dedicated.iter().map(|namespace| namespace.as_str()).collect();
+        let namespaces = pluralize(namespaces.len() as u64, "namespace");
+        output.print_line(format_args!("{:14}{} dedicated to {namespaces}", "", dedicated.len()))?;
+    }
+
     Ok(())
 }

@@ -157,6 +157,7 @@ fn shards_table(shards: &[ShardInfo]) -> String {
             contents,
         ]
     });
+
     format_table(&["SHARD>", "GROUP", "SCHEMA", "ROWS>", "SIZE>", "MOVE>", "HOLDS"], rows)
 }
 
@@ -177,6 +178,7 @@ pub(super) fn workers_table(workers: &[WorkerInfo]) -> String {
             format_bytes(worker.bytes),
         ]
     });
+
     format_table(&["WORKER", "GROUP", "ROLE", "MODE", "UP", "POSTGRESQL", "PGVECTOR", "SIZE>"], rows)
 }
 
@@ -191,6 +193,7 @@ pub(super) fn coordinators_table(cluster: &ClusterInfo) -> String {
             coordinator.internal.clone(),
         ]
     });
+
     format_table(&["COORDINATOR>", "ROLE", "UP", "HTTP", "INTERNAL"], rows)
 }
 

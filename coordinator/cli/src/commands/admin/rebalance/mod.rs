@@ -93,7 +93,8 @@ impl RebalanceCommand {
     pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         match self {
             Self::Plan(args) => {
-                output.print_response(&args.request_plan(client).await?, |plan: RebalancePlan| render_plan(&plan))
+                let response = args.request_plan(client).await?;
+                output.print_response(&response, |plan: RebalancePlan| render_plan(&plan))
             }
             Self::Apply(args) => args.run(client, output).await,
             Self::Status { wait } => run::show_status(wait, client, output).await,
@@ -108,8 +109,8 @@ impl RebalanceCommand {
 impl PlanArgs {
     async fn request_plan(self, client: &Client) -> Result<Response, CommandError> {
         let Self { by, threshold, max_shard_gib } = self;
-        let max_shard_bytes = max_shard_gib.map(gib_to_bytes);
-        Ok(client.post("/v1/admin/rebalance/plan", &RebalanceRequest { by, threshold, max_shard_bytes }).await?)
+        let request = RebalanceRequest { by, threshold, max_shard_bytes: max_shard_gib.map(gib_to_bytes) };
+        Ok(client.post("/v1/admin/rebalance/plan", &request).await?)
     }
 }
 
@@ -119,6 +120,7 @@ pub(super) async fn describe_pinned_shards(group: &GroupName, client: &Client) -
     // Pinned shards do not depend on the measure or the threshold.
     let args = PlanArgs { by: BalanceBy::Count, threshold: 1.0, max_shard_gib: None };
     let plan: RebalancePlan = args.request_plan(client).await.ok()?.json().ok()?;
+
     let is_pinned = |stay: &UnmovedShards| stay.reason == StayReason::Pinned && stay.group == group.as_str();
     plan.report.stays.into_iter().find(is_pinned).map(|stay| stay.detail)
 }
@@ -138,66 +140,26 @@ fn measure_label(by: BalanceBy) -> &'static str {
 
 fn parse_threshold(text: &str) -> Result<f64, String> {
     let fraction: f64 = text.parse().map_err(|_| format!("{text:?} is not a number"))?;
+
     let allowed = limits::REBALANCE_THRESHOLD_RANGE;
-    if allowed.contains(&fraction) {
-        Ok(fraction)
-    } else {
-        Err(format!("must be between {} and {}", allowed.start(), allowed.end()))
+    if !allowed.contains(&fraction) {
+        return Err(format!("must be between {} and {}", allowed.start(), allowed.end()));
     }
+
+    Ok(fraction)
 }
 
 fn render_plan(plan: &RebalancePlan) -> String {
-    let RebalanceReport {
-        by,
-        threshold,
-        imbalance_before,
-        imbalance_after,
-        groups,
-        moves,
-        stays,
-        cost,
-        empties,
-        suggestions,
-    } = &plan.report;
-    let by = measure_label(*by);
-    let id = &plan.plan_id;
-    let version = plan.catalog_version;
-    let mut text = format!("plan          {id} at catalog version {version}, by {by}\n");
-    let percent = |fraction: f64| format!("{:.0} %", fraction * 100.0);
-    let imbalance = if groups.iter().any(|group| group.state == GroupParticipation::Uncounted) {
-        "unknown until all groups are counted".to_owned()
-    } else {
-        format!("{} before, {} after", percent(*imbalance_before), percent(*imbalance_after))
-    };
-    push_line(&mut text, format_args!("imbalance     {imbalance}, {} allowed", percent(*threshold)));
-    push_line(&mut text, format_args!("moves         {}", summarize_moves(plan)));
-    if !moves.is_empty() {
-        let size = format!("{} and {}", format_bytes(cost.bytes), pluralize(cost.rows, "row"));
-        push_line(
-            &mut text,
-            format_args!("cost          {size}, {} if run sequentially", format_minutes(cost.minutes)),
-        );
-        let expected_ms = cost.write_pause_ms;
-        let max_ms = cost.write_pause_ms_max;
-        push_line(
-            &mut text,
-            format_args!(
-                "              writes to each shard pause once for about {expected_ms} ms (at most {max_ms} ms)"
-            ),
-        );
-    }
-    if !empties.is_empty() {
-        push_line(
-            &mut text,
-            format_args!("data loss     the moved shards lose their entries in {}", empties.join(", ")),
-        );
-    }
+    let RebalanceReport { groups, moves, stays, suggestions, .. } = &plan.report;
+    let mut text = render_summary(plan);
+
     text.push('\n');
     text.push_str(&groups_table(groups));
     if !moves.is_empty() {
         text.push_str("\n\n");
         text.push_str(&moves_table(moves));
     }
+
     let reasons = unmoved_reasons(groups, stays);
     if !reasons.is_empty() {
         text.push('\n');
@@ -207,6 +169,7 @@ fn render_plan(plan: &RebalancePlan) -> String {
         text.push_str(reason);
     }
     text.push_str(&omitted_note(reasons.len()));
+
     if !suggestions.is_empty() {
         text.push_str("\n\nSuggested resharding, which applying the plan does not run:");
     }
@@ -214,6 +177,40 @@ fn render_plan(plan: &RebalancePlan) -> String {
         text.push_str(&format!("\n  {}\n    {}", suggestion.command, suggestion.reason));
     }
     text.push_str(&omitted_note(suggestions.len()));
+
+    text
+}
+
+/// Renders the lines above a plan's tables. Each line ends with a newline.
+fn render_summary(plan: &RebalancePlan) -> String {
+    let RebalanceReport { by, threshold, imbalance_before, imbalance_after, groups, moves, cost, empties, .. } =
+        &plan.report;
+    let by = measure_label(*by);
+    let mut text = format!("plan          {} at catalog version {}, by {by}\n", plan.plan_id, plan.catalog_version);
+
+    let percent = |fraction: f64| format!("{:.0} %", fraction * 100.0);
+    let imbalance = if groups.iter().any(|group| group.state == GroupParticipation::Uncounted) {
+        "unknown until all groups are counted".to_owned()
+    } else {
+        format!("{} before, {} after", percent(*imbalance_before), percent(*imbalance_after))
+    };
+    push_line(&mut text, format_args!("imbalance     {imbalance}, {} allowed", percent(*threshold)));
+    push_line(&mut text, format_args!("moves         {}", summarize_moves(plan)));
+
+    if !moves.is_empty() {
+        let size = format!("{} and {}", format_bytes(cost.bytes), pluralize(cost.rows, "row"));
+        let duration = format_minutes(cost.minutes);
+        push_line(&mut text, format_args!("cost          {size}, {duration} if run sequentially"));
+
+        let pause = format!("about {} ms (at most {} ms)", cost.write_pause_ms, cost.write_pause_ms_max);
+        push_line(&mut text, format_args!("              writes to each shard pause once for {pause}"));
+    }
+
+    if !empties.is_empty() {
+        let collections = empties.join(", ");
+        push_line(&mut text, format_args!("data loss     the moved shards lose their entries in {collections}"));
+    }
+
     text
 }
 
@@ -227,10 +224,10 @@ fn summarize_moves(plan: &RebalancePlan) -> String {
         0 if report.blocked_reason().is_some() => "none can start: see below".to_owned(),
         0 if report.groups.iter().all(|group| group.obstacle.is_none()) => "none needed".to_owned(),
         0 => "none would help: see below".to_owned(),
-        moves => format!(
-            "{moves} of {}",
-            pluralize(report.groups.iter().map(|group| u64::from(group.before.shards)).sum::<u64>(), "shard")
-        ),
+        moves => {
+            let shards: u64 = report.groups.iter().map(|group| u64::from(group.before.shards)).sum();
+            format!("{moves} of {}", pluralize(shards, "shard"))
+        }
     }
 }
 
@@ -252,10 +249,12 @@ fn groups_table(groups: &[GroupBalance]) -> String {
         listed.sort_by(|a, b| distance(b).total_cmp(&distance(a)));
         listed.truncate(MAX_LISTED_LINES);
     }
+
     let rows = listed.into_iter().map(|group| {
         let GroupBalance { group, state, capacity, before, after, obstacle: _ } = group;
         let relative =
             |utilization: Option<f64>| or_dash(utilization.map(|relative| format!("{:.0} %", relative * 100.0)));
+
         [
             group.clone(),
             participation_label(*state).to_owned(),
@@ -266,6 +265,7 @@ fn groups_table(groups: &[GroupBalance]) -> String {
             format_change(relative(before.utilization), relative(after.utilization)),
         ]
     });
+
     let table = format_table(&["GROUP", "STATE", "CAPACITY>", "SHARDS>", "ROWS>", "SIZE>", "UTILIZATION>"], rows);
     table + &omitted_note(groups.len())
 }
@@ -294,21 +294,33 @@ fn moves_table(moves: &[PlannedMove]) -> String {
 
 /// Returns the reasons why groups remain unbalanced and why shards do not move, one per line.
 fn unmoved_reasons(groups: &[GroupBalance], stays: &[UnmovedShards]) -> Vec<String> {
-    let obstacles = groups.iter().filter_map(|group| Some(format!("{}: {}", group.group, group.obstacle.as_ref()?)));
-    let is_balanced = |stay: &&UnmovedShards| stay.reason == StayReason::Balanced;
-    let others = stays.iter().filter(|stay| !is_balanced(stay));
-    let others = others.map(|stay| {
+    let mut reasons = Vec::new();
+    for group in groups {
+        if let Some(obstacle) = &group.obstacle {
+            reasons.push(format!("{}: {obstacle}", group.group));
+        }
+    }
+
+    let (balanced, others): (Vec<_>, Vec<_>) = stays.iter().partition(|stay| stay.reason == StayReason::Balanced);
+    for stay in others {
         let examples: Vec<String> = stay.examples.iter().map(ToString::to_string).collect();
         let ellipsis = if stay.shards as usize > examples.len() { ", …" } else { "" };
         let shards = pluralize(stay.shards, "shard");
-        format!("unmoved: {shards} of {} ({}{ellipsis}): {}", stay.group, examples.join(", "), stay.detail)
-    });
-    let balanced: Vec<&UnmovedShards> = stays.iter().filter(is_balanced).collect();
+        reasons.push(format!(
+            "unmoved: {shards} of {} ({}{ellipsis}): {}",
+            stay.group,
+            examples.join(", "),
+            stay.detail
+        ));
+    }
+
     let shards: u64 = balanced.iter().map(|stay| u64::from(stay.shards)).sum();
-    let group_count = pluralize(balanced.len() as u64, "group");
-    let balanced_line =
-        (shards > 0).then(|| format!("unmoved: {} of {group_count} within the threshold", pluralize(shards, "shard")));
-    obstacles.chain(others).chain(balanced_line).collect()
+    if shards > 0 {
+        let group_count = pluralize(balanced.len() as u64, "group");
+        reasons.push(format!("unmoved: {} of {group_count} within the threshold", pluralize(shards, "shard")));
+    }
+
+    reasons
 }
 
 /// Returns a line with the number of omitted items, or an empty string if all `total` items are

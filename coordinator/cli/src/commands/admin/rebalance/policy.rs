@@ -76,6 +76,7 @@ impl PolicyArgs {
     pub(super) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         let response = client.get(POLICY_PATH).await?;
         let current: RebalancePolicyInfo = response.json()?;
+
         // `--enable` sends the policy even if it is unchanged, because that reactivates a schedule
         // that a wrong clock has suppressed.
         let enable_requested = self.enable;
@@ -83,6 +84,7 @@ impl PolicyArgs {
         if updated == current.policy && !enable_requested {
             return output.print_response(&response, |info: RebalancePolicyInfo| render_policy(&info));
         }
+
         let response = client.put(POLICY_PATH, &updated).await?;
         output.print_response(&response, |info: RebalancePolicyInfo| render_policy(&info))
     }
@@ -100,6 +102,7 @@ impl PolicyArgs {
             empties_ephemeral,
             max_shard_gib,
         } = self;
+
         RebalancePolicy {
             enabled: enable || current.enabled && !disable,
             by: by.unwrap_or(current.by),
@@ -125,6 +128,7 @@ fn render_policy(info: &RebalancePolicyInfo) -> String {
         empties_ephemeral,
         max_shard_bytes,
     } = policy;
+
     let by = measure_label(*by);
     let size_limit = format_bytes(*max_shard_bytes);
     let next = match (enabled, next_at) {
@@ -143,6 +147,7 @@ fn render_policy(info: &RebalancePolicyInfo) -> String {
     } else {
         "no shard can move while an ephemeral collection exists"
     };
+
     format!(
         "schedule      {schedule} (UTC), {next}\n\
          window        {window}\n\

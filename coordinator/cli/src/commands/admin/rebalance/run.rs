@@ -76,6 +76,7 @@ impl ApplyArgs {
                     output.print_response(&response, |plan: RebalancePlan| render_plan(&plan))?;
                     return ensure_not_blocked(&plan);
                 }
+
                 if !output.json {
                     // With `--yes`, apply the plan even if stdout is closed (`… --yes | head`).
                     let printed = output.print_line_strict(render_plan(&plan));
@@ -83,16 +84,19 @@ impl ApplyArgs {
                         printed?;
                     }
                 }
+
                 let question = format!("Apply {}?", pluralize(plan.report.moves.len() as u64, "move"));
                 confirmation.require(&question, "apply the plan")?;
                 plan.plan_id
             }
         };
-        let response =
-            client.post("/v1/admin/rebalance/apply", &ApplyPlanRequest { plan_id, max_parallel_moves }).await?;
+
+        let request = ApplyPlanRequest { plan_id, max_parallel_moves };
+        let response = client.post("/v1/admin/rebalance/apply", &request).await?;
         if no_wait {
             return print_status(&response, output);
         }
+
         watch_and_report(client, output).await
     }
 }
@@ -114,22 +118,24 @@ pub(crate) async fn drain_group(
         let status: RebalanceStatus = client.get(STATUS_PATH).await?.json()?;
         if matches!(status.state, RebalanceRunState::Running | RebalanceRunState::Cancelling) {
             let response = watch_until_idle(client, interrupt_message).await?;
+
             // The earlier run may belong to a previous invocation of this drain. If the operator
             // cancelled it, do not start it again.
             let last_status: RebalanceStatus = response.json()?;
-            if last_status.state == RebalanceRunState::Cancelled
-                && last_status.moves.iter().any(|info| info.from == group.as_str())
-            {
+            let was_draining = last_status.moves.iter().any(|info| info.from == group.as_str());
+            if was_draining && last_status.state == RebalanceRunState::Cancelled {
                 return ensure_run_succeeded(&response);
             }
             continue;
         }
+
         if status.state == RebalanceRunState::Paused {
             return Err(CommandError::Failed(format!(
                 "another rebalance is paused; run `atoll rebalance resume` or `atoll rebalance cancel`, \
                  then retry: atoll group drain {group}"
             )));
         }
+
         // Check for incoming moves before counting shards, so that a shard that arrives between the
         // two requests appears in at least one of them.
         let has_incoming = has_incoming_moves(group, client).await?;
@@ -140,6 +146,7 @@ pub(crate) async fn drain_group(
                 "group {group} was reactivated during the drain and keeps its remaining shards"
             )));
         }
+
         if info.shards == 0 {
             if !has_incoming {
                 return Ok(());
@@ -147,12 +154,14 @@ pub(crate) async fn drain_group(
             wait_for_incoming_moves(group, client).await?;
             continue;
         }
+
         let plan = PlanArgs { by: BalanceBy::default(), threshold: DRAIN_BALANCE_THRESHOLD, max_shard_gib: None };
         let plan: RebalancePlan = plan.request_plan(client).await?.json()?;
         if !output.json {
             // A failure to print must not abort the drain.
             let _ = output.print_line(format_args!("{}\n", render_plan(&plan)));
         }
+
         if plan.report.moves.is_empty() {
             ensure_not_blocked(&plan)?;
             if !has_incoming {
@@ -161,6 +170,7 @@ pub(crate) async fn drain_group(
             wait_for_incoming_moves(group, client).await?;
             continue;
         }
+
         let body = ApplyPlanRequest { plan_id: plan.plan_id, max_parallel_moves };
         match client.post("/v1/admin/rebalance/apply", &body).await {
             Ok(_) => {}
@@ -168,12 +178,14 @@ pub(crate) async fn drain_group(
             Err(error) if error.is(ProblemCode::StalePlan) => continue,
             Err(error) => return Err(error.into()),
         }
+
         let response = watch_until_idle(client, INTERRUPT_MESSAGE).await?;
         if !output.json {
             let _ = print_status(&response, output);
         }
         ensure_run_succeeded(&response)?;
     }
+
     Ok(())
 }
 
@@ -183,7 +195,9 @@ pub(super) async fn show_status(wait: bool, client: &Client, output: &CliOutput)
     if wait {
         return watch_and_report(client, output).await;
     }
-    print_status(&client.get(STATUS_PATH).await?, output)
+
+    let response = client.get(STATUS_PATH).await?;
+    print_status(&response, output)
 }
 
 /// Pauses, resumes or cancels the run. `action` is the last segment of the API path.
@@ -235,6 +249,7 @@ async fn wait_for_incoming_moves(group: &GroupName, client: &Client) -> Result<(
 fn ensure_run_succeeded(response: &Response) -> Result<(), CommandError> {
     let RebalanceStatus { state, counts: RunMoveCounts { failed, skipped, cancelled, .. }, note, .. } =
         response.json()?;
+
     let reason = match state {
         RebalanceRunState::Done | RebalanceRunState::None if failed + skipped + cancelled == 0 => return Ok(()),
         RebalanceRunState::Done | RebalanceRunState::None => format!(
@@ -248,6 +263,7 @@ fn ensure_run_succeeded(response: &Response) -> Result<(), CommandError> {
             format!("the rebalance is paused{note}; run `atoll rebalance resume` to continue")
         }
     };
+
     Err(CommandError::Failed(reason))
 }
 
@@ -257,6 +273,7 @@ async fn poll_until_idle(client: &Client, bars: &mut RebalanceProgressBars) -> R
         let response = get_with_retry(client, STATUS_PATH).await?;
         let status: RebalanceStatus = response.json()?;
         bars.update(&status);
+
         match status.state {
             RebalanceRunState::Done | RebalanceRunState::Cancelled | RebalanceRunState::None => return Ok(response),
             RebalanceRunState::Paused if status.counts.in_progress == 0 => return Ok(response),
@@ -295,6 +312,7 @@ impl RebalanceProgressBars {
         while self.per_move.len() < in_progress as usize {
             self.per_move.push(Self::add_bar(&self.display));
         }
+
         let mut moving = status.moves.iter().filter_map(|info| info.progress.as_ref());
         for bar in &self.per_move {
             let Some(info) = moving.next() else {
@@ -302,16 +320,12 @@ impl RebalanceProgressBars {
                 bar.set_message("");
                 continue;
             };
+
             bar.set_length(info.rows_total.max(1));
             bar.set_position(info.rows_done);
             let time_left = self.time_left.format_suffix(info, Instant::now());
-            bar.set_message(format!(
-                "shard {} {} → {}: {}{time_left}",
-                info.shard,
-                info.from,
-                info.to,
-                progress_line(info)
-            ));
+            let progress = progress_line(info);
+            bar.set_message(format!("shard {} {} → {}: {progress}{time_left}", info.shard, info.from, info.to));
         }
     }
 
@@ -335,6 +349,7 @@ fn summary_line(status: &RebalanceStatus) -> String {
         RebalanceRunState::Cancelled => "cancelled",
         RebalanceRunState::Done => "done",
     };
+
     let mut text = format!("{state}: {moved} of {} done", pluralize(total, "move"));
     for (number, label) in [
         (in_progress, "in progress"),
@@ -347,6 +362,7 @@ fn summary_line(status: &RebalanceStatus) -> String {
             text.push_str(&format!(", {number} {label}"));
         }
     }
+
     text
 }
 
@@ -358,9 +374,11 @@ fn render_status(status: &RebalanceStatus) -> String {
     if let Some(note) = &status.note {
         text.push_str(&format!("\n{note}"));
     }
+
     if status.moves.is_empty() {
         return text;
     }
+
     let detail = |info: &RunMoveInfo| {
         info.progress.as_ref().map(progress_line).or_else(|| info.error.clone()).unwrap_or_default()
     };
@@ -372,6 +390,7 @@ fn render_status(status: &RebalanceStatus) -> String {
         RunMoveState::Failed => "failed",
         RunMoveState::Skipped => "skipped",
     };
+
     let rows = status.moves.iter().map(|info| {
         let id = or_dash(info.id.map(|id| id.to_string()));
         [info.shard.to_string(), info.from.clone(), info.to.clone(), state(info).to_owned(), id, detail(info)]

@@ -47,12 +47,14 @@ impl ResizeArgs {
         jobs.retain(|job| job.kind != MoveKind::Move);
         let ShardList { mut shards } = client.get(SHARDS_PATH).await?.json()?;
         let current = shards.len();
+
         for job in &jobs {
             print_stderr(format_args!("move {} is in progress, and finishes first: {}", job.id, describe_job(job)));
             if job.phase != MovePhase::Cancelling {
                 apply_job(&mut shards, job.kind, &job.sources, &job.targets);
             }
         }
+
         let expected = shards.len();
         let rounds = if (current..expected).contains(&self.shards) { Vec::new() } else { self.plan(&shards)? };
         if !output.json && expected != current {
@@ -61,28 +63,21 @@ impl ResizeArgs {
         if !output.json && !rounds.is_empty() {
             output.print_line(render_plan(expected, &rounds))?;
         }
+
         if self.dry_run && output.json {
             let plan = json!({"shard_count": current, "shard_count_after_active_jobs": expected, "rounds": rounds});
             return output.print_line(plan);
         }
+
         if !self.dry_run {
             // Even an empty plan leads to splits if a job in progress fails.
             if current.min(expected) < self.shards {
                 let question = format!("Grow the cluster to {} shards? Splits cannot be undone.", self.shards);
                 self.confirmation.require(&question, "split the shards, which cannot be undone")?;
             }
-            let bar = ProgressBar::new(self.shards as u64);
-            let style = ProgressStyle::with_template("{bar:30} {pos}/{len} shards\n{msg}");
-            bar.set_style(style.expect("the template is well-formed"));
-            let interrupt_message = format!(
-                "stopped; the splits in progress continue in the cluster, but no more are started: run `atoll shard \
-                 resize --shards {}` to continue",
-                self.shards
-            );
-            let result = cancel_on_ctrl_c(self.split_until_done(client, &bar), &interrupt_message).await;
-            bar.finish_and_clear();
-            result?;
+            self.split_with_progress(client).await?;
         }
+
         let response = get_with_retry(client, SHARDS_PATH).await?;
         output.print_response(&response, |list: ShardList| {
             format!("the cluster has {}", pluralize(list.shards.len() as u64, "shard"))
@@ -91,6 +86,22 @@ impl ResizeArgs {
 
     fn plan(&self, shards: &[ShardInfo]) -> Result<Vec<Vec<SharedShard>>, CommandError> {
         plan_rounds(shards, self.shards).map_err(|error| CommandError::Failed(error.to_string()))
+    }
+
+    /// Runs the splits with a progress bar, until they end or the user presses Ctrl-C.
+    async fn split_with_progress(&self, client: &Client) -> Result<(), CommandError> {
+        let bar = ProgressBar::new(self.shards as u64);
+        let style = ProgressStyle::with_template("{bar:30} {pos}/{len} shards\n{msg}");
+        bar.set_style(style.expect("the template is well-formed"));
+
+        let interrupt_message = format!(
+            "stopped; the splits in progress continue in the cluster, but no more are started: run `atoll shard \
+             resize --shards {}` to continue",
+            self.shards
+        );
+        let result = cancel_on_ctrl_c(self.split_until_done(client, &bar), &interrupt_message).await;
+        bar.finish_and_clear();
+        result
     }
 
     /// Runs batches of splits until the cluster has enough shards. Stops after a batch in which a
@@ -103,10 +114,12 @@ impl ResizeArgs {
             let mut jobs = active_jobs(client).await?;
             let ShardList { shards } = get_with_retry(client, SHARDS_PATH).await?.json()?;
             bar.set_position(shards.len() as u64);
+
             let rounds = if shards.len() < self.shards { self.plan(&shards)? } else { Vec::new() };
             let next_splits = rounds.first().into_iter().flatten().filter_map(|split| split.shard);
             // The new shards may all go to one group. A queued split would start even after an interrupt.
             let batch: Vec<ShardId> = next_splits.take(MAX_MOVES_PER_GROUP).collect();
+
             // Another resharding job changes the plan, and a shard that is moving cannot be split.
             jobs.retain(|job| job.kind != MoveKind::Move || batch.contains(&job.shard));
             if !jobs.is_empty() {
@@ -116,10 +129,12 @@ impl ResizeArgs {
             if batch.is_empty() {
                 return Ok(());
             }
+
             for shard in batch {
                 jobs.push(client.split_shard(shard, &request).await?);
             }
             watch_jobs(&mut jobs, client, bar).await?;
+
             if let Some(job) = jobs.iter().find(|job| job.phase != MovePhase::Done) {
                 let reason = job.error.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
                 return Err(CommandError::Failed(format!(
@@ -136,6 +151,7 @@ impl ResizeArgs {
 async fn watch_jobs(jobs: &mut [MoveInfo], client: &Client, bar: &ProgressBar) -> Result<(), CommandError> {
     while jobs.iter().any(|job| !job.phase.is_terminal()) {
         tokio::time::sleep(POLL_INTERVAL).await;
+
         let mut lines = Vec::new();
         for job in jobs.iter_mut().filter(|job| !job.phase.is_terminal()) {
             let id = job.id;
@@ -148,8 +164,10 @@ async fn watch_jobs(jobs: &mut [MoveInfo], client: &Client, bar: &ProgressBar) -
                 lines.push(format!("{}: {}", describe_job(job), progress_line(job)));
             }
         }
+
         bar.set_message(lines.join("\n"));
     }
+
     Ok(())
 }
 
@@ -162,8 +180,10 @@ fn render_plan(current: usize, rounds: &[Vec<SharedShard>]) -> String {
         if names.len() < round.len() {
             names.push(format!("{} more", round.len() - names.len()));
         }
+
         let bytes = format_bytes(round.iter().map(|split| split.bytes).sum());
         [(index + 1).to_string(), round.len().to_string(), bytes, total.to_string(), names.join(", ")]
     });
+
     format_table(&["ROUND>", "SPLITS>", "COPIES>", "SHARDS AFTER>", "SHARDS TO SPLIT"], rows)
 }

@@ -40,6 +40,7 @@ pub(super) fn apply_job(shards: &mut Vec<ShardInfo>, kind: MoveKind, sources: &[
     let includes = |side: &[MoveShard], id: ShardId| side.iter().any(|member| member.shard == id);
     let mut created: Vec<ShardId> = targets.iter().map(|target| target.shard).collect();
     created.retain(|id| shards.iter().all(|info| info.shard != *id));
+
     if let Some(source) = shards.iter_mut().find(|info| includes(sources, info.shard)) {
         let mut template = ShardInfo { ring_points: None, ..source.clone() };
         if kind == MoveKind::Split && !created.is_empty() {
@@ -50,6 +51,7 @@ pub(super) fn apply_job(shards: &mut Vec<ShardInfo>, kind: MoveKind, sources: &[
         }
         shards.extend(created.into_iter().map(|shard| ShardInfo { shard, ..template.clone() }));
     }
+
     shards.retain(|info| !includes(sources, info.shard) || includes(targets, info.shard));
 }
 
@@ -59,27 +61,34 @@ pub(super) fn plan_rounds(shards: &[ShardInfo], target: usize) -> Result<Vec<Vec
     if shards.is_empty() {
         return Err(ResizeError::NotPlaced);
     }
+
     let mut missing = target.checked_sub(shards.len()).ok_or(ResizeError::Shrinks { current: shards.len() })?;
-    let max = shards.iter().map(|info| info.ring_points.unwrap_or(1) as usize).sum::<usize>().min(MAX_SHARDS as usize);
+    let max_shards_from = |info: &ShardInfo| info.ring_points.unwrap_or(1) as usize;
+    let max = shards.iter().map(max_shards_from).sum::<usize>().min(MAX_SHARDS as usize);
     if target > max {
         return Err(ResizeError::TooMany { max });
     }
+
     let shared_shard = |info: &ShardInfo| {
         Some(SharedShard { shard: Some(info.shard), ring_points: info.ring_points?, bytes: info.bytes.unwrap_or(0) })
     };
     let mut shared: Vec<SharedShard> = shards.iter().filter_map(shared_shard).collect();
+
     let mut rounds = Vec::new();
     while missing > 0 {
         shared.sort_by_key(|shard| Reverse((shard.ring_points, shard.bytes)));
         let widest = shared.iter().take_while(|shard| shard.ring_points == shared[0].ring_points).count();
         let round: Vec<SharedShard> = shared.drain(..widest.min(missing)).collect();
+
         for &SharedShard { shard, ring_points, bytes } in &round {
             let kept = SharedShard { shard, ring_points: ring_points / 2, bytes: bytes / 2 };
             shared.extend([kept, SharedShard { shard: None, ring_points: ring_points.div_ceil(2), ..kept }]);
         }
+
         missing -= round.len();
         rounds.push(round);
     }
+
     Ok(rounds)
 }
 
